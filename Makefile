@@ -108,7 +108,7 @@ unit: $(VENV)/.done $(VENV_RELEASE)/.done
 	$(ALONE) $(PYTEST) -m "not full" $(PARALLEL) $(COVERAGE) --ignore=tests/unit/release tests/unit tests/house
 	$(PYTEST) $(PARALLEL) tests/unit/release
 	$(BIN)/coverage report --format=total --fail-under=90
-	$(BIN)/coverage report --format=total --fail-under=98 --include='*/domain/*'
+	$(BIN)/coverage report --format=total --fail-under=98 --include='*/domain/*,*/reports/*'
 
 # A test that finds nothing has no end: 124 says that its time is over.
 properties: $(VENV)/.done

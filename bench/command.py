@@ -26,16 +26,16 @@ import urllib3
 
 from bench.master import EMPTY_SLS, SALTENV
 from bench.planning import MeasuredCluster
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.etcd.api import Credentials
-from metalk8s_expand.clients.host.clock import Clock
 from metalk8s_expand.clients.kubernetes.leases import Leases
 from metalk8s_expand.clients.salt import cache, running_jobs
 from metalk8s_expand.clients.salt.orchestrations import OwnDeclaration
 from metalk8s_expand.clients.salt.pillar import declared_pillar
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.health import ClusterAccess, cluster_access
+from metalk8s_expand.domain.checks.findings import PreflightResult
 from metalk8s_expand.domain.node import roles
-from metalk8s_expand.domain.preflight.findings import PreflightResult
 from metalk8s_expand.domain.salt.saltenv import ORCHESTRATION
 from metalk8s_expand.expansion import planner, steps
 from metalk8s_expand.preflight import hosts

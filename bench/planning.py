@@ -14,7 +14,7 @@ from pathlib import Path
 
 import salt.config
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.domain.declaration import settings

@@ -9,12 +9,12 @@ from collections.abc import Iterator, Sequence
 
 from bench.rows import Row, in_turns
 from bench.sshd import Hosts, running
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.ssh.command import Target
+from metalk8s_expand.domain.checks.context import ClusterFacts, Endpoint
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node.roles import PROFILES
 from metalk8s_expand.domain.node.spec import Node, Ssh
-from metalk8s_expand.domain.preflight.checks.context import ClusterFacts, Endpoint
 from metalk8s_expand.preflight import hosts as reach
 from metalk8s_expand.preflight.ssh import Checked, check_ssh
 

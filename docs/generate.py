@@ -21,11 +21,11 @@ SALT = ROOT / "salt"
 LIBRARY = SALT / "_utils" / "metalk8s_expand"
 sys.path.insert(0, str(SALT / "_utils"))
 
+from metalk8s_expand.domain.checks import findings  # noqa: E402
+from metalk8s_expand.domain.checks.thresholds import MEANINGS, RANGES, Thresholds  # noqa: E402
 from metalk8s_expand.domain.node.roles import PROFILES, label_key  # noqa: E402
-from metalk8s_expand.domain.preflight import findings  # noqa: E402
-from metalk8s_expand.domain.preflight.ssh_failures import REMEDIES  # noqa: E402
-from metalk8s_expand.domain.preflight.thresholds import MEANINGS, RANGES, Thresholds  # noqa: E402
 from metalk8s_expand.domain.runs import events  # noqa: E402
+from metalk8s_expand.domain.ssh_failures import REMEDIES  # noqa: E402
 from metalk8s_expand.domain.steps import EXPANSION, REMOVAL  # noqa: E402
 from metalk8s_expand.remote import reset_host  # noqa: E402
 
@@ -204,7 +204,8 @@ def _profiles() -> str:
 
 def _checks() -> str:
     functions: dict[str, list[ast.FunctionDef]] = {}
-    for path in sorted((LIBRARY / "domain" / "preflight" / "checks").glob("*.py")):
+    for module in findings.SUBJECTS:
+        path = LIBRARY.parent / f"{module.replace('.', '/')}.py"
         local = {
             function.name: function
             for function in _tree(path).body

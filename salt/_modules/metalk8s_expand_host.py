@@ -6,14 +6,14 @@ The module needs the library on the minion (synced, or installed by pip), so it 
 over salt-ssh.
 """
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.deployment import apiserver_proxy as host_apiserver_proxy
-from metalk8s_expand.domain.node import node_logs
-from metalk8s_expand.domain.preflight import findings
+from metalk8s_expand.domain.checks import findings
 from metalk8s_expand.loader import mixed_installation
 from metalk8s_expand.minion import certificates as host_certificates
 from metalk8s_expand.remote import host_facts as host_probe
 from metalk8s_expand.remote import read_logs
+from metalk8s_expand.reports import node_logs
 
 __virtualname__ = "metalk8s_expand_host"
 
@@ -28,7 +28,7 @@ def probe(request=None):
     Gather facts about the host. Nothing is changed.
 
     request
-        Facts to gather, as ``metalk8s_expand.domain.preflight.findings.request`` returns them. By
+        Facts to gather, as ``metalk8s_expand.domain.checks.findings.request`` returns them. By
         default the facts of every host: all except connections, names, routes, the disk's speed and
         listening for etcd members.
 

@@ -6,8 +6,8 @@ Because they call the runner, they run on the master. With test=True they reques
 ``salt.runner`` does not.
 """
 
-from metalk8s_expand.domain.reports import run
 from metalk8s_expand.loader import mixed_installation
+from metalk8s_expand.reports import run
 
 __virtualname__ = "metalk8s_expand"
 

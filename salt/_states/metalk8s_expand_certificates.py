@@ -3,7 +3,7 @@ States of the certificates of a node: the CA has signed them, and its ports serv
 """
 
 from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.deployment import signed_certificates
 from metalk8s_expand.loader import mixed_installation
 from metalk8s_expand.minion import certificates as host_certificates

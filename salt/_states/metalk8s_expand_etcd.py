@@ -5,11 +5,11 @@ minutes may pass between the start of a job and a change.
 """
 
 from metalk8s_expand.boundary import state_boundary
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.etcd.api import Etcd
-from metalk8s_expand.clients.host.clock import Clock
 from metalk8s_expand.deployment import etcd_member, fence
 from metalk8s_expand.deployment.etcd_files import LocalServer, MemberFiles
-from metalk8s_expand.domain.etcd.quorum import client_url
+from metalk8s_expand.domain.quorum import client_url
 from metalk8s_expand.loader import mixed_installation
 
 __virtualname__ = "metalk8s_expand_etcd"

@@ -3,7 +3,7 @@ States of a host that Salt's own states make slow or cannot express.
 """
 
 from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.deployment import kubelet, secret_files, shell
 from metalk8s_expand.loader import mixed_installation
 

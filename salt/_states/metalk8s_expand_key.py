@@ -3,7 +3,7 @@ State of a minion's key, applied on the master by an orchestration.
 """
 
 from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.salt.minions import Keys, Minions
 from metalk8s_expand.clients.ssh.command import Target
 from metalk8s_expand.cluster import minion_key, roster

@@ -3,7 +3,7 @@ State of the minion of a host, applied on the master by an orchestration.
 """
 
 from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.ssh.command import Target
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.deployment import minion_install

@@ -3,7 +3,7 @@ States of a Node object, applied on the master by an orchestration.
 """
 
 from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.cluster import apiserver_proxies, context, health, node_registration
 from metalk8s_expand.errors import ExpandError
 from metalk8s_expand.loader import mixed_installation

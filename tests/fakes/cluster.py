@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.health import ClusterAccess
-from metalk8s_expand.domain.etcd import quorum
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.node import roles, ssh_annotations
 from tests.fakes.etcd_members import FakeEtcd, voter
 from tests.fakes.keys import FakeKeys

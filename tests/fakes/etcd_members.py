@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock
-from metalk8s_expand.domain.etcd.quorum import Member
+from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.errors import ConflictError, UnreachableError
 from tests.fakes.clock import FakeClock
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.cluster.minion_key import ACCEPTED, PENDING
 from tests.fakes.clock import FakeClock
 

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.api import MERGE_PATCH
 from metalk8s_expand.clients.kubernetes.evictions import PODS as ALL_PODS
 from metalk8s_expand.clients.kubernetes.leases import LEASES, stamp

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.leases import Leases
 from metalk8s_expand.domain.runs.lease_rules import NAME, LeaseHolder
 from metalk8s_expand.runs.lock import Lock, acquire

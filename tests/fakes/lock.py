@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.domain.runs.lease_rules import LockLostError
 
 

@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.domain.etcd.quorum import Member
 from metalk8s_expand.domain.node.drain_rules import Allowed
-from metalk8s_expand.domain.removal.plan import RemovalOptions
+from metalk8s_expand.domain.quorum import Member
+from metalk8s_expand.domain.removal_plan import RemovalOptions
 from metalk8s_expand.removal import steps
 
 

@@ -20,7 +20,7 @@ KINDS = ("runners", "utils")
 RUNNER = """
 from metalk8s_expand.boundary import runner_boundary
 from metalk8s_expand.clients import terminal
-from metalk8s_expand.domain.reports.document import Block, Segment, paragraph
+from metalk8s_expand.reports.text import Block, Segment, paragraph
 from metalk8s_expand.errors import UnreachableError
 
 def failed():

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.host import certificates
+from metalk8s_expand.clients import certificates
 from metalk8s_expand.deployment import fence
-from metalk8s_expand.domain.certificates import signing_policies
+from metalk8s_expand.domain import signing_policies
 from tests import extension, masters
 from tests.functional.sls_site import CLUSTER, Chunk, Site, documented
 
@@ -49,7 +49,7 @@ class Node:
         for path in (
             roles / "map.jinja",
             roles / "ca" / "init.sls",
-            library / "domain" / "certificates" / "signing_policies.py",
+            library / "domain" / "signing_policies.py",
         ):
             path.write_text(path.read_text().replace(signing_policies.PKI, str(self.pki)))
         epoch = library / "deployment" / "fence.py"

@@ -19,7 +19,7 @@ import yaml
 from saltfactories.manager import FactoriesManager
 from saltfactories.utils.functional import MultiStateResult
 
-from metalk8s_expand.domain.certificates import signing_policies
+from metalk8s_expand.domain import signing_policies
 from tests import extension
 from tests.functional.sls_site import Chunk, Site, documented
 

@@ -14,7 +14,7 @@ LIBRARY = ROOT / "salt" / "_utils" / "metalk8s_expand"
 COMMANDS = LIBRARY / "commands"
 WORKFLOW_LINES = 60
 # The scheduler advances its nodes by turns, and scripts for bare hosts import nothing.
-MAY_SLEEP = ("clients/host/clock.py", "expansion/scheduler.py", "remote/")
+MAY_SLEEP = ("clients/clock.py", "expansion/scheduler.py", "remote/")
 CHANGES = {
     "add_learner", "add_member", "promote", "remove_member", "move_leader", "evict", "cordon",
     "create_node", "delete_node", "patch_node", "accept", "delete", "write_text", "unlink", "start",

@@ -14,7 +14,7 @@ import jinja2
 import yaml
 
 from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.domain.etcd import quorum
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.parsing import addresses
 from tests.integration.daemons import Daemon, eventually
 from tests.integration.etcd_host import Host

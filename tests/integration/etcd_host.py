@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.etcd.api import Credentials, Etcd
-from metalk8s_expand.clients.host.clock import Clock
 from metalk8s_expand.deployment import etcd_member
 from metalk8s_expand.deployment.etcd_files import MemberFiles
 from metalk8s_expand.deployment.etcd_member import DesiredMember
-from metalk8s_expand.domain.etcd import quorum
-from metalk8s_expand.domain.etcd.quorum import Member
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.parsing import addresses
+from metalk8s_expand.domain.quorum import Member
 from tests.integration.daemons import Daemon, eventually
 
 PORTS = (2379, 2380, 2381)

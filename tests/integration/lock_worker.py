@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.leases import Leases, claim
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.deployment import fence

@@ -8,7 +8,7 @@ from typing import Any
 
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.cluster.context import ClusterContext
 from tests import masters
 from tests.fakes.runner import RunnerCalls

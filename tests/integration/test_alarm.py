@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from metalk8s_expand.domain.etcd import quorum
-from metalk8s_expand.domain.etcd.quorum import Alarm
+from metalk8s_expand.domain import quorum
+from metalk8s_expand.domain.quorum import Alarm
 from metalk8s_expand.errors import QuorumError
 from tests.integration.daemons import eventually
 from tests.integration.etcd_host import Host, is_up, voters

@@ -9,8 +9,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from metalk8s_expand.clients.host import certificates
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients import certificates
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.minion import certificates as host_certificates
 from tests.integration.apiserver import ApiServer
 from tests.integration.daemons import eventually

@@ -15,7 +15,7 @@ import pytest
 
 from metalk8s_expand.clients.ssh import command
 from metalk8s_expand.clients.ssh.command import Target
-from metalk8s_expand.domain.preflight.ssh_failures import REMEDIES
+from metalk8s_expand.domain.ssh_failures import REMEDIES
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.preflight.ssh import Checked, check_ssh
 from tests.integration.sshd import Server, free_port, in_namespace, keygen, trusting

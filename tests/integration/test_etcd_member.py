@@ -14,11 +14,11 @@ from typing import Any
 import mock
 import pytest
 
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.etcd.api import Etcd
-from metalk8s_expand.clients.host.clock import Clock
 from metalk8s_expand.deployment import etcd_member, fence
 from metalk8s_expand.deployment.etcd_files import MemberFiles
-from metalk8s_expand.domain.expansion import plan
+from metalk8s_expand.domain import plan
 from metalk8s_expand.domain.node import health
 from metalk8s_expand.domain.runs.lease_rules import LockLostError
 from metalk8s_expand.errors import DeployError, QuorumError, UnreachableError

@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
+from metalk8s_expand.clients.clock import Clock, Wait, retry_until
 from metalk8s_expand.clients.etcd import snapshots
-from metalk8s_expand.clients.host.clock import Clock, Wait, retry_until
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.clients.kubernetes.readiness import api_problems, api_server_problems
 from metalk8s_expand.cluster import health, node_registration
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.etcd import quorum
 from metalk8s_expand.domain.node import health as node_health
 from metalk8s_expand.domain.node import roles
 from tests.integration.apiserver import ApiServer

@@ -17,8 +17,8 @@ from saltfactories.manager import FactoriesManager
 
 from metalk8s_expand.cluster import health
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.etcd.quorum import Member
 from metalk8s_expand.domain.node import manifest
+from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.errors import ConflictError
 from tests.fakes.etcd_members import FakeEtcd
 from tests.integration.apiserver import ApiServer

@@ -8,7 +8,7 @@ from threading import Barrier
 
 import pytest
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.domain.runs.queue_rules import NAME, NAMESPACE
 from metalk8s_expand.runs import queue

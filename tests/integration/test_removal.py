@@ -13,7 +13,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.host.clock import Clock, Wait, wait_until
+from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.kubernetes import evictions
 from metalk8s_expand.clients.kubernetes.evictions import Eviction
 from metalk8s_expand.clients.kubernetes.objects import Kube
@@ -21,11 +21,11 @@ from metalk8s_expand.cluster import node_registration
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.commands import remove_node
 from metalk8s_expand.commands.context import CommandContext
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.etcd import quorum
 from metalk8s_expand.domain.node import manifest, ownership_record, roles
 from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.domain.removal.plan import RemovalOptions
+from metalk8s_expand.domain.removal_plan import RemovalOptions
 from metalk8s_expand.errors import ConflictError, DeadlineError, DeployError, QuorumError
 from metalk8s_expand.removal import discovery, host_reset, steps
 from metalk8s_expand.runs import context as run_context

@@ -17,7 +17,7 @@ import pytest
 import yaml
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes import evictions
 from metalk8s_expand.clients.kubernetes.evictions import Eviction
 from metalk8s_expand.clients.kubernetes.leases import claim

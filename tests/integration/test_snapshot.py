@@ -19,12 +19,12 @@ from typing import Any
 import mock
 import pytest
 
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.etcd import snapshots
 from metalk8s_expand.clients.etcd.api import Etcd
-from metalk8s_expand.clients.host.clock import Clock
 from metalk8s_expand.cluster import etcd_snapshot
-from metalk8s_expand.domain.etcd import snapshot_policy as rules
-from metalk8s_expand.domain.etcd.snapshot_policy import SnapshotSettings
+from metalk8s_expand.domain import snapshot_policy as rules
+from metalk8s_expand.domain.snapshot_policy import SnapshotSettings
 from metalk8s_expand.errors import ConflictError, ExpandError, PreflightError, UnreachableError
 from tests.documented import steps
 from tests.integration.apiserver import ApiServer

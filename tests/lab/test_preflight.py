@@ -321,7 +321,7 @@ def test_fault_is_found_by_its_own_check_alone(fault: Fault) -> None:
 
 
 def test_every_check_has_a_fault() -> None:
-    from metalk8s_expand.domain.preflight import findings as preflight
+    from metalk8s_expand.domain.checks import findings as preflight
 
     missing = set(preflight.NAMES) ^ {fault.check for fault in FAULTS}
     assert not missing, f"add a fault of a real host to FAULTS for {missing}"

@@ -27,7 +27,7 @@ SAVE = r"""
 import json, sys, time
 sys.path.insert(0, "/etc/salt/metalk8s-expand/salt/_utils")
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.cluster import context, etcd_snapshot
 run = time.strftime("%Y%m%d%H%M%S", time.gmtime())
 taken = etcd_snapshot.take_etcd_snapshot(context.ClusterContext.from_opts({}), Settings(), run, Clock())

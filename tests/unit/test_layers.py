@@ -84,7 +84,7 @@ def test_module_of_minions_imports_no_deployment() -> None:
     """Each process that a minion starts for a job loads it."""
     path = SALT / "_modules" / "metalk8s_expand_host.py"
     found = imported_by(f"import runpy; runpy.run_path({str(path)!r})")
-    assert "metalk8s_expand.domain.preflight.findings" in found
+    assert "metalk8s_expand.domain.checks.findings" in found
     assert {"http.client", "metalk8s_expand.remote.reset_host"}.isdisjoint(found)
 
 

@@ -19,8 +19,8 @@ from salt.exceptions import SaltClientError, SaltException
 
 from metalk8s_expand.clients import terminal
 from metalk8s_expand.domain.parsing.reader import suggestion
-from metalk8s_expand.domain.reports.error import render_error
 from metalk8s_expand.errors import INTERNAL_HINT, ExpandError, Problem, SettingsError
+from metalk8s_expand.reports.text import render_error
 
 log = logging.getLogger(__name__)
 

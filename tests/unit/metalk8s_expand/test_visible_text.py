@@ -19,9 +19,9 @@ from metalk8s_expand.clients.ssh import command, host_keys
 from metalk8s_expand.commands import reports
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.domain import configuration
+from metalk8s_expand.domain.checks.findings import Finding
 from metalk8s_expand.domain.declaration import settings
 from metalk8s_expand.domain.node import health, manifest, ssh_annotations
-from metalk8s_expand.domain.preflight.findings import Finding
 from metalk8s_expand.domain.runs import journal_record, lease_rules
 from metalk8s_expand.domain.salt import orchestration_result
 from metalk8s_expand.errors import (

@@ -12,8 +12,8 @@ import pytest
 from cryptography import x509
 from salt.modules import x509_v2
 
-from metalk8s_expand.clients.host import certificates
-from metalk8s_expand.domain.certificates import signing_policies
+from metalk8s_expand.clients import certificates
+from metalk8s_expand.domain import signing_policies
 from metalk8s_expand.domain.node import roles
 from tests import extension
 from tests.fakes.certificate_authority import CertificateAuthority

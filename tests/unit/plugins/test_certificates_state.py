@@ -10,9 +10,9 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.host import certificates as files
+from metalk8s_expand.clients import certificates as files
 from metalk8s_expand.deployment import signed_certificates
-from metalk8s_expand.domain.certificates import signing_policies
+from metalk8s_expand.domain import signing_policies
 from metalk8s_expand.domain.node import roles
 from metalk8s_expand.minion import certificates
 from tests import extension

@@ -11,7 +11,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.deployment import etcd_member, fence
 from metalk8s_expand.deployment.etcd_member import DesiredMember
 from tests import extension

@@ -12,7 +12,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.domain.preflight import findings
+from metalk8s_expand.domain.checks import findings
 from metalk8s_expand.remote import host_facts
 from tests import extension
 from tests.unit.metalk8s_expand.conftest import free_port

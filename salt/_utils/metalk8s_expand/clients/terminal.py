@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, TextIO
 
-from metalk8s_expand.domain.reports.document import WIDTH, Block, fitted, plain, styles_of
+from metalk8s_expand.reports.text import WIDTH, Block, fitted, plain, styles_of
 
 UP, CLEAR_LINE, CLEAR_BELOW = "\x1b[{}A", "\x1b[2K", "\x1b[J"
 FALLBACK_SIZE = os.terminal_size((80, 24))

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.clients.salt.minions import CHUNK, NO_KEY, SILENT, Minions
-from metalk8s_expand.domain.certificates import expiry
-from metalk8s_expand.domain.certificates.expiry import Answer
+from metalk8s_expand.domain import expiry
+from metalk8s_expand.domain.expiry import Answer
 from metalk8s_expand.domain.salt import orchestration_result
 from metalk8s_expand.errors import UnreachableError
 

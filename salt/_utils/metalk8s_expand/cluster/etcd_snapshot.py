@@ -10,16 +10,16 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.etcd import snapshots
 from metalk8s_expand.clients.etcd.api import Etcd
 from metalk8s_expand.clients.etcd.snapshots import SnapshotFiles, VerifiedSnapshot, contents
-from metalk8s_expand.clients.host.clock import Clock
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.domain import quorum, snapshot_policy
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.etcd import quorum, snapshot_policy
-from metalk8s_expand.domain.etcd.quorum import Member
-from metalk8s_expand.domain.etcd.snapshot_policy import SnapshotSettings, size_text
-from metalk8s_expand.domain.expansion.plan import Plan
+from metalk8s_expand.domain.plan import Plan
+from metalk8s_expand.domain.quorum import Member
+from metalk8s_expand.domain.snapshot_policy import SnapshotSettings, size_text
 from metalk8s_expand.domain.steps import DEPLOY
 from metalk8s_expand.errors import ConflictError, PreflightError, QuorumError, UnreachableError
 

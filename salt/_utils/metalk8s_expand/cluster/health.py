@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.etcd.api import Credentials, Etcd
-from metalk8s_expand.clients.host.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.kubernetes.leases import watch_kubelet
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.clients.kubernetes.readiness import (
@@ -15,10 +15,10 @@ from metalk8s_expand.clients.kubernetes.readiness import (
     api_server_problems,
     unreached_kubelets,
 )
-from metalk8s_expand.domain.etcd import quorum
-from metalk8s_expand.domain.etcd.quorum import Member
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.node import health, roles
 from metalk8s_expand.domain.node.spec import Node, labels_of, name_of
+from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.errors import DeployError, ExpandError, QuorumError
 
 # The Deployment of the cluster's DNS.

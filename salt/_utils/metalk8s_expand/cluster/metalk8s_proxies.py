@@ -14,7 +14,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock, Wait, wait_until
+from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.kubernetes.objects import JsonObject
 from metalk8s_expand.clients.kubernetes.readiness import PORT, api_problems
 from metalk8s_expand.clients.salt import minions

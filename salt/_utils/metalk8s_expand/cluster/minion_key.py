@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from dataclasses import replace
 
-from metalk8s_expand.clients.host.clock import Clock, Pending, Wait, poll, retry_until, wait_until
+from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll, retry_until, wait_until
 from metalk8s_expand.clients.salt.minions import Keys, Minions
 from metalk8s_expand.clients.ssh import command
 from metalk8s_expand.clients.ssh.command import Target

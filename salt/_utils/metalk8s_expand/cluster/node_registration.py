@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 
 from metalk8s_expand.clients.kubernetes.api import CONNECTIONS
 from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube, allowed, store_config_map
-from metalk8s_expand.domain.expansion import plan
+from metalk8s_expand.domain import plan
 from metalk8s_expand.domain.node import manifest, ownership_record, roles
 from metalk8s_expand.domain.node.manifest import NOTHING, Owned
 from metalk8s_expand.domain.node.ownership_record import EMPTY, KEY, NAMESPACE, SHARED

@@ -14,13 +14,12 @@ from functools import cached_property
 from typing import Any
 
 from metalk8s_expand.boundary import is_called_by_operator, is_for_people
-from metalk8s_expand.clients import terminal
-from metalk8s_expand.clients.host import signals
-from metalk8s_expand.clients.host.clock import Clock, TickingClock
-from metalk8s_expand.clients.host.signals import SignalFlag
+from metalk8s_expand.clients import signals, terminal
+from metalk8s_expand.clients.clock import Clock, TickingClock
 from metalk8s_expand.clients.kubernetes.leases import claim
 from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.clients.salt.orchestrations import Bus
+from metalk8s_expand.clients.signals import SignalFlag
 from metalk8s_expand.clients.terminal import OperatorTerminal
 from metalk8s_expand.cluster import health
 from metalk8s_expand.cluster.context import (
@@ -30,11 +29,11 @@ from metalk8s_expand.cluster.context import (
 )
 from metalk8s_expand.commands.arguments import ExpandRequest
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.reports.document import Block
 from metalk8s_expand.domain.runs import events
 from metalk8s_expand.domain.runs.journal_record import JournalRecord
 from metalk8s_expand.errors import SettingsError, StoppedError, visible_lines
 from metalk8s_expand.preflight.cluster import ensure_families_supported
+from metalk8s_expand.reports.text import Block
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal import JournalWriter

@@ -16,16 +16,8 @@ from metalk8s_expand.cluster import roster
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.arguments import ExpandOptions, ExpandRequest, Names
 from metalk8s_expand.commands.context import CommandContext, Result, exclusive_run
-from metalk8s_expand.commands.reports import save_report
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.expansion.plan import Plan, SelectPlan
-from metalk8s_expand.domain.reports.plan import (
-    render_plan,
-    render_preflight,
-    render_question,
-    render_ssh,
-)
-from metalk8s_expand.domain.reports.run import render_report
+from metalk8s_expand.domain.plan import Plan, SelectPlan
 from metalk8s_expand.domain.steps import change_of
 from metalk8s_expand.errors import ExpandError, UnreachableError, refuse
 from metalk8s_expand.expansion import planner, workflow
@@ -34,8 +26,15 @@ from metalk8s_expand.expansion.steps import Expansion
 from metalk8s_expand.preflight import cluster as cluster_preflight
 from metalk8s_expand.preflight import hosts
 from metalk8s_expand.preflight import ssh as ssh_preflight
+from metalk8s_expand.reports.plan import (
+    render_plan,
+    render_preflight,
+    render_question,
+    render_ssh,
+)
+from metalk8s_expand.reports.run import render_report
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.overview import read_state
+from metalk8s_expand.runs.report import read_state, save_report
 
 # What a caller without a terminal does instead.
 SHOW_FIRST = (

@@ -13,21 +13,21 @@ from metalk8s_expand.clients.salt import cache, minions
 from metalk8s_expand.clients.salt.pillar import master_node
 from metalk8s_expand.cluster import certificates
 from metalk8s_expand.cluster import health as cluster_health
+from metalk8s_expand.cluster.overview import read_overview
 from metalk8s_expand.commands.arguments import ExpandRequest, Names
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.reports import history
-from metalk8s_expand.domain.certificates import expiry
+from metalk8s_expand.domain import expiry
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.etcd.quorum import Member
 from metalk8s_expand.domain.node import health as node_health
 from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.domain.reports.status import render_health
+from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.salt import saltenv
 from metalk8s_expand.errors import DeployError, command_line
 from metalk8s_expand.expansion import planner
 from metalk8s_expand.minion import certificates as host_certificates
 from metalk8s_expand.preflight import cluster
-from metalk8s_expand.runs.overview import read_overview
+from metalk8s_expand.reports.status import render_health
 
 log = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from metalk8s_expand.clients.ssh.process import on_all
 from metalk8s_expand.commands.arguments import ExpandRequest, Names
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.domain.reports.plan import render_host_keys
 from metalk8s_expand.errors import UnreachableError, command_line
+from metalk8s_expand.reports.plan import render_host_keys
 
 
 def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:

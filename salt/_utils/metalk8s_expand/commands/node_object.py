@@ -10,9 +10,9 @@ from metalk8s_expand.cluster import node_registration
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.arguments import Names
 from metalk8s_expand.commands.context import CommandContext, Result
+from metalk8s_expand.domain import plan
 from metalk8s_expand.domain.declaration import description, selection, settings
 from metalk8s_expand.domain.declaration.description import Description
-from metalk8s_expand.domain.expansion import plan
 from metalk8s_expand.domain.node import manifest as manifests
 from metalk8s_expand.errors import ConflictError, refuse
 

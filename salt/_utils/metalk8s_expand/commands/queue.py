@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from metalk8s_expand.commands import expand
 from metalk8s_expand.commands.arguments import ExpandOptions, ExpandRequest
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.domain.expansion.plan import SelectPlan
+from metalk8s_expand.domain.plan import SelectPlan
 from metalk8s_expand.expansion import planner
 from metalk8s_expand.runs import queue
 

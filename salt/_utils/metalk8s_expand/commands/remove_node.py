@@ -9,31 +9,30 @@ from __future__ import annotations
 
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock, Pending, Wait, poll_until
+from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.cluster import apiserver_proxies, running_operations
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result, exclusive_run
-from metalk8s_expand.commands.reports import save_report
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node import roles
 from metalk8s_expand.domain.node.drain_rules import Allowed
 from metalk8s_expand.domain.node.inventory import NodeInventory
 from metalk8s_expand.domain.node.spec import first_names
-from metalk8s_expand.domain.removal.plan import (
+from metalk8s_expand.domain.removal_plan import (
     QUORUM,
     RemovalOptions,
     RemovalPlan,
     build_removal_plan,
     credential_advice,
 )
-from metalk8s_expand.domain.reports.plan import render_removal_plan
-from metalk8s_expand.domain.reports.run import NodeReport, render_report
 from metalk8s_expand.domain.steps import change_of
 from metalk8s_expand.errors import ExpandError, SettingsError, command_line, refuse
 from metalk8s_expand.removal import discovery, steps
 from metalk8s_expand.removal.steps import Removal
-from metalk8s_expand.runs.overview import read_state
+from metalk8s_expand.reports.plan import render_removal_plan
+from metalk8s_expand.reports.run import NodeReport, render_report
+from metalk8s_expand.runs.report import read_state, save_report
 
 # The number of quorum reads before a refusal, and the seconds between them.
 LOOKS, PAUSE_S = 4, 2.0

@@ -1,13 +1,11 @@
 """Implement ``report``, ``logs`` and ``trees``: show runs, nodes and the trees of the master.
 
-The last lines of a node's logs come over Salt, or over SSH if its minion is silent. The report of a
-run and its page are saved on the master.
+The last lines of a node's logs come over Salt, or over SSH if its minion is silent.
 """
 
 from __future__ import annotations
 
 import json
-import logging
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -22,10 +20,7 @@ from metalk8s_expand.cluster.context import from_observed
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.domain.declaration.settings import WRONG_ARGUMENTS
-from metalk8s_expand.domain.node.node_logs import SALT, SSH, readable_parts, render_node_logs
 from metalk8s_expand.domain.parsing.reader import suggestion
-from metalk8s_expand.domain.reports.run import render_report, summary
-from metalk8s_expand.domain.reports.timeline import trace
 from metalk8s_expand.domain.salt import orchestration_result
 from metalk8s_expand.errors import (
     ExpandError,
@@ -33,17 +28,17 @@ from metalk8s_expand.errors import (
     SettingsError,
     UnreachableError,
     command_line,
-    visible,
 )
 from metalk8s_expand.remote import host_facts, read_logs
-from metalk8s_expand.reports.page import render_page
-from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.reports.node_logs import SALT, SSH, readable_parts, render_node_logs
+from metalk8s_expand.reports.run import render_report, summary
+from metalk8s_expand.reports.timeline import trace
+from metalk8s_expand.runs.report import save_page
 
 FUNCTION = "metalk8s_expand_host.logs"
 # Seconds that the host has, and that the SSH connection may take beside them.
 HOST_S = 10.0
 DEFAULT_LINES, MOST_LINES = 50, 1000
-log = logging.getLogger(__name__)
 
 DEPLOYMENT = "metalk8s/orchestrate/deploy_node.sls"
 TEXT, HTML, TRACE = "text", "html", "trace"
@@ -96,36 +91,6 @@ def _over_ssh(node: str, lines: int, target: Target, timeout: float) -> list[dic
     if parts is None:
         raise no_answer(node, "the script", answer)
     return parts
-
-
-def save_report(run: RunContext, data: dict[str, Any]) -> dict[str, Any]:
-    """Save the report of the active run and its page; return it with its file as ``log``.
-
-    A file that cannot be written is a note in the report, not a failure of the run.
-    """
-    opts = run.cluster.opts
-    run.exit_code["retcode"] = data["retcode"]
-    try:
-        data["page"] = str(save_page(opts, str(data["id"]), data))
-    except Exception as error:
-        log.exception("run %s: the page of the report was not written", data["id"])
-        reason = f"{type(error).__name__}: {error}"
-        data["notes"].append(visible(f"the page of the report was not written: {reason}"))
-    try:
-        data["log"] = str(cache.save_report(opts, data))
-    except Exception as error:
-        log.exception("run %s: the report was not written", data["id"])
-        data["log"] = None
-        reason = f"the report was not written: {type(error).__name__}: {error}"
-        data["notes"].append(visible(f"{reason}; this output is its only copy"))
-    return data
-
-
-def save_page(opts: Mapping[str, Any], name: str, data: Mapping[str, Any]) -> Path:
-    """Save the page of a run; return its path."""
-    # The report has keys and values of foreign systems, so the page gets what a file would hold.
-    plain = json.loads(json.dumps(data, default=str))
-    return cache.save_page(opts, name, render_page(plain))
 
 
 def report(

@@ -16,6 +16,7 @@ from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.clients.salt.pillar import PILLAR_KEY
 from metalk8s_expand.cluster import certificates, roster
 from metalk8s_expand.cluster.context import cluster_configuration, no_declaration, valid_declaration
+from metalk8s_expand.cluster.overview import read_overview
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.health import certificates_of, deployed_nodes, nodes_by_name
@@ -24,14 +25,12 @@ from metalk8s_expand.domain.configuration import VERSION
 from metalk8s_expand.domain.declaration.settings import Settings, contradictions, fill, stated
 from metalk8s_expand.domain.node import health, roles
 from metalk8s_expand.domain.node.spec import Node, labels_of
-from metalk8s_expand.domain.reports.document import Block
-from metalk8s_expand.domain.reports.error import render_error
-from metalk8s_expand.domain.reports.status import render_status
 from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.reports.status import render_status
+from metalk8s_expand.reports.text import Block, render_error
 from metalk8s_expand.runs import journal, queue
 from metalk8s_expand.runs.lock import render_stop
 from metalk8s_expand.runs.lock import stop as request_stop
-from metalk8s_expand.runs.overview import read_overview
 
 # The number of past runs that are shown with their outcome.
 HISTORY = 10

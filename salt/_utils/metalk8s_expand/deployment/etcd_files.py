@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.deployment.secret_files import replace_file
-from metalk8s_expand.domain.etcd.quorum import PEER_PORT
 from metalk8s_expand.domain.parsing.addresses import is_ipv6
+from metalk8s_expand.domain.quorum import PEER_PORT
 from metalk8s_expand.remote import reset_host
 
 # The bytes at the beginning of a write-ahead log that have its metadata.

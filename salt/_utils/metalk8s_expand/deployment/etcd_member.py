@@ -13,12 +13,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from metalk8s_expand.clients.clock import Clock, Pending, Wait, retry_until, wait_until
 from metalk8s_expand.clients.etcd.api import PKI, Etcd
-from metalk8s_expand.clients.host.clock import Clock, Pending, Wait, retry_until, wait_until
 from metalk8s_expand.deployment.etcd_files import METRICS, LearnerStart, LocalServer, MemberFiles
-from metalk8s_expand.domain.etcd import quorum
-from metalk8s_expand.domain.etcd.quorum import Member
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.parsing import addresses
+from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.errors import (
     ConflictError,
     DeadlineError,

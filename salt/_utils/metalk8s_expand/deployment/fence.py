@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock, Pending, Wait, poll_until
+from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.deployment.secret_files import replace_file
 from metalk8s_expand.domain.runs.lease_rules import NAME, NAMESPACE, LockLostError
 from metalk8s_expand.errors import ConflictError, DeployError, SettingsError

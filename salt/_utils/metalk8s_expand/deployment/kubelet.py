@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 from urllib.parse import quote
 
-from metalk8s_expand.clients.host.clock import Clock, Wait, wait_until
+from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.domain.node import health
 from metalk8s_expand.domain.parsing.addresses import host_port
 from metalk8s_expand.errors import DeployError, UnreachableError, foreign

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.salt import pillar as master
 from metalk8s_expand.clients.salt.file_server import FileServer
 from metalk8s_expand.clients.salt.minions import Keys, Minions

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from metalk8s_expand.clients.host import certificates
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients import certificates
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes import leases
 from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube
 from metalk8s_expand.clients.salt import cache
@@ -28,7 +28,7 @@ from metalk8s_expand.clients.salt import pillar as salt_pillar
 from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.cluster.context import ClusterContext, valid_declaration
 from metalk8s_expand.deployment import secret_files
-from metalk8s_expand.domain.certificates import signing_policies
+from metalk8s_expand.domain import signing_policies
 from metalk8s_expand.domain.node import health, roles, ssh_annotations
 from metalk8s_expand.domain.node.spec import Node, labels_of, name_of
 from metalk8s_expand.domain.parsing import addresses, scalars

@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.host import certificates
-from metalk8s_expand.clients.host.certificates import Certificate
+from metalk8s_expand.clients import certificates
+from metalk8s_expand.clients.certificates import Certificate
 from metalk8s_expand.deployment.secret_files import replace_file
-from metalk8s_expand.domain.certificates import signing_policies
+from metalk8s_expand.domain import signing_policies
 from metalk8s_expand.errors import DeployError, UnreachableError, foreign
 
 SIGN = "metalk8s_expand_ca.sign"

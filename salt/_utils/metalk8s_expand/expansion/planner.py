@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.leases import silent_kubelets
 from metalk8s_expand.clients.kubernetes.objects import JsonObject
 from metalk8s_expand.clients.salt import master_room
@@ -15,14 +15,13 @@ from metalk8s_expand.clients.salt.orchestrations import Orchestrations
 from metalk8s_expand.cluster import health as verify
 from metalk8s_expand.cluster import node_registration, roster
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.domain import plan, quorum
 from metalk8s_expand.domain.declaration import settings
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.etcd import quorum
-from metalk8s_expand.domain.etcd.quorum import Member
-from metalk8s_expand.domain.expansion import plan
-from metalk8s_expand.domain.expansion.plan import HostState, LastDeployment, Plan
 from metalk8s_expand.domain.node import health, manifest, roles
 from metalk8s_expand.domain.node.spec import Node, name_of
+from metalk8s_expand.domain.plan import HostState, LastDeployment, Plan
+from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.salt import orchestration_result, saltenv
 from metalk8s_expand.domain.steps import DEPLOY, Condition
 from metalk8s_expand.errors import UnreachableError, command_line

@@ -19,10 +19,10 @@ from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster import node_registration
-from metalk8s_expand.domain.etcd import quorum
-from metalk8s_expand.domain.expansion.plan import NodePlan, Plan
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.node import health, manifest
 from metalk8s_expand.domain.node.spec import Node
+from metalk8s_expand.domain.plan import NodePlan, Plan
 from metalk8s_expand.domain.runs.lease_rules import LockLostError
 from metalk8s_expand.domain.steps import HEALTH, PREPARE
 from metalk8s_expand.errors import (

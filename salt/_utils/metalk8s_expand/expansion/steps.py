@@ -12,16 +12,15 @@ import re
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
 
-from metalk8s_expand.clients.host.clock import Wait, poll_problems
+from metalk8s_expand.clients.clock import Wait, poll_problems
 from metalk8s_expand.clients.kubernetes.leases import HeartbeatWatch, watch_heartbeats
 from metalk8s_expand.clients.salt.orchestrations import Orchestrations
 from metalk8s_expand.cluster import apiserver_proxies, minion_key, node_registration, roster
 from metalk8s_expand.cluster import health as node_health
+from metalk8s_expand.domain.checks.findings import PreflightResult
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.expansion.plan import Plan
 from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.domain.preflight.findings import PreflightResult
-from metalk8s_expand.domain.reports.run import NodeReport, StepResult
+from metalk8s_expand.domain.plan import Plan
 from metalk8s_expand.domain.runs import events
 from metalk8s_expand.domain.salt import orchestration_result
 from metalk8s_expand.domain.salt.saltenv import ORCHESTRATION, PREPARATION, of_version
@@ -35,6 +34,7 @@ from metalk8s_expand.errors import (
     QuorumError,
 )
 from metalk8s_expand.preflight import cluster as cluster_preflight
+from metalk8s_expand.reports.run import NodeReport, StepResult
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import Advance, Operation, RunContext
 

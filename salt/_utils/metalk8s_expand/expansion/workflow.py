@@ -7,17 +7,15 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Wait, wait_until
+from metalk8s_expand.clients.clock import Wait, wait_until
 from metalk8s_expand.clients.salt import orchestrations
 from metalk8s_expand.cluster import apiserver_proxies, etcd_snapshot, health, running_operations
+from metalk8s_expand.domain.checks import findings
+from metalk8s_expand.domain.checks.findings import PreflightResult
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.expansion.plan import NodePlan, Plan
 from metalk8s_expand.domain.node.health import silent_longer
 from metalk8s_expand.domain.node.spec import name_of
-from metalk8s_expand.domain.preflight import findings
-from metalk8s_expand.domain.preflight.findings import PreflightResult
-from metalk8s_expand.domain.reports.plan import unknown_lines
-from metalk8s_expand.domain.reports.run import StepResult
+from metalk8s_expand.domain.plan import NodePlan, Plan
 from metalk8s_expand.domain.runs import events
 from metalk8s_expand.domain.steps import CHECK_SSH, DEPLOY, PREPARE, VERIFY
 from metalk8s_expand.errors import (
@@ -32,8 +30,10 @@ from metalk8s_expand.expansion import planner, smoke_test
 from metalk8s_expand.expansion.scheduler import skip_if_stopped
 from metalk8s_expand.expansion.steps import VERIFY_TIMEOUT_S, Expansion
 from metalk8s_expand.preflight import hosts as host_preflight
+from metalk8s_expand.reports.plan import unknown_lines
+from metalk8s_expand.reports.run import StepResult
 from metalk8s_expand.runs.context import RunContext, failure_of
-from metalk8s_expand.runs.overview import read_state
+from metalk8s_expand.runs.report import read_state
 
 log = logging.getLogger(__name__)
 

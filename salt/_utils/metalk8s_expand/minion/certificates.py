@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.host import certificates
-from metalk8s_expand.clients.host.certificates import Certificate
-from metalk8s_expand.clients.host.clock import Clock, Wait, wait_until
-from metalk8s_expand.domain.certificates import signing_policies
-from metalk8s_expand.domain.certificates.expiry import KUBECONFIG, MASTER, stale_problems
+from metalk8s_expand.clients import certificates
+from metalk8s_expand.clients.certificates import Certificate
+from metalk8s_expand.clients.clock import Clock, Wait, wait_until
+from metalk8s_expand.domain import signing_policies
+from metalk8s_expand.domain.expiry import KUBECONFIG, MASTER, stale_problems
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.remote import host_facts
 

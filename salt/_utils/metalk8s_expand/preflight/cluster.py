@@ -24,14 +24,14 @@ from metalk8s_expand.clients.salt.minions import silent_minions, unreached_minio
 from metalk8s_expand.cluster import health as verify
 from metalk8s_expand.cluster import running_operations
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.declaration.settings import PILLAR, Settings
-from metalk8s_expand.domain.etcd import quorum
-from metalk8s_expand.domain.etcd.quorum import Member
-from metalk8s_expand.domain.expansion.plan import Plan
 from metalk8s_expand.domain.node import health, roles
 from metalk8s_expand.domain.node.manifest import VERSION_LABEL
 from metalk8s_expand.domain.node.spec import Node, first_names, labels_of, name_of
 from metalk8s_expand.domain.parsing.addresses import IPV6, family, is_ipv6
+from metalk8s_expand.domain.plan import Plan
+from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.salt.saltenv import ORCHESTRATION, of_version
 from metalk8s_expand.errors import (
     ConflictError,

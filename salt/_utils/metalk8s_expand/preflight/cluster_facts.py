@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlsplit
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.objects import JsonObject
 from metalk8s_expand.clients.salt import minions
 from metalk8s_expand.clients.salt import pillar as master
@@ -25,14 +25,14 @@ from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.cluster.context import ClusterContext, cluster_configuration
 from metalk8s_expand.domain import configuration
+from metalk8s_expand.domain.checks.context import ClusterFacts, Endpoint, ExistingNode
+from metalk8s_expand.domain.checks.network import ETCD_PORTS
 from metalk8s_expand.domain.configuration import ClusterConfiguration
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node import health, roles
 from metalk8s_expand.domain.node.manifest import VERSION_LABEL
 from metalk8s_expand.domain.node.spec import labels_of, name_of
 from metalk8s_expand.domain.parsing.addresses import canonical, host_port
-from metalk8s_expand.domain.preflight.checks.context import ClusterFacts, Endpoint, ExistingNode
-from metalk8s_expand.domain.preflight.checks.network import ETCD_PORTS
 from metalk8s_expand.domain.salt.fingerprint import fingerprint
 from metalk8s_expand.domain.salt.saltenv import LISTS_FILE, SaltenvLists, of_version, parse_lists
 from metalk8s_expand.errors import SettingsError, UnreachableError

@@ -8,22 +8,21 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.clients.ssh import command as ssh
 from metalk8s_expand.clients.ssh.command import CommandResult, Target, run_script
 from metalk8s_expand.clients.ssh.diagnosis import error
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.domain.checks import findings
+from metalk8s_expand.domain.checks.context import ClusterFacts
+from metalk8s_expand.domain.checks.findings import PreflightResult
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node.name_ranges import listed
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.parsing.reader import misfit
-from metalk8s_expand.domain.preflight import findings
-from metalk8s_expand.domain.preflight.checks.context import ClusterFacts
-from metalk8s_expand.domain.preflight.findings import PreflightResult
-from metalk8s_expand.domain.preflight.ssh_failures import SSHFailure
-from metalk8s_expand.domain.reports.similar_texts import ONE_BY_ONE
+from metalk8s_expand.domain.ssh_failures import SSHFailure
 from metalk8s_expand.domain.steps import HOST_CHECKS
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.preflight import ssh as check_ssh
@@ -34,6 +33,7 @@ from metalk8s_expand.preflight.cluster_facts import (
     probe_peer_ports,
 )
 from metalk8s_expand.remote import host_facts
+from metalk8s_expand.reports.text import ONE_BY_ONE
 
 Facts = dict[str, Any]
 # The facts of a host and the time of its answer.

@@ -11,7 +11,7 @@ from typing import Any
 from metalk8s_expand.clients.ssh import command, thin
 from metalk8s_expand.clients.ssh.command import CommandResult, Target
 from metalk8s_expand.clients.ssh.diagnosis import error
-from metalk8s_expand.domain.preflight.ssh_failures import SSHFailure
+from metalk8s_expand.domain.ssh_failures import SSHFailure
 from metalk8s_expand.errors import ExpandError
 
 # salt-ssh looks for Python under these names, as far as they are Python 3.

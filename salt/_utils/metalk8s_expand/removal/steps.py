@@ -10,8 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from metalk8s_expand.clients.etcd.api import Etcd
-from metalk8s_expand.clients.host.clock import (
+from metalk8s_expand.clients.clock import (
     Pending,
     Wait,
     current_problems,
@@ -19,16 +18,17 @@ from metalk8s_expand.clients.host.clock import (
     retry_until,
     wait_until,
 )
+from metalk8s_expand.clients.etcd.api import Etcd
 from metalk8s_expand.clients.kubernetes import evictions
 from metalk8s_expand.clients.kubernetes.evictions import Eviction
 from metalk8s_expand.clients.kubernetes.objects import JsonObject
 from metalk8s_expand.clients.salt import minions
 from metalk8s_expand.cluster import node_registration
-from metalk8s_expand.domain.etcd import quorum
-from metalk8s_expand.domain.etcd.quorum import Member
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.node import drain_rules, health, manifest, roles
 from metalk8s_expand.domain.node.inventory import NodeInventory
-from metalk8s_expand.domain.removal.plan import RemovalOptions, RemovalPlan
+from metalk8s_expand.domain.quorum import Member
+from metalk8s_expand.domain.removal_plan import RemovalOptions, RemovalPlan
 from metalk8s_expand.domain.steps import DRAIN
 from metalk8s_expand.errors import (
     ConflictError,

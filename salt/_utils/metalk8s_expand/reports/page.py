@@ -17,17 +17,23 @@ from typing import Any
 import jinja2
 from markupsafe import Markup
 
-from metalk8s_expand.domain.etcd import quorum
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.node import roles
 from metalk8s_expand.domain.node.name_ranges import listed
-from metalk8s_expand.domain.reports import similar_texts, timeline
-from metalk8s_expand.domain.reports.document import counted
-from metalk8s_expand.domain.reports.error import message_of, problem_texts
-from metalk8s_expand.domain.reports.run import by_failure
-from metalk8s_expand.domain.reports.timeline import Span
-from metalk8s_expand.domain.runs.live_view import duration
 from metalk8s_expand.errors import StoppedError, visible
+from metalk8s_expand.reports import timeline
+from metalk8s_expand.reports.live_view import duration
 from metalk8s_expand.reports.page_template import TEMPLATE
+from metalk8s_expand.reports.run import by_failure
+from metalk8s_expand.reports.text import (
+    by_cause,
+    counted,
+    message_of,
+    named,
+    problem_texts,
+    sentences,
+)
+from metalk8s_expand.reports.timeline import Span
 
 Object = Mapping[str, Any]
 
@@ -90,7 +96,7 @@ def _template() -> jinja2.Template:
     environment.globals.update(
         counted=counted, duration=duration, tick=_tick, signs=SIGNS, tones=TONES, size=_size,
         survival=_survival, listed=listed, message_of=message_of,
-        names=functools.partial(similar_texts.named, longest=400),
+        names=functools.partial(named, longest=400),
     )  # fmt: skip
     return environment.from_string(TEMPLATE)
 
@@ -176,7 +182,7 @@ def _failures(report: Object) -> list[tuple[list[Object], str, list[str]]]:
         failed = [step["name"] for step in nodes[0].get("steps") or () if not step["ok"]]
         problems = problem_texts(nodes[0]["error"].get("problems") or ())
         step = failed[-1] if failed else ""
-        failures.append((nodes, step, similar_texts.sentences(problems)))
+        failures.append((nodes, step, sentences(problems)))
     return sorted(failures, key=lambda failure: len(failure[0]), reverse=True)
 
 
@@ -185,7 +191,7 @@ def _skipped(report: Object) -> list[list[Object]]:
     nodes = [
         node for node in report.get("nodes") or () if node.get("skipped") and not node.get("error")
     ]
-    causes = similar_texts.by_cause(nodes, lambda node: (str(node["name"]), str(node["skipped"])))
+    causes = by_cause(nodes, lambda node: (str(node["name"]), str(node["skipped"])))
     return [similar for _, similar in causes]
 
 
@@ -198,7 +204,7 @@ def _notes(report: Object) -> list[str]:
         for note in map(str, report.get("notes") or ())
         if note not in shown and note.partition(" was skipped: ")[0] not in skipped
     ]
-    return similar_texts.sentences(notes, _results(report))
+    return sentences(notes, _results(report))
 
 
 def _cluster(report: Object, results: Mapping[str, str]) -> dict[str, Any]:

@@ -11,12 +11,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from metalk8s_expand.clients.host.clock import Clock, TickingClock
-from metalk8s_expand.clients.host.signals import SignalFlag
+from metalk8s_expand.clients.clock import Clock, TickingClock
+from metalk8s_expand.clients.signals import SignalFlag
 from metalk8s_expand.cluster import etcd_snapshot, metalk8s_proxies
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.reports.run import NodeReport, Report, StepResult
 from metalk8s_expand.domain.runs import events
 from metalk8s_expand.errors import (
     INTERNAL_HINT,
@@ -26,6 +25,7 @@ from metalk8s_expand.errors import (
     command_line,
     visible,
 )
+from metalk8s_expand.reports.run import NodeReport, Report, StepResult
 from metalk8s_expand.runs.journal import JournalWriter
 from metalk8s_expand.runs.lock import Lock
 from metalk8s_expand.runs.progress import Progress

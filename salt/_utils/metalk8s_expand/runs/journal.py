@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import (
+from metalk8s_expand.clients.clock import (
     Clock,
     Pending,
     Result,
@@ -28,12 +28,12 @@ from metalk8s_expand.clients.host.clock import (
 )
 from metalk8s_expand.clients.kubernetes.leases import HolderWatch, Leases, is_alive
 from metalk8s_expand.clients.kubernetes.objects import Kube, store_config_map
-from metalk8s_expand.domain.reports.document import counted
 from metalk8s_expand.domain.runs import journal_record as rules
 from metalk8s_expand.domain.runs import lease_rules
 from metalk8s_expand.domain.runs.journal_record import KEY, NAME, NAMESPACE, JournalRecord
 from metalk8s_expand.domain.runs.lease_rules import Lease, LockLostError
 from metalk8s_expand.errors import ConflictError, DeadlineError, ExpandError, UnreachableError
+from metalk8s_expand.reports.text import counted
 
 log = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock, Pending, Wait, poll_until, wait_until
+from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until, wait_until
 from metalk8s_expand.clients.kubernetes.leases import (
     HolderWatch,
     Leases,

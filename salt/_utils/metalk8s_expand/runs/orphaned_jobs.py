@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Pending, Wait, poll_until
+from metalk8s_expand.clients.clock import Pending, Wait, poll_until
 from metalk8s_expand.clients.salt import running_jobs
 from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.cluster import running_operations

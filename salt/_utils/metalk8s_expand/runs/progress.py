@@ -18,13 +18,15 @@ from contextlib import suppress
 from typing import Any
 
 from metalk8s_expand.clients import terminal
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.leases import run_id
 from metalk8s_expand.clients.terminal import TerminalBlock, can_rewrite, has_color
 from metalk8s_expand.domain.runs import events
 from metalk8s_expand.domain.runs.events import Event
 from metalk8s_expand.domain.runs.journal_record import JournalRecord
-from metalk8s_expand.domain.runs.live_view import (
+from metalk8s_expand.domain.steps import EXPANSION, REMOVAL
+from metalk8s_expand.errors import visible
+from metalk8s_expand.reports.live_view import (
     SMALLEST_HEIGHT,
     SMALLEST_WIDTH,
     ActiveNode,
@@ -32,8 +34,6 @@ from metalk8s_expand.domain.runs.live_view import (
     LiveView,
     render_live_view,
 )
-from metalk8s_expand.domain.steps import EXPANSION, REMOVAL
-from metalk8s_expand.errors import visible
 
 # Seconds between two pictures: an operator reads no faster, and a run has other work.
 PACE_S = 0.2

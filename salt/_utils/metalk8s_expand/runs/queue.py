@@ -16,20 +16,19 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-from metalk8s_expand.clients.host.clock import Clock, retry_on_conflict
+from metalk8s_expand.clients.clock import Clock, retry_on_conflict
 from metalk8s_expand.clients.kubernetes.leases import Leases, is_alive
 from metalk8s_expand.clients.kubernetes.objects import Kube, store_config_map
 from metalk8s_expand.clients.salt.file_server import FileServer
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.expansion.plan import Plan, SelectPlan
 from metalk8s_expand.domain.node.spec import first_names
-from metalk8s_expand.domain.reports import similar_texts
-from metalk8s_expand.domain.reports.document import Block, text_block
-from metalk8s_expand.domain.reports.run import render_report
+from metalk8s_expand.domain.plan import Plan, SelectPlan
 from metalk8s_expand.domain.runs import lease_rules as leases
 from metalk8s_expand.domain.runs import queue_rules as rules
 from metalk8s_expand.domain.runs.queue_rules import NAME, NAMESPACE, Request
 from metalk8s_expand.errors import ExpandError, LockedError, UnreachableError, manual
+from metalk8s_expand.reports.run import render_report
+from metalk8s_expand.reports.text import Block, block, text_block
 
 Requests = Mapping[str, Request]
 
@@ -295,5 +294,5 @@ def render_requests(result: Mapping[str, Any]) -> list[Block]:
         blocks.append(text_block(f"Another run is active, the requests stay: {result['locked']}"))
     if result["queue"]:
         names = [row["node"] for row in result["queue"]]
-        blocks.append(similar_texts.block(rules.text(result["queue"]), "requests", names))
+        blocks.append(block(rules.text(result["queue"]), "requests", names))
     return blocks or [text_block("No request is pending.")]

@@ -12,10 +12,10 @@ from pathlib import Path
 import certifi
 import pytest
 
+from metalk8s_expand.clients import certificates
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.etcd import snapshots
 from metalk8s_expand.clients.etcd.api import Credentials, Etcd
-from metalk8s_expand.clients.host import certificates
-from metalk8s_expand.clients.host.clock import Clock
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.clients.kubernetes.readiness import api_server_problems
 from metalk8s_expand.clients.ssh.command import run

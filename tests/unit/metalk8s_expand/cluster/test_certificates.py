@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from metalk8s_expand.cluster import certificates
-from metalk8s_expand.domain.certificates import expiry
+from metalk8s_expand.domain import expiry
 from tests.fakes.minions import FakeMinions
 
 ANSWER = {

@@ -14,10 +14,10 @@ import pytest
 
 from metalk8s_expand.clients.etcd.api import Etcd
 from metalk8s_expand.cluster import etcd_snapshot
+from metalk8s_expand.domain import plan
 from metalk8s_expand.domain.declaration.settings import Settings, parse
-from metalk8s_expand.domain.etcd.quorum import Member
-from metalk8s_expand.domain.etcd.snapshot_policy import SnapshotSettings
-from metalk8s_expand.domain.expansion import plan
+from metalk8s_expand.domain.quorum import Member
+from metalk8s_expand.domain.snapshot_policy import SnapshotSettings
 from metalk8s_expand.errors import QuorumError, UnreachableError
 from tests.fakes.clock import FakeClock
 

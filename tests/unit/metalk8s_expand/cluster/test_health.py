@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.cluster import health
-from metalk8s_expand.domain.etcd.quorum import Alarm, Member
 from metalk8s_expand.domain.node import manifest, roles
 from metalk8s_expand.domain.node.spec import Node, Ssh
+from metalk8s_expand.domain.quorum import Alarm, Member
 from metalk8s_expand.errors import DeployError, QuorumError
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import FakeEtcd, dead_etcd, voter

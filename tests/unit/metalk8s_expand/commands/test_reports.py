@@ -15,6 +15,7 @@ from metalk8s_expand.commands import reports
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.reports.page import render_page
+from metalk8s_expand.runs.report import save_report
 from tests.fakes import run_reports
 
 
@@ -28,7 +29,7 @@ def context(tmp_path: Path, **opts: Any) -> CommandContext:
 def save(ctx: CommandContext, report: dict[str, Any]) -> dict[str, Any]:
     """Save a report as the active run does."""
     run: Any = SimpleNamespace(cluster=SimpleNamespace(opts=ctx.opts), exit_code={})
-    saved = reports.save_report(run, report)
+    saved = save_report(run, report)
     assert run.exit_code == {"retcode": report["retcode"]}
     return saved
 

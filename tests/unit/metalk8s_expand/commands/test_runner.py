@@ -24,7 +24,7 @@ import salt.config
 import salt.pillar
 import yaml
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes import readiness
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.clients.kubernetes.leases import claim, stamp
@@ -34,14 +34,12 @@ from metalk8s_expand.cluster import minion_key
 from metalk8s_expand.cluster.context import VERSION_ANNOTATION, ClusterContext
 from metalk8s_expand.commands import expand as expand_command
 from metalk8s_expand.commands.reports import DEPLOYMENT
+from metalk8s_expand.domain.checks.findings import PreflightResult
 from metalk8s_expand.domain.declaration import settings
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.etcd.quorum import Alarm
 from metalk8s_expand.domain.node import manifest, ssh_annotations
 from metalk8s_expand.domain.node.inventory import HostInventory, NodeInventory
-from metalk8s_expand.domain.preflight.findings import PreflightResult
-from metalk8s_expand.domain.reports.document import text_of
-from metalk8s_expand.domain.reports.run import NodeReport, render_history
+from metalk8s_expand.domain.quorum import Alarm
 from metalk8s_expand.domain.runs.journal_record import JournalRecord
 from metalk8s_expand.domain.runs.lease_rules import STOP
 from metalk8s_expand.domain.runs.queue_rules import ATTEMPTS, BEGUN, PAUSE_S
@@ -58,6 +56,8 @@ from metalk8s_expand.errors import (
 from metalk8s_expand.expansion import planner, workflow
 from metalk8s_expand.preflight.cluster import minion_notes
 from metalk8s_expand.removal import discovery
+from metalk8s_expand.reports.run import NodeReport, render_history
+from metalk8s_expand.reports.text import text_of
 from metalk8s_expand.runs import queue
 from metalk8s_expand.runs.context import Operation
 from metalk8s_expand.runs.journal import JournalWriter

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.deployment import etcd_member, fence
 from metalk8s_expand.deployment.etcd_files import MemberFiles, MemberStart
-from metalk8s_expand.domain.etcd.quorum import Member
+from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.runs.lease_rules import LockLostError
 from metalk8s_expand.errors import DeployError, QuorumError
 from tests.fakes.etcd_members import ADDRESS, HEALTH_INTERVAL_S, NAME, URL, FakeEtcd, voter

@@ -13,15 +13,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
-from metalk8s_expand.clients.host import certificates
+from metalk8s_expand.clients import certificates
 from metalk8s_expand.deployment import signed_certificates
 from metalk8s_expand.deployment.signed_certificates import (
     DAY_S,
     reason_to_sign,
 )
-from metalk8s_expand.domain.certificates import signing_policies
-from metalk8s_expand.domain.certificates.signing_policies import Subject, contents
+from metalk8s_expand.domain import signing_policies
 from metalk8s_expand.domain.node import roles
+from metalk8s_expand.domain.signing_policies import Subject, contents
 from metalk8s_expand.errors import DeployError, UnreachableError
 from tests.fakes.certificate_authority import CertificateAuthority
 

@@ -15,10 +15,10 @@ from metalk8s_expand.clients.kubernetes.leases import watch_heartbeats
 from metalk8s_expand.clients.kubernetes.objects import NODES
 from metalk8s_expand.cluster import health
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.etcd.quorum import Member
-from metalk8s_expand.domain.expansion.plan import build_plan
 from metalk8s_expand.domain.node import manifest, roles
 from metalk8s_expand.domain.node.spec import Node, Ssh
+from metalk8s_expand.domain.plan import build_plan
+from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.salt.saltenv import PREPARATION
 from metalk8s_expand.domain.steps import Condition
 from metalk8s_expand.errors import (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.domain.preflight.findings import (
+from metalk8s_expand.domain.checks.findings import (
     ERROR,
     UNKNOWN,
     WARNING,

@@ -14,9 +14,9 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.host.clock import Clock
-from metalk8s_expand.domain.certificates import signing_policies
-from metalk8s_expand.domain.certificates.expiry import DAY, Limits, problems
+from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.domain import signing_policies
+from metalk8s_expand.domain.expiry import DAY, Limits, problems
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.minion import certificates
 from tests.fakes.clock import FakeClock

@@ -16,8 +16,8 @@ from metalk8s_expand.clients.salt.running_jobs import Runner
 from metalk8s_expand.cluster import health
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.etcd.quorum import Member
 from metalk8s_expand.domain.node.spec import Node
+from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.errors import (
     ConflictError,
     ExpandError,

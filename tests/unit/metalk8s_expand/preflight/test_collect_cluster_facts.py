@@ -12,9 +12,9 @@ import salt.cache
 import salt.config
 
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.domain.checks.context import Endpoint, ExistingNode
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.domain.preflight.checks.context import Endpoint, ExistingNode
 from metalk8s_expand.domain.salt.fingerprint import fingerprint
 from metalk8s_expand.preflight import cluster_facts
 from tests.fakes.kube import FakeKube

@@ -19,22 +19,22 @@ import mock
 import pytest
 import salt.config
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.ssh.command import Target
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.domain.checks import findings
+from metalk8s_expand.domain.checks.context import ClusterFacts, Endpoint, ExistingNode
+from metalk8s_expand.domain.checks.network import ETCD_PORTS
+from metalk8s_expand.domain.checks.thresholds import Thresholds
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node import roles
 from metalk8s_expand.domain.node.spec import Node, Ssh
-from metalk8s_expand.domain.preflight import findings
-from metalk8s_expand.domain.preflight.checks.context import ClusterFacts, Endpoint, ExistingNode
-from metalk8s_expand.domain.preflight.checks.network import ETCD_PORTS
-from metalk8s_expand.domain.preflight.thresholds import Thresholds
 from metalk8s_expand.errors import PreflightError, UnreachableError
 from metalk8s_expand.preflight import hosts as reach
 from metalk8s_expand.preflight.hosts import PreflightResult
 from metalk8s_expand.remote import host_facts
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
-from tests.unit.metalk8s_expand.domain.preflight.checks import hosts
+from tests.unit.metalk8s_expand.domain.checks import hosts
 
 # The probe runs on this machine, so its deficiencies are not the subject here.
 NO_CHECKS = Settings(ssh_timeout=20, skip=findings.NAMES)

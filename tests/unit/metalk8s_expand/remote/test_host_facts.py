@@ -21,13 +21,13 @@ import pytest
 from hypothesis import strategies as st
 
 from metalk8s_expand.clients.ssh.command import OPTIONS
+from metalk8s_expand.domain.checks import findings
+from metalk8s_expand.domain.checks.context import ClusterFacts, Endpoint
+from metalk8s_expand.domain.checks.findings import CheckContext
+from metalk8s_expand.domain.checks.thresholds import Thresholds
 from metalk8s_expand.domain.node import roles
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.parsing.reader import misfit
-from metalk8s_expand.domain.preflight import findings
-from metalk8s_expand.domain.preflight.checks.context import ClusterFacts, Endpoint
-from metalk8s_expand.domain.preflight.findings import CheckContext
-from metalk8s_expand.domain.preflight.thresholds import Thresholds
 from metalk8s_expand.remote import host_facts
 from tests.unit.metalk8s_expand.conftest import free_port
 

@@ -25,9 +25,7 @@ from metalk8s_expand.domain.declaration import settings
 from metalk8s_expand.domain.node import manifest, roles
 from metalk8s_expand.domain.node.drain_rules import Allowed
 from metalk8s_expand.domain.node.ownership_record import serialize
-from metalk8s_expand.domain.removal.plan import RemovalOptions
-from metalk8s_expand.domain.reports import plan
-from metalk8s_expand.domain.reports.document import text_of
+from metalk8s_expand.domain.removal_plan import RemovalOptions
 from metalk8s_expand.domain.salt import saltenv
 from metalk8s_expand.domain.steps import REMOVAL
 from metalk8s_expand.errors import (
@@ -39,6 +37,8 @@ from metalk8s_expand.errors import (
     UnreachableError,
 )
 from metalk8s_expand.removal import discovery, host_reset, steps
+from metalk8s_expand.reports import plan
+from metalk8s_expand.reports.text import text_of
 from metalk8s_expand.runs import context as run_context
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.progress import Progress

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from metalk8s_expand.domain.reports.run import Report
 from metalk8s_expand.reports.page import render_page
+from metalk8s_expand.reports.run import Report
 from tests.fakes import run_reports
 
 VOID = {"meta", "br", "hr"}

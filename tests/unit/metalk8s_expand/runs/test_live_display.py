@@ -10,7 +10,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.host.clock import Clock, TickingClock
+from metalk8s_expand.clients.clock import Clock, TickingClock
 from metalk8s_expand.domain.runs import events
 from metalk8s_expand.domain.runs.journal_record import JournalRecord
 from metalk8s_expand.runs import progress

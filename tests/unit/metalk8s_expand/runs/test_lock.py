@@ -10,7 +10,7 @@ from collections.abc import Callable
 import mock
 import pytest
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.leases import claim
 from metalk8s_expand.errors import ConflictError, LockedError, UnreachableError
 from metalk8s_expand.runs import lock

@@ -10,7 +10,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.salt.running_jobs import Runner
 from metalk8s_expand.domain.runs.journal_record import JournalRecord
 from metalk8s_expand.errors import LockedError, StoppedError

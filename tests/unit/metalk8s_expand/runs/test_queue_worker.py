@@ -10,9 +10,8 @@ import pytest
 
 from metalk8s_expand.clients.kubernetes.leases import stamp
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.expansion.plan import NodePlan, Plan, SelectPlan
 from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.domain.reports.document import text_of
+from metalk8s_expand.domain.plan import NodePlan, Plan, SelectPlan
 from metalk8s_expand.domain.runs.queue_rules import ATTEMPTS, BEGUN
 from metalk8s_expand.domain.steps import EXPANSION, PlannedStep
 from metalk8s_expand.errors import (
@@ -22,6 +21,7 @@ from metalk8s_expand.errors import (
     SettingsError,
     UnreachableError,
 )
+from metalk8s_expand.reports.text import text_of
 from metalk8s_expand.runs import queue
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import FakeKube, down

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.runs.overview import read_state
+from metalk8s_expand.runs.report import read_state
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import dead_etcd
 from tests.fakes.kube import DOWN, FakeKube

@@ -8,7 +8,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.domain.runs.queue_rules import NAME, NAMESPACE
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.runs import queue

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.clients.host.clock import Clock
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.errors import DeadlineError
 from metalk8s_expand.runs import journal
 from metalk8s_expand.runs.lock import acquire, render_stop, stop

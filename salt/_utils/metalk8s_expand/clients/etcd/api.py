@@ -17,8 +17,8 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from metalk8s_expand.domain.etcd.quorum import CLIENT_PORT, Alarm, Member
 from metalk8s_expand.domain.parsing.addresses import canonical_url
+from metalk8s_expand.domain.quorum import CLIENT_PORT, Alarm, Member
 from metalk8s_expand.errors import ConflictError, ExpandError, UnreachableError, foreign
 
 PKI = "/etc/kubernetes/pki/etcd"

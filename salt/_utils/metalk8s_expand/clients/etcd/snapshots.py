@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import BinaryIO, TypeVar
 from urllib.parse import urlsplit
 
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.etcd.api import Etcd
-from metalk8s_expand.clients.host.clock import Clock
-from metalk8s_expand.domain.etcd import snapshot_policy
-from metalk8s_expand.domain.etcd.quorum import CLIENT_PORT
+from metalk8s_expand.domain import snapshot_policy
 from metalk8s_expand.domain.parsing.addresses import is_ipv6
+from metalk8s_expand.domain.quorum import CLIENT_PORT
 from metalk8s_expand.errors import ConflictError, PreflightError, UnreachableError
 
 HASH_BYTES = 32

@@ -16,7 +16,7 @@ from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock, Wait, wait_until
+from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.kubernetes.api import JsonObject, KubeApi
 from metalk8s_expand.clients.kubernetes.objects import Kube, allowed
 from metalk8s_expand.domain.node import health

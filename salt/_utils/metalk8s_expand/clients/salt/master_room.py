@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.domain.reports.document import counted
+from metalk8s_expand.reports.text import counted
 
 # Salt's defaults if the options are not set.
 SALTS_THREADS, SALTS_FILES = 5, 100_000

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.host.clock import Clock, Pending, Wait, poll_until
+from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.errors import DeadlineError, UnreachableError, foreign_tree
 
 # The directories of the keys, in order of precedence.

@@ -15,7 +15,7 @@ from metalk8s_expand.clients.ssh import process
 from metalk8s_expand.clients.ssh.diagnosis import FAILED, DiagnosedFailure, error
 from metalk8s_expand.clients.ssh.process import Allowance, ProcessResult, on_all
 from metalk8s_expand.clients.ssh.target import Target
-from metalk8s_expand.domain.preflight.ssh_failures import SSHFailure
+from metalk8s_expand.domain.ssh_failures import SSHFailure
 from metalk8s_expand.errors import UnreachableError, command_line
 
 __all__ = ["CommandResult", "Target", "on_all", "run"]

@@ -20,7 +20,7 @@ from metalk8s_expand.clients.ssh import host_keys
 from metalk8s_expand.clients.ssh.process import Allowance, run
 from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.domain.parsing.addresses import host_port
-from metalk8s_expand.domain.preflight.ssh_failures import SSHFailure
+from metalk8s_expand.domain.ssh_failures import SSHFailure
 from metalk8s_expand.errors import UnreachableError
 
 FAMILIES = {"inet": socket.AF_INET, "inet6": socket.AF_INET6}

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from metalk8s_expand.clients.ssh.process import Allowance, run
-from metalk8s_expand.domain.preflight.ssh_failures import SSHFailure
+from metalk8s_expand.domain.ssh_failures import SSHFailure
 
 Keys = dict[str, set[str]]
 SCANNED = {"ssh-ed25519": "ed25519", "ssh-rsa": "rsa", "ssh-dss": "dsa"}

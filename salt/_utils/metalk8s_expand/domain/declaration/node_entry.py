@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
+from metalk8s_expand.domain.checks import findings
 from metalk8s_expand.domain.node import roles
 from metalk8s_expand.domain.node.manifest import EXCLUDE_DISRUPTION, PROXY_BEHIND, VERSION_LABEL
 from metalk8s_expand.domain.node.roles import PROFILES, Profile, Taint
 from metalk8s_expand.domain.node.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, Node, Ssh
 from metalk8s_expand.domain.parsing import scalars
 from metalk8s_expand.domain.parsing.reader import Reader, suggestion
-from metalk8s_expand.domain.preflight import findings
 
 # The kubelet or this project sets these labels and would overwrite a declared value.
 RESERVED_LABELS = (

@@ -11,18 +11,17 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from metalk8s_expand.domain import configuration
-from metalk8s_expand.domain.certificates import expiry as certificates
-from metalk8s_expand.domain.certificates.expiry import Limits
+from metalk8s_expand.domain import configuration, snapshot_policy
+from metalk8s_expand.domain import expiry as certificates
+from metalk8s_expand.domain.checks import thresholds
+from metalk8s_expand.domain.checks.thresholds import Thresholds
 from metalk8s_expand.domain.configuration import ClusterConfiguration, Value
 from metalk8s_expand.domain.declaration.node_entry import Terms, read_node, read_skip, read_terms
-from metalk8s_expand.domain.etcd import snapshot_policy
-from metalk8s_expand.domain.etcd.snapshot_policy import SnapshotSettings
+from metalk8s_expand.domain.expiry import Limits
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.parsing import addresses, scalars
 from metalk8s_expand.domain.parsing.reader import Problems, Reader, suggestion
-from metalk8s_expand.domain.preflight import thresholds
-from metalk8s_expand.domain.preflight.thresholds import Thresholds
+from metalk8s_expand.domain.snapshot_policy import SnapshotSettings
 from metalk8s_expand.errors import Problem, SettingsError
 
 PILLAR = "metalk8s_expand"

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from metalk8s_expand.domain.etcd import quorum
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.node import manifest
 from metalk8s_expand.domain.node.roles import ETCD, MASTER
 from metalk8s_expand.domain.node.spec import Node, name_of

@@ -6,11 +6,11 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from metalk8s_expand.domain.etcd import quorum
-from metalk8s_expand.domain.etcd.quorum import Member
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.node import health, roles
 from metalk8s_expand.domain.node.drain_rules import Claim
 from metalk8s_expand.domain.node.spec import Node, labels_of
+from metalk8s_expand.domain.quorum import Member
 
 Object = Mapping[str, Any]
 

@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from metalk8s_expand.clients.etcd.api import Credentials, Etcd
-from metalk8s_expand.domain.etcd.quorum import Alarm
+from metalk8s_expand.domain.quorum import Alarm
 from metalk8s_expand.errors import ConflictError, UnreachableError
 from tests.fakes import https_server
 from tests.fakes.certificates import certificate_builder, distinguished_name, write_pair

@@ -15,9 +15,9 @@ from typing import Any, ClassVar
 import mock
 import pytest
 
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.etcd import snapshots
 from metalk8s_expand.clients.etcd.api import Credentials, Etcd
-from metalk8s_expand.clients.host.clock import Clock
 from metalk8s_expand.errors import UnreachableError
 from tests.fakes import https_server
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.clients import terminal
-from metalk8s_expand.domain.reports.document import Block, Segment, paragraph
+from metalk8s_expand.reports.text import Block, Segment, paragraph
 from tests import extension
 
 DOCUMENT = [Block(paragraph("run 1 ", Segment("FAILED", "bad")))]

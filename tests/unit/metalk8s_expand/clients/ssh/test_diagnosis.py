@@ -12,7 +12,7 @@ from metalk8s_expand.clients.ssh import command
 from metalk8s_expand.clients.ssh.command import Target
 from metalk8s_expand.clients.ssh.diagnosis import DiagnosedFailure, error
 from metalk8s_expand.clients.ssh.process import Allowance
-from metalk8s_expand.domain.preflight.ssh_failures import SSHFailure
+from metalk8s_expand.domain.ssh_failures import SSHFailure
 from metalk8s_expand.errors import UnreachableError
 from tests.unit.metalk8s_expand.conftest import Sshd
 

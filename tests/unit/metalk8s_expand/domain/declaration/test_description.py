@@ -15,10 +15,10 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
+from metalk8s_expand.domain import plan
 from metalk8s_expand.domain.declaration import description, selection, settings
 from metalk8s_expand.domain.declaration.description import Description, describe
 from metalk8s_expand.domain.declaration.node_entry import Terms
-from metalk8s_expand.domain.expansion import plan
 from metalk8s_expand.domain.node import manifest, roles
 from metalk8s_expand.domain.node.manifest import Owned
 from metalk8s_expand.domain.node.roles import PROFILES, Profile, Taint

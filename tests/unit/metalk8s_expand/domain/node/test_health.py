@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.domain.etcd.quorum import Member
 from metalk8s_expand.domain.node import health, manifest
 from metalk8s_expand.domain.node.roles import PROFILES
 from metalk8s_expand.domain.node.spec import Node, Ssh
+from metalk8s_expand.domain.quorum import Member
 
 
 def node(profile: str = "control-plane") -> Node:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.domain.etcd import quorum
+from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.parsing import addresses
 from metalk8s_expand.remote import host_facts
 

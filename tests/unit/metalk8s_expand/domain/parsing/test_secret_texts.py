@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.domain.node.node_logs import (
+from metalk8s_expand.reports.node_logs import (
     KEY_LEFT_OUT,
     LEFT_OUT,
     LONGEST_READ,

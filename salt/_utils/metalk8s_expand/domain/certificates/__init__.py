@@ -1,1 +1,0 @@
-"""Signing policies and the expiry of certificates. No I/O."""

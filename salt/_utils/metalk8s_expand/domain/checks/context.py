@@ -1,0 +1,252 @@
+"""What the preflight checks have in common: their registry, their result, and what they read.
+
+A check reads the facts of its host, the cluster that the host joins, and an index of the identities
+and clocks of all hosts and Nodes.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
+
+from metalk8s_expand.domain.checks.thresholds import Thresholds
+from metalk8s_expand.domain.node.spec import Node
+from metalk8s_expand.domain.salt.fingerprint import fingerprint
+from metalk8s_expand.domain.salt.saltenv import SaltenvLists
+
+MACHINE_ID, PRODUCT_UUID, MAC, ADDRESS = "machine-id", "product-uuid", "mac", "address"
+
+Identity = tuple[str, str]
+Facts = Mapping[str, Any]
+ERROR, WARNING, UNKNOWN = "error", "warning", "unknown"
+
+
+@dataclass(frozen=True)
+class Endpoint:
+    """A TCP port that a new host must reach; ``check`` is the name of the check that tests it."""
+
+    check: str
+    title: str
+    host: str
+    port: int
+
+
+@dataclass(frozen=True)
+class ExistingNode:
+    """An existing Node; unknown fields are empty. ``deployed``: a kubelet reported on it."""
+
+    name: str
+    addresses: tuple[str, ...] = ()
+    machine_id: str = ""
+    product_uuid: str = ""
+    macs: tuple[str, ...] = ()
+    version: str = ""
+    deployed: bool = False
+
+
+@dataclass(frozen=True)
+class ClusterFacts:
+    """Existing Nodes by name, and the endpoints, keys and networks that concern new hosts.
+
+    A Node can have the name of a new host. ``etcd_peers`` holds the addresses of current members by
+    node name. ``keys`` holds the fingerprints of the minion keys that the master knows, by minion
+    ID; ``master_key`` is the fingerprint of the master's own key. ``version`` is the version of the
+    cluster. A network is None if it is unknown. ``control_plane`` and ``workload_plane`` hold the
+    CIDRs of these networks; they are empty if they are unknown. ``pre_flight`` is the path of the
+    master's script that installs a Python on hosts; it is empty if there is none. ``lists`` holds
+    what MetalK8s's saltenv refuses on hosts, by version; a version whose saltenv is not MetalK8s's
+    has no entry. ``accepts_swap`` is true if the cluster's kubelets start on a host with swap.
+    """
+
+    nodes: Mapping[str, ExistingNode] = field(default_factory=dict)
+    endpoints: tuple[Endpoint, ...] = ()
+    etcd_peers: Mapping[str, str] = field(default_factory=dict)
+    keys: Mapping[str, str] = field(default_factory=dict)
+    master_key: str = ""
+    version: str = ""
+    pod_cidr: str | None = None
+    service_cidr: str | None = None
+    pre_flight: str = ""
+    control_plane: tuple[str, ...] = ()
+    workload_plane: tuple[str, ...] = ()
+    lists: Mapping[str, SaltenvLists] = field(default_factory=dict)
+    accepts_swap: bool = False
+
+
+@dataclass(frozen=True)
+class DuplicateIndex:
+    """Names of hosts and Nodes by (kind, value) of an identity, and the median skew of all clocks.
+
+    A skew is the number of seconds by which the host's clock is ahead of the master's.
+    """
+
+    holders: Mapping[Identity, AbstractSet[str]] = field(default_factory=dict)
+    median_skew: float | None = None
+
+    def others(self, kind: str, values: Iterable[str], name: str) -> list[str]:
+        """Return the names of other hosts and Nodes that have one of these values."""
+        names: set[str] = set()
+        for value in values:
+            names.update(self.holders.get((kind, value.lower()), ()))
+        return sorted(names - {name})
+
+    @cached_property
+    def kinds(self) -> frozenset[str]:
+        """The kinds of identities that any host or Node has."""
+        return frozenset(kind for kind, _ in self.holders)
+
+
+def is_mac(mac: str) -> bool:
+    """Return whether this is a real MAC address; the loopback interface reports all zeros."""
+    return bool(mac.strip("0:"))
+
+
+class FactUnknown(Exception):
+    """A fact that a check needs is unknown: the check neither passes nor fails.
+
+    ``remedy`` tells the operator how to find the fact.
+    """
+
+    def __init__(self, what: str, remedy: str = "") -> None:
+        super().__init__(what)
+        self.what = what
+        self.remedy = remedy
+
+
+@dataclass(frozen=True)
+class CheckContext:
+    """A declared node, the facts of its host, and the facts of all hosts by name.
+
+    The hosts of one preflight share ``everybody``, which may lack the host itself.
+    ``now`` is the master's clock in seconds since the epoch. ``inbound`` holds the results of
+    connections from current etcd members to the host, by member name and port: the reason of a
+    failure, or an empty string. A member that did not answer is missing from it. ``findings``
+    fills in ``census`` for all hosts together.
+    """
+
+    node: Node
+    facts: Facts
+    everybody: Mapping[str, Facts]
+    now: float
+    surroundings: ClusterFacts = field(default_factory=ClusterFacts)
+    inbound: Mapping[str, Mapping[int, str]] = field(default_factory=dict)
+    thresholds: Thresholds = field(default_factory=Thresholds)
+    census: DuplicateIndex = field(default_factory=DuplicateIndex)
+
+    @property
+    def name(self) -> str:
+        return self.node.name
+
+    def fact(self, name: str) -> Any:
+        """Return a fact of the host. Raise FactUnknown if the host does not report it."""
+        value = self.facts.get(name)
+        if value is None:
+            raise FactUnknown(f"the host does not report its {name}")
+        return value
+
+    @property
+    def lists(self) -> SaltenvLists | None:
+        """What MetalK8s refuses on the host, or None if the saltenv is not MetalK8s's."""
+        return self.surroundings.lists.get(self.node.version)
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether an earlier run already deployed this node on this host.
+
+        The files of that run are not leftovers. The host's minion then trusts this master.
+        """
+        key, known = self.facts.get("master_key"), self.surroundings.master_key
+        has_another_master = bool(key and known) and fingerprint(str(key)) != known
+        return self.facts.get("minion_id") == self.name and not has_another_master
+
+    @property
+    def skew(self) -> float:
+        """The seconds by which the host's clock is ahead of the master's."""
+        return float(self.fact("time")) - self.now
+
+    @property
+    def macs(self) -> list[str]:
+        """The MAC addresses of the interfaces that have the node's address.
+
+        Other interfaces, such as the one of a management controller, can have the same MAC on many
+        machines.
+        """
+        interfaces = self.fact("interfaces").values()
+        own = [one["mac"] for one in interfaces if self.node.address in one["addresses"]]
+        return [mac for mac in own if is_mac(mac)]
+
+
+def index_duplicates(hosts: Sequence[CheckContext]) -> DuplicateIndex:
+    """Return the index of all hosts, of the Nodes that they join, and of the clocks."""
+    all_facts: dict[str, Facts] = {}
+    nodes: dict[str, ExistingNode] = {}
+    # The hosts share these mappings: one read for each host would be quadratic.
+    for everybody in {id(host.everybody): host.everybody for host in hosts}.values():
+        all_facts.update(everybody)
+    for surroundings in {id(host.surroundings): host.surroundings for host in hosts}.values():
+        nodes.update(surroundings.nodes)
+    skews = []
+    for host in hosts:
+        all_facts[host.name] = host.facts
+        with suppress(FactUnknown, TypeError, ValueError):
+            skews.append(host.skew)
+    identities: list[tuple[str, str, Any]] = []
+    for name, facts in all_facts.items():
+        # The checks of a host with malformed facts report it.
+        with suppress(AttributeError, TypeError):
+            interfaces = (facts.get("interfaces") or {}).values()
+            identities += [
+                (name, MACHINE_ID, facts.get("machine_id")),
+                (name, PRODUCT_UUID, facts.get("product_uuid")),
+                *((name, ADDRESS, address) for address in facts.get("addresses") or ()),
+                *((name, MAC, interface.get("mac")) for interface in interfaces),
+            ]
+    for name, node in nodes.items():
+        # A kubelet reports the machine ID as system UUID if the firmware has none.
+        has_uuid = node.product_uuid.replace("-", "").lower() != node.machine_id.lower()
+        identities += [
+            (name, MACHINE_ID, node.machine_id),
+            (name, PRODUCT_UUID, node.product_uuid if has_uuid else ""),
+            *((name, ADDRESS, address) for address in node.addresses),
+            *((name, MAC, mac) for mac in node.macs),
+        ]
+    holders: defaultdict[Identity, set[str]] = defaultdict(set)
+    for name, kind, value in identities:
+        if value and (kind != MAC or is_mac(str(value))):
+            holders[kind, str(value).lower()].add(name)
+    # Of two middle values, the one nearer to the master's clock.
+    middle = sorted(skews)[(len(skews) - 1) // 2 : len(skews) // 2 + 1]
+    return DuplicateIndex(holders, min(middle, key=abs, default=None))
+
+
+@dataclass(frozen=True)
+class CheckFailure:
+    """The result of a failed check: what was found, what was wanted, and the remedy."""
+
+    found: str
+    wanted: str
+    remedy: str
+    severity: str = ERROR
+
+
+Check = Callable[[CheckContext], "CheckFailure | None"]
+
+CHECKS: dict[str, Check] = {}
+
+
+def check(function: Check) -> Check:
+    """Register a function as a preflight check.
+
+    The function returns None if the check passes. It raises FactUnknown if a fact is missing.
+    ValueError if a check of this name is already registered.
+    """
+    name = function.__name__.replace("_", "-")
+    if name in CHECKS:
+        raise ValueError(f"two preflight checks are called {name}")
+    CHECKS[name] = function
+    return function

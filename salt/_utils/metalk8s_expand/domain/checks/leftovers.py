@@ -1,0 +1,153 @@
+"""Checks that the host is new: no earlier cluster on its disk, no earlier host of its name here."""
+
+from __future__ import annotations
+
+from metalk8s_expand.domain.checks.context import (
+    CheckContext,
+    CheckFailure,
+    ExistingNode,
+    FactUnknown,
+    check,
+)
+from metalk8s_expand.domain.salt.fingerprint import fingerprint
+from metalk8s_expand.errors import command_line
+
+MINION_KEY = "/etc/salt/pki/minion/minion.pem"
+# The deployment of a minion writes this file, and MetalK8s's the other one.
+MINION, MINION_OF_METALK8S = "/etc/salt/minion", "/etc/salt/minion.d/99-metalk8s.conf"
+# Options of a minion that the deployment sets, and a later file would override.
+DEPLOYED_OPTIONS = ("id", "master", "saltenv")
+# Interfaces of other Pod networks. The host takes their addresses for its own.
+INTERFACES = ("cni0", "flannel.1", "kube-ipvs0")
+SYSFS = "/sys/class/net/"
+# Each entry is a file, a directory that must be empty, or a pattern for the files of a directory.
+LEFTOVERS = (
+    "/etc/kubernetes/manifests",
+    "/etc/kubernetes/static-pods",
+    "/etc/kubernetes/pki",
+    "/etc/kubernetes/admin.conf",
+    "/etc/kubernetes/metalk8s-expand.conf",
+    "/etc/kubernetes/kubelet.conf",
+    "/etc/kubernetes/bootstrap-kubelet.conf",
+    "/etc/kubernetes/controller-manager.conf",
+    "/etc/kubernetes/scheduler.conf",
+    "/etc/cni/net.d/*",
+    "/var/lib/etcd/member",
+    "/var/lib/kubelet/config.yaml",
+    "/var/lib/kubelet/pki",
+    "/var/lib/kubelet/pods",
+    MINION_KEY,
+    *(SYSFS + name for name in INTERFACES),
+)
+
+
+@check
+def leftovers(host: CheckContext) -> CheckFailure | None:
+    """Check that no files or interfaces of an earlier cluster are on the host."""
+    found = host.fact("leftovers")
+    interfaces = [path.removeprefix(SYSFS) for path in found if path.startswith(SYSFS)]
+    # This project's deployment removes them.
+    if interfaces and host.lists is not None:
+        remove = "; ".join(f"ip link delete {name}" for name in interfaces)
+        return CheckFailure(
+            f"the interfaces {', '.join(interfaces)} of another Pod network", "none", remove
+        )
+    if host.is_resumed:
+        return None
+    # The system ships Podman's network, and its file sorts after the one of the cluster.
+    paths = [path for path in found if "podman" not in path and not path.startswith(SYSFS)]
+    # A run that failed has left the minion, and its key on this master.
+    shown, known = host.facts.get("minion_key"), host.surroundings.keys.get(host.name)
+    if shown and fingerprint(str(shown)) == known:
+        paths = [path for path in paths if path != MINION_KEY]
+    if not paths:
+        return None
+    minion = f" (of the minion {host.facts.get('minion_id') or 'without an ID'})"
+    named = [path + minion if path == MINION_KEY else path for path in paths]
+    return CheckFailure(
+        ", ".join(named), "none", "reset the host, or remove the remains of the earlier cluster"
+    )
+
+
+@check
+def minion_options(host: CheckContext) -> CheckFailure | None:
+    """Check that no file of an earlier minion, or of a VM template, overrides the new minion's
+    configuration.
+    """
+    files: dict[str, list[str]] = {}
+    for path, option, value in host.fact("minion_options"):
+        if not _is_harmless(host, path, option, value):
+            files.setdefault(path, []).append(f"{option}: {value}")
+    if not files:
+        return None
+    named = "; ".join(f"{path} sets {', '.join(options)}" for path, options in files.items())
+    return CheckFailure(
+        named,
+        "a minion that the deployment configures",
+        f"remove these lines, or the files: rm {' '.join(files)}",
+    )
+
+
+def _is_harmless(host: CheckContext, path: str, option: str, value: str) -> bool:
+    """Return whether an option says what the deployment says, or is overridden by it."""
+    if host.lists is not None:
+        # The minion reads the files in the order of their names, and the last value counts.
+        is_earlier = path < MINION_OF_METALK8S and option in DEPLOYED_OPTIONS
+        if path == MINION_OF_METALK8S or is_earlier:
+            return True
+    if option == "id":
+        return value == host.name
+    masters = [one.host for one in host.surroundings.endpoints if one.check == "salt-master"]
+    return option == "master" and value in masters
+
+
+@check
+def stale_node(host: CheckContext) -> CheckFailure | None:
+    """Check that neither the cluster nor the master knows another machine by the node's name."""
+    node = host.surroundings.nodes.get(host.name, ExistingNode(host.name))
+    own = host.facts.get("machine_id")
+    conflicts = []
+    if node.deployed and node.machine_id and own and node.machine_id != own:
+        conflicts.append(
+            f"the Node of this name is the machine {node.machine_id}, but this host is {own}"
+        )
+    known, shown = host.surroundings.keys.get(host.name), host.facts.get("minion_key")
+    if known and not shown and host.facts.get("uid") != 0:
+        raise FactUnknown("only root can read the host's minion key")
+    if known and not shown:
+        conflicts.append("the master has a key of this name, but this host has no key")
+    elif known and fingerprint(str(shown)) != known:
+        conflicts.append(
+            f"the master's key of this name is {known}, but this host's key is"
+            f" {fingerprint(str(shown))}"
+        )
+    if conflicts:
+        remedy = (
+            "if that node lives, correct the name or the address of this one; if its host is off"
+            f" for good: {command_line('remove_node', host.name, force=True)}"
+        )
+        return CheckFailure("; ".join(conflicts), "a new name, or the name of this host", remedy)
+    if node.deployed and not (node.machine_id and host.fact("machine_id")):
+        raise FactUnknown(
+            "the Node of this name does not report its machine-id",
+            f"kubectl get node {host.name} --output yaml",
+        )
+    return None
+
+
+@check
+def version(host: CheckContext) -> CheckFailure | None:
+    """Check that the node's declared version is the version of the cluster."""
+    cluster = host.surroundings.version
+    if not cluster:
+        raise FactUnknown(
+            "the cluster's version is unknown",
+            "kubectl get nodes --label-columns metalk8s.scality.com/version",
+        )
+    if host.node.version == cluster:
+        return None
+    return CheckFailure(
+        host.node.version,
+        cluster,
+        "correct the node's version in the pillar, or upgrade the cluster first",
+    )

@@ -1,0 +1,308 @@
+"""Checks of the host's system and kernel, and that the host is the declared one and no copy.
+
+The deployment sets some sysctls itself. For those, the check tests only that no file reverts them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from posixpath import basename
+
+from metalk8s_expand.domain.checks import context
+from metalk8s_expand.domain.checks.context import (
+    ERROR,
+    WARNING,
+    CheckContext,
+    CheckFailure,
+    FactUnknown,
+    check,
+)
+from metalk8s_expand.domain.parsing.addresses import parsed
+
+# The first supported major version by ID of os-release.
+SYSTEMS: Mapping[str, int] = {
+    "debian": 12,
+    "ubuntu": 22,
+    "rhel": 8,
+    "rocky": 8,
+    "almalinux": 8,
+    "centos": 8,
+}
+# The same of MetalK8s's own deployment, whose packages are those of these systems.
+SYSTEMS_OF_METALK8S: Mapping[str, int] = {"rhel": 8, "rocky": 8}
+ARCHITECTURES = ("x86_64", "aarch64")
+# Salt's minion includes its own Python; the host's Python only has to run salt-ssh's thin.
+MINIMUM_PYTHON = (3, 9)
+# The deployment loads these modules, so they must be loadable.
+MODULES = ("overlay", "br_netfilter", "nf_conntrack")
+CONTROLLERS = ("cpu", "cpuset", "memory", "pids")
+# The deployment sets these in DEPLOYED_FILE. A file that the host applies later must not set other
+# values.
+DEPLOYED: Mapping[str, str] = {
+    "net.ipv4.ip_forward": "1",
+    "net.bridge.bridge-nf-call-iptables": "1",
+}
+DEPLOYED_FILE = "90-metalk8s.conf"
+# MetalK8s sets one more, in a file that comes earlier.
+DEPLOYED_BY_METALK8S: Mapping[str, str] = {**DEPLOYED, "net.bridge.bridge-nf-call-ip6tables": "1"}
+FILE_OF_METALK8S = "60-metalk8s.conf"
+# The deployment does not set these. The kernel's defaults are enough; a host with lower values
+# fails under load.
+MINIMUM: Mapping[str, int] = {
+    "fs.inotify.max_user_instances": 128,
+    "fs.inotify.max_user_watches": 8_192,
+    "kernel.pid_max": 32_768,
+}
+SYSCTLS = (*DEPLOYED_BY_METALK8S, *MINIMUM)
+
+
+@check
+def os(host: CheckContext) -> CheckFailure | None:
+    """Check that MetalK8s's deployment supports the operating system, or this project is tested on
+    it.
+    """
+    system = host.fact("system")
+    systems = SYSTEMS if host.lists is None else SYSTEMS_OF_METALK8S
+    major = str(system["version"]).partition(".")[0]
+    first = systems.get(system["id"])
+    if first is not None and major.isdigit() and int(major) >= first:
+        return None
+    shown = f"{system['id'] or 'an unknown system'} {system['version'] or 'of unknown version'}"
+    wanted = ", ".join(f"{name} {version}" for name, version in systems.items()) + ", or newer"
+    return CheckFailure(
+        shown,
+        wanted,
+        "use a supported system, or continue and check the first node closely",
+        WARNING,
+    )
+
+
+@check
+def architecture(host: CheckContext) -> CheckFailure | None:
+    """Check that binaries for the host's architecture exist."""
+    machine = host.fact("architecture")
+    if machine in ARCHITECTURES:
+        return None
+    return CheckFailure(machine, " or ".join(ARCHITECTURES), "use another machine")
+
+
+@check
+def python(host: CheckContext) -> CheckFailure | None:
+    """Check that the host's Python can run salt-ssh's thin."""
+    version = tuple(host.fact("python"))
+    if version >= MINIMUM_PYTHON:
+        return None
+    shown, wanted = ".".join(map(str, version)), ".".join(map(str, MINIMUM_PYTHON)) + " or newer"
+    script = host.surroundings.pre_flight
+    if script:
+        remedy = f"nothing: {script} of the master installs one when salt-ssh connects"
+        return CheckFailure(shown, wanted, remedy, WARNING)
+    return CheckFailure(shown, wanted, "install a newer python3")
+
+
+@check
+def privilege(host: CheckContext) -> CheckFailure | None:
+    """Check that the roster's user is root, by login or through sudo."""
+    uid = host.fact("uid")
+    if uid == 0:
+        return None
+    return CheckFailure(f"uid {uid}", "uid 0", "set ssh:sudo to true, or ssh:user to root")
+
+
+@check
+def systemd(host: CheckContext) -> CheckFailure | None:
+    """Check that systemd manages the services of the host."""
+    if host.fact("systemd"):
+        return None
+    return CheckFailure("another init system", "systemd", "use a host that runs systemd")
+
+
+@check
+def clock(host: CheckContext) -> CheckFailure | None:
+    """Check that the host's clock is close to the master's and to the median of all hosts.
+
+    Certificates and leases made on one host are then valid on the other.
+    """
+    limit, skew, median = host.thresholds.clock_skew_s, host.skew, host.census.median_skew
+    among = 0.0 if median is None else skew - median
+    # If most hosts differ from the master, a host that agrees with the master is not an outlier.
+    is_outlier = median is not None and abs(median) <= limit < abs(among)
+    if abs(skew) <= limit and not is_outlier:
+        return None
+    shown = f"{skew:+.1f} s from the master, {among:+.1f} s from the median of the hosts"
+    remedy = "set up time synchronization on this host, or on the master if its clock is wrong"
+    return CheckFailure(shown, f"at most {limit} s", remedy)
+
+
+@check
+def hostname(host: CheckContext) -> CheckFailure | None:
+    """Check that the host has the name of its node.
+
+    The deployment sets the kubelet's node name, so a difference is a warning. The name of another
+    node is an error.
+    """
+    reported = str(host.fact("hostname")).lower()
+    short = reported.partition(".")[0]
+    if host.name in (reported, short) or host.name.partition(".")[0] == reported:
+        return None
+    if any(name in host.everybody or name in host.surroundings.nodes for name in (reported, short)):
+        return CheckFailure(
+            f"{reported}, which is another node",
+            host.name,
+            "correct the node's address or ssh:host in the pillar",
+        )
+    return CheckFailure(reported, host.name, f"hostnamectl set-hostname {host.name}", WARNING)
+
+
+@check
+def machine_id(host: CheckContext) -> CheckFailure | None:
+    """Check that no other host or Node has the same machine ID."""
+    own = str(host.fact("machine_id"))
+    twins = host.census.others(context.MACHINE_ID, [own], host.name)
+    if own and not twins:
+        return None
+    shown = f"{own}, also on {', '.join(twins)}" if own else "none"
+    return CheckFailure(
+        shown, "a unique one", "rm /etc/machine-id; systemd-machine-id-setup; reboot"
+    )
+
+
+@check
+def product_uuid(host: CheckContext) -> CheckFailure | None:
+    """Check that no other host or Node has the same product UUID.
+
+    The firmware of a container has none. That matters only if another host has one.
+    """
+    unknown = host.facts.get("product_uuid") is None
+    if unknown and context.PRODUCT_UUID not in host.census.kinds:
+        return None
+    own = str(host.fact("product_uuid"))
+    twins = host.census.others(context.PRODUCT_UUID, [own], host.name)
+    if not twins:
+        return None
+    remedy = (
+        "give the virtual machine a unique UUID; if its firmware reports a constant, skip this"
+        " check"
+    )
+    return CheckFailure(f"{own}, also on {', '.join(twins)}", "a unique one", remedy)
+
+
+@check
+def mac(host: CheckContext) -> CheckFailure | None:
+    """Check that no other host or Node has the MAC of the interface with the declared address.
+
+    An interface without a MAC, such as a tunnel, cannot have the MAC of another host.
+    """
+    twins = host.census.others(context.MAC, host.macs, host.name)
+    if twins:
+        shown = f"{', '.join(host.macs)}, also on {', '.join(twins)}"
+        return CheckFailure(
+            shown, "a unique one", "give the virtual machine's network card a unique MAC address"
+        )
+    own = host.node.address
+    listed = any(own in interface["addresses"] for interface in host.fact("interfaces").values())
+    if not listed and own in host.fact("addresses"):
+        raise FactUnknown("the host does not report the interface with the node's address")
+    return None
+
+
+@check
+def address(host: CheckContext) -> CheckFailure | None:
+    """Check that the host has the declared address and that no other host or Node has it."""
+    own, addresses = host.node.address, host.fact("addresses")
+    if own not in addresses:
+        found = [one for one in map(parsed, addresses) if one]
+        usable = [str(one) for one in found if not (one.is_loopback or one.is_link_local)]
+        return CheckFailure(
+            ", ".join(usable) or "none", own, "correct the node's address or ssh:host in the pillar"
+        )
+    twins = host.census.others(context.ADDRESS, [own], host.name)
+    if not twins:
+        return None
+    return CheckFailure(
+        f"{own}, also on {', '.join(twins)}", "a unique one", "remove the address from one of them"
+    )
+
+
+@check
+def swap(host: CheckContext) -> CheckFailure | None:
+    """Check that swap is off: the kubelet does not start with it, unless it is configured to
+    (failSwapOn).
+
+    MetalK8s's own deployment turns swap off.
+    """
+    if not host.fact("swap"):
+        return None
+    if host.lists is not None:
+        remedy = "nothing, if the memory is large enough: MetalK8s's deployment turns swap off"
+        return CheckFailure("on", "off", remedy, WARNING)
+    severity = WARNING if host.surroundings.accepts_swap else ERROR
+    return CheckFailure("on", "off", "run swapoff --all, and remove swap from /etc/fstab", severity)
+
+
+@check
+def cgroups(host: CheckContext) -> CheckFailure | None:
+    """Check that the cgroup controllers that the kubelet needs are enabled."""
+    cgroup_facts = host.fact("cgroups")
+    missing = [name for name in CONTROLLERS if name not in cgroup_facts["controllers"]]
+    if not missing:
+        return None
+    remedy = "enable them on the kernel's command line (cgroup_enable=...) and reboot"
+    return CheckFailure(
+        f"version {cgroup_facts['version']} without {', '.join(missing)}",
+        ", ".join(CONTROLLERS),
+        remedy,
+    )
+
+
+@check
+def kernel_modules(host: CheckContext) -> CheckFailure | None:
+    """Check that each module is loaded, built in or loadable."""
+    states = host.fact("modules")
+    missing = [name for name in MODULES if states.get(name) == "missing"]
+    if missing:
+        remedy = (
+            "reboot if the kernel was replaced; otherwise install the modules of the running kernel"
+            " (uname -r)"
+        )
+        return CheckFailure(f"no {', '.join(missing)}", "loaded, built in or loadable", remedy)
+    unknown = [name for name in MODULES if states.get(name) is None]
+    if unknown:
+        raise FactUnknown(
+            f"the host has no list of kernel modules, so the state of {', '.join(unknown)} is"
+            " unknown",
+            "run modprobe on the host",
+        )
+    return None
+
+
+@check
+def sysctls(host: CheckContext) -> CheckFailure | None:
+    """Check that no file reverts the deployment's sysctls at boot, and that no limit is low.
+
+    A reverted value is an error. A low value alone is a warning.
+    """
+    file, values = DEPLOYED_FILE, DEPLOYED
+    if host.lists is not None:
+        file, values = FILE_OF_METALK8S, DEPLOYED_BY_METALK8S
+    undone = [
+        f"{key} = {value} in {path}"
+        for path, key, value in host.fact("sysctl_files")
+        if basename(path) > file and value != values.get(key, value)
+    ]
+    current = {key: str(host.fact("sysctls").get(key) or "") for key in MINIMUM}
+    low = [
+        f"{key} = {value}"
+        for key, value in current.items()
+        if value.isdigit() and int(value) < MINIMUM[key]
+    ]
+    if undone:
+        remedy = f"remove these lines: the file is applied after /etc/sysctl.d/{file}"
+        wanted = ", ".join(f"{key} = {value}" for key, value in values.items())
+        return CheckFailure("; ".join([*undone, *low]), wanted, remedy)
+    if low:
+        wanted = ", ".join(f"{key} >= {value}" for key, value in MINIMUM.items())
+        return CheckFailure(
+            "; ".join(low), wanted, "raise them with a file in /etc/sysctl.d", WARNING
+        )
+    return None

@@ -1,1 +1,0 @@
-"""Rules of etcd: quorum and snapshots. No I/O."""

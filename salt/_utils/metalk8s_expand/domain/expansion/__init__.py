@@ -1,1 +1,0 @@
-"""The plan of an expansion. Pure: no I/O."""

@@ -1,0 +1,205 @@
+"""Evaluate the certificates that nodes report: the first to expire, problems, and renewals.
+
+An answer maps each purpose to the entry that ``metalk8s_expand_host.certificates`` returns. For a
+node without an answer, a string gives the reason: an unknown state is a problem.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from metalk8s_expand.domain import signing_policies
+from metalk8s_expand.domain.parsing import scalars
+from metalk8s_expand.domain.parsing.reader import Reader, Shape, misfit
+from metalk8s_expand.domain.salt.saltenv import RENEWAL, RENEWAL_OF_METALK8S
+from metalk8s_expand.errors import manual
+
+# The shapes of an entry of ``metalk8s_expand_host.certificates``, with and without an error.
+SERVED: Shape = {"port": int, "error?": str, "serial?": str, "not_after?": str}
+UNREADABLE: Shape = {"path": str, "error": str, "served?": SERVED}
+READABLE: Shape = {
+    "path": str,
+    "not_after": str,
+    "seconds_left": float,
+    "serial?": str,
+    "key?": str,
+    "served?": SERVED,
+}
+
+Entry = Mapping[str, Any]
+Answer = Mapping[str, Entry]
+Answers = Mapping[str, "Answer | str"]
+
+# Names for the master's kubeconfig if its certificate is not one of the nodes'; no node can have
+# the name of MASTER.
+KUBECONFIG, MASTER = "kubeconfig", "(this master)"
+# The directory may also contain old copies and certificates of other programs.
+PURPOSES = {KUBECONFIG, signing_policies.SALT_API}.union(
+    signing_policies.PATHS, signing_policies.AUTHORITIES
+)
+DAY = 86_400
+MAX_DAYS = 3_650
+# MetalK8s renews this kubeconfig with its own certificates.
+KUBECONFIG_OF_METALK8S = "/etc/salt/master-kubeconfig.conf"
+
+
+@dataclass(frozen=True)
+class Renewal:
+    """How certificates of this cluster are renewed: by MetalK8s's states or this project's.
+
+    ``master`` is the node of the Salt master.
+    """
+
+    saltenv: str = "metalk8s-VERSION"
+    of_metalk8s: bool = False
+    master: str = "BOOTSTRAP"
+
+    def remedy(self, node: str, purpose: str, path: str) -> str:
+        """Return the command that renews a certificate, or the page that describes how."""
+        if purpose in signing_policies.AUTHORITIES:
+            place = "MetalK8s's documentation" if self.of_metalk8s else manual("docs/standalone.md")
+            return f"see {place}"
+        if purpose == KUBECONFIG and not (self.of_metalk8s and path == KUBECONFIG_OF_METALK8S):
+            return f"see {manual('docs/security.md')}"
+        sls, pillar = RENEWAL, ""
+        if self.of_metalk8s:
+            target = self.master if node == MASTER else node
+            chosen = {"orchestrate": {"target": target, "certificates": [path]}}
+            sls, pillar = RENEWAL_OF_METALK8S, f" pillar={shlex.quote(json.dumps(chosen))}"
+        return f"renew it: salt-run state.orchestrate {sls} saltenv={self.saltenv}{pillar}"
+
+
+@dataclass(frozen=True)
+class Limits:
+    """Days until expiry: fewer than ``error`` is a problem, fewer than ``warning`` a warning."""
+
+    error: int = 7
+    warning: int = 30
+
+
+def read(reader: Reader) -> Limits:
+    """Return the limits in the mapping ``certificates``; the reader notes its problems."""
+    plain = Limits()
+    days = scalars.integer(0, MAX_DAYS)
+    error = reader.take("error_days", days, plain.error)
+    warning = reader.take("warning_days", days, plain.warning)
+    if warning < error:
+        remedy = f"write at least {error}, the value of error_days"
+        reader.note(reader.at("warning_days"), warning, "is smaller than error_days", remedy)
+    reader.finish()
+    return Limits(error, warning)
+
+
+def misfit_of(answer: Mapping[str, Any]) -> str:
+    """Return why the answer of a minion cannot be used, or an empty text.
+
+    A minion can return anything. What it says must not end the check of the other nodes.
+    """
+    for purpose, entry in answer.items():
+        shape = UNREADABLE if isinstance(entry, Mapping) and "error" in entry else READABLE
+        problem = misfit(entry, shape, purpose)
+        if problem:
+            return problem
+        if entry is None or None in entry.values():
+            return f"{purpose} has no value"
+        if "served" in entry:
+            served = entry["served"]
+            keys = ("error",) if "error" in served else ("port", "serial", "not_after")
+            if "serial" not in entry or any(served.get(key) is None for key in keys):
+                return f"{purpose}:served is not complete"
+    return ""
+
+
+def first(answer: Answer) -> dict[str, Any] | None:
+    """Return the certificate of known purpose, CAs included, that expires first.
+
+    Return None if no certificate could be read.
+    """
+    ending = [
+        (entry["seconds_left"], purpose)
+        for purpose, entry in answer.items()
+        if purpose in PURPOSES and "seconds_left" in entry
+    ]
+    if not ending:
+        return None
+    seconds, purpose = min(ending)
+    return {
+        "first": purpose,
+        "not_after": answer[purpose]["not_after"],
+        "days_left": round(seconds / DAY, 2),
+    }
+
+
+def problems(answers: Answers, limits: Limits, renewal: Renewal = Renewal()) -> list[str]:
+    """Return one sentence per problem; unknown certificates are problems."""
+    return [
+        sentence
+        for node, answer in answers.items()
+        for sentence in _problems(node, answer, limits, renewal)
+    ]
+
+
+def warnings(answers: Answers, limits: Limits, renewal: Renewal = Renewal()) -> list[str]:
+    """Return one sentence per certificate that expires soon but is not a problem yet."""
+    return [
+        _expires(node, purpose, entry, renewal)
+        for node, answer in answers.items()
+        if not isinstance(answer, str)
+        for purpose, entry in answer.items()
+        if purpose in PURPOSES
+        and limits.error * DAY <= entry.get("seconds_left", -1) < limits.warning * DAY
+    ]
+
+
+def stale_problems(answer: Answer) -> list[str]:
+    """Return a sentence per port that does not serve the certificate on the disk."""
+    return [sentence for purpose, entry in answer.items() for sentence in _served(purpose, entry)]
+
+
+def _problems(node: str, answer: Answer | str, limits: Limits, renewal: Renewal) -> Iterator[str]:
+    if isinstance(answer, str):
+        yield f"the certificates of {node} are unknown: {answer}"
+        return
+    for purpose, entry in answer.items():
+        if purpose not in PURPOSES:
+            continue
+        title = f"certificate {purpose} of {node}"
+        # A CA's key is on one node only. Any other key is next to its certificate.
+        is_elsewhere = purpose in signing_policies.AUTHORITIES and entry.get("key") == "is missing"
+        if "error" in entry:
+            yield f"{title}: {entry['path']}: {entry['error']}"
+        elif entry.get("key", "fits") != "fits" and not is_elsewhere:
+            yield f"{title}: {entry['path']}: its key {entry['key']}"
+        seconds = entry.get("seconds_left")
+        if seconds is not None and (seconds <= 0 or seconds < limits.error * DAY):
+            yield _expires(node, purpose, entry, renewal)
+        for sentence in _served(purpose, entry):
+            yield f"{title}: {sentence}"
+
+
+def _expires(node: str, purpose: str, entry: Entry, renewal: Renewal) -> str:
+    title = f"certificate {purpose} of {node}"
+    remedy = renewal.remedy(node, purpose, entry["path"])
+    if entry["seconds_left"] <= 0:
+        return f"{title} expired on {entry['not_after']}: {remedy}"
+    seconds = int(entry["seconds_left"])
+    units = (("days", DAY), ("hours", 3_600), ("minutes", 60))
+    unit, size = next((item for item in units if seconds >= 2 * item[1]), ("seconds", 1))
+    return f"{title} expires on {entry['not_after']}, in {seconds // size} {unit}: {remedy}"
+
+
+def _served(purpose: str, entry: Entry) -> Iterator[str]:
+    served = entry.get("served")
+    if served is None:
+        return
+    if "error" in served:
+        yield f"port {served['port']}, which serves {purpose}, does not answer: {served['error']}"
+    elif served["serial"] != entry["serial"]:
+        yield (
+            f"port {served['port']} serves another certificate than {entry['path']}; "
+            f"the served one expires on {served['not_after']}"
+        )

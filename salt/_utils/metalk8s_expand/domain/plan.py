@@ -1,0 +1,530 @@
+"""The plan of an expansion: ``plan`` prints it, and ``expand`` executes the same value.
+
+Decide what helps a deployed node that is not healthy: a deployment, time, or the operator. A
+deployment drains the node. It is the answer only to what a deployment fixes: an earlier one that
+has not succeeded, or a host that lacks what a deployment writes there. Everything else may recover
+without it: a kubelet restarts a Pod that has ended several times after up to five minutes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
+
+from metalk8s_expand.domain import quorum
+from metalk8s_expand.domain.declaration.settings import Settings
+from metalk8s_expand.domain.node import health, manifest, roles
+from metalk8s_expand.domain.node.health import is_deployed
+from metalk8s_expand.domain.node.manifest import Change, Object, Owned
+from metalk8s_expand.domain.node.spec import Node
+from metalk8s_expand.domain.parsing.addresses import canonical
+from metalk8s_expand.domain.quorum import Member
+from metalk8s_expand.domain.runs.journal_record import UNDONE
+from metalk8s_expand.domain.steps import (
+    CHECK_SSH,
+    DEPLOY,
+    EXPANSION,
+    PREPARE,
+    VERIFY,
+    Condition,
+    DeclaredNode,
+    PlannedStep,
+    digest_of,
+    planned_steps,
+    refusal_of,
+)
+from metalk8s_expand.errors import ConflictError, ExpandError, SettingsError, command_line, foreign
+
+# The keys of a node's plan that say in words what was found.
+SENTENCES = ("problems", "remedy", "refused")
+SSH_ANNOTATIONS = "metadata.annotations[metalk8s.scality.com/ssh-"
+# This project's deployment and MetalK8s's write these files.
+KUBELET = "/etc/kubernetes/kubelet.conf"
+STATIC_POD = "/etc/kubernetes/manifests/{}.yaml"
+# etcd makes the directory above its log even if it has no data to start with.
+ETCD_DATA = "/var/lib/etcd/member/wal"
+
+
+@dataclass(frozen=True)
+class NodePlan:
+    """The steps of one node in order, and the differences that they remove.
+
+    A refused node has no steps. ``skip`` are the preflight checks to skip on this node.
+    ``problems`` were found on a deployed node, and ``remedy`` helps if they stay; their text may
+    differ from one look to the next. ``deployed`` says that a kubelet has reported on the node.
+    ``misdeclared`` says that the declaration has to be corrected before a refused node is deployed.
+    """
+
+    node: Node
+    steps: tuple[PlannedStep, ...] = ()
+    changes: tuple[Change, ...] = ()
+    refused: str | None = None
+    skip: tuple[str, ...] = ()
+    problems: tuple[str, ...] = ()
+    deployed: bool = False
+    remedy: str = ""
+    misdeclared: bool = False
+
+    def has(self, step: str) -> bool:
+        return any(planned.name == step for planned in self.steps)
+
+    @property
+    def own_steps(self) -> list[PlannedStep]:
+        """The steps of this node alone, without the checks of all hosts before."""
+        return [planned for planned in self.steps if not planned.step.beforehand]
+
+    @property
+    def needed(self) -> bool:
+        return bool(self.steps) or self.refused is not None
+
+    @property
+    def waits(self) -> bool:
+        """Whether the expansion changes nothing on the node, and waits until it is healthy."""
+        return {step.name for step in self.steps} == {VERIFY}
+
+    @property
+    def changes_node(self) -> bool:
+        return bool(self.steps) and not self.waits
+
+    def as_dict(self) -> dict[str, Any]:
+        return {
+            "node": self.node.name,
+            "address": self.node.address,
+            "profile": self.node.profile,
+            "roles": list(self.node.roles),
+            "version": self.node.version,
+            "ssh": asdict(self.node.ssh),
+            "skip": list(self.skip),
+            "steps": [step.as_dict() for step in self.steps],
+            "problems": list(self.problems),
+            "remedy": self.remedy,
+            "changes": [change.as_dict() for change in self.changes],
+            "refused": self.refused,
+        }
+
+
+@dataclass(frozen=True)
+class Plan:
+    """Two parallel waves: control-plane nodes one by one, and up to ``max_parallel`` workers.
+
+    ``nodes`` has the control-plane nodes first. Up to ``max_parallel`` hosts are prepared in
+    parallel before, of both kinds. If ``adds_voters``, the workers follow the first control-plane
+    node. ``wanted_parallel`` is the declared number, if the master has no room for it; ``room``
+    says why. ``late_failures`` are jobs of unchanged nodes, by node: deployments that have failed
+    after the node worked. ``outlived`` are nodes whose deployment has succeeded after the end of
+    its run.
+    """
+
+    nodes: tuple[NodePlan, ...] = ()
+    unchanged: tuple[str, ...] = ()
+    max_parallel: int = 1
+    wanted_parallel: int | None = None
+    late_failures: Mapping[str, str] = field(default_factory=dict)
+    outlived: tuple[str, ...] = ()
+    room: str = ""
+    shown_by = "salt-run metalk8s_expand.plan, with the same nodes"
+
+    @property
+    def control_plane(self) -> tuple[NodePlan, ...]:
+        return tuple(item for item in self.nodes if item.node.is_control_plane)
+
+    @property
+    def workers(self) -> tuple[NodePlan, ...]:
+        return tuple(item for item in self.nodes if not item.node.is_control_plane)
+
+    @property
+    def waves(self) -> list[dict[str, Any]]:
+        """The nodes that ``expand`` deploys in this order, at most ``at_once`` in parallel.
+
+        Each further node starts when an earlier one has ended. ``wanted`` is the declared number,
+        if the master has no room for it.
+        """
+        title = "then workers" if self.adds_voters else "workers"
+        waves: list[dict[str, Any]] = [
+            {"title": "control plane", "at_once": 1, "nodes": _names(self.control_plane)},
+            {"title": title, "at_once": self.max_parallel, "nodes": _names(self.workers)},
+        ]
+        if self.wanted_parallel is not None:
+            waves[1]["wanted"] = self.wanted_parallel
+        return [wave for wave in waves if wave["nodes"]]
+
+    @property
+    def adds_voters(self) -> bool:
+        """Whether MetalK8s's own deployment, which has no preparation, deploys a member of etcd.
+
+        It adds a voter before its etcd runs. Two voters have no quorum until then, the API servers
+        fail, and so would each deployment that runs beside it. A third voter endangers no quorum.
+        """
+        return any(item.has(DEPLOY) and not item.has(PREPARE) for item in self.control_plane)
+
+    @property
+    def workers_join_beside(self) -> bool:
+        """Whether workers join beside the members that follow the first one.
+
+        An operator who allows one node at a time gets one.
+        """
+        return self.max_parallel > 1
+
+    @property
+    def at_once(self) -> int:
+        """The maximum number of nodes on which ``expand`` works in parallel."""
+        if self.adds_voters and not any(item.has(PREPARE) for item in self.control_plane):
+            workers = min(self.max_parallel, len(_names(self.workers)))
+            return max(
+                1, workers + (self.workers_join_beside and len(_names(self.control_plane)) > 1)
+            )
+        members = [item for item in self.control_plane if item.changes_node]
+        prepared = [item for item in members if item.has(PREPARE)]
+        beside = len(_names(self.workers)) + len(prepared)
+        at_once = min(self.max_parallel, beside) + min(1, len(members))
+        return min(at_once, len(_names(self.nodes)))
+
+    @property
+    def refused(self) -> tuple[NodePlan, ...]:
+        return tuple(plan for plan in self.nodes if plan.refused is not None)
+
+    @property
+    def refusal(self) -> ExpandError | None:
+        """The error of a plan that refuses nodes and has nothing else to do."""
+        if not self.refused or len(self.refused) < len(self.nodes):
+            return None
+        # Only the declaration has to be corrected.
+        misdeclared = all(item.misdeclared for item in self.refused)
+        return refusal_of(
+            self,
+            SettingsError if misdeclared else ConflictError,
+            ", ".join(item.node.name for item in self.refused),
+            [item.refused or "" for item in self.refused],
+        )
+
+    @property
+    def touched(self) -> list[Node]:
+        """The nodes whose hosts the expansion changes."""
+        return [plan.node for plan in self.nodes if plan.has(CHECK_SSH)]
+
+    @property
+    def deploying(self) -> set[str]:
+        """The names of the nodes that the expansion deploys."""
+        return {plan.node.name for plan in self.nodes if plan.has(DEPLOY)}
+
+    @property
+    def waiting(self) -> tuple[NodePlan, ...]:
+        """The nodes that the expansion does not change, and that have to recover."""
+        return tuple(plan for plan in self.nodes if plan.waits)
+
+    @property
+    def empty(self) -> bool:
+        """Whether there is nothing to change."""
+        return not any(plan.needed and not plan.waits for plan in self.nodes)
+
+    @property
+    def digest(self) -> str:
+        """The digest that identifies this plan; see ``identity``."""
+        return digest_of(identity(self._content()))
+
+    def as_dict(self) -> dict[str, Any]:
+        return {**self._content(), "digest": self.digest}
+
+    def as_report(self) -> dict[str, Any]:
+        """Return what a report has of the plan.
+
+        ``unchanged_nodes`` are names. ``changes`` are the differences, each with its ``nodes``: the
+        nodes of a fleet differ in the same places.
+        """
+        nodes_of: dict[Change, list[str]] = {}
+        for plan in self.nodes:
+            for change in plan.changes:
+                nodes_of.setdefault(change, []).append(plan.node.name)
+        changes = [{**change.as_dict(), "nodes": names} for change, names in nodes_of.items()]
+        return {"unchanged_nodes": list(self.unchanged), "changes": changes}
+
+    def refusing(self, reasons: Mapping[str, str], misdeclared: bool = False) -> Plan:
+        """Return the plan that refuses these nodes for these reasons, and does the others."""
+
+        def changed(item: NodePlan) -> NodePlan:
+            reason = reasons.get(item.node.name)
+            if reason is None or item.refused is not None:
+                return item
+            return replace(item, steps=(), refused=reason, misdeclared=misdeclared)
+
+        return replace(self, nodes=tuple(map(changed, self.nodes)))
+
+    def at_most(self, number: int) -> Plan:
+        """Return the plan that works on at most this many nodes in parallel."""
+        if self.at_once <= number:
+            return self
+        limited = replace(self, max_parallel=1, wanted_parallel=self.max_parallel)
+        # A control-plane node may join beside the others.
+        for parallel in range(min(self.max_parallel, number), 1, -1):
+            plan = replace(limited, max_parallel=parallel)
+            if plan.at_once <= number:
+                return plan
+        return limited
+
+    def without(self, names: Collection[str]) -> Plan:
+        left = tuple(item for item in self.nodes if item.node.name not in names)
+        return replace(self, nodes=left)
+
+    def only(self, names: Collection[str]) -> Plan:
+        return self.without({item.node.name for item in self.nodes}.difference(names))
+
+    def differences(self, before: Mapping[str, Any]) -> list[str]:
+        """Return the changes since a plan was made, one sentence each.
+
+        ``before`` is the ``as_dict`` of that plan. A key that only one of the releases knows is no
+        difference.
+        """
+        old_plan, new_plan = identity(before), identity(self._content())
+        old = {item["node"]: item for item in old_plan["changed"]}
+        new = {item["node"]: item for item in new_plan["changed"]}
+        changes = [f"node {name}: no step is needed any longer" for name in old if name not in new]
+        moved = []
+        for name, item in new.items():
+            if name not in old:
+                changes.append(f"node {name}: was not in the plan, and now needs steps")
+                continue
+            keys = [key for key in item if not _is_same(old[name], item, key)]
+            if keys:
+                moved.append(f"node {name}: {', '.join(keys)} changed")
+        changes += moved
+        if not changes and old_plan["nodes"] != new_plan["nodes"]:
+            return ["other nodes are selected or declared"]
+        if not changes and old_plan["waves"] != new_plan["waves"]:
+            return ["the waves changed"]
+        return changes
+
+    def _content(self) -> dict[str, Any]:
+        return {
+            "waves": self.waves,
+            "control_plane": [plan.as_dict() for plan in self.control_plane],
+            "workers": [plan.as_dict() for plan in self.workers],
+            "unchanged": list(self.unchanged),
+        }
+
+
+# Selects the part of a plan to run.
+SelectPlan = Callable[[Plan], Plan]
+
+
+def build_plan(
+    declared: Settings,
+    observed: Mapping[str, Object],
+    names: Iterable[str] | None = None,
+    conditions: Mapping[str, Condition] | None = None,
+    owned: Mapping[str, Owned] | None = None,
+    can_prepare: Callable[[Node], bool] = lambda node: False,
+) -> Plan:
+    """Return the plan for these nodes, given the existing Nodes by name.
+
+    If ``names`` is None, the plan covers all declared nodes. ``conditions`` are those of the
+    deployed nodes; a node without one is not healthy. ``owned`` is what earlier registrations set
+    on each node. ``can_prepare`` says whether a node's version has a preparation of hosts.
+    SettingsError if a name is not declared.
+    """
+    known, found = owned or {}, conditions or {}
+    plans = []
+    for node in declared.chosen(names):
+        owned_by_us = known.get(node.name, manifest.NOTHING)
+        node_obj, condition = observed.get(node.name), found.get(node.name)
+        plan = node_plan(node, node_obj, condition, owned_by_us, can_prepare)
+        plans.append(replace(plan, skip=tuple(sorted(declared.skipped(node.name)))))
+    needed = [plan for plan in plans if plan.needed]
+    return Plan(
+        nodes=tuple(sorted(needed, key=lambda plan: not plan.node.is_control_plane)),
+        unchanged=tuple(plan.node.name for plan in plans if not plan.needed),
+        max_parallel=declared.max_parallel,
+    )
+
+
+def identity(plan: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what identifies a plan: its nodes, and the changes that it makes to them.
+
+    ``plan`` is the ``as_dict`` of a plan, also of one that an older release has saved. The identity
+    has no sentence: another release words it otherwise, and a query may fail with another text the
+    next time. A node that only has to recover counts as healthy. The room of the master may change,
+    so the declared number of nodes at a time counts.
+    """
+    planned = [*plan.get("control_plane", ()), *plan.get("workers", ())]
+    names = [item["node"] for item in planned]
+    waves = [dict(wave) for wave in plan.get("waves", ())]
+    for wave in waves:
+        wave["at_once"] = wave.pop("wanted", wave["at_once"])
+    return {
+        "nodes": sorted({*names, *plan.get("unchanged", ())}),
+        "waves": waves,
+        "changed": [
+            _changes_of(item)
+            for item in planned
+            if item["refused"] or {step["name"] for step in item["steps"]} - {VERIFY}
+        ],
+    }
+
+
+def _changes_of(item: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what the plan of one node, as a dictionary, changes and with which declaration.
+
+    The key ``ssh`` has what the SSH annotations say, and not how they are written.
+    """
+    kept = {key: value for key, value in item.items() if key not in SENTENCES}
+    steps = [step["name"] for step in item["steps"]]
+    changes = [each for each in item["changes"] if not each["path"].startswith(SSH_ANNOTATIONS)]
+    return {**kept, "steps": steps, "changes": changes, "refused": bool(item["refused"])}
+
+
+def _is_same(old: Mapping[str, Any], new: Mapping[str, Any], key: str) -> bool:
+    """Return whether a key has the same value in both, or one release does not know it."""
+    if key not in old or key not in new:
+        return True
+    before, now = old[key], new[key]
+    if isinstance(before, Mapping) and isinstance(now, Mapping):
+        return all(_is_same(before, now, inner) for inner in now)
+    return bool(before == now)
+
+
+def node_plan(
+    node: Node,
+    node_obj: Object | None,
+    condition: Condition | None = None,
+    owned: Owned = manifest.NOTHING,
+    can_prepare: Callable[[Node], bool] = lambda node: False,
+) -> NodePlan:
+    """Return the plan of one node; ``node_obj`` is its Node object, or None."""
+    changes = manifest.drift(node, node_obj or {}, owned)
+    refused = None if node_obj is None else _refusal(node, node_obj)
+    refused = refused or (condition.refused if condition else "") or None
+    if refused is not None:
+        return NodePlan(node, (), changes, refused)
+    found = condition or Condition()
+    deployed = node_obj is not None and is_deployed(node_obj)
+    declared = DeclaredNode(node_obj, len(changes), condition, lambda: can_prepare(node))
+    steps = planned_steps(EXPANSION, declared)
+    return NodePlan(
+        node, steps, changes, problems=found.problems, deployed=deployed, remedy=found.remedy
+    )
+
+
+def _names(plans: Iterable[NodePlan]) -> list[str]:
+    return [plan.node.name for plan in plans if plan.changes_node]
+
+
+def _refusal(node: Node, node_obj: Object) -> str | None:
+    """Return why the expansion must not change this Node, or None.
+
+    The bootstrap node is refused, and so is a deployed node whose roles would change, or which
+    lives at another address: its name is that of another host.
+    """
+    observed_roles = roles.observed_roles((node_obj.get("metadata") or {}).get("labels") or {})
+    if roles.BOOTSTRAP in observed_roles:
+        return f"{node.name} is the bootstrap node: remove it from the declaration"
+    if not is_deployed(node_obj):
+        return None
+    lives_at = health.internal_ips(node_obj)
+    moved = bool(lives_at and node.address) and canonical(node.address) not in lives_at
+    if moved and not health.ready_problems(node_obj):
+        return (
+            f"{node.name} is deployed and Ready at {', '.join(lives_at)}, but declared at"
+            f" {node.address}: correct the address, or choose another name for a new node"
+        )
+    if set(observed_roles) == set(node.roles) or manifest.is_self_registered(node_obj):
+        return None
+    return (
+        f"{node.name} is deployed with the roles {', '.join(observed_roles) or 'none'}, but"
+        f" declared with {', '.join(node.roles)}: the roles of a deployed node cannot be changed;"
+        " remove the node and add it again, or declare its current roles"
+    )
+
+
+@dataclass(frozen=True)
+class LastDeployment:
+    """The last deployment of a node by this project, if it is not known to have succeeded.
+
+    ``succeeded`` is None if its result is lost. An older release has recorded no ``job``.
+    """
+
+    job: str
+    succeeded: bool | None = None
+
+
+@dataclass(frozen=True)
+class HostState:
+    """What a host says over SSH: the absent ones of the files that it was asked for.
+
+    If it gives no answer, ``silence`` is the reason, and ``hint`` what helps.
+    """
+
+    absent: Sequence[str] = ()
+    silence: str = ""
+    hint: str = ""
+
+
+def deployed_files(node: Node) -> tuple[str, ...]:
+    """Return the files that each deployment of this node leaves on its host."""
+    pods = [STATIC_POD.format(name) for name in health.static_pod_components(node)]
+    return (KUBELET, *pods, *((ETCD_DATA,) if node.is_etcd else ()))
+
+
+def unfinished_deployment(observed: Object, last: LastDeployment | None, of_metalk8s: bool) -> str:
+    """Return why the last deployment of this Node is unfinished, or an empty text.
+
+    ``of_metalk8s`` says that MetalK8s's own states deploy the node. They cordon it first, and
+    uncordon it at their end. A cordon of an operator does not count.
+    """
+    if manifest.is_self_registered(observed):
+        return "its kubelet has registered it by itself, without a finished deployment"
+    annotations = (observed.get("metadata") or {}).get("annotations") or {}
+    if of_metalk8s and annotations.get(manifest.IN_PROGRESS):
+        version = foreign(annotations[manifest.IN_PROGRESS])
+        return f"MetalK8s's deployment of version {version} has begun and not ended"
+    if last is None or last.succeeded:
+        return ""
+    if last.job == UNDONE:
+        return "its removal has begun and not ended"
+    if last.job and not of_metalk8s:
+        return f"its last deployment has not succeeded: salt-run jobs.lookup_jid {last.job}"
+    is_left = manifest.is_cordoned_by_deployment(observed)
+    is_theirs = last.job or not manifest.is_cordoned_by_us(observed)
+    left = "its last deployment has not succeeded and left it cordoned"
+    return left if is_left and is_theirs else ""
+
+
+def lost_deployment(
+    node: Node, host: HostState, members: Sequence[Member] | None, of_metalk8s: bool
+) -> str:
+    """Return what a deployment has to bring to the host again, or an empty text.
+
+    ``members`` are etcd's, None if no node is asked for its member.
+    """
+    if host.silence:
+        return ""
+    lost = [path for path in host.absent if path != ETCD_DATA]
+    if lost:
+        return f"its host is blank or was changed: it lacks {', '.join(lost)}"
+    if not node.is_etcd or not members:
+        return ""
+    member = quorum.member_at(members, quorum.peer_url(node.address))
+    if member is not None and (member.learner or not member.name):
+        return "the addition of its etcd member is unfinished"
+    lost_member = "etcd has no member at its address" if member is None else ""
+    if ETCD_DATA in host.absent:
+        lost_member = lost_member or "the data directory of its etcd member is empty"
+    # MetalK8s's states do not remove a member, and keep the data of a removed one.
+    return "" if of_metalk8s else lost_member
+
+
+def node_remedy(node: Node, host: HostState, members: Sequence[Member] | None) -> str:
+    """Return what the operator does if the node does not recover by itself."""
+    name = node.name
+    if host.silence:
+        return (
+            f"power on its host, or make it reachable ({host.hint or host.silence}); if it is gone"
+            f" for good: {command_line('remove_node', name, force=True)}"
+        )
+    if node.is_etcd and members:
+        member = quorum.member_at(members, quorum.peer_url(node.address))
+        if member is None or not member.healthy:
+            return f"replace its etcd member: {quorum.replace_commands(name)}"
+    return (
+        f"find the cause: {command_line('logs', name)}; to deploy it again, which may drain it:"
+        f" {command_line('expand', name, redeploy=True)}"
+    )

@@ -1,1 +1,0 @@
-"""The plan of a removal and the reasons to refuse it. Pure: no I/O."""

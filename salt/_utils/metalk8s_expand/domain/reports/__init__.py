@@ -1,1 +1,0 @@
-"""Render plans, checks and runs as text for people. Pure: no I/O."""
