@@ -10,14 +10,14 @@ from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.errors import ConflictError, UnreachableError
 from tests.fakes.clock import FakeClock
 
-NAME, ADDRESS, URL = "cp-1", "10.0.0.9", "https://10.0.0.9:2380"
+NAME, ADDRESS, URL = "cp-1", "192.0.2.9", "https://192.0.2.9:2380"
 
 HEALTH_INTERVAL_S = 5.0
 
 
 def voter(number: int, healthy: bool | None = True, **changes: Any) -> Member:
     fields: dict[str, Any] = {
-        "id": number, "name": f"m{number}", "peer_urls": (f"https://10.0.0.{number}:2380",),
+        "id": number, "name": f"m{number}", "peer_urls": (f"https://192.0.2.{number}:2380",),
         "healthy": healthy, "cluster_id": 7, "raft_index": 5000, "applied_index": 5000,
         "error": "refused" if healthy is False else None,
     }  # fmt: skip
@@ -36,7 +36,7 @@ class FakeEtcd:
     ) -> None:
         self.clock = clock or FakeClock()
         self.listed = {member.id: member for member in members}
-        self.urls: tuple[str, ...] = ("https://10.0.0.1:2379",)
+        self.urls: tuple[str, ...] = ("https://192.0.2.1:2379",)
         self.led_by = 1
         self.refuse_until = 0.0
         self.down_until = down_until

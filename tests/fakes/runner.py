@@ -29,9 +29,9 @@ from tests.fakes.operator import FakeOperator
 PILLAR: dict[str, Any] = {
     "defaults": {"version": "2.0"},
     "nodes": {
-        "w-1": {"profile": "worker", "address": "10.0.0.3"},
-        "w-2": {"profile": "worker", "address": "10.0.0.4"},
-        "i-1": {"profile": "infra", "address": "10.0.0.5"},
+        "w-1": {"profile": "worker", "address": "192.0.2.3"},
+        "w-2": {"profile": "worker", "address": "192.0.2.4"},
+        "i-1": {"profile": "infra", "address": "192.0.2.5"},
     },
 }
 

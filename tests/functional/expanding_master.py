@@ -50,7 +50,7 @@ class ExpandingMaster:
             metalk8s_expand={"kubeconfig": str(self._nodes)},
         )
         closed = {"host": "127.0.0.1", "port": free_port()}
-        far = {"far-1": {"profile": "infra", "address": "10.0.0.9", "ssh": closed}}
+        far = {"far-1": {"profile": "infra", "address": "192.0.2.9", "ssh": closed}}
         declared = {"metalk8s_expand": {**PILLAR, "nodes": {**PILLAR["nodes"], **far}}}
         top = {"base": {"lab_master": ["declared"]}}
         for name, content in (("top", top), ("declared", declared)):

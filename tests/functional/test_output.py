@@ -29,7 +29,7 @@ def failed():
 
 @runner_boundary(lambda: __context__, lambda: {**__opts__, "fun": "metalk8s_expand.x"})
 def refused():
-    problems = [f"node w-{n:03}: no answer from 10.0.0.{n}" for n in range(300)]
+    problems = [f"node w-{n:03}: no answer from 192.0.2.{n}" for n in range(300)]
     raise UnreachableError("no host answers", problems=problems, hint="start them", log="/log")
 """
 TEXT = "run 1 FAILED:" + " word" * 13 + "\n " + " word" * 7
@@ -125,7 +125,7 @@ def test_error_of_fleet_is_there_once(master: Master) -> None:
     assert done.returncode == 4
     assert printed(done).splitlines() == [
         "Error: no host answers",
-        "- w-[000-299] (300 nodes), such as w-000: no answer from 10.0.0.0",
+        "- w-[000-299] (300 nodes), such as w-000: no answer from 192.0.2.0",
         "  do next: start them",
         "  log: /log",
     ]

@@ -62,7 +62,7 @@ def test_declaration_is_hidden_from_minions(opts: Any, minion: str) -> None:
 
 
 def test_duplicate_node_name_is_refused(opts: Any, tmp_path: Path) -> None:
-    node = "    w-1: {profile: worker, address: 10.0.0.%d, version: '1'}\n"
+    node = "    w-1: {profile: worker, address: 192.0.2.%d, version: '1'}\n"
     (tmp_path / "metalk8s_expand.sls").unlink()
     (tmp_path / "metalk8s_expand.sls").write_text(
         "metalk8s_expand:\n  nodes:\n" + node % 1 + node % 2

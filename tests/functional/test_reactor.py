@@ -129,7 +129,7 @@ def test_reaction_is_served_from_named_saltenv(reactor: Any) -> None:
 def test_event_data_besides_node_is_ignored(reactor: Any) -> None:
     data = {
         **on_master("w-1"),
-        "address": "10.0.0.1",
+        "address": "192.0.2.1",
         "roles": ["master"],
         "retry": True,
         "fun": "cmd.run",
@@ -139,7 +139,7 @@ def test_event_data_besides_node_is_ignored(reactor: Any) -> None:
     data = by_minion("w-1")
     data["data"] |= {
         "retry": True,
-        "address": "10.0.0.1",
+        "address": "192.0.2.1",
         "profile": "control-plane",
         "kwarg": {"retry": True},
     }

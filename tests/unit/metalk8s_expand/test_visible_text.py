@@ -41,7 +41,7 @@ from tests.fakes.clock import FakeClock
 from tests.unit.metalk8s_expand.conftest import Sshd
 
 DECLARED = {
-    "nodes": {"w-1": {"profile": "worker", "address": "10.0.0.1", "version": "2.0"}},
+    "nodes": {"w-1": {"profile": "worker", "address": "192.0.2.1", "version": "2.0"}},
     "ssh_timeout": 10,
 }
 HOSTILE = "a\x1b[2J\x1b]0;owned\x07b\nc\u202ed"

@@ -18,8 +18,8 @@ from metalk8s_expand.domain.node import roles
 from tests import extension
 from tests.fakes.certificate_authority import CertificateAuthority
 
-MASTER = signing_policies.Subject("cp-1", "10.0.0.2", (roles.MASTER, roles.ETCD))
-WORKER = signing_policies.Subject("w-1", "10.0.0.3", (roles.NODE,))
+MASTER = signing_policies.Subject("cp-1", "192.0.2.2", (roles.MASTER, roles.ETCD))
+WORKER = signing_policies.Subject("w-1", "192.0.2.3", (roles.NODE,))
 KEY = certificates.new_key()
 PUBLIC_KEY = certificates.public_key_of(KEY)
 

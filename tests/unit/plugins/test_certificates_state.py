@@ -44,7 +44,7 @@ def apply(node: Node, patches: ExitStack, test: bool) -> dict[str, Any]:
     assert module.__virtual__() == "metalk8s_expand_certificates"
     module.__opts__, module.__salt__ = {"test": test}, {"service.restart": node.restart}
     patches.enter_context(mock.patch.object(certificates, "observed", node.observed))
-    found: dict[str, Any] = module.served("w-1", PATHS, "10.0.0.3")
+    found: dict[str, Any] = module.served("w-1", PATHS, "192.0.2.3")
     return found
 
 
@@ -68,10 +68,10 @@ def test_served(
     found = apply(node, patches, test)
     assert (found["result"], found["changes"]) == (result, changes)
     assert node.serial == (serial if test else "new")
-    assert set(map(str, node.asked)) == {str((PATHS, "10.0.0.3"))}
+    assert set(map(str, node.asked)) == {str((PATHS, "192.0.2.3"))}
 
 
-SUBJECT = signing_policies.Subject("w-1", "10.0.0.3", (roles.NODE,))
+SUBJECT = signing_policies.Subject("w-1", "192.0.2.3", (roles.NODE,))
 CONTENTS = signing_policies.contents(SUBJECT)
 
 

@@ -61,11 +61,11 @@ def test_expanded(test: bool, dry_run: Any, asked: Any) -> None:
 def test_added() -> None:
     runner = Runner()
     states = load("metalk8s_expand", True, **{"saltutil.runner": runner})
-    found = states.added("w-9", profile="worker", address="10.0.0.9")
+    found = states.added("w-9", profile="worker", address="192.0.2.9")
     assert runner.called == [
         (
             "metalk8s_expand.add_node",
-            {"node": "w-9", "profile": "worker", "address": "10.0.0.9", "dry_run": True},
+            {"node": "w-9", "profile": "worker", "address": "192.0.2.9", "dry_run": True},
         )
     ]
     assert (found["name"], found["result"], found["changes"]) == ("w-9", True, {})

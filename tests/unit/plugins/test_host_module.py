@@ -77,7 +77,7 @@ def test_window_is_limited(module: ModuleType) -> None:
         assert time.monotonic() - started < 5
 
 
-@pytest.mark.parametrize("targets", [[[LOCAL]], [[LOCAL, "ssh"]], [5], "10.0.0.1:22"])
+@pytest.mark.parametrize("targets", [[[LOCAL]], [[LOCAL, "ssh"]], [5], "192.0.2.1:22"])
 def test_invalid_targets_are_refused(module: ModuleType, targets: object) -> None:
     with pytest.raises((TypeError, ValueError)):
         module.connect(targets)

@@ -20,7 +20,7 @@ from tests.fakes.minions import FakeMinions
 from tests.fakes.nodes import READY
 
 OURS, THEIRS = "metalk8s-2.0", "metalk8s-134.0"
-NEW = Node("new", "2.0", ("master",), (), address="10.0.0.9")
+NEW = Node("new", "2.0", ("master",), (), address="192.0.2.9")
 KUBELET = {"nodeInfo": {"kubeletVersion": "v1.34.1"}}
 WORKED = {"state": {"result": True}}
 NO_ANSWER = "Minion did not return. [No response]"
@@ -85,8 +85,8 @@ def test_new_node_and_hosts_without_kubelet_are_not_told(minions: FakeMinions) -
 @pytest.mark.parametrize(
     ("answer", "told"),
     [
-        ({"new": "10.0.0.9:6443", "a": "10.0.0.1:6443"}, False),
-        ({"new": "10.0.0.8:6443"}, True),
+        ({"new": "192.0.2.9:6443", "a": "192.0.2.1:6443"}, False),
+        ({"new": "192.0.2.8:6443"}, True),
         ({}, True),
         ("'metalk8s_expand_host.apiserver_proxy' is not available.", True),
     ],

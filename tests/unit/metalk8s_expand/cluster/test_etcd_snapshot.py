@@ -22,8 +22,8 @@ from metalk8s_expand.errors import QuorumError, UnreachableError
 from tests.fakes.clock import FakeClock
 
 NODES = {
-    "cp-1": {"profile": "control-plane", "address": "10.0.0.1"},
-    "w-1": {"profile": "worker", "address": "10.0.0.2"},
+    "cp-1": {"profile": "control-plane", "address": "192.0.2.1"},
+    "w-1": {"profile": "worker", "address": "192.0.2.2"},
 }
 DECLARED = parse({"defaults": {"version": "1"}, "nodes": NODES})
 TAKEN = {"path": "/s/etcd.db", "member": "cp-1"}

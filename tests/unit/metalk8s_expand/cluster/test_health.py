@@ -19,8 +19,8 @@ from tests.fakes.etcd_members import FakeEtcd, dead_etcd, voter
 from tests.fakes.kube import FakeKube
 from tests.fakes.nodes import READY, infra
 
-WORKER = Node("w-1", "1", (roles.NODE,), (), ssh=Ssh("10.0.0.3"), address="10.0.0.3")
-ETCD = Node("e-1", "1", (roles.ETCD,), (), ssh=Ssh("10.0.0.2"), address="10.0.0.2")
+WORKER = Node("w-1", "1", (roles.NODE,), (), ssh=Ssh("192.0.2.3"), address="192.0.2.3")
+ETCD = Node("e-1", "1", (roles.ETCD,), (), ssh=Ssh("192.0.2.2"), address="192.0.2.2")
 # Loopback, where no process serves 6443.
 MASTER = Node("m-1", "1", (roles.MASTER,), (), ssh=Ssh("127.0.0.1"), address="127.0.0.1")
 
@@ -168,7 +168,7 @@ class TestNode:
 
     def test_master_must_be_an_endpoint(self, tmp_path: Any) -> None:
         kube = FakeKube(stored(MASTER))
-        kube.put_slice("default", "kubernetes", {"endpoints": [{"addresses": ["10.0.0.1"]}]})
+        kube.put_slice("default", "kubernetes", {"endpoints": [{"addresses": ["192.0.2.1"]}]})
         kube.put_slice("default", "kubernetes", {"endpoints": None})
         found = health.ClusterAccess(kube, None, str(tmp_path / "missing"))
         assert any(
@@ -192,7 +192,7 @@ class TestRunning:
             == []
         )
         assert (
-            "etcd has no member at https://10.0.0.2:2380"
+            "etcd has no member at https://192.0.2.2:2380"
             in health.running_problems(access(kube, voter(1, name="boot")), "e-1")[0]
         )
 
@@ -347,14 +347,14 @@ class TestAccess:
 
         label = "node-role.kubernetes.io/etcd"
         nodes = [
-            item("a", label, ("Hostname", "a"), ("InternalIP", "10.0.0.1")),
+            item("a", label, ("Hostname", "a"), ("InternalIP", "192.0.2.1")),
             item("b", label),
-            item("c", "node-role.kubernetes.io/node", ("InternalIP", "10.0.0.3")),
-            item("d", label, ("InternalIP", "10.0.0.4")),
+            item("c", "node-role.kubernetes.io/node", ("InternalIP", "192.0.2.3")),
+            item("d", label, ("InternalIP", "192.0.2.4")),
         ]
         found = health.cluster_access(FakeKube(), nodes)
         assert found.etcd is not None
-        assert found.etcd.urls == ("https://10.0.0.1:2379", "https://10.0.0.4:2379")
+        assert found.etcd.urls == ("https://192.0.2.1:2379", "https://192.0.2.4:2379")
 
     @pytest.mark.parametrize("nodes", [[], [{}], [{"metadata": {"labels": None}, "status": None}]])
     def test_cluster_without_members_has_no_etcd_client(self, nodes: list[dict[str, Any]]) -> None:
@@ -401,6 +401,6 @@ class TestBrokenMember:
         assert "remove_node e-1, then salt-run metalk8s_expand.expand e-1" in found["e-1"]
 
     def test_member_at_former_address_is_replaced_by_command(self) -> None:
-        found = self.found(voter(2, healthy=None, name="e-1"), "10.0.0.99")
-        assert "is not at 10.0.0.99, the declared address" in found["e-1"]
-        assert self.found(voter(2, name="e-1"), "10.0.0.99") == {}
+        found = self.found(voter(2, healthy=None, name="e-1"), "192.0.2.99")
+        assert "is not at 192.0.2.99, the declared address" in found["e-1"]
+        assert self.found(voter(2, name="e-1"), "192.0.2.99") == {}

@@ -24,8 +24,8 @@ NODE = Node(
     "1",
     (roles.INFRA,),
     (Taint("node-role.kubernetes.io/infra"),),
-    ssh=Ssh("10.0.0.1"),
-    address="10.0.0.1",
+    ssh=Ssh("192.0.2.1"),
+    address="192.0.2.1",
 )
 
 

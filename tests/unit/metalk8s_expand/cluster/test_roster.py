@@ -27,7 +27,7 @@ ACCESS = roster.RosterAccess(
 )
 
 
-def node(name: str, role: str = "node", host: str = "10.0.0.1") -> Node:
+def node(name: str, role: str = "node", host: str = "192.0.2.1") -> Node:
     return Node(name, "1", (role,), (), ssh=Ssh(host))
 
 
@@ -167,7 +167,7 @@ def test_declared_key_is_the_only_accepted_key(tmp_path: Path) -> None:
 @pytest.fixture
 def kube() -> Iterator[FakeKube]:
     fake = FakeKube(*NODES)
-    pillar = {"nodes": {"w-2": {"profile": "worker", "address": "10.0.0.2", "version": "1"}}}
+    pillar = {"nodes": {"w-2": {"profile": "worker", "address": "192.0.2.2", "version": "1"}}}
     with (
         mock.patch.object(roster.Kube, "from_kubeconfig", return_value=fake),
         mock.patch.object(roster, "declared_pillar", return_value=pillar),
@@ -210,8 +210,8 @@ def test_options_of_the_master(kube: FakeKube, caplog: pytest.LogCaptureFixture)
 
 def test_host_keys_of_all_nodes_need_no_warning() -> None:
     opts = {"no_host_keys": True}
-    keyed = Node("w-1", "worker", (), (), ssh=Ssh("10.0.0.1", host_key="ssh-ed25519 A"))
-    bare = Node("w-2", "worker", (), (), ssh=Ssh("10.0.0.2"))
+    keyed = Node("w-1", "worker", (), (), ssh=Ssh("192.0.2.1", host_key="ssh-ed25519 A"))
+    bare = Node("w-2", "worker", (), (), ssh=Ssh("192.0.2.2"))
     [warning] = roster.host_key_warnings(opts, [keyed, bare])
     assert warning.startswith("no_host_keys is set")
     assert roster.host_key_warnings(opts, [keyed]) == []

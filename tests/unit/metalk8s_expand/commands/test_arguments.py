@@ -15,13 +15,13 @@ DECLARED = settings.parse(
     {
         "defaults": {"version": "2.0"},
         "nodes": {
-            "w-1": {"profile": "worker", "address": "10.0.0.1"},
-            "w-2": {"profile": "worker", "address": "10.0.0.2"},
-            "i-1": {"profile": "infra", "address": "10.0.0.3"},
+            "w-1": {"profile": "worker", "address": "192.0.2.1"},
+            "w-2": {"profile": "worker", "address": "192.0.2.2"},
+            "i-1": {"profile": "infra", "address": "192.0.2.3"},
         },
     }
 )
-W_9 = {"profile": "worker", "address": "10.0.0.9"}
+W_9 = {"profile": "worker", "address": "192.0.2.9"}
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_request_is_applied_to_the_declaration() -> None:
     assert (names, declared.max_parallel, DECLARED.max_parallel) == (("w-1", "w-2"), 1, 10)
     assert ExpandRequest.parse().resolve(DECLARED) == (DECLARED, None)
     declared, names = ExpandRequest.parse("w-9", overrides=W_9).resolve(DECLARED)
-    assert (names, declared.nodes["w-9"].address) == (("w-9",), "10.0.0.9")
+    assert (names, declared.nodes["w-9"].address) == (("w-9",), "192.0.2.9")
 
 
 @pytest.mark.parametrize("wrong", [0, -1, 101, True, "3", 2.5, [], {}, float("nan")])

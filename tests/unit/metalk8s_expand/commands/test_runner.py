@@ -85,9 +85,9 @@ OPTIONS = salt.config.master_config(None)
 
 # What an operator sees before the question.
 SHOWN = """\
-node          profile  address   action     steps
-w-1           worker   10.0.0.3  ~ change   2
-w-2, i-1 (2)                     unchanged  0
+node          profile  address    action     steps
+w-1           worker   192.0.2.3  ~ change   2
+w-2, i-1 (2)                      unchanged  0
 
 Order: workers 10 at a time: w-1
 
@@ -174,12 +174,12 @@ def unreachable(opts: Any) -> ClusterContext:
 BOOTSTRAP = """\
 apiVersion: metalk8s.scality.com/v1alpha3
 kind: BootstrapConfiguration
-networks: {controlPlane: {cidr: 10.0.0.0/24}, workloadPlane: {cidr: [10.3.0.0/24]}, pods: 10.244.0.0/16}
+networks: {controlPlane: {cidr: 192.0.2.0/24}, workloadPlane: {cidr: [10.3.0.0/24]}, pods: 10.244.0.0/16}
 proxies: {http: "http://ops:s3cret@proxy:3128"}
 ca: {minion: boot}
 archives: [/srv/scality/metalk8s-2.0]
 """
-NAMES_ONLY = {"nodes": {"w-1": {"profile": "worker", "address": "10.0.0.3"}}}
+NAMES_ONLY = {"nodes": {"w-1": {"profile": "worker", "address": "192.0.2.3"}}}
 
 
 def on_metalk8s(
@@ -334,7 +334,7 @@ class TestPlan:
         assert "version" in json.dumps(found)
         assert "metalk8s.scality.com/version: '2.0'" in call.manifest("w-1")
         assert "version: '2.0'" in call.manifest(
-            "w-9", {"profile": "worker", "address": "10.0.0.9"}
+            "w-9", {"profile": "worker", "address": "192.0.2.9"}
         )
 
     def test_check_ssh_needs_no_version_and_no_api(self, make: Make) -> None:
@@ -361,8 +361,8 @@ class TestPlan:
             make().plan(names)
 
     def test_undeclared_node_is_planned_from_arguments(self, make: Make) -> None:
-        [found] = make().plan("w-9", {"profile": "worker", "address": "10.0.0.9"})["workers"]
-        assert (found["node"], found["address"]) == ("w-9", "10.0.0.9")
+        [found] = make().plan("w-9", {"profile": "worker", "address": "192.0.2.9"})["workers"]
+        assert (found["node"], found["address"]) == ("w-9", "192.0.2.9")
 
     @pytest.mark.parametrize("names", [None, "w-8,w-9"])
     def test_arguments_for_several_nodes_are_refused(self, make: Make, names: Any) -> None:
@@ -398,7 +398,7 @@ class TestPlan:
 CONTROL_PLANE: dict[str, Any] = {
     **PILLAR,
     "profiles": {"member": {"roles": ["etcd"]}},
-    "nodes": {**PILLAR["nodes"], "e-1": {"profile": "member", "address": "10.0.0.9"}},
+    "nodes": {**PILLAR["nodes"], "e-1": {"profile": "member", "address": "192.0.2.9"}},
 }
 
 
@@ -607,9 +607,9 @@ class TestRecovery:
     ) -> None:
         call, begun = self.ill(make), clock.now()
         call.cluster.kube.put_lease("w-1", stamp(clock.now() - 3600))
-        hosts["w-1"] = UnreachableError("no route to 10.0.0.3", hint="check the cable")
+        hosts["w-1"] = UnreachableError("no route to 192.0.2.3", hint="check the cable")
         [item] = call.plan()["workers"]
-        assert item["problems"][-1] == "its host does not answer over SSH: no route to 10.0.0.3"
+        assert item["problems"][-1] == "its host does not answer over SSH: no route to 192.0.2.3"
         report = call.expand()
         [found] = report["nodes"]
         assert found["error"]["retcode"] == 8
@@ -1290,7 +1290,7 @@ class TestDryRun:
         call = make()
         given = {
             "profile": "worker",
-            "address": "10.0.0.9",
+            "address": "192.0.2.9",
             "ssh": {"host": "127.0.0.1", "port": free_port()},
         }
         found = call.add_node("w-9", given, dry_run=True)
@@ -1344,8 +1344,10 @@ class TestManifest:
         ]
 
     def test_manifest_of_undeclared_node_uses_arguments(self, make: Make) -> None:
-        found = yaml.safe_load(make().manifest("w-9", {"profile": "worker", "address": "10.0.0.9"}))
-        assert found["metadata"]["annotations"]["metalk8s.scality.com/ssh-host"] == "10.0.0.9"
+        found = yaml.safe_load(
+            make().manifest("w-9", {"profile": "worker", "address": "192.0.2.9"})
+        )
+        assert found["metadata"]["annotations"]["metalk8s.scality.com/ssh-host"] == "192.0.2.9"
 
     def test_manifest_of_unknown_node_is_refused(self, make: Make) -> None:
         with pytest.raises(SettingsError):
@@ -1405,7 +1407,7 @@ class TestDeclare:
         fast = {"roles": ["node"], "labels": {"example.com/disk": "010"}}
         own = {"key_directory": "/srv/keys", "profiles": {"fast": fast}, "nodes": {}}
         declared = make(found, pillar=own).declare()["declaration"]["metalk8s_expand"]
-        assert declared["nodes"] == {"w-1": {"profile": "fast", "address": "10.0.0.3"}}
+        assert declared["nodes"] == {"w-1": {"profile": "fast", "address": "192.0.2.3"}}
         assert (declared["key_directory"], declared["profiles"]) == ("/srv/keys", {"fast": fast})
 
     def test_declare_writes_nothing(self, make: Make) -> None:
@@ -1516,7 +1518,7 @@ class TestStatus:
         call = on_metalk8s(make, tmp_path, NAMES_ONLY, __cli="salt-run")
         shown = "".join(call.status()["text"].split())
         file = tmp_path / "bootstrap.yaml"
-        assert f"networks.control_plane:10.0.0.0/24,from{file}" in shown
+        assert f"networks.control_plane:192.0.2.0/24,from{file}" in shown
         assert f"networks.pod:10.244.0.0/16,from{file}" in shown
         assert f"version:2.0,fromannotation{VERSION_ANNOTATION}ofNamespacekube-system" in shown
         assert "proxies.http:http://***@proxy:3128,from" in shown
@@ -1614,7 +1616,7 @@ class TestStatus:
 def with_one_more() -> dict[str, Any]:
     return {
         **PILLAR,
-        "nodes": {**PILLAR["nodes"], "w-3": {"profile": "worker", "address": "10.0.0.6"}},
+        "nodes": {**PILLAR["nodes"], "w-3": {"profile": "worker", "address": "192.0.2.6"}},
     }
 
 

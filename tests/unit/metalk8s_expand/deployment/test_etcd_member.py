@@ -96,7 +96,7 @@ SEALED = (f"{NAME}={URL}", "existing")
 def test_fresh_host_is_added_promoted_and_sealed(one: Setting) -> None:
     assert one.pending() == ["add cp-1 as a learner and promote it"]
     assert one.added() == {"added": f"cp-1 as a learner at {URL}"}
-    assert one.cluster == (f"cp-1={URL},m1=https://10.0.0.1:2380", "existing")
+    assert one.cluster == (f"cp-1={URL},m1=https://192.0.2.1:2380", "existing")
     assert one.files.config.stat().st_mode & 0o777 == 0o600
     assert one.pending() == ["promote cp-1"]
     one.started()
@@ -211,7 +211,7 @@ def test_unstarted_learner_of_interrupted_run_is_reused(one: Setting, with_confi
         one.files.config.unlink()
     assert one.added() == {"configured": "member 65 of an earlier run"}
     assert one.etcd.changed == [f"add {URL}"]
-    assert one.cluster == (f"cp-1={URL},m1=https://10.0.0.1:2380", "existing")
+    assert one.cluster == (f"cp-1={URL},m1=https://192.0.2.1:2380", "existing")
 
 
 def test_started_learner_of_interrupted_run_is_promoted(one: Setting) -> None:
@@ -679,7 +679,7 @@ class TestFence:
 def test_configuration_uses_declared_address() -> None:
     base = etcd_member.desired_member(NAME, ADDRESS).base
     assert base["listen-peer-urls"] == base["initial-advertise-peer-urls"] == URL
-    assert base["advertise-client-urls"] == "https://10.0.0.9:2379"
+    assert base["advertise-client-urls"] == "https://192.0.2.9:2379"
     for side in ("client-transport-security", "peer-transport-security"):
         assert base[side]["client-cert-auth"] is True
         assert base[side]["trusted-ca-file"] == "/etc/kubernetes/pki/etcd/ca.crt"

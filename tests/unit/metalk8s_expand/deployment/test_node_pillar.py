@@ -17,7 +17,7 @@ from metalk8s_expand.domain.node.spec import Node, Ssh, Taint
 CLUSTER: dict[str, Any] = {
     "bootstrap": {
         "name": "boot",
-        "address": "10.0.0.1",
+        "address": "192.0.2.1",
         "roles": ["bootstrap", "master", "etcd"],
         "taints": ["bootstrap"],
     },
@@ -49,8 +49,8 @@ def observed(name: str, address: str | None, *node_roles: str, **metadata: Any) 
 
 
 DECLARED = [
-    declared("cp-1", "10.0.0.2", roles.MASTER, roles.ETCD),
-    declared("w-1", "10.0.0.3", roles.NODE),
+    declared("cp-1", "192.0.2.2", roles.MASTER, roles.ETCD),
+    declared("w-1", "192.0.2.3", roles.NODE),
 ]
 
 
@@ -82,47 +82,47 @@ def pillar(
     return node_pillar.node_pillar(minion, CLUSTER, hosts(*nodes), registered, str(directory))
 
 
-NODE = observed("w-9", "10.0.0.9", roles.NODE)
+NODE = observed("w-9", "192.0.2.9", roles.NODE)
 
 
 class TestHosts:
     def test_known_hosts_come_from_all_sources(self) -> None:
         found = hosts(NODE)
         assert {name: (host.address, host.roles) for name, host in found.items()} == {
-            "boot": ("10.0.0.1", ("bootstrap", "master", "etcd")),
-            "cp-1": ("10.0.0.2", ("master", "etcd")),
-            "w-1": ("10.0.0.3", ("node",)),
-            "w-9": ("10.0.0.9", ("node",)),
+            "boot": ("192.0.2.1", ("bootstrap", "master", "etcd")),
+            "cp-1": ("192.0.2.2", ("master", "etcd")),
+            "w-1": ("192.0.2.3", ("node",)),
+            "w-9": ("192.0.2.9", ("node",)),
         }
 
     def test_declaration_overrides_node_object(self) -> None:
-        found = hosts(observed("w-1", "10.0.0.99", roles.MASTER, roles.ETCD, roles.BOOTSTRAP))
-        assert (found["w-1"].address, found["w-1"].roles) == ("10.0.0.3", ("node",))
+        found = hosts(observed("w-1", "192.0.2.99", roles.MASTER, roles.ETCD, roles.BOOTSTRAP))
+        assert (found["w-1"].address, found["w-1"].roles) == ("192.0.2.3", ("node",))
 
     @pytest.mark.parametrize(
         ("address", "wanted"),
         [
-            ("10.0.0.1", ("10.0.0.1", ("bootstrap", "master", "etcd"))),
+            ("192.0.2.1", ("192.0.2.1", ("bootstrap", "master", "etcd"))),
             # Another host has the name: it must not get the roles of the bootstrap node.
-            ("10.0.0.98", ("10.0.0.98", ("node",))),
+            ("192.0.2.98", ("192.0.2.98", ("node",))),
         ],
     )
     def test_declared_namesake_of_bootstrap(self, address: str, wanted: Any) -> None:
         namesake = declared("boot", address, roles.NODE)
-        found = hosts(observed("boot", "10.0.0.99"), declaration=[namesake])
+        found = hosts(observed("boot", "192.0.2.99"), declaration=[namesake])
         assert (found["boot"].address, found["boot"].roles) == wanted
 
     def test_moved_object_cannot_take_declared_address(self) -> None:
-        assert hosts(observed("w-1", "10.0.0.1"))["boot"].address == "10.0.0.1"
+        assert hosts(observed("w-1", "192.0.2.1"))["boot"].address == "192.0.2.1"
 
     @pytest.mark.parametrize(
         "address",
         [
-            pytest.param("10.0.0.1", id="the bootstrap's"),
-            pytest.param("10.0.0.2", id="a declared node's"),
-            pytest.param("10.0.0.9", id="another undeclared node's"),
-            pytest.param("::ffff:10.0.0.1", id="the bootstrap's, as IPv6"),
-            pytest.param("::ffff:a00:1", id="the bootstrap's, as IPv6 in hexadecimal"),
+            pytest.param("192.0.2.1", id="the bootstrap's"),
+            pytest.param("192.0.2.2", id="a declared node's"),
+            pytest.param("192.0.2.9", id="another undeclared node's"),
+            pytest.param("::ffff:192.0.2.1", id="the bootstrap's, as IPv6"),
+            pytest.param("::ffff:c000:201", id="the bootstrap's, as IPv6 in hexadecimal"),
             pytest.param("10.96.0.1", id="the API's Service"),
             pytest.param("::ffff:10.96.0.1", id="the API's Service, as IPv6"),
             pytest.param("10.96.0.10", id="another Service"),
@@ -133,8 +133,8 @@ class TestHosts:
             pytest.param("0.0.0.0", id="every address"),
             pytest.param("169.254.1.1", id="link-local"),
             pytest.param("kubernetes", id="a name"),
-            pytest.param("10.0.0.1,IP:10.0.0.2", id="several"),
-            pytest.param("10.0.0.1/24", id="a network"),
+            pytest.param("192.0.2.1,IP:192.0.2.2", id="several"),
+            pytest.param("192.0.2.1/24", id="a network"),
             pytest.param("", id="empty"),
             pytest.param(None, id="none"),
         ],
@@ -145,7 +145,7 @@ class TestHosts:
         thief = observed("thief", address, roles.MASTER, roles.ETCD)
         found = hosts(thief, NODE)
         assert found["thief"].address == ""
-        assert found["boot"].address == "10.0.0.1"
+        assert found["boot"].address == "192.0.2.1"
         policies = pillar("boot", directory, thief, NODE)["x509_signing_policies"]
         assert not [name for name in policies if name.startswith("thief/")]
         data = pillar("w-1", directory, thief, NODE, registered=["boot", "thief"])["metalk8s"]
@@ -154,8 +154,8 @@ class TestHosts:
     @pytest.mark.parametrize(
         ("written", "address", "endpoint"),
         [
-            ("10.0.0.9", "10.0.0.9", "10.0.0.9:6443"),
-            ("::ffff:10.0.0.9", "10.0.0.9", "10.0.0.9:6443"),
+            ("192.0.2.9", "192.0.2.9", "192.0.2.9:6443"),
+            ("::ffff:192.0.2.9", "192.0.2.9", "192.0.2.9:6443"),
             ("fd00::9", "fd00::9", "[fd00::9]:6443"),
             ("FD00:0::0009", "fd00::9", "[fd00::9]:6443"),
         ],
@@ -177,11 +177,13 @@ class TestHosts:
         assert (found["a"].address, found["b"].address) == ("", "")
 
     def test_address_may_come_from_annotation_before_kubelet_reports(self) -> None:
-        annotated = observed("w-9", None, annotations={"metalk8s.scality.com/ssh-host": "10.0.0.9"})
-        assert hosts(annotated)["w-9"].address == "10.0.0.9"
+        annotated = observed(
+            "w-9", None, annotations={"metalk8s.scality.com/ssh-host": "192.0.2.9"}
+        )
+        assert hosts(annotated)["w-9"].address == "192.0.2.9"
 
     def test_only_role_taints_of_undeclared_node_count(self) -> None:
-        item = observed("w-9", "10.0.0.9")
+        item = observed("w-9", "192.0.2.9")
         taint = {"key": "node-role.kubernetes.io/infra", "effect": "NoSchedule"}
         item["spec"] = {"taints": [taint, {"key": "example.com/x", "effect": "NoExecute"}]}
         assert hosts(item)["w-9"].taints == (taint,)
@@ -192,9 +194,9 @@ class TestHosts:
     def test_malformed_objects_are_tolerated(self, item: dict[str, Any]) -> None:
         assert {host.address for host in hosts(item).values()} == {
             "",
-            "10.0.0.1",
-            "10.0.0.2",
-            "10.0.0.3",
+            "192.0.2.1",
+            "192.0.2.2",
+            "192.0.2.3",
         }
 
 
@@ -223,14 +225,14 @@ class TestPillar:
             ("kubernetes", "etcd", "front_proxy"), "certificate"
         )
         assert data["api_servers"] == [
-            {"name": "boot", "address": "10.0.0.1", "endpoint": "10.0.0.1:6443"},
-            {"name": "cp-1", "address": "10.0.0.2", "endpoint": "10.0.0.2:6443"},
+            {"name": "boot", "address": "192.0.2.1", "endpoint": "192.0.2.1:6443"},
+            {"name": "cp-1", "address": "192.0.2.2", "endpoint": "192.0.2.2:6443"},
         ]
         assert SECRET not in json.dumps(found)
 
     @pytest.mark.parametrize("minion", ["cp-1", "m-9"])
     def test_secrets_go_to_masters(self, minion: str, directory: Path) -> None:
-        found = pillar(minion, directory, observed("m-9", "10.0.0.9", roles.MASTER))
+        found = pillar(minion, directory, observed("m-9", "192.0.2.9", roles.MASTER))
         assert found["metalk8s"]["secrets"] == {"sa_key": SECRET, "encryption": SECRET}
         assert json.dumps(found).count(SECRET) == 2, "and the key of no authority"
         assert "x509_signing_policies" not in found
@@ -243,13 +245,13 @@ class TestPillar:
     def test_etcd_node_needs_no_secret(self, directory: Path) -> None:
         assert (
             "secrets"
-            not in pillar("e-9", directory, observed("e-9", "10.0.0.9", roles.ETCD))["metalk8s"]
+            not in pillar("e-9", directory, observed("e-9", "192.0.2.9", roles.ETCD))["metalk8s"]
         )
 
     def test_label_of_foreign_prefix_makes_no_master(self, directory: Path) -> None:
         item = observed(
             "w-9",
-            "10.0.0.9",
+            "192.0.2.9",
             labels={"metalk8s.scality.com/master": "", "node-role.kubernetes.io/master-x": ""},
         )
         assert "secrets" not in pillar("w-9", directory, item)["metalk8s"]
@@ -268,13 +270,13 @@ class TestPillar:
         names = pillar("boot", directory)["x509_signing_policies"]["cp-1/apiserver"][
             "subjectAltName"
         ]
-        assert {"IP:10.96.0.1", "IP:10.0.0.2", "DNS:kubernetes.default.svc.cluster.local"} <= set(
+        assert {"IP:10.96.0.1", "IP:192.0.2.2", "DNS:kubernetes.default.svc.cluster.local"} <= set(
             names
         )
         others = pillar("boot", directory)["x509_signing_policies"]["w-1/kubelet-server"][
             "subjectAltName"
         ]
-        assert others == ["DNS:w-1", "IP:10.0.0.3"]
+        assert others == ["DNS:w-1", "IP:192.0.2.3"]
 
     def test_etcd_member_must_be_registered(self, directory: Path) -> None:
         data = pillar("w-1", directory, registered=["boot", "w-1"])["metalk8s"]

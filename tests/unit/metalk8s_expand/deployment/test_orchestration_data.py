@@ -57,7 +57,7 @@ def test_minions_that_are_down_are_named_and_stop_no_other_renewal(minions: Fake
 
 
 def test_deployment_has_the_last_heartbeat() -> None:
-    declared = Node("w-2", "2.0", (roles.NODE,), (), address="10.0.0.4")
+    declared = Node("w-2", "2.0", (roles.NODE,), (), address="192.0.2.4")
     with mock.patch.object(ClusterContext, "node", return_value=declared):
         found = FakeKube(*NODES)
         found.dead_kubelets.add("w-2")
@@ -111,18 +111,18 @@ class TestMinion:
     """The archive and the options of a node's minion."""
 
     DESCRIBED: ClassVar[dict[str, Any]] = {
-        "bootstrap": {"address": "10.0.0.1"},
+        "bootstrap": {"address": "192.0.2.1"},
         "artifacts": {
-            "url": "http://10.0.0.1:8080",
+            "url": "http://192.0.2.1:8080",
             "sha256": {"salt-minion.tar": "ab", "node.tar": "cd"},
         },
     }
 
     def minion(self, patches: ExitStack, described: Any) -> dict[str, Any]:
-        declared = Node("w-2", "2.0", (roles.NODE,), (), address="10.0.0.4")
+        declared = Node("w-2", "2.0", (roles.NODE,), (), address="192.0.2.4")
         patches.enter_context(mock.patch.object(ClusterContext, "node", return_value=declared))
         patches.enter_context(
-            mock.patch.object(node_pillar, "own_hosts", return_value=["10.0.0.1"])
+            mock.patch.object(node_pillar, "own_hosts", return_value=["192.0.2.1"])
         )
         found: dict[str, Any] = node_pillar.deployment_data(world(*NODES), "w-2", described)
         assert found["ca_server"] == "z-boot"
@@ -131,12 +131,12 @@ class TestMinion:
     def test_archive_and_options(self, patches: ExitStack) -> None:
         found = self.minion(patches, self.DESCRIBED)
         assert found["archive"] == {
-            "url": "http://10.0.0.1:8080/salt-minion.tar",
+            "url": "http://192.0.2.1:8080/salt-minion.tar",
             "sha256": "ab",
         }
         options = found["configuration"]
-        assert (options["id"], options["master"]) == ("w-2", "10.0.0.1")
-        assert options["no_proxy"] == ["10.0.0.1"]
+        assert (options["id"], options["master"]) == ("w-2", "192.0.2.1")
+        assert options["no_proxy"] == ["192.0.2.1"]
         assert options["features"] == {"x509_v2": True}
         assert "ipv6" not in options
 

@@ -25,7 +25,7 @@ from metalk8s_expand.domain.signing_policies import Subject, contents
 from metalk8s_expand.errors import DeployError, UnreachableError
 from tests.fakes.certificate_authority import CertificateAuthority
 
-NODE = signing_policies.Subject("w-1", "10.0.0.3", (roles.NODE,))
+NODE = signing_policies.Subject("w-1", "192.0.2.3", (roles.NODE,))
 CONTENTS = signing_policies.contents(NODE)
 CLIENT, SERVER = "kubelet-client", "kubelet-server"
 
@@ -170,7 +170,7 @@ def test_missing_authority_is_no_reason(signed: Host) -> None:
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
-        ({"names": ["DNS:w-1", "IP:10.0.0.9"]}, "its names are DNS:w-1, IP:10.0.0.3, not"),
+        ({"names": ["DNS:w-1", "IP:192.0.2.9"]}, "its names are DNS:w-1, IP:192.0.2.3, not"),
         ({"subject": "CN=x"}, "its subject is O=system:nodes,CN=system:node:w-1, not CN=x"),
     ],
     ids=["names", "subject"],
@@ -315,7 +315,7 @@ def test_signed_certificate_is_pem(host: Host) -> None:
 
 
 NOW = 1_000_000.0
-MEMBER = Subject("cp-1", "10.0.0.2", (roles.MASTER, roles.ETCD), ("kubernetes",), ("10.96.0.1",))
+MEMBER = Subject("cp-1", "192.0.2.2", (roles.MASTER, roles.ETCD), ("kubernetes",), ("10.96.0.1",))
 WANTED = contents(MEMBER)["apiserver"]
 GOOD = certificates.Certificate(
     subject="CN=kube-apiserver",

@@ -31,8 +31,8 @@ def node(name: str, profile: str, **changes: Any) -> Node:
         "version": "1",
         "roles": chosen.roles,
         "taints": chosen.taints,
-        "ssh": Ssh("10.0.0.1"),
-        "address": "10.0.0.1",
+        "ssh": Ssh("192.0.2.1"),
+        "address": "192.0.2.1",
         **changes,
     }
     return Node(name=name, profile=profile, **fields)
@@ -150,7 +150,7 @@ def test_plan_covers_named_nodes_only() -> None:
             id="redeploy, minion lost",
         ),
         pytest.param(
-            ready(node("w-1", "infra", ssh=Ssh("10.0.0.9"))),
+            ready(node("w-1", "infra", ssh=Ssh("192.0.2.9"))),
             HEALTHY,
             ["register", "verify"],
             id="drift",
@@ -187,7 +187,7 @@ def shown(data: Mapping[str, Any]) -> str:
 def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
     observed = {"w-1": ready(W)}
     first = plan.build_plan(declared(), observed, ["w-1"], {"w-1": ILL})
-    other = Condition(("the API server at 10.0.0.1:6443 does not answer: timed out",))
+    other = Condition(("the API server at 192.0.2.1:6443 does not answer: timed out",))
     second = plan.build_plan(declared(), observed, ["w-1"], {"w-1": other})
     assert first.workers[0].problems == ILL.problems
     assert f"found: {ILL.problems[0]}" in shown(first.as_dict())
@@ -206,10 +206,10 @@ def test_role_change_of_deployed_node_is_refused(condition: Condition | None) ->
 @pytest.mark.parametrize(
     ("addresses", "status", "refused"),
     [
-        (["10.0.0.7"], "True", True),
-        (["10.0.0.7", "fd00::7"], "True", True),
-        (["10.0.0.7"], "Unknown", False),
-        (["fd00::1", "10.0.0.1"], "True", False),
+        (["192.0.2.7"], "True", True),
+        (["192.0.2.7", "fd00::7"], "True", True),
+        (["192.0.2.7"], "Unknown", False),
+        (["fd00::1", "192.0.2.1"], "True", False),
         ([], "True", False),
     ],
 )
@@ -225,8 +225,8 @@ def test_name_of_node_that_lives_elsewhere_is_refused(
     found = plan.node_plan(W, observed, HEALTHY)
     assert bool(found.refused) is refused
     if found.refused:
-        assert "Ready at 10.0.0.7" in found.refused
-        assert "declared at 10.0.0.1" in found.refused
+        assert "Ready at 192.0.2.7" in found.refused
+        assert "declared at 192.0.2.1" in found.refused
 
 
 def test_role_change_of_registered_node_is_planned() -> None:
@@ -258,9 +258,12 @@ def test_digest_is_stable_and_changes_with_cluster() -> None:
         declared(max_parallel=3),
         declared(skip=("disk",)),
         declared(node_skip={"w-1": ("swap",)}),
-        declared({**DECLARED, "w-1": node("w-1", "infra", address="10.0.0.7")}),
+        declared({**DECLARED, "w-1": node("w-1", "infra", address="192.0.2.7")}),
         declared(
-            {**DECLARED, "w-1": node("w-1", "infra", ssh=Ssh("10.0.0.1", host_key="ssh-ed25519 A"))}
+            {
+                **DECLARED,
+                "w-1": node("w-1", "infra", ssh=Ssh("192.0.2.1", host_key="ssh-ed25519 A")),
+            }
         ),
         declared({**DECLARED, "w-1": node("w-1", "infra", labels={"a": "b"})}),
     ],
@@ -311,20 +314,25 @@ def test_text_of_empty_plan_has_no_steps() -> None:
 
 def test_text_of_plan_shows_port_that_yaml_has_read() -> None:
     """The port 022 of a YAML file is 18: the text of the file is lost before it is parsed."""
-    entry = yaml.safe_load("{profile: worker, address: 10.0.0.5, ssh: {port: 022}}")
-    nodes = {"w-5": entry, "w-6": {"profile": "worker", "address": "10.0.0.6", "ssh": {"port": 22}}}
+    entry = yaml.safe_load("{profile: worker, address: 192.0.2.5, ssh: {port: 022}}")
+    nodes = {
+        "w-5": entry,
+        "w-6": {"profile": "worker", "address": "192.0.2.6", "ssh": {"port": 22}},
+    }
     found = plan.build_plan(settings.parse({"defaults": {"version": "2"}, "nodes": nodes}), {})
     text = shown(found.as_dict())
-    assert "w-5   worker   10.0.0.5 port 18  + add" in text
-    assert "w-6   worker   10.0.0.6          + add" in text
+    assert "w-5   worker   192.0.2.5 port 18  + add" in text
+    assert "w-6   worker   192.0.2.6          + add" in text
 
 
 def test_text_of_plan_shows_old_and_new_values() -> None:
-    old = node("w-1", "infra", ssh=Ssh("10.0.0.9", port=2222))
+    old = node("w-1", "infra", ssh=Ssh("192.0.2.9", port=2222))
     text = shown(
         plan.build_plan(declared(), {"w-1": ready(old)}, ["w-1"], {"w-1": HEALTHY}).as_dict()
     )
-    assert "~ metadata.annotations[metalk8s.scality.com/ssh-host]: '10.0.0.9' -> '10.0.0.1'" in text
+    assert (
+        "~ metadata.annotations[metalk8s.scality.com/ssh-host]: '192.0.2.9' -> '192.0.2.1'" in text
+    )
     assert "- metadata.annotations[metalk8s.scality.com/ssh-port] = '2222'" in text
 
 

@@ -15,7 +15,7 @@ from metalk8s_expand.domain.quorum import Alarm, Member
 
 def member(number: int, healthy: bool | None = True, **changes: object) -> Member:
     fields = {
-        "id": number, "name": f"m{number}", "peer_urls": (f"https://10.0.0.{number}:2380",), "healthy": healthy,
+        "id": number, "name": f"m{number}", "peer_urls": (f"https://192.0.2.{number}:2380",), "healthy": healthy,
         "cluster_id": 7, "raft_index": 5000, "applied_index": 5000,
     }  # fmt: skip
     return Member(**{**fields, **changes})  # type: ignore[arg-type]
@@ -25,7 +25,7 @@ def voters(healthy: int, ill: int = 0) -> list[Member]:
     return [member(n, n <= healthy) for n in range(1, healthy + ill + 1)]
 
 
-NEW = ("new", "https://10.0.0.9:2380")
+NEW = ("new", "https://192.0.2.9:2380")
 LEARNER = member(9, name="new", learner=True)
 
 
@@ -230,7 +230,7 @@ def test_members_of_fleet_are_found_in_seconds() -> None:
     addresses = {
         f"w-{number}": ["", f"10.1.{number // 250}.{number % 250}"] for number in range(3000)
     }
-    addresses["w-7"] = ["10.0.0.1"]
+    addresses["w-7"] = ["192.0.2.1"]
     before = time.process_time()
     members = [quorum.member_of(voters(3), name, addresses) for name in addresses]
     assert [found.id for found in members if found] == [1]

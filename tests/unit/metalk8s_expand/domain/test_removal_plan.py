@@ -56,7 +56,7 @@ def member(number: int, name: str, healthy: bool | None = True, **changes: Any) 
         "raft_index": 5,
         "applied_index": 5,
     }
-    return Member(number, name, (f"https://10.0.0.{number}:2380",), **{**fields, **changes})
+    return Member(number, name, (f"https://192.0.2.{number}:2380",), **{**fields, **changes})
 
 
 VOTERS = (member(1, "boot"), member(2, "cp-1"), member(3, "cp-2"))
@@ -67,7 +67,7 @@ def found(**changes: Any) -> NodeInventory:
     fields: dict[str, Any] = {
         "name": "cp-1", "node": node(), "members": VOTERS, "leader": 1, "key": "minions", "host": HostInventory(LIVES),
         "pods": (pod(),), "masters": ("boot", "cp-2"), "master_key": "key",
-        "others": {"boot": ["", "10.0.0.1"], "cp-2": ["", "10.0.0.3"]},
+        "others": {"boot": ["", "192.0.2.1"], "cp-2": ["", "192.0.2.3"]},
     }  # fmt: skip
     return NodeInventory(**{**fields, **changes})
 
@@ -141,7 +141,7 @@ def test_plan_of_recorded_node_deletes_the_record() -> None:
     assert names(built(gone)) == ["guard", "node"]
 
 
-DECLARED = Node("w-1", "2", ("node",), (), address="10.0.0.9")
+DECLARED = Node("w-1", "2", ("node",), (), address="192.0.2.9")
 
 
 @pytest.mark.parametrize(
@@ -345,7 +345,7 @@ def test_new_machine_at_address_of_dead_host_is_not_contacted() -> None:
 def test_member_that_never_started_is_found_by_address() -> None:
     unstarted = dataclasses.replace(member(9, ""), learner=True, healthy=None)
     state = found(
-        declared=Node("cp-1", "2", MASTER, (), address="10.0.0.9"),
+        declared=Node("cp-1", "2", MASTER, (), address="192.0.2.9"),
         members=(VOTERS[0], unstarted),
         node=None,
     )

@@ -23,12 +23,12 @@ from tests.fakes.certificate_authority import CertificateAuthority
 
 SERVICE = ("kubernetes", "kubernetes.default.svc.cluster.local")
 BOOTSTRAP = signing_policies.Subject(
-    "bootstrap", "10.0.0.1", (roles.BOOTSTRAP, roles.MASTER, roles.ETCD), SERVICE, ("10.96.0.1",)
+    "bootstrap", "192.0.2.1", (roles.BOOTSTRAP, roles.MASTER, roles.ETCD), SERVICE, ("10.96.0.1",)
 )
 MASTER = signing_policies.Subject(
-    "cp-1", "10.0.0.2", (roles.MASTER, roles.ETCD), SERVICE, ("10.96.0.1",)
+    "cp-1", "192.0.2.2", (roles.MASTER, roles.ETCD), SERVICE, ("10.96.0.1",)
 )
-WORKER = signing_policies.Subject("w-1", "10.0.0.3", (roles.NODE,), SERVICE, ("10.96.0.1",))
+WORKER = signing_policies.Subject("w-1", "192.0.2.3", (roles.NODE,), SERVICE, ("10.96.0.1",))
 SUBJECTS = (BOOTSTRAP, MASTER, WORKER)
 
 # Arguments that a policy leaves to the requester: its public key. The others can only make the

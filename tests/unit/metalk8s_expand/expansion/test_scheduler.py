@@ -50,8 +50,8 @@ def node(name: str, *node_roles: str) -> Node:
         "2.0",
         node_roles or (roles.NODE,),
         (),
-        ssh=Ssh(f"10.0.0.{number}"),
-        address=f"10.0.0.{number}",
+        ssh=Ssh(f"192.0.2.{number}"),
+        address=f"192.0.2.{number}",
     )
 
 

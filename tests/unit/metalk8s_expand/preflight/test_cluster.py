@@ -32,9 +32,9 @@ from tests.fakes.kube import FakeKube
 
 ROLE = "node-role.kubernetes.io/"
 VERSION = "metalk8s.scality.com/version"
-WORKER = Node("w-1", "2.0", ("node",), (), address="10.0.0.9")
-FIFTH = Node("e-5", "2.0", ("etcd",), (), address="10.0.0.5")
-SIXTH = replace(FIFTH, name="e-6", address="10.0.0.6")
+WORKER = Node("w-1", "2.0", ("node",), (), address="192.0.2.9")
+FIFTH = Node("e-5", "2.0", ("etcd",), (), address="192.0.2.5")
+SIXTH = replace(FIFTH, name="e-6", address="192.0.2.6")
 SETTINGS = Settings(nodes={node.name: node for node in (WORKER, FIFTH, SIXTH)})
 ILL: dict[str, Any] = {"healthy": False, "error": "no answer"}
 

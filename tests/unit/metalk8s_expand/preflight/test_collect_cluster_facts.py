@@ -24,8 +24,8 @@ SETTINGS = Settings(
 )
 KEY = "-----BEGIN PUBLIC KEY-----\n{}\n-----END PUBLIC KEY-----\n"
 CLUSTER = {
-    "bootstrap": {"name": "boot", "address": "10.0.0.1"},
-    "artifacts": {"url": "http://10.0.0.1:8080"},
+    "bootstrap": {"name": "boot", "address": "192.0.2.1"},
+    "artifacts": {"url": "http://192.0.2.1:8080"},
     "networks": {"pod": "10.233.0.0/16", "service": "10.96.0.0/12"},
 }
 BEFORE_3008, SINCE_3008 = "minions/{}", "grains"
@@ -49,7 +49,7 @@ def node(
     return {"metadata": {"name": name, "labels": labels}, "status": status}
 
 
-BOOT = node("boot", "10.0.0.1", "bootstrap", "master", "etcd", machineID="m", systemUUID="u")
+BOOT = node("boot", "192.0.2.1", "bootstrap", "master", "etcd", machineID="m", systemUUID="u")
 Make = Callable[..., ClusterContext]
 pytestmark = pytest.mark.usefixtures("rendered_pillars")
 
@@ -81,7 +81,7 @@ def test_facts_of_node_come_from_api(world: Make) -> None:
     kube = FakeKube(BOOT, node("new", None, "node"))
     found = cluster_facts.collect_cluster_facts(world(kube), SETTINGS)
     assert found.nodes["boot"] == ExistingNode(
-        "boot", ("10.0.0.1",), "m", "u", (), "2.0-boot", True
+        "boot", ("192.0.2.1",), "m", "u", (), "2.0-boot", True
     )
     assert found.nodes["new"] == ExistingNode("new", version="2.0-new")
     assert kube.lists == 1, "one list is enough"
@@ -124,12 +124,12 @@ def test_members_of_etcd_are_the_nodes_of_that_role_that_have_an_address(world: 
     kube = FakeKube(
         BOOT,
         node("e-1", None, "etcd"),
-        node("m-1", "10.0.0.2", "master"),
-        node("e-2", "10.0.0.3", "etcd", ready=False),
+        node("m-1", "192.0.2.2", "master"),
+        node("e-2", "192.0.2.3", "etcd", ready=False),
     )
     assert cluster_facts.collect_cluster_facts(world(kube), SETTINGS).etcd_peers == {
-        "boot": "10.0.0.1",
-        "e-2": "10.0.0.3",
+        "boot": "192.0.2.1",
+        "e-2": "192.0.2.3",
     }
 
 
@@ -152,9 +152,9 @@ def test_master_without_keys_is_tolerated(world: Make) -> None:
 @pytest.mark.parametrize(
     ("nodes", "version"),
     [
-        ([node("m", "10.0.0.2", "master"), BOOT], "2.0-boot"),
-        ([node("w", "10.0.0.9", "node"), node("m", "10.0.0.2", "master")], "2.0-m"),
-        ([node("w", "10.0.0.9", "node")], ""),
+        ([node("m", "192.0.2.2", "master"), BOOT], "2.0-boot"),
+        ([node("w", "192.0.2.9", "node"), node("m", "192.0.2.2", "master")], "2.0-m"),
+        ([node("w", "192.0.2.9", "node")], ""),
         ([], ""),
     ],
 )
@@ -177,22 +177,22 @@ class TestEndpoints:
     def test_api_servers_of_nodes_that_are_ready(self, world: Make) -> None:
         kube = FakeKube(
             BOOT,
-            node("m-1", "10.0.0.2", "master", ready=False),
+            node("m-1", "192.0.2.2", "master", ready=False),
             node("m-2", None, "master"),
-            node("w", "10.0.0.3"),
+            node("w", "192.0.2.3"),
         )
         assert titled(cluster_facts.collect_cluster_facts(world(kube), SETTINGS), "api") == [
-            "API server of boot 10.0.0.1:6443"
+            "API server of boot 192.0.2.1:6443"
         ]
 
     def test_by_the_clusters_description(self, world: Make) -> None:
         found = cluster_facts.collect_cluster_facts(
             world(FakeKube(BOOT), publish_port=14505, ret_port=14506), SETTINGS
         )
-        assert titled(found, "artifacts") == ["artifact store 10.0.0.1:8080"]
+        assert titled(found, "artifacts") == ["artifact store 192.0.2.1:8080"]
         assert titled(found, "salt-master") == [
-            "Salt master 10.0.0.1:14505",
-            "Salt master 10.0.0.1:14506",
+            "Salt master 192.0.2.1:14505",
+            "Salt master 192.0.2.1:14506",
         ]
 
     @pytest.mark.parametrize(
@@ -223,8 +223,8 @@ class TestEndpoints:
     def test_by_the_services_of_metalk8s(self, world: Make) -> None:
         ready = {
             "endpoints": [
-                {"addresses": ["10.0.0.7"]},
-                {"addresses": ["10.0.0.8"], "conditions": {"ready": False}},
+                {"addresses": ["192.0.2.7"]},
+                {"addresses": ["192.0.2.8"], "conditions": {"ready": False}},
             ]
         }
         slices = {"repositories": {**ready, "ports": [{"name": "http", "port": 8080}]},
@@ -233,17 +233,17 @@ class TestEndpoints:
         for service, body in slices.items():
             kube.put_slice("kube-system", service, body)
         found = cluster_facts.collect_cluster_facts(world(kube, None), SETTINGS)
-        assert titled(found, "artifacts") == ["artifact store 10.0.0.7:8080"]
+        assert titled(found, "artifacts") == ["artifact store 192.0.2.7:8080"]
         assert titled(found, "salt-master") == [
-            "Salt master 10.0.0.7:4505",
-            "Salt master 10.0.0.7:4506",
+            "Salt master 192.0.2.7:4505",
+            "Salt master 192.0.2.7:4506",
         ]
 
     def test_a_master_on_the_bootstrap_node(self, world: Make) -> None:
         found = cluster_facts.collect_cluster_facts(world(FakeKube(BOOT), None), SETTINGS)
         assert titled(found, "salt-master") == [
-            "Salt master 10.0.0.1:4505",
-            "Salt master 10.0.0.1:4506",
+            "Salt master 192.0.2.1:4505",
+            "Salt master 192.0.2.1:4506",
         ]
         assert titled(found, "artifacts") == []
 
@@ -251,7 +251,7 @@ class TestEndpoints:
     def test_unknown_endpoints_are_left_out(self, world: Make, cluster: Any) -> None:
         assert (
             cluster_facts.collect_cluster_facts(
-                world(FakeKube(node("w", "10.0.0.9")), cluster), SETTINGS
+                world(FakeKube(node("w", "192.0.2.9")), cluster), SETTINGS
             ).endpoints
             == ()
         )
@@ -297,4 +297,4 @@ def test_repository_without_service_is_on_the_bootstrap_node(world: Make, tmp_pa
     declared = Settings(nodes={"a": Node("a", "a", ("node",), ())})
     made = world(FakeKube(BOOT), None, **saltenvs_of(tmp_path, a=LISTS))
     found = cluster_facts.collect_cluster_facts(made, declared)
-    assert titled(found, "artifacts") == ["package repository 10.0.0.1:8080"]
+    assert titled(found, "artifacts") == ["package repository 192.0.2.1:8080"]

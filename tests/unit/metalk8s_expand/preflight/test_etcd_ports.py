@@ -24,33 +24,33 @@ NOW = 1000.0
 def asked(
     peers: FakeMinions | None,
     members: Sequence[str] = ("a",),
-    addresses: Sequence[str] = ("10.0.0.1",),
+    addresses: Sequence[str] = ("192.0.2.1",),
 ) -> PeerConnectivity:
     return cluster_facts.probe_peer_ports(peers, members, addresses, 12.0, FakeClock())()
 
 
 def test_every_member_tries_both_ports_of_every_new_member() -> None:
     peers = FakeMinions()
-    asked(peers, ["cp-0", "cp-9"], ["10.0.0.1", "fd00::2"])
-    places = [["10.0.0.1", 2379], ["10.0.0.1", 2380], ["fd00::2", 2379], ["fd00::2", 2380]]
+    asked(peers, ["cp-0", "cp-9"], ["192.0.2.1", "fd00::2"])
+    places = [["192.0.2.1", 2379], ["192.0.2.1", 2380], ["fd00::2", 2379], ["fd00::2", 2380]]
     assert peers.asked == [(["cp-0", "cp-9"], "metalk8s_expand_host.connect", [places, 12.0])]
 
 
 def test_results_are_given_by_host_and_port() -> None:
     said = {
-        "10.0.0.1:2379": "",
-        "10.0.0.1:2380": "no answer",
-        "10.0.0.2:2379": "",
-        "10.0.0.2:2380": "",
+        "192.0.2.1:2379": "",
+        "192.0.2.1:2380": "no answer",
+        "192.0.2.2:2379": "",
+        "192.0.2.2:2380": "",
         "[fd00::2]:2379": "",
         "[fd00::2]:2380": "connection refused",
     }
-    found = asked(FakeMinions({"cp-0": said}), ["cp-0"], ["10.0.0.1", "10.0.0.2", "fd00::2"])
+    found = asked(FakeMinions({"cp-0": said}), ["cp-0"], ["192.0.2.1", "192.0.2.2", "fd00::2"])
     wanted = {"cp-0": {2379: "", 2380: "connection refused"}}
     assert found.of("fd00::2", NOW, NOW + 10) == wanted
-    assert found.of("10.0.0.1", NOW, NOW + 10) == {"cp-0": {2379: "", 2380: "no answer"}}
-    assert found.of("10.0.0.2", NOW, NOW + 10) == {"cp-0": {2379: "", 2380: ""}}
-    assert found.of("10.0.0.3", NOW, NOW + 10) == {"cp-0": {}}
+    assert found.of("192.0.2.1", NOW, NOW + 10) == {"cp-0": {2379: "", 2380: "no answer"}}
+    assert found.of("192.0.2.2", NOW, NOW + 10) == {"cp-0": {2379: "", 2380: ""}}
+    assert found.of("192.0.2.3", NOW, NOW + 10) == {"cp-0": {}}
 
 
 @pytest.mark.parametrize(
@@ -68,10 +68,10 @@ def test_failure_counts_if_members_tried_while_host_listened(
     since: float, until: float, counts: bool
 ) -> None:
     said = PeerConnectivity(
-        {"a": {"10.0.0.1:2379": "", "10.0.0.1:2380": "connection refused"}}, NOW, NOW + 12
+        {"a": {"192.0.2.1:2379": "", "192.0.2.1:2380": "connection refused"}}, NOW, NOW + 12
     )
     failed = {2380: "connection refused"} if counts else {}
-    assert said.of("10.0.0.1", NOW + since, NOW + until) == {"a": {2379: "", **failed}}
+    assert said.of("192.0.2.1", NOW + since, NOW + until) == {"a": {2379: "", **failed}}
 
 
 def test_late_job_counts_from_its_latest_possible_start() -> None:
@@ -81,7 +81,7 @@ def test_late_job_counts_from_its_latest_possible_start() -> None:
             return {}
 
     clock = FakeClock()
-    found = cluster_facts.probe_peer_ports(Slow(), ["a"], ["10.0.0.1"], 12.0, clock)()
+    found = cluster_facts.probe_peer_ports(Slow(), ["a"], ["192.0.2.1"], 12.0, clock)()
     assert (found.begun, found.ended) == (NOW + 8, NOW + 12)
 
 
@@ -89,7 +89,7 @@ def test_late_job_counts_from_its_latest_possible_start() -> None:
     "answer", ["Minion did not return.", "'x' is not available.", False, None, ["a"]]
 )
 def test_malformed_answer_is_left_out(answer: Any) -> None:
-    good = {"10.0.0.1:2379": ""}
+    good = {"192.0.2.1:2379": ""}
     assert asked(FakeMinions({"a": answer, "b": good}), ["a", "b"]).answers == {"b": good}
 
 
@@ -112,12 +112,12 @@ def test_job_that_hangs_is_left_behind() -> None:
     class Hanging(FakeMinions):
         def ask(self, *question: Any) -> dict[str, Any]:
             released.wait(30)
-            return {"a": {"10.0.0.1:2379": ""}}
+            return {"a": {"192.0.2.1:2379": ""}}
 
     released = threading.Event()
     with mock.patch.object(cluster_facts, "GRACE_S", 0.1):
         assert (
-            cluster_facts.probe_peer_ports(Hanging(), ["a"], ["10.0.0.1"], 0.1, FakeClock())()
+            cluster_facts.probe_peer_ports(Hanging(), ["a"], ["192.0.2.1"], 0.1, FakeClock())()
             == PeerConnectivity()
         )
         released.set()

@@ -139,7 +139,7 @@ def test_suitable_host_has_no_findings(sshd: Sshd) -> None:
     [
         ({"elapsed": "soon"}, "elapsed is not a number: 'soon'"),
         ({"elapsed": 10**400}, "elapsed is not a number: a number of too many digits"),
-        ({"addresses": "10.0.0.1"}, "addresses is not a list"),
+        ({"addresses": "192.0.2.1"}, "addresses is not a list"),
         ({"connections": {"a:1": {"b": 1}}}, "connections:a:1 is not a text"),
         (None, "node host-1"),
     ],

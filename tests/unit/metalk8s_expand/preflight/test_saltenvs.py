@@ -87,5 +87,5 @@ def test_ipv6_is_refused_on_tree_of_metalk8s_only(
 
 def test_ipv4_declaration_asks_the_file_server_nothing() -> None:
     asked = mock.Mock()
-    cluster.ensure_families_supported(asked, declared("10.0.0.1", "134.0"))
+    cluster.ensure_families_supported(asked, declared("192.0.2.1", "134.0"))
     asked.assert_not_called()

@@ -20,13 +20,13 @@ from metalk8s_expand.remote import host_facts, reset_host
 
 SOURCE = Path(reset_host.__file__).read_text(encoding="utf-8")
 MOUNT = "36 35 98:0 / {} rw,noatime - ext4 /dev/x rw\n"
-UNIT = "[Service]\nExecStart=/usr/local/bin/kubelet --hostname-override=w-1 --node-ip=10.0.0.3\n"
+UNIT = "[Service]\nExecStart=/usr/local/bin/kubelet --hostname-override=w-1 --node-ip=192.0.2.3\n"
 NODE: dict[str, str] = {
     "/etc/kubernetes/manifests/etcd.yaml": "a Pod",
     "/etc/kubernetes/manifests/kube-apiserver.yaml": "a Pod",
     "/etc/kubernetes/pki/kubelet-client.key": "secret",
     "/etc/systemd/system/kubelet.service": UNIT,
-    "/etc/salt/minion": "id: w-1\nmaster: 10.0.0.1\n",
+    "/etc/salt/minion": "id: w-1\nmaster: 192.0.2.1\n",
     "/etc/salt/pki/minion/minion.pem": "secret",
     "/etc/salt/pki/minion/minion_master.pub": "the master's\n",
     "/etc/metalk8s/apiserver-proxy.cfg": "listen",
@@ -343,7 +343,7 @@ salt-minion-tools-0:1-1.*
 ROCKY: dict[str, str] = {
     "/etc/kubernetes/manifests/apiserver-proxy.yaml": "a Pod",
     "/etc/kubernetes/kubelet.conf": "secret",
-    "/var/lib/kubelet/kubeadm-flags.env": 'KUBELET_KUBEADM_ARGS="--hostname-override=w-1 --node-ip=10.0.0.3"',
+    "/var/lib/kubelet/kubeadm-flags.env": 'KUBELET_KUBEADM_ARGS="--hostname-override=w-1 --node-ip=192.0.2.3"',
     "/var/lib/kubelet/config.yaml": "x",
     "/var/lib/metalk8s/apiserver-proxy.conf": "stream {}",
     "/var/lib/metalk8s/storage/sparse/8f2b": "kept",
@@ -364,8 +364,8 @@ ROCKY: dict[str, str] = {
     "/etc/systemd/system/kubelet.service.d/09-standalone.conf": "x",
     "/etc/systemd/system/kubelet.service.d/10-metalk8s.conf": "x",
     "/etc/salt/minion": "# of the package",
-    "/etc/salt/grains": "metalk8s:\n  control_plane_ip: 10.0.0.3\n  workload_plane_ip: 10.0.0.3\nsite: north\n",
-    "/etc/salt/minion.d/99-metalk8s.conf": "master: 10.0.0.1\nid: w-1\n",
+    "/etc/salt/grains": "metalk8s:\n  control_plane_ip: 192.0.2.3\n  workload_plane_ip: 192.0.2.3\nsite: north\n",
+    "/etc/salt/minion.d/99-metalk8s.conf": "master: 192.0.2.1\nid: w-1\n",
     "/etc/salt/minion.d/beacons.conf": "beacons: {}",
     "/etc/salt/minion.d/site.conf": "kept",
     "/etc/salt/pki/minion/minion.pem": "secret",

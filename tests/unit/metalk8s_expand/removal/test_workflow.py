@@ -56,8 +56,8 @@ from tests.fakes.pods import EMPTY, pod
 PILLAR = {
     "defaults": {"version": "2.0"},
     "nodes": {
-        "cp-1": {"profile": "control-plane", "address": "10.0.0.1"},
-        "w-1": {"profile": "worker", "address": "10.0.0.4"},
+        "cp-1": {"profile": "control-plane", "address": "192.0.2.1"},
+        "w-1": {"profile": "worker", "address": "192.0.2.4"},
     },
 }
 FORCE = RemovalOptions(force=True)
@@ -537,7 +537,7 @@ def test_defect_is_reported(setting: Setting) -> None:
 def undeclared(setting: Setting) -> None:
     """Remove cp-1 from the declaration; its Node says how to reach it."""
     setting.declared = settings.parse({**PILLAR, "nodes": {"w-1": PILLAR["nodes"]["w-1"]}})  # type: ignore[index]
-    setting.kube.nodes_by_name["cp-1"]["metadata"]["annotations"] = {"metalk8s.scality.com/ssh-host": "10.0.0.1",
+    setting.kube.nodes_by_name["cp-1"]["metadata"]["annotations"] = {"metalk8s.scality.com/ssh-host": "192.0.2.1",
         "metalk8s.scality.com/ssh-key-path": "/etc/metalk8s/pki/salt-bootstrap"}  # fmt: skip
 
 
@@ -618,7 +618,7 @@ def test_every_step_is_recorded_and_none_begins_after_stop(setting: Setting) -> 
 
 def test_removed_node_is_a_known_name(setting: Setting) -> None:
     setting.declared = settings.parse({**PILLAR, "nodes": {"cp-1": PILLAR["nodes"]["cp-1"]}})  # type: ignore[index]
-    setting.kube.nodes_by_name["w-1"]["metadata"]["annotations"] = {"metalk8s.scality.com/ssh-host": "10.0.0.4",
+    setting.kube.nodes_by_name["w-1"]["metadata"]["annotations"] = {"metalk8s.scality.com/ssh-host": "192.0.2.4",
         "metalk8s.scality.com/ssh-key-path": "/etc/metalk8s/pki/salt-bootstrap"}  # fmt: skip
     removed = command(setting, "w-1")
     assert removed["ok"]

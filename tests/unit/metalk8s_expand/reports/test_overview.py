@@ -38,7 +38,7 @@ def held() -> lease_rules.Lease:
 
 
 def masters() -> list[dict[str, Any]]:
-    found = [node(f"cp-{n}", "master", "etcd", address=f"10.0.0.{n}") for n in (1, 2, 3)]
+    found = [node(f"cp-{n}", "master", "etcd", address=f"192.0.2.{n}") for n in (1, 2, 3)]
     return [*found, node("w-1", "node"), node("w-2", "node", ready=False)]
 
 
@@ -55,7 +55,7 @@ def shown(seen: Overview) -> list[str]:
 def test_healthy_cluster_is_one_row_for_each_question() -> None:
     members = [voter(n, name=f"cp-{n}", leads=n == 2, db_size=n * MIB) for n in (1, 2, 3)]
     dns = Dns({"spec": {"replicas": 2}}, [coredns("i-1"), coredns("i-2")])
-    addresses = endpoints("10.0.0.1", "10.0.0.2", "10.0.0.3")
+    addresses = endpoints("192.0.2.1", "192.0.2.2", "192.0.2.3")
     assert shown(Overview(masters()[:4], members, addresses, dns, None)) == [
         "4 of 4 ready: master 3 of 3, etcd 3 of 3, node 1 of 1",
         "3 voters, 3 healthy, 2 needed: tolerates 1 further failure; leader cp-2; database 3.0 MiB",
@@ -75,7 +75,7 @@ def test_overview_names_what_is_wrong() -> None:
         voter(3, name="cp-3", learner=True),
     ]
     dns = Dns({"spec": {"replicas": 2}}, [coredns("i-1"), coredns("i-1", deletionTimestamp="now")])
-    seen = Overview(nodes, members, endpoints("10.0.0.1", "10.0.0.3"), dns, held())
+    seen = Overview(nodes, members, endpoints("192.0.2.1", "192.0.2.3"), dns, held())
     assert shown(seen) == [
         "4 of 5 ready: master 3 of 3, etcd 3 of 3, node 1 of 2",
         "2 voters, 1 healthy, 2 needed: has no quorum; leader cp-1; alarm: NOSPACE; not healthy: cp-2;"
@@ -116,7 +116,7 @@ def test_fleet_fits_on_a_screen() -> None:
     nodes = [node(f"worker-{number:04}", "node", ready=number % 3 > 0) for number in range(1000)]
     for item in nodes:
         item["metadata"]["labels"][PROXY_BEHIND] = "true"
-    lost = Unknown("no etcd member answers " + "https://10.0.0.1:2379 " * 20)
+    lost = Unknown("no etcd member answers " + "https://192.0.2.1:2379 " * 20)
     lines = text_of([render_overview(Overview(nodes, lost, [], lost, None).as_dict())]).splitlines()
     assert len(lines) < 30
     assert max(map(len, lines)) <= 80

@@ -97,7 +97,7 @@ def test_unreachable_host_has_cause_and_remedy() -> None:
 def test_fleet_that_does_not_answer_is_one_cause() -> None:
     errors = {
         f"worker-{n:03}": UnreachableError(
-            f"SSH to 10.0.{n // 200}.{n % 200} port 22: no answer within 10 s",
+            f"SSH to 192.0.2.{n % 200} port 22: no answer within 10 s",
             hint=f"check the address: salt-run metalk8s_expand.check_ssh worker-{n:03}",
         )
         for n in range(1, 301)
@@ -106,7 +106,7 @@ def test_fleet_that_does_not_answer_is_one_cause() -> None:
         "Preflight of 300 hosts: 300 hosts unreachable",
         "",
         "Unreachable:",
-        "  worker-[001-300] (300 nodes), such as worker-001: SSH to 10.0.0.1 port 22: no",
+        "  worker-[001-300] (300 nodes), such as worker-001: SSH to 192.0.2.1 port 22: no",
         "    answer within 10 s",
         "    do next: check the address: salt-run metalk8s_expand.check_ssh worker-001",
     ]

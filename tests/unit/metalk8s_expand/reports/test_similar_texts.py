@@ -21,8 +21,8 @@ def test_few_nodes_have_a_row_each_and_more_share_it_if_it_is_equal() -> None:
 
 
 def test_texts_that_differ_in_numbers_and_names_show_an_example() -> None:
-    found = sentences([f"node w-{n}: no answer of 10.0.0.{n}, see w-{n}" for n in range(1, 8)])
-    assert found == ["w-[1-7] (7 nodes), such as w-1: no answer of 10.0.0.1, see w-1"]
+    found = sentences([f"node w-{n}: no answer of 192.0.2.{n}, see w-{n}" for n in range(1, 8)])
+    assert found == ["w-[1-7] (7 nodes), such as w-1: no answer of 192.0.2.1, see w-1"]
 
 
 def test_sentences_about_something_else_stay() -> None:

@@ -91,9 +91,9 @@ def test_host_checks_are_shown_before_journal_has_nodes(stderr: Terminal) -> Non
     run = Run()
     run.show()
     run.progress.step("w-1", "check_ssh", events.STARTED)
-    run.progress("w-1", "preflight", "asking 10.0.0.1")
+    run.progress("w-1", "preflight", "asking 192.0.2.1")
     run.after(1)
-    assert picture(stderr)[0] == "w-1  check_ssh 1 s: asking 10.0.0.1"
+    assert picture(stderr)[0] == "w-1  check_ssh 1 s: asking 192.0.2.1"
     run.progress.step("w-1", "check_ssh", events.DONE)
     run.after(1)
     assert picture(stderr) == ["0 nodes finished, 2 s"]

@@ -87,7 +87,7 @@ def listed(number: int, url: str | None, **more: Any) -> dict[str, Any]:
     return {
         "ID": str(number),
         "name": f"m{number}",
-        "peerURLs": [f"https://10.0.0.{number}:2380"],
+        "peerURLs": [f"https://192.0.2.{number}:2380"],
         **urls,
         **more,
     }
@@ -107,12 +107,12 @@ def test_the_members_and_what_each_says_of_itself(member: Any, client: Any) -> N
         listed(1, one.url),
         listed(2, two.url, isLearner=True),
         listed(3, f"https://127.0.0.1:{free_port()}"),
-        {"ID": str(2**63), "peerURLs": ["https://10.0.0.4:2380"], "isLearner": True},
+        {"ID": str(2**63), "peerURLs": ["https://192.0.2.4:2380"], "isLearner": True},
     ]
     serve(one, everyone)
     serve(two, everyone, isLearner=True, errors=["raft: stopped", ALARM])
     first, second, third, fourth = client(one.url).members()
-    assert (first.id, first.name, first.peer_urls) == (1, "m1", ("https://10.0.0.1:2380",))
+    assert (first.id, first.name, first.peer_urls) == (1, "m1", ("https://192.0.2.1:2380",))
     assert (first.healthy, first.learner, first.cluster_id) == (True, False, 7)
     assert (first.raft_index, first.applied_index, first.error) == (5000, 4999, None)
     assert (second.healthy, second.learner, second.error) == (False, True, "raft: stopped")
@@ -175,11 +175,11 @@ def test_changes(member: Any, client: Any) -> None:
     one = member("m1")
     one.answer = lambda path, body: (200, {"member": {"ID": str(2**64 - 1)}})
     etcd = client(one.url)
-    assert etcd.add_learner("https://10.0.0.9:2380") == 2**64 - 1
+    assert etcd.add_learner("https://192.0.2.9:2380") == 2**64 - 1
     etcd.promote(9)
     etcd.remove(9)
     assert one.asked == [
-        ("/v3/cluster/member/add", {"peerURLs": ["https://10.0.0.9:2380"], "isLearner": True}),
+        ("/v3/cluster/member/add", {"peerURLs": ["https://192.0.2.9:2380"], "isLearner": True}),
         ("/v3/cluster/member/promote", {"ID": "9"}),
         ("/v3/cluster/member/remove", {"ID": "9"}),
     ]

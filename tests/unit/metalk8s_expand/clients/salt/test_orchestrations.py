@@ -45,7 +45,7 @@ def test_orchestration_of_fleet_sees_its_own_declaration(
     tmp_path: Path, declared: int, seen: int
 ) -> None:
     """The rest of the pillar stays, also that of a file that a declaration is in."""
-    nodes = {f"node-{number}": {"address": f"10.0.0.{number}"} for number in range(120)}
+    nodes = {f"node-{number}": {"address": f"192.0.2.{number}"} for number in range(120)}
     few = {"node-7": {"labels": {"rack": "r1"}}, "node-8": {"labels": {"rack": "r2"}}}
     pillar = tmp_path / "pillar"
     (pillar / "racks").mkdir(parents=True)
@@ -66,7 +66,7 @@ def test_orchestration_of_fleet_sees_its_own_declaration(
     options = {"pillar_roots": {"base": [str(pillar)]}}
     [state] = _orchestrate(tmp_path, options, declared)
     assert state["name"] == (
-        f'kept 2.0 own {seen} {{"address": "10.0.0.7", "labels": {{"rack": "r1"}}}}'
+        f'kept 2.0 own {seen} {{"address": "192.0.2.7", "labels": {{"rack": "r1"}}}}'
     )
 
 
@@ -78,7 +78,7 @@ def test_orchestration_of_fleet_sees_what_a_declaration_includes(
 ) -> None:
     pillar = tmp_path / "pillar"
     pillar.mkdir()
-    one, seven = ({"nodes": {name: {"address": "10.0.0.1"}}} for name in ("node-1", "node-7"))
+    one, seven = ({"nodes": {name: {"address": "192.0.2.1"}}} for name in ("node-1", "node-7"))
     files = {
         "top": {"base": {"lab_master": ["nodes"]}},
         "nodes": {"include": ["racks"], "metalk8s_expand": one},
@@ -98,7 +98,7 @@ def test_orchestration_of_fleet_sees_what_a_declaration_includes(
 def test_cached_pillar_has_the_node_of_each_orchestration(tmp_path: Path) -> None:
     pillar = tmp_path / "pillar"
     pillar.mkdir()
-    nodes = {"node-7": {"address": "10.0.0.7"}, "node-8": {"address": "10.0.0.8"}}
+    nodes = {"node-7": {"address": "192.0.2.7"}, "node-8": {"address": "192.0.2.8"}}
     (pillar / "top.sls").write_text(json.dumps({"base": {"lab_master": ["nodes"]}}))
     (pillar / "nodes.sls").write_text(json.dumps({"metalk8s_expand": {"nodes": nodes}}))
     (tmp_path / "site.sls").write_text(
@@ -153,10 +153,10 @@ def test_missing_roster_file_is_created_empty(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["roster", "own"])
 def test_roster_file_of_operator_stays(tmp_path: Path, name: str) -> None:
-    (tmp_path / name).write_text("host: 10.0.0.1\n")
+    (tmp_path / name).write_text("host: 192.0.2.1\n")
     ensure_roster_file({"config_dir": str(tmp_path), "roster_file": str(tmp_path / name)})
     assert [path.name for path in tmp_path.iterdir()] == [name]
-    assert (tmp_path / name).read_text() == "host: 10.0.0.1\n"
+    assert (tmp_path / name).read_text() == "host: 192.0.2.1\n"
 
 
 def test_directory_that_is_not_writable_is_reported(

@@ -345,7 +345,7 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
           surroundings=NAMED)),
     ("dns", E, "no answer in time", host({"resolve": {"store.example.com": None}}, surroundings=NAMED)),
     ("dns", E, "no answer from 10.200.0.53", host({"name_servers": {"10.200.0.53": False}})),
-    ("dns", W, "no answer from 10.0.0.1", host({"name_servers": {"10.200.0.53": True, "10.0.0.1": False}})),
+    ("dns", W, "no answer from 192.0.2.1", host({"name_servers": {"10.200.0.53": True, "192.0.2.1": False}})),
     ("api", E, "API server of bootstrap 10.200.0.10:6443: no answer", host({"connections|10.200.0.10:6443": "no answer"})),
     ("api", W, "B 10.200.0.12:6443", host({"connections|10.200.0.12:6443": "no answer"}, surroundings=TWO_APIS)),
     ("artifacts", E, "8080: connection refused", host({"connections|10.200.0.10:8080": "connection refused"})),

@@ -84,7 +84,7 @@ def test_request_leaves_out_endpoint_of_own_address() -> None:
 @pytest.mark.parametrize(
     ("names", "resolved"),
     [
-        (["store.example.com", "10.0.0.1", "fd00::1"], ["store.example.com"]),
+        (["store.example.com", "192.0.2.1", "fd00::1"], ["store.example.com"]),
         ([], []),
         (["b", "a", "b"], ["a", "b"]),
     ],
@@ -101,7 +101,7 @@ def test_request_resolves_names_but_no_addresses(names: list[str], resolved: lis
     [
         ("10.96.0.0/12", "10.96.0.1"),
         ("fd00:1::/112", "fd00:1::1"),
-        ("10.0.0.7/32", "10.0.0.7"),
+        ("192.0.2.7/32", "192.0.2.7"),
         (None, None),
     ],
 )

@@ -129,7 +129,7 @@ def test_schema_has_defaults_and_ranges() -> None:
 
 def test_schema_has_names_of_checks() -> None:
     assert SCHEMA.schema["$defs"]["skip"]["items"]["enum"] == list(findings.NAMES)
-    node = {"nodes": {"w-1": {"address": "10.0.0.1", "preflight": {"skip": ["disk"]}}}}
+    node = {"nodes": {"w-1": {"address": "192.0.2.1", "preflight": {"skip": ["disk"]}}}}
     assert SCHEMA.is_valid(node)
     assert not SCHEMA.is_valid({"preflight": {"skip": ["disc"]}})
     node["nodes"]["w-1"]["preflight"] = {"thresholds": {}}  # type: ignore[dict-item]

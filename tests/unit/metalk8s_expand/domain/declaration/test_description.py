@@ -53,7 +53,7 @@ def node(
 ) -> dict[str, Any]:
     """Return a Node as MetalK8s's UI registers it, which writes every SSH annotation."""
     ssh = {
-        "host": f"10.0.0.{number}", "port": "22", "user": "root", "sudo": "false",
+        "host": f"192.0.2.{number}", "port": "22", "user": "root", "sudo": "false",
         "key-path": "/etc/metalk8s/pki/salt-bootstrap", **annotations,
     }  # fmt: skip
     labels = {"metalk8s.scality.com/version": "134.0.0", "kubernetes.io/hostname": name}
@@ -61,7 +61,7 @@ def node(
     status = {
         **READY,
         "nodeInfo": {"kubeletVersion": "v1"},
-        "addresses": [{"type": "InternalIP", "address": f"10.0.0.{number}"}],
+        "addresses": [{"type": "InternalIP", "address": f"192.0.2.{number}"}],
     }
     return {
         "metadata": {
@@ -147,7 +147,7 @@ def clusters(draw: st.DrawFn) -> tuple[list[dict[str, Any]], dict[str, Owned]]:
     """Return Nodes that a declaration can describe, and what registrations set on them."""
     nodes, owned = [], {}
     for number, name in enumerate(draw(st.lists(NAMES, unique=True, max_size=4)), 1):
-        made = node(name, draw(ROLES), number, draw(st.booleans()), host=f"10.0.0.{number}")
+        made = node(name, draw(ROLES), number, draw(st.booleans()), host=f"192.0.2.{number}")
         metadata = made["metadata"]
         for key, value in draw(SSH).items():
             # The SSH host of each node is its own, and is its address before its deployment.
@@ -189,7 +189,7 @@ def test_profile_is_found_again(profile: Profile) -> None:
     made = node(node_roles=profile.roles)
     made["metadata"]["labels"] |= profile.labels
     made["spec"]["taints"] = [taint.as_dict() for taint in profile.taints]
-    assert entry(made) == {"profile": profile.name, "address": "10.0.0.1"}
+    assert entry(made) == {"profile": profile.name, "address": "192.0.2.1"}
     assert ("profiles" in described(made).pillar) == (profile.name in OWN)
 
 
@@ -199,9 +199,9 @@ def test_values_of_most_nodes_are_defaults() -> None:
     ssh = {"port": 2222, "user": "ops", "sudo": True}
     assert found.pillar["defaults"] == {"version": "134.0.0", "ssh": ssh}
     assert found.pillar["nodes"] == {
-        "w-1": {"profile": "worker", "address": "10.0.0.1"},
-        "w-2": {"profile": "worker", "address": "10.0.0.2"},
-        "w-3": {"profile": "worker", "address": "10.0.0.3",
+        "w-1": {"profile": "worker", "address": "192.0.2.1"},
+        "w-2": {"profile": "worker", "address": "192.0.2.2"},
+        "w-3": {"profile": "worker", "address": "192.0.2.3",
                 "ssh": {"host": "w3.example.com", "port": 22, "user": "root", "sudo": False}},
     }  # fmt: skip
 

@@ -23,10 +23,10 @@ DECLARED = settings.parse(
         "profiles": {"gpu": {"roles": ["node"]}, "idle": {"roles": ["node"]}},
         "nodes": {
             **{
-                name: {"profile": profile, "address": f"10.0.0.{n}"}
+                name: {"profile": profile, "address": f"192.0.2.{n}"}
                 for n, (name, profile) in enumerate(NODES.items(), 1)
             },
-            "own-1": {"roles": ["node"], "address": "10.0.0.9"},
+            "own-1": {"roles": ["node"], "address": "192.0.2.9"},
         },
     }
 )

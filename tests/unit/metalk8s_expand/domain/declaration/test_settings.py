@@ -33,7 +33,7 @@ KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPJ0dRLQyBC2Jp2OJ6gSZOOwRZqdW9UzoTzjf
 
 
 def pillar(node: Any = None, **top: Any) -> dict[str, Any]:
-    declared = {"w-1": {"profile": "worker", "address": "10.0.0.1", **(node or {})}}
+    declared = {"w-1": {"profile": "worker", "address": "192.0.2.1", **(node or {})}}
     return {"defaults": {"version": "2.0.0-dev"}, "nodes": declared, **top}
 
 
@@ -107,7 +107,7 @@ def test_node_without_own_values_takes_defaults() -> None:
         {
             "key_directory": "/keys",
             "defaults": {"version": "1.0", "profile": "infra", "ssh": ssh},
-            "nodes": {"i-1": {"address": "10.0.0.1", "labels": {"a": "b"}}},
+            "nodes": {"i-1": {"address": "192.0.2.1", "labels": {"a": "b"}}},
         }
     )
     assert found.nodes["i-1"] == Node(
@@ -116,8 +116,8 @@ def test_node_without_own_values_takes_defaults() -> None:
         ("infra",),
         taints(["infra"]),
         {"a": "b"},
-        Ssh("10.0.0.1", 2222, "me", "/keys/k", True),
-        "10.0.0.1",
+        Ssh("192.0.2.1", 2222, "me", "/keys/k", True),
+        "192.0.2.1",
         "infra",
     )
 
@@ -160,7 +160,7 @@ def test_node_takes_own_profile_or_explicit_roles() -> None:
     assert node.labels == {"a": "1", "b": "2"}
     explicit = {
         "nodes": {
-            "e-1": {"roles": ["etcd"], "taints": ["etcd"], "address": "10.0.0.1", "version": "1"}
+            "e-1": {"roles": ["etcd"], "taints": ["etcd"], "address": "192.0.2.1", "version": "1"}
         }
     }
     assert settings.parse(explicit).nodes["e-1"].profile is None
@@ -181,16 +181,16 @@ MISTAKES: dict[str, tuple[Any, list[str]]] = {
     "node null": ({"nodes": {"w-1": None}, "defaults": {"version": "1", "profile": "worker"}}, [f"{N}:address"]),
     "bad name": (pillar() | {"nodes": {"W_1": {}}}, ["metalk8s_expand:nodes:W_1"]),
     "a name of the API": (pillar() | {"nodes": {"kubernetes.lan": {}}}, ["metalk8s_expand:nodes:kubernetes.lan"]),
-    "no profile": ({"nodes": {"w-1": {"address": "10.0.0.1", "version": "1"}}}, [f"{N}:profile"]),
+    "no profile": ({"nodes": {"w-1": {"address": "192.0.2.1", "version": "1"}}}, [f"{N}:profile"]),
     "no address": ({"nodes": {"w-1": {"version": "1", "profile": "worker"}}}, [f"{N}:address"]),
     "unknown profile": (pillar({"profile": "workr"}), [f"{N}:profile"]),
     "bootstrap profile": (pillar({"profile": "bootstrap"}), [f"{N}:profile"]),
     "default bootstrap": (pillar(defaults={"version": "1", "profile": "bootstrap"}), ["metalk8s_expand:defaults:profile"]),
-    "bootstrap role": ({"nodes": {"w-1": {"roles": ["bootstrap"], "address": "10.0.0.1", "version": "1"}}}, [f"{N}:roles:0"]),
-    "unknown role": ({"nodes": {"w-1": {"roles": ["nod"], "address": "10.0.0.1", "version": "1"}}}, [f"{N}:roles:0"]),
-    "no roles": ({"nodes": {"w-1": {"roles": [], "address": "10.0.0.1", "version": "1"}}}, [f"{N}:roles"]),
-    "master without etcd": ({"nodes": {"w-1": {"roles": ["master"], "address": "10.0.0.1", "version": "1"}}}, [f"{N}:roles"]),
-    "taints alone": ({"nodes": {"w-1": {"taints": ["infra"], "address": "10.0.0.1", "version": "1"}}}, [f"{N}:roles"]),
+    "bootstrap role": ({"nodes": {"w-1": {"roles": ["bootstrap"], "address": "192.0.2.1", "version": "1"}}}, [f"{N}:roles:0"]),
+    "unknown role": ({"nodes": {"w-1": {"roles": ["nod"], "address": "192.0.2.1", "version": "1"}}}, [f"{N}:roles:0"]),
+    "no roles": ({"nodes": {"w-1": {"roles": [], "address": "192.0.2.1", "version": "1"}}}, [f"{N}:roles"]),
+    "master without etcd": ({"nodes": {"w-1": {"roles": ["master"], "address": "192.0.2.1", "version": "1"}}}, [f"{N}:roles"]),
+    "taints alone": ({"nodes": {"w-1": {"taints": ["infra"], "address": "192.0.2.1", "version": "1"}}}, [f"{N}:roles"]),
     "profile and roles": (pillar({"roles": ["node"]}), [f"{N}:profile"]),
     "port": (pillar({"ssh": {"port": 0}}), [f"{N}:ssh:port"]),
     "port text": (pillar({"ssh": {"port": "22"}}), [f"{N}:ssh:port"]),
@@ -201,9 +201,9 @@ MISTAKES: dict[str, tuple[Any, list[str]]] = {
     "label key": (pillar({"labels": {"a b": "x"}}), [f"{N}:labels:a b"]),
     "role label": (pillar({"labels": {"node-role.kubernetes.io/etcd": ""}}), [f"{N}:labels:node-role.kubernetes.io/etcd"]),
     "version label": (pillar({"labels": {"metalk8s.scality.com/version": "1"}}), [f"{N}:labels:metalk8s.scality.com/version"]),
-    "pod network": (pillar(networks={"pod_cidr": "10.0.0.0/24"}), [f"{N}:address"]),
-    "service network": (pillar(networks={"service_cidr": "10.0.0.0/24"}), [f"{N}:address"]),
-    "bad network": (pillar(networks={"pod_cidr": "10.0.0.1/24"}), ["metalk8s_expand:networks:pod_cidr"]),
+    "pod network": (pillar(networks={"pod_cidr": "192.0.2.0/24"}), [f"{N}:address"]),
+    "service network": (pillar(networks={"service_cidr": "192.0.2.0/24"}), [f"{N}:address"]),
+    "bad network": (pillar(networks={"pod_cidr": "192.0.2.1/24"}), ["metalk8s_expand:networks:pod_cidr"]),
     "max_parallel": (pillar(max_parallel=0), ["metalk8s_expand:max_parallel"]),
     "ssh_parallel": (pillar(ssh_parallel=True), ["metalk8s_expand:ssh_parallel"]),
     "host_keys": (pillar(host_keys="ask"), ["metalk8s_expand:host_keys"]),
@@ -321,14 +321,14 @@ def outcome(pillar: Any) -> Any:
 
 def test_mistake_leaves_out_its_own_node_only() -> None:
     """The pillars of working nodes are made from the valid part of the declaration."""
-    worker = {"profile": "worker", "address": "10.0.0.9"}
+    worker = {"profile": "worker", "address": "192.0.2.9"}
     wrong = pillar(
         nodes={
-            "w-1": {"profile": "worker", "address": "10.0.0.1"},
-            "future": {"profil": "worker", "address": "10.0.0.2"},
+            "w-1": {"profile": "worker", "address": "192.0.2.1"},
+            "future": {"profil": "worker", "address": "192.0.2.2"},
             "without": {"profile": "worker"},
             "w_3": worker,
-            "own": {"profile": "broken", "address": "10.0.0.3"},
+            "own": {"profile": "broken", "address": "192.0.2.3"},
             "same-1": worker,
             "same-2": worker,
         },
@@ -359,23 +359,23 @@ V6_NETWORKS = {"pod_cidr": "fd00:233::/48", "service_cidr": "fd00:96::/112"}
 @pytest.mark.parametrize(
     ("address", "networks", "paths"),
     [
-        ("10.0.0.1", V4_NETWORKS, []),
+        ("192.0.2.1", V4_NETWORKS, []),
         ("fd00::1", V6_NETWORKS, []),
         ("fd00::1", {}, []),
         ("fd00::1", V4_NETWORKS, ["metalk8s_expand:nodes:w-1:address"] * 2),
-        ("10.0.0.1", V6_NETWORKS, ["metalk8s_expand:nodes:w-1:address"] * 2),
+        ("192.0.2.1", V6_NETWORKS, ["metalk8s_expand:nodes:w-1:address"] * 2),
         ("fd00:96::5", V6_NETWORKS, ["metalk8s_expand:nodes:w-1:address"]),
         (
-            "10.0.0.1",
+            "192.0.2.1",
             {"pod_cidr": "10.233.0.0/16", "service_cidr": "fd00:96::/112"},
             ["metalk8s_expand:networks:service_cidr", "metalk8s_expand:nodes:w-1:address"],
         ),
         (
-            "10.0.0.1",
+            "192.0.2.1",
             {"service_cidr": "10.96.0.0/12,fd00:96::/112"},
             ["metalk8s_expand:networks:service_cidr"],
         ),
-        (["10.0.0.1", "fd00::1"], {}, ["metalk8s_expand:nodes:w-1:address"]),
+        (["192.0.2.1", "fd00::1"], {}, ["metalk8s_expand:nodes:w-1:address"]),
     ],
 )
 def test_address_and_networks_are_of_one_family(
@@ -400,13 +400,13 @@ def test_every_writing_of_an_address_is_the_same_address(written: str) -> None:
 @pytest.mark.parametrize(
     ("second", "paths"),
     [
-        ({"address": "10.0.0.1"}, ["metalk8s_expand:nodes:w-2:address"]),
-        ({"address": "10.0.0.2", "ssh": {"host": "10.0.0.1"}}, []),
+        ({"address": "192.0.2.1"}, ["metalk8s_expand:nodes:w-2:address"]),
+        ({"address": "192.0.2.2", "ssh": {"host": "192.0.2.1"}}, []),
         (
-            {"address": "10.0.0.2", "ssh": {"host": "gate", "port": 1}},
+            {"address": "192.0.2.2", "ssh": {"host": "gate", "port": 1}},
             ["metalk8s_expand:nodes:w-2:ssh:host"],
         ),
-        ({"address": "10.0.0.2", "ssh": {"host": "gate", "port": 2}}, []),
+        ({"address": "192.0.2.2", "ssh": {"host": "gate", "port": 2}}, []),
     ],
 )
 def test_two_nodes_with_same_address_are_refused(second: dict[str, Any], paths: list[str]) -> None:
@@ -424,7 +424,7 @@ def test_node_returns_declared_node_by_name() -> None:
 
 def test_chosen_returns_nodes_in_declared_order() -> None:
     value = pillar()
-    value["nodes"]["w-2"] = {"profile": "worker", "address": "10.0.0.2"}
+    value["nodes"]["w-2"] = {"profile": "worker", "address": "192.0.2.2"}
     found = settings.parse(value)
     assert [node.name for node in found.chosen(["w-2", "w-1", "w-2"])] == ["w-1", "w-2"]
     assert found.chosen(None) == list(found.nodes.values())
@@ -436,11 +436,11 @@ def test_chosen_returns_nodes_in_declared_order() -> None:
 def test_undeclared_node_is_built_from_arguments() -> None:
     found = settings.parse(pillar())
     node = settings.with_node(
-        found, "w-9", {"profile": "worker", "address": "10.0.0.9", "ssh": None, "version": None}
+        found, "w-9", {"profile": "worker", "address": "192.0.2.9", "ssh": None, "version": None}
     ).node("w-9")
-    assert (node.address, node.version, node.roles) == ("10.0.0.9", "2.0.0-dev", ("node",))
+    assert (node.address, node.version, node.roles) == ("192.0.2.9", "2.0.0-dev", ("node",))
     wider = settings.with_node(
-        found, "w-9", {"profile": "worker", "address": "10.0.0.9", "preflight": {"skip": ["disk"]}}
+        found, "w-9", {"profile": "worker", "address": "192.0.2.9", "preflight": {"skip": ["disk"]}}
     )
     assert list(wider.nodes) == ["w-1", "w-9"]
     assert wider.skipped("w-9") == {"disk"}
@@ -450,14 +450,14 @@ def test_undeclared_node_is_built_from_arguments() -> None:
     ("name", "overrides", "paths"),
     [
         ("w-9", {}, ["add_node:w-9:profile", "add_node:w-9:address"]),
-        ("W_9", {"profile": "worker", "address": "10.0.0.9"}, ["add_node"]),
-        ("w-9", {"profile": "worker", "address": "10.0.0.1"}, ["add_node:w-9:address"]),
+        ("W_9", {"profile": "worker", "address": "192.0.2.9"}, ["add_node"]),
+        ("w-9", {"profile": "worker", "address": "192.0.2.1"}, ["add_node:w-9:address"]),
         (
             "w-9",
-            {"profile": "worker", "address": "10.0.0.9", "ssh": {"port": 0}},
+            {"profile": "worker", "address": "192.0.2.9", "ssh": {"port": 0}},
             ["add_node:w-9:ssh:port"],
         ),
-        ("w-1", {"profile": "worker", "address": "10.0.0.9"}, ["metalk8s_expand:nodes"]),
+        ("w-1", {"profile": "worker", "address": "192.0.2.9"}, ["metalk8s_expand:nodes"]),
     ],
 )
 def test_invalid_arguments_are_reported_with_their_paths(
@@ -480,7 +480,7 @@ def test_declared_node_without_arguments_is_unchanged() -> None:
 )
 def test_even_number_of_members_is_a_warning(existing: int, declared: int, warns: bool) -> None:
     nodes = {
-        f"c-{n}": {"profile": "control-plane", "address": f"10.0.0.{n + 1}"}
+        f"c-{n}": {"profile": "control-plane", "address": f"192.0.2.{n + 1}"}
         for n in range(declared)
     }
     found = settings.parse({"defaults": {"version": "1"}, "nodes": nodes})
@@ -491,7 +491,7 @@ def test_even_number_of_members_is_a_warning(existing: int, declared: int, warns
 
 SCALARS = st.one_of(
     st.none(), st.booleans(), st.integers(), st.floats(), st.text(max_size=8), st.binary(max_size=3),
-    st.sampled_from(["worker", "bootstrap", "10.0.0.1", "fd00::1", "10.0.0.0/8", "/etc/metalk8s/pki/x", "master", "false", "2.0.0"]),
+    st.sampled_from(["worker", "bootstrap", "192.0.2.1", "fd00::1", "10.0.0.0/8", "/etc/metalk8s/pki/x", "master", "false", "2.0.0"]),
 )  # fmt: skip
 KEYS = st.one_of(
     SCALARS.filter(lambda value: not (isinstance(value, float) and math.isnan(value))),

@@ -14,7 +14,7 @@ from metalk8s_expand.domain.quorum import Member
 
 def node(profile: str = "control-plane") -> Node:
     chosen = PROFILES[profile]
-    return Node("n-1", "1", chosen.roles, chosen.taints, ssh=Ssh("10.0.0.1"), address="10.0.0.1")
+    return Node("n-1", "1", chosen.roles, chosen.taints, ssh=Ssh("192.0.2.1"), address="192.0.2.1")
 
 
 def with_ready(body: dict[str, Any], status: str | None = "True") -> dict[str, Any]:
@@ -34,7 +34,7 @@ def member(**changes: Any) -> Member:
         **{
             "id": 1,
             "name": "n-1",
-            "peer_urls": ("https://10.0.0.1:2380",),
+            "peer_urls": ("https://192.0.2.1:2380",),
             "healthy": True,
             "cluster_id": 7,
             "raft_index": 9,
@@ -130,7 +130,7 @@ def test_deployment_with_unavailable_replicas_is_a_problem(deployment: Any, coun
 
 
 SLICE = {"metadata": {"name": "kubernetes"}, "endpoints": [
-    {"addresses": ["10.0.0.1"]}, {"addresses": ["10.0.0.2"], "conditions": {"ready": None}}, {"addresses": ["10.0.0.3"], "conditions": {"ready": False}},
+    {"addresses": ["192.0.2.1"]}, {"addresses": ["192.0.2.2"], "conditions": {"ready": None}}, {"addresses": ["192.0.2.3"], "conditions": {"ready": False}},
 ]}  # fmt: skip
 
 
@@ -138,11 +138,11 @@ SLICE = {"metadata": {"name": "kubernetes"}, "endpoints": [
     ("endpoints", "missing"),
     [
         (SLICE, 1),
-        ({"items": [SLICE, {"endpoints": [{"addresses": ["10.0.0.3"]}]}]}, 0),
+        ({"items": [SLICE, {"endpoints": [{"addresses": ["192.0.2.3"]}]}]}, 0),
         (
             {
                 "subsets": [
-                    {"addresses": [{"ip": "10.0.0.1"}], "notReadyAddresses": [{"ip": "10.0.0.2"}]}
+                    {"addresses": [{"ip": "192.0.2.1"}], "notReadyAddresses": [{"ip": "192.0.2.2"}]}
                 ]
             },
             2,
@@ -152,7 +152,9 @@ SLICE = {"metadata": {"name": "kubernetes"}, "endpoints": [
     ],
 )
 def test_addresses_missing_in_endpoints_are_problems(endpoints: Any, missing: int) -> None:
-    assert len(health.endpoint_problems(["10.0.0.1", "10.0.0.2", "10.0.0.3"], endpoints)) == missing
+    assert (
+        len(health.endpoint_problems(["192.0.2.1", "192.0.2.2", "192.0.2.3"], endpoints)) == missing
+    )
 
 
 @pytest.mark.parametrize(
@@ -162,7 +164,7 @@ def test_addresses_missing_in_endpoints_are_problems(endpoints: Any, missing: in
         ("control-plane", [member()], 0),
         ("control-plane", [], 1),
         ("control-plane", [member(name="other")], 0),
-        ("control-plane", [member(peer_urls=("https://10.0.0.2:2380",))], 1),
+        ("control-plane", [member(peer_urls=("https://192.0.2.2:2380",))], 1),
         ("control-plane", [member(id=2, peer_urls=()), member(learner=True)], 1),
         ("control-plane", [member(healthy=None)], 1),
         ("control-plane", [member(), member(name="x", cluster_id=8)], 1),

@@ -26,7 +26,7 @@ def node(profile: str = "infra", **changes: Any) -> Node:
         "version": "2.0.0-dev",
         "roles": chosen.roles,
         "taints": chosen.taints,
-        "ssh": Ssh("10.0.0.1"),
+        "ssh": Ssh("192.0.2.1"),
         **changes,
     }
     return Node(name="n-1", **fields)
@@ -115,14 +115,14 @@ def test_foreign_labels_and_taints_are_not_changed() -> None:
 
 
 def test_owned_fields_are_added_and_removed() -> None:
-    old = node("control-plane", ssh=Ssh("10.0.0.9", port=2222, user="me"), version="1")
+    old = node("control-plane", ssh=Ssh("192.0.2.9", port=2222, user="me"), version="1")
     new = node("infra")
     changes = {
         change.path: (change.found, change.wanted)
         for change in manifest.drift(new, manifest.manifest(old))
     }
     assert changes == {
-        "metadata.annotations[metalk8s.scality.com/ssh-host]": ("10.0.0.9", "10.0.0.1"),
+        "metadata.annotations[metalk8s.scality.com/ssh-host]": ("192.0.2.9", "192.0.2.1"),
         "metadata.annotations[metalk8s.scality.com/ssh-port]": ("2222", None),
         "metadata.annotations[metalk8s.scality.com/ssh-user]": ("me", None),
         "metadata.labels[metalk8s.scality.com/version]": ("1", "2.0.0-dev"),
@@ -361,10 +361,10 @@ def test_cordon_is_seen_in_any_entry_of_its_manager() -> None:
 @pytest.mark.parametrize(
     ("ssh", "optional"),
     [
-        (Ssh("10.0.0.1"), set()),
-        (Ssh("10.0.0.1", port=2222), {"ssh-port"}),
-        (Ssh("10.0.0.1", user="centos", sudo=True), {"ssh-user", "ssh-sudo"}),
-        (Ssh("10.0.0.1", host_key="ssh-ed25519 AAAA"), {"ssh-host-key"}),
+        (Ssh("192.0.2.1"), set()),
+        (Ssh("192.0.2.1", port=2222), {"ssh-port"}),
+        (Ssh("192.0.2.1", user="centos", sudo=True), {"ssh-user", "ssh-sudo"}),
+        (Ssh("192.0.2.1", host_key="ssh-ed25519 AAAA"), {"ssh-host-key"}),
     ],
 )
 def test_optional_annotations_are_written_only_if_not_default(ssh: Ssh, optional: set[str]) -> None:

@@ -14,7 +14,7 @@ from metalk8s_expand.errors import SettingsError
 
 GPU = Taint("example.com/gpu", "NoExecute", "a100")
 ROLE = Taint(label_key(NODE))
-DECLARED = Node("w-1", "1", (NODE,), (ROLE, GPU), {"a": "1", "b": "2"}, Ssh("10.0.0.1"))
+DECLARED = Node("w-1", "1", (NODE,), (ROLE, GPU), {"a": "1", "b": "2"}, Ssh("192.0.2.1"))
 
 
 def observed(

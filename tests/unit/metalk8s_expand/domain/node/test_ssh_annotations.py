@@ -17,9 +17,9 @@ P = "metalk8s.scality.com/ssh-"
 
 
 def test_defaults_are_written_as_in_metalk8s_docs() -> None:
-    assert ssh_annotations.to_annotations(Ssh("10.0.0.1"), "w") == {
+    assert ssh_annotations.to_annotations(Ssh("192.0.2.1"), "w") == {
         f"{P}key-path": "/etc/metalk8s/pki/salt-bootstrap",
-        f"{P}host": "10.0.0.1",
+        f"{P}host": "192.0.2.1",
     }
 
 
@@ -33,7 +33,7 @@ def test_optional_annotations_are_written_if_not_default() -> None:
 @given(
     st.builds(
         Ssh,
-        host=st.sampled_from(["10.0.0.1", "host.example.com", "fd00::1"]),
+        host=st.sampled_from(["192.0.2.1", "host.example.com", "fd00::1"]),
         port=st.integers(1, 65535),
         user=st.sampled_from(["root", "deploy"]),
         key_path=st.sampled_from(
@@ -53,7 +53,7 @@ def test_written_annotations_are_parsed_unchanged(ssh: Ssh) -> None:
         ("port", "22", None, True), ("port", None, "2222", False), ("port", "2222", "2222", True),
         ("port", "zero", None, False), ("user", "root", None, True), ("user", "ops", None, False),
         ("sudo", "yes", "true", True), ("sudo", None, "false", True), ("sudo", "true", "false", False),
-        ("host", "fd00:0::1", "fd00::1", True), ("host", None, "10.0.0.1", False),
+        ("host", "fd00:0::1", "fd00::1", True), ("host", None, "192.0.2.1", False),
         ("key-path", None, "/etc/metalk8s/pki/salt-bootstrap", False), ("host-key", KEY, KEY, True),
     ],
 )  # fmt: skip

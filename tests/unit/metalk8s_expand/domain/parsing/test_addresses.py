@@ -16,8 +16,8 @@ SALT = Path(__file__).resolve().parents[5] / "salt"
 
 # Given, canonical, with the port 2380.
 HOSTS = [
-    ("10.0.0.1", "10.0.0.1", "10.0.0.1:2380"),
-    ("::ffff:10.0.0.1", "10.0.0.1", "10.0.0.1:2380"),
+    ("192.0.2.1", "192.0.2.1", "192.0.2.1:2380"),
+    ("::ffff:192.0.2.1", "192.0.2.1", "192.0.2.1:2380"),
     ("fd00::11", "fd00::11", "[fd00::11]:2380"),
     ("[fd00::11]", "fd00::11", "[fd00::11]:2380"),
     ("FD00:0:0::0011", "fd00::11", "[fd00::11]:2380"),
@@ -49,14 +49,14 @@ def test_probe_names_places_as_the_checks_do(canonical: str) -> None:
 @pytest.mark.parametrize(
     ("given", "canonical"),
     [
-        ("https://10.0.0.1:2380", "https://10.0.0.1:2380"),
+        ("https://192.0.2.1:2380", "https://192.0.2.1:2380"),
         ("https://[FD00:0::11]:2380", "https://[fd00::11]:2380"),
         ("https://[fd00::11]", "https://[fd00::11]"),
-        ("http://[::ffff:10.0.0.1]:80/a?b#c", "http://10.0.0.1:80/a?b#c"),
+        ("http://[::ffff:192.0.2.1]:80/a?b#c", "http://192.0.2.1:80/a?b#c"),
         ("https://cp-1.example.com:2380", "https://cp-1.example.com:2380"),
         ("https://fd00::11:2380", "https://fd00::11:2380"),
         ("http://[::1", "http://[::1"),
-        ("https://user@10.0.0.1:1", "https://user@10.0.0.1:1"),
+        ("https://user@192.0.2.1:1", "https://user@192.0.2.1:1"),
         ("", ""),
     ],
 )
@@ -67,11 +67,11 @@ def test_url_becomes_canonical_or_stays(given: str, canonical: str) -> None:
 @pytest.mark.parametrize(
     ("given", "family"),
     [
-        ("10.0.0.1", "IPv4"),
+        ("192.0.2.1", "IPv4"),
         ("10.0.0.0/8", "IPv4"),
         ("fd00::1", "IPv6"),
         ("fd00::/48", "IPv6"),
-        ("::ffff:10.0.0.1", "IPv4"),
+        ("::ffff:192.0.2.1", "IPv4"),
         ("host", ""),
         ("", ""),
     ],
@@ -84,10 +84,10 @@ def test_family_of_address_and_network(given: str, family: str) -> None:
 @pytest.mark.parametrize(
     ("address", "network", "fits"),
     [
-        ("10.0.0.1", "10.96.0.0/12", True),
+        ("192.0.2.1", "10.96.0.0/12", True),
         ("fd00::1", "fd00:96::/112", True),
         ("fd00::1", "10.96.0.0/12", False),
-        ("10.0.0.1", "fd00:96::/112", False),
+        ("192.0.2.1", "fd00:96::/112", False),
         ("host", "10.96.0.0/12", True),
     ],
 )
@@ -99,7 +99,7 @@ def test_address_fits_network_of_its_family(address: str, network: str, fits: bo
 
 
 def test_text_that_is_no_address_stays() -> None:
-    for text in ("", "10.0.0.1/24", "10.0.0.1,10.0.0.2", "[10.0.0.1", "a:b", "fd00::1]"):
+    for text in ("", "192.0.2.1/24", "192.0.2.1,192.0.2.2", "[192.0.2.1", "a:b", "fd00::1]"):
         assert addresses.parsed(text) is None
         assert addresses.canonical(text) == text
 

@@ -31,17 +31,17 @@ GOOD: dict[Callable[[object], Any], dict[Any, Any]] = {
         "a" * 63: "a" * 63,
     },
     scalars.host: {
-        "10.0.0.1": "10.0.0.1",
+        "192.0.2.1": "192.0.2.1",
         "host.Example.com": "host.Example.com",
         "fd00::1": "fd00::1",
         "FD00:0::0001": "fd00::1",
-        "::ffff:10.0.0.1": "10.0.0.1",
+        "::ffff:192.0.2.1": "192.0.2.1",
         "w1": "w1",
     },
     scalars.address: {
-        "10.0.0.1": "10.0.0.1",
+        "192.0.2.1": "192.0.2.1",
         "fd00:0::0001": "fd00::1",
-        "::ffff:10.0.0.1": "10.0.0.1",
+        "::ffff:192.0.2.1": "192.0.2.1",
     },
     scalars.cidr: {"10.0.0.0/8": "10.0.0.0/8", "FD00:0::/64": "fd00::/64"},
     scalars.user: {
@@ -83,7 +83,7 @@ BAD: dict[Callable[[object], Any], list[Any]] = {
     scalars.address: [
         "",
         "host",
-        "10.0.0.1/24",
+        "192.0.2.1/24",
         "127.0.0.1",
         "0.0.0.0",
         "224.0.0.1",
@@ -93,14 +93,14 @@ BAD: dict[Callable[[object], Any], list[Any]] = {
         "fe80::1",
         "ff02::1",
         "[fd00::1]",
-        "10.0.0.1,fd00::1",
-        ["10.0.0.1", "fd00::1"],
+        "192.0.2.1,fd00::1",
+        ["192.0.2.1", "fd00::1"],
         167772161,
         True,
     ],
     scalars.cidr: [
         "10.0.0.1/8",
-        "10.0.0.0/33",
+        "192.0.2.0/33",
         "x",
         "",
         "fd00::1/64",
@@ -129,7 +129,7 @@ BAD: dict[Callable[[object], Any], list[Any]] = {
 
 @pytest.mark.parametrize("parse", [scalars.address, scalars.cidr])
 def test_dual_stack_is_refused_with_its_reason(parse: Callable[[object], Any]) -> None:
-    for value in (["10.0.0.0", "fd00::"], "10.0.0.0/8,fd00::/64"):
+    for value in (["192.0.2.0", "fd00::"], "10.0.0.0/8,fd00::/64"):
         with pytest.raises(scalars.Invalid) as caught:
             parse(value)
         assert "dual stack is not supported" in caught.value.remedy
