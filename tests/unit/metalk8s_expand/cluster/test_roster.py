@@ -47,7 +47,7 @@ NODES = [
     ),
 ]
 OPTS = {"cachedir": "/nonexistent"}
-DECLARED = Settings({"w-1": node("w-1", host="10.9.9.9"), "w-2": node("w-2")})
+DECLARED = Settings({"w-1": node("w-1", host="192.0.2.99"), "w-2": node("w-2")})
 
 
 def names(tgt: Any, tgt_type: str = "glob") -> set[str]:
@@ -99,7 +99,7 @@ def test_bad_nodes_are_named_in_warning(caplog: pytest.LogCaptureFixture) -> Non
 
 def test_pillar_overrides_node_object() -> None:
     found = roster.entries(lambda: FakeKube(*NODES), DECLARED, "w-*", "glob", ACCESS)
-    assert found["w-1"]["host"] == "10.9.9.9"
+    assert found["w-1"]["host"] == "192.0.2.99"
 
 
 def test_an_entry() -> None:
