@@ -29,6 +29,8 @@ CHAIN, CHAINS = 6, {schedule.MASTER_KILLED: 4}
 def main(arguments: Sequence[str]) -> int:
     """Make the runs and return the exit code: 0 if all passed, 1 if not, 2 for an unknown name."""
     options = parser().parse_args(arguments)
+    if places.tree() not in schedule.BOUNDARIES:
+        parser().error(f"LAB_TREE is {places.tree()}: write {' or '.join(schedule.BOUNDARIES)}")
     try:
         cases = chosen(options)
     except KeyError as error:
@@ -94,11 +96,12 @@ def parser() -> argparse.ArgumentParser:
 
 def chosen(options: argparse.Namespace) -> list[Case]:
     """Return the runs that the options select; raise ``KeyError`` with an unknown name."""
+    tree = places.tree()
     if options.run:
-        cases = list(schedule.named(options.run))
+        cases = list(schedule.named(options.run, tree))
     else:
         only_random = options.seed is not None or options.runs is not None
-        fixed = schedule.short() if options.short else schedule.enumerated()
+        fixed = schedule.short(tree) if options.short else schedule.enumerated(tree)
         if only_random:
             fixed = []
         count = SHORT_RUNS if options.short else RANDOM_RUNS

@@ -188,18 +188,34 @@ def boundaries(node: str) -> dict[str, Trigger]:
     return {**runner, **preparation, **deployment, **end}
 
 
+def boundaries_of_metalk8s(node: str) -> dict[str, Trigger]:
+    """Return the boundaries within MetalK8s's deployment, and the one after it, in time order.
+
+    It has no preparation and no learner: it starts etcd, adds a voter, and applies a highstate.
+    """
+    own = boundaries(node)
+    early = ("deploy", "key-accepted", "ca-told", "role-etcd", "role-etcd-done", "promoted")
+    return {
+        **{name: own[name] for name in early},
+        "highstate": moments.published("state.highstate", node),
+        "verify": own["verify"],
+    }
+
+
+# By the lab's LAB_TREE.
+BOUNDARIES = {"own": boundaries, "134": boundaries_of_metalk8s}
 # The runner's own lines at which an orchestration runs.
 ORCHESTRATED = ("prepare", "deploy")
 
 
-def enumerated() -> list[Case]:
-    """Return every boundary with every fault.
+def enumerated(tree: str = "own") -> list[Case]:
+    """Return every boundary of a deployment with every fault.
 
     The fault that kills the runner with its orchestration needs a running orchestration.
     """
     node = NEWCOMER[ENUMERATED_BASE]
     cases = []
-    for name, moment in boundaries(node).items():
+    for name, moment in BOUNDARIES[tree](node).items():
         for kind in AT_BOUNDARIES:
             if kind == RUN_KILLED and moment.source == moments.RUNNER and name not in ORCHESTRATED:
                 continue
@@ -217,9 +233,9 @@ SHORT = (
 )
 
 
-def short() -> list[Case]:
+def short(tree: str = "own") -> list[Case]:
     """Return a few of the boundaries."""
-    return [case for case in enumerated() if case.name in SHORT]
+    return [case for case in enumerated(tree) if case.name in SHORT]
 
 
 def drawn(first: int, count: int) -> list[Case]:
@@ -274,9 +290,9 @@ def _around_the_join(dice: random.Random, node: str, kind: str) -> Trigger:
     return Trigger(moment.source, moment.pattern, round(dice.uniform(0, 2), 2))
 
 
-def named(names: list[str]) -> Iterator[Case]:
+def named(names: list[str], tree: str = "own") -> Iterator[Case]:
     """Yield the runs of these names; raise ``KeyError`` with an unknown name."""
-    known = {case.name: case for case in enumerated()}
+    known = {case.name: case for case in enumerated(tree)}
     for name in names:
         number = name.removeprefix("seed-")
         yield random_case(int(number)) if number != name and number.isdigit() else known[name]

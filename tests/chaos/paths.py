@@ -51,12 +51,18 @@ def from_environment() -> Place:
     return Place(Path(os.environ.get("CHAOS_DIR") or f"{cache}/chaos").absolute())
 
 
+def tree() -> str:
+    """Return whose deployment the master of the lab serves."""
+    return os.environ.get("LAB_TREE") or "own"
+
+
 def fingerprint(parts: tuple[str, ...], repository: Path = REPOSITORY) -> str:
     """Return a digest of 12 hexadecimal digits of files and directories, committed or not.
 
-    The caches of tools are not part of it.
+    The caches of tools are not part of it. The lab's tree is: bases and results of one deployment
+    say nothing of the other.
     """
-    digest = hashlib.sha256()
+    digest = hashlib.sha256(tree().encode())
     for part in parts:
         top = repository / part
         for path in sorted(item for item in (top, *top.rglob("*")) if item.is_file()):

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
 
+import mock
 import pytest
 
 from metalk8s_expand.domain.declaration import settings as declarations
 from tests.chaos import __main__ as program
 from tests.chaos import cases as schedule
-from tests.chaos import network_faults
+from tests.chaos import network_faults, paths
 from tests.chaos.cases import Case
 
 
@@ -99,3 +101,14 @@ def test_every_kind_has_a_fault_function() -> None:
         ).stdout
         == "True\n"
     )
+
+
+def test_imitation_has_its_own_boundaries_and_results(capsys: pytest.CaptureFixture[str]) -> None:
+    own = paths.fingerprint(("pillar",))
+    with mock.patch.dict(os.environ, LAB_TREE="134"):
+        assert program.main(["--list", "--boundaries"]) == 0
+        assert paths.fingerprint(("pillar",)) != own
+    listed = capsys.readouterr().out
+    assert "highstate+master-killed" in listed
+    assert "learner" not in listed
+    assert len(listed.splitlines()) * 3 >= len(schedule.enumerated())
