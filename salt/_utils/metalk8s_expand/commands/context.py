@@ -192,7 +192,8 @@ def exclusive_run(
         ]
         run = RunContext(
             ctx.cluster,
-            ctx.clock,
+            # Any wait of a step may last longer than the lock.
+            TickingClock(ctx.clock, lock.tick),
             progress,
             lock,
             journal,
