@@ -29,6 +29,7 @@ from metalk8s_expand.clients.kubernetes.leases import (
     HolderWatch,
     Leases,
     has_ended,
+    is_alive,
     next_run,
     stamp,
 )
@@ -327,7 +328,9 @@ def stop(leases: Leases, who: str, wait_s: float = 0.0, *, clock: Clock) -> dict
     Raises DeadlineError if the run does not end in time.
     """
     lease = _ask(leases, who)
-    if lease is None:
+    # The request is stored in any case: the clock of a live holder may be behind. A wait needs no
+    # other clock.
+    if lease is None or not (wait_s or is_alive(lease, clock.now())):
         return {"run": None, "holder": None, "ended": True}
     watch = HolderWatch()
 

@@ -30,7 +30,7 @@ class TestStop:
         self, leases: FakeLeases, clock: FakeClock
     ) -> None:
         with hold(leases, clock) as lock:
-            found = stop(leases, "asked by me", clock=Clock())
+            found = stop(leases, "asked by me", clock=clock)
             assert (found["run"], found["ended"]) == ("run-of-a", False)
             assert lock.stop == ""
             clock.sleep(2.0)
@@ -61,7 +61,7 @@ class TestStop:
         hold(leases, clock)
         notes = iter([True])
         leases.before = lambda: leases.note() if next(notes, False) else None
-        assert stop(leases, "me", clock=Clock())["run"] == "run-of-a"
+        assert stop(leases, "me", clock=clock)["run"] == "run-of-a"
 
     def test_wait_for_hung_run_raises_deadline_error(
         self, leases: FakeLeases, clock: FakeClock
