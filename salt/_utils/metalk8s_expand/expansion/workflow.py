@@ -158,7 +158,7 @@ def await_recovery(
     started, began = run.clock.now(), run.clock.monotonic()
     names = [item.node.name for item in waiting]
     # A host that has been off for longer than this wait will hardly start during it.
-    lost = silent_longer(expansion.heartbeats.first, names, VERIFY_TIMEOUT_S)
+    lost = silent_longer(expansion.heartbeats.first, names, VERIFY_TIMEOUT_S, started)
     broken: dict[str, str] = {}
     # A look that fails leaves the result of the last one.
     found = {name: ["its state is unknown: the API gave no whole answer"] for name in names}

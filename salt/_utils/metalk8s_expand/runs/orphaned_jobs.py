@@ -16,7 +16,7 @@ from metalk8s_expand.clients.clock import Pending, Wait, poll_until
 from metalk8s_expand.clients.salt import running_jobs
 from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.cluster import running_operations
-from metalk8s_expand.errors import LockedError
+from metalk8s_expand.errors import LockedError, foreign
 from metalk8s_expand.runs.context import RunContext
 
 POLL_S = 1.0
@@ -28,8 +28,8 @@ ASK_S = 5.0
 RECONNECT_S = 30.0
 # The longest time for one question. A thread renews the lock meanwhile.
 ANSWER_S = 20.0
-# A minion may answer anything. A job's title has this number of characters at most.
-LONGEST = 200
+# A minion may answer anything. The most characters of a job's title, and the most jobs of a node.
+LONGEST, MOST_JOBS = 200, 10
 
 # The titles of the running jobs, by node.
 Jobs = Mapping[str, Sequence[str]]
@@ -58,6 +58,8 @@ def state_jobs(master: Minions, nodes: Collection[str]) -> StateJobs:
         for job in jobs if isinstance(jobs, list) else ():
             if isinstance(job, Mapping) and str(job.get("fun", "")).startswith("state."):
                 running.setdefault(name, {})[str(job.get("jid"))] = _title_of_state(name, job)
+                if len(running[name]) == MOST_JOBS:
+                    break
     return StateJobs(running, frozenset(master.accepted(nodes).difference(answers)))
 
 
@@ -148,4 +150,4 @@ def _title_of_state(node: str, job: Mapping[str, Any]) -> str:
         starter = ", started by the minion's schedule"
     elif job.get("tgt") == "salt-call":
         starter = ", started on the node with salt-call"
-    return f"job {job.get('jid')} ({job.get('fun')}) on {node}{starter}"[:LONGEST]
+    return foreign(f"job {job.get('jid')} ({job.get('fun')}) on {node}{starter}", LONGEST)

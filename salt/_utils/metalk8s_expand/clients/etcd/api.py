@@ -181,8 +181,9 @@ class Etcd:
             raise UnreachableError(f"etcd at {url} answers {path} with {text}") from exc
 
     def _post(self, url: str, path: str, body: Object) -> dict[str, Any]:
-        parts = urlsplit(url)
         try:
+            # A kubelet may report any text as its address.
+            parts = urlsplit(url)
             connection = http.client.HTTPSConnection(
                 parts.hostname or "",
                 parts.port or CLIENT_PORT,
@@ -197,7 +198,7 @@ class Etcd:
                 text = response.read(MOST_BYTES).decode("utf-8", "replace")
             finally:
                 connection.close()
-        except (OSError, http.client.HTTPException) as exc:
+        except (OSError, ValueError, http.client.HTTPException) as exc:
             raise UnreachableError(f"etcd at {url} does not answer: {exc}") from exc
         try:
             value = json.loads(text)

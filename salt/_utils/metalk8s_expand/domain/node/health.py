@@ -4,7 +4,7 @@ Each ``*_problems`` function returns sentences, none if the check passes. An abs
 value is a problem.
 
 A kubelet renews its Lease four times in the duration of the Lease, which tells whether a Node's
-Ready condition is fresh. Times of the Leases are compared with each other only: the clocks of the
+Ready condition is fresh. Times of the Leases are compared with each other: the clocks of the
 master and of a node may differ.
 """
 
@@ -64,7 +64,7 @@ def internal_ips(observed: Object) -> list[str]:
     """Return the InternalIPs that the Node's kubelet reports, the primary one first."""
     reported = (observed.get("status") or {}).get("addresses") or ()
     return [
-        canonical(str(entry.get("address", "")))
+        canonical(foreign(entry.get("address", "")))
         for entry in reported
         if entry.get("type") == "InternalIP"
     ]
@@ -285,9 +285,12 @@ def late(beats: Heartbeats, names: Iterable[str]) -> set[str]:
     }
 
 
-def silent_longer(beats: Heartbeats, names: Iterable[str], seconds: float) -> set[str]:
-    """Return the nodes whose kubelet has a Lease that is this far behind the newest one."""
-    newest = max((beat.seconds for beat in beats.values()), default=0.0)
+def silent_longer(beats: Heartbeats, names: Iterable[str], seconds: float, now: float) -> set[str]:
+    """Return the nodes whose kubelet has a Lease that is this far behind the newest one.
+
+    The newest counts up to ``now``, the time of the master: the clock of one host may be ahead.
+    """
+    newest = min(now, max((beat.seconds for beat in beats.values()), default=0.0))
     return {name for name in names if name in beats and newest - beats[name].seconds > seconds}
 
 
