@@ -198,7 +198,7 @@ class QueueWorker:
             settled = self.plan(declared, list(requests)).unchanged
             self._remove(settled)
             due = [name for name in due if name not in settled]
-            return self._expanded(due) if due else self._result(done=settled)
+            return self._expanded(due, requests) if due else self._result(done=settled)
         except LockedError as error:
             if not self.begun:
                 return self._result(locked=error.message)
@@ -208,7 +208,7 @@ class QueueWorker:
             self._note(error, self.begun or due)
             raise
 
-    def _expanded(self, due: Sequence[str]) -> Result:
+    def _expanded(self, due: Sequence[str], before: Requests) -> Result:
         lease, wait_s = leases.of(self.leases.get()), 0.0
         if lease and lease.holder and not is_alive(lease, self.clock.now()):
             # The holder of the lock seems dead: the lease duration and a margin prove it.
@@ -221,9 +221,14 @@ class QueueWorker:
             else:
                 error = (node["error"] or {}).get("message")
                 failures[node["name"]] = str(error or node["skipped"] or "it failed")
-        self._alter(failures, lambda request: request.failed(failures[request.node]))
-        self._remove(succeeded)
-        return self._result(report)
+        try:
+            self._alter(failures, lambda request: request.failed(failures[request.node]))
+            self._remove(succeeded)
+            return self._result(report)
+        except ExpandError as error:
+            # The report lists the changes, and the next worker finds which requests are done.
+            note = f"the queue is shown as before the run, since its update failed: {error.message}"
+            return self._result({**report, "notes": [*report.get("notes", ()), note]}, known=before)
 
     def _admit(self, plan: Plan) -> Plan:
         """Return the part of the plan to execute; called while the run holds the lock.
@@ -276,13 +281,17 @@ class QueueWorker:
             log.warning("the error of the requests was not stored: %s", again.message)
 
     def _result(
-        self, report: Result | None = None, done: Sequence[str] = (), locked: str | None = None
+        self,
+        report: Result | None = None,
+        done: Sequence[str] = (),
+        locked: str | None = None,
+        known: Requests | None = None,
     ) -> Result:
         return {
             "report": report,
             "done": sorted(done),
             "locked": locked,
-            "queue": rows(self.kube),
+            "queue": [item.as_dict() for item in known.values()] if known else rows(self.kube),
             "retcode": int((report or {}).get("retcode", 0)),
         }
 
