@@ -1,4 +1,4 @@
-"""Test how the states of an etcd member check, pass and show the fencing epoch."""
+"""Test how the states of an etcd member treat the fencing epoch and the other members."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ import pytest
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.deployment import etcd_member, fence
+from metalk8s_expand.deployment.etcd_files import MemberFiles
 from metalk8s_expand.deployment.etcd_member import DesiredMember
 from tests import extension
+from tests.fakes.etcd_members import FakeEtcd, voter
 
 STATES = {"member_added": "add_learner", "member_promoted": "promote_learner"}
 
@@ -114,3 +116,43 @@ class TestFence:
             "added": "cp-1",
         }
         assert host.apply(state, epoch=7)["changes"] == {"added": "cp-1"}
+
+
+@pytest.fixture
+def files(module: Any, tmp_path: Path, patches: ExitStack) -> MemberFiles:
+    """Return the files that the states change, with their real steps."""
+    made = MemberFiles(f"{tmp_path}/data", f"{tmp_path}/config", f"{tmp_path}/pod", "127.0.0.9")
+    made.data.mkdir()
+    module.__opts__ = {"test": False}
+    patches.enter_context(mock.patch.object(fence, "PATH", str(tmp_path / "epoch")))
+    patches.enter_context(mock.patch.object(module, "_files", return_value=made))
+    return made
+
+
+@pytest.mark.parametrize("state", STATES)
+def test_voter_of_another_cluster_is_no_success(
+    module: Any, files: MemberFiles, state: str
+) -> None:
+    (files.data / "member" / "wal").mkdir(parents=True)
+    (files.data / "member" / "wal" / "0.wal").touch()
+    own = voter(9, False, name="cp-1", peer_urls=("https://127.0.0.9:2380",), cluster_id=8)
+    with mock.patch.object(module, "Etcd", return_value=FakeEtcd(voter(1), own)):
+        found = getattr(module, state)("cp-1", "127.0.0.9", [])
+    assert (found["result"], found["changes"]) == (False, {})
+    assert "has the data of another etcd member" in found["comment"]
+
+
+def test_new_member_knows_each_peer_url_of_namesakes(module: Any, files: MemberFiles) -> None:
+    """etcd starts only if it finds the URLs of each member under one name of their own."""
+    urls = [f"https://127.0.0.{number}:2380" for number in (1, 2, 3, 9)]
+    etcd = FakeEtcd(
+        voter(1, name="default", peer_urls=tuple(urls[:2])),
+        voter(2, name="default", peer_urls=(urls[2],)),
+    )
+    with mock.patch.object(module, "Etcd", return_value=etcd):
+        assert module.member_added("cp-1", "127.0.0.9", [])["result"] is True
+    named: dict[str, list[str]] = {}
+    for entry in files.read_config()["initial-cluster"].split(","):
+        name, url = entry.split("=")
+        named.setdefault(name, []).append(url)
+    assert sorted(named.values()) == [urls[:2], [urls[2]], [urls[3]]]

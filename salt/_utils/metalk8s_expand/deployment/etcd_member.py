@@ -209,7 +209,7 @@ def _first_member(files: MemberFiles, wanted: DesiredMember) -> dict[str, Any]:
             node=wanted.name,
             hint="mount it, or remove it from /etc/fstab",
         )
-    _write(files, wanted, {wanted.name: wanted.peer_url}, "new")
+    _write(files, wanted, {wanted.name: [wanted.peer_url]}, "new")
     return {"configured": "a new cluster with one member"}
 
 
@@ -374,10 +374,15 @@ def _withdraw_unstarted(etcd: Etcd, wanted: DesiredMember) -> None:
 
 def _configure(members: Sequence[Member], files: MemberFiles, wanted: DesiredMember) -> None:
     started = [member for member in members if member.name and member.peer_urls]
-    cluster = {member.name: member.peer_urls[0] for member in started}
-    if not cluster:
+    # etcd groups the URLs by name, and compares each group with a member. Names may repeat.
+    cluster: dict[str, Sequence[str]] = {}
+    for member in started:
+        if wanted.peer_url not in member.peer_urls:
+            is_taken = member.name in cluster or member.name == wanted.name
+            cluster[f"{member.id:x}" if is_taken else member.name] = member.peer_urls
+    if not started:
         raise DeadlineError("the member list contains no started member", node=wanted.name, log=LOG)
-    _write(files, wanted, {**cluster, wanted.name: wanted.peer_url}, "existing")
+    _write(files, wanted, {**cluster, wanted.name: [wanted.peer_url]}, "existing")
 
 
 def _seal(files: MemberFiles, wanted: DesiredMember) -> None:
@@ -387,22 +392,26 @@ def _seal(files: MemberFiles, wanted: DesiredMember) -> None:
     kubelet would start the member on a wiped disk under its old ID, and acknowledged writes that
     the member no longer has could be lost.
     """
-    alone = {wanted.name: wanted.peer_url}
+    alone = {wanted.name: [wanted.peer_url]}
     if files.read_config() != _settings(wanted, alone, "existing"):
         _write(files, wanted, alone, "existing")
 
 
 def _write(
-    files: MemberFiles, wanted: DesiredMember, cluster: Mapping[str, str], state: str
+    files: MemberFiles, wanted: DesiredMember, cluster: Mapping[str, Sequence[str]], state: str
 ) -> None:
     wanted.admit()
     files.write_config(_settings(wanted, cluster, state))
 
 
-def _settings(wanted: DesiredMember, cluster: Mapping[str, str], state: str) -> dict[str, Any]:
+def _settings(
+    wanted: DesiredMember, cluster: Mapping[str, Sequence[str]], state: str
+) -> dict[str, Any]:
     return {
         **wanted.base,
         "name": wanted.name,
-        "initial-cluster": ",".join(f"{name}={url}" for name, url in sorted(cluster.items())),
+        "initial-cluster": ",".join(
+            f"{name}={url}" for name in sorted(cluster) for url in cluster[name]
+        ),
         "initial-cluster-state": state,
     }
