@@ -25,13 +25,15 @@ import salt.pillar
 import yaml
 
 from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.clients.etcd.api import Etcd
 from metalk8s_expand.clients.kubernetes import readiness
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.clients.kubernetes.leases import claim, stamp
 from metalk8s_expand.clients.kubernetes.objects import NODES
 from metalk8s_expand.clients.salt import cache, orchestrations, running_jobs
-from metalk8s_expand.cluster import minion_key
+from metalk8s_expand.cluster import etcd_snapshot, minion_key
 from metalk8s_expand.cluster.context import VERSION_ANNOTATION, ClusterContext
+from metalk8s_expand.cluster.health import cluster_access
 from metalk8s_expand.commands import expand as expand_command
 from metalk8s_expand.commands.reports import DEPLOYMENT
 from metalk8s_expand.domain.checks.findings import PreflightResult
@@ -54,8 +56,9 @@ from metalk8s_expand.errors import (
     UnreachableError,
 )
 from metalk8s_expand.expansion import planner, workflow
+from metalk8s_expand.expansion import steps as expansion_steps
 from metalk8s_expand.preflight.cluster import minion_notes
-from metalk8s_expand.removal import discovery
+from metalk8s_expand.removal import discovery, host_reset
 from metalk8s_expand.reports.run import NodeReport, render_history
 from metalk8s_expand.reports.text import text_of
 from metalk8s_expand.runs import queue
@@ -67,10 +70,12 @@ from tests.fakes import journal
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import voter
+from tests.fakes.inventories import BLANK
 from tests.fakes.kube import FakeKube
 from tests.fakes.leases import who
 from tests.fakes.nodes import infra
 from tests.fakes.operator import FakeOperator
+from tests.fakes.orchestrations import FakeOrchestrations
 from tests.fakes.runner import PILLAR, RunnerCalls, certificate, drifted, node
 from tests.unit.metalk8s_expand.conftest import free_port
 from tests.unit.metalk8s_expand.remote.failed_host import FailedHost
@@ -546,6 +551,13 @@ class TestRecovery:
         [found] = report["nodes"]
         assert (report["ok"], steps_of(found)) == (True, ["verify"])
         assert 330 <= clock.now() - begun < 400
+
+    def test_clock_of_another_host_ends_no_wait(self, make: Make, clock: FakeClock) -> None:
+        call = self.ill(make)
+        call.cluster.kube.put_lease("w-1", stamp(clock.now() - 30))
+        call.cluster.kube.put_lease("ahead", stamp(clock.now() + 3600))
+        self.heal(call, 60.0)
+        assert call.expand()["ok"]
 
     def test_expand_reports_what_does_not_recover_with_its_remedy(
         self, make: Make, clock: FakeClock
@@ -2247,6 +2259,13 @@ class TestStop:
     def test_stop_without_a_run_ends_immediately(self, make: Make) -> None:
         assert make(*everyone()).stop() == {"run": None, "holder": None, "ended": True}
 
+    def test_run_that_status_calls_dead_is_not_active(self, make: Make) -> None:
+        """Its process was in an earlier container of the master."""
+        call = make(*everyone())
+        acquire(call.cluster.leases(), who("a"), clock=call.clock)
+        call.clock.sleep(2 * 86400)
+        assert call.stop() == {"run": None, "holder": None, "ended": True}
+
     def test_stop_with_an_active_run(self, make: Make) -> None:
         call = make(*everyone())
         with acquire(
@@ -2374,6 +2393,20 @@ class TestErrorAfterTheChanges:
         nodes[0]["metadata"]["labels"][manifest.VERSION_LABEL] = "1.0"
         nodes[0]["metadata"]["uid"] = "uid-w-1"
         return make(*nodes, __cli="salt-run", output="json")
+
+    def test_queue_that_cannot_be_updated_is_a_note(self, drifted: RunnerCalls) -> None:
+        def down(request: str) -> None:
+            if cache.reports(drifted.opts):
+                raise UnreachableError("the API is down")
+
+        drifted.request("w-1")
+        drifted.cluster.kube.fail = down
+        found = drifted.work()
+        assert [(item["name"], item["ok"]) for item in found["report"]["nodes"]] == [("w-1", True)]
+        assert "the API is down" in found["report"]["notes"][-1]
+        assert [row["node"] for row in found["queue"]] == ["w-1"]
+        drifted.cluster.kube.fail = lambda request: None
+        assert drifted.work()["done"] == ["w-1"]
 
     def test_full_disk_is_a_note(self, drifted: RunnerCalls) -> None:
         def full(*arguments: Any) -> Path:
@@ -2616,3 +2649,161 @@ def test_plan_prepares_hosts_if_the_tree_has_the_orchestration(make: Make, tmp_p
     for item in (*call.plan()["control_plane"], *call.plan()["workers"]):
         names = [step["name"] for step in item["steps"]]
         assert names.index("prepare") + 1 == names.index("deploy")
+
+
+@pytest.fixture
+def jobs_of(patches: ExitStack) -> Callable[[RunnerCalls], FakeOrchestrations]:
+    """Return a function after which the hosts of calls are blank and fit, and jobs deploy them."""
+
+    def made(call: RunnerCalls) -> FakeOrchestrations:
+        jobs = FakeOrchestrations(call.clock, call.cluster.deployed)
+        for owner, name, value in (
+            (expansion_steps, "Orchestrations", jobs),
+            (orchestrations, "prepare_ssh", None),
+            (workflow.host_preflight, "run_host_preflight", PreflightResult()),
+            (host_reset, "ask", dict(BLANK)),
+            (discovery, "etcd_of_others", call.cluster.etcd),
+            (discovery.minions, "Keys", call.cluster.keys()),
+        ):
+            patches.enter_context(mock.patch.object(owner, name, return_value=value))
+        return jobs
+
+    return made
+
+
+NO_SNAPSHOT = {**CONTROL_PLANE, "etcd_snapshot": {"enabled": False}}
+
+
+class TestOneOddNode:
+    """What one node reports is no obstacle for the others."""
+
+    def busy(self, make: Make, jobs: int = 1) -> RunnerCalls:
+        """Return calls after a killed run, whose jobs on w-1 never end."""
+        call = make(drifted("w-1"), drifted("w-2"), node("i-1"))
+        journal.writer(call.cluster.kube, epoch=0).step_started("w-1", "deploy")
+        running = [{"jid": str(44 + number), "fun": "state.sls"} for number in range(jobs)]
+        call.cluster.salt.answers["w-1"] = running
+        return call
+
+    def test_job_that_never_ends_leaves_other_nodes_and_the_removal(
+        self, make: Make, jobs_of: Any
+    ) -> None:
+        call = self.busy(make)
+        jobs_of(call)
+        left, done = call.expand()["nodes"]
+        assert (left["error"]["retcode"], done["ok"]) == (9, True)
+        assert "job 44 (state.sls) on w-1" in left["error"]["text"]
+        assert "remove_node w-1" in left["error"]["hint"]
+        assert call.remove_node("w-1")["ok"]
+        assert "w-1" not in call.cluster.kube.nodes_by_name
+
+    def test_minion_that_names_many_jobs_fills_no_report(self, make: Make, jobs_of: Any) -> None:
+        call = self.busy(make, jobs=1000)
+        jobs_of(call)
+        assert max(map(len, call.remove_node("w-1")["notes"])) < 3000
+
+    @pytest.mark.parametrize("function", ["plan", "status", "health", "expand"])
+    def test_long_texts_of_a_kubelet_are_cut(self, make: Make, function: str) -> None:
+        odd, long = node("w-1"), "x" * 100_000
+        odd["status"]["addresses"] = [{"type": "InternalIP", "address": long}]
+        odd["status"]["nodeInfo"] = {"kubeletVersion": long, "machineID": long}
+        found = getattr(make(odd, drifted("w-2"), node("i-1")), function)()
+        assert len(json.dumps(found)) < len(long)
+
+    def test_kubelet_at_another_address_is_refused_alone(self, make: Make) -> None:
+        odd = node("w-1")
+        odd["status"]["addresses"] = [{"type": "InternalIP", "address": "127.0.0.9"}]
+        refused, done = make(odd, drifted("w-2"), node("i-1")).expand()["nodes"]
+        assert (refused["error"]["retcode"], done["ok"]) == (5, True)
+
+    @pytest.mark.parametrize("address", ["127.0.0.1:1", "[", "a..b"])
+    def test_etcd_node_with_an_address_that_is_none_is_passed_over(
+        self, make: Make, address: str
+    ) -> None:
+        nodes = [manifest.manifest(settings.parse(CONTROL_PLANE).node("e-1")) for _ in range(2)]
+        for item, reported in zip(nodes, (address, "127.0.0.9"), strict=True):
+            item["status"] = {"addresses": [{"type": "InternalIP", "address": reported}]}
+        call = make(*everyone())
+        access = cluster_access(call.cluster.kube, nodes)
+        with (
+            mock.patch.object(FakeCluster, "access", return_value=access),
+            mock.patch.object(Etcd, "tls"),
+        ):
+            assert "127.0.0.9:2379 does not answer" in json.dumps(call.status()["overview"])
+
+
+def test_member_that_is_ill_for_a_while_costs_a_removal_no_lock(make: Make, jobs_of: Any) -> None:
+    """The member of cp-1 falls ill after the guard, for longer than the lock lasts."""
+    member = manifest.manifest(settings.parse(CONTROL_PLANE).node("e-1"))
+    member["metadata"]["uid"] = "uid-e-1"
+    call = make(member, pillar=NO_SNAPSHOT)
+    jobs_of(call)
+    etcd, until = call.cluster.etcd, call.clock.now() + 57
+    etcd.put(voter(9, name="e-1"))
+    listed = etcd.members
+
+    def members() -> Any:
+        begun = manifest.is_cordoned(call.cluster.kube.node("e-1") or {})
+        etcd.put(voter(2, not begun or call.clock.now() > until, name="cp-1"))
+        return listed()
+
+    etcd.members = members
+    [found] = call.remove_node("e-1")["nodes"]
+    assert (found["error"], etcd.changed) == (None, ["remove 9"])
+    assert call.clock.now() > until
+
+
+def test_stop_during_the_first_member_is_no_failure(make: Make, jobs_of: Any) -> None:
+    second = {"profile": "member", "address": "192.0.2.10"}
+    call = make(pillar={**NO_SNAPSHOT, "nodes": {**CONTROL_PLANE["nodes"], "e-2": second}})
+    jobs = jobs_of(call)
+    jobs.deployed = lambda name: (call.cluster.deployed(name), call.stop())
+    report = call.expand("e-1,e-2")
+    assert (report["retcode"], jobs.names) == (10, ["e-1"])
+    assert "was stopped" in report["nodes"][1]["skipped"]
+
+
+def test_master_without_room_for_results_changes_nothing(make: Make, jobs_of: Any) -> None:
+    call = make()
+    jobs = jobs_of(call)
+    directory = cache.directory(call.opts).with_name("jobs")
+    directory.touch()
+    with pytest.raises(SettingsError, match=f"cannot store results of jobs in {directory}"):
+        call.expand()
+    assert (jobs.names, call.cluster.kube.nodes_by_name) == ([], {})
+
+
+def test_long_error_of_one_host_stops_no_other_node(make: Make, jobs_of: Any) -> None:
+    call = make()
+    jobs_of(call).returns = {"w-1": UnreachableError("x" * 4_000_000)}
+    report = call.expand(max_parallel=1)
+    assert [item["ok"] for item in report["nodes"]] == [False, True, True]
+    stored = call.cluster.kube.config_map("kube-system", "metalk8s-expand-run")
+    assert len(json.dumps([report, stored])) < 100_000
+
+
+def test_pillar_file_of_all_minions_may_use_grains(make: Make, tmp_path: Path) -> None:
+    call = make(*everyone())
+    top = {"base": {"*": ["common"], "lab_master": ["declared"]}}
+    (tmp_path / "pillar" / "top.sls").write_text(json.dumps(top))
+    (tmp_path / "pillar" / "common.sls").write_text("kernel: {{ grains['kernel'] }}\n")
+    assert call.plan()["unchanged"] == list(PILLAR["nodes"])
+
+
+def test_copy_of_snapshot_without_its_mount_adds_no_member(
+    make: Make, jobs_of: Any, tmp_path: Path
+) -> None:
+    (tmp_path / "mount").mkdir()
+    places = {"directory": str(tmp_path / "snapshots"), "copy_to": str(tmp_path / "mount")}
+    call = make(pillar={**CONTROL_PLANE, "etcd_snapshot": places})
+    jobs = jobs_of(call)
+    call.cluster.etcd.put(voter(1, name="boot", client_url="https://127.0.0.1:1"))
+    with (
+        # The snapshot of this run is on a file system of its own.
+        mock.patch.object(etcd_snapshot, "_kept"),
+        mock.patch.object(etcd_snapshot.SnapshotFiles, "is_beside", return_value=False),
+        mock.patch.object(etcd_snapshot.snapshots, "ROOT", (str(tmp_path),)),
+        pytest.raises(ExpandError, match="its mount is missing"),
+    ):
+        call.expand("e-1")
+    assert (jobs.names, list((tmp_path / "mount").iterdir())) == ([], [])

@@ -14,6 +14,7 @@ from metalk8s_expand.deployment import node_pillar
 from metalk8s_expand.domain.node import roles
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.errors import SettingsError
+from tests import extension
 from tests.fakes.kube import FakeKube
 from tests.fakes.minions import FakeMinions
 from tests.fakes.nodes import READY
@@ -74,8 +75,13 @@ def test_deployment_has_the_last_heartbeat() -> None:
 )
 def test_deployment_has_proxies_for_sls_of_earlier_versions(role: str, wanted: list[str]) -> None:
     declared = Node("new", "2.0", (role,), (), address="192.0.2.4")
-    with mock.patch.object(ClusterContext, "node", return_value=declared):
-        assert node_pillar.deployment_data(world(*NODES), "new", {})["proxies"] == wanted
+    module = extension.load("modules", "metalk8s_expand_cluster")
+    module.__opts__, module.__pillar__ = {}, {}
+    with (
+        mock.patch.object(ClusterContext, "node", return_value=declared),
+        mock.patch.object(ClusterContext, "from_opts", return_value=world(*NODES)),
+    ):
+        assert module.node("new")["proxies"] == wanted
 
 
 def test_authority_is_renewed_first() -> None:
