@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from bundle import build
-from tests.lab.hosts import EXEC, SALTENV, Done, get, on, until
+from tests.lab.hosts import EXEC, SALTENV, Done, get, kubectl, on, runner, until
 
 ROOT = Path(__file__).resolve().parents[2]
 VERSION = build.version(ROOT)
@@ -25,6 +25,7 @@ THEIRS = f"/srv/scality/{SALTENV}/salt"
 BASE = "/etc/salt/metalk8s-expand"
 PILLAR = "/etc/metalk8s/metalk8s-expand"
 CONFIGURATION = "/etc/salt/master.d/zz-metalk8s-expand.conf"
+SETTINGS = "/etc/salt/master.d/zz-metalk8s-expand-settings.conf"
 ASIDE = "/root/aside"
 SYNC = ("saltutil.sync_all", f"saltenv={SALTENV}")
 # What the lab has put where ./install puts the same. The declaration stays: it is the operator's.
@@ -153,6 +154,34 @@ def test_every_command_of_the_installation_works() -> None:
     plan = json.loads(inside("salt-run", "--out=json", "metalk8s_expand.plan").stdout)
     assert plan["digest"]
     assert json.loads(inside("salt-run", "--out=json", "metalk8s_expand.trees").stdout)["served"]
+
+
+def test_overwrite_keeps_the_reactor_of_an_operator_and_it_stores_requests() -> None:
+    tag = "metalk8s/expand/add"
+    reaction = f"salt://metalk8s/reactor/metalk8s_expand_add.sls?saltenv={SALTENV}"
+    reactor = f"reactor:\n  - {tag}:\n      - {reaction}\n"
+    on("bootstrap", "tee", "--append", CONFIGURATION, stdin=reactor)
+    before = on("bootstrap", "cat", CONFIGURATION).stdout
+
+    def is_requested() -> bool:
+        # The reactor starts some time after the master answers.
+        inside("salt-run", "event.send", tag, json.dumps({"node": "worker-1"}))
+        return [row["node"] for row in runner("status")[1]["queue"]] == ["worker-1"]
+
+    try:
+        assert f"would replace {CONFIGURATION}" in install("--check", "--overwrite")
+        inside("salt-run", "--async", "test.sleep", "90")
+        install("--overwrite", code=9)
+        assert on("bootstrap", "cat", CONFIGURATION).stdout == before
+        until("the runner", lambda: "test.sleep" not in on("bootstrap", "ps", "-eo", "args").stdout)
+        install("--overwrite")
+        until("the request", is_requested)
+        on("bootstrap", "sh", "-c", f"test -s {BASE}/{VERSION}-*/expand-rbac.yaml.j2")
+    finally:
+        on("bootstrap", "rm", "-rf", SETTINGS, f"{BASE}/saved")
+        restart_and_sync()
+        stored = ("--namespace=kube-system", "configmap", "metalk8s-expand-queue")
+        kubectl("delete", *stored, "--ignore-not-found")
 
 
 def test_installer_killed_after_restart_is_completed(tmp_path: Path) -> None:

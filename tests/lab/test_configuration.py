@@ -5,6 +5,7 @@ The tests change no host: they read ``status`` and ``plan``, and restore the dec
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -79,6 +80,29 @@ def test_network_that_is_not_the_clusters_is_refused(pillar: str) -> None:
     assert code == 0
     told = [text for text in found["configuration"]["problems"] if "pod_cidr" in text]
     assert len(told) == 1, found["configuration"]["problems"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "entry",
+    [{"profil": "worker", "address": "192.0.2.9"}, {"profile": "worker"}, None],
+    ids=["typo", "no address", "no nodes"],
+)
+def test_mistake_in_the_declaration_leaves_working_nodes_served(
+    pillar: str, entry: dict[str, str] | None
+) -> None:
+    declared = yaml.safe_load(pillar)
+    ours = declared["metalk8s_expand"]
+    ours["nodes"] = entry and {**ours["nodes"], "future": entry}
+    on("bootstrap", "tee", PILLAR, stdin=yaml.safe_dump(declared))
+    done = on("bootstrap", "salt", "--out=json", "--static", "bootstrap", "pillar.items")
+    served = json.loads(done.stdout)["bootstrap"]
+    assert served.get("_errors") is None
+    assert served["x509_signing_policies"]
+    code, found, _ = runner("status")
+    assert code == (2 if entry else 0), found
+    assert "bootstrap" in found["undeclared"]
+    assert not entry or "future" in found["error"]["text"]
 
 
 def test_commands_of_readme_run_in_the_container() -> None:

@@ -144,3 +144,21 @@ def test_reset_host_that_still_shows_ready_is_deployed_again() -> None:
     assert answers()
     assert is_true(get("node", NODE), "Ready")
     assert planned() == []
+
+
+@pytest.mark.full
+def test_second_run_takes_over_what_a_failed_first_run_has_left() -> None:
+    """The first run installs the minion, and fails at the start of the kubelet."""
+    code, report, _ = runner("remove_node", NODE, "delete_emptydir_data=True")
+    assert code == 0, json.dumps(report, indent=1)[-4000:]
+    drop_in = "/run/systemd/system/kubelet.service.d/99-fault.conf"
+    write = f"mkdir -p $(dirname {drop_in}); cat > {drop_in}; systemctl daemon-reload"
+    on(NODE, "sh", "-ec", write, stdin="[Service]\nExecStartPre=/bin/false\n")
+    try:
+        code, report, _ = runner("add_node", NODE)
+    finally:
+        on(NODE, "sh", "-ec", f"rm {drop_in}; systemctl daemon-reload")
+    assert code == 8, json.dumps(report, indent=1)[-4000:]
+    on(NODE, "test", "-e", "/etc/salt/pki/minion/minion.pem")
+    assert "deploy" in added()
+    assert planned() == []
