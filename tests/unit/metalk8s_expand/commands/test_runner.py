@@ -75,7 +75,7 @@ from tests.fakes.kube import FakeKube
 from tests.fakes.leases import who
 from tests.fakes.nodes import infra
 from tests.fakes.operator import FakeOperator
-from tests.fakes.orchestrations import FakeOrchestrations
+from tests.fakes.orchestrations import DEAD, FakeOrchestrations
 from tests.fakes.runner import PILLAR, RunnerCalls, certificate, drifted, node
 from tests.unit.metalk8s_expand.conftest import free_port
 from tests.unit.metalk8s_expand.remote.failed_host import FailedHost
@@ -2807,3 +2807,19 @@ def test_copy_of_snapshot_without_its_mount_adds_no_member(
     ):
         call.expand("e-1")
     assert (jobs.names, list((tmp_path / "mount").iterdir())) == ([], [])
+
+
+def test_killed_orchestration_leaves_its_node_to_the_job_of_the_minion(
+    make: Make, jobs_of: Any
+) -> None:
+    call = make()
+    jobs = jobs_of(call)
+    jobs.returns = {"w-1": DEAD}
+    call.cluster.salt.answers["w-1"] = [{"jid": "44", "fun": "state.sls"}]
+    [found] = call.expand("w-1")["nodes"]
+    assert "its host still works on it: job 44" in found["undone"][0]
+    assert "w-1" in call.cluster.kube.nodes_by_name
+    with pytest.raises(LockedError, match="job 44"):
+        call.expand("w-1")
+    jobs.returns, call.cluster.salt.answers = {}, {}
+    assert call.expand("w-1")["ok"]
