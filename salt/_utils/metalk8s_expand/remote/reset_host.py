@@ -324,7 +324,7 @@ def holds(path, mounts):
     ``DIRECTORIES``). A new file system is empty.
     """
     if os.path.islink(path) or not os.path.isdir(path):
-        return path not in mounts
+        return path not in mounts and not is_link_to_empty_disk(path, mounts)
     try:
         entries = [os.path.join(path, name) for name in os.listdir(path)]
     except OSError:
@@ -333,6 +333,14 @@ def holds(path, mounts):
     if not entries:
         return path not in mounts and not path.endswith(DIRECTORIES)
     return any(each not in mounts and holds(each, mounts) for each in entries)
+
+
+def is_link_to_empty_disk(path, mounts):
+    """Return whether one of ``DIRECTORIES`` is an operator's link to an empty directory."""
+    if not (path.endswith(DIRECTORIES) and os.path.islink(path)):
+        return False
+    target = os.path.realpath(path)
+    return is_empty(target) or (target in mounts and not holds(target, mounts))
 
 
 def is_of_file_system(path, mounts):
@@ -368,9 +376,13 @@ def unmounted(host, path, record):
         fields = line.split()
         if len(fields) > 1 and not fields[0].startswith("#"):
             named.append(unescaped(fields[1]).rstrip("/"))
-    mounted = host.mounts()
+    # The kernel names the target of a link.
+    mounted, place = mount_points(host), os.path.realpath(host.path(path)) + "/"
+    # The server of an unrelated mount may be gone, so only the ways to the path are resolved.
     for point in named:
-        if point.strip("/") and (path + "/").startswith(point + "/") and point not in mounted:
+        is_above = (path + "/").startswith(point + "/")
+        target = os.path.realpath(host.path(point)) if is_above else host.path(point)
+        if point.strip("/") and place.startswith(target + "/") and target not in mounted:
             return point
     return ""
 
@@ -551,14 +563,16 @@ def retire(host):
     listed = paths(host)
     units = [path for path in listed if path.startswith("/etc/systemd/") and host.exists(path)]
     for path in listed:
-        if not (host.failed and path in IDENTITY):
+        # The next call finds the mounts below a link by that link alone.
+        is_needed = path in IDENTITY or (path in DIRECTORIES and os.path.islink(host.path(path)))
+        if not (host.failed and is_needed):
             wipe(host, path)
     for path in SHARED_DIRECTORIES:
         with contextlib.suppress(OSError):
             os.rmdir(host.path(path))
     if units:
         host.command("systemctl", "daemon-reload")
-        host.command("systemctl", "reset-failed")
+        host.command("systemctl", "reset-failed", *(name + ".service" for name in SERVICES))
     name_packages(host)
 
 
@@ -947,6 +961,8 @@ def wipe(host, path):
     except OSError:
         return
     mounts, place = mount_points(host), real(host, path)
+    if is_link_to_empty_disk(place, mounts):
+        return
     removed: list[str] = []
     if not stat.S_ISDIR(kind):
         if os.path.islink(full) and os.path.exists(full):

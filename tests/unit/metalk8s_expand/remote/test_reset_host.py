@@ -320,6 +320,48 @@ def test_new_file_system_is_no_trace(place: Place) -> None:
     assert place.work(mode="look")["traces"] == ["/var/lib/etcd"]
 
 
+def by_command_line(place: Place, programs: str = "/nowhere") -> dict[str, Any]:
+    """Reset the directory with the script as SSH sends it. It finds no program of this machine."""
+    request = json.dumps({"mode": "retire", "node": "w-1", "root": str(place.root)})
+    done = subprocess.run(
+        [sys.executable, *OPTIONS, request],
+        input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], programs),
+        capture_output=True, text=True, timeout=30, check=True,
+    )  # fmt: skip
+    found: dict[str, Any] = host_facts.answer(done.stdout, reset_host.MARK)
+    return found
+
+
+@pytest.mark.parametrize("disk", ["/var/lib/etcd", "/data"])
+def test_blank_host_keeps_its_new_disk(place: Place, disk: str) -> None:
+    place.at("/var/lib").mkdir(parents=True)
+    place.at(f"{disk}/lost+found").mkdir(parents=True)
+    if disk == "/data":
+        place.at("/var/lib/etcd").symlink_to(place.at(disk))
+    place.write({"/etc/fstab": "/dev/vdb /var/lib/etcd ext4\n"})
+    place.mount(disk)
+    assert by_command_line(place) == {"changes": [], "left": [], "failed": [], "refused": ""}
+    place.write({f"{disk}/member": "data"})
+    assert "it holds /var/lib/etcd" in by_command_line(place)["refused"]
+
+
+def test_volume_below_a_link_that_stays_mounted_is_a_failure(node: Place) -> None:
+    node.at("/var/lib/kubelet").rename(node.at("/data"))
+    node.at("/var/lib/kubelet").symlink_to(node.at("/data"))
+    node.mount("/data/pods/uid/volumes")
+    for _ in range(2):
+        answer = by_command_line(node)
+        assert "/data/pods/uid/volumes is still mounted" in answer["failed"][0]
+        assert answer["left"] == [], "who deletes the target deletes the data of the volume"
+
+
+def test_failed_units_of_others_stay_failed(node: Place) -> None:
+    node.write({"/programs/systemctl": '#!/bin/sh\necho "$*" >>"$0.given"\n'})
+    node.at("/programs/systemctl").chmod(0o755)
+    by_command_line(node, str(node.at("/programs")))
+    assert "reset-failed kubelet.service" in node.at("/programs/systemctl.given").read_text()
+
+
 # A worker that MetalK8s 134 has deployed on Rocky 8, from facts about its tree: no such host was run.
 LOCKS = """
 # Added lock on Mon Nov 23 10:00:00 2026
