@@ -112,8 +112,9 @@ def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> Com
         data = dict(RecordedPillar(own, grains, name, None).compile_pillar())
     problems: list[Problem | str] = []
     for error in data.pop("_errors", ()):
-        problems += _reasons(str(error), files)
+        problems += _top_problems(str(error), own) or _reasons(str(error), files)
     problems += _contradictions(files)
+    problems += _losses(files, data)
     for path, file in files.items():
         if any(_ODD_BLANK.search(text) for text in _texts(file.declaration)):
             problems += file_problems(path)
@@ -187,9 +188,9 @@ class MasterGrains(dict[str, Any]):
 
 
 def _contradictions(files: Mapping[Path, _File]) -> Iterator[Problem]:
-    """Yield the nodes that two files declare at different addresses.
+    """Yield the nodes that two files declare, each with an address, and with different values.
 
-    Salt merges the files, so that one of the two hosts would never be added.
+    Salt merges the files, so that one of the two hosts would never be added, or get other roles.
     """
     first: dict[str, tuple[Path, Any]] = {}
     for path, file in files.items():
@@ -199,11 +200,60 @@ def _contradictions(files: Mapping[Path, _File]) -> Iterator[Problem]:
             address = entry.get("address") if isinstance(entry, Mapping) else None
             if address is None:
                 continue
-            other, found = first.setdefault(str(name), (path, address))
-            if found != address:
-                remedy = f"{other} declares it at {found}: give each node its own name"
+            other, found = first.setdefault(str(name), (path, entry))
+            if keys := [str(key) for key in entry if found.get(key) not in (None, entry[key])]:
+                remedy = (
+                    f"{other} declares it at {found['address']}, and they differ in"
+                    f" {', '.join(keys)}: keep one entry, or give each node its own name"
+                )
                 message = f"is declared in two pillar files, {other} and {path}"
                 yield Problem(f"{PILLAR_KEY}:nodes:{name}", address, message, remedy)
+
+
+def _losses(files: Mapping[Path, _File], merged: Mapping[str, Any]) -> Iterator[str]:
+    """Yield what a file declares and the merged declaration lacks."""
+    said = {path: file.content for path, file in files.items() if file.declaration is not None}
+    for path, content in said.items():
+        beside = content.get("nodes")
+        entries = beside.values() if isinstance(beside, Mapping) else ()
+        has_hosts = any(isinstance(entry, Mapping) and "address" in entry for entry in entries)
+        if has_hosts and not _at(merged, (PILLAR_KEY, "nodes")):
+            yield f"{path}: nodes stands beside {PILLAR_KEY}, not below it: indent it"
+        # Salt lets a key without a value replace what earlier files have below it.
+        for keys in _empty_keys(content[PILLAR_KEY], (PILLAR_KEY,)):
+            for other, theirs in said.items():
+                if _is_lost(_at(theirs, keys), _at(merged, keys)):
+                    yield (
+                        f"{path}: {':'.join(map(str, keys))} has nothing below it, so Salt drops"
+                        f" what {other} declares there: delete the empty key"
+                    )
+
+
+def _empty_keys(value: Any, keys: tuple[Any, ...]) -> Iterator[tuple[Any, ...]]:
+    if value is None:
+        yield keys
+    for key, item in value.items() if isinstance(value, Mapping) else ():
+        yield from _empty_keys(item, (*keys, key))
+
+
+def _at(tree: Any, keys: tuple[Any, ...]) -> Any:
+    for key in keys:
+        tree = tree.get(key) if isinstance(tree, Mapping) else None
+    return tree
+
+
+def _is_lost(stated: Any, merged: Any) -> bool:
+    if isinstance(stated, Mapping):
+        return any(_is_lost(item, _at(merged, (key,))) for key, item in stated.items())
+    return stated is not None and merged is None
+
+
+def _top_problems(error: str, opts: Mapping[str, Any]) -> list[str]:
+    """Return why a top file does not render, if that is the error. Salt names no file."""
+    if not error.startswith("Rendering Primary Top file"):
+        return []
+    tops = [Path(root) / "top.sls" for roots in opts["pillar_roots"].values() for root in roots]
+    return [problem for top in tops if top.is_file() for problem in file_problems(top)]
 
 
 def file_problems(path: Path) -> list[str]:

@@ -58,6 +58,8 @@ def read_taint(value: object) -> Taint:
     """Parse a role's name, or a mapping of key, effect and value, into a taint."""
     if isinstance(value, str):
         return Taint(roles.label_key(read_role(value)))
+    if isinstance(value, Mapping):
+        value = {key: item for key, item in value.items() if item is not None}
     if (
         not isinstance(value, Mapping)
         or "key" not in value
