@@ -105,7 +105,7 @@ class InspectedHost:
     def read(self, path):
         """Return the text of a file, or None."""
         try:
-            with open(self.path(path), encoding="utf-8", errors="replace") as stream:
+            with open(self.path(path), encoding="utf-8-sig", errors="replace") as stream:
                 return stream.read().strip()
         except OSError:
             return None
@@ -192,7 +192,8 @@ def minion_options(host):
     for name in host.names(MINION_DIRECTORY):
         path = f"{MINION_DIRECTORY}/{name}"
         if name.endswith(".conf"):
-            for option, value in re.findall(r"^(\w+)[ \t]*:(.*)$", host.read(path) or "", re.M):
+            text = host.read(path) or ""
+            for option, value in re.findall(r"^[\"']?(\w+)[\"']?[ \t]*:(.*)$", text, re.M):
                 if option in MINION_OPTIONS:
                     found.append([path, option, value.partition(" #")[0].strip(" \t\"'")])
     return found
@@ -215,6 +216,12 @@ def memory(host):
 
 def swap(host):
     return len(host.read("/proc/swaps").splitlines()) > 1
+
+
+def swap_at_boot(host):
+    """Return whether /etc/fstab turns swap on at the next boot."""
+    entry = r"^[ \t]*[^#\s]\S*[ \t]+\S+[ \t]+swap\b(?![ \t]+\S*noauto)"
+    return bool(re.search(entry, host.read("/etc/fstab") or "", re.M))
 
 
 def cgroups(host):
@@ -992,6 +999,7 @@ QUICK = {
     "cpus": cpus,
     "memory_mb": memory,
     "swap": swap,
+    "swap_at_boot": swap_at_boot,
     "systemd": lambda host: host.exists("/run/systemd/system"),
     "cgroups": cgroups,
     "modules": modules,
@@ -1035,6 +1043,7 @@ ANSWER = {
     "cpus": int,
     "memory_mb": int,
     "swap": bool,
+    "swap_at_boot": bool,
     "systemd": bool,
     "cgroups": {"version": int, "controllers": [str]},
     "modules": {None: str},

@@ -799,6 +799,18 @@ def test_options_of_a_minion_from_a_template(place: Any) -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("fstab", "is_on"),
+    [("/swap.img none swap sw 0 0", True), ("#/a none swap sw\n/b none swap sw,noauto", False)],
+)
+def test_script_finds_what_takes_effect_later(place: Any, fstab: str, is_on: bool) -> None:
+    path = "/etc/salt/minion.d/site.conf"
+    host = place({"/etc/fstab": fstab, path: '\ufeffid: template\r\n"master": old\r\n'})
+    found = run({"sources": host.sources})
+    assert found["swap_at_boot"] is is_on
+    assert found["minion_options"] == [[path, "id", "template"], [path, "master", "old"]]
+
+
 FILES = [
     "/etc/os-release", "/etc/machine-id", "/etc/resolv.conf", "/etc/salt/minion", "/etc/salt/minion.d/a.conf",
     "/etc/selinux/config", "/etc/sysctl.d/a.conf", "/proc/cgroups", "/proc/filesystems", "/proc/meminfo", "/proc/modules",

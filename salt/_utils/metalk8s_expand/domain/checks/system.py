@@ -232,6 +232,10 @@ def swap(host: CheckContext) -> CheckFailure | None:
     MetalK8s's own deployment turns swap off.
     """
     if not host.fact("swap"):
+        matters = host.lists is None and not host.surroundings.accepts_swap
+        if matters and host.facts.get("swap_at_boot"):
+            turn_off = "run swapoff --all, and remove swap from /etc/fstab"
+            return CheckFailure("on after the next boot", "off", turn_off, WARNING)
         return None
     if host.lists is not None:
         remedy = "nothing, if the memory is large enough: MetalK8s's deployment turns swap off"
