@@ -72,13 +72,13 @@ def node_health_problems(
 
 
 def kubelet_problems(nodes: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return a problem for each Ready node whose kubelet the API server does not reach.
+    """Return a problem for each Ready node that takes no Pods, or whose kubelet is not reached.
 
     A kubelet reports its status by itself, so its Node is Ready behind a firewall, too.
     """
     ready = [item for item in nodes if not health.ready_problems(item)]
     addresses = {name_of(item): address for item in ready if (address := health.internal_ip(item))}
-    return [
+    return [problem for item in ready for problem in health.admission_problems(item)] + [
         f"the API server does not reach the kubelet of {name} at {reason}; kubectl logs and exec"
         " fail: allow this port on the host and in the network"
         for name, reason in unreached_kubelets(addresses).items()

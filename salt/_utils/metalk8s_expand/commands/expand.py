@@ -16,6 +16,7 @@ from metalk8s_expand.cluster import roster
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.arguments import ExpandOptions, ExpandRequest, Names
 from metalk8s_expand.commands.context import CommandContext, Result, exclusive_run
+from metalk8s_expand.commands.health import UNTESTED
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.plan import Plan, SelectPlan
 from metalk8s_expand.domain.steps import change_of
@@ -215,9 +216,8 @@ def expand(
         workflow.prepare_salt_ssh(run, changing)
         run.progress.expect(len(changing.nodes))
         down = workflow.pods_down(run, changing)
-        deploying = changing.deploying
-        schedule(expansion, changing.without(deploying))
-        schedule(expansion, changing.only(deploying))
+        schedule(expansion, changing.without(changing.deploying))
+        schedule(expansion, changing.only(changing.deploying))
 
         # Report. From here an error is a note, because the report lists the changes.
         check = partial(workflow.final_checks, expansion, plan, names, options.probe)
@@ -226,5 +226,6 @@ def expand(
         after = before if plan.empty else workflow.state_afterwards(expansion)
         report = expansion.build_report(expansion.reports(plan), problems, stopped)
         data = {**report.as_dict(), "unchanged": plan.empty, "command": request.command(options)}
-        data["cluster"] = {"before": before, "after": after}
+        untested = [] if options.probe or plan.empty else [UNTESTED]
+        data.update(cluster={"before": before, "after": after}, untested=untested)
         return save_report(run, {**data, **plan.as_report()})

@@ -33,6 +33,7 @@ from metalk8s_expand.reports.text import (
     sentences,
     text_block,
     text_of,
+    warning_blocks,
 )
 
 READY, NOT_READY, NOT_DEPLOYED = "ready", "not ready", "not deployed"
@@ -151,6 +152,8 @@ def render_report(report: Object) -> list[Block]:
         known = {note.partition(":")[0] for note in report["notes"] if note.endswith(NOTHING)}
         notes = sentences(report["notes"], known | {node["name"] for node in nodes})
         blocks.append(list_block(paragraph(Segment("Notes:", "title")), notes, "notes"))
+    if report["ok"]:
+        blocks += warning_blocks(report.get("untested") or (), Segment("Not tested: ", "warn"))
     if report.get("page"):
         blocks.append(text_block(Segment("As a page:", "title"), f" {report['page']}"))
     return blocks

@@ -36,6 +36,8 @@ PANIC = 2
 AGENT_LABEL = "k8s-app"
 AGENTS = ("apiserver-proxy", "calico-node")
 AGENT_SELECTOR = f"{AGENT_LABEL} in ({','.join(AGENTS)})"
+# A Node with one of these conditions stays Ready, and gets no new Pod.
+NO_PODS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")
 # A kubelet that is this part of the duration behind the newest Lease has missed a renewal.
 MISSED = 0.375
 
@@ -58,6 +60,16 @@ def node_problems(node: Node, observed: Object | None) -> list[str]:
 def ready_problems(observed: Object) -> list[str]:
     """Return a problem unless the Node's Ready condition is True."""
     return _condition_problems(f"Node {name_of(observed)}", observed)
+
+
+def admission_problems(observed: Object) -> list[str]:
+    """Return a problem for each condition of the Node that keeps new Pods away."""
+    return [
+        f"Node {name_of(observed)} has {condition['type']} and takes no Pods:"
+        f" {foreign(condition.get('message') or 'no reason given')}"
+        for condition in (observed.get("status") or {}).get("conditions") or ()
+        if condition.get("type") in NO_PODS and condition.get("status") == "True"
+    ]
 
 
 def internal_ips(observed: Object) -> list[str]:
@@ -103,7 +115,9 @@ def cordon_problems(observed: Object, declared: bool = True) -> list[str]:
         remedy = command_line("expand", name)
         other = "this project until its deployment has succeeded"
     elif manifest.is_cordoned_by_deployment(observed):
-        remedy = f"if it has failed, finish it with {command_line('expand', name, redeploy=True)}"
+        first = "" if declared else "declare the node and "
+        command = command_line("expand", name, redeploy=True)
+        remedy = f"if it has failed, {first}finish it with {command}"
     else:
         remedy = f"kubectl uncordon {name}"
     return [f"Node {name} is cordoned by {other}: {remedy}"]
