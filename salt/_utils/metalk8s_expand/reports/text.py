@@ -42,7 +42,7 @@ SHORT, LONG = 120, 200
 # A sentence about a node begins with its name.
 _ABOUT = re.compile(r"([Nn]ode )?([a-z0-9](?:[a-z0-9.-]*[a-z0-9])?)(: | (?=is |was |lacks |has ))")
 # What differs between two nodes for the same cause: numbers, addresses, identities.
-_VARIABLE = re.compile(r"[0-9a-f]*[0-9][0-9a-f]*")
+_VARIABLE = re.compile(r"(?<![a-f])[a-f]*[0-9][0-9a-f]*")
 _NAME = "\0"
 
 Object = Mapping[str, Any]
