@@ -282,5 +282,8 @@ def _repeated(attempt: Callable[[], Result], name: str) -> Result:
     raise ConflictError(
         f"the Node could not be changed in {ATTEMPTS} attempts: {conflict.message}",
         node=name,
-        hint="find out which client writes this Node: kubectl get node --show-managed-fields",
+        hint=(
+            f"find out which client writes this Node: kubectl get node {name}"
+            " --show-managed-fields -o yaml"
+        ),
     ) from conflict
