@@ -49,6 +49,20 @@ def test_status_shows_networks_and_ca_of_bootstrap_file() -> None:
     assert values["ca.minion"] == {"value": [file["ca"]["minion"]], "source": FILE}
 
 
+@pytest.mark.full
+def test_nodes_with_nothing_below_is_no_mistake(pillar: str) -> None:
+    declared = yaml.safe_load(pillar)
+    declared["metalk8s_expand"]["nodes"] = None
+    on("bootstrap", "tee", PILLAR, stdin=yaml.safe_dump(declared).replace(" null\n", "\n"))
+    for function in ("status", "plan", "health"):
+        code, found, _ = runner(function)
+        assert code == 0, found
+    # The bootstrap node is refused for what it is.
+    code, found, _ = runner("remove_node", "bootstrap", "dry_run=True")
+    assert code != 0
+    assert "the pillar is invalid" not in str(found)
+
+
 def test_declaration_without_version_and_networks_is_planned(pillar: str) -> None:
     declared = yaml.safe_load(pillar)
     ours = declared["metalk8s_expand"]

@@ -362,6 +362,25 @@ def test_skipped_check_is_skipped_on_its_node_alone() -> None:
 
 
 @pytest.mark.full
+def test_network_that_drops_large_packets_is_named_by_check_ssh() -> None:
+    with faults.firewall("worker-1", "input", "tcp dport 22 meta length gt 600 drop")():
+        code, found, _ = runner("check_ssh", "worker-1")
+    assert code == 4
+    assert "compare the MTU" in found["unreachable"]["worker-1"]["hint"], found
+
+
+@pytest.mark.full
+def test_bridge_of_an_earlier_cluster_is_a_leftover_on_metalk8s() -> None:
+    """The project's own deployment removes the bridge, that of MetalK8s does not."""
+    lists = {"conflicting_services": ["docker"], "repo": {"conflicting_packages": {"docker-ce": None}}}  # fmt: skip
+    bridge = faults.shell("worker-1", "ip link add cni0 type bridge", "ip link delete cni0")
+    with faults.all_of(bridge, lists_of_metalk8s(lists))():
+        code, found = preflight(["worker-1"])
+    [finding] = told(found)
+    assert (code, finding["check"], finding["remedy"]) == (3, "leftovers", "ip link delete cni0")
+
+
+@pytest.mark.full
 def test_hosts_are_as_before_all_faults(untouched: dict[str, Any]) -> None:
     """All faults are reverted; only times and sizes differ."""
     assert (

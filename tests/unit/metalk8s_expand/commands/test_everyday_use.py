@@ -1,0 +1,152 @@
+"""Test the runner with pillar files as people save them, and what it calls a success."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import mock
+import pytest
+import salt.config
+
+from metalk8s_expand.clients.salt import running_jobs
+from metalk8s_expand.commands.reports import DEPLOYMENT
+from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.expansion import planner
+from tests.fakes.clock import FakeClock
+from tests.fakes.cluster import FakeCluster
+from tests.fakes.kube import FakeKube
+from tests.fakes.nodes import infra
+from tests.fakes.runner import PILLAR, RunnerCalls, drifted, node
+
+Make = Callable[..., RunnerCalls]
+TEXT = """\
+metalk8s_expand:
+  defaults: {version: '2.0'}
+  nodes:
+    w-1:
+      profile: worker
+      address: 192.0.2.3
+"""
+EMPTY = "metalk8s_expand:\n  nodes:\n"
+OTHER = TEXT.replace("w-1", "w-2").replace("2.3", "2.4")
+
+
+@pytest.fixture
+def make(tmp_path: Path, clock: FakeClock) -> Iterator[Make]:
+    """Yield what returns calls on a cluster of these Nodes, with these options of the master."""
+    files = {
+        "pillar/top.sls": {"base": {"lab_master": ["a"]}},
+        "pillar/a.sls": {"metalk8s_expand": PILLAR},
+        f"tree/{DEPLOYMENT}": {},
+    }
+    for name, content in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(json.dumps(content))
+    opts = {
+        **salt.config.master_config(None),
+        "id": "lab_master",
+        "cachedir": f"{tmp_path}/cache",
+        "extension_modules": f"{tmp_path}/ext",
+        "file_roots": {"metalk8s-2.0": [f"{tmp_path}/tree"]},
+        "pillar_roots": {"base": [f"{tmp_path}/pillar"]},
+    }
+
+    def made(*nodes: dict[str, Any], **more: Any) -> RunnerCalls:
+        cluster = FakeCluster({**opts, **more}, FakeKube(*nodes))
+        cluster.kube.coredns = {
+            "metadata": {"name": "coredns"},
+            "spec": {"replicas": 2},
+            "status": {"availableReplicas": 2},
+        }
+        return RunnerCalls.on(cluster.opts, clock, lambda opts: cluster)
+
+    with (
+        mock.patch.object(running_jobs, "running", return_value=[]),
+        mock.patch.object(planner, "absent_files", return_value={"w-1": []}),
+    ):
+        yield made
+
+
+def manifest(make: Make, place: Path, texts: list[str], indent: str = "  ") -> str:
+    """Return the manifest of w-1 from a pillar of these files."""
+    call, names = make(), "abc"[: len(texts)]
+    (place / "pillar/top.sls").write_text(f"base:\n{indent}lab_master: {list(names)}\n")
+    for name, text in zip(names, texts, strict=True):
+        (place / f"pillar/{name}.sls").write_text(text, encoding="utf-8")
+    return str(call.manifest("w-1", {}))
+
+
+@pytest.mark.parametrize(
+    ("texts", "cause"),
+    [
+        ([TEXT, EMPTY], r"b\.sls: metalk8s_expand:nodes has nothing below it.*a\.sls"),
+        ([TEXT, "metalk8s_expand:\n", OTHER], r"b\.sls: metalk8s_expand has nothing.*a\.sls"),
+        ([TEXT, TEXT.replace("2.3", "2.9")], "two pillar files.*differ in address"),
+        ([TEXT, TEXT.replace("worker", "control-plane")], "two pillar files.*differ in profile"),
+        ([TEXT.replace("  nodes", "nodes")], r"a\.sls: nodes stands beside"),
+        ([TEXT.replace(": 192", ":\u00a0192")], r"a\.sls, line 6: has a no-break space"),
+    ],
+    ids=["empty nodes", "empty between", "address", "profile", "not indented", "odd blank"],
+)
+def test_no_declared_value_is_lost_without_a_word(
+    make: Make, tmp_path: Path, texts: list[str], cause: str
+) -> None:
+    with pytest.raises(SettingsError, match=cause):
+        manifest(make, tmp_path, texts)
+
+
+def test_empty_key_that_drops_nothing_is_as_absent(make: Make, tmp_path: Path) -> None:
+    own = "roles: [node]\n      taints: [{key: site, value: , effect: }]"
+    texts = [EMPTY, TEXT.replace("profile: worker", own), OTHER]
+    assert "NoSchedule" in manifest(make, tmp_path, texts)
+
+
+def test_error_of_top_file_names_file_and_line(make: Make, tmp_path: Path) -> None:
+    with pytest.raises(SettingsError, match=r"top\.sls, line 2: is indented with a tab"):
+        manifest(make, tmp_path, [TEXT], indent="\t")
+
+
+def test_account_host_and_wrapped_key_are_accepted(make: Make, tmp_path: Path) -> None:
+    start = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIA"
+    ssh = f"      ssh:\n        user: jane.doe\n        host: w_1\n        host_key: {start}\n"
+    assert "jane.doe" in manifest(make, tmp_path, [f"{TEXT}{ssh}          {'A' * 42}\n"])
+    with pytest.raises(SettingsError, match="is a part of an SSH public key"):
+        manifest(make, tmp_path, [TEXT + ssh])
+
+
+@pytest.mark.parametrize("kind", ["DiskPressure", "NetworkUnavailable"])
+def test_ready_node_that_takes_no_pods_is_no_success(make: Make, kind: str) -> None:
+    item = drifted("w-1")
+    condition = {"type": kind, "status": "True", "message": "the cause"}
+    item["status"]["conditions"] = [*item["status"]["conditions"], condition]
+    call = make(item, infra("other"))
+    problem = f"Node w-1 has {kind} and takes no Pods: the cause"
+    report = call.expand("w-1")
+    assert report["retcode"] == 8
+    assert problem in report["nodes"][0]["error"]["text"]
+    assert problem in call.health("w-1")["error"]["problems"]
+
+
+def test_run_without_probe_says_that_it_has_started_no_pod(make: Make) -> None:
+    call = make(drifted("w-1"), infra("other"), __cli="salt-run")
+    assert "Not tested: whether the nodes start new Pods" in call.expand("w-1")["text"]
+    assert "Not tested" not in call.expand("w-1")["text"]
+
+
+def test_failed_run_continues_with_its_options(make: Make) -> None:
+    call = make(node("w-1"), node("w-2"), __cli="salt-run")
+    text = " ".join(call.expand("w-1", probe=True, skip_failed=True)["text"].split())
+    command = "salt-run metalk8s_expand.expand nodes=w-1 skip_failed=True probe=True"
+    assert f"Continue with: {command}" in text
+
+
+def test_master_keeps_the_configured_number_of_reports(make: Make) -> None:
+    runs = []
+    for _ in range(3):
+        call = make(node("w-1"), metalk8s_expand={"keep_reports": 2})
+        runs.append(call.expand("w-1")["id"])
+        call.clock.sleep(2)
+    assert sorted(call.status()["runs"]) == runs[1:]
