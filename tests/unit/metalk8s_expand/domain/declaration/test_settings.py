@@ -581,3 +581,9 @@ def test_mutated_pillars_are_parsed_or_refused(
         except (KeyError, IndexError, TypeError, AttributeError):
             continue
     sound_or_refused(value)
+
+
+def test_schema_accepts_empty_keys_of_taint() -> None:
+    taint = {"key": "site", "value": None, "effect": None}
+    entry = {"roles": ["node"], "address": "192.0.2.3", "taints": [taint]}
+    SCHEMA.validate({"nodes": {"w-1": entry}})
