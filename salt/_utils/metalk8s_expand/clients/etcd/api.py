@@ -71,6 +71,8 @@ class Etcd:
         self.timeout = timeout
         self._paths = credentials or Credentials()
         self._context: ssl.SSLContext | None = None
+        # The cluster whose members the caller has judged last; 0 if it is unknown.
+        self._cluster_id = 0
 
     def members(self) -> list[Member]:
         """Return every member with its health; ``healthy`` is None when the member does not answer.
@@ -79,6 +81,7 @@ class Etcd:
         that belongs to another cluster, is not healthy.
         """
         listed = self._listed()
+        self._cluster_id = listed.cluster_id
         with ThreadPoolExecutor(max_workers=8) as pool:
             return list(pool.map(lambda member: self._with_status(member, listed), listed.members))
 
@@ -155,6 +158,8 @@ class Etcd:
         problems: list[str] = []
         for url in self.urls:
             try:
+                if path != LIST:
+                    self._ensure_same_cluster(url)
                 return self._ask(url, path, body, read)
             except ConflictError as exc:
                 refusals.append(exc.message)
@@ -167,6 +172,13 @@ class Etcd:
             hint="check the etcd Pods on the control-plane nodes",
             log="/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes",
         )
+
+    def _ensure_same_cluster(self, url: str) -> None:
+        """Raise UnreachableError for a member of another cluster, as one from before a restore."""
+        if self._cluster_id:
+            found = self._ask(url, STATUS, {}, lambda status: int(status["header"]["cluster_id"]))
+            if found != self._cluster_id:
+                raise UnreachableError(f"etcd at {url} belongs to another cluster, {found:x}")
 
     def _ask(self, url: str, path: str, body: Object, read: Callable[[Object], T]) -> T:
         """Return what ``read`` makes of the answer of one endpoint.

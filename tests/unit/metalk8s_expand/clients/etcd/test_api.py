@@ -356,3 +356,19 @@ def test_any_answer_is_a_member_or_an_error(members: Any, status: Any) -> None:
             assert all(item.id is not None and item.title for item in etcd.members())
         with suppress(UnreachableError):
             etcd.leader()
+
+
+@pytest.mark.parametrize("code", [9, 14])
+def test_change_never_goes_to_another_cluster(member: Any, client: Any, code: int) -> None:
+    restored, old = member("m1"), member("m2")
+    serve(restored, [listed(1, restored.url)])
+    old.answer = lambda path, body: (200, {"header": {"cluster_id": "8"}})
+    etcd = client(restored.url, old.url)
+    etcd.members()
+    reads = restored.answer
+    restored.answer = lambda path, body: (
+        (400, {"code": code}) if "ID" in body else reads(path, body)
+    )
+    with pytest.raises(ConflictError if code == 9 else UnreachableError, match="another cluster"):
+        etcd.remove(9)
+    assert [path for path, _ in old.asked] == ["/v3/maintenance/status"]
