@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
+from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import Any
 
@@ -286,6 +287,7 @@ class Orchestrations:
         self._asked: dict[str, float] = {}
         self._returned: dict[str, Any] = {}
         self._seen: dict[str, float] = {}
+        self._pipes: dict[str, Connection] = {}
         self._looked = 0.0
         self._events = StateEvents(opts)
 
@@ -309,11 +311,17 @@ class Orchestrations:
             "kwarg": {"saltenv": saltenv, "pillar": dict(pillar), "orchestration_jid": jid},
         }
         pub = {"jid": jid, "tag": f"salt/run/{jid}"}
+        # The forked process inherits one end of the pipe, which closes when that process ends.
+        ours, theirs = Pipe(duplex=False)
         try:
             client.asynchronous("state.orchestrate", low, user=PILLAR_KEY, pub=pub)
         finally:
+            theirs.close()
             # The first versions of Salt 3006 have no such function and nothing to close.
             getattr(client, "destroy", lambda: None)()
+        # A process that Salt has spawned inherits nothing, so a closed pipe proves nothing here.
+        if not ours.poll():
+            self._pipes[jid] = ours
         self._asked[jid] = time.monotonic()
 
     def result(self, jid: str) -> Any:
@@ -326,6 +334,7 @@ class Orchestrations:
             cached = self._cached(jid)
             if cached is not None:
                 self._returned[jid] = cached
+                self._pipes.pop(jid, None)
         return self._returned.get(jid)
 
     def begun_states(self, jid: str) -> list[str]:
@@ -351,6 +360,10 @@ class Orchestrations:
             for job in self._asked:
                 if any(runner.does(job) for runner in running):
                     self._seen[job] = moment
+        if jid in self._pipes and self._pipes[jid].poll():
+            # The process may have ended before any listing showed it.
+            self._pipes.pop(jid).close()
+            self._seen.setdefault(jid, moment)
         gone = moment - self._seen.get(jid, moment) > GONE_S
         return gone and self._cached(jid) is None
 

@@ -112,7 +112,11 @@ def test_cached_pillar_has_the_node_of_each_orchestration(tmp_path: Path) -> Non
 
 
 def _orchestrate(
-    tmp_path: Path, options: dict[str, Any], declared: int = 0, node: str = "node-7"
+    tmp_path: Path,
+    options: dict[str, Any],
+    declared: int = 0,
+    node: str = "node-7",
+    script: str = START,
 ) -> list[dict[str, Any]]:
     """Return the states of an orchestration of ``site.sls``."""
     (tmp_path / "var/cache/salt/master/proc").mkdir(parents=True, exist_ok=True)
@@ -122,7 +126,7 @@ def _orchestrate(
     }  # fmt: skip
     (tmp_path / "master").write_text(json.dumps(config))
     done = subprocess.run(
-        [sys.executable, "-c", START, str(tmp_path / "master"), str(declared), node],
+        [sys.executable, "-c", script, str(tmp_path / "master"), str(declared), node],
         capture_output=True,
         text=True,
         timeout=200,
@@ -164,3 +168,26 @@ def test_directory_that_is_not_writable_is_reported(
 ) -> None:
     ensure_roster_file({"config_dir": str(tmp_path / "absent")})
     assert "salt-ssh may need it: No such file or directory" in caplog.text
+
+
+UNSEEN = """
+import json, sys, time
+import salt.config
+from metalk8s_expand.clients.salt import orchestrations
+orchestrations.running_jobs.running = lambda opts: []
+orchestrations.LOOK_S = orchestrations.GONE_S = 0.1
+jobs = orchestrations.Orchestrations(salt.config.master_config(sys.argv[1]))
+job = jobs.new()
+jobs.start(job, "site", "base", {})
+end = time.monotonic() + 40
+while not (dead := jobs.is_dead(job)) and jobs.result(job) is None and time.monotonic() < end:
+    time.sleep(0.1)
+print(json.dumps({"data": {"master": {"state": {"dead": dead}}}}))
+"""
+
+
+@pytest.mark.parametrize(("command", "dead"), [("kill -9 $PPID", True), ("sleep 1", False)])
+def test_unseen_job_is_dead_only_if_killed(tmp_path: Path, command: str, dead: bool) -> None:
+    state = {"cmd.run": [{"name": command}, {"shell": "/bin/sh"}]}
+    (tmp_path / "site.sls").write_text(json.dumps({"Work": state}))
+    assert _orchestrate(tmp_path, {}, script=UNSEEN) == [{"dead": dead}]
