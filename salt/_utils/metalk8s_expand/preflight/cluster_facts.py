@@ -168,6 +168,7 @@ def collect_cluster_facts(
         etcd_peers=_addresses(items, roles.ETCD),
         keys={name: fingerprint(known_key) for name, known_key in minion_keys.items()},
         master_key=fingerprint(key) if key else "",
+        master_finger=master.master_finger(world.opts) if key else "",
         pre_flight=roster.pre_flight_script(world.opts),
         version=known.single(configuration.VERSION),
         pod_cidr=settings.pod_cidr or known.single(configuration.POD) or None,

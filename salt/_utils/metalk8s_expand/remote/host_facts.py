@@ -39,6 +39,7 @@ MASTER_KEY = "/etc/salt/pki/minion/minion_master.pub"
 MINION_OPTIONS = (
     "id",
     "master",
+    "master_finger",
     "master_type",
     "master_port",
     "publish_port",
@@ -541,7 +542,7 @@ def filters(host):
     try:
         output = command(["nft", "--stateless", "list", "ruleset"])
     except FileNotFoundError:
-        return []
+        return None
     found = []
     for title, body in re.findall(r"^table (\S+ \S+) \{\n(.*?)^\}", output, re.M | re.S):
         chains = dict(re.findall(r"^\tchain (\S+) \{[^\n]*\n(.*?)^\t\}", body, re.M | re.S))

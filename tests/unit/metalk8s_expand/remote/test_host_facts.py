@@ -925,3 +925,14 @@ def test_a_file_without_a_name_where_the_file_system_has_none(tmp_path: Path, nu
 
 def test_fsync_is_not_measured_unless_asked() -> None:
     assert host_facts.fsync(host_facts.InspectedHost({})) is None
+
+
+def test_script_without_nft_knows_no_filters(place: Any, tmp_path: Path) -> None:
+    with mock.patch.dict(os.environ, PATH=str(tmp_path)):
+        assert run({"sources": place({}).sources, "inbound": [10250]})["filters"] is None
+
+
+def test_script_finds_master_finger(place: Any) -> None:
+    path = "/etc/salt/minion.d/site.conf"
+    found = run({"sources": place({path: "master_finger: 'ab:cd'"}).sources})
+    assert found["minion_options"] == [[path, "master_finger", "ab:cd"]]

@@ -306,6 +306,16 @@ def master_key(opts: Mapping[str, Any]) -> str:
         return ""
 
 
+def master_finger(opts: Mapping[str, Any]) -> str:
+    """Return the ``master_finger`` that names this master, or nothing without its key."""
+    import salt.utils.crypt
+
+    try:
+        return str(salt.utils.crypt.pem_finger(str(Path(str(opts["pki_dir"])) / "master.pub")))
+    except OSError:
+        return ""
+
+
 def _reasons(error: str, files: Mapping[Path, _File]) -> list[str]:
     """Return why a pillar file does not render, with its path.
 

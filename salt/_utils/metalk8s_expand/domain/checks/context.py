@@ -68,6 +68,7 @@ class ClusterFacts:
     etcd_peers: Mapping[str, str] = field(default_factory=dict)
     keys: Mapping[str, str] = field(default_factory=dict)
     master_key: str = ""
+    master_finger: str = ""
     version: str = ""
     pod_cidr: str | None = None
     service_cidr: str | None = None

@@ -95,6 +95,9 @@ def _is_harmless(host: CheckContext, path: str, option: str, value: str) -> bool
         is_earlier = path < MINION_OF_METALK8S and option in DEPLOYED_OPTIONS
         if path == MINION_OF_METALK8S or is_earlier:
             return True
+    if option == "master_finger":
+        known = host.surroundings.master_finger
+        return not known or value in ("", known)
     if option == "id":
         return value == host.name
     masters = [one.host for one in host.surroundings.endpoints if one.check == "salt-master"]

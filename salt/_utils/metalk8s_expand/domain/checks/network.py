@@ -192,6 +192,10 @@ def firewall(host: CheckContext) -> CheckFailure | None:
     services = host.facts.get("services") or {}
     if any((services.get(name) or {}).get("active") for name in FIREWALLS):
         return None
+    if host.facts.get("filters") is None:
+        raise FactUnknown(
+            "the host does not report its filters", "install nftables, or read them: iptables-save"
+        )
     blocked, rules = [], []
     for chain in host.fact("filters"):
         name = chain["chain"]

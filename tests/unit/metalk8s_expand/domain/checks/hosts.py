@@ -363,6 +363,8 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("leftovers", E, "the interfaces cni0, kube-ipvs0 of another", metalk8s({"leftovers": ["/sys/class/net/cni0", "/sys/class/net/kube-ipvs0"]})),
     ("minion-options", E, "/etc/salt/minion.d/site.conf sets id: template, master: salt.corp",
      host({"minion_options": [["/etc/salt/minion.d/site.conf", "id", "template"], ["/etc/salt/minion.d/site.conf", "master", "salt.corp"]]})),
+    ("minion-options", E, "a.conf sets master_finger: ab:cd",
+     host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "ab:cd"]]}, surroundings=around(master_finger="12:34"))),
     ("minion-options", E, "z.conf sets id: template; /etc/salt/minion.d/a.conf sets pki_dir: /x",
      metalk8s({"minion_options": [["/etc/salt/minion.d/z.conf", "id", "template"], ["/etc/salt/minion.d/a.conf", "pki_dir", "/x"]]})),
     ("stale-node", E, "is the machine " + "c" * 32, host(surroundings=existing(NAME, machine_id="c" * 32, deployed=True))),

@@ -127,6 +127,8 @@ GOOD: list[Any] = [
     pytest.param(host({"interfaces|cni0": {"mac": "", "addresses": ["10.233.1.1"]}}), id="a Pod network's own interface"),
     pytest.param(host({"leftovers": ["/etc/cni/net.d/87-podman-bridge.conflist"]}), id="podman's network"),
     pytest.param(host({"leftovers": ["/sys/class/net/cni0"]}), id="an interface that the deployment removes"),
+    pytest.param(host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "12:34"]]}, surroundings=around(master_finger="12:34")),
+                 id="finger of this master"),
     pytest.param(host({"minion_options": [["/etc/salt/minion.d/a.conf", "id", NAME], ["/etc/salt/minion.d/a.conf", "master", "10.200.0.10"]]}),
                  id="a minion of this master"),
     pytest.param(metalk8s({"minion_options": [["/etc/salt/minion.d/99-metalk8s.conf", "id", NAME], ["/etc/salt/minion.d/10.conf", "master", "x"]]}),
