@@ -29,7 +29,7 @@ from metalk8s_expand.domain.node import manifest, ownership_record, roles
 from metalk8s_expand.domain.node.manifest import NOTHING, Owned
 from metalk8s_expand.domain.node.ownership_record import EMPTY, KEY, NAMESPACE, SHARED
 from metalk8s_expand.domain.node.spec import Node, name_of
-from metalk8s_expand.errors import ConflictError, ExpandError, UnreachableError
+from metalk8s_expand.errors import ConflictError, ExpandError, SettingsError, UnreachableError
 
 ATTEMPTS = 15
 RECORD_ATTEMPTS = 5
@@ -46,19 +46,32 @@ def read_owned(kube: Kube, names: Sequence[str] | None = None) -> dict[str, Owne
 def _records(
     kube: Kube, names: Sequence[str] | None, shared: JsonObject | None
 ) -> dict[str, Owned]:
-    """Return the records, with those that are still in the ConfigMap of the first release.
+    """Return the records; raise SettingsError if one of them is damaged."""
+    records, damaged = _read_records(kube, names, shared)
+    if damaged:
+        raise next(iter(damaged.values()))
+    return records
+
+
+def _read_records(
+    kube: Kube, names: Sequence[str] | None, shared: JsonObject | None
+) -> tuple[dict[str, Owned], dict[str, SettingsError]]:
+    """Return the records and the errors of damaged ones, also from the first release's ConfigMap.
 
     The caller has read that one before: the other way round, a move between both reads would hide a
     record.
     """
     lines, found = _data(shared), _stored(kube, names)
-    records = {}
+    records, damaged = {}, {}
     for name in {**lines, **found} if names is None else names:
-        if name in found:
-            records[name] = _parsed(name, found[name])
-        elif name in lines:
-            records[name] = ownership_record.parse(name, lines[name], shared=True)
-    return records
+        try:
+            if name in found:
+                records[name] = _parsed(name, found[name])
+            elif name in lines:
+                records[name] = ownership_record.parse(name, lines[name], shared=True)
+        except SettingsError as error:
+            damaged[name] = error
+    return records, damaged
 
 
 def _write_record(kube: Kube, name: str, old: Owned, new: Owned) -> None:
@@ -151,10 +164,11 @@ def _data(config_map: JsonObject | None) -> Mapping[str, str]:
 
 @dataclass(frozen=True)
 class Observation:
-    """The Nodes that exist, and what earlier registrations set on them; both by name."""
+    """The Nodes that exist, what registrations set on them, and damaged records; all by name."""
 
     nodes: Mapping[str, JsonObject]
     owned: Mapping[str, Owned]
+    damaged: Mapping[str, SettingsError]
 
 
 def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
@@ -162,12 +176,14 @@ def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
 
     Several Nodes take one list request, a single Node takes one read.
     """
-    owned = read_owned(kube, names)
+    owned, damaged = _read_records(kube, names, kube.config_map(*SHARED))
     # The Nodes are read last, since many clients write them: fresh data cause fewer conflicts.
     if names is None or len(names) != 1:
-        return Observation({item["metadata"]["name"]: item for item in kube.nodes()}, owned)
+        return Observation(
+            {item["metadata"]["name"]: item for item in kube.nodes()}, owned, damaged
+        )
     node_obj = kube.node(names[0])
-    return Observation({} if node_obj is None else {names[0]: node_obj}, owned)
+    return Observation({} if node_obj is None else {names[0]: node_obj}, owned, damaged)
 
 
 def register(kube: Kube, node: Node, test: bool = False) -> Changes:

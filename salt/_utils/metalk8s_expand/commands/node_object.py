@@ -50,6 +50,8 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
     wanted = selection.parse(nodes)
     seen = node_registration.observe(ctx.cluster.kube)
     names = description.chosen(wanted, seen.nodes)
+    for name in names:
+        refuse(seen.damaged.get(name))
     chosen = {name: seen.nodes[name] for name in names}
     told = ctx.cluster.version(list(seen.nodes.values()))
     # The profiles and the key directory of the pillar, or the defaults without a pillar.

@@ -56,6 +56,9 @@ def current_plan(
         conditions = {name: replace(each, redeploy=True) for name, each in conditions.items()}
     for name, problem in verify.broken_members(cluster.access(), chosen, declared.nodes).items():
         conditions[name] = replace(conditions.get(name, Condition()), refused=problem)
+    for name, error in seen.damaged.items():
+        problem = f"{error.message}; {error.hint}"
+        conditions[name] = replace(conditions.get(name, Condition()), refused=problem)
     files = cluster.files
     built = plan.build_plan(
         declared,

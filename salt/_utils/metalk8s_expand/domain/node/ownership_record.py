@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from metalk8s_expand.domain.node import manifest, roles
 from metalk8s_expand.domain.node.manifest import NOTHING, Identity, Object, Owned
 from metalk8s_expand.domain.node.spec import Node, labels_of
-from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.errors import SettingsError, foreign
 
 # A role cannot name the ConfigMaps of future Nodes, so it has a whole namespace for them.
 NAMESPACE = "metalk8s-expand-owned"
@@ -100,7 +100,7 @@ def parse(name: str, line: str, shared: bool = False) -> Owned:
         verb = "edit" if shared else "delete"
         raise SettingsError(
             f"the entry of this Node in ConfigMap {namespace}/{config_map}, which records the"
-            f" labels and taints that were set, cannot be read: {line!r}",
+            f" labels and taints that were set, cannot be read: {foreign(line)!r}",
             node=name,
             hint=(
                 f"delete the entry (kubectl -n {namespace} {verb} configmap {config_map}); the"
