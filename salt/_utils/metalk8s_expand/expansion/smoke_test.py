@@ -15,7 +15,7 @@ from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.domain.node import health
 from metalk8s_expand.domain.node.spec import Node, name_of
-from metalk8s_expand.errors import DeployError, ExpandError, StoppedError, command_line
+from metalk8s_expand.errors import DeployError, ExpandError, StoppedError
 
 NAMESPACE = "metalk8s-expand-probe"
 # Same as in the manifest of the master's rights, for a master with administrator rights.
@@ -79,12 +79,11 @@ def _failure(kube: Kube, name: str, node: Node, timeout: float, clock: Clock) ->
         raise
     except ExpandError as exc:
         events = [event for pod in pods for event in _events(kube, pod)]
-        command = command_line("expand", node.name, probe=True)
         return DeployError(
             "a Pod on this node could not be reached through a Service",
             node=node.name,
             problems=events or [exc.summary],
-            hint=f"fix the cause on the node, then: {command}",
+            hint="fix the cause on the node, then run the same command again",
             log="journalctl --unit kubelet --unit containerd on the node",
         )
     return None
@@ -114,22 +113,29 @@ def _client_nodes(kube: Kube, workers: Sequence[Node]) -> list[str]:
 
     A node has room for some Pods only, so each worker gets another one.
     """
-    ready = [
-        name_of(item)
-        for item in kube.nodes()
-        if not health.ready_problems(item) and not (item.get("spec") or {}).get("unschedulable")
-    ]
+    ready = [name_of(item) for item in kube.nodes() if _takes_client(item)]
     clients = []
     for number, node in enumerate(workers):
         others = [name for name in ready if name != node.name]
         if not others:
             raise DeployError(
-                "there is no second Ready node to reach the Pod from",
+                "there is no second Ready node that takes the client Pod",
                 node=node.name,
-                hint="kubectl get nodes",
+                hint="see cordons, taints and conditions: kubectl describe nodes",
             )
         clients.append(others[number % len(others)])
     return clients
+
+
+def _takes_client(node_obj: Mapping[str, Any]) -> bool:
+    """Return whether the client Pod may run there: it skips the scheduler, and so NoSchedule."""
+    spec = node_obj.get("spec") or {}
+    return not (
+        health.ready_problems(node_obj)
+        or health.admission_problems(node_obj)
+        or spec.get("unschedulable")
+        or any(taint.get("effect") == "NoExecute" for taint in spec.get("taints") or ())
+    )
 
 
 def _create(kube: Kube, name: str, node: Node, client: str, image: str) -> None:
