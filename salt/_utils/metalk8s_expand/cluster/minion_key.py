@@ -184,7 +184,8 @@ def restart(target: Target) -> None:
 
 
 def _redeploy(name: str) -> str:
-    return f"deploy the node again: {command_line('expand', name, redeploy=True)}"
+    command = command_line("expand", name, redeploy=True)
+    return f"declare the node if the pillar lacks it; deploy the node again: {command}"
 
 
 def _accept_and_ping(keys: Keys, minions: Minions, name: str, shown: str) -> Pending | None:

@@ -14,7 +14,7 @@ from typing import Any
 from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, master_pillar
-from metalk8s_expand.clients.ssh.command import Target, no_answer, run_script
+from metalk8s_expand.clients.ssh.command import Target, check_hint, no_answer, run_script
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.cluster.context import from_observed
 from metalk8s_expand.commands import arguments
@@ -27,7 +27,6 @@ from metalk8s_expand.errors import (
     Problem,
     SettingsError,
     UnreachableError,
-    command_line,
 )
 from metalk8s_expand.remote import host_facts, read_logs
 from metalk8s_expand.reports.node_logs import SALT, SSH, readable_parts, render_node_logs
@@ -75,7 +74,7 @@ def fetch_node_logs(
             "its logs can be read neither over Salt nor over SSH",
             node=node,
             problems=[f"Salt: {silence}", f"SSH: {error.summary}"],
-            hint=error.hint or command_line("check_ssh", node),
+            hint=error.hint or check_hint(node),
             log=error.log,
             cause=error.cause,
         ) from error

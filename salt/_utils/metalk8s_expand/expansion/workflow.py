@@ -25,6 +25,7 @@ from metalk8s_expand.errors import (
     ExpandError,
     LockedError,
     StoppedError,
+    command_line,
 )
 from metalk8s_expand.expansion import planner, smoke_test
 from metalk8s_expand.expansion.scheduler import skip_if_stopped
@@ -59,8 +60,8 @@ def without_busy(expansion: Expansion, plan: Plan) -> Plan:
             problems=[expansion.run.busy[name]],
             hint=(
                 "wait for its end and run the same command again. To end the job: salt"
-                f" {name} saltutil.kill_job JOB; to give the node up: salt-run"
-                f" metalk8s_expand.remove_node {name}"
+                f" {name} saltutil.kill_job JOB; to give the node up:"
+                f" {command_line('remove_node', name)}"
             ),
             log="/var/log/salt/minion on the node",
         )

@@ -140,6 +140,12 @@ def run_script(target: Target, source: str, argument: str, timeout: float) -> Co
     return run(replace(target, sudo=False), words, stdin=source, timeout=timeout)
 
 
+def check_hint(node: str) -> str:
+    """Return the advice to check SSH, for a node that the pillar may lack."""
+    command = command_line("check_ssh", node)
+    return f"declare the node if the pillar lacks it; find out why with: {command}"
+
+
 def no_answer(node: str, what: str, answer: CommandResult, hint: str = "") -> UnreachableError:
     """Return the error for a script whose output has no answer.
 
@@ -150,7 +156,7 @@ def no_answer(node: str, what: str, answer: CommandResult, hint: str = "") -> Un
     return UnreachableError(
         f"{what} ended with {answer.returncode}: {said[-300:]}",
         node=node,
-        hint=hint or f"find out why with: {command_line('check_ssh', node)}",
+        hint=hint or check_hint(node),
         log="journalctl --unit ssh --unit sshd on the host",
     )
 
