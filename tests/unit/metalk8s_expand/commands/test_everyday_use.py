@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -13,8 +14,10 @@ import salt.config
 
 from metalk8s_expand.clients.salt import running_jobs
 from metalk8s_expand.commands.reports import DEPLOYMENT
+from metalk8s_expand.domain.node.ownership_record import KEY, NAMESPACE
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.expansion import planner
+from tests.fakes import journal
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube
@@ -150,3 +153,59 @@ def test_master_keeps_the_configured_number_of_reports(make: Make) -> None:
         runs.append(call.expand("w-1")["id"])
         call.clock.sleep(2)
     assert sorted(call.status()["runs"]) == runs[1:]
+
+
+def test_damaged_record_refuses_its_node_alone(make: Make) -> None:
+    call = make(drifted("w-1"), drifted("w-2"), node("i-1"))
+    record = {"metadata": {"name": "w-1"}, "data": {KEY: "{oops"}}
+    call.cluster.kube.put(f"/api/v1/namespaces/{NAMESPACE}/configmaps", record)
+    report = call.expand()
+    assert [item["name"] for item in report["nodes"] if item["ok"]] == ["w-2"]
+    assert not report["ok"]
+    assert "delete configmap w-1" in str(report)
+    with pytest.raises(SettingsError, match="delete configmap w-1"):
+        call.declare("w-1")
+
+
+@pytest.mark.parametrize("cause", ["NoExecute", "DiskPressure"])
+def test_client_of_probe_avoids_node_that_refuses_it(make: Make, cause: str) -> None:
+    odd = infra("a-odd")
+    if cause == "NoExecute":
+        odd["spec"] = {"taints": [{"key": "site", "effect": cause}]}
+    else:
+        conditions = [*odd["status"]["conditions"], {"type": cause, "status": "True"}]
+        odd["status"] = {**odd["status"], "conditions": conditions}
+    call = make(odd, infra("other"), node("w-1"))
+    with mock.patch.object(call.cluster.kube, "create", wraps=call.cluster.kube.create) as create:
+        call.expand("w-1", probe=True)
+    specs = [each.args[1].get("spec", {}) for each in create.call_args_list]
+    assert [spec["nodeName"] for spec in specs if "nodeName" in spec] == ["other"]
+
+
+def test_advice_for_busy_node_quotes_digits(make: Make, tmp_path: Path) -> None:
+    item = drifted("w-1")
+    item["metadata"]["name"] = "0012"
+    call = make(item, drifted("w-2"), infra("other"))
+    nodes = {"0012": PILLAR["nodes"]["w-1"], "w-2": PILLAR["nodes"]["w-2"]}
+    (tmp_path / "pillar/a.sls").write_text(
+        json.dumps({"metalk8s_expand": {**PILLAR, "nodes": nodes}})
+    )
+    journal.writer(call.cluster.kube, epoch=0).step_started("0012", "deploy")
+    call.cluster.salt.answers["0012"] = [{"jid": "44", "fun": "state.sls"}]
+    assert "remove_node \"'0012'\"" in call.expand()["nodes"][0]["error"]["hint"]
+
+
+def test_advice_for_node_of_arguments_needs_no_pillar(make: Make, tmp_path: Path) -> None:
+    call = make(node("w-1"), infra("other"))
+    (tmp_path / "pillar/a.sls").write_text(OTHER)
+    report = call.add_node("w-1", PILLAR["nodes"]["w-1"], probe=True)
+    assert "run the same command again" in report["nodes"][0]["error"]["hint"]
+
+
+def test_long_line_of_hyphens_does_not_delay_logs(make: Make) -> None:
+    call = make()
+    part = {"part": "minion", "source": "log", "lines": ["-" * 200_000], "problem": ""}
+    call.minions.answers["w-1"] = [part]
+    start = time.process_time()
+    assert "-----" in str(call.logs("w-1", 5)["parts"])
+    assert time.process_time() - start < 5
