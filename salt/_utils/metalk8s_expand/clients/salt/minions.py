@@ -214,6 +214,9 @@ class Minions:
                 for minion, answer in (returned if isinstance(returned, Mapping) else {}).items():
                     if minion in chosen and isinstance(answer, Mapping) and "ret" in answer:
                         answers[minion] = answer["ret"]
+                # Salt would look for further events before it ends.
+                if len(answers) == len(chosen):
+                    break
             return None
 
         wait = Wait(f"the answers to {function}", limit_s, interval=POLL_S)

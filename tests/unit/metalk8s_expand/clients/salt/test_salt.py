@@ -134,6 +134,14 @@ class Client:
 
 
 class TestAsk:
+    def test_last_answer_ends_the_wait(self, opts: Options) -> None:
+        client = Client({"a": True})
+        client.more = later = iter([None])
+        put(opts, "minions", "a")
+        with mock.patch("salt.client.get_local_client", return_value=client):
+            assert Minions(opts).ask(["a"], "test.ping", []) == {"a": True}
+        assert list(later) == [None]
+
     def test_job_runs_on_accepted_minions_only(self, opts: Options) -> None:
         client = Client({"a": {"x": ""}, "b": "Minion did not return."})
         given: list[str] = []
