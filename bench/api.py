@@ -17,6 +17,7 @@ from bench.bare import Bare
 from bench.cluster import Cluster, running
 from bench.master import Master
 from bench.nodes import NODES, RECORDS, joined, pillar, reads, registration, renewed, reported
+from bench.population import open_kubelet_ports
 from bench.rows import Figure, Line, Row, in_turns, timed
 from metalk8s_expand.cluster import node_registration, roster
 from metalk8s_expand.domain.declaration import settings
@@ -143,7 +144,8 @@ def _large(cluster: Cluster, bare: Bare) -> Iterator[Line]:
     bare.send([reported(node) for node in there])
     bare.send([renewed(node) for node in there])
     yield Figure(f"size of {len(there)} Nodes", len(bare.get(NODES)) / 1e6, "MB")
-    yield from _plan(cluster, declaration)
+    with open_kubelet_ports(node.ssh.host for node in nodes):
+        yield from _plan(cluster, declaration)
     yield _roster(cluster, bare, declared, strangers[0].name)
 
 

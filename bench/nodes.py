@@ -10,7 +10,11 @@ from bench.bare import Request
 from metalk8s_expand.clients.kubernetes.api import MERGE_PATCH
 from metalk8s_expand.clients.kubernetes.leases import LEASES, stamp
 from metalk8s_expand.domain.node import manifest, ownership_record
-from metalk8s_expand.domain.node.health import AGENT_LABEL, AGENTS, static_pod_components
+from metalk8s_expand.domain.node.health import (
+    AGENT_LABEL,
+    AGENTS_OF_METALK8S,
+    static_pod_components,
+)
 from metalk8s_expand.domain.node.spec import Node
 
 NODES = "/api/v1/nodes"
@@ -120,7 +124,7 @@ def renewed_again(name: str, seconds: int) -> Request:
 
 def components(node: Node) -> tuple[str, ...]:
     """Return MetalK8s's agents, which each node has, and the static Pods of the node's roles."""
-    return (*AGENTS, *static_pod_components(node))
+    return (*AGENTS_OF_METALK8S, *static_pod_components(node))
 
 
 def pods(node: Node) -> list[Request]:

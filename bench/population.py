@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -246,13 +246,20 @@ class Fleet:
 @contextmanager
 def populated(cluster: Cluster, most: int) -> Iterator[Fleet]:
     """Return a fleet that can grow to ``most`` nodes; the port of each kubelet is open."""
+    fleet = Fleet(cluster, most)
+    with open_kubelet_ports(fleet.kubelets):
+        yield fleet
+
+
+@contextmanager
+def open_kubelet_ports(addresses: Iterable[str]) -> Iterator[None]:
+    """Listen as the kubelets at these loopback addresses: without them no node is healthy."""
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
-    fleet = Fleet(cluster, most)
     with ExitStack() as ports:
-        for address in fleet.kubelets:
+        for address in addresses:
             ports.enter_context(socket.create_server((address, KUBELET_PORT)))
-        yield fleet
+        yield
 
 
 def _cpu_seconds(process: subprocess.Popen[Any]) -> float:

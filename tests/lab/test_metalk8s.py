@@ -168,6 +168,9 @@ def test_kubelet_behind_a_firewall_is_not_healthy() -> None:
         assert is_true(get("node", "infra-1"), "Ready")
         assert code == 8
         assert "does not reach the kubelet of infra-1" in found["error"]["text"]
+        assert "does not reach the kubelet of infra-1" in str(
+            runner("plan", "infra-1")[1]["workers"]
+        )
     finally:
         on("infra-1", "nft", "delete", "table", "inet", "closed")
 

@@ -67,26 +67,28 @@ def node_health_problems(
         problems += agent_problems(access, [node.name])
     problems += _component_problems(access, node, members, later)
     if observed is None and node_obj and not problems:
-        problems = kubelet_problems([node_obj])
+        problems = kubelet_problems([node_obj])[node.name]
     return problems
 
 
-def kubelet_problems(nodes: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return a problem for each Ready node that takes no Pods, or whose kubelet is not reached.
+def kubelet_problems(nodes: Iterable[Mapping[str, Any]]) -> dict[str, list[str]]:
+    """Return for each Ready node why it takes no Pods, and why its kubelet is not reached.
 
     A kubelet reports its status by itself, so its Node is Ready behind a firewall, too.
     """
     ready = [item for item in nodes if not health.ready_problems(item)]
     addresses = {name_of(item): address for item in ready if (address := health.internal_ip(item))}
-    return [problem for item in ready for problem in health.admission_problems(item)] + [
-        f"the API server does not reach the kubelet of {name} at {reason}; kubectl logs and exec"
-        " fail: allow this port on the host and in the network"
-        for name, reason in unreached_kubelets(addresses).items()
-    ]
+    problems = {name_of(item): health.admission_problems(item) for item in ready}
+    for name, reason in unreached_kubelets(addresses).items():
+        problems[name].append(
+            f"the API server does not reach the kubelet of {name} at {reason}; kubectl logs and"
+            " exec fail: allow this port on the host and in the network"
+        )
+    return problems
 
 
 def agent_problems(access: ClusterAccess, names: Sequence[str]) -> list[str]:
-    """Return the Pods of MetalK8s's agents that are not Ready on these nodes, from one request."""
+    """Return the Pods of the agents that are not Ready on these nodes, from one request."""
     query = {"labelSelector": health.AGENT_SELECTOR}
     if len(names) == 1:
         query["fieldSelector"] = f"spec.nodeName={names[0]}"
@@ -112,7 +114,7 @@ def restarting_pods(kube: Kube, besides: Collection[str] = ()) -> dict[str, list
     """Return the problems of each static Pod that is not Ready on a Ready node with an API server.
 
     The nodes ``besides`` are left out, because the caller checks their Pods itself.
-    The keys are the names of the Pods. Those of MetalK8s's agents have one key for each node.
+    The keys are the names of the Pods. Those of the agents have one key for each node.
     """
     down = {}
     for observed in kube.nodes(roles.label_key(roles.MASTER)):

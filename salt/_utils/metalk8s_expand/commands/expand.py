@@ -16,8 +16,8 @@ from metalk8s_expand.cluster import roster
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.arguments import ExpandOptions, ExpandRequest, Names
 from metalk8s_expand.commands.context import CommandContext, Result, exclusive_run
-from metalk8s_expand.commands.health import UNTESTED
 from metalk8s_expand.domain.declaration.settings import Settings
+from metalk8s_expand.domain.node.health import UNTESTED
 from metalk8s_expand.domain.plan import Plan, SelectPlan
 from metalk8s_expand.domain.steps import change_of
 from metalk8s_expand.errors import ExpandError, UnreachableError, refuse

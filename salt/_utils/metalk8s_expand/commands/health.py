@@ -34,11 +34,6 @@ log = logging.getLogger(__name__)
 # The number of past runs that are shown with their outcome.
 HISTORY = 3
 
-# What only a new Pod shows.
-UNTESTED = (
-    "whether the nodes start new Pods; test it on workers with"
-    f" {command_line('expand', probe=True)}"
-)
 
 # Why a minion gives no answer, if the master does not reach it.
 CONTACT_LOST = (minions.NO_KEY, minions.SILENT)
@@ -67,7 +62,8 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
     unfinished = planner.unfinished_deployments(ctx.cluster, deployed, observed, last)
     problems += _node_problems(access, chosen, observed, overview.members, unfinished)
     problems += cluster_health.agent_problems(access, there)
-    problems += cluster_health.kubelet_problems(observed[name] for name in there)
+    kubelets = cluster_health.kubelet_problems(observed[name] for name in there)
+    problems += [text for texts in kubelets.values() for text in texts]
     answers = certificates_of(ctx, there)
     renewal = _renewal(ctx)
     problems += expiry.problems(answers, settings.certificates, renewal)
@@ -79,7 +75,7 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
         "healthy": not problems,
         "nodes": len(settings.nodes),
         "warnings": expiry.warnings(answers, settings.certificates, renewal),
-        "untested": [UNTESTED],
+        "untested": [node_health.UNTESTED],
         "overview": overview.as_dict(),
         "certificates": certificates.overview(answers),
         "history": history(cache.reports_by_run(ctx.opts), HISTORY),

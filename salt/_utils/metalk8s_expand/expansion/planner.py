@@ -51,10 +51,12 @@ def current_plan(
     there = {name for name, item in seen.nodes.items() if health.is_deployed(item)}
     deployed = [node for node in chosen if node.name in there]
     last = last_deployments(cluster, [node.name for node in deployed])
-    conditions = _conditions(cluster, declared, deployed, seen.nodes, last, clock)
+    access = cluster.access()
+    members = etcd_members(access, deployed)
+    conditions = _conditions(cluster, declared, deployed, seen.nodes, members, last, clock)
     if redeploy:
         conditions = {name: replace(each, redeploy=True) for name, each in conditions.items()}
-    for name, problem in verify.broken_members(cluster.access(), chosen, declared.nodes).items():
+    for name, problem in verify.broken_members(access, chosen, declared.nodes, members).items():
         conditions[name] = replace(conditions.get(name, Condition()), refused=problem)
     for name, error in seen.damaged.items():
         problem = f"{error.message}; {error.hint}"
@@ -158,6 +160,7 @@ def _conditions(
     declared: Settings,
     deployed: Sequence[Node],
     observed: Mapping[str, JsonObject],
+    members: Sequence[Member] | None,
     last: Mapping[str, LastDeployment],
     clock: Clock,
 ) -> dict[str, Condition]:
@@ -168,11 +171,9 @@ def _conditions(
     silent = silent_kubelets(world.kube, ready, clock) if ready else {}
     # A host without a live kubelet may be blank: its deployment brings the minion, too.
     alive = [name for name in ready if name not in silent]
-    access = world.access()
-    members = etcd_members(access, deployed)
     with ThreadPoolExecutor(1) as beside:
         # The minions take most of the time to answer.
-        asked = beside.submit(problems_of_life, access, deployed, observed, members)
+        asked = beside.submit(problems_of_life, world.access(), deployed, observed, members)
         unreached = unreached_minions(world.minions(), alive)
         problems_of = asked.result()
     for name, problem in silent.items():
@@ -213,7 +214,7 @@ def etcd_members(access: verify.ClusterAccess, nodes: Iterable[Node]) -> list[Me
 
 def problems_of_life(
     access: verify.ClusterAccess,
-    nodes: Iterable[Node],
+    nodes: Sequence[Node],
     observed: Mapping[str, JsonObject],
     members: Sequence[Member] | None,
 ) -> dict[str, list[str]]:
@@ -229,4 +230,5 @@ def problems_of_life(
         others = set(health.node_problems(node, node_obj)) - set(health.ready_problems(node_obj))
         found = verify.node_health_problems(access, node, members, node_obj)
         problems[node.name] = [item for item in found if item not in others | common]
-    return problems
+    well = [observed[node.name] for node in nodes if not problems[node.name]]
+    return problems | verify.kubelet_problems(well)

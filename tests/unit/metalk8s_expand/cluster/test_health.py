@@ -53,8 +53,8 @@ def agent(name: str, on: str, ready: str = "True", **metadata: Any) -> dict[str,
     }  # fmt: skip
 
 
-class TestAgentsOfMetalk8s:
-    @pytest.mark.parametrize("name", ["apiserver-proxy", "calico-node"])
+class TestAgents:
+    @pytest.mark.parametrize("name", ["apiserver-proxy", "calico-node", "flannel"])
     def test_agent_that_is_not_ready_is_a_problem_of_its_node(self, name: str) -> None:
         kube = FakeKube(stored(WORKER))
         for on in ("w-1", "w-2"):

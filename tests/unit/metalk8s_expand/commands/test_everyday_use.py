@@ -133,6 +133,19 @@ def test_ready_node_that_takes_no_pods_is_no_success(make: Make, kind: str) -> N
     assert problem in call.health("w-1")["error"]["problems"]
 
 
+def test_node_that_needs_no_change_and_takes_no_pods_is_no_success(make: Make) -> None:
+    item = node("w-1")
+    item["status"]["conditions"] = [
+        *item["status"]["conditions"],
+        {"type": "DiskPressure", "status": "True"},
+    ]
+    report = make(item, node("w-2"), infra("other")).expand("w-1,w-2")
+    assert report["retcode"] == 8
+    [failed] = report["nodes"]
+    assert "Node w-1 has DiskPressure" in failed["error"]["text"]
+    assert "deploy" not in [step["name"] for step in failed["steps"]]
+
+
 def test_run_without_probe_says_that_it_has_started_no_pod(make: Make) -> None:
     call = make(drifted("w-1"), infra("other"), __cli="salt-run")
     assert "Not tested: whether the nodes start new Pods" in call.expand("w-1")["text"]

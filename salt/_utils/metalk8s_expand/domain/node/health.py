@@ -34,10 +34,18 @@ PANIC = 2
 
 # On each node of MetalK8s one Pod of these runs: the proxy to the API servers, and the Pod network.
 AGENT_LABEL = "k8s-app"
-AGENTS = ("apiserver-proxy", "calico-node")
+AGENTS_OF_METALK8S = ("apiserver-proxy", "calico-node")
+# This project's deployment writes the configuration of its Pod network itself, so a Node is Ready
+# while flannel fails.
+AGENTS = (*AGENTS_OF_METALK8S, "flannel")
 AGENT_SELECTOR = f"{AGENT_LABEL} in ({','.join(AGENTS)})"
 # A Node with one of these conditions stays Ready, and gets no new Pod.
 NO_PODS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")
+# What only a new Pod shows.
+UNTESTED = (
+    "whether the nodes start new Pods; test it on workers with"
+    f" {command_line('expand', probe=True)}"
+)
 # A kubelet that is this part of the duration behind the newest Lease has missed a renewal.
 MISSED = 0.375
 
@@ -165,10 +173,10 @@ def has_panicked(pods: Iterable[Object], name: str) -> bool:
 
 
 def agent_problems(pods: Iterable[Object]) -> list[str]:
-    """Return a problem for each Pod of MetalK8s's agents that is not Ready.
+    """Return a problem for each Pod of the agents that is not Ready.
 
-    A node without such a Pod has no problem here: without its Pod network it is not Ready. A Pod
-    that a newer one replaces does not count.
+    A node without such a Pod has no problem here: which agents it needs depends on its
+    deployment. A Pod that a newer one replaces does not count.
     """
     problems = []
     for pod in pods:
