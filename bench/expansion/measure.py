@@ -51,7 +51,7 @@ COMPARISONS = (
         0.6,
         0.4,
     ),
-    Comparison(PAGE, "expand", "floor", "the floor: a script over parallel ssh", 2, 1.5),
+    Comparison(PAGE, "expand", "floor", "the floor: a script over parallel ssh", 1.35, 1.2),
     Comparison(PAGE, "expand", "playbook", "an Ansible playbook", 1, 2, faster=True),
     Comparison(
         "prepared host to verified control-plane member",
@@ -70,7 +70,12 @@ COMPARISONS = (
         5,
     ),
     Comparison(
-        "a second expand, nothing to do", "expand again", "bare runner", "salt-run test.arg", 2, 1.5
+        "a second expand, nothing to do",
+        "expand again",
+        "bare runner",
+        "salt-run test.arg",
+        1.6,
+        1.5,
     ),
     Comparison(
         "longest gap between acknowledged writes during expand",

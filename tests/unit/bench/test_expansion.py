@@ -86,7 +86,7 @@ def test_medians_of_measured_works_are_compared() -> None:
         results.add("floor", Run(seconds / 2))
     lines = list(compared(results))
     [beside, cpu] = [line for line in lines if isinstance(line, Row)]
-    assert (beside.ours, beside.peer, beside.limit, beside.aim) == (40.0, 20.0, 2, 1.5)
+    assert (beside.ours, beside.peer, beside.limit, beside.aim) == (40.0, 20.0, 1.35, 1.2)
     assert (cpu.ours, cpu.peer, cpu.ok) == (60.0, 110, True)
 
 
@@ -94,11 +94,11 @@ def test_limits_are_those_that_were_agreed() -> None:
     limits = {(each.ours, each.peer): (each.limit, each.aim) for each in measure.COMPARISONS}
     assert limits[("expand", "hand")] == (0.6, 0.45)
     assert limits[("expand on MetalK8s", "hand on MetalK8s")] == (0.6, 0.4)
-    assert limits[("expand", "floor")] == (2, 1.5)
+    assert limits[("expand", "floor")] == (1.35, 1.2)
     assert limits[("expand", "playbook")] == (1, 2)
     assert limits[("prepared member", "kubeadm member")] == (0.6, 0.35)
     assert limits[("worker", "kubeadm worker")] == (8, 5)
-    assert limits[("expand again", "bare runner")] == (2, 1.5)
+    assert limits[("expand again", "bare runner")] == (1.6, 1.5)
     assert limits[("expand beside writes", "kubeadm member")] == (1, 0.5)
     assert limits[("member beside writes", "kubeadm member")] == (1, 0.5)
 
