@@ -6,6 +6,7 @@ import ast
 import errno
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -103,6 +104,8 @@ def test_script_runs_on_every_python(python: str) -> None:
         "services",
         "swap",
     }
+    if not shutil.which("nft", path=f"{os.environ['PATH']}:/usr/sbin:/sbin"):
+        unknown.remove("filters")
     assert not unknown, f"return an empty value where there is nothing to report: {unknown}"
     assert found["python"][0] == 3
     assert LOCAL in found["addresses"]
