@@ -1,6 +1,6 @@
 # make demo       from nothing to the architecture of the page "Cluster expansion" on real nodes of this machine
-# make check      lint, types and unit tests with coverage: three minutes, for every change
-# make test       all that CI runs: check, functional and integration tests, one other Salt, and real nodes
+# make check      lint, types and unit tests: two minutes, for every change
+# make test       all that CI runs: check with coverage, functional and integration tests, one other Salt, and real nodes
 # make test-full  everything, also what is many of a kind: hours
 # make properties half an hour of new examples for each property test; MINUTES=1, or ONLY="queue or journal"
 # make browser    the page of a run in Chromium, with axe-core; PICTURES=DIRECTORY keeps pictures
@@ -27,7 +27,8 @@ PYTEST := $(BIN)/python -m pytest
 # for users that are not root, only the guard in Python watches.
 ALONE := $(if $(shell unshare --net ip link set lo up 2>&1 || echo no),,unshare --net sh -c 'ip link set lo up && exec "$$@"' alone)
 # Most of a unit test's time is waiting, so more workers than cores pay.
-PARALLEL := --numprocesses 4
+PARALLEL := --numprocesses 4 --dist worksteal
+UNIT_TESTS := --ignore=tests/unit/release tests/unit tests/house
 COVERAGE := --cov=metalk8s_expand --cov-branch --cov-report=
 # The bootstrap node, with master, runner and the only etcd member, loses power during a deployment.
 CI_SEED := 70
@@ -55,7 +56,9 @@ demo:
 	./lab/lab exec bootstrap -- kubectl get nodes --output=wide
 	./lab/lab exec bootstrap -- salt-run metalk8s_expand.health
 
-check: lint unit
+# Coverage, the release and the slow tests would double its time: make test has them.
+check: lint
+	$(ALONE) $(PYTEST) -m "not full and not slow" $(PARALLEL) $(UNIT_TESTS)
 
 # Two lanes at the same time, since both wait much of the time; they take about equally long. The output of each target
 # comes when the target has ended. Of tests that are many of a kind, a handful runs here: pytest says how many others it
@@ -105,7 +108,7 @@ pytest: $(VENV)/.done
 
 # The tests of a release run `make release`, which reads the package registry.
 unit: $(VENV)/.done $(VENV_RELEASE)/.done
-	$(ALONE) $(PYTEST) -m "not full" $(PARALLEL) $(COVERAGE) --ignore=tests/unit/release tests/unit tests/house
+	$(ALONE) $(PYTEST) -m "not full" $(PARALLEL) $(COVERAGE) $(UNIT_TESTS)
 	$(PYTEST) $(PARALLEL) tests/unit/release
 	$(BIN)/coverage report --format=total --fail-under=90
 	$(BIN)/coverage report --format=total --fail-under=98 --include='*/domain/*,*/reports/*'
@@ -120,12 +123,12 @@ properties: $(VENV)/.done
 
 functional: $(VENV)/.done
 	./tests/machine
-	$(PYTEST) -m "not full" $(FUNCTIONAL_TESTS)
+	$(ALONE) $(PYTEST) -m "not full" $(FUNCTIONAL_TESTS)
 
 integration: $(VENV)/.done
 	./tests/machine
 	./lab/lab build >/dev/null
-	$(PYTEST) -m "not full" tests/integration
+	$(ALONE) $(PYTEST) -m "not full" tests/integration
 
 other-salt:
 	$(MAKE) --no-print-directory salt-3006-installed TESTS="$(OTHER_SALT_TESTS)"
@@ -148,22 +151,22 @@ versions: salt-3006-synced salt-3006-installed salt-3007-synced salt-3007-instal
 	@echo "== unit and functional tests passed: $^"
 
 salt-3006-synced: $(VENV_3006)/.done
-	$(VENV_3006)/bin/python -m pytest $(TESTS)
+	$(ALONE) $(VENV_3006)/bin/python -m pytest $(TESTS)
 
 salt-3006-installed: $(VENV_3006)/.done
-	INSTALLED=installed $(VENV_3006)/bin/python -m pytest $(TESTS)
+	INSTALLED=installed $(ALONE) $(VENV_3006)/bin/python -m pytest $(TESTS)
 
 salt-3007-synced: $(VENV_3007)/.done
-	$(VENV_3007)/bin/python -m pytest $(TESTS)
+	$(ALONE) $(VENV_3007)/bin/python -m pytest $(TESTS)
 
 salt-3007-installed: $(VENV_3007)/.done
-	INSTALLED=installed $(VENV_3007)/bin/python -m pytest $(TESTS)
+	INSTALLED=installed $(ALONE) $(VENV_3007)/bin/python -m pytest $(TESTS)
 
 salt-3008-synced: $(VENV)/.done
-	$(VENV)/bin/python -m pytest $(TESTS)
+	$(ALONE) $(VENV)/bin/python -m pytest $(TESTS)
 
 salt-3008-installed: $(VENV)/.done
-	INSTALLED=installed $(VENV)/bin/python -m pytest $(TESTS)
+	INSTALLED=installed $(ALONE) $(VENV)/bin/python -m pytest $(TESTS)
 
 bench: $(VENV)/.done
 	./lab/lab build >/dev/null

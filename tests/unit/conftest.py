@@ -2,11 +2,26 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from pathlib import Path
+
+import pytest
 
 from tests.guard import sitecustomize
 
 os.environ["PYTHONPATH"] = os.pathsep.join(
     filter(None, (str(Path(sitecustomize.__file__).parent), os.environ.get("PYTHONPATH")))
 )
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _short_collections() -> None:
+    """Let no collection of garbage walk through thousands of tests and Salt's modules again."""
+    gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _usual_umask() -> None:
+    """Salt changes the umask of the process, and modes of files must not depend on the test before."""
+    os.umask(0o022)

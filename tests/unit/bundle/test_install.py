@@ -760,6 +760,7 @@ def _as_first_release(host: FakeSaltContainer) -> None:
         ),
     ],
 )
+@pytest.mark.slow
 def test_run_killed_at_any_point_is_completed_by_next(
     tmp_path: Path, host: FakeSaltContainer, archive: Any, newer: Any, kill: Kill, kind: str
 ) -> None:

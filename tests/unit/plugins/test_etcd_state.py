@@ -130,6 +130,7 @@ def files(module: Any, tmp_path: Path, patches: ExitStack) -> MemberFiles:
 
 
 @pytest.mark.parametrize("state", STATES)
+@pytest.mark.slow
 def test_voter_of_another_cluster_is_no_success(
     module: Any, files: MemberFiles, state: str
 ) -> None:

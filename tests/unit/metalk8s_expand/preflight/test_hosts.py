@@ -254,6 +254,7 @@ class TestAnswers:
         assert "the probe ended with 3: broken" in error.message
         assert error.node == "w-1"
 
+    @pytest.mark.slow
     def test_a_silent_host_does_not_hold_up_the_others(self, sshd: Sshd, silent_port: int) -> None:
         started = time.monotonic()
         targets = [Target("silent", "127.0.0.1", silent_port), sshd.target("good")]
@@ -354,6 +355,7 @@ class TestEtcd:
             "from boot to 2380: no answer",
         )
 
+    @pytest.mark.slow
     def test_member_that_was_asked_too_late_gives_no_result(self, sshd: Sshd) -> None:
         class Late(Members):
             def ask(self, *question: Any) -> Mapping[str, Any]:

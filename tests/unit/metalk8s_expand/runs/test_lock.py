@@ -493,6 +493,7 @@ class Actor:
 
 @pytest.mark.parametrize("fresh", [lock.FRESH_S, 1e9], ids=["confirmed", "by the own clock alone"])
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.slow
 def test_random_faults_never_allow_two_holders(seed: int, fresh: float) -> None:
     """Only the holder that the API names passes ``check``, and epochs only grow."""
     with mock.patch.object(lock, "FRESH_S", fresh):

@@ -35,6 +35,7 @@ print(json.dumps(answer))
 
 
 @pytest.mark.parametrize("options", [{"job_cache": False}, {"ext_job_cache": "smtp"}])
+@pytest.mark.slow
 def test_result_arrives_whatever_the_master_caches(tmp_path: Path, options: dict[str, Any]) -> None:
     (tmp_path / "site.sls").write_text("Seen:\n  test.succeed_without_changes: []\n")
     assert [state["result"] for state in _orchestrate(tmp_path, options)] == [True]
@@ -73,6 +74,7 @@ def test_orchestration_of_fleet_sees_its_own_declaration(
 @pytest.mark.parametrize(
     ("more", "seen"), [({}, "node-7"), ({"other": "kept"}, "node-1 node-7 kept")]
 )
+@pytest.mark.slow
 def test_orchestration_of_fleet_sees_what_a_declaration_includes(
     tmp_path: Path, more: dict[str, Any], seen: str
 ) -> None:
@@ -95,6 +97,7 @@ def test_orchestration_of_fleet_sees_what_a_declaration_includes(
     assert state["name"] == f"Sees {seen}"
 
 
+@pytest.mark.slow
 def test_cached_pillar_has_the_node_of_each_orchestration(tmp_path: Path) -> None:
     pillar = tmp_path / "pillar"
     pillar.mkdir()
@@ -187,6 +190,7 @@ print(json.dumps({"data": {"master": {"state": {"dead": dead}}}}))
 
 
 @pytest.mark.parametrize(("command", "dead"), [("kill -9 $PPID", True), ("sleep 1", False)])
+@pytest.mark.slow
 def test_unseen_job_is_dead_only_if_killed(tmp_path: Path, command: str, dead: bool) -> None:
     state = {"cmd.run": [{"name": command}, {"shell": "/bin/sh"}]}
     (tmp_path / "site.sls").write_text(json.dumps({"Work": state}))
