@@ -13,10 +13,11 @@ from typing import Any
 
 from tests.lab.hosts import on
 
-# LEFT_OUT holds what a login or the running system always changes: logs, sessions, terminals.
+# LEFT_OUT holds what a login or the running system always changes: logs, sessions, terminals. systemd-nspawn
+# shares /run/host/incoming between hosts of one name, so another lab changes it.
 SCRIPT = r"""
 import hashlib, json, os, stat, subprocess, sys
-LEFT_OUT = {"/proc", "/sys", "/var/log", "/run/log", "/run/motd.dynamic", "/run/systemd/journal", "/run/systemd/transient", "/dev/pts"}
+LEFT_OUT = {"/proc", "/sys", "/var/log", "/run/host/incoming", "/run/log", "/run/motd.dynamic", "/run/systemd/journal", "/run/systemd/transient", "/dev/pts"}
 contents = sys.argv[1] == "contents"
 
 def digest(path, status):

@@ -376,7 +376,8 @@ def test_bridge_of_an_earlier_cluster_is_a_leftover_on_metalk8s() -> None:
     bridge = faults.shell("worker-1", "ip link add cni0 type bridge", "ip link delete cni0")
     with faults.all_of(bridge, lists_of_metalk8s(lists))():
         code, found = preflight(["worker-1"])
-    [finding] = told(found)
+    debian, finding = told(found)
+    assert (debian["check"], debian["severity"]) == ("os", "warning")
     assert (code, finding["check"], finding["remedy"]) == (3, "leftovers", "ip link delete cni0")
 
 
