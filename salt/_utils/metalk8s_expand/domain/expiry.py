@@ -27,6 +27,7 @@ READABLE: Shape = {
     "seconds_left": float,
     "serial?": str,
     "key?": str,
+    "error?": str,
     "served?": SERVED,
 }
 
@@ -100,8 +101,9 @@ def misfit_of(answer: Mapping[str, Any]) -> str:
     A minion can return anything. What it says must not end the check of the other nodes.
     """
     for purpose, entry in answer.items():
-        shape = UNREADABLE if isinstance(entry, Mapping) and "error" in entry else READABLE
-        problem = misfit(entry, shape, purpose)
+        # The readers take an entry with an end for a whole one, also beside an error.
+        unread = isinstance(entry, Mapping) and "error" in entry and "seconds_left" not in entry
+        problem = misfit(entry, UNREADABLE if unread else READABLE, purpose)
         if problem:
             return problem
         if entry is None or None in entry.values():

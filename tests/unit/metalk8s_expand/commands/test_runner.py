@@ -1723,12 +1723,13 @@ class TestHealth:
             {"kubelet-client": {"path": "/x", "not_after": "soon", "seconds_left": "text"}},
             {"kubelet-client": {"path": "/x", "not_after": "soon", "seconds_left": 10**400}},
             {"kubelet-client": {"path": "/x", "seconds_left": 5}},
+            {"kubelet-client": {"path": "", "error": "", "seconds_left": False}},
             {"kubelet-client": None},
             {"kubelet-client": reduce(lambda inner, _: [inner], range(500), 0)},
             [1],
             "x" * 5_000_000,
         ],
-        ids=["text", "400 digits", "no date", "nothing", "deep", "a list", "5 MB"],
+        ids=["text", "400 digits", "no date", "error and end", "nothing", "deep", "a list", "5 MB"],
     )
     def test_odd_answer_of_one_minion_is_its_own_problem(self, make: Make, answer: Any) -> None:
         call = make(*everyone())
