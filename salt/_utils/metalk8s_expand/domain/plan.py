@@ -391,11 +391,10 @@ def node_plan(
 ) -> NodePlan:
     """Return the plan of one node; ``node_obj`` is its Node object, or None."""
     changes = manifest.drift(node, node_obj or {}, owned)
-    refused = None if node_obj is None else _refusal(node, node_obj)
-    refused = refused or (condition.refused if condition else "") or None
-    if refused is not None:
-        return NodePlan(node, (), changes, refused)
     found = condition or Condition()
+    refused = (None if node_obj is None else _refusal(node, node_obj, found)) or found.refused
+    if refused:
+        return NodePlan(node, (), changes, refused)
     deployed = node_obj is not None and is_deployed(node_obj)
     declared = DeclaredNode(node_obj, len(changes), condition, lambda: can_prepare(node))
     steps = planned_steps(EXPANSION, declared)
@@ -408,7 +407,7 @@ def _names(plans: Iterable[NodePlan]) -> list[str]:
     return [plan.node.name for plan in plans if plan.changes_node]
 
 
-def _refusal(node: Node, node_obj: Object) -> str | None:
+def _refusal(node: Node, node_obj: Object, found: Condition) -> str | None:
     """Return why the expansion must not change this Node, or None.
 
     The bootstrap node is refused, and so is a deployed node whose roles would change, or which
@@ -422,7 +421,8 @@ def _refusal(node: Node, node_obj: Object) -> str | None:
     lives_at = health.internal_ips(node_obj)
     moved = bool(lives_at and node.address) and canonical(node.address) not in lives_at
     if moved and not health.ready_problems(node_obj):
-        return (
+        # The Node of a host that has moved is Ready for a while; its etcd member shows the move.
+        return found.refused or (
             f"{node.name} is deployed and Ready at {', '.join(lives_at)}, but declared at"
             f" {node.address}: correct the address, or choose another name for a new node"
         )

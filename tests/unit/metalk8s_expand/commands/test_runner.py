@@ -628,6 +628,16 @@ class TestRecovery:
         assert "salt-run metalk8s_expand.remove_node w-1 force=True" in found["error"]["hint"]
         assert clock.now() - begun < 30
 
+    def test_moved_member_gets_its_commands_while_its_node_is_ready(self, make: Make) -> None:
+        member = manifest.manifest(settings.parse(CONTROL_PLANE).node("e-1"))
+        former = [{"type": "InternalIP", "address": "192.0.2.8"}]
+        member["status"] = {**node("w-1")["status"], "addresses": former}
+        call = make(*everyone(), member, pillar=CONTROL_PLANE)
+        for each in (voter(1, name="boot"), voter(2, name="cp-1"), voter(8, None, name="e-1")):
+            call.cluster.etcd.put(each)
+        [problem] = call.plan("e-1")["refusal"]["problems"]
+        assert "remove_node e-1, then salt-run metalk8s_expand.expand e-1" in problem
+
     def test_wait_ends_when_etcd_panics_at_each_start(self, make: Make, clock: FakeClock) -> None:
         """No wait helps a member whose data is damaged; the report names what does."""
         member = manifest.manifest(settings.parse(CONTROL_PLANE).node("e-1"))
