@@ -188,7 +188,7 @@ def test_answer_of_minion_is_shown_as_escapes() -> None:
 
     answer = {"w-1": {"ret": {HOSTILE: {"subject": HOSTILE, "seconds_left": 5}}}}
     client = mock.MagicMock()
-    client.__enter__.return_value.cmd_iter_no_block.return_value = [answer]
+    client.__enter__.return_value.cmd_iter_no_block.return_value = (each for each in [answer])
     with (
         mock.patch.object(salt.client, "get_local_client", return_value=client),
         mock.patch.object(salt_minions.Keys, "accepted", return_value=["w-1"]),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -230,7 +230,8 @@ class Minions:
                     tgt_type="list",
                     gather_job_timeout=RUNNING_S,
                 )
-                with suppress(DeadlineError):
+                # An iterator that outlives its client prints a traceback on Salt 3006.
+                with closing(job), suppress(DeadlineError):
                     poll_until(wait, lambda: receive(job), Clock())
         except salt.exceptions.SaltException as exc:
             raise _unreachable(chosen, exc) from exc

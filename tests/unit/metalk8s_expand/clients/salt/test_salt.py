@@ -134,6 +134,21 @@ class Client:
 
 
 class TestAsk:
+    def test_job_is_closed_before_its_client(self, opts: Options) -> None:
+        client, left = mock.MagicMock(), []
+
+        def job(*words: Any, **more: Any) -> Iterator[Any]:
+            try:
+                yield {"a": {"ret": True}}
+            finally:
+                left.append(client.__exit__.called)
+
+        client.__enter__.return_value.cmd_iter_no_block = job
+        put(opts, "minions", "a")
+        with mock.patch("salt.client.get_local_client", return_value=client):
+            Minions(opts).ask(["a"], "test.ping", [])
+        assert left == [False]
+
     def test_last_answer_ends_the_wait(self, opts: Options) -> None:
         client = Client({"a": True})
         client.more = later = iter([None])
