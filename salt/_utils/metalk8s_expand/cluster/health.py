@@ -113,7 +113,7 @@ def running_problems(access: ClusterAccess, name: str) -> list[str]:
 def restarting_pods(kube: Kube, besides: Collection[str] = ()) -> dict[str, list[str]]:
     """Return the problems of each static Pod that is not Ready on a Ready node with an API server.
 
-    The nodes ``besides`` are left out, because the caller checks their Pods itself.
+    The nodes ``besides`` are left out, because the caller judges them itself.
     The keys are the names of the Pods. Those of the agents have one key for each node.
     """
     down = {}

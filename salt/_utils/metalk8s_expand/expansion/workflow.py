@@ -172,7 +172,8 @@ def await_recovery(
         found.update(problems)
         broken.update(beyond_repair)
         if plan.deploying:
-            pods = health.restarting_pods(run.cluster.kube)
+            # A failed deployment may have written no Pods, and its node has its error already.
+            pods = health.restarting_pods(run.cluster.kube, besides=expansion.errors)
             found[PODS] = [text for pod, texts in pods.items() if pod not in down for text in texts]
         hopeless = {*lost, *broken}
         left = [text for name, texts in found.items() if name not in hopeless for text in texts]

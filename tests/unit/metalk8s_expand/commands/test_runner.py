@@ -75,7 +75,7 @@ from tests.fakes.kube import FakeKube
 from tests.fakes.leases import who
 from tests.fakes.nodes import infra
 from tests.fakes.operator import FakeOperator
-from tests.fakes.orchestrations import DEAD, FakeOrchestrations
+from tests.fakes.orchestrations import DEAD, FAILURE, FakeOrchestrations
 from tests.fakes.runner import PILLAR, RunnerCalls, certificate, drifted, node
 from tests.unit.metalk8s_expand.conftest import free_port
 from tests.unit.metalk8s_expand.remote.failed_host import FailedHost
@@ -2834,3 +2834,18 @@ def test_killed_orchestration_leaves_its_node_to_the_job_of_the_minion(
         call.expand("w-1")
     jobs.returns, call.cluster.salt.answers = {}, {}
     assert call.expand("w-1")["ok"]
+
+
+def test_run_waits_for_no_pod_of_a_failed_deployment(
+    make: Make, jobs_of: Any, clock: FakeClock
+) -> None:
+    """Its kubelet is Ready, and the deployment has ended before it wrote the API server's Pod."""
+    nodes = {"cp-1": {"profile": "control-plane", "address": "192.0.2.9"}}
+    call = make(infra("other"), pillar={**PILLAR, "nodes": nodes})
+    jobs, begun = jobs_of(call), clock.now()
+    jobs.returns["cp-1"] = FAILURE
+    jobs.also_deployed.add("cp-1")
+    with mock.patch.object(workflow, "save_etcd", return_value=None):
+        [failed] = call.expand()["nodes"]
+    assert "it broke" in failed["error"]["text"]
+    assert clock.now() - begun < 60
