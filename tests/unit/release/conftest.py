@@ -80,7 +80,9 @@ def copy(place: Path) -> Repository:
     changelog = place / "CHANGELOG.md"
     text = changelog.read_text(encoding="utf-8")
     heading = f"## [{VERSION}] - {DAY}"
-    text = re.sub(rf"## \[(Unreleased|{re.escape(VERSION)})\].*", heading, text, count=1)
+    # Unreleased entries and those of the version become one section.
+    title, *sections = re.split(rf"## \[(?:Unreleased|{re.escape(VERSION)})\].*", text)
+    text = title + heading + "".join(sections)
     changelog.write_text(text, encoding="utf-8")
     return Repository(place)
 
