@@ -280,12 +280,10 @@ def test_unresolvable_name_is_reported(server: Server) -> None:
     assert refused(server.target(host="no-such-host.invalid")).cause == "name-does-not-resolve"
 
 
-def test_missing_route_and_name_service_are_reported() -> None:
+def test_missing_route_and_name_service_are_reported(tmp_path: Path) -> None:
     """In a network namespace without routes, the only name server answers no query."""
-    setup = [
-        "printf 'nameserver 127.0.0.1\\n' >/tmp/resolv.conf",
-        "mount --bind /tmp/resolv.conf /etc/resolv.conf",
-    ]
+    (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\n")
+    setup = [f"mount --bind {tmp_path}/resolv.conf /etc/resolv.conf"]
     code = """
 import json, socket
 from metalk8s_expand.clients.ssh.command import Target
@@ -296,8 +294,7 @@ hosts = [Target("v4", "192.0.2.1"), Target("v6", "2001:db8::1"), Target("name", 
 found = check_ssh(hosts, 1.0)
 print(json.dumps({name: error.as_dict() for name, error in found.items()}))
 """
-    mounted = ["mount -t tmpfs tmpfs /tmp", *setup]
-    found = json.loads(in_namespace(mounted, code))
+    found = json.loads(in_namespace(setup, code))
     assert {name: error["cause"] for name, error in found.items()} == {
         "v4": "no-route",
         "v6": "no-route",
