@@ -107,6 +107,11 @@ def test_empty_key_that_drops_nothing_is_as_absent(make: Make, tmp_path: Path) -
     assert "NoSchedule" in manifest(make, tmp_path, texts)
 
 
+def test_entry_without_address_overrides_values(make: Make, tmp_path: Path) -> None:
+    texts = [TEXT, f"{EMPTY}    w-1:\n      profile: infra\n"]
+    assert "node-role.kubernetes.io/infra" in manifest(make, tmp_path, texts)
+
+
 def test_error_of_top_file_names_file_and_line(make: Make, tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match=r"top\.sls, line 2: is indented with a tab"):
         manifest(make, tmp_path, [TEXT], indent="\t")

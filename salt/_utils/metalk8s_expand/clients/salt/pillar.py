@@ -204,7 +204,8 @@ def _contradictions(files: Mapping[Path, _File]) -> Iterator[Problem]:
             if keys := [str(key) for key in entry if found.get(key) not in (None, entry[key])]:
                 remedy = (
                     f"{other} declares it at {found['address']}, and they differ in"
-                    f" {', '.join(keys)}: keep one entry, or give each node its own name"
+                    f" {', '.join(keys)}: keep one entry, or give each node its own name; an entry"
+                    " that overrides values has no address"
                 )
                 message = f"is declared in two pillar files, {other} and {path}"
                 yield Problem(f"{PILLAR_KEY}:nodes:{name}", address, message, remedy)
@@ -219,21 +220,27 @@ def _losses(files: Mapping[Path, _File], merged: Mapping[str, Any]) -> Iterator[
         has_hosts = any(isinstance(entry, Mapping) and "address" in entry for entry in entries)
         if has_hosts and not _at(merged, (PILLAR_KEY, "nodes")):
             yield f"{path}: nodes stands beside {PILLAR_KEY}, not below it: indent it"
-        # Salt lets a key without a value replace what earlier files have below it.
-        for keys in _empty_keys(content[PILLAR_KEY], (PILLAR_KEY,)):
-            for other, theirs in said.items():
-                if _is_lost(_at(theirs, keys), _at(merged, keys)):
-                    yield (
-                        f"{path}: {':'.join(map(str, keys))} has nothing below it, so Salt drops"
-                        f" what {other} declares there: delete the empty key"
-                    )
+    # Salt lets a key without a value replace what earlier files have below it.
+    emptied = {
+        keys: path
+        for path, content in said.items()
+        for keys, value in _places(content[PILLAR_KEY], (PILLAR_KEY,))
+        if value is None
+    }
+    for path, content in said.items() if emptied else ():
+        for keys, value in _places(content[PILLAR_KEY], (PILLAR_KEY,)):
+            if keys in emptied and _is_lost(value, _at(merged, keys)):
+                yield (
+                    f"{emptied[keys]}: {':'.join(map(str, keys))} has nothing below it, so Salt"
+                    f" drops what {path} declares there: delete the empty key"
+                )
 
 
-def _empty_keys(value: Any, keys: tuple[Any, ...]) -> Iterator[tuple[Any, ...]]:
-    if value is None:
-        yield keys
+def _places(value: Any, keys: tuple[Any, ...]) -> Iterator[tuple[tuple[Any, ...], Any]]:
+    """Yield each value of a tree with the keys that lead to it."""
+    yield keys, value
     for key, item in value.items() if isinstance(value, Mapping) else ():
-        yield from _empty_keys(item, (*keys, key))
+        yield from _places(item, (*keys, key))
 
 
 def _at(tree: Any, keys: tuple[Any, ...]) -> Any:
