@@ -220,6 +220,20 @@ def test_advice_for_node_of_arguments_needs_no_pillar(make: Make, tmp_path: Path
     assert "run the same command again" in report["nodes"][0]["error"]["hint"]
 
 
+def test_command_for_unhealthy_node_of_arguments_has_them(make: Make, tmp_path: Path) -> None:
+    item = node("w-1")
+    item["status"]["conditions"] = [{"type": "Ready", "status": "False"}]
+    call = make(item, infra("other"))
+    (tmp_path / "pillar/a.sls").write_text(OTHER)
+    hint = call.add_node("w-1", PILLAR["nodes"]["w-1"])["nodes"][0]["error"]["hint"]
+    assert hint.endswith("add_node w-1 profile=worker address=192.0.2.3 redeploy=True")
+
+
+def test_refusal_of_undeclared_name_says_how_to_declare_it(make: Make) -> None:
+    with pytest.raises(SettingsError, match="add_node w-9 profile=PROFILE address=ADDRESS"):
+        make().expand("w-9")
+
+
 def test_long_line_of_hyphens_does_not_delay_logs(make: Make) -> None:
     call = make()
     part = {"part": "minion", "source": "log", "lines": ["-" * 200_000], "problem": ""}

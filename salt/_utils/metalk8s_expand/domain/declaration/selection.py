@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from metalk8s_expand.domain.declaration.settings import PILLAR, WRONG_ARGUMENTS, Settings
 from metalk8s_expand.domain.parsing.reader import suggestion
-from metalk8s_expand.errors import Problem, SettingsError
+from metalk8s_expand.errors import Problem, SettingsError, command_line
 
 NODES, PROFILES, NODE = "nodes", "profiles", "node"
 # No name contains any of these. A list of names is often the content of a file, one in each line.
@@ -197,6 +197,9 @@ def _refusal(problems: Sequence[Problem]) -> SettingsError:
     else:
         what = f"the pillar does not declare {'this node' if len(unknown) == 1 else 'these nodes'}"
     hint = None
+    if len(problems) == len(unknown) == 1 and not is_glob(unknown[0]):
+        command = command_line("add_node", unknown[0], profile="PROFILE", address="ADDRESS")
+        hint = f"if the name is right, declare the node in the pillar, or by arguments: {command}"
     if any(str(problem.value).endswith((".yaml", ".yml")) for problem in problems):
         hint = "put the glob into quotes, otherwise the shell expands it to file names"
     return SettingsError(what, node=", ".join(unknown) or None, problems=problems, hint=hint)

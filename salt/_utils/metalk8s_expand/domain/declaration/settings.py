@@ -188,7 +188,7 @@ def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) ->
         reader.refuse("version", "is missing", NO_VERSION)
     wider = dataclasses.replace(
         settings,
-        nodes={**settings.nodes, name: node},
+        nodes={**settings.nodes, name: dataclasses.replace(node, arguments=given)},
         node_skip={**settings.node_skip, name: skip},
     )
     _check_places(wider, "add_node", [name], problems)

@@ -109,16 +109,17 @@ def node_addresses(declared: Mapping[str, Node], nodes: Iterable[Object]) -> dic
 def cordon_problems(observed: Object, declared: bool = True) -> list[str]:
     """Return a problem if the Node is cordoned, with who cordoned it and the command that helps.
 
-    This project cordons a node that is not declared only to remove it.
+    This project cordons a node that is not declared to remove it, or to add it by arguments.
     """
     if not manifest.is_cordoned(observed):
         return []
     name, other = name_of(observed), manifest.foreign_cordon(observed)
     if not other and not declared:
         remedy = (
-            f"{command_line('remove_node', name)}, or to keep the node: kubectl uncordon {name}"
+            f"repeat its add_node, or {command_line('remove_node', name)}, or to keep the node:"
+            f" kubectl uncordon {name}"
         )
-        other = "this project until its removal has ended"
+        other = "this project until its addition or removal has ended"
     elif not other:
         remedy = command_line("expand", name)
         other = "this project until its deployment has succeeded"

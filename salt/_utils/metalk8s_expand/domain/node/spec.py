@@ -1,7 +1,4 @@
-"""Define a declared node, the value that the other modules share.
-
-Read the metadata of a Node object as the API returns it, and show names of Nodes.
-"""
+"""A node as all modules share it: its declaration, its name, and the command that adds it."""
 
 from __future__ import annotations
 
@@ -10,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from metalk8s_expand.domain.node.roles import ETCD, MASTER, Taint
+from metalk8s_expand.errors import command_line
 
 DEFAULT_KEY_DIRECTORY = "/etc/metalk8s/pki"
 KEY_NAME = "salt-bootstrap"
@@ -37,6 +35,7 @@ class Node:
     """One declared node.
 
     ``address`` is its control-plane IP, ``profile`` the name of its declared profile, if any.
+    ``arguments`` are those of ``add_node`` if they declare it in place of the pillar.
     """
 
     name: str
@@ -47,6 +46,7 @@ class Node:
     ssh: Ssh = field(default_factory=lambda: Ssh(""))
     address: str = ""
     profile: str | None = None
+    arguments: Mapping[str, object] = field(default_factory=dict, compare=False)
 
     @property
     def is_control_plane(self) -> bool:
@@ -59,6 +59,17 @@ class Node:
     @property
     def is_master(self) -> bool:
         return MASTER in self.roles
+
+
+def expand_command(node: Node | str, **options: object) -> str:
+    """Return the command that adds or repairs a node.
+
+    ``expand`` finds a name in the pillar alone. Its refusal says how to declare any other.
+    """
+    if isinstance(node, str):
+        return command_line("expand", node, **options)
+    function = "add_node" if node.arguments else "expand"
+    return command_line(function, node.name, **node.arguments, **options)
 
 
 def name_of(node_obj: Mapping[str, Any]) -> str:
