@@ -134,7 +134,8 @@ def cluster(trio: list[Host], tmp_path: Path) -> Iterator[Kube]:
         namespace, name = ownership_record.SHARED
         record = {
             "metadata": {"name": name},
-            "data": {trio[2].name: '{"labels":["a"],"taints":[],"uid":""}', "other": "{}"},
+            # A damaged record does not keep its node in the cluster.
+            "data": {trio[2].name: "{oops", "other": "{}"},
         }
         kube.create_config_map(namespace, record)
         yield kube
@@ -219,7 +220,8 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                 assert calls == ["withdraw", "retire"]
                 assert sorted(voters(others[0])) == sorted(host.name for host in others)
                 assert cluster.node(leaving.name) is None
-                assert list(node_registration.read_owned(cluster)) == ["other"]
+                assert list(node_registration.observe(cluster).owned) == ["other"]
+                assert not node_registration.has_record(cluster, leaving.name)
                 again = remove(RemovalOptions())
                 assert again["unchanged"]
                 assert calls == ["withdraw", "retire"]

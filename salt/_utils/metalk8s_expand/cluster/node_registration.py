@@ -29,7 +29,13 @@ from metalk8s_expand.domain.node import manifest, ownership_record, roles
 from metalk8s_expand.domain.node.manifest import NOTHING, Owned
 from metalk8s_expand.domain.node.ownership_record import EMPTY, KEY, NAMESPACE, SHARED
 from metalk8s_expand.domain.node.spec import Node, name_of
-from metalk8s_expand.errors import ConflictError, ExpandError, SettingsError, UnreachableError
+from metalk8s_expand.errors import (
+    ConflictError,
+    ExpandError,
+    SettingsError,
+    UnreachableError,
+    refuse,
+)
 
 ATTEMPTS = 15
 RECORD_ATTEMPTS = 5
@@ -38,19 +44,9 @@ Result = TypeVar("Result")
 Changes = list[dict[str, Any]]
 
 
-def read_owned(kube: Kube, names: Sequence[str] | None = None) -> dict[str, Owned]:
-    """Return the record of these Nodes, or of all Nodes."""
-    return _records(kube, names, kube.config_map(*SHARED))
-
-
-def _records(
-    kube: Kube, names: Sequence[str] | None, shared: JsonObject | None
-) -> dict[str, Owned]:
-    """Return the records; raise SettingsError if one of them is damaged."""
-    records, damaged = _read_records(kube, names, shared)
-    if damaged:
-        raise next(iter(damaged.values()))
-    return records
+def has_record(kube: Kube, name: str) -> bool:
+    """Return whether a Node has a record, damaged or not."""
+    return any(_read_records(kube, [name], kube.config_map(*SHARED)))
 
 
 def _read_records(
@@ -170,6 +166,10 @@ class Observation:
     owned: Mapping[str, Owned]
     damaged: Mapping[str, SettingsError]
 
+    def damage(self, name: str) -> str:
+        """Return what is wrong with a damaged record, and the remedy."""
+        return f"{self.damaged[name].message}; {self.damaged[name].hint}"
+
 
 def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
     """Return the state of these Nodes, or of all Nodes.
@@ -195,7 +195,9 @@ def register(kube: Kube, node: Node, test: bool = False) -> Changes:
 
     def attempt() -> tuple[Changes, str | None]:
         shared = kube.config_map(*SHARED)
-        owned = _records(kube, [node.name], shared).get(node.name, NOTHING)
+        records, damaged = _read_records(kube, [node.name], shared)
+        refuse(damaged.get(node.name))
+        owned = records.get(node.name, NOTHING)
         node_obj = kube.node(node.name)
         outdated, refused = False, None
         if node_obj is None:

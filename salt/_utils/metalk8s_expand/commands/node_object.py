@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, declared_pillar, pillar_id
@@ -50,13 +51,15 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
     wanted = selection.parse(nodes)
     seen = node_registration.observe(ctx.cluster.kube)
     names = description.chosen(wanted, seen.nodes)
-    for name in names:
+    for name in wanted.nodes or ():
         refuse(seen.damaged.get(name))
-    chosen = {name: seen.nodes[name] for name in names}
+    chosen = {name: seen.nodes[name] for name in names if name not in seen.damaged}
     told = ctx.cluster.version(list(seen.nodes.values()))
     # The profiles and the key directory of the pillar, or the defaults without a pillar.
     terms = settings.parse(declared_pillar(ctx.opts)).terms
     described = description.describe(chosen, seen.owned, terms, told.items[0] if told else "")
+    damaged = {name: seen.damage(name) for name in names if name in seen.damaged}
+    described = replace(described, undescribed={**described.undescribed, **damaged})
     refused = [name for name in wanted.nodes or () if name in described.undescribed]
     if refused:
         raise ConflictError(

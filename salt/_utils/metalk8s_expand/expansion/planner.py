@@ -56,10 +56,9 @@ def current_plan(
     conditions = _conditions(cluster, declared, deployed, seen.nodes, members, last, clock)
     if redeploy:
         conditions = {name: replace(each, redeploy=True) for name, each in conditions.items()}
-    for name, problem in verify.broken_members(access, chosen, declared.nodes, members).items():
-        conditions[name] = replace(conditions.get(name, Condition()), refused=problem)
-    for name, error in seen.damaged.items():
-        problem = f"{error.message}; {error.hint}"
+    refused = verify.broken_members(access, chosen, declared.nodes, members)
+    refused |= {name: seen.damage(name) for name in seen.damaged}
+    for name, problem in refused.items():
         conditions[name] = replace(conditions.get(name, Condition()), refused=problem)
     files = cluster.files
     built = plan.build_plan(

@@ -47,7 +47,7 @@ def discover_node(world: ClusterContext, settings: Settings, name: str) -> NodeI
         local_claims=evictions.local_claims(world.kube, wanted),
         masters=other_masters(nodes, name),
         volumes=tuple(evictions.volumes_on(world.kube, name)),
-        recorded=name in node_registration.read_owned(world.kube, [name]),
+        recorded=node_registration.has_record(world.kube, name),
         is_salt_master=master.master_node(world.opts) == name,
         is_ca=settings.ca_minion == name,
         master_key=master.master_key(world.opts),

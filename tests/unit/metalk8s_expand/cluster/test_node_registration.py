@@ -529,7 +529,7 @@ class TestSharedRecord:
 
     def test_shared_record_is_read_without_a_write(self) -> None:
         kube = self.kube()
-        assert set(node_registration.read_owned(kube)) == set(OLD)
+        assert set(node_registration.observe(kube).owned) == set(OLD)
         [change] = node_registration.register(kube, free(), test=True)
         assert change == {"path": f"metadata.labels[{ZONE}]", "found": "a", "wanted": None}
         assert (kube.writes, kube.shared_lines) == ([], OLD)
@@ -573,7 +573,7 @@ class TestSharedRecord:
         # Four copies, the end of the move, and for each Node the label and its record.
         assert killed == (deaths < 11)
         kube.meddle, kube.after = lambda kube: None, lambda: None
-        assert set(node_registration.read_owned(kube)) == set(OLD)
+        assert set(node_registration.observe(kube).owned) == set(OLD)
         for node in bare:
             node_registration.register(kube, node)
         assert not any(ZONE in node["metadata"]["labels"] for node in kube.nodes())
@@ -606,7 +606,7 @@ class TestSharedRecord:
             return found
 
         kube.config_map = moved  # type: ignore[method-assign]
-        assert node_registration.read_owned(kube, ["w-1"])["w-1"].labels == {ZONE}
+        assert node_registration.observe(kube, ["w-1"]).owned["w-1"].labels == {ZONE}
 
     def test_missing_namespace_loses_no_record(self) -> None:
         kube = self.kube()
@@ -618,5 +618,5 @@ class TestSharedRecord:
     def test_entry_of_removed_node_goes_and_others_stay(self) -> None:
         kube = self.kube()
         node_registration.forget_owned(kube, "gone")
-        assert set(node_registration.read_owned(kube)) == {"w-1", "w-2", "w-3"}
+        assert set(node_registration.observe(kube).owned) == {"w-1", "w-2", "w-3"}
         assert kube.shared_lines == {}

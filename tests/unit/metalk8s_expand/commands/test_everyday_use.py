@@ -183,6 +183,9 @@ def test_damaged_record_refuses_its_node_alone(make: Make) -> None:
     assert "delete configmap w-1" in str(report)
     with pytest.raises(SettingsError, match="delete configmap w-1"):
         call.declare("w-1")
+    described = call.declare()
+    assert "delete configmap w-1" in described["undescribed"]["w-1"]
+    assert "w-2" in described["declaration"]["metalk8s_expand"]["nodes"]
 
 
 @pytest.mark.parametrize("cause", ["NoExecute", "DiskPressure"])
