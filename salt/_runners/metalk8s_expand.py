@@ -23,10 +23,10 @@ if _REFUSAL:
 
 else:
     from metalk8s_expand.boundary import runner_boundary
-    from metalk8s_expand.commands import arguments, node_object, queue, reports
+    from metalk8s_expand.commands import arguments, hosts, node_object, queue, reports
     from metalk8s_expand.commands import expand as expand_command
     from metalk8s_expand.commands import health as health_command
-    from metalk8s_expand.commands import host_keys as host_keys_command
+    from metalk8s_expand.commands import logs as logs_command
     from metalk8s_expand.commands import remove_node as remove_node_command
     from metalk8s_expand.commands import status as status_command
     from metalk8s_expand.commands.arguments import ExpandOptions, ExpandRequest
@@ -175,7 +175,7 @@ def check_ssh(nodes=None, profiles=None):
 
         salt-run metalk8s_expand.check_ssh worker-1
     """
-    return expand_command.check_ssh(_context(), nodes, profiles)
+    return hosts.check_ssh(_context(), nodes, profiles)
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)
@@ -202,7 +202,7 @@ def host_keys(nodes=None, profiles=None):
         salt-run metalk8s_expand.host_keys
         salt-run metalk8s_expand.host_keys 'worker-*' --out=json
     """
-    return host_keys_command.host_keys(_context(), nodes, profiles)
+    return hosts.host_keys(_context(), nodes, profiles)
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)
@@ -227,7 +227,7 @@ def preflight(nodes=None, profiles=None):
         salt-run metalk8s_expand.preflight
         salt-run metalk8s_expand.preflight 'worker-*'
     """
-    return expand_command.preflight(_context(), nodes, profiles)
+    return hosts.preflight(_context(), nodes, profiles)
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)
@@ -593,7 +593,7 @@ def logs(node, lines=50):
         salt-run metalk8s_expand.logs worker-1
         salt-run metalk8s_expand.logs worker-1 lines=200 --out=json
     """
-    return reports.logs(_context(), node, lines)
+    return logs_command.logs(_context(), node, lines)
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)
@@ -612,4 +612,4 @@ def trees():
 
         salt-run metalk8s_expand.trees
     """
-    return reports.trees(_context())
+    return status_command.trees(_context())

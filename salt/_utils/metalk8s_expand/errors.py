@@ -1,7 +1,4 @@
-"""Define the errors of the library; each carries an exit code, a node and a remedy.
-
-Write the command lines of this project's runner as an operator types them.
-"""
+"""The errors of the library: exit code, node, safe text, and the command line that helps."""
 
 from __future__ import annotations
 

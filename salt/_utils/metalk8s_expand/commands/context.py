@@ -1,6 +1,6 @@
-"""Hold what every runner command uses: the master's options, the cluster, clock and output.
+"""What a runner command works with: the master's options, the cluster, clock and output.
 
-Run a command exclusively: with the lock, the journal, the signal handlers and the events.
+A command that changes the cluster gets lock, journal, signals and events from ``exclusive_run``.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Implement ``expand`` and ``add_node``: the order of an expansion is the function ``expand``.
+"""Implement ``plan``, ``expand`` and ``add_node``.
 
-Decide what ``expand`` does: for ``plan``, a dry run, the operator's question, and the run.
-
-Implement ``check_ssh`` and ``preflight``: check the hosts without changing anything.
+The function ``expand`` is the order of an expansion. A plan, a dry run, the operator's question and
+the run share one decision.
 """
 
 from __future__ import annotations
@@ -12,26 +11,22 @@ from dataclasses import replace
 from functools import partial
 
 from metalk8s_expand.clients.salt import cache
-from metalk8s_expand.cluster import roster
 from metalk8s_expand.commands import arguments
-from metalk8s_expand.commands.arguments import ExpandOptions, ExpandRequest, Names
+from metalk8s_expand.commands.arguments import ExpandOptions, ExpandRequest
 from metalk8s_expand.commands.context import CommandContext, Result, exclusive_run
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node.health import UNTESTED
 from metalk8s_expand.domain.plan import Plan, SelectPlan
 from metalk8s_expand.domain.steps import change_of
-from metalk8s_expand.errors import ExpandError, UnreachableError, refuse
+from metalk8s_expand.errors import ExpandError, refuse
 from metalk8s_expand.expansion import planner, workflow
 from metalk8s_expand.expansion.scheduler import schedule
 from metalk8s_expand.expansion.steps import Expansion
 from metalk8s_expand.preflight import cluster as cluster_preflight
 from metalk8s_expand.preflight import hosts
-from metalk8s_expand.preflight import ssh as ssh_preflight
 from metalk8s_expand.reports.plan import (
     render_plan,
-    render_preflight,
     render_question,
-    render_ssh,
 )
 from metalk8s_expand.reports.run import render_report
 from metalk8s_expand.runs.context import RunContext
@@ -42,34 +37,6 @@ SHOW_FIRST = (
     "show the plan with salt-run metalk8s_expand.plan, then run exactly this plan: plan=DIGEST"
     " instead of confirm=True"
 )
-
-
-def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
-    """Return which hosts answer over SSH, and the error of each other host."""
-    settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.declaration())
-    targets = roster.ssh_targets(settings.chosen(names), roster.access_from(ctx.opts, settings))
-    reached: Result = {}
-    unreachable: Result = {}
-    answers = ssh_preflight.check_ssh(targets, settings.ssh_timeout, settings.ssh_parallel)
-    for name, answer in answers.items():
-        group = unreachable if isinstance(answer, ExpandError) else reached
-        group[name] = answer.as_dict()
-    data = {
-        "reached": reached,
-        "unreachable": unreachable,
-        "warnings": roster.host_key_warnings(ctx.opts, settings.nodes.values()),
-        "retcode": UnreachableError.retcode if unreachable else 0,
-    }
-    return ctx.render(render_ssh, data)
-
-
-def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
-    """Return the result of every check of the hosts."""
-    settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.settings())
-    result = hosts.run_host_preflight(
-        ctx.cluster, settings.chosen(names), settings, ctx.clock, ctx.progress
-    )
-    return ctx.render(render_preflight, result.as_dict())
 
 
 def plan(ctx: CommandContext, request: ExpandRequest, preflight: bool = False) -> Result:

@@ -1,4 +1,4 @@
-"""Implement ``status`` and ``stop``.
+"""Implement ``status``, ``stop`` and ``trees``: what this master does and serves.
 
 ``status`` reports the declared nodes, the active run, the queue and past runs. ``stop`` requests
 that the active run ends after its current steps.
@@ -6,14 +6,16 @@ that the active run ends after its current steps.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from metalk8s_expand import supported
 from metalk8s_expand.clients.kubernetes.leases import claim
 from metalk8s_expand.clients.kubernetes.objects import JsonObject, kubeconfig_of
 from metalk8s_expand.clients.salt import cache
-from metalk8s_expand.clients.salt.pillar import PILLAR_KEY
+from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, master_pillar
 from metalk8s_expand.cluster import certificates, roster
 from metalk8s_expand.cluster.context import cluster_configuration, no_declaration, valid_declaration
 from metalk8s_expand.cluster.overview import read_overview
@@ -34,6 +36,7 @@ from metalk8s_expand.runs.lock import stop as request_stop
 
 # The number of past runs that are shown with their outcome.
 HISTORY = 10
+DEPLOYMENT = "metalk8s/orchestrate/deploy_node.sls"
 
 
 def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = True) -> Result:
@@ -146,3 +149,21 @@ def stop(ctx: CommandContext, wait_s: float = 0) -> Result:
         clock=ctx.clock,
     )
     return ctx.render(render_stop, result)
+
+
+def trees(ctx: CommandContext) -> Result:
+    """Return where the library is, and the roots that serve the deployment, by saltenv."""
+    library = Path(sys.modules["metalk8s_expand"].__file__ or "").resolve().parent
+    packaged, beside = library / "srv" / "salt", library / "srv" / "beside"
+    served = {}
+    for saltenv, roots in (ctx.opts.get("file_roots") or {}).items():
+        with_deployment = [str(root) for root in roots if (Path(root) / DEPLOYMENT).is_file()]
+        if with_deployment:
+            served[saltenv] = with_deployment
+    return {
+        "library": str(library),
+        "packaged": str(packaged) if packaged.is_dir() else None,
+        "packaged_beside": str(beside) if beside.is_dir() else None,
+        "served": served,
+        "declared": PILLAR_KEY in master_pillar(ctx.opts),
+    }

@@ -1,6 +1,6 @@
 """The plan of an expansion: ``plan`` prints it, and ``expand`` executes the same value.
 
-Decide what helps a deployed node that is not healthy: a deployment, time, or the operator. A
+A deployed node that is not healthy needs a deployment, time, or the operator. A
 deployment drains the node. It is the answer only to what a deployment fixes: an earlier one that
 has not succeeded, or a host that lacks what a deployment writes there. Everything else may recover
 without it: a kubelet restarts a Pod that has ended several times after up to five minutes.

@@ -2,8 +2,7 @@
 
 A function that waits is a generator that yields meanwhile, so that the scheduler advances other
 nodes. ``domain/steps.py`` decides which of the steps a node needs, and their order.
-
-Hold one expansion while it runs: its run, its settings, and the results of its nodes so far.
+The steps share one ``Expansion``, which has the results of the nodes so far.
 """
 
 from __future__ import annotations

@@ -1,15 +1,12 @@
-"""Check the cluster before any host: health, other operations, the version and its saltenv.
+"""Check the cluster before any host: health, other operations, minions, version and saltenv.
 
 Unlike the health check after an expansion, this check accepts an etcd member that is down, unless
 the guard refuses: this run may be the one that repairs it.
 
-Find minions that do not answer before nodes are deployed. No node can be deployed without the
-minion of the CA's node, which signs certificates. Every other minion only costs time: MetalK8s's
-deployment asks all minions, and waits for those that are down. The plan itself reconnects or
-installs the minions of its nodes.
+No node can be deployed without the minion of the CA's node, which signs certificates. Every other
+silent minion only costs time: MetalK8s's deployment waits for it.
 
-Check that each node's version has a saltenv and that the saltenv holds the deployment. Salt would
-report it only in the return of the job, after the Node was registered: "No matching sls found".
+Salt itself reports a missing saltenv only in the return of the job, after the Node was registered.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Hold what every step of the active run uses: cluster, lock, journal and output.
+"""The engine of expansions and removals: it runs the planned steps of nodes, and reports them.
 
-Run the planned steps of nodes, and report them: the same for an expansion and a removal.
+Each step gets cluster, lock, journal and output from ``RunContext``.
 """
 
 from __future__ import annotations

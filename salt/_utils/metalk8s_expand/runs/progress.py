@@ -1,10 +1,7 @@
 """Print the progress of a run to stderr, so that stdout stays one document.
 
-On a terminal a run has lines that are rewritten (``LiveDisplay``). Elsewhere each step is a line.
-
-Show a run on a terminal in lines that are rewritten: active nodes, finished nodes, the count. The
-display has no thread, because Salt forks to start a job. The clock of the run calls it while the
-run sleeps between two looks.
+On a terminal ``LiveDisplay`` rewrites its lines. Elsewhere each step is a line. The display has no
+thread, because Salt forks to start a job: the clock of the run calls it between two looks.
 """
 
 from __future__ import annotations

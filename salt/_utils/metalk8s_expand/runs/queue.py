@@ -3,7 +3,7 @@
 A reaction stores a request, and the master's schedule starts the worker that processes them. The
 worker removes a request only after its node is in the cluster, so a killed worker loses no request.
 
-Store the requests to add nodes in the API, where they outlive reactions, workers and the master.
+The requests are in the API, where they outlive reactions, workers and the master.
 Reactions run in many threads of the master at once, so every write is a compare-and-swap.
 """
 

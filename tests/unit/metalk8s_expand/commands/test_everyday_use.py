@@ -13,7 +13,7 @@ import pytest
 import salt.config
 
 from metalk8s_expand.clients.salt import running_jobs
-from metalk8s_expand.commands.reports import DEPLOYMENT
+from metalk8s_expand.commands.status import DEPLOYMENT
 from metalk8s_expand.domain.node.ownership_record import KEY, NAMESPACE
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.expansion import planner

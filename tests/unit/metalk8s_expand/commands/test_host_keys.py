@@ -10,7 +10,7 @@ import yaml
 
 from metalk8s_expand.clients.ssh import host_keys as ssh_host_keys
 from metalk8s_expand.clients.ssh.host_keys import HostKey
-from metalk8s_expand.commands.host_keys import host_keys
+from metalk8s_expand.commands.hosts import host_keys
 from metalk8s_expand.domain.declaration import settings
 from metalk8s_expand.reports.plan import render_host_keys
 from tests.fakes.runner import PILLAR

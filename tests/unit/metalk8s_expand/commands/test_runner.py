@@ -35,7 +35,7 @@ from metalk8s_expand.cluster import etcd_snapshot, minion_key
 from metalk8s_expand.cluster.context import VERSION_ANNOTATION, ClusterContext
 from metalk8s_expand.cluster.health import cluster_access
 from metalk8s_expand.commands import expand as expand_command
-from metalk8s_expand.commands.reports import DEPLOYMENT
+from metalk8s_expand.commands.status import DEPLOYMENT
 from metalk8s_expand.domain.checks.findings import PreflightResult
 from metalk8s_expand.domain.declaration import settings
 from metalk8s_expand.domain.declaration.settings import Settings

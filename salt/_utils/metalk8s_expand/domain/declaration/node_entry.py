@@ -1,7 +1,4 @@
-"""Parse the entries of the declaration: a node, a profile and the defaults.
-
-Parse the declaration's roles, taints, profiles, check names and free labels.
-"""
+"""Parse a node, a profile and the defaults, with their roles, taints, labels and check names."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Read a mapping of the declaration key by key and note every problem with its path.
+"""Check data of others before any code relies on it, and name each problem by its path.
 
-Check the shape of an answer that another machine wrote, before any code relies on it.
+The data is a mapping of the declaration, or the answer of another machine.
 """
 
 from __future__ import annotations

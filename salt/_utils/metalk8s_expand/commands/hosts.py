@@ -1,4 +1,4 @@
-"""Implement ``host_keys``: show the SSH host keys of the declared hosts for the pillar."""
+"""Implement ``check_ssh``, ``preflight`` and ``host_keys``: look at hosts, and change nothing."""
 
 from __future__ import annotations
 
@@ -9,11 +9,42 @@ from typing import Any
 
 from metalk8s_expand.clients.ssh import host_keys as ssh_host_keys
 from metalk8s_expand.clients.ssh.process import on_all
+from metalk8s_expand.cluster import roster
 from metalk8s_expand.commands.arguments import ExpandRequest, Names
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.errors import UnreachableError, command_line
-from metalk8s_expand.reports.plan import render_host_keys
+from metalk8s_expand.errors import ExpandError, UnreachableError, command_line
+from metalk8s_expand.preflight import ssh as ssh_preflight
+from metalk8s_expand.preflight.hosts import run_host_preflight
+from metalk8s_expand.reports.plan import render_host_keys, render_preflight, render_ssh
+
+
+def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
+    """Return which hosts answer over SSH, and the error of each other host."""
+    settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.declaration())
+    targets = roster.ssh_targets(settings.chosen(names), roster.access_from(ctx.opts, settings))
+    reached: Result = {}
+    unreachable: Result = {}
+    answers = ssh_preflight.check_ssh(targets, settings.ssh_timeout, settings.ssh_parallel)
+    for name, answer in answers.items():
+        group = unreachable if isinstance(answer, ExpandError) else reached
+        group[name] = answer.as_dict()
+    data = {
+        "reached": reached,
+        "unreachable": unreachable,
+        "warnings": roster.host_key_warnings(ctx.opts, settings.nodes.values()),
+        "retcode": UnreachableError.retcode if unreachable else 0,
+    }
+    return ctx.render(render_ssh, data)
+
+
+def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
+    """Return the result of every check of the hosts."""
+    settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.settings())
+    result = run_host_preflight(
+        ctx.cluster, settings.chosen(names), settings, ctx.clock, ctx.progress
+    )
+    return ctx.render(render_preflight, result.as_dict())
 
 
 def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.clients.ssh.command import Target
-from metalk8s_expand.commands import reports
+from metalk8s_expand.commands import logs
 from metalk8s_expand.errors import ExpandError, UnreachableError
 from tests.fakes.minions import FakeMinions
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
@@ -20,7 +20,7 @@ def no_target() -> Target:
 
 
 def fetch(minions: Any, target: Any, timeout: float = 10.0) -> dict[str, Any]:
-    return reports.fetch_node_logs("w-1", 5, minions, target, timeout)
+    return logs.fetch_node_logs("w-1", 5, minions, target, timeout)
 
 
 def test_minion_answers() -> None:
@@ -28,14 +28,14 @@ def test_minion_answers() -> None:
     data = fetch(minions, no_target)
     assert (data["over"], data["notes"]) == ("salt", [])
     assert data["parts"][0]["lines"] == ["up", "token: [left out]"]
-    assert minions.asked == [(["w-1"], reports.FUNCTION, [5, "w-1"])]
+    assert minions.asked == [(["w-1"], logs.FUNCTION, [5, "w-1"])]
 
 
 @pytest.mark.parametrize(
     ("answers", "reason"),
     [
         ({}, "no accepted key"),
-        ({"w-1": f"'{reports.FUNCTION}' is not available."}, "is not available"),
+        ({"w-1": f"'{logs.FUNCTION}' is not available."}, "is not available"),
     ],
 )
 def test_silent_minion_is_read_over_ssh(answers: dict[str, Any], reason: str, sshd: Sshd) -> None:
