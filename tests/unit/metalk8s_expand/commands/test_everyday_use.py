@@ -237,6 +237,16 @@ def test_refusal_of_undeclared_name_says_how_to_declare_it(make: Make) -> None:
         make().expand("w-9")
 
 
+def test_plan_requests_no_list_of_nodes_twice(make: Make) -> None:
+    call = make(drifted("w-1"), infra("other"))
+    with mock.patch.object(call.cluster.kube, "listed", wraps=call.cluster.kube.listed) as listed:
+        call.plan("w-1,w-2")
+    asked = [
+        str(each.args[1:2]) for each in listed.call_args_list if each.args[0].endswith("nodes")
+    ]
+    assert len(set(asked)) == len(asked) > 1
+
+
 def test_long_line_of_hyphens_does_not_delay_logs(make: Make) -> None:
     call = make()
     part = {"part": "minion", "source": "log", "lines": ["-" * 200_000], "problem": ""}

@@ -25,35 +25,30 @@ OURS, SALTS = "metalk8s_expand:kubeconfig", "kubernetes.kubeconfig"
 class Kube(KubeApi):
     """Client of one API server; a missing object is None."""
 
-    # The Nodes of the block of ``one_list``; None before they are listed, and outside of it.
-    _listed_nodes: list[JsonObject] | None = None
-    _lists_once = False
+    # The Nodes of the block of ``one_list`` by selector; None outside of it.
+    _listed_nodes: dict[str, list[JsonObject]] | None = None
 
     @contextmanager
     def one_list(self) -> Iterator[None]:
-        """List all Nodes at most once in this block, which changes no Node and waits for none.
+        """Request each list of Nodes once in this block, which changes no Node and waits for none.
 
-        A cluster may have thousands of them, and the parts of a decision see the same ones.
+        The API server looks at all Nodes also for a list with a selector, and a cluster may have
+        thousands. The parts of a decision see the same ones.
         """
-        if self._lists_once:
-            yield
-            return
-        self._lists_once = True
+        outer = self._listed_nodes
+        self._listed_nodes = {} if outer is None else outer
         try:
             yield
         finally:
-            self._lists_once, self._listed_nodes = False, None
+            self._listed_nodes = outer
 
     def nodes(self, selector: str = "") -> list[JsonObject]:
         """Return all Nodes, or those that match a label selector, reduced as by ``node``."""
-        if selector:
-            return self.listed(NODES, {"labelSelector": selector}, _slim)
-        found = self._listed_nodes
-        if found is None:
-            found = self.listed(NODES, slim=_slim)
-        if self._lists_once:
-            self._listed_nodes = found
-        return list(found)
+        known = {} if self._listed_nodes is None else self._listed_nodes
+        if selector not in known:
+            query = {"labelSelector": selector} if selector else None
+            known[selector] = self.listed(NODES, query, _slim)
+        return list(known[selector])
 
     def cordoned_nodes(self) -> list[JsonObject]:
         """Return the cordoned Nodes, reduced as by ``node``, with the manager of each cordon."""
