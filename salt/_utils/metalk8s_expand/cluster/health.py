@@ -239,11 +239,11 @@ def broken_members(
         if member is None or member.healthy is True:
             continue
         if quorum.peer_url(node.address) not in member.peer_urls:
-            broken[node.name] = quorum.moved_problem(member, node)
+            broken[node.name] = health.moved_problem(member, node)
         elif member.answered_by not in (None, member.id):
-            broken[node.name] = quorum.data_problem(member, node)
+            broken[node.name] = health.data_problem(member, node)
         elif health.has_panicked(access.kube.pods_of(node.name), node.name):
-            broken[node.name] = quorum.panic_problem(member, node)
+            broken[node.name] = health.panic_problem(member, node)
     return broken
 
 

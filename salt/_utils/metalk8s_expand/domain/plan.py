@@ -17,7 +17,7 @@ from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node import health, manifest, roles
 from metalk8s_expand.domain.node.health import is_deployed
 from metalk8s_expand.domain.node.manifest import Change, Object, Owned
-from metalk8s_expand.domain.node.spec import Node, expand_command
+from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.parsing.addresses import canonical
 from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.runs.journal_record import UNDONE
@@ -523,8 +523,8 @@ def node_remedy(node: Node, host: HostState, members: Sequence[Member] | None) -
     if node.is_etcd and members:
         member = quorum.member_at(members, quorum.peer_url(node.address))
         if member is None or not member.healthy:
-            return f"replace its etcd member: {quorum.replace_commands(node)}"
+            return f"replace its etcd member: {node.replace_commands()}"
     return (
         f"find the cause: {command_line('logs', name)}; to deploy it again, which may drain it:"
-        f" {expand_command(node, redeploy=True)}"
+        f" {node.command(redeploy=True)}"
     )

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from metalk8s_expand.domain.node.spec import Node, expand_command
 from metalk8s_expand.domain.parsing import addresses
 from metalk8s_expand.errors import command_line, manual
 
@@ -120,36 +119,9 @@ def unclaimed_members(
     return [member for member in members if not taken.intersection(member.peer_urls)]
 
 
-def replace_commands(node: Node | str) -> str:
-    name = node if isinstance(node, str) else node.name
-    return f"{command_line('remove_node', name)}, then {expand_command(node)}"
-
-
-def moved_problem(member: Member, node: Node) -> str:
-    """Return why a node with another address needs a new member, and the commands for that."""
-    return (
-        f"the etcd member of {node.name}, {member.title}, is not at {node.address}, the declared"
-        " address: if the host has got this address, replace the member:"
-        f" {replace_commands(node)}"
-    )
-
-
-def data_problem(member: Member, node: Node) -> str:
-    """Return why a member whose process has the data of another one needs a replacement."""
-    return (
-        f"the etcd at the address of {node.name} has the data of another etcd member"
-        f" ({member.answered_by or 0:x}), not that of {member.title}. Correct the address or the"
-        f" disk of the host, or replace the member: {replace_commands(node)}"
-    )
-
-
-def panic_problem(member: Member, node: Node) -> str:
-    """Return why a member that panics at its start needs a replacement, and the commands for it."""
-    return (
-        f"the etcd member of {node.name}, {member.title}, panics at each start: its data is"
-        " damaged, or older than what it has acknowledged, as after the rollback of a VM to a"
-        f" snapshot. Replace the member: {replace_commands(node)}"
-    )
+def replace_commands(name: str, add: str = "") -> str:
+    """Return the commands that replace a member. ``add`` adds a node that the pillar lacks."""
+    return f"{command_line('remove_node', name)}, then {add or command_line('expand', name)}"
 
 
 def voters(members: Iterable[Member]) -> tuple[Member, ...]:

@@ -19,7 +19,7 @@ from metalk8s_expand.domain import plan, quorum
 from metalk8s_expand.domain.declaration import settings
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node import health, manifest, roles
-from metalk8s_expand.domain.node.spec import Node, expand_command, name_of
+from metalk8s_expand.domain.node.spec import Node, name_of
 from metalk8s_expand.domain.plan import HostState, LastDeployment, Plan
 from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.salt import orchestration_result, saltenv
@@ -102,7 +102,7 @@ def warnings(world: ClusterContext, declared: Settings, current: Plan) -> list[s
     found += [
         f"{name}: its last deployment has failed, but not left it cordoned: see what is missing"
         f" with salt-run jobs.lookup_jid {job}; to repeat it, which drains the node:"
-        f" {expand_command(declared.nodes[name], redeploy=True)}"
+        f" {declared.nodes[name].command(redeploy=True)}"
         for name, job in current.late_failures.items()
     ]
     foreign = foreign_deployments(world, current)

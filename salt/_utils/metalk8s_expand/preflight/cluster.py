@@ -159,7 +159,7 @@ def _remedy(world: ClusterContext, settings: Settings) -> str:
             continue
         remedy = f"start etcd on {name}"
         if name in settings.nodes and not quorum.remove_problems(members, member.id):
-            remedy += f", or replace its member: {quorum.replace_commands(settings.nodes[name])}"
+            remedy += f", or replace its member: {settings.nodes[name].replace_commands()}"
         remedies.append(remedy)
     return "; ".join([first, *remedies])
 

@@ -153,6 +153,33 @@ def static_pods_down(node: Node, pods: Iterable[Object]) -> dict[str, list[str]]
     return down
 
 
+def moved_problem(member: quorum.Member, node: Node) -> str:
+    """Return why a node with another address needs a new member, and the commands for that."""
+    return (
+        f"the etcd member of {node.name}, {member.title}, is not at {node.address}, the declared"
+        " address: if the host has got this address, replace the member:"
+        f" {node.replace_commands()}"
+    )
+
+
+def data_problem(member: quorum.Member, node: Node) -> str:
+    """Return why a member whose process has the data of another one needs a replacement."""
+    return (
+        f"the etcd at the address of {node.name} has the data of another etcd member"
+        f" ({member.answered_by or 0:x}), not that of {member.title}. Correct the address or the"
+        f" disk of the host, or replace the member: {node.replace_commands()}"
+    )
+
+
+def panic_problem(member: quorum.Member, node: Node) -> str:
+    """Return why a member that panics at its start needs a replacement, and the commands for it."""
+    return (
+        f"the etcd member of {node.name}, {member.title}, panics at each start: its data is"
+        " damaged, or older than what it has acknowledged, as after the rollback of a VM to a"
+        f" snapshot. Replace the member: {node.replace_commands()}"
+    )
+
+
 def has_panicked(pods: Iterable[Object], name: str) -> bool:
     """Return whether the etcd of a node panicked when it ran last, and does not run now.
 

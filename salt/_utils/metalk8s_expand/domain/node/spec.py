@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from metalk8s_expand.domain.node.roles import ETCD, MASTER, Taint
+from metalk8s_expand.domain.quorum import replace_commands
 from metalk8s_expand.errors import command_line
 
 DEFAULT_KEY_DIRECTORY = "/etc/metalk8s/pki"
@@ -60,16 +61,14 @@ class Node:
     def is_master(self) -> bool:
         return MASTER in self.roles
 
+    def command(self, **options: object) -> str:
+        """Return the command that adds or repairs it: ``expand`` knows the pillar's nodes alone."""
+        function = "add_node" if self.arguments else "expand"
+        return command_line(function, self.name, **self.arguments, **options)
 
-def expand_command(node: Node | str, **options: object) -> str:
-    """Return the command that adds or repairs a node.
-
-    ``expand`` finds a name in the pillar alone. Its refusal says how to declare any other.
-    """
-    if isinstance(node, str):
-        return command_line("expand", node, **options)
-    function = "add_node" if node.arguments else "expand"
-    return command_line(function, node.name, **node.arguments, **options)
+    def replace_commands(self) -> str:
+        """Return the commands that give it a new etcd member."""
+        return replace_commands(self.name, self.command())
 
 
 def name_of(node_obj: Mapping[str, Any]) -> str:
