@@ -16,7 +16,7 @@ import pytest
 import yaml
 from cryptography import x509
 
-from tests.lab import writer
+from tests.lab import faults, writer
 from tests.lab.hosts import (
     ETCDCTL,
     PILLAR,
@@ -802,6 +802,22 @@ def running() -> dict[str, Any] | None:
     """Return the active or interrupted run that ``status`` reports."""
     found: dict[str, Any] | None = runner("status", "certificates=False")[1]["now"]
     return found
+
+
+def restart_master() -> None:
+    on("bootstrap", "salt-master-container", "restart", timeout=150)
+    ping = ("salt", "--timeout=5", "--list", "bootstrap,worker-1", "test.ping")
+    until("the minions are back", lambda: not on("bootstrap", *ping, check=False).returncode, 180)
+
+
+@pytest.mark.full
+def test_master_without_job_cache_deploys() -> None:
+    with faults.new_file("bootstrap", faults.CONFIGURATION, "job_cache: false\n")():
+        restart_master()
+        code, report, done = runner("expand", "worker-1", "redeploy=True", timeout=400)
+    restart_master()
+    assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
+    assert "deploy" in [step["name"] for step in report["nodes"][0]["steps"]]
 
 
 @pytest.mark.full

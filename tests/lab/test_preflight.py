@@ -102,6 +102,9 @@ def workload_plane(cidr: str) -> faults.Make:
     return faults.changed_file("bootstrap", "/etc/metalk8s/bootstrap.yaml", change)
 
 
+SWAP = faults.source(
+    {"/proc/swaps": "Filename Type Size Used Priority\n/dev/vdb partition 1000 0 -2\n"}
+)
 FAULTS = [
     Fault("os", "debian 11", faults.changed_file("worker-1", "/usr/lib/os-release", lambda text: text.replace('"13"', '"11"')), "warning"),
     Fault("architecture", "riscv64", faults.source({"architecture": "riscv64"})),
@@ -127,7 +130,10 @@ FAULTS = [
                         faults.declared({"nodes": {"worker-1": {"address": OTHER_ADDRESS, "ssh": {"host": WORKER}}}})),
           nodes=("infra-1", "worker-1"), on=("worker-1",)),
     Fault("address", "also on stale", faults.node("stale", {"addresses": [{"type": "InternalIP", "address": WORKER}]})),
-    Fault("swap", "on", faults.source({"/proc/swaps": "Filename Type Size Used Priority\n/dev/vdb partition 1000 0 -2\n"}), "warning"),
+    Fault("swap", "on", SWAP, "warning"),
+    # Only the lab's kubelets accept swap.
+    Fault("swap", "on", faults.all_of(SWAP, faults.changed_file(
+        "bootstrap", "/etc/metalk8s/cluster.json", lambda text: text.replace("failSwapOn", "other")))),
     Fault("cgroups", "without cpuset", faults.source({"/sys/fs/cgroup/cgroup.controllers": "cpu io memory pids"})),
     Fault("kernel-modules", "br_netfilter", faults.source(NO_BRIDGE)),
     Fault("sysctls", "net.ipv4.ip_forward = 0 in /etc/sysctl.d/99-router.conf",
@@ -318,6 +324,35 @@ def test_fault_is_found_by_its_own_check_alone(fault: Fault) -> None:
         name: "failed" if fails and name in fault.told_of else "passed" for name in fault.nodes
     }
     assert changed == []
+
+
+@pytest.mark.full
+def test_link_local_name_server_is_no_fault() -> None:
+    server = faults.NAME_SERVER.replace("AF_INET", "AF_INET6").replace("127.0.0.1", "::")
+    with faults.all_of(
+        faults.shell(
+            "worker-1", "ip address add fe80::9/64 dev lo", "ip address delete fe80::9/64 dev lo"
+        ),
+        faults.service("worker-1", server),
+        faults.changed_file("worker-1", "/etc/resolv.conf", lambda _: "nameserver fe80::9%lo\n"),
+    )():
+        code, found = preflight(["worker-1"])
+    assert code == 0
+    assert "dns" not in [item["check"] for item in found["findings"]]
+
+
+@pytest.mark.parametrize(
+    "odd", ['"soon"', pytest.param("1" * 400, marks=pytest.mark.full)], ids=["text", "digits"]
+)
+def test_odd_answer_is_the_failure_of_its_host_alone(odd: str) -> None:
+    script = (
+        f"""#!/bin/sh\n/usr/bin/python3 "$@" | sed -E 's/"elapsed": ?[0-9.]+/"elapsed": {odd}/'\n"""
+    )
+    with faults.new_file("worker-1", "/usr/local/bin/python3", script, "755")():
+        code, found = preflight(["infra-1", "worker-1"])
+    assert code
+    assert found["hosts"]["infra-1"] == "passed"
+    assert "elapsed is not a number" in json.dumps(found["unreachable"]["worker-1"])
 
 
 def test_every_check_has_a_fault() -> None:
