@@ -247,6 +247,12 @@ def test_plan_requests_no_list_of_nodes_twice(make: Make) -> None:
     assert len(set(asked)) == len(asked) > 1
 
 
+def test_misspelt_option_asks_for_no_values_of_a_declared_node(make: Make) -> None:
+    with pytest.raises(SettingsError, match="did you mean preflight") as error:
+        make().plan("w-1", {"prefligth": True})
+    assert "is missing" not in str(error.value)
+
+
 def test_long_line_of_hyphens_does_not_delay_logs(make: Make) -> None:
     call = make()
     part = {"part": "minion", "source": "log", "lines": ["-" * 200_000], "problem": ""}

@@ -186,6 +186,9 @@ def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) ->
     node, skip = read_node(reader, name, settings.terms)
     if not node.version and "version" not in reader:
         reader.refuse("version", "is missing", NO_VERSION)
+    if name in settings.nodes:
+        # The pillar has the values that the arguments lack, and one of these may be a typo.
+        refuse(WRONG_ARGUMENTS, [item for item in problems if item.value is not None], name)
     wider = dataclasses.replace(
         settings,
         nodes={**settings.nodes, name: dataclasses.replace(node, arguments=given)},
