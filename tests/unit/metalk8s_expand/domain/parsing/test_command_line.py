@@ -61,7 +61,9 @@ def test_plain_words_have_no_quotes() -> None:
 def parameters(function: str) -> set[str]:
     """Return the arguments of a function of the runner, and ``**`` if it takes others."""
     found = inspect.signature(getattr(RUNNER, function)).parameters.values()
-    return {"**" if item.kind is item.VAR_KEYWORD else item.name for item in found}
+    names = {"**" if item.kind is item.VAR_KEYWORD else item.name for item in found}
+    # The further arguments of add_node are the keys of a node.
+    return names | ({"profile", "address"} if function == "add_node" else set())
 
 
 def sources() -> Iterator[tuple[str, str]]:
