@@ -87,12 +87,21 @@ def manifest(make: Make, place: Path, texts: list[str], indent: str = "  ") -> s
     [
         ([TEXT, EMPTY], r"b\.sls: metalk8s_expand:nodes has nothing below it.*a\.sls"),
         ([TEXT, "metalk8s_expand:\n", OTHER], r"b\.sls: metalk8s_expand has nothing.*a\.sls"),
+        ([TEXT, EMPTY, EMPTY], r"(?s)b\.sls: \S+ has nothing.*c\.sls: \S+ has nothing"),
         ([TEXT, TEXT.replace("2.3", "2.9")], "two pillar files.*differ in address"),
         ([TEXT, TEXT.replace("worker", "control-plane")], "two pillar files.*differ in profile"),
         ([TEXT.replace("  nodes", "nodes")], r"a\.sls: nodes stands beside"),
         ([TEXT.replace(": 192", ":\u00a0192")], r"a\.sls, line 6: has a no-break space"),
     ],
-    ids=["empty nodes", "empty between", "address", "profile", "not indented", "odd blank"],
+    ids=[
+        "empty nodes",
+        "empty between",
+        "empty twice",
+        "address",
+        "profile",
+        "not indented",
+        "odd blank",
+    ],
 )
 def test_no_declared_value_is_lost_without_a_word(
     make: Make, tmp_path: Path, texts: list[str], cause: str

@@ -221,19 +221,20 @@ def _losses(files: Mapping[Path, _File], merged: Mapping[str, Any]) -> Iterator[
         if has_hosts and not _at(merged, (PILLAR_KEY, "nodes")):
             yield f"{path}: nodes stands beside {PILLAR_KEY}, not below it: indent it"
     # Salt lets a key without a value replace what earlier files have below it.
-    emptied = {
-        keys: path
-        for path, content in said.items()
-        for keys, value in _places(content[PILLAR_KEY], (PILLAR_KEY,))
-        if value is None
-    }
+    emptied: dict[tuple[Any, ...], list[str]] = {}
+    for path, content in said.items():
+        for keys, value in _places(content[PILLAR_KEY], (PILLAR_KEY,)):
+            if value is None:
+                emptied.setdefault(keys, []).append(str(path))
     for path, content in said.items() if emptied else ():
         for keys, value in _places(content[PILLAR_KEY], (PILLAR_KEY,)):
             if keys in emptied and _is_lost(value, _at(merged, keys)):
-                yield (
-                    f"{emptied[keys]}: {':'.join(map(str, keys))} has nothing below it, so Salt"
-                    f" drops what {path} declares there: delete the empty key"
-                )
+                # One line for each empty key: a fleet may have a file for each of its nodes.
+                for empty in emptied.pop(keys):
+                    yield (
+                        f"{empty}: {':'.join(map(str, keys))} has nothing below it, so Salt"
+                        f" drops what {path} declares there: delete the empty key"
+                    )
 
 
 def _places(value: Any, keys: tuple[Any, ...]) -> Iterator[tuple[tuple[Any, ...], Any]]:
