@@ -113,7 +113,7 @@ def _node_problems(
             continue
         problems += cluster_health.node_health_problems(access, node, members, node_obj)
         if node.name in unfinished:
-            command = command_line("expand", node.name)
+            command = node.command()
             problems.append(f"Node {node.name}: {unfinished[node.name]}; finish it: {command}")
         else:
             problems += node_health.cordon_problems(node_obj)

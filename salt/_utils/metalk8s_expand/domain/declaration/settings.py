@@ -180,15 +180,15 @@ def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) ->
     problems: Problems = []
     reader = Reader(given, f"add_node:{name}", problems)
     reader.attempt("add_node", name, scalars.node_name, "")
-    if name in settings.nodes:
-        remedy = "change it there, or omit the arguments"
-        reader.note(f"{PILLAR}:nodes", name, "is declared in the pillar", remedy)
     node, skip = read_node(reader, name, settings.terms)
     if not node.version and "version" not in reader:
         reader.refuse("version", "is missing", NO_VERSION)
     if name in settings.nodes:
-        # The pillar has the values that the arguments lack, and one of these may be a typo.
-        refuse(WRONG_ARGUMENTS, [item for item in problems if item.value is not None], name)
+        remedy = "change it there, or omit the arguments"
+        twice = Problem(f"{PILLAR}:nodes", name, "is declared in the pillar", remedy)
+        # The pillar has the values that the arguments lack. What they have may be a typo.
+        typed = [problem for problem in problems if problem.value is not None]
+        refuse(WRONG_ARGUMENTS, [twice, *typed], name)
     wider = dataclasses.replace(
         settings,
         nodes={**settings.nodes, name: dataclasses.replace(node, arguments=given)},
