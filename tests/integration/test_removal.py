@@ -114,8 +114,10 @@ SAID: dict[str, Any] = {
 }  # fmt: skip
 
 
-@pytest.fixture
-def cluster(trio: list[Host], tmp_path: Path) -> Iterator[Kube]:
+@pytest.fixture(
+    params=['{"labels":["a"],"taints":[],"uid":""}', "{oops"], ids=["record", "damaged record"]
+)
+def cluster(trio: list[Host], tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Kube]:
     """Create a Node for each of three members; the API server uses the first member's etcd."""
     (tmp_path / "api").mkdir()
     server = ApiServer(trio[0], tmp_path / "api")
@@ -134,8 +136,7 @@ def cluster(trio: list[Host], tmp_path: Path) -> Iterator[Kube]:
         namespace, name = ownership_record.SHARED
         record = {
             "metadata": {"name": name},
-            # A damaged record does not keep its node in the cluster.
-            "data": {trio[2].name: "{oops", "other": "{}"},
+            "data": {trio[2].name: request.param, "other": "{}"},
         }
         kube.create_config_map(namespace, record)
         yield kube
