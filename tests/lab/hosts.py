@@ -100,6 +100,14 @@ def until(what: str, holds: Callable[[], Any], timeout: float = 120) -> None:
         time.sleep(1)
 
 
+def restart_master(*minions: str) -> None:
+    """Restart the Salt master and wait until these minions answer it again."""
+    on("bootstrap", "salt-master-container", "restart", timeout=150)
+    on("bootstrap", "salt-master-container", "wait", timeout=150)
+    ping = ("salt", "--timeout=5", "--list", ",".join(minions), "test.ping")
+    until("the minions to be back", lambda: not on("bootstrap", *ping, check=False).returncode, 180)
+
+
 def others(warnings: Sequence[str]) -> list[str]:
     """Return the warnings but the one about an option that MetalK8s sets."""
     return [text for text in warnings if not text.startswith("no_host_keys is set")]

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from bundle import build
-from tests.lab.hosts import EXEC, SALTENV, Done, get, kubectl, on, runner, until
+from tests.lab.hosts import EXEC, SALTENV, Done, get, kubectl, on, restart_master, runner, until
 
 ROOT = Path(__file__).resolve().parents[2]
 VERSION = build.version(ROOT)
@@ -47,17 +47,9 @@ def inside(*command: str, check: bool = True) -> Done:
 
 def restart_and_sync() -> None:
     """Let the master and its minion have what the configuration now gives them."""
-    on("bootstrap", "salt-master-container", "restart", timeout=150)
-    on("bootstrap", "salt-master-container", "wait", timeout=150)
+    restart_master("bootstrap")
     inside("salt-run", "fileserver.clear_file_list_cache", f"saltenv={SALTENV}")
     inside("salt-run", *SYNC)
-    until(
-        "the minion",
-        lambda: (
-            on("bootstrap", "salt", "--timeout=5", "bootstrap", "test.ping", check=False).returncode
-            == 0
-        ),
-    )
     on("bootstrap", "salt", "bootstrap", *SYNC, timeout=300)
 
 

@@ -28,6 +28,7 @@ from tests.lab.hosts import (
     lab,
     names,
     on,
+    restart_master,
     runner,
     until,
 )
@@ -804,18 +805,12 @@ def running() -> dict[str, Any] | None:
     return found
 
 
-def restart_master() -> None:
-    on("bootstrap", "salt-master-container", "restart", timeout=150)
-    ping = ("salt", "--timeout=5", "--list", "bootstrap,worker-1", "test.ping")
-    until("the minions are back", lambda: not on("bootstrap", *ping, check=False).returncode, 180)
-
-
 @pytest.mark.full
 def test_master_without_job_cache_deploys() -> None:
     with faults.new_file("bootstrap", faults.CONFIGURATION, "job_cache: false\n")():
-        restart_master()
+        restart_master("bootstrap", "worker-1")
         code, report, done = runner("expand", "worker-1", "redeploy=True", timeout=400)
-    restart_master()
+    restart_master("bootstrap", "worker-1")
     assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
     assert "deploy" in [step["name"] for step in report["nodes"][0]["steps"]]
 

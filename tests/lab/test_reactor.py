@@ -27,6 +27,7 @@ from tests.lab.hosts import (
     lab,
     names,
     on,
+    restart_master,
     runner,
     until,
 )
@@ -66,15 +67,6 @@ HOSTILE: list[Any] = [
 ]  # fmt: skip
 
 
-def restart() -> None:
-    """Restart the master and wait until the sending minion is connected again."""
-    on("bootstrap", "salt-master-container", "restart")
-    reached = ("salt", "--timeout=5", SENDER, "test.ping")
-    until(
-        "the sender to be back", lambda: on("bootstrap", *reached, check=False).returncode == 0, 180
-    )
-
-
 @pytest.fixture(scope="module", autouse=True)
 def reacting() -> Iterator[None]:
     """Apply the documented configuration and declare one more blank host."""
@@ -92,13 +84,13 @@ def reacting() -> Iterator[None]:
     on("bootstrap", "mkdir", "-p", "/etc/salt/master.d")
     on("bootstrap", "tee", SNIPPET, stdin=CONFIGURATION)
     try:
-        restart()
+        restart_master(SENDER)
         wait_for_reactor()
         yield
     finally:
         on("bootstrap", "rm", "-f", SNIPPET)
         on("bootstrap", "tee", PILLAR, stdin=before)
-        restart()
+        restart_master(SENDER)
 
 
 def send(events: list[Any]) -> None:
