@@ -10,12 +10,14 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import certifi
+import mock
 import pytest
 
 from metalk8s_expand.clients import certificates
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.etcd import snapshots
 from metalk8s_expand.clients.etcd.api import Credentials, Etcd
+from metalk8s_expand.clients.kubernetes import retries
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.clients.kubernetes.readiness import api_server_problems
 from metalk8s_expand.clients.ssh.command import run
@@ -130,6 +132,7 @@ CLIENTS: dict[str, Callable[[Path, int], None]] = {
 
 
 @pytest.mark.parametrize("client", CLIENTS)
+@mock.patch.object(retries, "PAUSE_S", 0.01)
 def test_client_connects_without_proxy_of_environment(
     client: str, proxy: list[str], tmp_path: Path
 ) -> None:

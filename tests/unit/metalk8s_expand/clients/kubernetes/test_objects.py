@@ -392,6 +392,7 @@ def test_proxy_of_kubeconfig_is_used(api: Api, tmp_path: Path) -> None:
     assert Kube.from_kubeconfig(str(path), timeout=2.0).node("w-1") is not None
 
 
+@mock.patch.object(retries, "PAUSE_S", 0.01)
 def test_proxy_that_does_not_answer_is_named_without_its_password(tmp_path: Path) -> None:
     path, port = tmp_path / "kubeconfig", free_port()
     kubeconfig(path, "https://192.0.2.1:6443")
@@ -482,6 +483,7 @@ def test_health_is_status_and_text(api: Api, kube: Kube, status: int) -> None:
     assert kube.text("/readyz") == (status, "[-]etcd failed")
 
 
+@mock.patch.object(retries, "PAUSE_S", 0.01)
 def test_closed_port_is_unreachable(tmp_path: Path) -> None:
     path = kubeconfig(tmp_path / "k", f"http://127.0.0.1:{free_port()}")
     with pytest.raises(UnreachableError, match="does not answer GET /api/v1/nodes/w-1") as error:
