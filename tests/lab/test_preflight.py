@@ -239,10 +239,9 @@ def test_conflicts_come_from_the_lists_of_the_saltenv() -> None:
         with lists_of_metalk8s(lists)():
             code, found = preflight(["worker-1"])
     assert before == [("packages", "error"), ("selinux", "error")]
-    assert (code, [(item["check"], item["found"]) for item in told(found)]) == (
-        3,
-        [("services", "cron-of-metalk8s runs")],
-    )
+    debian, finding = told(found)
+    assert (debian["check"], debian["severity"]) == ("os", "warning")
+    assert (code, finding["check"], finding["found"]) == (3, "services", "cron-of-metalk8s runs")
 
 
 @pytest.mark.full
