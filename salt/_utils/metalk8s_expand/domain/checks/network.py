@@ -187,12 +187,15 @@ def mtu(host: CheckContext) -> CheckFailure | None:
 def firewall(host: CheckContext) -> CheckFailure | None:
     """Check that no packet filter blocks the kubelet, the API server or the Pods.
 
-    The check ``services`` reports a firewall service.
+    The check ``services`` reports a firewall service, and ``privilege`` a user who may not read
+    the filters.
     """
     services = host.facts.get("services") or {}
     if any((services.get(name) or {}).get("active") for name in FIREWALLS):
         return None
     if host.facts.get("filters") is None:
+        if host.facts.get("uid"):
+            return None
         raise FactUnknown(
             "the host does not report its filters", "install nftables, or read them: iptables-save"
         )
