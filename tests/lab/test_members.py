@@ -128,6 +128,8 @@ def test_interrupted_removal_is_undone_by_expand() -> None:
         until("the host is reset", lambda: on(NODE, *kubelet, check=False).returncode, 300)
         on("bootstrap", "pkill", "--signal=KILL", "--full", f"{FUNCTION}[.]remove_node")
         removal.result()
+    # As the refusal advises: a Node that is Ready at another address may be another host.
+    until("the Node is not Ready", lambda: not is_true(get("node", NODE), "Ready"))
     code, report, done = runner("expand", NODE, "wait_s=120")
     assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
     assert voters() == MEMBERS

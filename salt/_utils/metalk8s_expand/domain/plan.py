@@ -424,7 +424,8 @@ def _refusal(node: Node, node_obj: Object, found: Condition) -> str | None:
         # The Node of a host that has moved is Ready for a while; its etcd member shows the move.
         return found.refused or (
             f"{node.name} is deployed and Ready at {', '.join(lives_at)}, but declared at"
-            f" {node.address}: correct the address, or choose another name for a new node"
+            f" {node.address}: correct the address, or choose another name for a new node; if its"
+            " kubelet has just stopped there, wait a minute until the Node is not Ready"
         )
     if set(observed_roles) == set(node.roles) or manifest.is_self_registered(node_obj):
         return None

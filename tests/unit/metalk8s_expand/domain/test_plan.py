@@ -227,6 +227,7 @@ def test_name_of_node_that_lives_elsewhere_is_refused(
     if found.refused:
         assert "Ready at 192.0.2.7" in found.refused
         assert "declared at 192.0.2.1" in found.refused
+        assert "wait a minute until the Node is not Ready" in found.refused
 
 
 def test_role_change_of_registered_node_is_planned() -> None:
