@@ -39,7 +39,9 @@ for top, directories, names in os.walk("/"):
             what = [status.st_mode, status.st_uid, status.st_gid, digest(path, status)]
         except FileNotFoundError:
             continue
-        times = [] if path == "/run" else [status.st_size, status.st_ino, status.st_mtime_ns, status.st_ctime_ns]
+        # overlayfs numbers a directory anew when the kernel has dropped it from its cache.
+        inode = 0 if stat.S_ISDIR(status.st_mode) else status.st_ino
+        times = [] if path == "/run" else [status.st_size, inode, status.st_mtime_ns, status.st_ctime_ns]
         files[path] = {"what": what, "times": times}
 
 processes = []

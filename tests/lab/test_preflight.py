@@ -145,6 +145,7 @@ FAULTS = [
     Fault("disk", "inodes free at /var/lib/kubelet", faults.mounted("worker-1", "/var/lib/kubelet", "size=8g,nr_inodes=1000")),
     Fault("disk", "0 MB free at /var/lib/etcd",
           faults.all_of(faults.mounted("cp-1", "/var/lib/etcd", "size=1m"),
+                        faults.declared({"nodes": {"cp-1": {"preflight": {"skip": ["filesystem"]}}}}),
                         faults.shell("cp-1", "fallocate --length 1M /var/lib/etcd/full", "rm -f /var/lib/etcd/full")), nodes=("cp-1",)),
     Fault("filesystem", "tmpfs at /var/lib/containerd", faults.mounted("worker-1", "/var/lib/containerd", "size=8g")),
     Fault("filesystem", "tmpfs at /var/lib/etcd", faults.mounted("cp-1", "/var/lib/etcd", "size=8g"), nodes=("cp-1",)),
@@ -373,11 +374,11 @@ def test_faults_of_several_hosts_are_printed_in_one_table() -> None:
         done = on("bootstrap", "salt-run", "metalk8s_expand.preflight", check=False)
     assert done.returncode == 3
     rows = [line.split() for line in done.stdout.splitlines()]
-    assert ["preflight", "of", "4", "hosts:", "3", "errors,", "1", "unknown"] in rows
-    assert [row[:3] for row in rows if row[1:2] == ["error"]] == [
-        ["cp-1", "error", "leftovers"],
-        ["infra-1", "error", "artifacts"],
-        ["worker-1", "error", "ports"],
+    assert ["Preflight", "of", "4", "hosts:", "3", "errors,", "1", "unknown"] in rows
+    assert [row[:3] for row in rows if row[:1] == ["error"]] == [
+        ["error", "cp-1", "leftovers:"],
+        ["error", "infra-1", "artifacts:"],
+        ["error", "worker-1", "ports:"],
     ]
 
 
