@@ -21,16 +21,22 @@ from tests import runner_processes
 Start = Callable[..., int]
 
 
+def sleeper(script: Path) -> str:
+    # Written once: Linux does not execute a file that is open for writing, and a program that has
+    # just started would read an empty one.
+    if not script.exists():
+        script.write_text(f"#!{sys.executable}\nimport time\ntime.sleep(60)\n")
+        script.chmod(0o755)
+    return str(script)
+
+
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
     """Run a program with this name and arguments in its own process, and return the PID."""
     processes: list[subprocess.Popen[bytes]] = []
 
     def started(*arguments: str, name: str = "salt-run") -> int:
-        script = tmp_path / name
-        script.write_text(f"#!{sys.executable}\nimport time\ntime.sleep(60)\n")
-        script.chmod(0o755)
-        processes.append(subprocess.Popen([str(script), *arguments]))
+        processes.append(subprocess.Popen([sleeper(tmp_path / name), *arguments]))
         return processes[-1].pid
 
     yield started
@@ -208,20 +214,8 @@ def test_runner_matches_its_job() -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root makes a namespace of processes")
 def test_processes_of_other_container_are_ignored(start: Start, tmp_path: Path) -> None:
-    script = tmp_path / "salt-run"
-    script.write_text(f"#!{sys.executable}\nimport time\ntime.sleep(60)\n")
-    script.chmod(0o755)
-    process = subprocess.Popen(
-        [
-            "unshare",
-            "--pid",
-            "--fork",
-            "--kill-child",
-            str(script),
-            "state.orchestrate",
-            "elsewhere",
-        ]
-    )
+    words = [sleeper(tmp_path / "salt-run"), "state.orchestrate", "elsewhere"]
+    process = subprocess.Popen(["unshare", "--pid", "--fork", "--kill-child", *words])
     try:
         inside = Path(f"/proc/{process.pid}/task/{process.pid}/children")
         deadline = time.monotonic() + 10
@@ -230,7 +224,8 @@ def test_processes_of_other_container_are_ignored(start: Start, tmp_path: Path) 
         # A process outside is found as soon as it has executed, so the one inside would be, too.
         assert found(start("a.b"), {"cachedir": str(tmp_path)})
         command = Path(f"/proc/{child[0]}/cmdline")
-        while b"elsewhere" not in command.read_bytes() and time.monotonic() < deadline:
+        while not command.read_text().startswith(sys.executable):
+            assert time.monotonic() < deadline, "the process inside has not executed salt-run"
             time.sleep(0.02)
         runners = running_jobs.running({"cachedir": str(tmp_path)})
         assert int(child[0]) not in [item.pid for item in runners]
