@@ -29,7 +29,6 @@ SITUATIONS = (
     "on the expanded cluster",
     "during a run",
     "with a full disk on worker-1",
-    "on the development machine",
 )
 _TITLE = re.compile(r"#+ ([0-9]+)\. .+")
 _MARK = re.compile(r" *<!-- (run|tested|not tested): (.+) -->")

@@ -26,7 +26,6 @@ from tests.recorded import problems
 
 # The hosts that the prompts of the pages name. An empty prompt is that of the bootstrap node.
 PLACES = {"": "bootstrap", "master": "bootstrap", "bootstrap": "bootstrap", "host": "worker-1"}
-MACHINE = "on the development machine"
 # The blocks of the other pages are marked ``full``.
 FIRST_PAGE = "add-nodes.md"
 PATIENCE_S = 300
@@ -121,16 +120,14 @@ class Reader:
         return self._done[call]
 
     def _shell(self, block: Block, where: str) -> Shell:
-        place = MACHINE if block.mark.situation == MACHINE else PLACES.get(where, where)
+        place = PLACES.get(where, where)
         key = (block.page, place)
         if key not in self._shells:
-            argv = [] if place == MACHINE else [LAB, "exec", place, "--"]
-            shell = self._shells[key] = Shell(argv)
+            shell = self._shells[key] = Shell([LAB, "exec", place, "--"])
             self._stack.callback(shell.close)
-            if place != MACHINE:
-                made = shell.type('made=$(mktemp -d) && cd "$made" && echo "$made"')
-                assert made.code == 0, made
-                self._stack.callback(shell.type, f"cd / && rm -rf {made.stdout.strip()}")
+            made = shell.type('made=$(mktemp -d) && cd "$made" && echo "$made"')
+            assert made.code == 0, made
+            self._stack.callback(shell.type, f"cd / && rm -rf {made.stdout.strip()}")
         return self._shells[key]
 
 

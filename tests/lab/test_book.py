@@ -81,11 +81,6 @@ def test_block_runs_on_expanded_cluster(block: Block, reader: book.Reader) -> No
     reader.follow(block)
 
 
-@book.cases("on the development machine")
-def test_block_runs_on_development_machine(block: Block, reader: book.Reader) -> None:
-    reader.follow(block)
-
-
 @pytest.mark.usefixtures("broken")
 class TestWithFullDisk:
     @book.cases("with a full disk on worker-1")
