@@ -35,6 +35,7 @@ metalk8s_expand:
 """
 EMPTY = "metalk8s_expand:\n  nodes:\n"
 OTHER = TEXT.replace("w-1", "w-2").replace("2.3", "2.4")
+PASTED = OTHER.partition("nodes:\n")[2]
 
 
 @pytest.fixture
@@ -92,6 +93,9 @@ def manifest(make: Make, place: Path, texts: list[str], indent: str = "  ") -> s
         ([TEXT, TEXT.replace("worker", "control-plane")], "two pillar files.*differ in profile"),
         ([TEXT.replace("  nodes", "nodes")], r"a\.sls: nodes stands beside"),
         ([TEXT.replace(": 192", ":\u00a0192")], r"a\.sls, line 6: has a no-break space"),
+        ([TEXT + PASTED.replace("  ", "\u00a0\u00a0")], r"a\.sls, line 7: has a no-break space"),
+        ([TEXT + PASTED.replace("  ", "\u2003")], r"a\.sls, line 7: has an em space"),
+        ([TEXT.replace(": 192", ":\u2009192")], r"a\.sls, line 6: has a thin space"),
     ],
     ids=[
         "empty nodes",
@@ -101,6 +105,9 @@ def manifest(make: Make, place: Path, texts: list[str], indent: str = "  ") -> s
         "profile",
         "not indented",
         "odd blank",
+        "pasted entry",
+        "em space",
+        "thin space",
     ],
 )
 def test_no_declared_value_is_lost_without_a_word(

@@ -18,12 +18,16 @@ FIX_FILE = "fix the pillar file that the message names"
 
 # Blanks that look like a space and are none to YAML, by their names.
 ODD_BLANKS = {
-    "\u00a0": "no-break space",
-    "\u202f": "narrow no-break space",
-    "\u2007": "figure space",
-    "\u200b": "zero-width space",
-    "\u3000": "ideographic space",
-    "\ufeff": "byte-order mark",
+    **dict.fromkeys(map(chr, range(0x2000, 0x200B)), "a typographic space"),
+    "\u00a0": "a no-break space",
+    "\u202f": "a narrow no-break space",
+    "\u2002": "an en space",
+    "\u2003": "an em space",
+    "\u2007": "a figure space",
+    "\u2009": "a thin space",
+    "\u200b": "a zero-width space",
+    "\u3000": "an ideographic space",
+    "\ufeff": "a byte-order mark",
 }
 # The beginning of Salt's message about a file.
 _SLS = re.compile(r"Rendering SLS '([^']*)' failed, render error:\s*")
@@ -116,7 +120,9 @@ def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> Com
     problems += _contradictions(files)
     problems += _losses(files, data)
     for path, file in files.items():
-        if any(_ODD_BLANK.search(text) for text in _texts(file.declaration)):
+        # A line that is indented with such blanks is a key beside the declaration.
+        beside = [] if file.declaration is None else list(file.content)
+        if any(_ODD_BLANK.search(text) for text in _texts([file.declaration, beside])):
             problems += file_problems(path)
     said = {path: file.merged for path, file in files.items()}
     return CompiledPillar(data, name, tuple(dict.fromkeys(problems)), said)
@@ -286,7 +292,7 @@ def file_problems(path: Path) -> list[str]:
         code = content.partition(" #")[0]
         odd = _ODD_BLANK.search(code)
         if odd and not code.lstrip().startswith("#"):
-            problems.append(f"{place}: has a {ODD_BLANKS[odd[0]]}: type a plain space in its place")
+            problems.append(f"{place}: has {ODD_BLANKS[odd[0]]}: type a plain space in its place")
         if "\t" in content[: len(content) - len(content.lstrip())]:
             problems.append(f"{place}: is indented with a tab: indent it with spaces")
     return problems or _syntax_problems(path, text)
