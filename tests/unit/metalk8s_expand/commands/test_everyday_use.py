@@ -91,6 +91,10 @@ def manifest(make: Make, place: Path, texts: list[str], indent: str = "  ") -> s
         ([TEXT, EMPTY, EMPTY], r"(?s)b\.sls: \S+ has nothing.*c\.sls: \S+ has nothing"),
         ([TEXT, TEXT.replace("2.3", "2.9")], "two pillar files.*differ in address"),
         ([TEXT, TEXT.replace("worker", "control-plane")], "two pillar files.*differ in profile"),
+        (
+            [TEXT.replace("profile: worker", ""), TEXT, TEXT.replace("worker", "infra")],
+            r"two pillar files, \S+b\.sls and \S+c\.sls.*differ in profile",
+        ),
         ([TEXT.replace("  nodes", "nodes")], r"a\.sls: nodes stands beside"),
         ([TEXT.replace(": 192", ":\u00a0192")], r"a\.sls, line 6: has a no-break space"),
         ([TEXT + PASTED.replace("  ", "\u00a0\u00a0")], r"a\.sls, line 7: has a no-break space"),
@@ -103,6 +107,7 @@ def manifest(make: Make, place: Path, texts: list[str], indent: str = "  ") -> s
         "empty twice",
         "address",
         "profile",
+        "three files",
         "not indented",
         "odd blank",
         "pasted entry",

@@ -198,7 +198,7 @@ def _contradictions(files: Mapping[Path, _File]) -> Iterator[Problem]:
 
     Salt merges the files, so that one of the two hosts would never be added, or get other roles.
     """
-    first: dict[str, tuple[Path, Any]] = {}
+    earlier: dict[str, list[tuple[Path, Any]]] = {}
     for path, file in files.items():
         declared = file.declaration if isinstance(file.declaration, Mapping) else {}
         nodes = declared.get("nodes")
@@ -206,8 +206,11 @@ def _contradictions(files: Mapping[Path, _File]) -> Iterator[Problem]:
             address = entry.get("address") if isinstance(entry, Mapping) else None
             if address is None:
                 continue
-            other, found = first.setdefault(str(name), (path, entry))
-            if keys := [str(key) for key in entry if found.get(key) not in (None, entry[key])]:
+            entries = earlier.setdefault(str(name), [])
+            for other, found in entries:
+                keys = [str(key) for key in entry if found.get(key) not in (None, entry[key])]
+                if not keys:
+                    continue
                 remedy = (
                     f"{other} declares it at {found['address']}, and they differ in"
                     f" {', '.join(keys)}: keep one entry, or give each node its own name; an entry"
@@ -215,6 +218,8 @@ def _contradictions(files: Mapping[Path, _File]) -> Iterator[Problem]:
                 )
                 message = f"is declared in two pillar files, {other} and {path}"
                 yield Problem(f"{PILLAR_KEY}:nodes:{name}", address, message, remedy)
+                break
+            entries.append((path, entry))
 
 
 def _losses(files: Mapping[Path, _File], merged: Mapping[str, Any]) -> Iterator[str]:
