@@ -8,6 +8,7 @@ import shlex
 import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from decimal import Decimal
 from glob import glob
 from typing import Any, ClassVar
 
@@ -309,4 +310,7 @@ def _argument(value: object) -> str:
         return "'" + value.replace("'", "''") + "'"
     if isinstance(value, bool):
         return str(value)
-    return f"{value:g}" if isinstance(value, float) else json.dumps(value)
+    if isinstance(value, float):
+        # Salt reads 1e+06 as a text.
+        return f"{Decimal(repr(value)):f}".removesuffix(".0")
+    return json.dumps(value)

@@ -5,6 +5,7 @@ repeated.
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -13,6 +14,7 @@ from typing import Any
 
 import mock
 import pytest
+import salt.utils.args
 
 from metalk8s_expand.clients.kubernetes.evictions import VOLUMES
 from metalk8s_expand.clients.salt import cache
@@ -640,6 +642,14 @@ def test_command_line_resumes_removal_with_its_options() -> None:
     assert (
         remove_node.resuming_command("w-1", options) == "salt-run metalk8s_expand.remove_node w-1"
     )
+
+
+@pytest.mark.parametrize("seconds", [1_000_000, 9_999_999, 0.00001, 1e20, 90.5])
+def test_printed_command_has_the_same_time_limit(setting: Setting, seconds: float) -> None:
+    setting.dies("w-1")
+    printed = command(setting, "w-1", force=True, drain_timeout_s=seconds)["command"]
+    name, named = salt.utils.args.parse_input(shlex.split(printed)[2:], condition=False)
+    assert (name, named) == (["w-1"], {"force": True, "drain_timeout_s": seconds})
 
 
 def test_failure_sets_exit_code(setting: Setting) -> None:
