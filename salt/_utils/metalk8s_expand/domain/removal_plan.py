@@ -88,7 +88,8 @@ def removal_blockers(inventory: NodeInventory, force: bool, allowed: Allowed) ->
             VOLUMES,
             f"the storage operator has the Volumes {', '.join(inventory.volumes)} on its disks:"
             " move their data and delete them with kubectl delete volumes.storage.metalk8s.scality."
-            "com, or use volumes=True, which keeps the Volumes and their disks as they are",
+            f"com {' '.join(inventory.volumes)}, or use volumes=True, which keeps the Volumes and"
+            " their disks as they are",
         )
 
 
@@ -325,8 +326,8 @@ def credential_advice(name: str, node_roles: Sequence[str]) -> list[str]:
     """Return the sentences of the report about a host that is permanently off."""
     again = (
         f"if the host of {name} starts again, the other etcd members refuse its member, but its"
-        f" kubelet may register the Node again: then run remove_node {name} again, without force,"
-        " to wipe the host"
+        f" kubelet may register the Node again: then run {command_line('remove_node', name)} again,"
+        " without force, to wipe the host"
     )
     listed = [f"the host of {name} still holds {item}" for item in credentials(node_roles)]
     return [*listed, CERTIFICATES, again]

@@ -24,7 +24,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.commands import remove_node
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.node import manifest, roles
+from metalk8s_expand.domain.node import manifest, roles, ssh_annotations
 from metalk8s_expand.domain.node.drain_rules import Allowed
 from metalk8s_expand.domain.node.ownership_record import serialize
 from metalk8s_expand.domain.removal_plan import RemovalOptions
@@ -451,6 +451,7 @@ def test_node_with_volumes_is_removed_only_with_their_option(setting: Setting) -
         command(setting, "w-1")
     [problem] = raised.value.problems
     assert "the Volumes logs, metrics on its disks" in problem
+    assert "kubectl delete volumes.storage.metalk8s.scality.com logs metrics," in problem
     assert (setting.kube.writes, setting.hosts["w-1"].calls) == ([], [])
     data = command(setting, "w-1", volumes=True)
     assert data["ok"]
@@ -480,6 +481,16 @@ def test_dead_host_needs_confirmation_of_operator(setting: Setting) -> None:
     assert names(outcome) == ["guard", "cordon", "member", "key", "node"]
     assert setting.gone("cp-1")
     assert any("sa.key" in note for note in outcome.notes)
+
+
+def test_advice_for_host_that_returns_quotes_digits(setting: Setting) -> None:
+    item = node("0012", "node")
+    item["metadata"]["annotations"] = {ssh_annotations.HOST: "192.0.2.12"}
+    setting.kube.nodes_by_name["0012"] = item
+    setting.hosts["0012"] = FakeHost("0012", False)
+    setting.dies("0012")
+    notes = command(setting, "0012", force=True)["notes"]
+    assert any("metalk8s_expand.remove_node \"'0012'\" again" in note for note in notes)
 
 
 @pytest.mark.parametrize("cause", ["key-refused-or-user-unknown", "connection-refused"])
