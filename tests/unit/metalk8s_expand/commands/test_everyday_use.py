@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -12,7 +14,7 @@ import mock
 import pytest
 import salt.config
 
-from metalk8s_expand.clients.salt import running_jobs
+from metalk8s_expand.clients.salt import cache, running_jobs
 from metalk8s_expand.commands.status import DEPLOYMENT
 from metalk8s_expand.domain.node.ownership_record import KEY, NAMESPACE
 from metalk8s_expand.errors import SettingsError
@@ -281,3 +283,10 @@ def test_long_line_of_hyphens_does_not_delay_logs(make: Make) -> None:
     start = time.process_time()
     assert "-----" in str(call.logs("w-1", 5)["parts"])
     assert time.process_time() - start < 5
+
+
+def test_report_that_is_not_stored_leaves_no_part_on_the_disk(make: Make) -> None:
+    call = make(node("w-1"))
+    with mock.patch.object(os, "replace", side_effect=OSError(errno.ENOSPC, "No space left")):
+        assert "No space left" in call.expand("w-1")["notes"][-1]
+    assert list(cache.directory(call.opts).iterdir()) == []

@@ -150,7 +150,12 @@ def keep(folder: str, name: str, text: str) -> str:
 def _write(target: Path, content: str | bytes) -> Path:
     """Write a file atomically: other processes may read it at the same time."""
     handle, written = tempfile.mkstemp(prefix=".", dir=target.parent)
-    with os.fdopen(handle, "wb") as stream:
-        stream.write(content.encode() if isinstance(content, str) else content)
-    os.replace(written, target)
+    try:
+        with os.fdopen(handle, "wb") as stream:
+            stream.write(content.encode() if isinstance(content, str) else content)
+        os.replace(written, target)
+    except OSError:
+        # The part would take the last room of a full disk, and no later run deletes it.
+        Path(written).unlink(missing_ok=True)
+        raise
     return target
