@@ -19,6 +19,7 @@ from metalk8s_expand.commands.status import DEPLOYMENT
 from metalk8s_expand.domain.node.ownership_record import KEY, NAMESPACE
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.expansion import planner
+from tests import extension
 from tests.fakes import journal
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
@@ -290,3 +291,13 @@ def test_report_that_is_not_stored_leaves_no_part_on_the_disk(make: Make) -> Non
     with mock.patch.object(os, "replace", side_effect=OSError(errno.ENOSPC, "No space left")):
         assert "No space left" in call.expand("w-1")["notes"][-1]
     assert list(cache.directory(call.opts).iterdir()) == []
+
+
+@pytest.mark.parametrize("name", ["opts", "function", "args", "self"])
+@pytest.mark.parametrize("function", ["expand", "status", "health", "stop"])
+def test_unknown_argument_of_any_name_ends_with_2(function: str, name: str) -> None:
+    runner = extension.load("runners", "metalk8s_expand")
+    runner.__opts__, runner.__context__ = {}, {}
+    found = getattr(runner, function)(**{name: 1})
+    assert found["retcode"] == runner.__context__["retcode"] == 2
+    assert f"{name}: is an unknown argument" in found["error"]["text"]
