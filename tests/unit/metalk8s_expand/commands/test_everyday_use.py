@@ -131,6 +131,20 @@ def test_empty_key_that_drops_nothing_is_as_absent(make: Make, tmp_path: Path) -
     assert "NoSchedule" in manifest(make, tmp_path, texts)
 
 
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        (TEXT.encode("utf-16"), " is saved as UTF-16: save it as UTF-8"),
+        (f"{TEXT}# caf\u00e9\n".encode("latin-1"), ", line 7: a character is not saved as UTF-8"),
+    ],
+    ids=["UTF-16", "Latin-1"],
+)
+def test_encoding_of_file_is_named(make: Make, tmp_path: Path, data: bytes, cause: str) -> None:
+    (tmp_path / "pillar/a.sls").write_bytes(data)
+    with pytest.raises(SettingsError, match=rf"a\.sls{cause}"):
+        make().plan()
+
+
 def test_entry_without_address_overrides_values(make: Make, tmp_path: Path) -> None:
     texts = [TEXT, f"{EMPTY}    w-1:\n      profile: infra\n"]
     assert "node-role.kubernetes.io/infra" in manifest(make, tmp_path, texts)
