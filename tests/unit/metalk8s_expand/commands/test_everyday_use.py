@@ -315,3 +315,18 @@ def test_unknown_argument_of_any_name_ends_with_2(function: str, name: str) -> N
     found = getattr(runner, function)(**{name: 1})
     assert found["retcode"] == runner.__context__["retcode"] == 2
     assert f"{name}: is an unknown argument" in found["error"]["text"]
+
+
+@pytest.mark.parametrize(
+    "grains",
+    ["grains | json | load_json", "dict(grains.items())"],
+)
+def test_pillar_file_may_use_all_grains_at_once(make: Make, tmp_path: Path, grains: str) -> None:
+    label = f"      labels:\n        known: is-{{{{ 'kernel' in ({grains}) }}}}\n"
+    assert "known: is-True" in manifest(make, tmp_path, [TEXT + label])
+
+
+def test_grains_are_gathered_only_for_a_file_that_uses_them(make: Make, tmp_path: Path) -> None:
+    with mock.patch.object(salt.config, "mminion_config") as gather:
+        manifest(make, tmp_path, [TEXT])
+    gather.assert_not_called()

@@ -189,6 +189,11 @@ class MasterGrains(dict[str, Any]):
         self._fill()
         return super().__iter__()
 
+    def items(self) -> Any:
+        # Not so keys(): Salt 3008 calls it for every pillar.
+        self._fill()
+        return super().items()
+
     def __deepcopy__(self, memo: object) -> MasterGrains:
         return self
 
