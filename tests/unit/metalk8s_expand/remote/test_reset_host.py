@@ -279,7 +279,7 @@ def test_addresses_of_podman_stay(node: Place) -> None:
         "/var/lib/cni/flannel/e1": "",
     }
     node.write({**podman, **ours})
-    node.work()
+    by_command_line(node)
     assert node.files() - KEPT == set(podman)
     assert node.work(mode="look")["traces"] == []
 
