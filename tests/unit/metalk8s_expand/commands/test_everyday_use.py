@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import mock
@@ -16,9 +17,12 @@ import salt.config
 
 from metalk8s_expand.clients.salt import cache, running_jobs
 from metalk8s_expand.commands.status import DEPLOYMENT
+from metalk8s_expand.domain.checks.context import ClusterFacts
 from metalk8s_expand.domain.node.ownership_record import KEY, NAMESPACE
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.expansion import planner
+from metalk8s_expand.preflight import hosts as host_preflight
+from metalk8s_expand.remote import host_facts
 from tests import extension
 from tests.fakes import journal
 from tests.fakes.clock import FakeClock
@@ -26,6 +30,7 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube
 from tests.fakes.nodes import infra
 from tests.fakes.runner import PILLAR, RunnerCalls, drifted, node
+from tests.unit.metalk8s_expand.domain.checks import hosts
 
 Make = Callable[..., RunnerCalls]
 TEXT = """\
@@ -330,3 +335,50 @@ def test_grains_are_gathered_only_for_a_file_that_uses_them(make: Make, tmp_path
     with mock.patch.object(salt.config, "mminion_config") as gather:
         manifest(make, tmp_path, [TEXT])
     gather.assert_not_called()
+
+
+def preflight(make: Make, place: Path, changes: dict[str, Any]) -> dict[str, Any]:
+    """Return the preflight of a good w-1, and of a control-plane host w-2 with changed facts."""
+    call = make()
+    nodes = {**PILLAR["nodes"], "w-2": {"profile": "control-plane", "address": "192.0.2.4"}}
+    (place / "pillar/a.sls").write_text(json.dumps({"metalk8s_expand": {**PILLAR, "nodes": nodes}}))
+
+    def answer(target: Any, *more: Any) -> SimpleNamespace:
+        own = {"hostname": target.name, "addresses": [target.host], "time": call.clock.now()}
+        facts = hosts.other(11, own) if target.name == "w-1" else hosts.other(12, own | changes)
+        return SimpleNamespace(stdout=host_facts.MARK + json.dumps(facts))
+
+    with (
+        mock.patch.object(host_preflight, "run_script", answer),
+        mock.patch.object(host_preflight, "Minions"),
+        mock.patch.object(
+            host_preflight, "collect_cluster_facts", return_value=ClusterFacts(version="2.0")
+        ),
+    ):
+        found: dict[str, Any] = call.preflight("w-1,w-2")
+    return found
+
+
+@pytest.mark.parametrize(
+    ("changes", "check", "words"),
+    [
+        ({"directories|/var/lib/etcd": {**hosts.EXT4, "type": "tmpfs"}}, "filesystem", "tmpfs"),
+        ({"directories|/var/lib/etcd": {**hosts.EXT4, "type": "nfs4"}}, "filesystem", "nfs4"),
+        ({"swap": True}, "swap", "swapoff"),
+        ({"filters": [hosts.INPUT]}, "firewall", "the chain inet filter input drops TCP 10250"),
+        (
+            {"minion_options": [["/etc/salt/minion.d/vm.conf", "id", "template"]]},
+            "minion-options",
+            "/etc/salt/minion.d/vm.conf sets id: template",
+        ),
+    ],
+    ids=["tmpfs", "NFS", "swap", "firewall", "template"],
+)
+def test_host_that_would_not_work_fails_the_preflight(
+    make: Make, tmp_path: Path, changes: dict[str, Any], check: str, words: str
+) -> None:
+    found = preflight(make, tmp_path, changes)
+    assert (found["retcode"], found["hosts"]) == (3, {"w-1": "passed", "w-2": "failed"})
+    [error] = [item for item in found["findings"] if item["severity"] == "error"]
+    assert error["check"] == check
+    assert words in f"{error['found']} {error['remedy']}"
