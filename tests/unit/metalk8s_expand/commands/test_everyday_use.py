@@ -382,3 +382,10 @@ def test_host_that_would_not_work_fails_the_preflight(
     [error] = [item for item in found["findings"] if item["severity"] == "error"]
     assert error["check"] == check
     assert words in f"{error['found']} {error['remedy']}"
+
+
+def test_advice_to_remove_options_quotes_the_file(make: Make, tmp_path: Path) -> None:
+    options = [["/etc/salt/minion.d/vm copy.conf", "id", "template"]]
+    findings = preflight(make, tmp_path, {"minion_options": options})["findings"]
+    [remedy] = [item["remedy"] for item in findings if item["check"] == "minion-options"]
+    assert remedy.endswith("rm '/etc/salt/minion.d/vm copy.conf'")

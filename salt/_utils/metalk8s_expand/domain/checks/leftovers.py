@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 from metalk8s_expand.domain.checks.context import (
     CheckContext,
     CheckFailure,
@@ -84,7 +86,7 @@ def minion_options(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         named,
         "a minion that the deployment configures",
-        f"remove these lines, or the files: rm {' '.join(files)}",
+        f"remove these lines, or the files: rm {shlex.join(files)}",
     )
 
 
