@@ -2764,6 +2764,15 @@ def test_member_that_is_ill_for_a_while_costs_a_removal_no_lock(make: Make, jobs
     assert call.clock.now() > until
 
 
+@pytest.mark.parametrize("name", ["e-1.example.com", "restored"])
+def test_member_of_another_name_is_found_by_plan_and_health(make: Make, name: str) -> None:
+    call = make(manifest.manifest(settings.parse(CONTROL_PLANE).node("e-1")), pillar=NO_SNAPSHOT)
+    call.cluster.deployed("e-1")
+    call.cluster.etcd.put(replace(call.cluster.etcd.listed[2], name=name))
+    assert call.plan("e-1")["unchanged"] == ["e-1"]
+    assert "error" not in call.health("e-1")
+
+
 def test_stop_during_the_first_member_is_no_failure(make: Make, jobs_of: Any) -> None:
     second = {"profile": "member", "address": "192.0.2.10"}
     call = make(pillar={**NO_SNAPSHOT, "nodes": {**CONTROL_PLANE["nodes"], "e-2": second}})
