@@ -36,8 +36,8 @@ from metalk8s_expand.errors import (
 )
 from metalk8s_expand.expansion import steps
 from metalk8s_expand.expansion.steps import Expansion
-from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import Advance, RunContext, failure_of
+from metalk8s_expand.runs.orphaned_jobs import JobWatch
 
 # Seconds before a bad answer counts: a starting member or a recovering network answers within this.
 PATIENCE_S = 15.0
@@ -313,24 +313,20 @@ def _job_on(expansion: Expansion, node: Node) -> Generator[None, None, tuple[str
     jobs = [job for (owner, _), job in expansion.jobs.items() if owner == name]
     if not jobs or isinstance(expansion.errors[name], LockLostError):
         return "", True
-    silent_until = run.clock.monotonic() + orphaned_jobs.RECONNECT_S
+    watch = JobWatch(run)
     while True:
         if expansion.orchestrations.is_running(jobs[-1]):
             return f"the orchestration {jobs[-1]}", True
         try:
-            found = orphaned_jobs.state_jobs(run.cluster.minions(), [name])
-            if name in found.running:
-                return "; ".join(found.running[name].values()), True
-            if name not in found.silent:
-                return "", True
+            running = watch.ask([name]).get(name, {})
+            if not watch.silent:
+                return "; ".join(running.values()), True
             reason = "its minion does not answer"
         except UnreachableError as error:
             reason = error.message
-        if run.clock.monotonic() >= silent_until:
+        if not watch.undecided():
             return reason, False
-        pause = run.clock.monotonic() + orphaned_jobs.ASK_S
-        while run.clock.monotonic() < pause:
-            yield
+        yield from watch.pause()
 
 
 def _roll_back(expansion: Expansion, node: Node, keeps_node: bool = False) -> Advance:

@@ -34,8 +34,8 @@ from metalk8s_expand.errors import (
 )
 from metalk8s_expand.preflight import cluster as cluster_preflight
 from metalk8s_expand.reports.run import NodeReport, StepResult
-from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import Advance, Operation, RunContext
+from metalk8s_expand.runs.orphaned_jobs import JobWatch
 
 # The state of this project's deployment that changes the other nodes.
 PROXY_STATE = "Let every API proxy know"
@@ -253,10 +253,10 @@ def _until_ended(
     """Wait until a state job that is not of this run has ended, and show whose it is."""
     run, minion, job = expansion.run, other["minion"], other["job"]
     title = f"job {job} ({other['function']}) on {minion}"
-    shown = ""
+    watch, shown = JobWatch(run), ""
     while True:
-        jobs = orphaned_jobs.state_jobs(run.cluster.minions(), [minion]).running.get(minion, {})
-        if job not in jobs and shown:
+        jobs = watch.ask([minion]).get(minion, {})
+        if job not in jobs and shown and not watch.undecided():
             return
         title = jobs.get(job, title)
         if title != shown:
@@ -275,9 +275,7 @@ def _until_ended(
                 ),
                 log="/var/log/salt/minion on the node",
             )
-        pause = run.clock.monotonic() + orphaned_jobs.ASK_S
-        while run.clock.monotonic() < pause:
-            yield None
+        yield from watch.pause()
 
 
 def verify(expansion: Expansion, node: Node) -> Advance:

@@ -8,13 +8,11 @@ the end of its job: only the minion does.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.clients.clock import Pending, Wait, poll_until
 from metalk8s_expand.clients.salt import running_jobs
-from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.cluster import running_operations
 from metalk8s_expand.errors import LockedError, foreign
 from metalk8s_expand.runs.context import RunContext
@@ -35,32 +33,51 @@ LONGEST, MOST_JOBS = 200, 10
 Jobs = Mapping[str, Sequence[str]]
 
 
-@dataclass(frozen=True)
-class StateJobs:
-    """The state jobs of minions: their titles by node and job. ``silent`` are without an answer."""
+class JobWatch:
+    """The state jobs of minions, question after question. It alone decides that they have ended.
 
-    running: Mapping[str, Mapping[str, str]]
-    silent: frozenset[str]
-
-    def titles(self) -> dict[str, Sequence[str]]:
-        return {name: tuple(jobs.values()) for name, jobs in self.running.items()}
-
-
-def state_jobs(master: Minions, nodes: Collection[str]) -> StateJobs:
-    """Return the state jobs that run on these nodes now.
-
-    A host whose key the master has not accepted has no job of this master.
+    A silent minion may run a job, and be busy or not connected to the master again. ``RECONNECT_S``
+    after its last answer it counts as idle, because it is dead or was never started. ``silent`` are
+    the minions without an answer to the last question.
     """
-    answers = master.ask(sorted(nodes), "saltutil.running", [], limit_s=ANSWER_S)
-    running: dict[str, dict[str, str]] = {}
-    for name, jobs in sorted(answers.items()):
-        # A minion may answer with an error text instead of a list.
-        for job in jobs if isinstance(jobs, list) else ():
-            if isinstance(job, Mapping) and str(job.get("fun", "")).startswith("state."):
-                running.setdefault(name, {})[str(job.get("jid"))] = _title_of_state(name, job)
-                if len(running[name]) == MOST_JOBS:
-                    break
-    return StateJobs(running, frozenset(master.accepted(nodes).difference(answers)))
+
+    def __init__(self, run: RunContext) -> None:
+        self._run, self._began = run, run.clock.monotonic()
+        self._heard: dict[str, float] = {}
+        self.silent: set[str] = set()
+
+    def ask(self, nodes: Collection[str]) -> dict[str, dict[str, str]]:
+        """Return the titles of the state jobs that run on these nodes now, by node and job.
+
+        A host whose key the master has not accepted has no job of this master. Raises
+        UnreachableError if no master can send the question.
+        """
+        master = self._run.cluster.minions()
+        self.silent = set(nodes)
+        with self._run.lock.renewing(2 * ANSWER_S):
+            answers = master.ask(sorted(nodes), "saltutil.running", [], limit_s=ANSWER_S)
+        self._heard.update(dict.fromkeys(answers, self._run.clock.monotonic()))
+        self.silent = master.accepted(nodes).difference(answers)
+        running: dict[str, dict[str, str]] = {}
+        for name, jobs in sorted(answers.items()):
+            # A minion may answer with an error text instead of a list.
+            for job in jobs if isinstance(jobs, list) else ():
+                if isinstance(job, Mapping) and str(job.get("fun", "")).startswith("state."):
+                    running.setdefault(name, {})[str(job.get("jid"))] = _title_of_state(name, job)
+                    if len(running[name]) == MOST_JOBS:
+                        break
+        return running
+
+    def undecided(self) -> list[str]:
+        """Return the silent minions that do not count as idle yet."""
+        since = self._run.clock.monotonic() - RECONNECT_S
+        return sorted(name for name in self.silent if self._heard.get(name, self._began) > since)
+
+    def pause(self) -> Iterator[None]:
+        """Yield until the next question is due."""
+        due = self._run.clock.monotonic() + ASK_S
+        while self._run.clock.monotonic() < due:
+            yield
 
 
 def wait(
@@ -89,20 +106,14 @@ def wait(
     busy = _wait_for_none(run, orchestrations, POLL_S, deadline, gives_up)
     nodes -= set(busy)
     if nodes:
-        silent_until = run.clock.monotonic() + RECONNECT_S
+        watch, silent_until = JobWatch(run), run.clock.monotonic() + RECONNECT_S
 
         def states() -> Jobs:
-            with run.lock.renewing(2 * ANSWER_S):
-                jobs = state_jobs(run.cluster.minions(), nodes)
-            if run.clock.monotonic() >= silent_until:
-                return jobs.titles()
-            # A silent minion may run a job, and not be connected to the master again. Later it
-            # counts as idle, because it is dead or was never started.
-            unknown = {
+            running = {name: list(jobs.values()) for name, jobs in watch.ask(nodes).items()}
+            return running | {
                 name: [f"perhaps one on {name}, whose minion does not answer"]
-                for name in sorted(jobs.silent)
+                for name in watch.undecided()
             }
-            return {**unknown, **jobs.titles()}
 
         busy |= _wait_for_none(run, states, ASK_S, max(deadline, silent_until), gives_up)
     return busy

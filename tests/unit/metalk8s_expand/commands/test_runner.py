@@ -2845,6 +2845,47 @@ def test_killed_orchestration_leaves_its_node_to_the_job_of_the_minion(
     assert call.expand("w-1")["ok"]
 
 
+def test_job_has_not_ended_when_its_busy_minion_misses_one_question(
+    make: Make, jobs_of: Any, clock: FakeClock
+) -> None:
+    call, begun = make(), clock.time
+    jobs = jobs_of(call)
+    journal.writer(call.cluster.kube, epoch=0).step_started("w-1", "deploy")
+
+    def running(minions: Any, function: str, *more: Any, **options: Any) -> dict[str, Any]:
+        if function != "saltutil.running":
+            return dict.fromkeys(minions, True)
+        if 60 < clock.time - begun < 70:
+            return {}
+        return {"w-1": [{"jid": "44", "fun": "state.sls"}] if clock.time - begun < 120 else []}
+
+    with mock.patch.object(call.cluster.salt, "ask", running):
+        assert call.expand("w-1")["ok"]
+    [(started, _)] = jobs.started
+    assert started - begun >= 120
+
+
+def test_restart_of_the_master_removes_the_silent_learner_and_keeps_the_node(
+    make: Make, jobs_of: Any
+) -> None:
+    nodes = {"cp-1": {"profile": "control-plane", "address": "192.0.2.9"}}
+    call = make(infra("other"), pillar={**NO_SNAPSHOT, "nodes": nodes})
+    jobs, etcd = jobs_of(call), call.cluster.etcd
+    jobs.returns["cp-1"] = DEAD
+    start = jobs.start
+
+    def restarts(*arguments: Any) -> None:
+        start(*arguments)
+        etcd.put(voter(2, learner=True, healthy=None, peer_urls=("https://192.0.2.9:2380",)))
+        call.cluster.salt.every = None
+
+    with mock.patch.object(jobs, "start", restarts):
+        [failed] = call.expand()["nodes"]
+    assert [member.name for member in etcd.members()] == ["boot"]
+    assert "a job may work on its host: its minion does not answer" in failed["undone"][-1]
+    assert "cp-1" in call.cluster.kube.nodes_by_name
+
+
 def test_run_waits_for_no_pod_of_a_failed_deployment(
     make: Make, jobs_of: Any, clock: FakeClock
 ) -> None:
