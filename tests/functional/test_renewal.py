@@ -137,6 +137,7 @@ def test_certificate_is_created_kept_and_renewed(node: Node) -> None:
     node.site.describe({**CLUSTER, "certificate_renew_days": 400})
     renewed = node.apply()
     assert signed(renewed) == dict.fromkeys(purposes, "less than 400 days are left")
+    assert "Sign the certificate of salt-api" in changed(renewed)
     assert node.keys() == keys
     assert not set(node.serials().values()) & set(serials.values())
     found = certificates.read(node.pki / "admin.crt")

@@ -2886,6 +2886,18 @@ def test_restart_of_the_master_removes_the_silent_learner_and_keeps_the_node(
     assert "cp-1" in call.cluster.kube.nodes_by_name
 
 
+def test_durations_survive_a_clock_that_is_set_back(
+    make: Make, jobs_of: Any, clock: FakeClock
+) -> None:
+    call, begun = make(), clock.time
+    jobs_of(call)
+    with mock.patch.object(clock, "now", lambda: clock.time - 900 * (clock.time > begun + 3)):
+        report = call.expand("w-1")
+    [deploy] = [step for step in report["nodes"][0]["steps"] if step["name"] == "deploy"]
+    assert deploy["elapsed"] == pytest.approx(10, abs=1)
+    assert report["elapsed"] == pytest.approx(clock.time - begun, abs=1)
+
+
 def test_run_waits_for_no_pod_of_a_failed_deployment(
     make: Make, jobs_of: Any, clock: FakeClock
 ) -> None:
