@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from metalk8s_expand.errors import foreign
+from metalk8s_expand.errors import SettingsError, foreign
 
 CONTROL_PLANE = "networks.control_plane"
 WORKLOAD_PLANE = "networks.workload_plane"
@@ -186,3 +186,18 @@ def _text(value: object) -> str:
 
 def _proxy(value: object) -> str:
     return _CREDENTIALS.sub("//***@", _text(value))
+
+
+def own_options(opts: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return this project's options of the master. Raises SettingsError if they have no keys."""
+    options = opts.get("metalk8s_expand") or {}
+    if not isinstance(options, Mapping):
+        raise SettingsError(
+            f"metalk8s_expand of the master's configuration is {foreign(repr(options))}, and no"
+            " mapping, so nothing was changed",
+            hint=(
+                "write each option below it as KEY: VALUE, with a space after the colon and without"
+                " a dash; find the file: grep -r ^metalk8s_expand /etc/salt/master*"
+            ),
+        )
+    return options

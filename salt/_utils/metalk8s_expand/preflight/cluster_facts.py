@@ -27,7 +27,7 @@ from metalk8s_expand.cluster.context import ClusterContext, cluster_configuratio
 from metalk8s_expand.domain import configuration
 from metalk8s_expand.domain.checks.context import ClusterFacts, Endpoint, ExistingNode
 from metalk8s_expand.domain.checks.network import ETCD_PORTS
-from metalk8s_expand.domain.configuration import ClusterConfiguration
+from metalk8s_expand.domain.configuration import ClusterConfiguration, own_options
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node import health, roles
 from metalk8s_expand.domain.node.manifest import VERSION_LABEL
@@ -97,7 +97,7 @@ def _addresses(nodes: Iterable[JsonObject], role: str) -> dict[str, str]:
 
 def _artifacts(world: ClusterContext, described: Mapping[str, Any]) -> Iterator[Endpoint]:
     """Return the store from the master's configuration, the description or MetalK8s's Service."""
-    configured = (world.opts.get("metalk8s_expand") or {}).get("artifacts")
+    configured = own_options(world.opts).get("artifacts")
     url = configured or (described.get("artifacts") or {}).get("url")
     if not url:
         yield from _service(world, ARTIFACTS)

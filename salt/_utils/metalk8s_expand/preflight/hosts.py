@@ -18,6 +18,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.domain.checks import findings
 from metalk8s_expand.domain.checks.context import ClusterFacts
 from metalk8s_expand.domain.checks.findings import PreflightResult
+from metalk8s_expand.domain.configuration import own_options
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node.name_ranges import listed
 from metalk8s_expand.domain.node.spec import Node
@@ -63,11 +64,10 @@ def run_host_preflight(
     others, by node name: for labs whose hosts share one machine.
     """
     show_hosts(progress, nodes)
-    configured = world.opts.get("metalk8s_expand") or {}
     targets = roster.ssh_targets(nodes, roster.access_from(world.opts, settings))
     names = [node.name for node in nodes]
     cluster_facts = collect_cluster_facts(world, settings, names)
-    sources = configured.get("probe_sources") or {}
+    sources = own_options(world.opts).get("probe_sources") or {}
     peers = Minions(world.opts)
     return ask_hosts(nodes, settings, cluster_facts, targets, clock, peers, sources)
 
@@ -80,7 +80,7 @@ def absent_files(
     A directory without entries counts as absent. Without root, the answer would be wrong, so it is
     an error.
     """
-    sources = (world.opts.get("metalk8s_expand") or {}).get("probe_sources") or {}
+    sources = own_options(world.opts).get("probe_sources") or {}
     nodes = [declared.nodes[name] for name in files]
     targets = roster.ssh_targets(nodes, roster.access_from(world.opts, declared))
     script = Path(host_facts.__file__).read_text(encoding="utf-8")

@@ -2898,6 +2898,13 @@ def test_durations_survive_a_clock_that_is_set_back(
     assert report["elapsed"] == pytest.approx(clock.time - begun, abs=1)
 
 
+@pytest.mark.parametrize("options", ["keep_reports:20", [{"keep_reports": 20}]])
+def test_options_of_the_master_without_keys_are_refused(make: Make, options: Any) -> None:
+    call = make(connect=ClusterContext.from_opts, metalk8s_expand=options)
+    with pytest.raises(SettingsError, match=r"master's configuration is .*keep_reports"):
+        call.expand()
+
+
 def test_run_waits_for_no_pod_of_a_failed_deployment(
     make: Make, jobs_of: Any, clock: FakeClock
 ) -> None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, JsonObject, KubeApi
+from metalk8s_expand.domain.configuration import own_options
 from metalk8s_expand.errors import ConflictError, UnreachableError, manual
 
 __all__ = ["JsonObject", "Kube", "store_config_map"]
@@ -217,7 +218,7 @@ def kubeconfig_of(opts: Mapping[str, Any]) -> Kubeconfig:
     The option of this project precedes ``kubernetes.kubeconfig``, which Salt's own Kubernetes
     modules read and which MetalK8s sets: https://docs.saltproject.io/en/latest/ref/modules/all/salt.modules.kubernetesmod.html
     """
-    ours = opts.get("metalk8s_expand") or {}
+    ours = own_options(opts)
     if ours.get("kubeconfig"):
         return Kubeconfig(str(ours["kubeconfig"]), _text(ours.get("context")), OURS)
     if opts.get(SALTS):

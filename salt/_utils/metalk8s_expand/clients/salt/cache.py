@@ -12,6 +12,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from metalk8s_expand.domain.configuration import own_options
+
 log = logging.getLogger(__name__)
 
 NAME = "metalk8s_expand"
@@ -54,7 +56,7 @@ def save_report(opts: Mapping[str, Any], report: Mapping[str, Any]) -> Path:
 
 def _kept_reports(opts: Mapping[str, Any]) -> int:
     """Return the number in the master's configuration. A wrong one is no reason to lose reports."""
-    number = (opts.get("metalk8s_expand") or {}).get("keep_reports", KEPT_REPORTS)
+    number = own_options(opts).get("keep_reports", KEPT_REPORTS)
     if isinstance(number, int) and not isinstance(number, bool) and number > 0:
         return number
     log.warning(
