@@ -230,11 +230,14 @@ def _contradictions(files: Mapping[Path, _File]) -> Iterator[Problem]:
 def _losses(files: Mapping[Path, _File], merged: Mapping[str, Any]) -> Iterator[str]:
     """Yield what a file declares and the merged declaration lacks."""
     said = {path: file.content for path, file in files.items() if file.declaration is not None}
+    nodes = _at(merged, (PILLAR_KEY, "nodes"))
     for path, content in said.items():
         beside = content.get("nodes")
-        entries = beside.values() if isinstance(beside, Mapping) else ()
-        has_hosts = any(isinstance(entry, Mapping) and "address" in entry for entry in entries)
-        if has_hosts and not _at(merged, (PILLAR_KEY, "nodes")):
+        entries = beside.items() if isinstance(beside, Mapping) else ()
+        hosts = {name: entry for name, entry in entries if _at(entry, ("address",))}
+        # Beside declared nodes the key may be of another program, unless its entries are as ours.
+        lost = any("profile" in hosts[name] and not _at(nodes, (name,)) for name in hosts)
+        if lost or (hosts and not nodes):
             yield f"{path}: nodes stands beside {PILLAR_KEY}, not below it: indent it"
     # Salt lets a key without a value replace what earlier files have below it.
     emptied: dict[tuple[Any, ...], list[str]] = {}
