@@ -6,10 +6,12 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
+import mock
 import pytest
 
 from tests.documented import Block, Mark
-from tests.lab.book import MACHINE, Done, Reader, Shell
+from tests.lab import book
+from tests.lab.book import Done, Reader, Shell
 
 
 @pytest.fixture
@@ -21,12 +23,12 @@ def shell() -> Iterator[Shell]:
 
 @pytest.fixture
 def reader() -> Iterator[Reader]:
-    with ExitStack() as shells:
+    with mock.patch.object(book, "Shell", lambda argv: Shell([])), ExitStack() as shells:
         yield Reader(shells)
 
 
 def block(*commands: str, code: int = 0) -> Block:
-    return Block("a.md", 1, tuple(f"$ {text}" for text in commands), Mark(MACHINE, code))
+    return Block("a.md", 1, tuple(f"$ {text}" for text in commands), Mark("blank", code))
 
 
 def test_shell_keeps_what_a_command_has_defined(shell: Shell) -> None:
