@@ -8,8 +8,9 @@ description ``metalk8s:cluster`` of a master without MetalK8s. The API comes fir
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,7 @@ from metalk8s_expand.domain.node import health, roles, ssh_annotations
 from metalk8s_expand.domain.node.manifest import VERSION_LABEL
 from metalk8s_expand.domain.node.roles import Taint
 from metalk8s_expand.domain.node.spec import Node, labels_of, name_of
+from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.salt import saltenv
 from metalk8s_expand.errors import SettingsError, UnreachableError, foreign, manual
 
@@ -149,6 +151,8 @@ class ClusterContext:
 
     opts: Mapping[str, Any]
     kube: Kube
+    # The members of etcd that each open block of ``one_look`` has seen.
+    _looks: list[list[Member]] = field(default_factory=list, init=False, compare=False)
 
     @classmethod
     def from_opts(cls, opts: Mapping[str, Any]) -> ClusterContext:
@@ -229,7 +233,24 @@ class ClusterContext:
         return Keys(self.opts)
 
     def access(self) -> verify.ClusterAccess:
-        return verify.cluster_access(self.kube, self.kube.nodes(roles.label_key(roles.ETCD)))
+        access = verify.cluster_access(self.kube, self.kube.nodes(roles.label_key(roles.ETCD)))
+        if access.etcd and self._looks:
+            access.etcd.shared = self._looks[-1]
+        return access
+
+    @contextmanager
+    def one_look(self) -> Iterator[None]:
+        """Ask once for each list of Nodes, and once for etcd's members, in this block.
+
+        The block changes neither and waits for neither. A member that hangs costs seconds each
+        time. The guard of a change asks again.
+        """
+        self._looks.append([])
+        try:
+            with self.kube.one_list():
+                yield
+        finally:
+            self._looks.pop()
 
 
 def from_observed(node_obj: JsonObject) -> Node:

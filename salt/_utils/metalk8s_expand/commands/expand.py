@@ -58,7 +58,7 @@ def _foreseen(
     request = with_saved_plan(ctx, request, options.digest)
     settings, names = ctx.resolve(request)
     errors: list[ExpandError | None] = []
-    with ctx.cluster.kube.one_list():
+    with ctx.cluster.one_look():
         current, warnings = decide(ctx, request, options, settings, names, errors.append)
         data = {**current.as_dict(), **request.to_saved(names), "warnings": warnings}
         cache.save_plan(ctx.opts, data)
@@ -153,7 +153,7 @@ def expand(
     chosen = [node.name for node in settings.chosen(names)]
     with exclusive_run(ctx, command, options.wait_s, chosen, settings.deploy_timeout) as run:
         # Decide, as plan does: the cluster, the steps, the hosts. Nothing is changed yet.
-        with run.interruptible(workflow.DECISION_S), run.cluster.kube.one_list():
+        with run.interruptible(workflow.DECISION_S), run.cluster.one_look():
             if run.waited:
                 # Meanwhile the operator may have changed the declaration.
                 settings, names = ctx.resolve(request)

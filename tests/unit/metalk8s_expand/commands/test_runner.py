@@ -25,7 +25,7 @@ import salt.pillar
 import yaml
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.etcd.api import Etcd
+from metalk8s_expand.clients.etcd.api import Etcd, MemberList
 from metalk8s_expand.clients.kubernetes import readiness
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.clients.kubernetes.leases import claim, stamp
@@ -2863,6 +2863,33 @@ def test_job_has_not_ended_when_its_busy_minion_misses_one_question(
         assert call.expand("w-1")["ok"]
     [(started, _)] = jobs.started
     assert started - begun >= 120
+
+
+def test_decision_asks_etcd_once_and_the_guard_asks_again(make: Make, jobs_of: Any) -> None:
+    nodes = {"cp-1": {"profile": "control-plane", "address": "192.0.2.9"}}
+    other = infra("other")
+    other["metadata"]["labels"]["node-role.kubernetes.io/etcd"] = ""
+    other["status"] = {
+        **other["status"],
+        "addresses": [{"type": "InternalIP", "address": "192.0.2.1"}],
+    }
+    call = make(other, pillar={**NO_SNAPSHOT, "nodes": nodes})
+    jobs, etcd = jobs_of(call), call.cluster.etcd
+    listed = mock.Mock(side_effect=lambda: MemberList(0, tuple(etcd.members())))
+    with (
+        mock.patch.object(FakeCluster, "access", ClusterContext.access),
+        mock.patch.object(Etcd, "_listed", listed),
+        mock.patch.object(Etcd, "_with_status", lambda self, member, listed: member),
+    ):
+        assert call.plan()["refusal"] is None
+        assert listed.call_count == 1
+        # The member fails between the decision and the turn of the node.
+        with mock.patch.object(
+            workflow, "save_etcd", lambda *_: etcd.put(voter(1, name="boot", healthy=None))
+        ):
+            [refused] = call.expand()["nodes"]
+    assert refused["error"]["type"] == "QuorumError"
+    assert jobs.started == []
 
 
 def test_restart_of_the_master_removes_the_silent_learner_and_keeps_the_node(

@@ -73,6 +73,8 @@ class Etcd:
         self._context: ssl.SSLContext | None = None
         # The cluster whose members the caller has judged last; 0 if it is unknown.
         self._cluster_id = 0
+        # If it is a list, the clients that share it ask for the members once.
+        self.shared: list[Member] | None = None
 
     def members(self) -> list[Member]:
         """Return every member with its health; ``healthy`` is None when the member does not answer.
@@ -80,10 +82,15 @@ class Etcd:
         Each voter returns its own list as well. A voter whose list differs from the first one, or
         that belongs to another cluster, is not healthy.
         """
+        if self.shared:
+            return list(self.shared)
         listed = self._listed()
         self._cluster_id = listed.cluster_id
         with ThreadPoolExecutor(max_workers=8) as pool:
-            return list(pool.map(lambda member: self._with_status(member, listed), listed.members))
+            members = list(pool.map(lambda one: self._with_status(one, listed), listed.members))
+        if self.shared is not None:
+            self.shared[:] = members
+        return members
 
     def add_learner(self, peer_url: str) -> int:
         """Add a learner and return its ID. Raises ConflictError when etcd refuses."""
