@@ -56,8 +56,11 @@ COLUMNS = 120
 TICKS = (0.1, 0.2, 0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14400, 43200)
 
 
-def render_page(report: Object) -> str:
-    """Return the page of a report as one HTML document. A report of an older run may lack keys."""
+def render_page(report: Object, compiled: jinja2.BytecodeCache | None = None) -> str:
+    """Return the page of a report as one HTML document. A report of an older run may lack keys.
+
+    ``compiled`` keeps the template for the next process.
+    """
     results = _results(report)
     verdict = "succeeded"
     if not report.get("ok"):
@@ -66,7 +69,7 @@ def render_page(report: Object) -> str:
     plan = (report.get("plan") or {}) if _is_removal(report) else {}
     if _is_removal(report):
         title = f"Removal of {plan.get('node') or report.get('removed') or 'a node'}"
-    return _template().render(
+    return _template(compiled).render(
         report=report,
         results=results,
         verdict=verdict,
@@ -85,20 +88,24 @@ def render_page(report: Object) -> str:
     )
 
 
-@functools.cache
-def _template() -> jinja2.Template:
+@functools.lru_cache(maxsize=1)
+def _template(compiled: jinja2.BytecodeCache | None) -> jinja2.Template:
     def shown(value: object) -> object:
         return value if isinstance(value, Markup) else visible(value)
 
+    options: dict[str, Any] = {"autoescape": True, "trim_blocks": True, "lstrip_blocks": True}
+    # Jinja takes compiled code for the same name and text, whatever has compiled it.
+    name = "-".join(["page", jinja2.__version__, *(key for key in options if options[key])])
+    loader = jinja2.DictLoader({name: TEMPLATE})
     environment = jinja2.Environment(
-        autoescape=True, finalize=shown, trim_blocks=True, lstrip_blocks=True
+        loader=loader, bytecode_cache=compiled, finalize=shown, **options
     )
     environment.globals.update(
         counted=counted, duration=duration, tick=_tick, signs=SIGNS, tones=TONES, size=_size,
         survival=_survival, listed=listed, message_of=message_of,
         names=functools.partial(named, longest=400),
     )  # fmt: skip
-    return environment.from_string(TEMPLATE)
+    return environment.get_template(name)
 
 
 def _is_removal(report: Object) -> bool:

@@ -59,4 +59,4 @@ def save_page(opts: Mapping[str, Any], name: str, data: Mapping[str, Any]) -> Pa
     """Save the page of a run; return its path."""
     # The report has keys and values of foreign systems, so the page gets what a file would hold.
     plain = json.loads(json.dumps(data, default=str))
-    return cache.save_page(opts, name, render_page(plain))
+    return cache.save_page(opts, name, render_page(plain, cache.CompiledTemplates(opts)))

@@ -218,6 +218,16 @@ def test_master_keeps_the_configured_number_of_reports(make: Make) -> None:
     assert sorted(call.status()["runs"]) == runs[1:]
 
 
+@pytest.mark.parametrize("kept", [0, 30, 3000])
+def test_page_is_written_when_its_compiled_template_is_cut_off(make: Make, kept: int) -> None:
+    call = make(node("w-1"))
+    [compiled] = Path(call.expand("w-1")["page"]).parent.glob("template-*")
+    compiled.write_bytes(compiled.read_bytes()[:kept])
+    call.clock.sleep(2)
+    assert "1 unchanged" in Path(call.expand("w-1")["page"]).read_text(encoding="utf-8")
+    assert compiled.stat().st_size > 3000
+
+
 def test_damaged_record_refuses_its_node_alone(make: Make) -> None:
     call = make(drifted("w-1"), drifted("w-2"), node("i-1"))
     record = {"metadata": {"name": "w-1"}, "data": {KEY: "{oops"}}

@@ -9,8 +9,12 @@ import os
 import tempfile
 import zlib
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+import jinja2
+from jinja2.bccache import Bucket
 
 from metalk8s_expand.domain.configuration import own_options
 
@@ -38,6 +42,21 @@ def directory(opts: Mapping[str, Any]) -> Path:
     folder = path(opts)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     return folder
+
+
+class CompiledTemplates(jinja2.BytecodeCache):
+    """Jinja's compiled templates. A run that changes nothing spends a tenth of its time on one."""
+
+    def __init__(self, opts: Mapping[str, Any]) -> None:
+        self._opts = opts
+
+    def load_bytecode(self, bucket: Bucket) -> None:
+        # A damaged file raises what pickle and marshal raise. Jinja then compiles the template.
+        with suppress(Exception):
+            bucket.bytecode_from_string((path(self._opts) / f"template-{bucket.key}").read_bytes())
+
+    def dump_bytecode(self, bucket: Bucket) -> None:
+        _write(directory(self._opts) / f"template-{bucket.key}", bucket.bytecode_to_string())
 
 
 def save_report(opts: Mapping[str, Any], report: Mapping[str, Any]) -> Path:
