@@ -152,8 +152,9 @@ def _expand(results: Results) -> None:
     cluster.restore()
     run, _ = salt.expand()
     results.add("expand", run)
-    results.add("expand again", salt.timed("metalk8s_expand.expand"))
-    results.add("bare runner", salt.timed("test.arg"))
+    again, bare = salt.in_turns("metalk8s_expand.expand", "test.arg")
+    results.add("expand again", again)
+    results.add("bare runner", bare)
 
 
 def _writes(results: Results) -> None:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
+from bench import rows
 from bench.expansion.cluster import verify
 from bench.expansion.lab import BOOTSTRAP, NODES, Node, Run, measured, on
 
 LIMIT_S = 3600
+CALLS = 7
 # Clients of MetalK8s use the local proxy in front of all API servers.
 PROXY = 7443
 SALTENV = "metalk8s-134.0.0"
@@ -40,11 +42,13 @@ def expand(
     return run, report
 
 
-def timed(function: str) -> Run:
-    """Measure one call of a runner function without arguments."""
-    started = time.perf_counter()
-    on(BOOTSTRAP, *_runner(function), timeout=LIMIT_S)
-    return Run(time.perf_counter() - started)
+def in_turns(*functions: str) -> list[Run]:
+    """Return the median call of each of these runner functions without arguments.
+
+    A single call of a second or two varies by a quarter.
+    """
+    calls = [partial(on, BOOTSTRAP, *_runner(each), timeout=LIMIT_S) for each in functions]
+    return [Run(seconds) for seconds in rows.in_turns(CALLS, *calls)]
 
 
 def deploy_by_hand(nodes: Sequence[Node] = NODES) -> Run:
