@@ -8,8 +8,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,13 +15,12 @@ from pathlib import Path
 import pytest
 
 from bundle import build
-from tests import old_python
+from tests import first_release, old_python
 from tests.functional import bootstrap_host, metalk8s_tree
 from tests.functional.bootstrap_host import NEXT, VERSION, BootstrapHost
 
 ROOT = Path(__file__).resolve().parents[2]
 INSTALL = f"/root/metalk8s-expand-{build.version(ROOT)}/install"
-FIRST_RELEASE = "211ce0a"
 BASE = "/etc/salt/metalk8s-expand"
 PILLAR = "/etc/metalk8s/metalk8s-expand"
 CONFIGURATION = "/etc/salt/master.d/zz-metalk8s-expand.conf"
@@ -168,15 +165,7 @@ def option(host: BootstrapHost, key: str) -> object:
 
 def lay_out_first_release(host: BootstrapHost, directory: Path) -> str:
     """Build the archive of the first release by its own program; return its installer."""
-    found = subprocess.run(
-        ["git", "archive", FIRST_RELEASE], cwd=ROOT, capture_output=True, check=False
-    )
-    if found.returncode:
-        pytest.skip("this clone has not the commit of the first release")
-    subprocess.run(["tar", "x", "-C", str(directory)], input=found.stdout, check=True)
-    build_it = [sys.executable, "bundle/build.py", str(directory / "dist")]
-    subprocess.run(build_it, cwd=directory, check=True)
-    [archive] = (directory / "dist").glob("*.tar.gz")
+    archive = first_release.lay_out(directory)
     shutil.copy(archive, host.path("/root/first.tar.gz"))
     host.path("/root/first").mkdir()
     host.run("tar", "xf", "/root/first.tar.gz", "-C", "/root/first")

@@ -84,6 +84,12 @@ def runner(function: str, *arguments: str, timeout: float = 900) -> tuple[int, A
     return done.returncode, json.loads(done.stdout), done
 
 
+def running() -> dict[str, Any] | None:
+    """Return the active or interrupted run that ``status`` reports."""
+    found: dict[str, Any] | None = runner("status", "certificates=False")[1]["now"]
+    return found
+
+
 def kill_master() -> None:
     """Kill the first process of the Salt master's container, which ends the whole container.
 

@@ -6,7 +6,6 @@ They change no other host.
 
 from __future__ import annotations
 
-import base64
 import json
 import os
 import re
@@ -16,20 +15,25 @@ from pathlib import Path
 import pytest
 
 from bundle import build
-from tests.lab.hosts import EXEC, SALTENV, Done, get, kubectl, on, restart_master, runner, until
+from tests.lab.archive import (
+    ASIDE,
+    BASE,
+    CONFIGURATION,
+    INSTALL,
+    OWN,
+    THEIRS,
+    VERSION,
+    built,
+    inside,
+    install,
+    put,
+    put_installation_aside,
+    restart_and_sync,
+)
+from tests.lab.hosts import REPOSITORY, SALTENV, get, kubectl, on, runner, until
 
-ROOT = Path(__file__).resolve().parents[2]
-VERSION = build.version(ROOT)
-INSTALL = f"/root/metalk8s-expand-{VERSION}/install"
-THEIRS = f"/srv/scality/{SALTENV}/salt"
-BASE = "/etc/salt/metalk8s-expand"
 PILLAR = "/etc/metalk8s/metalk8s-expand"
-CONFIGURATION = "/etc/salt/master.d/zz-metalk8s-expand.conf"
 SETTINGS = "/etc/salt/master.d/zz-metalk8s-expand-settings.conf"
-ASIDE = "/root/aside"
-SYNC = ("saltutil.sync_all", f"saltenv={SALTENV}")
-# What the lab has put where ./install puts the same. The declaration stays: it is the operator's.
-OWN = ("salt", "minions", "pillar/top.sls")
 
 pytestmark = [
     pytest.mark.full,
@@ -40,41 +44,11 @@ pytestmark = [
 ]
 
 
-def inside(*command: str, check: bool = True) -> Done:
-    """Run a command in the master's container with the documented command line."""
-    return on("bootstrap", *EXEC, *command, timeout=300, check=check)
-
-
-def restart_and_sync() -> None:
-    """Let the master and its minion have what the configuration now gives them."""
-    restart_master("bootstrap")
-    inside("salt-run", "fileserver.clear_file_list_cache", f"saltenv={SALTENV}")
-    inside("salt-run", *SYNC)
-    on("bootstrap", "salt", "bootstrap", *SYNC, timeout=300)
-
-
-def put(archive: Path) -> None:
-    """Lay out an archive below /root of the bootstrap host, as an operator does."""
-    text = base64.b64encode(archive.read_bytes()).decode()
-    on("bootstrap", "sh", "-ec", "base64 -d | tar xz -C /root", stdin=text)
-
-
 @pytest.fixture(scope="module", autouse=True)
 def _bare(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Put the lab's installation aside, so that the master has MetalK8s's stand-in alone."""
-    moved = " ".join(OWN)
-    # The external pillar stands for that of MetalK8s, so it stays, in MetalK8s's tree.
-    script = f"""
-        rm -rf {ASIDE}; mkdir -p {ASIDE}/pillar; cp -a {BASE}/salt/_pillar {THEIRS}/
-        for name in {moved}; do test ! -e {BASE}/$name || mv {BASE}/$name {ASIDE}/$name; done
-        mv {CONFIGURATION} {ASIDE}/
-        echo 'runtime-endpoint: unix:///run/containerd/containerd.sock' > /etc/crictl.yaml
-    """
-    on("bootstrap", "sh", "-ec", script)
-    dist = tmp_path_factory.mktemp("dist")
-    build.main([str(dist)])
-    [archive] = dist.glob("*.tar.gz")
-    put(archive)
+    put_installation_aside()
+    put(built(tmp_path_factory.mktemp("dist")))
     try:
         restart_and_sync()
         yield
@@ -82,20 +56,13 @@ def _bare(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         on("bootstrap", INSTALL, "--uninstall", "--overwrite", timeout=900, check=False)
         script = f"""
             if test -L {BASE}/pillar; then rm {BASE}/pillar; mv {PILLAR} {BASE}/pillar; fi
-            for name in {moved}; do
+            for name in {OWN}; do
                 test ! -e {ASIDE}/$name || {{ rm -rf {BASE}/$name; mv {ASIDE}/$name {BASE}/$name; }}
             done
             mv {ASIDE}/{Path(CONFIGURATION).name} {CONFIGURATION}; rm -rf {THEIRS}/_pillar
         """
         on("bootstrap", "sh", "-ec", script)
         restart_and_sync()
-
-
-def install(*arguments: str, code: int = 0) -> str:
-    """Run the installer on the bootstrap host; return what it prints."""
-    done = on("bootstrap", INSTALL, *arguments, timeout=900, check=False)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout + done.stderr
 
 
 def container() -> str:
@@ -178,10 +145,10 @@ def test_overwrite_keeps_the_reactor_of_an_operator_and_it_stores_requests() -> 
 
 def test_installer_killed_after_restart_is_completed(tmp_path: Path) -> None:
     """Upgrade to another content, and kill the installer as soon as its file is in place."""
-    changed = build.files(ROOT)
+    changed = build.files(REPOSITORY)
     changed["salt/metalk8s_expand/upgrade.sls"] = b"{}\n"
     path = tmp_path / "upgrade.tar.gz"
-    path.write_bytes(build.archive(ROOT, changed))
+    path.write_bytes(build.archive(REPOSITORY, changed))
     before = on("bootstrap", "cat", CONFIGURATION).stdout
     # The directory of the installed archive, which has the digest of its content in its name.
     [tree] = re.findall(rf'"({BASE}/[^"]+/salt)"', before)[:1]

@@ -10,7 +10,6 @@ import subprocess
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import pytest
 import yaml
@@ -30,6 +29,7 @@ from tests.lab.hosts import (
     on,
     restart_master,
     runner,
+    running,
     until,
 )
 from tests.lab.members import MEMBERS
@@ -781,28 +781,21 @@ def test_job_outlives_its_orchestration_and_is_not_rolled_back() -> None:
     command = ("expand", "worker-1", "redeploy=True")
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(runner, *command)
-        # The states of a healthy node take two seconds, so the node itself looks at its jobs.
-        look = "grep -aqs 'state[.]' /var/cache/salt/minion/proc/*"
-        on(
-            "worker-1",
-            "sh",
-            "-c",
-            f"for i in $(seq 1000); do {look} && exit; sleep 0.1; done; exit 1",
-        )
-        on("bootstrap", "pkill", "-KILL", "-f", "fun=state.orchestrate")
-        code, report, _ = first.result()
+        # The states of a healthy node take two seconds, so the node itself holds its job.
+        look = "file=$(grep -als 'state[.]' /var/cache/salt/minion/proc/*)"
+        hold = f'{look} && pkill -STOP -f "jid=${{file##*/}}"'
+        script = f"for i in $(seq 1000); do {hold} && exit; sleep 0.1; done; exit 1"
+        on("worker-1", "sh", "-c", script)
+        try:
+            on("bootstrap", "pkill", "-KILL", "-f", "fun=state.orchestrate")
+            code, report, _ = first.result()
+        finally:
+            on("worker-1", "pkill", "-CONT", "-f", "salt-minion")
     assert code == 8, report
     [node] = report["nodes"]
-    if node["undone"]:
-        assert "its host still works on it" in node["undone"][0], node
+    assert "its host still works on it" in node["undone"][0], node
     assert runner("expand", "worker-1")[0] == 0
     assert is_true(get("node", "worker-1"), "Ready")
-
-
-def running() -> dict[str, Any] | None:
-    """Return the active or interrupted run that ``status`` reports."""
-    found: dict[str, Any] | None = runner("status", "certificates=False")[1]["now"]
-    return found
 
 
 @pytest.mark.full

@@ -1,0 +1,24 @@
+"""The first release, from the history of this clone: its tree and its archive."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+COMMIT = "211ce0a"
+ROOT = Path(__file__).resolve().parents[1]
+
+
+def lay_out(directory: Path) -> Path:
+    """Write the tree of the release, and return the archive that its own program builds."""
+    found = subprocess.run(["git", "archive", COMMIT], cwd=ROOT, capture_output=True, check=False)
+    if found.returncode:
+        pytest.skip("this clone has not the commit of the first release")
+    subprocess.run(["tar", "x", "-C", str(directory)], input=found.stdout, check=True)
+    build = [sys.executable, "bundle/build.py", str(directory / "dist")]
+    subprocess.run(build, cwd=directory, check=True)
+    [archive] = (directory / "dist").glob("*.tar.gz")
+    return archive
