@@ -38,6 +38,7 @@ from tests.lab.hosts import (
 
 pytestmark = pytest.mark.full
 DECLARATION = f"{archive.BASE}/pillar/metalk8s_expand.sls"
+EXTERNAL_PILLAR = "_pillar/metalk8s_expand.py"
 LABEL = "      labels: {example.com/rack: r7}\n"
 
 
@@ -106,6 +107,9 @@ def stored(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stored]:
 
 @pytest.mark.usefixtures("stored")
 def test_archive_is_upgraded_and_shows_the_killed_run(tmp_path: Path) -> None:
+    # The stand-in for MetalK8s's external pillar imports the library, and no archive has it.
+    plugin = (REPOSITORY / "salt" / EXTERNAL_PILLAR).read_text()
+    on("bootstrap", "tee", f"{archive.THEIRS}/{EXTERNAL_PILLAR}", stdin=plugin)
     archive.put(archive.built(tmp_path))
     assert "restarting the Salt master" in archive.install()
     assert "nothing to do" in archive.install()
