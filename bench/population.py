@@ -7,6 +7,7 @@ import os
 import re
 import resource
 import socket
+import statistics
 import subprocess
 import sys
 import threading
@@ -46,6 +47,8 @@ PROFILES = ("worker", "infra", "worker-infra")
 BRIEF = {"certificates": {"error_days": 0, "warning_days": 0}}
 # Seconds in which every kubelet renews its Lease, and the number of groups that renew together.
 RENEWAL_S, GROUPS = 10, 50
+# One orchestration takes less than a second, and its CPU time varies by half.
+ORCHESTRATIONS = 5
 # The longest time of one command.
 LIMIT_S = 1800
 DEPLOYMENTS = "/apis/apps/v1/namespaces/kube-system/deployments"
@@ -95,14 +98,14 @@ class Fleet:
         _, costs = self.command("expand")
         self._there += self._nodes[there:total]
         stored = self._stored()
-        _, orchestration = self.command(ORCHESTRATE)
+        orchestrations = [self.command(ORCHESTRATE)[1]["cpu"] for _ in range(ORCHESTRATIONS)]
         added = total - there
         return Growth(
             costs["cpu"] * 1000 / added,
             costs["requests"] / added,
             costs["read"] / 1000 / added,
             ((stored - before) / added - of_kubelets) / 1000,
-            orchestration["cpu"] * 1000,
+            statistics.median(orchestrations) * 1000,
             costs["report"],
             costs["page"],
         )
