@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import time
 from collections.abc import Iterator
@@ -96,7 +97,7 @@ def test_restart_is_refused_while_salt_run_works(host: BootstrapHost) -> None:
             time.sleep(0.2)
         done = host.run(INSTALL)
         assert (done.returncode, done.stdout) == (9, "")
-        assert "salt-run state.event" in done.stderr
+        assert re.search(r"process \d+: state\.event$", done.stderr, re.MULTILINE)
     finally:
         listener.kill()
         listener.wait(30)
