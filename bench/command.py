@@ -14,8 +14,8 @@ import json
 import re
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -30,6 +30,7 @@ from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.etcd.api import Credentials
 from metalk8s_expand.clients.kubernetes.leases import Leases
 from metalk8s_expand.clients.salt import cache, running_jobs
+from metalk8s_expand.clients.salt.minions import ANSWER_S, RUNNING_S
 from metalk8s_expand.clients.salt.orchestrations import OwnDeclaration
 from metalk8s_expand.clients.salt.pillar import declared_pillar
 from metalk8s_expand.cluster.context import ClusterContext
@@ -37,8 +38,10 @@ from metalk8s_expand.cluster.health import ClusterAccess, cluster_access
 from metalk8s_expand.domain.checks.findings import PreflightResult
 from metalk8s_expand.domain.node import roles
 from metalk8s_expand.domain.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.errors import StoppedError
 from metalk8s_expand.expansion import planner, steps
 from metalk8s_expand.preflight import hosts
+from tests.fakes.minions import live_minions
 from tests.fakes.orchestrations import SUCCESS
 from tests.fakes.runner import RunnerCalls
 
@@ -46,6 +49,8 @@ from tests.fakes.runner import RunnerCalls
 EXPAND = "expand"
 # Stands for an orchestration without a state: Salt's work for each deployment on the master.
 ORCHESTRATE = "orchestrate"
+# Stands for an ``expand`` with one silent minion, up to its checks of hosts.
+DECIDE = "decide"
 
 
 class MeasuredFleet(MeasuredCluster):
@@ -156,6 +161,9 @@ def main(directory: str, function: str) -> None:
         return
     clock = ShortPauses() if function == EXPAND else Clock()
     calls = RunnerCalls.on(opts, clock, MeasuredFleet.from_opts)
+    if function == DECIDE:
+        print(json.dumps(_decide(calls)), flush=True)
+        return
     with _without_hosts():
         if function == EXPAND:
             # Imports are no part of the costs of each node.
@@ -171,13 +179,39 @@ def main(directory: str, function: str) -> None:
         "requests": len(observer.answers),
         "read": sum(observer.answers),
         "printed": len(printed),
-        "silence": observer.silence,
         "first": (Deployments.first or began) - began,
         "report": _newest(opts, "report-*.json*"),
         "page": _newest(opts, "report-*.html"),
         "problem": answer.get("refusal") or answer.get("error") or _failure(answer),
     }
     print(json.dumps(costs), flush=True)
+
+
+def _decide(calls: RunnerCalls) -> dict[str, Any]:
+    """Return how long a run lived on one renewal of its lock, and the nodes that it waited for."""
+    minions, silent = live_minions(), next(iter(declared_pillar(calls.opts)["nodes"]))
+    observer, suspects = Observer(), list[str]()
+
+    def ask(names: Sequence[str], *_: object) -> dict[str, bool]:
+        if silent in names:
+            time.sleep(ANSWER_S + RUNNING_S)
+        return {name: True for name in names if name != silent}
+
+    def absent_files(world: object, declared: object, files: Sequence[str]) -> dict[str, list[str]]:
+        suspects.extend(files)
+        return {name: [] for name in files}
+
+    with (
+        _without_hosts(),
+        mock.patch.object(minions, "ask", ask),
+        mock.patch.object(MeasuredFleet, "minions", return_value=minions),
+        mock.patch.object(planner, "absent_files", absent_files),
+        mock.patch.object(hosts, "run_host_preflight", side_effect=StoppedError("it has decided")),
+        observer.observing(),
+        suppress(StoppedError),
+    ):
+        calls.expand()
+    return {"silence": observer.silence, "suspects": suspects}
 
 
 def _orchestrate(opts: Mapping[str, Any]) -> float:

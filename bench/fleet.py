@@ -82,12 +82,12 @@ def _commands(fleet: Fleet, count: int) -> Iterator[Line]:
 def _idle(fleet: Fleet, count: int) -> Iterator[Line]:
     """Measure an expansion that has nothing to deploy."""
     _, costs = fleet.command("expand")
+    yield Figure(f"expand of {count} deployed Nodes: CPU", costs["cpu"])
+    yield Figure(f"expand of {count} deployed Nodes: memory", costs["memory"], "MB")
     yield Row(
-        f"expand of {count} deployed Nodes: longest time without renewal",
-        costs["silence"],
+        "a silent minion, a late kubelet: longest time without renewal",
+        fleet.silence(),
         "the run has lost the lock",
         DURATION_S * SAFE_SHARE,
         0.5,
     )
-    yield Figure(f"expand of {count} deployed Nodes: CPU", costs["cpu"])
-    yield Figure(f"expand of {count} deployed Nodes: memory", costs["memory"], "MB")

@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 from bench.bare import Bare, Request
 from bench.cluster import Cluster
-from bench.command import ORCHESTRATE
+from bench.command import DECIDE, ORCHESTRATE
 from bench.master import Master
 from bench.nodes import (
     CLOSED_PORT,
@@ -49,6 +49,8 @@ BRIEF = {"certificates": {"error_days": 0, "warning_days": 0}}
 RENEWAL_S, GROUPS = 10, 50
 # One orchestration takes less than a second, and its CPU time varies by half.
 ORCHESTRATIONS = 5
+# Seconds by which a late kubelet is behind all others.
+LATE_S = 60
 # The longest time of one command.
 LIMIT_S = 1800
 DEPLOYMENTS = "/apis/apps/v1/namespaces/kube-system/deployments"
@@ -119,6 +121,19 @@ class Fleet:
         _, costs = self.command("expand")
         self._there += self._nodes[there:total]
         return float(costs["first"])
+
+    def silence(self) -> float:
+        """Return the longest time without a renewal of the lock while a run decides.
+
+        One minion is silent, and one kubelet is late. Raises ``RuntimeError`` unless the run has
+        waited for both.
+        """
+        self._bare.connect()
+        self._bare.send([renewed_again(self._there[-1].name, -LATE_S)])
+        _, costs = self.command(DECIDE)
+        if len(costs["suspects"]) != 2:
+            raise RuntimeError(f"the run has waited for {costs['suspects']}, not for two nodes")
+        return float(costs["silence"])
 
     def run_pods(self) -> None:
         """Run MetalK8s's agents on all Nodes, and the control plane on the bootstrap node."""

@@ -34,6 +34,9 @@ class FakeFleet:
     def resume(self, there: int, total: int) -> float:
         return 30.0
 
+    def silence(self) -> float:
+        return 27.0
+
     def run_pods(self) -> None:
         pass
 
@@ -41,7 +44,7 @@ class FakeFleet:
         return 2.0
 
     def command(self, function: str) -> tuple[float, dict[str, Any]]:
-        return 2.0, {"memory": 300.0, "silence": 27.0, "cpu": 1.0}
+        return 2.0, {"memory": 300.0, "cpu": 1.0}
 
 
 def measured(patches: ExitStack, made: FakeFleet) -> dict[str, Row]:
