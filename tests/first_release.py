@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.extension import ROOT
+
 COMMIT = "211ce0a"
-ROOT = Path(__file__).resolve().parents[1]
 
 
 def lay_out(directory: Path) -> Path:

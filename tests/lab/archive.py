@@ -6,7 +6,7 @@ import base64
 from pathlib import Path
 
 from bundle import build
-from tests.lab.hosts import EXEC, REPOSITORY, SALTENV, Done, on, restart_master
+from tests.lab.hosts import REPOSITORY, SALTENV, inside, on, restart_master
 
 VERSION = build.version(REPOSITORY)
 INSTALL = f"/root/metalk8s-expand-{VERSION}/install"
@@ -17,11 +17,6 @@ ASIDE = "/root/aside"
 SYNC = ("saltutil.sync_all", f"saltenv={SALTENV}")
 # What the lab has put where ./install puts the same. The declaration stays: it is the operator's.
 OWN = "salt minions pillar/top.sls"
-
-
-def inside(*command: str, check: bool = True) -> Done:
-    """Run a command in the master's container with the documented command line."""
-    return on("bootstrap", *EXEC, *command, timeout=300, check=check)
 
 
 def restart_and_sync() -> None:

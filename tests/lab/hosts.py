@@ -60,6 +60,11 @@ def on(
     return done
 
 
+def inside(*command: str, check: bool = True) -> Done:
+    """Run a command in the master's container with the documented command line."""
+    return on("bootstrap", *EXEC, *command, timeout=300, check=check)
+
+
 def kubectl(*words: str, stdin: str | None = None) -> str:
     """Run kubectl on the bootstrap host and return its output."""
     return on("bootstrap", "kubectl", *words, stdin=stdin).stdout

@@ -24,13 +24,12 @@ from tests.lab.archive import (
     THEIRS,
     VERSION,
     built,
-    inside,
     install,
     put,
     put_installation_aside,
     restart_and_sync,
 )
-from tests.lab.hosts import REPOSITORY, SALTENV, get, kubectl, on, runner, until
+from tests.lab.hosts import REPOSITORY, SALTENV, get, inside, kubectl, on, runner, until
 
 PILLAR = "/etc/metalk8s/metalk8s-expand"
 SETTINGS = "/etc/salt/master.d/zz-metalk8s-expand-settings.conf"

@@ -25,6 +25,7 @@ from tests.lab.hosts import (
     LAB,
     SALTENV,
     get,
+    inside,
     is_true,
     kill_master,
     on,
@@ -39,11 +40,6 @@ WHEEL = os.environ.get("LAB_INSTALL") == "wheel"
 synced = pytest.mark.skipif(
     WHEEL, reason="nothing of ours is synced to a master that has the wheel"
 )
-
-
-def inside(*command: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-    """Run a command in the container with the documented command line."""
-    return on("bootstrap", *EXEC, *command, timeout=300, check=check)
 
 
 def await_master() -> None:
