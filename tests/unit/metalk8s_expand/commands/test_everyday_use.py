@@ -336,7 +336,15 @@ def test_unknown_argument_of_any_name_ends_with_2(function: str, name: str) -> N
 
 @pytest.mark.parametrize(
     "grains",
-    ["grains | json | load_json", "dict(grains.items())"],
+    [
+        "grains | json | load_json",
+        "dict(grains.items())",
+        "dict(grains)",
+        "grains.keys() | list",
+        "grains | string",
+        "['kernel'] if grains | length > 1 else []",
+        "['kernel'] if 'Linux' in grains.values() else []",
+    ],
 )
 def test_pillar_file_may_use_all_grains_at_once(make: Make, tmp_path: Path, grains: str) -> None:
     label = f"      labels:\n        known: is-{{{{ 'kernel' in ({grains}) }}}}\n"

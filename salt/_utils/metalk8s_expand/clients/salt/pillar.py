@@ -102,6 +102,7 @@ def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> Com
         """A pillar that remembers what each of its files says, before Salt merges them."""
 
         def render_pstate(self, sls: str, saltenv: str, mods: Any, *more: Any) -> Any:
+            grains.is_with_files = True
             result = super().render_pstate(sls, saltenv, mods, *more)
             path = self.client.get_state(sls, saltenv).get("dest")
             if path:
@@ -167,6 +168,8 @@ class MasterGrains(dict[str, Any]):
     def __init__(self, name: str, gather: Callable[[], Mapping[str, Any]]) -> None:
         super().__init__(id=name)
         self._gather: Callable[[], Mapping[str, Any]] | None = gather
+        # Before Salt renders the first file, each of its loaders counts or copies the grains.
+        self.is_with_files = False
 
     def _fill(self, key: object = None) -> None:
         if self._gather is not None and not super().__contains__(key):
@@ -190,9 +193,26 @@ class MasterGrains(dict[str, Any]):
         return super().__iter__()
 
     def items(self) -> Any:
-        # Not so keys(): Salt 3008 calls it for every pillar.
         self._fill()
         return super().items()
+
+    def values(self) -> Any:
+        self._fill()
+        return super().values()
+
+    def keys(self) -> Any:
+        if self.is_with_files:
+            self._fill()
+        return super().keys()
+
+    def __len__(self) -> int:
+        return len(self.keys())
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __repr__(self) -> str:
+        return repr({key: self[key] for key in self.keys()})
 
     def __deepcopy__(self, memo: object) -> MasterGrains:
         return self
