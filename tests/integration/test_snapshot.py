@@ -241,8 +241,11 @@ def test_plain_directory_for_copy_is_used_on_purpose_only(
         assert os.listdir(tmp_path / "mount") == []
         first = take(client(single[0]), replace(chosen, copy_to_is_mount=False), "2")
         assert first.copied_to
+        assert not hasattr(first, "warning")
         # An earlier release has copied there without the setting.
-        assert take(client(single[0]), chosen, "3").copied_to
+        third = take(client(single[0]), chosen, "3")
+        assert Path(third.copied_to).is_file()
+        assert "its mount is missing" in third.warning
         Path(first.copied_to).with_name(f"{Path(first.path).stem[:-1]}3.db").unlink()
         with pytest.raises(PreflightError, match="its mount is missing"):
             take(client(single[0]), chosen, "4")

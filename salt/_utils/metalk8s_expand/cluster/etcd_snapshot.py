@@ -92,7 +92,7 @@ def take(
         _check_space(files, size, snapshot_policy.SPARE_BYTES)
         deadline = clock.monotonic() + settings.timeout_s
         found, member = _first_sound(etcd, sources, files, name, deadline, clock, tell)
-    copy = _copied(files, name, found, settings, cluster, tell) if settings.copy_to else None
+    copy = _copied(files, name, found, settings, cluster, tell) if settings.copy_to else {}
     files.remove(snapshot_policy.surplus(files.names(), cluster, settings.keep, name))
     return {
         "path": str(files.path(name)),
@@ -100,7 +100,8 @@ def take(
         "sha256": found.sha256,
         "revision": found.revision,
         "member": member,
-        "copied_to": copy,
+        "copied_to": None,
+        **copy,
     }
 
 
@@ -165,8 +166,8 @@ def _copied(
     settings: SnapshotSettings,
     cluster: int,
     tell: Progress,
-) -> str:
-    """Copy the file to the second directory and verify the copy."""
+) -> dict[str, str]:
+    """Copy the file to the second directory and verify the copy; return its data for the report."""
     place = SnapshotFiles(settings.copy_to or "", "copy_to")
     place.prepare(create=False)
     if place.is_beside(files):
@@ -175,25 +176,26 @@ def _copied(
             "so a copy there protects from nothing",
             hint=f"mount another file system there, or set {SWITCH}:copy_to to another directory",
         )
-    # If the newest earlier snapshot was copied there, the directory is in use as it is, and no
-    # mount has disappeared.
-    earlier = snapshot_policy.surplus(files.names(), cluster, 1, name)
-    is_used = bool(earlier) and earlier[-1] in place.names()
-    if settings.copy_to_is_mount and place.is_on_root() and not is_used:
-        raise PreflightError(
-            f"{place.directory} is on the root file system: its mount is missing",
-            hint=(
-                f"mount it. If a plain directory is what you want: set {SWITCH}:copy_to_is_mount to"
-                " false"
-            ),
+    copy = {"copied_to": str(place.path(name))}
+    if settings.copy_to_is_mount and place.is_on_root():
+        found = f"{place.directory} is on the root file system: its mount is missing"
+        remedy = (
+            f"mount it. If a plain directory is what you want: set {SWITCH}:copy_to_is_mount to"
+            " false"
         )
+        # A declaration that is older than the setting may mean the plain directory that has its
+        # newest earlier snapshot. It may as well have filled a bare mount point.
+        earlier = snapshot_policy.surplus(files.names(), cluster, 1, name)
+        if not earlier or earlier[-1] not in place.names():
+            raise PreflightError(found, hint=remedy)
+        copy["warning"] = f"{found}, so the copy is lost with this host; {remedy}"
     place.remove(snapshot_policy.leftovers(place.names(), cluster))
     if _kept(place, name) != original:
         tell("", STEP, f"copying the snapshot to {place.directory}")
         _check_space(place, original.size, 0)
         place.save(name, contents(files.path(name)), lambda path: _same(path, original))
     place.remove(snapshot_policy.surplus(place.names(), cluster, settings.keep, name))
-    return str(place.path(name))
+    return copy
 
 
 def _same(path: Path, original: VerifiedSnapshot) -> None:

@@ -267,6 +267,7 @@ summary{list-style:none;color:var(--soft)}summary::-webkit-details-marker{displa
 <p>Snapshot of etcd from before the change of members: <code>{{ report.snapshot.path }}</code>
 ({{ size(report.snapshot.bytes) }}{{ ", of " ~ report.snapshot.member if report.snapshot.member }})
 {%- if report.snapshot.copied_to %}, copied to <code>{{ report.snapshot.copied_to }}</code>{% endif %}</p>
+{% if report.snapshot.warning %}<p><span class="tag warn">⚠ Warning</span> {{ report.snapshot.warning }}</p>{% endif %}
 {% endif %}
 </section>
 {% endif %}

@@ -17,6 +17,7 @@ from metalk8s_expand.errors import StoppedError, foreign_tree, visible
 from metalk8s_expand.reports import plan as foresight
 from metalk8s_expand.reports.live_view import duration
 from metalk8s_expand.reports.text import (
+    WARNING,
     Block,
     Entry,
     Row,
@@ -147,6 +148,8 @@ def render_report(report: Object) -> list[Block]:
         copied = f", copied to {saved['copied_to']}" if saved.get("copied_to") else ""
         where = f"{saved['path']} ({saved['bytes']} bytes{origin}){copied}"
         blocks.append(text_block(Segment("etcd snapshot: ", "title"), where))
+        if saved.get("warning"):
+            blocks.append(text_block(WARNING, saved["warning"]))
     if report["notes"]:
         # The notes begin with the names of the run's nodes, and of those that stay as they are.
         known = {note.partition(":")[0] for note in report["notes"] if note.endswith(NOTHING)}

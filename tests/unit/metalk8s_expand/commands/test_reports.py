@@ -94,3 +94,12 @@ def test_wrong_format_is_refused(tmp_path: Path, form: str, content: Any, proble
     with pytest.raises(SettingsError) as caught:
         reports.report(context(tmp_path), None, form, content)
     assert problem in str(caught.value)
+
+
+def test_copy_of_snapshot_on_the_same_host_is_a_warning_of_text_and_page(tmp_path: Path) -> None:
+    report = run_reports.expansion()
+    report["snapshot"] |= {"copied_to": "/mnt/etcd-1.db", "warning": "its mount is missing"}
+    ctx = context(tmp_path, __cli="salt-run")
+    cache.save_report(ctx.opts, report)
+    assert "Warning: its mount is missing" in str(reports.report(ctx, None))
+    assert "its mount is missing" in str(reports.report(ctx, None, "html", content=True))
