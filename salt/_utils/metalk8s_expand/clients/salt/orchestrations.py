@@ -44,6 +44,9 @@ ASK_S = 0.4
 LOOK_S, GONE_S = 3.0, 15.0
 # The result of a deployment has some hundred kilobytes.
 RESULT_BYTES = 1024 * 1024
+# Salt looks for each of these directories of its cache, and then creates it. Of two jobs that do so
+# at once, one fails.
+SHARED = {"accumulator": 0o777, "proc": 0o777, "context": 0o700}
 TIMEOUT_MS = 1000
 # After a failed event the bus gets no events for this time: otherwise a run would wait a second
 # at each step.
@@ -301,6 +304,10 @@ class Orchestrations:
         """Start an orchestration, which continues to run when this process ends."""
         import salt.runner
 
+        for name, mode in SHARED.items():
+            # If the job needs a directory that cannot be made, its result says so.
+            with suppress(OSError):
+                (Path(str(self._opts["cachedir"])) / name).mkdir(mode)
         self._events.close()
         self._events.expect(jid)
         node = str((pillar.get("orchestrate") or {}).get("node_name", ""))

@@ -41,6 +41,18 @@ def test_result_arrives_whatever_the_master_caches(tmp_path: Path, options: dict
     assert [state["result"] for state in _orchestrate(tmp_path, options)] == [True]
 
 
+def test_first_orchestration_of_a_master_creates_no_directory_that_others_need(
+    tmp_path: Path,
+) -> None:
+    """Salt fails with FileExistsError if two jobs create such a directory at once."""
+    (tmp_path / "site.sls").write_text(
+        "{{ salt['file.readdir'](opts.cachedir) | join(' ') | json }}:\n"
+        "  test.succeed_without_changes: []\n"
+    )
+    [state] = _orchestrate(tmp_path, {})
+    assert {"accumulator", "proc", "context"} <= set(state["name"].split())
+
+
 @pytest.mark.parametrize(("declared", "seen"), [(99, 120), (120, 1)])
 def test_orchestration_of_fleet_sees_its_own_declaration(
     tmp_path: Path, declared: int, seen: int
