@@ -14,7 +14,7 @@ from saltfactories.manager import FactoriesManager
 from saltfactories.utils.functional import Loaders
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.deployment import fence, node_pillar
+from metalk8s_expand.deployment import fence, node_pillar, secret_files
 from tests import extension, masters
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -128,6 +128,12 @@ class Site:
         self.minion = cache(self._minion)
         self._factories = factories
         (base / "srv" / "metalk8s").mkdir(parents=True)
+        self.kubernetes = base / "kubernetes"
+        (self.kubernetes / "pki" / "etcd").mkdir(parents=True)
+        for name in node_pillar.AUTHORITIES.values():
+            (self.kubernetes / name).write_text("a CERTIFICATE\n")
+        for name in node_pillar.SHARED_SECRETS.values():
+            (self.kubernetes / name).write_text("a PRIVATE KEY\n")
         for name in ("roles", "orchestrate"):
             (base / "srv" / "metalk8s" / name).symlink_to(extension.served(name))
         for name, text in (("host", HOST), ("pillar", PILLAR), ("member", MEMBER)):
@@ -175,7 +181,11 @@ def documented(
 ) -> Iterator[Site]:
     """Lay out a site; the declaration is by default the documented one."""
     site = Site(factories, base, cluster, declaration)
+    read = secret_files.read_existing
     with (
+        mock.patch.object(
+            secret_files, "read_existing", lambda _, files: read(str(site.kubernetes), files)
+        ),
         # The epoch file of this machine must not change.
         mock.patch.object(fence, "PATH", str(site.epoch)),
         mock.patch.object(ClusterContext, "from_opts"),

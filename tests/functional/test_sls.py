@@ -227,6 +227,27 @@ def test_states_hold_and_show_no_secret(low: Low, where: str) -> None:
             assert "contents" not in chunk
 
 
+def test_file_that_the_node_of_the_ca_has_lost_is_named(site: Site) -> None:
+    lost = ["pki/ca.crt", "pki/encryption.conf", "pki/front-proxy-ca.crt", "pki/sa.key"]
+    texts = {path: path.read_text() for path in (site.kubernetes / name for name in lost)}
+    try:
+        for path in texts:
+            path.write_text("")
+        show = site.minion("cp-2").modules.state.show_low_sls
+        chunks = show("metalk8s.roles.node,metalk8s.roles.master", pillar=RUN)
+    finally:
+        for path, text in texts.items():
+            path.write_text(text)
+    stopped = [
+        (named(chunks, state)["name"], chunk["comment"])
+        for chunk in chunks
+        if chunk["fun"] == "fail_without_changes"
+        for _, state in requisites(chunk)
+    ]
+    assert {Path(path).name for path, _ in stopped} == {Path(name).name for name in lost}
+    assert all(said.startswith(f"{path} of bootstrap is missing") for path, said in stopped)
+
+
 def test_encryption_key_is_generated_on_host(low: Low, tmp_path: Path) -> None:
     command = named(
         low(*ROLES["the bootstrap node"], RUN), "Draw the key that encrypts Secrets at rest"

@@ -1,5 +1,5 @@
 {#- An API server that uses the local etcd member. Controller manager and scheduler use the local proxy. -#}
-{%- from "metalk8s/roles/map.jinja" import kubeconfig, static_pod, cluster, has_static_pods, node, pki, prepares with context %}
+{%- from "metalk8s/roles/map.jinja" import kubeconfig, source_of, static_pod, cluster, has_static_pods, node, pki, prepares with context %}
 include:
   - metalk8s.roles.etcd
 {%- set prepared = [
@@ -19,6 +19,7 @@ include:
 
 {{ kubeconfig("/etc/kubernetes/scheduler.conf", "system:kube-scheduler", "scheduler") }}
 {% if node.name != pillar.metalk8s.ca_server %}
+{{ source_of("Share the key of service account tokens", "secrets", "sa_key", pki ~ "/sa.key") }}
 Share the key of service account tokens:
   file.managed:
     - name: {{ pki }}/sa.key
@@ -27,6 +28,7 @@ Share the key of service account tokens:
     - makedirs: True
     - show_changes: False
 
+{{ source_of("Share the encryption of Secrets at rest", "secrets", "encryption", "/etc/kubernetes/encryption.conf") }}
 Share the encryption of Secrets at rest:
   file.managed:
     - name: /etc/kubernetes/encryption.conf

@@ -1,9 +1,10 @@
 {#- A TCP proxy at 127.0.0.1:7443 in front of every API server: no kubelet or controller depends on one address. -#}
-{%- from "metalk8s/roles/map.jinja" import node, pki with context %}
+{%- from "metalk8s/roles/map.jinja" import source_of, node, pki with context %}
 {%- if node.name == pillar.metalk8s.ca_server %}
 include:
   - metalk8s.roles.ca
 {%- else %}
+{{ source_of("Trust the cluster's CA", "authorities", "kubernetes", pki ~ "/ca.crt") }}
 Trust the cluster's CA:
   file.managed:
     - name: {{ pki }}/ca.crt
