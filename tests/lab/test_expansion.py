@@ -799,13 +799,28 @@ def test_job_outlives_its_orchestration_and_is_not_rolled_back() -> None:
 
 
 @pytest.mark.full
-def test_master_without_job_cache_deploys() -> None:
-    with faults.new_file("bootstrap", faults.CONFIGURATION, "job_cache: false\n")():
+@pytest.mark.parametrize(
+    "option", ["job_cache: false", "ext_job_cache: local_cache"], ids=["none", "external"]
+)
+def test_master_without_job_cache_deploys(option: str) -> None:
+    with faults.new_file("bootstrap", faults.CONFIGURATION, f"{option}\n")():
         restart_master("bootstrap", "worker-1")
         code, report, done = runner("expand", "worker-1", "redeploy=True", timeout=400)
     restart_master("bootstrap", "worker-1")
     assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
     assert "deploy" in [step["name"] for step in report["nodes"][0]["steps"]]
+
+
+@pytest.mark.full
+def test_lost_key_of_service_accounts_replaces_no_good_copy() -> None:
+    key = "/etc/kubernetes/pki/sa.key"
+    before = on("cp-1", "sha256sum", key).stdout
+    with faults.shell("bootstrap", f"mv {key} {key}.kept; touch {key}", f"mv {key}.kept {key}")():
+        code, report, _ = runner("expand", "cp-1", "redeploy=True", timeout=600)
+    assert on("cp-1", "sha256sum", key).stdout == before
+    assert code, report
+    assert f"{key} of bootstrap is missing or empty" in report["nodes"][0]["error"]["text"]
+    assert runner("expand", "cp-1", timeout=600)[0] == 0
 
 
 @pytest.mark.full
