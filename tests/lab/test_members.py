@@ -120,14 +120,16 @@ def test_old_disk_is_no_data_and_host_with_another_address_gets_a_new_member() -
 def test_interrupted_removal_is_undone_by_expand() -> None:
     """The host gets its first address again, while its old member is being removed."""
     readdress(OTHER_ADDRESS, ADDRESS)
-    kubelet = ("test", "-e", "/etc/kubernetes/kubelet.conf")
+    # The reset of a host begins with its kubelet. After its end the Node is gone within a second.
+    kubelet = ("systemctl", "is-active", "--quiet", "kubelet")
     with ThreadPoolExecutor(1) as pool:
         removal = pool.submit(
             on, "bootstrap", "salt-run", f"{FUNCTION}.remove_node", NODE, check=False
         )
-        until("the host is reset", lambda: on(NODE, *kubelet, check=False).returncode, 300)
+        until("the reset begins", lambda: on(NODE, *kubelet, check=False).returncode, 300)
         on("bootstrap", "pkill", "--signal=KILL", "--full", f"{FUNCTION}[.]remove_node")
         removal.result()
+    assert NODE not in voters()
     # As the refusal advises: a Node that is Ready at another address may be another host.
     until("the Node is not Ready", lambda: not is_true(get("node", NODE), "Ready"))
     code, report, done = runner("expand", NODE, "wait_s=120")
