@@ -244,8 +244,11 @@ def test_file_that_the_node_of_the_ca_has_lost_is_named(site: Site) -> None:
         if chunk["fun"] == "fail_without_changes"
         for _, state in requisites(chunk)
     ]
-    assert {Path(path).name for path, _ in stopped} == {Path(name).name for name in lost}
-    assert all(said.startswith(f"{path} of bootstrap is missing") for path, said in stopped)
+    # The operator puts back the file that the master reads, which one of them has at another place.
+    assert {said.split(" of bootstrap is missing")[0] for _, said in stopped} == {
+        f"/etc/kubernetes/{name}" for name in lost
+    }
+    assert all(said.endswith(f"{path} of another control-plane node") for path, said in stopped)
 
 
 def test_encryption_key_is_generated_on_host(low: Low, tmp_path: Path) -> None:

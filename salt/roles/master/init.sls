@@ -1,5 +1,5 @@
 {#- An API server that uses the local etcd member. Controller manager and scheduler use the local proxy. -#}
-{%- from "metalk8s/roles/map.jinja" import kubeconfig, source_of, static_pod, cluster, has_static_pods, node, pki, prepares with context %}
+{%- from "metalk8s/roles/map.jinja" import copy_of, kubeconfig, static_pod, cluster, has_static_pods, node, pki, prepares with context %}
 include:
   - metalk8s.roles.etcd
 {%- set prepared = [
@@ -19,23 +19,10 @@ include:
 
 {{ kubeconfig("/etc/kubernetes/scheduler.conf", "system:kube-scheduler", "scheduler") }}
 {% if node.name != pillar.metalk8s.ca_server %}
-{{ source_of("Share the key of service account tokens", "secrets", "sa_key", pki ~ "/sa.key") }}
-Share the key of service account tokens:
-  file.managed:
-    - name: {{ pki }}/sa.key
-    - contents_pillar: metalk8s:secrets:sa_key
-    - mode: '0600'
-    - makedirs: True
-    - show_changes: False
+{{ copy_of("Share the key of service account tokens", pki ~ "/sa.key", "secrets", "sa_key") }}
 
-{{ source_of("Share the encryption of Secrets at rest", "secrets", "encryption", "/etc/kubernetes/encryption.conf") }}
-Share the encryption of Secrets at rest:
-  file.managed:
-    - name: /etc/kubernetes/encryption.conf
-    - contents_pillar: metalk8s:secrets:encryption
-    - mode: '0600'
-    - makedirs: True
-    - show_changes: False
+{{ copy_of("Share the encryption of Secrets at rest", "/etc/kubernetes/encryption.conf", "secrets", "encryption",
+           source=pki ~ "/encryption.conf") }}
 {% endif %}
 {%- endif %}
 {#- The API server needs a member that votes. Where other nodes have an API, the others start while the member follows. #}

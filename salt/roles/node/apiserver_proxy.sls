@@ -1,18 +1,10 @@
 {#- A TCP proxy at 127.0.0.1:7443 in front of every API server: no kubelet or controller depends on one address. -#}
-{%- from "metalk8s/roles/map.jinja" import source_of, node, pki with context %}
+{%- from "metalk8s/roles/map.jinja" import copy_of, node, pki with context %}
 {%- if node.name == pillar.metalk8s.ca_server %}
 include:
   - metalk8s.roles.ca
 {%- else %}
-{{ source_of("Trust the cluster's CA", "authorities", "kubernetes", pki ~ "/ca.crt") }}
-Trust the cluster's CA:
-  file.managed:
-    - name: {{ pki }}/ca.crt
-    - contents_pillar: metalk8s:authorities:kubernetes
-    - mode: '0644'
-    - makedirs: True
-    - require_in:
-      - service: Run the API proxy
+{{ copy_of("Trust the cluster's CA", pki ~ "/ca.crt", "authorities", "kubernetes", require_in=[{"service": "Run the API proxy"}]) }}
 {%- endif %}
 
 Configure the API proxy:

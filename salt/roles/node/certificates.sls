@@ -1,5 +1,5 @@
 {#- All certificates of this node. Each key is generated here; the CA's node signs by the policies of this node. -#}
-{%- from "metalk8s/roles/map.jinja" import source_of, cluster, node, pki with context %}
+{%- from "metalk8s/roles/map.jinja" import copy_of, cluster, node, pki with context %}
 {%- set authorities = {"ca": "kubernetes"} %}
 {%- if "etcd" in node.roles %}{% do authorities.update({"etcd/ca": "etcd"}) %}{% endif %}
 {%- if "master" in node.roles %}{% do authorities.update({"front-proxy-ca": "front_proxy"}) %}{% endif %}
@@ -8,15 +8,8 @@ include:
   - metalk8s.roles.ca
 {% else %}
 {%- for path, name in authorities | dictsort %}
-{{ source_of("Trust the CA " ~ name, "authorities", name, pki ~ "/" ~ path ~ ".crt") }}
-Trust the CA {{ name }}:
-  file.managed:
-    - name: {{ pki }}/{{ path }}.crt
-    - contents_pillar: metalk8s:authorities:{{ name }}
-    - mode: '0644'
-    - makedirs: True
-    - require_in:
-      - metalk8s_expand_certificates: Have the certificates signed
+{{ copy_of("Trust the CA " ~ name, pki ~ "/" ~ path ~ ".crt", "authorities", name,
+           require_in=[{"metalk8s_expand_certificates": "Have the certificates signed"}]) }}
 {% endfor %}
 {%- endif %}
 Have the certificates signed:
