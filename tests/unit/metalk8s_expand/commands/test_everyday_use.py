@@ -338,6 +338,10 @@ def test_unknown_argument_of_any_name_ends_with_2(function: str, name: str) -> N
     "grains",
     [
         "grains | json | load_json",
+        "grains | yaml",
+        "grains | tojson",
+        "grains | dictsort | string",
+        "grains.copy()",
         "dict(grains.items())",
         "dict(grains)",
         "grains.keys() | list",

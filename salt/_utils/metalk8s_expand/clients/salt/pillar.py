@@ -80,7 +80,12 @@ def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> Com
     """
     import salt.config
     import salt.pillar
+    import salt.utils.yamldumper
 
+    # Salt's filter yaml writes NULL for a class that it does not know.
+    salt.utils.yamldumper.SafeOrderedDumper.add_representer(
+        MasterGrains, lambda dumper, grains: dumper.represent_dict(grains)
+    )
     name = master_id or pillar_id(opts)
     own = copy.deepcopy({key: value for key, value in opts.items() if key != "grains"})
     # Errors of a pillar that is already in the options would appear in this one.
