@@ -134,7 +134,7 @@ def _orchestrate(
     script: str = START,
 ) -> list[dict[str, Any]]:
     """Return the states of an orchestration of ``site.sls``."""
-    (tmp_path / "var/cache/salt/master/proc").mkdir(parents=True, exist_ok=True)
+    (tmp_path / "var/cache/salt/master").mkdir(parents=True, exist_ok=True)
     config = {
         "id": "lab_master", "root_dir": str(tmp_path), "file_roots": {"base": [str(tmp_path)]},
         "log_level": "quiet", "log_level_logfile": "quiet", **options,
