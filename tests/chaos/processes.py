@@ -172,7 +172,11 @@ class Events:
         self._heard = threading.Event()
         self._thread = threading.Thread(target=self._keep, daemon=True)
         self._thread.start()
-        self._await()
+        try:
+            lab_hosts.until("the master's event bus", self._unheard, 180, pause=0)
+        except lab_hosts.ChaosError:
+            self.close()
+            raise
 
     def _keep(self) -> None:
         while not self._ended.is_set():
@@ -194,20 +198,11 @@ class Events:
         if line:
             self._board.add(EVENT, line)
 
-    def _await(self) -> None:
-        deadline = time.monotonic() + 60
-        while not self._heard.is_set():
-            if time.monotonic() > deadline:
-                raise lab_hosts.ChaosError("the master's event bus is not heard after 60 s")
-            lab_hosts.on(
-                lab_hosts.BOOTSTRAP,
-                "salt-run",
-                "--out=quiet",
-                "event.send",
-                "chaos/ready",
-                check=False,
-            )
-            self._heard.wait(1.0)
+    def _unheard(self) -> str:
+        """Send an event. Soon after a restart of the master, ``salt-run`` may hang with it."""
+        words = ["salt-run", "--out=quiet", "event.send", "chaos/ready"]
+        lab_hosts.on(lab_hosts.BOOTSTRAP, *words, timeout=30, check=False)
+        return "" if self._heard.wait(1.0) else "it is not heard"
 
     def close(self) -> None:
         self._ended.set()
