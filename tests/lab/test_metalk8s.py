@@ -119,6 +119,12 @@ def test_member_is_configured_by_flags_of_its_pod() -> None:
     assert on("cp-1", "test", "-e", "/etc/kubernetes/etcd/etcd.yaml", check=False).returncode != 0
 
 
+def test_member_requests_what_that_of_metalk8s_does() -> None:
+    """Without a request, etcd gets the least CPU time of all on a busy host."""
+    [etcd] = get("pod", "etcd-cp-1", "--namespace=kube-system")["spec"]["containers"]
+    assert etcd["resources"] == {"requests": {"cpu": "100m", "memory": "100Mi"}}
+
+
 def listed(node: str) -> list[str]:
     """Return the addresses of the API servers that the API proxy of a node lists."""
     text = on(node, "cat", "/var/lib/metalk8s/apiserver-proxy.conf").stdout
