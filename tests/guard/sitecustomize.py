@@ -7,9 +7,9 @@ Programs that are not Python are not guarded, nor are Salt's sockets of ZeroMQ.
 import ipaddress
 import os
 import socket
-import sys
 
-EVENTS = ("socket.connect", "socket.sendto", "socket.sendmsg")
+# The methods that take an address, and its position in their arguments.
+SENDERS = {"connect": 0, "connect_ex": 0, "sendto": -1, "sendmsg": 3}
 # pytest names the test in the environment.
 GUARDED = "tests/unit/"
 
@@ -28,19 +28,28 @@ def is_local(host):
     return address.is_loopback or address.is_unspecified
 
 
-def refuse(event, arguments):
-    """Raise an error if Python is about to send something to another machine."""
-    if event not in EVENTS or GUARDED not in os.environ.get("PYTEST_CURRENT_TEST", ""):
-        return
-    connection, address = arguments
-    if connection.family not in (socket.AF_INET, socket.AF_INET6) or address is None:
-        return
-    if not is_local(address[0]):
-        raise LeavesLoopbackError(
-            f"a test sends to {address[0]} port {address[1]}: let it use a closed port of 127.0.0.1"
-        )
+def guard(name, position):
+    """Let a method of sockets raise an error if it is about to send something to another machine."""
+    method = getattr(socket.socket, name)
+
+    def guarded(connection, *arguments):
+        address = arguments[position] if len(arguments) > max(position, 0) else None
+        if (
+            GUARDED in os.environ.get("PYTEST_CURRENT_TEST", "")
+            and connection.family in (socket.AF_INET, socket.AF_INET6)
+            and address is not None
+            and not is_local(address[0])
+        ):
+            raise LeavesLoopbackError(
+                f"a test sends to {address[0]} port {address[1]}: let it use a closed port of"
+                " 127.0.0.1"
+            )
+        return method(connection, *arguments)
+
+    setattr(socket.socket, name, guarded)
 
 
-# The Python 3.6 of a bare host, for which some tests run scripts, has no hooks.
-if hasattr(sys, "addaudithook"):
-    sys.addaudithook(refuse)
+# Not an audit hook: before Python 3.12, a thread dies at its start if it sets its tracer while
+# another one does so and is inside such a hook. Coverage sets a tracer in each thread.
+for sender in SENDERS.items():
+    guard(*sender)

@@ -1,53 +1,140 @@
 """Unit tests and what they start send nothing to other machines.
 
-An audit event says what Python is about to do: no test here connects to another machine.
+Servers of these tests take the part of the other machine: no test here connects to one.
 """
 
 from __future__ import annotations
 
+import asyncio
 import socket
+import ssl
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import mock
 import pytest
 
 from tests.guard import sitecustomize
 
-ELSEWHERE = ("192.0.2.1", 9)
+Place = tuple[str, int]
 
 
-@pytest.mark.parametrize("event", sitecustomize.EVENTS)
-def test_packet_to_another_machine_is_refused(event: str) -> None:
-    # A worker of pytest-xdist has the guard twice, each with an error of its own.
-    refused = pytest.raises(RuntimeError, match=r"a test sends to 192\.0\.2\.1 port 9")
-    with socket.socket() as connection, refused:
-        sys.audit(event, connection, ELSEWHERE)
+@contextmanager
+def refused(place: Place) -> Iterator[None]:
+    """Let loopback count as another machine, and expect the refusal."""
+    with (
+        mock.patch.object(sitecustomize, "is_local", return_value=False),
+        pytest.raises(
+            sitecustomize.LeavesLoopbackError, match=f"sends to {place[0]} port {place[1]}"
+        ),
+    ):
+        yield
 
 
-def test_refusal_comes_before_the_connection() -> None:
-    """A server of this test takes the part of the other machine."""
+def python(program: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False
+    )
+
+
+def with_tls(one: socket.socket, place: Place) -> None:
+    context = ssl.create_default_context()
+    with context.wrap_socket(one, server_hostname="x", do_handshake_on_connect=False) as wrapped:
+        wrapped.connect(place)
+
+
+def in_a_loop(one: socket.socket, place: Place) -> None:
+    async def connect() -> None:
+        await asyncio.get_running_loop().sock_connect(one, place)
+
+    one.setblocking(False)
+    loop = asyncio.new_event_loop()
+    try:
+        loop.run_until_complete(connect())
+    finally:
+        loop.close()
+
+
+@pytest.mark.parametrize(
+    "connect",
+    [
+        pytest.param(lambda one, place: one.connect(place), id="connect"),
+        pytest.param(lambda one, place: one.connect_ex(place), id="connect_ex"),
+        with_tls,
+        in_a_loop,
+    ],
+)
+def test_refusal_comes_before_the_connection(connect: Callable[..., object]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
+        place = server.getsockname()
         server.setblocking(False)
-        elsewhere = mock.patch.object(sitecustomize, "is_local", return_value=False)
-        with elsewhere, pytest.raises(sitecustomize.LeavesLoopbackError):
-            socket.create_connection(server.getsockname(), 1)
+        with socket.socket() as one, refused(place):
+            connect(one, place)
         with pytest.raises(BlockingIOError):
             server.accept()
-        socket.create_connection(server.getsockname(), 1).close()
-        server.accept()[0].close()
+        server.settimeout(10)
+        with socket.socket() as one:
+            connect(one, place)
+            server.accept()[0].close()
+
+
+@pytest.mark.parametrize(
+    "send",
+    [
+        pytest.param(lambda one, data, place: one.sendto(data, place), id="sendto"),
+        pytest.param(lambda one, data, place: one.sendto(data, 0, place), id="sendto with flags"),
+        pytest.param(lambda one, data, place: one.sendmsg([data], [], 0, place), id="sendmsg"),
+    ],
+)
+def test_refusal_comes_before_the_packet(send: Callable[..., object]) -> None:
+    with (
+        socket.socket(type=socket.SOCK_DGRAM) as server,
+        socket.socket(type=socket.SOCK_DGRAM) as one,
+    ):
+        server.bind(("127.0.0.1", 0))
+        server.settimeout(10)
+        place = server.getsockname()
+        with refused(place):
+            send(one, b"refused", place)
+        send(one, b"allowed", place)
+        assert server.recv(100) == b"allowed"
 
 
 def test_processes_of_tests_are_guarded() -> None:
-    program = f"import socket, sys; sys.audit('socket.connect', socket.socket(), {ELSEWHERE})"
-    done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
-    )
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        host, port = server.getsockname()
+        done = python(
+            "import socket, sys; sys.modules['sitecustomize'].is_local = lambda host: False;"
+            f" socket.create_connection({(host, port)})"
+        )
     assert done.returncode == 1
-    assert "LeavesLoopbackError: a test sends to 192.0.2.1 port 9" in done.stderr
+    assert f"LeavesLoopbackError: a test sends to {host} port {port}" in done.stderr
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.8.7", "::1", "::ffff:127.0.0.1", "localhost"])
-def test_loopback_is_allowed(host: str) -> None:
-    with socket.socket() as connection:
-        sys.audit("socket.connect", connection, (host, 9))
+def test_loopback_is_this_machine(host: str) -> None:
+    assert sitecustomize.is_local(host)
+
+
+@pytest.mark.parametrize("host", ["192.0.2.1", "2001:db8::1", "::ffff:192.0.2.1", "example.com"])
+def test_host_outside_loopback_is_not_local(host: str) -> None:
+    assert not sitecustomize.is_local(host)
+
+
+TRACERS = """
+import sys, threading
+def trace():
+    for _ in range(100_000):
+        sys.settrace(None)
+sys.setswitchinterval(1e-6)
+for _ in range(8):
+    threading.Thread(target=trace).start()
+"""
+
+
+def test_threads_set_their_tracers_at_the_same_time() -> None:
+    """Coverage does so. A pool waits forever for the work of a thread that has died of it."""
+    done = python(TRACERS)
+    assert (done.returncode, done.stderr) == (0, "")
