@@ -22,7 +22,10 @@ VENV_3007 := $(call venv,tests/requirements-3007.txt)
 VENV_DOCS := $(call venv,docs/requirements.txt)
 VENV_RELEASE := $(call venv,packaging/release/requirements.txt)
 BIN := $(VENV)/bin
-PYTEST := $(BIN)/python -m pytest
+# Seconds for one test with its fixtures; 0 is no limit. A test that takes longer fails with the stack of each thread.
+TEST_S := 1200
+LIMIT = -o faulthandler_timeout=$(TEST_S) -o faulthandler_exit_on_timeout=true
+PYTEST = $(BIN)/python -m pytest $(LIMIT)
 # Programs that a test starts reach this machine alone, whatever address a fixture has. Where the kernel refuses it, as
 # for users that are not root, only the guard in Python watches.
 ALONE := $(if $(shell unshare --net ip link set lo up 2>&1 || echo no),,unshare --net sh -c 'ip link set lo up && exec "$$@"' alone)
@@ -82,7 +85,7 @@ beside:
 
 test-full: lint unit versions chromium
 	./lab/lab build >/dev/null
-	$(PYTEST) tests
+	$(MAKE) --no-print-directory pytest ARGS=tests
 	$(BIN)/python -m tests.chaos --short
 
 # The steps are independent, and each uses one core.
@@ -103,6 +106,8 @@ lint-imports:
 lint-prose:
 	$(BIN)/python -m tests.house.prose
 
+# Any test may be chosen, and the first one on nodes builds the lab.
+pytest: TEST_S := 7200
 pytest: $(VENV)/.done
 	$(PYTEST) $(ARGS)
 
@@ -114,6 +119,7 @@ unit: $(VENV)/.done $(VENV_RELEASE)/.done
 	$(BIN)/coverage report --format=total --fail-under=98 --include='*/domain/*,*/reports/*'
 
 # A test that finds nothing has no end: 124 says that its time is over.
+properties: TEST_S := 0
 properties: $(VENV)/.done
 	@for test in $$($(PYTEST) -m hypothesis -k "$(ONLY)" --collect-only -q tests/unit | grep ::); do \
 		echo "$$test"; code=0; \
@@ -138,6 +144,7 @@ chaos-one: $(VENV)/.done
 	$(BIN)/python -m tests.chaos --seed $(CI_SEED) --runs 1 --again
 
 lab: $(VENV)/.done
+	./lab/lab build >/dev/null
 	$(PYTEST) -m "not full" $(LAB_TESTS)
 
 browser: $(VENV)/.done chromium
@@ -151,22 +158,22 @@ versions: salt-3006-synced salt-3006-installed salt-3007-synced salt-3007-instal
 	@echo "== unit and functional tests passed: $^"
 
 salt-3006-synced: $(VENV_3006)/.done
-	$(ALONE) $(VENV_3006)/bin/python -m pytest $(TESTS)
+	$(ALONE) $(VENV_3006)/bin/python -m pytest $(LIMIT) $(TESTS)
 
 salt-3006-installed: $(VENV_3006)/.done
-	INSTALLED=installed $(ALONE) $(VENV_3006)/bin/python -m pytest $(TESTS)
+	INSTALLED=installed $(ALONE) $(VENV_3006)/bin/python -m pytest $(LIMIT) $(TESTS)
 
 salt-3007-synced: $(VENV_3007)/.done
-	$(ALONE) $(VENV_3007)/bin/python -m pytest $(TESTS)
+	$(ALONE) $(VENV_3007)/bin/python -m pytest $(LIMIT) $(TESTS)
 
 salt-3007-installed: $(VENV_3007)/.done
-	INSTALLED=installed $(ALONE) $(VENV_3007)/bin/python -m pytest $(TESTS)
+	INSTALLED=installed $(ALONE) $(VENV_3007)/bin/python -m pytest $(LIMIT) $(TESTS)
 
 salt-3008-synced: $(VENV)/.done
-	$(ALONE) $(VENV)/bin/python -m pytest $(TESTS)
+	$(ALONE) $(VENV)/bin/python -m pytest $(LIMIT) $(TESTS)
 
 salt-3008-installed: $(VENV)/.done
-	INSTALLED=installed $(ALONE) $(VENV)/bin/python -m pytest $(TESTS)
+	INSTALLED=installed $(ALONE) $(VENV)/bin/python -m pytest $(LIMIT) $(TESTS)
 
 bench: $(VENV)/.done
 	./lab/lab build >/dev/null
