@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
+from tests.timing import GENEROUS_S, HANG_S
+
 
 @dataclass(frozen=True)
 class Entry:
@@ -53,16 +55,22 @@ class _File:
 
 @dataclass
 class ArtifactStore:
-    """Files by their names. ``most`` is the highest number of parallel requests."""
+    """Files by their names. ``most`` is the highest number of parallel requests.
+
+    No request gets a response before ``wait_for_parallel`` requests have been open at once. Each
+    then waits another ``delay`` seconds.
+    """
 
     files: dict[str, _File] = field(default_factory=dict)
     requests: list[str] = field(default_factory=list)
+    wait_for_parallel: int = 1
     delay: float = 0.0
     most: int = 0
 
     def __enter__(self) -> ArtifactStore:
         store, lock = self, threading.Lock()
         self._closed = threading.Event()
+        enough_requests = threading.Event()
         active = 0
 
         class Handler(BaseHTTPRequestHandler):
@@ -71,6 +79,9 @@ class ArtifactStore:
                 with lock:
                     active += 1
                     store.most = max(store.most, active)
+                    if active >= store.wait_for_parallel:
+                        enough_requests.set()
+                enough_requests.wait(GENEROUS_S)
                 time.sleep(store.delay)
                 # The client may have ended already when the count changes.
                 with lock:
@@ -121,7 +132,7 @@ class ArtifactStore:
             request.wfile.write(file.content[:end])
             if file.stalls_at is not None:
                 request.wfile.flush()
-                self._closed.wait(60)
+                self._closed.wait(HANG_S)
         except OSError:
             # The client has ended.
             pass

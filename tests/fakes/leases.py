@@ -9,7 +9,9 @@ from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.leases import Leases
 from metalk8s_expand.domain.runs.lease_rules import NAME, LeaseHolder
 from metalk8s_expand.runs.lock import Lock, acquire
+from tests.fakes.clock import FakeClock
 from tests.fakes.kube import DOWN, FakeKube
+from tests.timing import eventually
 
 
 class FakeLeases(Leases):
@@ -67,3 +69,16 @@ def who(name: str) -> LeaseHolder:
 
 def hold(leases: FakeLeases, clock: Clock, name: str = "a", wait_s: float = 0.0) -> Lock:
     return acquire(leases, who(name), wait_s, clock=clock)
+
+
+def outlast_lease(leases: FakeLeases, clock: FakeClock) -> None:
+    """Block for longer than the Lease lasts, and fail unless another thread renews it meanwhile.
+
+    The clock stands still until each renewal is written, so a slow thread cannot lose the Lease.
+    """
+    assert leases.stored is not None
+    duration = leases.stored["spec"]["leaseDurationSeconds"]
+    for _ in range(3):
+        writes = leases.writes
+        clock.sleep(0.4 * duration)
+        eventually("the Lease is renewed", lambda before=writes: leases.writes > before)

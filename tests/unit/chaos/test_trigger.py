@@ -12,6 +12,7 @@ from tests.chaos import trigger
 from tests.chaos.cases import boundaries
 from tests.chaos.event_log import Board
 from tests.chaos.trigger import Trigger
+from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 
 NODE, PREPARED, ETCD, PROXY = (
     "metalk8s.roles.node",
@@ -108,8 +109,8 @@ def test_irrelevant_event_is_omitted(text: str) -> None:
 def test_board_waits_for_the_line_and_its_delay() -> None:
     board, since = Board(), time.monotonic()
     threading.Timer(0.2, board.add, ("member", "cp-2 voter")).start()
-    assert board.wait(Trigger("member", "^cp-2 voter$", 0.3), since, 5)
-    assert 0.45 < time.monotonic() - since < 2
+    assert board.wait(Trigger("member", "^cp-2 voter$", 0.3), since, HANG_S)
+    assert 0.45 < time.monotonic() - since < GENEROUS_S
 
 
 def test_board_ignores_lines_before_the_start() -> None:
@@ -121,11 +122,11 @@ def test_board_ignores_lines_before_the_start() -> None:
 
 def test_board_stops_waiting_when_the_run_has_ended() -> None:
     started = time.monotonic()
-    assert not Board().wait(Trigger("runner", "x"), started, 60, lambda: True)
-    assert Board().wait(trigger.after(60), started, 60, lambda: True), (
-        "the moment after the end is one, too"
-    )
-    assert time.monotonic() - started < 2
+    with does_not_hang():
+        assert not Board().wait(Trigger("runner", "x"), started, HANG_S, lambda: True)
+        assert Board().wait(trigger.after(HANG_S), started, HANG_S, lambda: True), (
+            "the moment after the end is one, too"
+        )
 
 
 def test_board_writes_lines_to_its_log(tmp_path: object) -> None:

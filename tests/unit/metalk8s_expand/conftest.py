@@ -17,6 +17,7 @@ import pytest
 
 from metalk8s_expand.clients.ssh.command import Target
 from tests.fakes.clock import FakeClock
+from tests.timing import GENEROUS_S
 
 SSHD = "/usr/sbin/sshd"
 
@@ -109,11 +110,11 @@ def _running_sshd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sshd]:
         yield server
     finally:
         process.terminate()
-        process.wait(10)
+        process.wait(GENEROUS_S)
 
 
 def wait_for_port(server: Sshd, process: subprocess.Popen[bytes]) -> None:
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + GENEROUS_S
     while True:
         try:
             socket.create_connection(("127.0.0.1", server.port), 1).close()

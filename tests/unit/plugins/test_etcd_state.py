@@ -16,6 +16,7 @@ from metalk8s_expand.deployment import etcd_member, fence
 from metalk8s_expand.deployment.etcd_files import MemberFiles
 from metalk8s_expand.deployment.etcd_member import DesiredMember
 from tests import extension
+from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import FakeEtcd, voter
 
 STATES = {"member_added": "add_learner", "member_promoted": "promote_learner"}
@@ -130,14 +131,16 @@ def files(module: Any, tmp_path: Path, patches: ExitStack) -> MemberFiles:
 
 
 @pytest.mark.parametrize("state", STATES)
-@pytest.mark.slow
 def test_voter_of_another_cluster_is_no_success(
     module: Any, files: MemberFiles, state: str
 ) -> None:
     (files.data / "member" / "wal").mkdir(parents=True)
     (files.data / "member" / "wal" / "0.wal").touch()
     own = voter(9, False, name="cp-1", peer_urls=("https://127.0.0.9:2380",), cluster_id=8)
-    with mock.patch.object(module, "Etcd", return_value=FakeEtcd(voter(1), own)):
+    with (
+        mock.patch.object(module, "Etcd", return_value=FakeEtcd(voter(1), own)),
+        mock.patch.object(module, "Clock", FakeClock),
+    ):
         found = getattr(module, state)("cp-1", "127.0.0.9", [])
     assert (found["result"], found["changes"]) == (False, {})
     assert "has the data of another etcd member" in found["comment"]

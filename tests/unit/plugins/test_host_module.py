@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import socket
-import time
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -15,6 +14,7 @@ import pytest
 from metalk8s_expand.domain.checks import findings
 from metalk8s_expand.remote import host_facts
 from tests import extension
+from tests.timing import does_not_hang
 from tests.unit.metalk8s_expand.conftest import free_port
 
 LOCAL = "127.0.0.1"
@@ -69,12 +69,10 @@ def test_connections(module: ModuleType) -> None:
 
 
 def test_window_is_limited(module: ModuleType) -> None:
-    with mock.patch.object(host_facts, "LONGEST_WINDOW", 0.5):
-        started = time.monotonic()
+    with mock.patch.object(host_facts, "LONGEST_WINDOW", 0.5), does_not_hang():
         assert set(module.connect([[LOCAL, free_port()]], window=3600).values()) == {
             "connection refused"
         }
-        assert time.monotonic() - started < 5
 
 
 @pytest.mark.parametrize("targets", [[[LOCAL]], [[LOCAL, "ssh"]], [5], "192.0.2.1:22"])

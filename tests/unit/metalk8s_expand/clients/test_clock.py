@@ -92,7 +92,7 @@ def test_a_slow_question_counts(clock: FakeClock) -> None:
 
 def test_the_real_clock() -> None:
     clock = Clock()
-    assert abs(clock.now() - time.time()) < 5
+    assert time.time() <= clock.now() <= time.time()
     before = clock.monotonic()
     clock.sleep(0.01)
     assert clock.monotonic() > before

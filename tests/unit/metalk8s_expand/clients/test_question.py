@@ -5,10 +5,10 @@ from __future__ import annotations
 import io
 import os
 import pty
+import select
 import signal
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 
@@ -16,6 +16,7 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.terminal import OperatorTerminal
+from tests.timing import GENEROUS_S
 
 QUESTION = "Really? "
 
@@ -64,7 +65,7 @@ def terminal(patches: ExitStack) -> Iterator[type[Operator]]:
     yield made  # type: ignore[misc]
     for operator in opened:
         os.close(operator.process)
-        operator.thread.join(5)
+        operator.thread.join(GENEROUS_S)
         os.close(operator.end)
 
 
@@ -79,9 +80,9 @@ def test_answer_is_the_typed_line(terminal: type[Operator], typed: bytes, answer
 
 
 def test_line_typed_before_the_question_is_no_answer(terminal: type[Operator]) -> None:
-    terminal(b"no\n", typed_early=b"yes\n")
+    operator = terminal(b"no\n", typed_early=b"yes\n")
     # The line discipline has the early line only after a moment.
-    time.sleep(0.05)
+    assert select.select([operator.process], [], [], GENEROUS_S)[0]
     assert OperatorTerminal().ask("the plan", QUESTION) == "no"
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import json
 import os
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -30,6 +29,7 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube
 from tests.fakes.nodes import infra
 from tests.fakes.runner import PILLAR, RunnerCalls, drifted, node
+from tests.timing import assert_scales_linearly
 from tests.unit.metalk8s_expand.domain.checks import hosts
 
 Make = Callable[..., RunnerCalls]
@@ -310,11 +310,13 @@ def test_misspelt_option_asks_for_no_values_of_a_declared_node(make: Make) -> No
 
 def test_long_line_of_hyphens_does_not_delay_logs(make: Make) -> None:
     call = make()
-    part = {"part": "minion", "source": "log", "lines": ["-" * 200_000], "problem": ""}
-    call.minions.answers["w-1"] = [part]
-    start = time.process_time()
-    assert "-----" in str(call.logs("w-1", 5)["parts"])
-    assert time.process_time() - start < 5
+
+    def read_logs(length: int) -> None:
+        part = {"part": "minion", "source": "log", "lines": ["-" * length], "problem": ""}
+        call.minions.answers["w-1"] = [part]
+        assert "-----" in str(call.logs("w-1", 5)["parts"])
+
+    assert_scales_linearly(read_logs, 200_000)
 
 
 def test_report_that_is_not_stored_leaves_no_part_on_the_disk(make: Make) -> None:

@@ -10,6 +10,7 @@ from metalk8s_expand.clients.ssh.command import Target
 from metalk8s_expand.commands import logs
 from metalk8s_expand.errors import ExpandError, UnreachableError
 from tests.fakes.minions import FakeMinions
+from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
 
 PART = {"part": "minion", "source": "/var/log/salt/minion", "lines": ["up", "token: x"], "cut": False, "problem": None}  # fmt: skip
@@ -19,7 +20,7 @@ def no_target() -> Target:
     raise AssertionError("SSH is not necessary")
 
 
-def fetch(minions: Any, target: Any, timeout: float = 10.0) -> dict[str, Any]:
+def fetch(minions: Any, target: Any, timeout: float = GENEROUS_S) -> dict[str, Any]:
     return logs.fetch_node_logs("w-1", 5, minions, target, timeout)
 
 
@@ -48,7 +49,7 @@ def test_silent_minion_is_read_over_ssh(answers: dict[str, Any], reason: str, ss
 def test_unreachable_host_has_both_reasons(sshd: Sshd) -> None:
     minions = FakeMinions(limit=0)
     with pytest.raises(UnreachableError) as error:
-        fetch(minions, lambda: sshd.target(port=free_port()), 2.0)
+        fetch(minions, lambda: sshd.target(port=free_port()))
     assert error.value.node == "w-1"
     assert [str(problem).partition(":")[0] for problem in error.value.problems] == ["Salt", "SSH"]
     assert "no master" in str(error.value.problems[0])

@@ -9,7 +9,6 @@ import shlex
 import signal
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -24,7 +23,6 @@ import salt.config
 import salt.pillar
 import yaml
 
-from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.etcd.api import Etcd, MemberList
 from metalk8s_expand.clients.kubernetes import readiness
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
@@ -72,11 +70,12 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import voter
 from tests.fakes.inventories import BLANK
 from tests.fakes.kube import FakeKube
-from tests.fakes.leases import who
+from tests.fakes.leases import outlast_lease, who
 from tests.fakes.nodes import infra
 from tests.fakes.operator import FakeOperator
 from tests.fakes.orchestrations import DEAD, FAILURE, FakeOrchestrations
 from tests.fakes.runner import PILLAR, RunnerCalls, certificate, drifted, node
+from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.conftest import free_port
 from tests.unit.metalk8s_expand.remote.failed_host import FailedHost
 
@@ -1784,11 +1783,12 @@ class TestHealth:
         assert "does not reach the kubelet of w-1 at a..b: it is no IP address" in problem
 
     def test_kubelet_is_reached_although_first_packet_is_lost(self) -> None:
+        assert readiness.KUBELETS_S > 1, "Linux repeats a lost first packet after one second"
         with socket.socket() as kubelet, socket.socket() as other:
             kubelet.bind(("127.0.0.1", 0))
             kubelet.listen(0)
             place = kubelet.getsockname()
-            with mock.patch.object(readiness, "KUBELET_PORT", place[1]):
+            with mock.patch.multiple(readiness, KUBELET_PORT=place[1], KUBELETS_S=GENEROUS_S):
                 # The kernel drops the first packet while the queue of the listener is full.
                 other.connect(place)
                 accept = threading.Timer(0.3, kubelet.accept)
@@ -2559,32 +2559,29 @@ class TestWaitForTheLock:
         assert (len(requests), call.clock.time) == (1, 1000.0)
 
     @pytest.fixture
-    def short(self, patches: ExitStack) -> Callable[..., RunnerCalls]:
-        """Return calls with the real clock, and with a lock that lasts one second."""
+    def short_lease(self, patches: ExitStack) -> None:
+        """Let the Lease last one second: its renewal thread pauses for a fraction of that."""
+        defaults = {**acquire.__kwdefaults__, "duration": 1}
+        patches.enter_context(mock.patch.object(acquire, "__kwdefaults__", defaults))
 
-        def made(call: RunnerCalls) -> RunnerCalls:
-            real = Clock()
-            defaults = {**acquire.__kwdefaults__, "duration": 1}
-            patches.enter_context(mock.patch.object(acquire, "__kwdefaults__", defaults))
-            progress = Progress(call.opts, real)
-            return RunnerCalls(replace(call.ctx, clock=real, progress=progress))
-
-        return made
-
-    def test_long_decision_keeps_the_lock(self, make: Make, short: Any) -> None:
+    @pytest.mark.usefixtures("short_lease")
+    def test_long_decision_keeps_the_lock(self, make: Make) -> None:
         """A question to a silent minion takes longer than the lock lasts without a renewal."""
-        call = short(make(*everyone()))
-        call.cluster.salt.every = lambda name: time.sleep(1.5) or True
+        call = make(*everyone())
+        call.cluster.salt.every = lambda name: (
+            outlast_lease(call.cluster.shared, call.clock) or True
+        )
         found = call.expand()
         assert found["ok"]
-        assert found["elapsed"] > 1.5
+        assert found["elapsed"] > 1
 
-    def test_long_decision_of_a_removal_keeps_the_lock(self, make: Make, short: Any) -> None:
-        call = short(make(*everyone(), pillar=WITHOUT_SSH))
+    @pytest.mark.usefixtures("short_lease")
+    def test_long_decision_of_a_removal_keeps_the_lock(self, make: Make) -> None:
+        call = make(*everyone(), pillar=WITHOUT_SSH)
 
         def slow(request: str) -> None:
             if request == "GET /api/v1/pods":
-                time.sleep(1.5)
+                outlast_lease(call.cluster.shared, call.clock)
 
         call.cluster.kube.fail = slow
         with pytest.raises(UnreachableError, match="the plan is refused"):

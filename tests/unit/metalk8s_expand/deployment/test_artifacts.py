@@ -7,7 +7,6 @@ import os
 import stat
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ import pytest
 from metalk8s_expand.deployment import artifacts, minion_script
 from metalk8s_expand.errors import DeployError, UnreachableError
 from tests.fakes.artifact_store import ArtifactStore, Entry, tar_of
+from tests.timing import GENEROUS_S, does_not_hang, eventually
 
 CTR = """#!/bin/sh
 # As containerd's client: it reads an archive to its end, and the images are there afterwards.
@@ -209,11 +209,11 @@ class TestArchives:
             [sys.executable, "-c", program], env={**os.environ, "PYTHONPATH": library}
         )
         staging = host.cache / "node.tar.unpacking"
-        deadline = time.monotonic() + 60
-        while not (staging / "big").exists() and time.monotonic() < deadline:
-            time.sleep(0.05)
-        process.kill()
-        process.wait(60)
+        try:
+            eventually("the large file is being unpacked", (staging / "big").exists)
+        finally:
+            process.kill()
+            process.wait(GENEROUS_S)
         assert staging.exists()
         assert host.files() == set()
         assert host.unpack(body)
@@ -282,10 +282,9 @@ class TestArchives:
         body = {
             f"opt/{'x' * 60}/{number}": Entry("x", mtime=4_000_000_000) for number in range(1500)
         }
-        started = time.monotonic()
-        host.unpack(tar_of(body))
-        assert len(host.files()) == 1500
-        assert time.monotonic() - started < 60
+        with does_not_hang():
+            host.unpack(tar_of(body))
+            assert len(host.files()) == 1500
 
     def test_path_outside_of_the_root_is_not_written(self, host: Host) -> None:
         body = tar_of({"../escaped": "x", "etc/x.conf": "x"})
@@ -370,10 +369,10 @@ class TestImages:
             artifacts.import_all([host.image("pause")])
 
     def test_few_images_are_imported_at_once(self, host: Host) -> None:
-        """Each request waits a moment, so that the transfers overlap."""
         images = [host.image(f"i{number}") for number in range(7)]
+        host.store.wait_for_parallel = artifacts.AT_ONCE
+        # The delay gives surplus requests the time to arrive.
         host.store.delay = 0.1
         artifacts.import_all(images)
-        assert host.store.most <= artifacts.AT_ONCE
-        assert host.store.most > 1
+        assert host.store.most == artifacts.AT_ONCE > 1
         assert host.imports == 7

@@ -6,11 +6,12 @@ import pytest
 
 from metalk8s_expand.deployment import shell
 from metalk8s_expand.errors import DeployError
+from tests.timing import GENEROUS_S
 
 
 @pytest.mark.parametrize(("command", "expected"), [("true", True), ("exit 3", False)])
 def test_exit_code_decides_success(command: str, expected: bool) -> None:
-    assert shell.succeeds(command, 10) is expected
+    assert shell.succeeds(command, GENEROUS_S) is expected
 
 
 def test_command_that_takes_too_long_has_no_success() -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import itertools
-import time
 
+import mock
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -226,15 +226,24 @@ def test_name_decides_only_at_address_of_no_other_node() -> None:
     assert quorum.member_of([copied], "cp-3", moved) == copied
 
 
-def test_members_of_fleet_are_found_in_seconds() -> None:
+def test_members_of_fleet_are_found_with_linear_work() -> None:
     addresses = {
         f"w-{number}": ["", f"10.1.{number // 250}.{number % 250}"] for number in range(3000)
     }
     addresses["w-7"] = ["192.0.2.1"]
-    before = time.process_time()
-    members = [quorum.member_of(voters(3), name, addresses) for name in addresses]
+    peer_url = quorum.peer_url
+    calls = 0
+
+    def count_peer_url(address: str) -> str:
+        nonlocal calls
+        calls += 1
+        assert calls < 10 * len(addresses), "each node is compared with every other node"
+        return peer_url(address)
+
+    with mock.patch.object(quorum, "peer_url", count_peer_url):
+        members = [quorum.member_of(voters(3), name, addresses) for name in addresses]
     assert [found.id for found in members if found] == [1]
-    assert time.process_time() - before < 10
+    assert calls > 0
 
 
 def test_member_of_another_cluster_may_go_and_no_other() -> None:

@@ -20,6 +20,7 @@ import pytest
 import salt.config
 
 from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.clients.ssh import command, process
 from metalk8s_expand.clients.ssh.command import Target
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.domain.checks import findings
@@ -33,12 +34,13 @@ from metalk8s_expand.errors import PreflightError, UnreachableError
 from metalk8s_expand.preflight import hosts as reach
 from metalk8s_expand.preflight.hosts import PreflightResult
 from metalk8s_expand.remote import host_facts
+from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
 from tests.unit.metalk8s_expand.domain.checks import hosts
 
 # The probe runs on this machine, so its deficiencies are not the subject here.
-NO_CHECKS = Settings(ssh_timeout=20, skip=findings.NAMES)
-STRICT = Settings(ssh_timeout=20)
+NO_CHECKS = Settings(ssh_timeout=GENEROUS_S, skip=findings.NAMES)
+STRICT = Settings(ssh_timeout=GENEROUS_S)
 LIMITS = Thresholds(etcd_window_s=3, connect_timeout_s=1)
 # Each test process has loopback addresses of its own: several may run at the same time.
 NETWORK = f"127.77.{os.getpid() % 250}"
@@ -54,16 +56,19 @@ def good(number: int) -> Node:
     return hosts.node(f"host-{number}", (roles.NODE,), f"10.200.0.{number}")
 
 
+def echo_facts(facts: Mapping[str, Any]) -> str:
+    """Return a shell command that prints these facts with the time at which it runs."""
+    line = f"echo '{host_facts.MARK}{json.dumps({**facts, 'time': None})}'"
+    return line.replace('"time": null', "\"time\": '$(date +%s.%N)'")
+
+
 def say(sshd: Sshd, *answers: Mapping[str, Any]) -> None:
     """Make hosts answer with these facts: each with those of its node's number, or all with the
     only ones.
 
     The time in the facts is the time of the answer.
     """
-    lines = [
-        f"echo '{host_facts.MARK}{json.dumps({**answer, 'time': None})}'" for answer in answers
-    ]
-    lines = [line.replace('"time": null', "\"time\": '$(date +%s.%N)'") for line in lines]
+    lines = [echo_facts(answer) for answer in answers]
     if len(lines) == 1:
         sshd.force(f"cat >/dev/null; {lines[0]}")
         return
@@ -77,7 +82,8 @@ def ask(
     """Run the preflight of all these nodes on the only server."""
     around = more.pop("around", ClusterFacts())
     targets = [sshd.target(one.name) for one in nodes]
-    return reach.ask_hosts(nodes, settings, around, targets, Clock(), **more)
+    clock = more.pop("clock", Clock())
+    return reach.ask_hosts(nodes, settings, around, targets, clock, **more)
 
 
 def test_probe_reports_facts_of_host(sshd: Sshd) -> None:
@@ -87,7 +93,7 @@ def test_probe_reports_facts_of_host(sshd: Sshd) -> None:
     assert sshd.port in said["ports"]
     assert "127.0.0.1" in said["addresses"]
     assert said["uid"] == (0 if getpass.getuser() == "root" else said["uid"])
-    assert abs(said["time"] - time.time()) < 60
+    assert abs(said["time"] - time.time()) < GENEROUS_S
     assert set(said) >= {
         "python",
         "architecture",
@@ -151,7 +157,7 @@ def test_odd_answer_is_the_failure_of_its_host_alone(
     say(sshd, hosts.other(1, odd), hosts.other(2))
     if odd is None:
         deep = f"echo '{host_facts.MARK}' | tr -d '\\n'; yes '{{\"too deep\":' | head -n 100000 | tr -d '\\n'"
-        good_one = f"echo '{host_facts.MARK}{json.dumps(hosts.other(2, {'time': time.time()}))}'"
+        good_one = echo_facts(hosts.other(2))
         sshd.force(
             f'cat >/dev/null; case "$SSH_ORIGINAL_COMMAND" in *host-1\\"*) {deep};; *) {good_one};; esac'
         )
@@ -256,16 +262,11 @@ class TestAnswers:
 
     @pytest.mark.slow
     def test_a_silent_host_does_not_hold_up_the_others(self, sshd: Sshd, silent_port: int) -> None:
-        started = time.monotonic()
+        nodes = [node("silent"), node("good")]
         targets = [Target("silent", "127.0.0.1", silent_port), sshd.target("good")]
-        found = reach.ask_hosts(
-            [node("silent"), node("good")],
-            replace(NO_CHECKS, ssh_timeout=1),
-            ClusterFacts(),
-            targets,
-            Clock(),
-        )
-        assert time.monotonic() - started < 30
+        settings = replace(NO_CHECKS, ssh_timeout=HANG_S)
+        with mock.patch.object(command, "BANNER_S", 5.0), does_not_hang():
+            found = reach.ask_hosts(nodes, settings, ClusterFacts(), targets, Clock())
         assert (list(found.unreachable), list(found.facts)) == (["silent"], ["good"])
 
     def test_empty_list_of_nodes_has_no_findings(self) -> None:
@@ -311,6 +312,36 @@ class Members:
         return "no answer"
 
 
+class ThreadClock(Clock, threading.local):
+    """A wall clock that each thread can put forward for itself alone."""
+
+    ahead = 0.0
+
+    def now(self) -> float:
+        return super().now() + self.ahead
+
+
+@pytest.fixture
+def probes_start_together(sshd: Sshd, tmp_path: Path) -> Iterator[None]:
+    """Hold the probes of two new members until both have logged in.
+
+    On a busy machine, one login may otherwise end after the window of the other has closed.
+    """
+    logins = tmp_path / "logins"
+    logins.mkdir()
+    wait = f"until [ $(ls {logins} | wc -l) -ge 2 ]; do sleep 0.05; done"
+    sshd.force(
+        f"""case "$SSH_ORIGINAL_COMMAND" in *'"listen": {{'*)
+            touch {logins}/$$
+            timeout {GENEROUS_S} sh -c '{wait}';;
+        esac
+        eval "$SSH_ORIGINAL_COMMAND"
+        """
+    )
+    yield
+    assert len(list(logins.iterdir())) >= 2, "the forced command did not recognize the probes"
+
+
 @pytest.fixture
 def member() -> Iterator[None]:
     """An etcd that only listens."""
@@ -325,11 +356,14 @@ class TestEtcd:
     around = ClusterFacts(
         nodes={"boot": ExistingNode("boot", (MEMBER,))}, etcd_peers={"boot": MEMBER}
     )
-    # A loaded machine may need time for a login.
     settings = replace(
-        NO_CHECKS, ssh_timeout=30, skip=_all_but("etcd-peers", "etcd-inbound"), thresholds=LIMITS
+        NO_CHECKS,
+        ssh_timeout=GENEROUS_S,
+        skip=_all_but("etcd-peers", "etcd-inbound"),
+        thresholds=LIMITS,
     )
 
+    @pytest.mark.usefixtures("probes_start_together")
     def test_new_members_and_existing_member_reach_each_other(self, sshd: Sshd) -> None:
         nodes, peers = [node("e-1", FIRST, roles.ETCD), node("e-2", SECOND, roles.ETCD)], Members()
         found = ask(sshd, nodes, self.settings, around=self.around, peers=peers)
@@ -355,17 +389,18 @@ class TestEtcd:
             "from boot to 2380: no answer",
         )
 
-    @pytest.mark.slow
     def test_member_that_was_asked_too_late_gives_no_result(self, sshd: Sshd) -> None:
+        clock = ThreadClock()
+
         class Late(Members):
             def ask(self, *question: Any) -> Mapping[str, Any]:
-                time.sleep(question[2][1] + LIMITS.etcd_window_s)
+                # The job starts only when its window is over, and then tries for a whole window.
+                _, window = question[2]
+                clock.ahead = 2 * window
                 return {"boot": {f"{FIRST}:{port}": "connection refused" for port in ETCD_PORTS}}
 
-        settings = replace(self.settings, ssh_timeout=2)
-        found = ask(
-            sshd, [node("e-1", FIRST, roles.ETCD)], settings, around=self.around, peers=Late()
-        )
+        nodes = [node("e-1", FIRST, roles.ETCD)]
+        found = ask(sshd, nodes, self.settings, around=self.around, peers=Late(), clock=clock)
         assert [(item.check, item.severity) for item in found.findings] == [
             ("etcd-inbound", findings.UNKNOWN)
         ]
@@ -379,10 +414,13 @@ class TestEtcd:
             ("etcd-inbound", findings.UNKNOWN)
         ]
 
+    @pytest.mark.usefixtures("probes_start_together")
     def test_new_members_listen_together_despite_low_parallelism(self, sshd: Sshd) -> None:
         nodes = [node("w-1"), node("e-1", FIRST, roles.ETCD), node("e-2", SECOND, roles.ETCD)]
         settings = replace(self.settings, ssh_parallel=1)
-        found = ask(sshd, nodes, settings, around=self.around, peers=Members())
+        # A probe that waits must not count as hanging, which would free its place for the other.
+        with mock.patch.object(process, "HANGS_S", HANG_S):
+            found = ask(sshd, nodes, settings, around=self.around, peers=Members())
         assert found.findings == ()
         assert list(found.facts) == ["w-1", "e-1", "e-2"]
 
@@ -391,6 +429,7 @@ class TestEtcd:
         ask(sshd, [node()], self.settings, around=self.around, peers=peers)
         assert peers.places == []
 
+    @pytest.mark.usefixtures("probes_start_together")
     def test_remains_of_interrupted_run_are_no_member_and_no_api_server(self, sshd: Sshd) -> None:
         endpoints = (
             Endpoint("api", "API server of e-1", FIRST, 1),
@@ -413,7 +452,7 @@ def _no_more_than(before: set[threading.Thread]) -> bool:
     A session's thread needs a moment to notice that the session is closed.
     """
     for thread in set(threading.enumerate()) - before:
-        thread.join(timeout=10)
+        thread.join(timeout=GENEROUS_S)
     return set(threading.enumerate()) <= before
 
 

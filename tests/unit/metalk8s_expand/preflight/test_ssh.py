@@ -16,11 +16,14 @@ import pytest
 from metalk8s_expand.clients.ssh.command import Target
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.preflight.ssh import Checked, check_ssh, script
+from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
 
 
 def test_good_and_bad_hosts_at_once(sshd: Sshd) -> None:
-    found = check_ssh([sshd.target("good"), Target("gone", "127.0.0.1", free_port())], timeout=15)
+    found = check_ssh(
+        [sshd.target("good"), Target("gone", "127.0.0.1", free_port())], timeout=GENEROUS_S
+    )
     assert isinstance(found["good"], Checked)
     assert found["good"].python >= (3, 6)
     assert isinstance(found["gone"], UnreachableError)
@@ -33,7 +36,7 @@ def test_empty_list_of_hosts() -> None:
 
 def test_a_shell_that_fails(sshd: Sshd) -> None:
     sshd.force("exit 5")
-    found = check_ssh([sshd.target()], timeout=15)["w-1"]
+    found = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
     assert isinstance(found, UnreachableError)
     assert found.cause == "shell-runs-no-command"
     assert "ended with 5" in found.message
@@ -52,14 +55,14 @@ def test_a_shell_that_fails(sshd: Sshd) -> None:
 )
 def test_noise_on_login(sshd: Sshd, noise: str) -> None:
     sshd.force(f'{noise}; eval "$SSH_ORIGINAL_COMMAND"')
-    found = check_ssh([sshd.target()], timeout=15)["w-1"]
+    found = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
     assert isinstance(found, UnreachableError)
     assert found.cause == "shell-noise"
 
 
 def test_noise_afterwards(sshd: Sshd) -> None:
     sshd.force('eval "$SSH_ORIGINAL_COMMAND"; echo Goodbye')
-    found = check_ssh([sshd.target()], timeout=15)["w-1"]
+    found = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
     assert isinstance(found, UnreachableError)
     assert found.cause == "shell-noise"
 
@@ -74,7 +77,7 @@ def test_old_python_is_a_note_where_the_master_has_a_pre_flight_script(
     sshd.force(f'PATH={tmp_path}:$PATH; export PATH; eval "$SSH_ORIGINAL_COMMAND"')
     script = "/etc/salt/ssh-preflight.sh"
     hosts = [sshd.target("refused"), replace(sshd.target("noted"), pre_flight=script)]
-    found = check_ssh(hosts, timeout=15)
+    found = check_ssh(hosts, timeout=GENEROUS_S)
     refused, noted = found["refused"], found["noted"]
     assert isinstance(refused, UnreachableError)
     assert refused.cause == "python-too-old"
@@ -84,14 +87,14 @@ def test_old_python_is_a_note_where_the_master_has_a_pre_flight_script(
 
 
 def test_new_python_needs_no_note(sshd: Sshd) -> None:
-    found = check_ssh([replace(sshd.target(), pre_flight="/x")], timeout=15)["w-1"]
+    found = check_ssh([replace(sshd.target(), pre_flight="/x")], timeout=GENEROUS_S)["w-1"]
     assert isinstance(found, Checked)
     assert "note" not in found.as_dict()
 
 
 def test_interrupted_command_is_an_error(sshd: Sshd) -> None:
     sshd.force('eval "$(echo "$SSH_ORIGINAL_COMMAND" | sed \'s/p=;.*/exit 3\'"\'"\'/\')"')
-    found = check_ssh([sshd.target()], timeout=15)["w-1"]
+    found = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
     assert isinstance(found, UnreachableError)
     assert found.cause == "shell-runs-no-command"
 
@@ -112,7 +115,7 @@ def test_the_command_is_of_every_sh(shell: str) -> None:
         [*words, "-c", script(False, "mark")],
         capture_output=True,
         text=True,
-        timeout=30,
+        timeout=GENEROUS_S,
         check=True,
     )
     begin, end = done.stdout.splitlines()

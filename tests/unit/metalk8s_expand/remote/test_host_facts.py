@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,8 @@ from metalk8s_expand.domain.node import roles
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.parsing.reader import misfit
 from metalk8s_expand.remote import host_facts
+from tests.fakes.clock import FakeClock
+from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import free_port
 
 SOURCE = Path(host_facts.__file__).read_text(encoding="utf-8")
@@ -47,7 +50,7 @@ def interpreters() -> list[str]:
 
 
 def run(
-    request: dict[str, Any], python: str = sys.executable, timeout: float = 30
+    request: dict[str, Any], python: str = sys.executable, timeout: float = GENEROUS_S
 ) -> dict[str, Any]:
     """The probe as it is run on a host."""
     command = [python, *OPTIONS, json.dumps(request)]
@@ -93,7 +96,13 @@ def test_script_runs_on_every_python(python: str) -> None:
         node, around, Thresholds(), {"c": "127.0.0.78"}, {"/etc/resolv.conf": os.devnull}
     )
     found = run(
-        {**request, "window": 0.2, "fsync": {"path": "/tmp", "writes": 3, "seconds": 1}}, python
+        {
+            **request,
+            "seconds": GENEROUS_S,
+            "window": 0.2,
+            "fsync": {"path": "/tmp", "writes": 3, "seconds": GENEROUS_S},
+        },
+        python,
     )
     unknown = {key for key, value in found.items() if value is None} - {
         "product_uuid",
@@ -110,7 +119,7 @@ def test_script_runs_on_every_python(python: str) -> None:
     assert found["python"][0] == 3
     assert LOCAL in found["addresses"]
     assert LOCAL in found["interfaces"]["lo"]["addresses"]
-    assert abs(found["time"] - time.time()) < 60
+    assert abs(found["time"] - time.time()) < GENEROUS_S
     assert found["connections"]["127.0.0.78:2380"] is not None
     assert found["fsync"]["writes"] == 3
     told = findings.findings([CheckContext(node, found, {}, time.time(), around)])
@@ -129,7 +138,7 @@ def test_script_does_not_import_slow_modules() -> None:
         input=program,
         capture_output=True,
         text=True,
-        timeout=30,
+        timeout=GENEROUS_S,
         check=True,
     )
     heavy = {
@@ -151,7 +160,9 @@ def test_script_leaves_no_files(tmp_path: Path) -> None:
     """Neither compiled modules nor the file it measures with."""
     (tmp_path / "cache").mkdir()
     (tmp_path / "etcd").mkdir()
-    request = {"fsync": {"path": str(tmp_path / "etcd" / "member"), "writes": 5, "seconds": 1}}
+    request = {
+        "fsync": {"path": str(tmp_path / "etcd" / "member"), "writes": 5, "seconds": GENEROUS_S}
+    }
     command = [
         sys.executable,
         "-X",
@@ -160,7 +171,13 @@ def test_script_leaves_no_files(tmp_path: Path) -> None:
         json.dumps(request),
     ]
     done = subprocess.run(
-        command, input=SOURCE, capture_output=True, text=True, timeout=30, cwd=tmp_path, check=True
+        command,
+        input=SOURCE,
+        capture_output=True,
+        text=True,
+        timeout=GENEROUS_S,
+        cwd=tmp_path,
+        check=True,
     )
     assert '"writes": 5' in done.stdout
     assert sorted(tmp_path.rglob("*")) == [tmp_path / "cache", tmp_path / "etcd"]
@@ -173,14 +190,13 @@ def test_script_without_request_answers() -> None:
 def test_hanging_call_is_abandoned(tmp_path: Path) -> None:
     """Opening a pipe without a writer hangs forever."""
     os.mkfifo(tmp_path / "pipe")
-    started = time.monotonic()
     found = run(
         {
             "seconds": 1,
             "sources": {"/etc/os-release": str(tmp_path / "pipe"), "/etc/resolv.conf": os.devnull},
         }
     )
-    assert time.monotonic() - started < 10
+    assert found["elapsed"] < host_facts.DEFAULTS["seconds"], "the requested limit applies"
     assert (found["system"], found["architecture"]) == (None, os.uname().machine)
 
 
@@ -214,7 +230,9 @@ def test_answer_is_found_among_other_output(text: str, found: Any) -> None:
 
 
 def test_the_clock_is_shifted() -> None:
-    assert 100 < run({"sources": {"clock": 120.5}})["time"] - time.time() < 130
+    before = time.time()
+    shifted = run({"sources": {"clock": 3600.5}})["time"]
+    assert before <= shifted - 3600.5 <= time.time()
 
 
 # Files of other systems.
@@ -503,10 +521,9 @@ def test_systemctl_does_not_run_without_installed_service(place: Any, script: An
 
 
 def test_hanging_command_is_killed(script: Any) -> None:
-    script("hang", "exec sleep 60")
-    started = time.monotonic()
-    assert host_facts.attempt(host_facts.command, ["hang"], 0.2) is None
-    assert time.monotonic() - started < 10
+    script("hang", f"exec sleep {HANG_S}")
+    with does_not_hang():
+        assert host_facts.attempt(host_facts.command, ["hang"], 0.2) is None
 
 
 # The network.
@@ -535,14 +552,15 @@ def test_connections(silent_port: int, full_port: int) -> None:
             "timeout": 1,
         }
     )
-    started = time.monotonic()
+    # Postpone the deadline of the whole, so that only the timeout of each connection applies.
+    host.started += GENEROUS_S
+    host.deadline += GENEROUS_S
     assert host_facts.connections(host) == {
         f"{LOCAL}:{silent_port}": "",
         f"{LOCAL}:{closed}": "connection refused",
         f"{LOCAL}:{full_port}": "no answer",
         f"{NOBODY}:1": "the name does not resolve",
     }
-    assert time.monotonic() - started < 5
 
 
 @pytest.mark.parametrize(
@@ -558,35 +576,36 @@ def test_reasons(number: int | None, wanted: str) -> None:
     assert host_facts.reason(OSError(number, "x") if number else OSError("timed out")) == wanted
 
 
-def later(port: int, after: float, seconds: float) -> threading.Thread:
-    """Something begins to listen after a while."""
-
-    def listen() -> None:
-        time.sleep(after)
-        with socket.create_server((LOCAL, port)):
-            time.sleep(seconds)
-
-    thread = threading.Thread(target=listen)
-    thread.start()
-    return thread
-
-
 def test_connecting_until_it_works() -> None:
-    port, never = free_port(), free_port()
-    listener = later(port, 0.5, 1.5)
-    started = time.monotonic()
-    assert host_facts.connect_all([(LOCAL, port), (LOCAL, never)], 2) == {
-        f"{LOCAL}:{port}": "",
-        f"{LOCAL}:{never}": "connection refused",
-    }
-    assert 1.5 < time.monotonic() - started < 4
-    listener.join()
+    knock = host_facts.knock
+    with socket.socket() as server:
+        server.bind((LOCAL, 0))
+        port = server.getsockname()[1]
+
+        def knock_then_listen(*arguments: Any) -> str:
+            problem: str = knock(*arguments)
+            server.listen()
+            return problem
+
+        with mock.patch.object(host_facts, "knock", side_effect=knock_then_listen) as attempts:
+            assert host_facts.connect_all([(LOCAL, port)], GENEROUS_S) == {f"{LOCAL}:{port}": ""}
+    assert attempts.call_count == 2
+
+
+def test_connecting_ends_with_the_window(clock: FakeClock) -> None:
+    port = free_port()
+    started = clock.monotonic()
+    with mock.patch.object(host_facts, "time", clock):
+        problems = host_facts.connect_all([(LOCAL, port)], 10)
+    assert problems == {f"{LOCAL}:{port}": "connection refused"}
+    assert clock.monotonic() - started == pytest.approx(10, abs=0.2)
 
 
 def etcd_request(ports: list[int], peers: list[str], **changes: Any) -> dict[str, Any]:
     return {
         "node": "a",
-        "window": 5,
+        "seconds": HANG_S,
+        "window": HANG_S,
         "listen": {"address": LOCAL, "ports": ports, "peers": peers},
         **changes,
     }
@@ -599,17 +618,9 @@ def test_two_new_members_hear_each_other() -> None:
         etcd_request(own, [LOCAL], retry=[[LOCAL, port] for port in others])
         for own, others in ((first, second), (second, first))
     ]
-    found: list[Any] = [None, None]
-    started = time.monotonic()
-    threads = [
-        threading.Thread(target=lambda n=n: found.__setitem__(n, run(requests[n]))) for n in (0, 1)
-    ]
-    for thread in threads:
-        thread.start()
-        time.sleep(0.3)
-    for thread in threads:
-        thread.join()
-    assert time.monotonic() - started < 5
+    # A script that waits for the end of the window exceeds the timeout of `run`.
+    with ThreadPoolExecutor(2) as pool:
+        found = list(pool.map(run, requests))
     for own, others, told in ((first, second, found[0]), (second, first, found[1])):
         assert told["listen"] == {str(port): {"problem": "", "heard": [LOCAL]} for port in own}
         assert told["connections"] == {f"{LOCAL}:{port}": "" for port in others}
@@ -617,25 +628,23 @@ def test_two_new_members_hear_each_other() -> None:
 
 
 def test_listening_ends_with_the_window() -> None:
-    started = time.monotonic()
     ports = [free_port(), free_port()]
-    found = host_facts.listen(
-        host_facts.InspectedHost(etcd_request(ports, ["127.0.0.9"], window=1))
-    )
-    assert 0.9 < time.monotonic() - started < 3
+    host = host_facts.InspectedHost(etcd_request(ports, ["127.0.0.9"], window=0.3))
+    with does_not_hang():
+        found = host_facts.listen(host)
+    assert time.monotonic() >= host.started + 0.3
     assert found == {str(port): {"problem": "", "heard": []} for port in ports}
 
 
 def test_listening_without_peers_does_not_wait() -> None:
-    started = time.monotonic()
-    host_facts.listen(host_facts.InspectedHost(etcd_request([free_port()], [])))
-    assert time.monotonic() - started < 2
+    with does_not_hang():
+        host_facts.listen(host_facts.InspectedHost(etcd_request([free_port()], [])))
 
 
 def test_a_port_that_is_taken(silent_port: int) -> None:
     free = free_port()
     found = host_facts.listen(
-        host_facts.InspectedHost(etcd_request([silent_port, free], ["127.0.0.9"], window=1))
+        host_facts.InspectedHost(etcd_request([silent_port, free], ["127.0.0.9"], window=0.1))
     )
     assert {port: entry["problem"] for port, entry in found.items()} == {
         str(silent_port): "EADDRINUSE",
@@ -684,7 +693,7 @@ def test_name_servers_of_resolv_conf(place: Any) -> None:
 def test_name_server_with_any_reply_counts_as_answering(reply: Any, wanted: bool) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
         server.bind((LOCAL, 0))
-        server.settimeout(5)
+        server.settimeout(GENEROUS_S)
 
         def serve() -> None:
             asked, client = server.recvfrom(512)
@@ -693,7 +702,8 @@ def test_name_server_with_any_reply_counts_as_answering(reply: Any, wanted: bool
 
         thread = threading.Thread(target=serve)
         thread.start()
-        assert host_facts.answers(LOCAL, 0.5, server.getsockname()[1]) is wanted
+        timeout = GENEROUS_S if reply else 0.2
+        assert host_facts.answers(LOCAL, timeout, server.getsockname()[1]) is wanted
         thread.join()
 
 
@@ -706,7 +716,7 @@ def in_own_network(script: str) -> str:
     # With -I, Python leaves out the guard of connections: nothing leaves this network.
     done = subprocess.run(
         ["unshare", "--net", "sh", "-ec", f'{up}; exec "$0" -I -c "$1"', sys.executable, program],
-        capture_output=True, text=True, timeout=30, check=False,
+        capture_output=True, text=True, timeout=GENEROUS_S, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
@@ -871,12 +881,16 @@ def test_no_route(code: int, reason: str) -> None:
 
 def test_fsync_is_measured(tmp_path: Path) -> None:
     request = {
-        "fsync": {"path": str(tmp_path), "writes": 20, "seconds": 5},
+        "seconds": GENEROUS_S,
+        "fsync": {"path": str(tmp_path), "writes": 20, "seconds": GENEROUS_S},
         "sources": {"fsync": 0.02},
     }
+    started = time.monotonic()
     found = host_facts.fsync(host_facts.InspectedHost(request))
+    total_ms = (time.monotonic() - started) * 1000
     assert (found["path"], found["problem"], found["writes"]) == (str(tmp_path), "", 20)
-    assert 20 <= found["p99_ms"] < 2000
+    # The slowest write cannot include the 20 ms of each of the other 19.
+    assert 20 <= found["p99_ms"] <= total_ms - 19 * 20
 
 
 def test_fsync_of_a_slow_disk_ends(tmp_path: Path) -> None:
@@ -884,9 +898,7 @@ def test_fsync_of_a_slow_disk_ends(tmp_path: Path) -> None:
         "fsync": {"path": str(tmp_path), "writes": 1000, "seconds": 0.3},
         "sources": {"fsync": 0.1},
     }
-    started = time.monotonic()
-    assert host_facts.fsync(host_facts.InspectedHost(request))["writes"] < 10
-    assert time.monotonic() - started < 3
+    assert host_facts.fsync(host_facts.InspectedHost(request))["writes"] <= 3
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS, errno.EACCES])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-import time
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from metalk8s_expand.remote import read_logs, reset_host
 from tests.old_python import python_3_6
+from tests.timing import HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.remote.failed_host import RECORDED, FailedHost
 
 HASH = "0123456789abcdef0123456789abcdef"
@@ -197,11 +198,12 @@ def test_host_without_journalctl_says_so(tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_log_that_hangs_delays_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(tmp_path / "minion", "up\n")
-    journalctl(tmp_path, monkeypatch, "exec sleep 5")
-    with mock.patch.object(read_logs, "static_pods", lambda request: time.sleep(5)):
-        started = time.monotonic()
-        parts = read_logs.logs(request(tmp_path, seconds=2))
-        assert time.monotonic() - started < 4
+    journalctl(tmp_path, monkeypatch, f"exec sleep {HANG_S}")
+    released = threading.Event()
+    with mock.patch.object(read_logs, "static_pods", lambda request: released.wait(HANG_S)):
+        with does_not_hang():
+            parts = read_logs.logs(request(tmp_path, seconds=2))
+        released.set()
         assert [part["part"] for part in parts] == [
             "minion",
             "kubelet",

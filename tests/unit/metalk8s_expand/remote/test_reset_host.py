@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from metalk8s_expand.clients.ssh.command import OPTIONS
 from metalk8s_expand.remote import host_facts, reset_host
+from tests.timing import GENEROUS_S
 
 SOURCE = Path(reset_host.__file__).read_text(encoding="utf-8")
 MOUNT = "36 35 98:0 / {} rw,noatime - ext4 /dev/x rw\n"
@@ -326,7 +327,7 @@ def by_command_line(place: Place, programs: str = "/nowhere") -> dict[str, Any]:
     done = subprocess.run(
         [sys.executable, *OPTIONS, request],
         input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], programs),
-        capture_output=True, text=True, timeout=30, check=True,
+        capture_output=True, text=True, timeout=GENEROUS_S, check=True,
     )  # fmt: skip
     found: dict[str, Any] = host_facts.answer(done.stdout, reset_host.MARK)
     return found
@@ -558,7 +559,7 @@ class TestNodeOfMetalk8s:
         done = subprocess.run(
             [sys.executable, *OPTIONS, request],
             input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], str(programs)),
-            capture_output=True, text=True, timeout=30, check=False,
+            capture_output=True, text=True, timeout=GENEROUS_S, check=False,
         )  # fmt: skip
         answer = host_facts.answer(done.stdout, reset_host.MARK)
         assert answer["failed"] == []
@@ -639,10 +640,13 @@ def listening(port: int) -> str:
 
 def test_withdraw_waits_until_the_port_is_closed(node: Place) -> None:
     node.write({"/proc/net/tcp": listening(6443)})
-    host = node.host({"systemctl show": (0, "ActiveState=active")}, mode="withdraw", seconds=17)
+    host = node.host(
+        {"systemctl show": (0, "ActiveState=active")}, mode="withdraw", seconds=GENEROUS_S
+    )
     closing = threading.Timer(0.3, lambda: node.write({"/proc/net/tcp": listening(22)}))
     closing.start()
     answer = reset_host.work(host)
+    closing.join()
     assert answer["changes"] == [
         "removed /etc/kubernetes/manifests/kube-apiserver.yaml",
         "the API server has stopped",
@@ -702,7 +706,7 @@ def test_script_runs_as_sent_over_ssh(python: str, node: Place) -> None:
     request = {"mode": "look", "node": "w-1", "root": str(node.root)}
     command = [python, *OPTIONS, json.dumps(request)]
     done = subprocess.run(
-        command, input=SOURCE, capture_output=True, text=True, timeout=30, check=False
+        command, input=SOURCE, capture_output=True, text=True, timeout=GENEROUS_S, check=False
     )
     assert (done.returncode, done.stderr) == (0, "")
     assert host_facts.answer("noise\n" + done.stdout, reset_host.MARK)["names"] == ["w-1"]
@@ -734,7 +738,7 @@ def test_real_mounts_are_never_entered(node: Place) -> None:
     done = subprocess.run(
         ["unshare", "--mount", "sh", "-c", script.replace("exec ", "PATH=/nowhere exec "), sys.executable, request],
         input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], "/nowhere"),
-        capture_output=True, text=True, timeout=30, check=False, env=empty,
+        capture_output=True, text=True, timeout=GENEROUS_S, check=False, env=empty,
     )  # fmt: skip
     found = host_facts.answer(done.stdout, reset_host.MARK)
     assert found is not None, done.stderr

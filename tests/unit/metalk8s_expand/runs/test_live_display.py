@@ -10,7 +10,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.clock import Clock, TickingClock
+from metalk8s_expand.clients.clock import TickingClock
 from metalk8s_expand.domain.runs import events
 from metalk8s_expand.domain.runs.journal_record import JournalRecord
 from metalk8s_expand.runs import progress
@@ -165,8 +165,8 @@ def test_narrow_terminal_has_lines(stderr: Terminal) -> None:
 
 def test_clock_calls_display_while_it_sleeps() -> None:
     ticks: list[int] = []
-    clock = TickingClock(Clock(), lambda: ticks.append(1))
+    clock = TickingClock(FakeClock(), lambda: ticks.append(1))
     started = clock.monotonic()
-    clock.sleep(0.05)
-    assert clock.monotonic() - started >= 0.05
-    assert len(ticks) >= 2
+    clock.sleep(1)
+    assert clock.monotonic() - started == 1
+    assert len(ticks) == 3

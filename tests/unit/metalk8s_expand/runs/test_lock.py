@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import random
-import time
+import threading
 from collections.abc import Callable
 
 import mock
@@ -17,7 +17,8 @@ from metalk8s_expand.runs import lock
 from metalk8s_expand.runs.lock import Lock, acquire
 from tests.fakes.clock import FakeClock, OffsetClock
 from tests.fakes.kube import DOWN
-from tests.fakes.leases import FakeLeases, hold, who
+from tests.fakes.leases import FakeLeases, hold, outlast_lease, who
+from tests.timing import eventually
 
 
 @pytest.fixture
@@ -371,22 +372,23 @@ def test_constant_writes_of_other_client_lose_lock(leases: FakeLeases, clock: Fa
 # Renew during a call that blocks
 
 
-def test_long_call_renews_lease_for_bounded_time() -> None:
-    leases = FakeLeases()
-    held = acquire(leases, who("a"), clock=Clock(), duration=1)
+def test_long_call_renews_lease_for_bounded_time(leases: FakeLeases, clock: FakeClock) -> None:
+    # The renewal thread pauses in real time, for a fraction of the duration.
+    held = acquire(leases, who("a"), clock=clock, duration=1)
     with held.renewing(at_most=10):
-        time.sleep(1.5)
+        outlast_lease(leases, clock)
         held.check()
     held.check()
+    threads = set(threading.enumerate())
     with held.renewing(at_most=0.5):
-        time.sleep(1.6)
+        clock.sleep(0.6)
+        eventually("the renewal thread has ended", lambda: set(threading.enumerate()) <= threads)
+        clock.sleep(1)
         with pytest.raises(LockedError, match="the run was busy or frozen"):
             held.check()
 
 
 def test_renewal_thread_ends_with_the_call() -> None:
-    import threading
-
     before = threading.active_count()
     held = acquire(FakeLeases(), who("a"), clock=Clock())
     with pytest.raises(ZeroDivisionError), held.renewing(at_most=100):

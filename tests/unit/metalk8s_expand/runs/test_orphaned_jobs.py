@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -10,14 +9,13 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.salt.running_jobs import Runner
 from metalk8s_expand.domain.runs.journal_record import JournalRecord
 from metalk8s_expand.errors import LockedError, StoppedError
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.lock import acquire
 from tests.fakes.clock import FakeClock
-from tests.fakes.leases import FakeLeases, who
+from tests.fakes.leases import FakeLeases, outlast_lease, who
 from tests.fakes.minions import FakeMinions
 
 BEFORE = JournalRecord("r1", "expand", "boot", 7, 1.0)
@@ -82,10 +80,11 @@ def test_wait_without_jobs_returns_at_once(site: Site) -> None:
 
 def test_lock_is_renewed_while_a_silent_minion_is_asked(site: Site) -> None:
     """Salt waits for its answer in one call, in which the run itself renews nothing."""
-    site.lock = acquire(FakeLeases(), who("a"), clock=Clock(), duration=1)
+    leases = FakeLeases()
+    site.lock = acquire(leases, who("a"), clock=site.clock, duration=1)
 
     def answers() -> Iterator[dict[str, Any]]:
-        time.sleep(1.5)
+        outlast_lease(leases, site.clock)
         yield {"w-1": []}
 
     site.said = answers()

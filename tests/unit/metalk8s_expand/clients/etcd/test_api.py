@@ -21,6 +21,7 @@ from metalk8s_expand.domain.quorum import Alarm
 from metalk8s_expand.errors import ConflictError, UnreachableError
 from tests.fakes import https_server
 from tests.fakes.certificates import certificate_builder, distinguished_name, write_pair
+from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.conftest import free_port
 
 Answer = Callable[[str, dict[str, Any]], tuple[int, Any]]
@@ -68,7 +69,7 @@ def member(pki: Path) -> Iterator[Callable[[str], Member]]:
 @pytest.fixture
 def client(pki: Path) -> Callable[..., Etcd]:
     credentials = Credentials(str(pki / "ca.crt"), str(pki / "client.crt"), str(pki / "client.key"))
-    return lambda *urls: Etcd(urls, credentials, timeout=2.0)
+    return lambda *urls: Etcd(urls, credentials, timeout=GENEROUS_S)
 
 
 KEYS = st.sampled_from(

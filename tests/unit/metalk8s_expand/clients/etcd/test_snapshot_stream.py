@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
-import time
+import threading
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -20,6 +20,8 @@ from metalk8s_expand.clients.etcd import snapshots
 from metalk8s_expand.clients.etcd.api import Credentials, Etcd
 from metalk8s_expand.errors import UnreachableError
 from tests.fakes import https_server
+from tests.fakes.clock import FakeClock
+from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 
 Answer = Callable[[Any], None]
 
@@ -66,10 +68,14 @@ def received(pki: Path) -> Iterator[Callable[..., bytes]]:
     url = f"https://127.0.0.1:{server.server_address[1]}"
 
     def receive(
-        answer: Answer, timeout: float = 10.0, into: Callable[[Iterator[bytes]], Any] = b"".join
+        answer: Answer,
+        timeout: float = GENEROUS_S,
+        into: Callable[[Iterator[bytes]], Any] = b"".join,
+        clock: Clock | None = None,
     ) -> Any:
         kind.answer = staticmethod(answer)  # type: ignore[attr-defined]
-        return into(snapshots.snapshot_pieces(Etcd([url], credentials), url, timeout, Clock()))
+        etcd = Etcd([url], credentials)
+        return into(snapshots.snapshot_pieces(etcd, url, timeout, clock or Clock()))
 
     yield receive
     server.shutdown()
@@ -175,30 +181,38 @@ def test_an_endless_line_is_not_kept(received: Callable[..., bytes]) -> None:
 
 
 def test_member_that_falls_silent_is_unreachable(received: Callable[..., bytes]) -> None:
-    with mock.patch.object(snapshots, "SILENCE_S", 1.0):
+    released = threading.Event()
 
-        def answer(handler: Handler) -> None:
-            handler.start()
-            handler.chunk(line(b"first", 5))
-            time.sleep(4)
+    def answer(handler: Handler) -> None:
+        handler.start()
+        handler.chunk(line(b"first", 5))
+        released.wait(HANG_S)
 
-        started = time.monotonic()
-        with pytest.raises(UnreachableError, match="timed out"):
-            received(answer)
-        assert time.monotonic() - started < 3
+    try:
+        with (
+            mock.patch.object(snapshots, "SILENCE_S", 1.0),
+            does_not_hang(),
+            pytest.raises(UnreachableError, match="timed out"),
+        ):
+            received(answer, timeout=HANG_S)
+    finally:
+        released.set()
 
 
-def test_slow_member_ends_at_timeout(received: Callable[..., bytes]) -> None:
+def test_slow_member_ends_at_timeout(received: Callable[..., bytes], clock: FakeClock) -> None:
     def answer(handler: Handler) -> None:
         handler.start()
         for _ in range(100):
             handler.chunk(line(b"", 5))
-            time.sleep(0.1)
 
-    started = time.monotonic()
+    def take_ten_seconds_each(pieces: Iterator[bytes]) -> None:
+        for _ in pieces:
+            clock.sleep(10)
+
+    started = clock.monotonic()
     with pytest.raises(UnreachableError, match="did not complete its snapshot in time"):
-        received(answer, timeout=1.0)
-    assert time.monotonic() - started < 3
+        received(answer, timeout=95, into=take_ten_seconds_each, clock=clock)
+    assert clock.monotonic() - started == 100
 
 
 def test_a_host_is_local_or_not() -> None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import http.client
 import json
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -23,6 +23,8 @@ from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.domain.node.manifest import FIELD_MANAGER
 from metalk8s_expand.domain.runs import lease_rules
 from metalk8s_expand.errors import ConflictError, UnreachableError
+from tests.fakes.clock import FakeClock
+from tests.timing import GENEROUS_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import free_port
 
 
@@ -103,7 +105,7 @@ def kubeconfig(path: Path, url: str, token: str = "t") -> str:
 
 @pytest.fixture
 def kube(api: Api, tmp_path: Path) -> Kube:
-    return Kube.from_kubeconfig(kubeconfig(tmp_path / "kubeconfig", api.url), timeout=2.0)
+    return Kube.from_kubeconfig(kubeconfig(tmp_path / "kubeconfig", api.url), timeout=GENEROUS_S)
 
 
 @pytest.fixture
@@ -215,9 +217,9 @@ def test_connection_pool_holds_one_connection_per_thread(api: Api, kube: Kube) -
 
 
 def test_an_api_below_a_path(api: Api, tmp_path: Path) -> None:
-    Kube.from_kubeconfig(kubeconfig(tmp_path / "k", f"{api.url}/clusters/one/"), timeout=2.0).node(
-        "w-1"
-    )
+    Kube.from_kubeconfig(
+        kubeconfig(tmp_path / "k", f"{api.url}/clusters/one/"), timeout=GENEROUS_S
+    ).node("w-1")
     assert [asked.path for asked in api.asked] == ["/clusters/one/api/v1/nodes/w-1"]
 
 
@@ -316,21 +318,32 @@ def test_answer_that_is_no_json_is_an_error_of_the_api(api: Api, kube: Kube) -> 
     assert "\x1b" not in str(error.value)
 
 
-def test_server_that_never_answers_costs_less_than_the_lock(tmp_path: Path) -> None:
-    """Time runs sixty times as fast here."""
+@pytest.fixture
+def silent_api(tmp_path: Path, silent_port: int, clock: FakeClock) -> Iterator[str]:
+    """Yield the kubeconfig of a server that never responds.
+
+    The client's read timeouts and retry pauses advance ``clock`` and take no real time.
+    """
+
+    def time_out(connection: http.client.HTTPConnection) -> None:
+        clock.sleep(connection.sock.gettimeout())
+        raise TimeoutError("timed out")
+
     with (
-        mock.patch.object(retries, "LIMIT_S", retries.LIMIT_S / 60),
-        mock.patch.object(retries, "PAUSE_S", retries.PAUSE_S / 60),
+        mock.patch.object(http.client.HTTPConnection, "getresponse", time_out),
+        mock.patch.object(retries, "time", clock),
+        mock.patch("urllib3.util.retry.time", clock),
     ):
-        with socket.socket() as silent:
-            silent.bind(("127.0.0.1", 0))
-            silent.listen()
-            path = kubeconfig(tmp_path / "k", f"http://127.0.0.1:{silent.getsockname()[1]}")
-            kube = Kube.from_kubeconfig(path, timeout=10.0 / 60)
-            began = time.monotonic()
-            with pytest.raises(UnreachableError, match="does not answer"):
-                kube.nodes()
-        assert (time.monotonic() - began) * 60 < lease_rules.SAFE_SHARE * lease_rules.DURATION_S
+        yield kubeconfig(tmp_path / "k", f"http://127.0.0.1:{silent_port}")
+
+
+def test_server_that_never_answers_costs_less_than_the_lock(
+    silent_api: str, clock: FakeClock
+) -> None:
+    started = clock.monotonic()
+    with pytest.raises(UnreachableError, match="does not answer"):
+        Kube.from_kubeconfig(silent_api).nodes()
+    assert 0 < clock.monotonic() - started < lease_rules.SAFE_SHARE * lease_rules.DURATION_S
 
 
 def busy(times: int, status: int, *headers: dict[str, str]) -> Callable[[Request], tuple[Any, ...]]:
@@ -378,7 +391,7 @@ def test_proxy_of_environment_is_not_used_for_the_api(
     for name in ("HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"):
         monkeypatch.setenv(name, f"http://127.0.0.1:{free_port()}")
     api.answer = lambda request: (200, {"metadata": {"name": "w-1"}})
-    kube = Kube.from_kubeconfig(kubeconfig(tmp_path / "kubeconfig", api.url), timeout=2.0)
+    kube = Kube.from_kubeconfig(kubeconfig(tmp_path / "kubeconfig", api.url), timeout=GENEROUS_S)
     assert kube.node("w-1") == {"metadata": {"name": "w-1"}}
 
 
@@ -389,7 +402,7 @@ def test_proxy_of_kubeconfig_is_used(api: Api, tmp_path: Path) -> None:
     config["clusters"][0]["cluster"]["proxy-url"] = api.url
     path.write_text(json.dumps(config))
     api.answer = lambda request: (200, {"metadata": {"name": "w-1"}})
-    assert Kube.from_kubeconfig(str(path), timeout=2.0).node("w-1") is not None
+    assert Kube.from_kubeconfig(str(path), timeout=GENEROUS_S).node("w-1") is not None
 
 
 @mock.patch.object(retries, "PAUSE_S", 0.01)
@@ -399,7 +412,7 @@ def test_proxy_that_does_not_answer_is_named_without_its_password(tmp_path: Path
     config = json.loads(path.read_text())
     config["clusters"][0]["cluster"]["proxy-url"] = f"http://me:hunter2@127.0.0.1:{port}"
     path.write_text(json.dumps(config))
-    kube = Kube.from_kubeconfig(str(path), timeout=2.0)
+    kube = Kube.from_kubeconfig(str(path), timeout=GENEROUS_S)
     with pytest.raises(UnreachableError) as caught:
         kube.text("/readyz")
     assert f"asked through the proxy http://127.0.0.1:{port}," in caught.value.message
@@ -487,7 +500,7 @@ def test_health_is_status_and_text(api: Api, kube: Kube, status: int) -> None:
 def test_closed_port_is_unreachable(tmp_path: Path) -> None:
     path = kubeconfig(tmp_path / "k", f"http://127.0.0.1:{free_port()}")
     with pytest.raises(UnreachableError, match="does not answer GET /api/v1/nodes/w-1") as error:
-        Kube.from_kubeconfig(path, timeout=2.0).node("w-1")
+        Kube.from_kubeconfig(path, timeout=GENEROUS_S).node("w-1")
     assert f"(kubeconfig {path})" in error.value.message
     assert error.value.hint
     assert error.value.log
@@ -506,7 +519,10 @@ def test_a_read_that_is_cut_off_once_is_repeated(tmp_path: Path) -> None:
 
         threading.Thread(target=serve, daemon=True).start()
         url = f"http://127.0.0.1:{server.getsockname()[1]}"
-        assert Kube.from_kubeconfig(kubeconfig(tmp_path / "k", url), timeout=2.0).node("w-1") == {}
+        assert (
+            Kube.from_kubeconfig(kubeconfig(tmp_path / "k", url), timeout=GENEROUS_S).node("w-1")
+            == {}
+        )
 
 
 @pytest.mark.parametrize("method", ["POST", "PATCH", "DELETE"])
@@ -525,7 +541,8 @@ def test_a_write_that_is_cut_off_is_not_repeated(tmp_path: Path, method: str) ->
 
         threading.Thread(target=serve, daemon=True).start()
         kube = Kube.from_kubeconfig(
-            kubeconfig(tmp_path / "k", f"http://127.0.0.1:{server.getsockname()[1]}"), timeout=2.0
+            kubeconfig(tmp_path / "k", f"http://127.0.0.1:{server.getsockname()[1]}"),
+            timeout=GENEROUS_S,
         )
         with pytest.raises(UnreachableError, match=f"does not answer {method}"):
             kube.request(method, "/api/v1/nodes", {"a": 1})
@@ -534,15 +551,20 @@ def test_a_write_that_is_cut_off_is_not_repeated(tmp_path: Path, method: str) ->
 
 @pytest.mark.parametrize(("method", "at_most"), [("GET", 1 + retries.CONNECTIONS), ("POST", 1)])
 def test_a_silent_api_within_its_deadline(
-    tmp_path: Path, silent_port: int, method: str, at_most: int
+    silent_api: str, clock: FakeClock, method: str, at_most: int
 ) -> None:
-    kube = Kube.from_kubeconfig(
-        kubeconfig(tmp_path / "k", f"http://127.0.0.1:{silent_port}"), timeout=0.3
-    )
-    started = time.monotonic()
+    kube = Kube.from_kubeconfig(silent_api, timeout=1.0)
+    started = clock.monotonic()
     with pytest.raises(UnreachableError, match=r"does not answer"):
         kube.request(method, "/api/v1/nodes/w-1")
-    assert time.monotonic() - started < 0.3 * at_most + PAUSES_S + 3
+    pauses = PAUSES_S if at_most > 1 else 0
+    assert 1.0 <= clock.monotonic() - started <= at_most * 1.0 + pauses
+
+
+def test_request_to_a_silent_api_times_out(tmp_path: Path, silent_port: int) -> None:
+    path = kubeconfig(tmp_path / "k", f"http://127.0.0.1:{silent_port}")
+    with does_not_hang(), pytest.raises(UnreachableError, match=r"does not answer"):
+        Kube.from_kubeconfig(path, timeout=0.1).request("POST", "/api/v1/nodes/w-1")
 
 
 @pytest.mark.parametrize("content", [None, "", "{", "[]", "{}"])

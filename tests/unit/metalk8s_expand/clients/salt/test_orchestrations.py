@@ -27,7 +27,7 @@ opts = salt.config.master_config(sys.argv[1])
 jobs = Orchestrations(opts, declared=int(sys.argv[2]))
 job = jobs.new()
 jobs.start(job, "site", "base", {"orchestrate": {"node_name": sys.argv[3]}})
-end = time.monotonic() + 100
+end = time.monotonic() + 300
 while (answer := jobs.result(job)) is None and time.monotonic() < end:
     time.sleep(0.2)
 print(json.dumps(answer))
@@ -144,7 +144,7 @@ def _orchestrate(
         [sys.executable, "-c", script, str(tmp_path / "master"), str(declared), node],
         capture_output=True,
         text=True,
-        timeout=200,
+        timeout=400,
         check=False,
         env={**os.environ, "PYTHONPATH": str(ROOT / "salt" / "_utils")},
     )
@@ -194,7 +194,7 @@ orchestrations.LOOK_S = orchestrations.GONE_S = 0.1
 jobs = orchestrations.Orchestrations(salt.config.master_config(sys.argv[1]))
 job = jobs.new()
 jobs.start(job, "site", "base", {})
-end = time.monotonic() + 40
+end = time.monotonic() + 300
 while not (dead := jobs.is_dead(job)) and jobs.result(job) is None and time.monotonic() < end:
     time.sleep(0.1)
 print(json.dumps({"data": {"master": {"state": {"dead": dead}}}}))

@@ -17,6 +17,7 @@ import salt.payload
 from metalk8s_expand.clients.salt import running_jobs
 from metalk8s_expand.clients.salt.running_jobs import Runner
 from tests import runner_processes
+from tests.timing import GENEROUS_S, HANG_S
 
 Start = Callable[..., int]
 
@@ -25,7 +26,7 @@ def sleeper(script: Path) -> str:
     # Written once: Linux does not execute a file that is open for writing, and a program that has
     # just started would read an empty one.
     if not script.exists():
-        script.write_text(f"#!{sys.executable}\nimport time\ntime.sleep(60)\n")
+        script.write_text(f"#!{sys.executable}\nimport time\ntime.sleep({HANG_S})\n")
         script.chmod(0o755)
     return str(script)
 
@@ -42,12 +43,12 @@ def start(tmp_path: Path) -> Iterator[Start]:
     yield started
     for process in processes:
         process.kill()
-        process.wait(10)
+        process.wait(GENEROUS_S)
 
 
 def found(pid: int, opts: dict[str, Any]) -> list[Runner]:
     """Wait until the process has executed its program."""
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + GENEROUS_S
     while (
         not (seen := [item for item in running_jobs.running(opts) if item.pid == pid])
         and time.monotonic() < deadline
@@ -218,7 +219,7 @@ def test_processes_of_other_container_are_ignored(start: Start, tmp_path: Path) 
     process = subprocess.Popen(["unshare", "--pid", "--fork", "--kill-child", *words])
     try:
         inside = Path(f"/proc/{process.pid}/task/{process.pid}/children")
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + GENEROUS_S
         while not (child := inside.read_text().split()) and time.monotonic() < deadline:
             time.sleep(0.02)
         # A process outside is found as soon as it has executed, so the one inside would be, too.
@@ -233,4 +234,4 @@ def test_processes_of_other_container_are_ignored(start: Start, tmp_path: Path) 
         assert not [item for item in runners if "elsewhere" in item.words]
     finally:
         process.kill()
-        process.wait(10)
+        process.wait(GENEROUS_S)

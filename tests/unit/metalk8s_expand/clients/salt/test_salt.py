@@ -17,6 +17,7 @@ import salt.exceptions
 from metalk8s_expand.clients.salt import pillar as master
 from metalk8s_expand.clients.salt.minions import FEW, KEY_DIRECTORIES, Keys, Minions, _first
 from metalk8s_expand.errors import UnreachableError
+from tests.timing import GENEROUS_S
 
 Options = dict[str, Any]
 
@@ -177,7 +178,7 @@ class TestAsk:
             put(opts, "minions", "a", "b")
             started = time.monotonic()
             assert Minions(opts).ask(["a", "b"], "test.it", [], 0.3) == {"a": True}
-            assert 0.3 <= time.monotonic() - started < 3
+            assert 0.3 <= time.monotonic() - started < GENEROUS_S
 
     @pytest.mark.parametrize("odd", [{}, {"error": {"name": "x"}}, {"a": {"failed": True}}, "x"])
     def test_text_that_is_no_return_of_a_minion_is_ignored(self, odd: Any, opts: Options) -> None:

@@ -5,18 +5,23 @@ tests/integration tests the diagnosis of each failure against every kind of host
 
 from __future__ import annotations
 
-import time
+import threading
+from functools import partial
 from pathlib import Path
 
+import mock
 import pytest
 
-from metalk8s_expand.clients.ssh import command
+from metalk8s_expand.clients.ssh import command, diagnosis, process
 from metalk8s_expand.clients.ssh.command import Target
 from metalk8s_expand.errors import UnreachableError
+from tests.timing import GENEROUS_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
 
+run = partial(command.run, timeout=GENEROUS_S)
 
-def refused(target: Target, timeout: float = 15.0) -> UnreachableError:
+
+def refused(target: Target, timeout: float = GENEROUS_S) -> UnreachableError:
     with pytest.raises(UnreachableError) as error:
         command.run(target, ["true"], timeout=timeout)
     assert error.value.node == target.name
@@ -27,33 +32,32 @@ def refused(target: Target, timeout: float = 15.0) -> UnreachableError:
 
 
 def test_a_command_and_what_it_prints(sshd: Sshd) -> None:
-    answer = command.run(sshd.target(), ["sh", "-c", "cat; echo 'a  b' >&2; exit 3"], stdin="ä\n")
+    answer = run(sshd.target(), ["sh", "-c", "cat; echo 'a  b' >&2; exit 3"], stdin="ä\n")
     assert (answer.returncode, answer.stdout, answer.stderr) == (3, "ä\n", "a  b\n")
-    assert 0 < answer.elapsed < 10
+    assert 0 < answer.elapsed < GENEROUS_S
 
 
 def test_much_input(sshd: Sshd) -> None:
-    assert command.run(sshd.target(), ["wc", "-c"], stdin="x" * 300_000).stdout.strip() == "300000"
+    assert run(sshd.target(), ["wc", "-c"], stdin="x" * 300_000).stdout.strip() == "300000"
 
 
 def test_unread_input_is_no_error(sshd: Sshd) -> None:
-    assert command.run(sshd.target(), ["true"], stdin="x" * 300_000).returncode == 0
+    assert run(sshd.target(), ["true"], stdin="x" * 300_000).returncode == 0
 
 
 def test_arguments_arrive_as_they_are(sshd: Sshd) -> None:
     assert (
-        command.run(sshd.target(), ["printf", "%s|", "a b", "$HOME", "'", "*"]).stdout
-        == "a b|$HOME|'|*|"
+        run(sshd.target(), ["printf", "%s|", "a b", "$HOME", "'", "*"]).stdout == "a b|$HOME|'|*|"
     )
 
 
 def test_output_that_is_no_text_is_no_error(sshd: Sshd) -> None:
-    assert "\N{REPLACEMENT CHARACTER}" in command.run(sshd.target(), ["printf", r"\377"]).stdout
+    assert "\N{REPLACEMENT CHARACTER}" in run(sshd.target(), ["printf", r"\377"]).stdout
 
 
 def test_sudo_never_asks(sshd: Sshd) -> None:
     sshd.force('echo "$SSH_ORIGINAL_COMMAND"')
-    assert command.run(sshd.target(sudo=True), ["cat", "/a b"]).stdout == "sudo -n -- cat '/a b'\n"
+    assert run(sshd.target(sudo=True), ["cat", "/a b"]).stdout == "sudo -n -- cat '/a b'\n"
 
 
 def test_connection_refused() -> None:
@@ -72,44 +76,55 @@ def test_the_key_is_refused(sshd: Sshd, tmp_path: Path) -> None:
 
 
 def test_a_silent_host_within_its_deadline(silent_port: int) -> None:
-    started = time.monotonic()
-    assert refused(Target("w-1", "127.0.0.1", silent_port), timeout=1.0).cause == "banner-time-out"
-    assert time.monotonic() - started < 5
+    with (
+        # The diagnosis starts `ssh -G`, which must not time out on a busy machine.
+        mock.patch.object(command, "DIAGNOSIS_S", GENEROUS_S),
+        mock.patch.object(process, "run_program", wraps=process.run_program) as run_program,
+        mock.patch.object(diagnosis, "probe_port", wraps=diagnosis.probe_port) as probe_port,
+    ):
+        error = refused(Target("w-1", "127.0.0.1", silent_port), timeout=1.0)
+    assert error.cause == "banner-time-out"
+    # Only one login and one probe wait for the host, each with a short timeout.
+    logins = [call for call in run_program.call_args_list if "-G" not in call.args[0]]
+    assert [call.args[2] for call in logins] == [1.0]
+    assert [call.args[3] for call in probe_port.call_args_list] == [command.WATCH_S]
 
 
 def test_a_host_that_logs_in_and_then_stays_silent(sshd: Sshd) -> None:
-    started = time.monotonic()
-    with pytest.raises(UnreachableError, match="did not end within 2 s"):
-        command.run(sshd.target(), ["sleep", "60"], timeout=2.0)
-    assert time.monotonic() - started < 30
+    with (
+        # The diagnosis connects again, and must not mistake a slow sshd for a silent one.
+        mock.patch.multiple(command, DIAGNOSIS_S=GENEROUS_S, WATCH_S=GENEROUS_S),
+        does_not_hang(),
+        pytest.raises(UnreachableError, match="did not end within 2 s"),
+    ):
+        # Unlike sleep, this command ends with the connection. It prints only to stderr.
+        run(sshd.target(), ["sh", "-c", "while echo >&2; do sleep 1; done"], timeout=2.0)
 
 
 def test_output_without_end(sshd: Sshd) -> None:
     with pytest.raises(UnreachableError) as error:
-        command.run(sshd.target(), ["yes"])
+        run(sshd.target(), ["yes"])
     assert error.value.cause == "output-flood"
 
 
 def test_a_command_that_ends_with_the_code_of_openssh(sshd: Sshd) -> None:
     with pytest.raises(UnreachableError) as error:
-        command.run(sshd.target(), ["sh", "-c", "exit 255"])
+        run(sshd.target(), ["sh", "-c", "exit 255"])
     assert error.value.cause == "connection-lost"
 
 
 def test_many_hosts_at_a_time_each_with_its_own_outcome(sshd: Sshd, silent_port: int) -> None:
     good = [sshd.target(f"good-{number}") for number in range(5)]
     bad = [Target("gone", "127.0.0.1", free_port()), Target("silent", "127.0.0.1", silent_port)]
-    started = time.monotonic()
-    # The good ones may take their time on a loaded machine.
-    limits = {target.name: 3.0 for target in bad}
-    found = command.on_all(
-        [*good, *bad],
-        lambda target: (
-            command.run(target, ["sleep", "0.5"], timeout=limits.get(target.name, 15.0)).returncode
-        ),
-    )
+    # The barrier breaks unless all hosts are handled at the same time.
+    all_started = threading.Barrier(len(good) + len(bad))
+
+    def work(target: Target) -> int:
+        all_started.wait(GENEROUS_S)
+        return run(target, ["true"], timeout=1.0 if target in bad else GENEROUS_S).returncode
+
+    found = command.on_all([*good, *bad], work)
     assert list(found) == [*(target.name for target in good), "gone", "silent"]
     assert [found[target.name] for target in good] == [0] * 5
     assert isinstance(found["gone"], UnreachableError)
     assert isinstance(found["silent"], UnreachableError)
-    assert time.monotonic() - started < 30

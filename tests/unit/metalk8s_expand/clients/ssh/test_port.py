@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 
 import mock
 import pytest
 
 from metalk8s_expand.clients.ssh import diagnosis as network
+from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import free_port
 
 Listener = Callable[[bytes], int]
@@ -43,19 +43,22 @@ def speaking() -> Iterator[Listener]:
 
 @pytest.mark.parametrize("words", [b"SSH-2.0-x\r\n", b"Welcome\r\nto this\r\nSSH-2.0-x\r\n"])
 def test_a_banner(speaking: Listener, words: bytes) -> None:
-    assert network.probe_port("127.0.0.1", speaking(words), "any", 10) is None
+    assert network.probe_port("127.0.0.1", speaking(words), "any", GENEROUS_S) is None
 
 
 @pytest.mark.parametrize(
-    ("words", "cause"),
-    [(b"", "banner-time-out"), (b"x" * 9000, "not-ssh"), (b"HTTP", "banner-time-out")],
+    ("words", "timeout", "cause"),
+    [
+        (b"", 1, "banner-time-out"),
+        (b"x" * 9000, HANG_S, "not-ssh"),
+        (b"HTTP", 1, "banner-time-out"),
+    ],
 )
-def test_no_banner(speaking: Listener, words: bytes, cause: str) -> None:
-    started = time.monotonic()
-    trouble = network.probe_port("127.0.0.1", speaking(words), "any", 1)
+def test_no_banner(speaking: Listener, words: bytes, timeout: float, cause: str) -> None:
+    with does_not_hang():
+        trouble = network.probe_port("127.0.0.1", speaking(words), "any", timeout)
     assert trouble is not None
     assert trouble.cause == cause
-    assert time.monotonic() - started < 5
 
 
 def test_every_address_of_a_name_is_tried(speaking: Listener) -> None:
@@ -64,7 +67,7 @@ def test_every_address_of_a_name_is_tried(speaking: Listener) -> None:
     with mock.patch.object(
         socket, "getaddrinfo", lambda *_: [(family, 1, 6, "", address) for family, address in found]
     ):
-        assert network.probe_port("two", port, "any", 10) is None
+        assert network.probe_port("two", port, "any", GENEROUS_S) is None
 
 
 def test_failure_that_got_farthest_is_reported(silent_port: int) -> None:
@@ -85,17 +88,18 @@ def test_the_family_is_that_of_openssh() -> None:
 
 @pytest.mark.parametrize("host", ["", "a" * 64 + ".invalid", "ä" * 300])
 def test_invalid_name_does_not_resolve(host: str) -> None:
-    trouble = network.probe_port(host or "no such name.invalid", 22, "any", 10)
+    trouble = network.probe_port(host or "no such name.invalid", 22, "any", GENEROUS_S)
     assert trouble is not None
     assert trouble.cause == "name-does-not-resolve"
 
 
 def test_a_resolver_that_gives_no_answer() -> None:
-    never = threading.Event()
-    with mock.patch.object(socket, "getaddrinfo", lambda *_: never.wait(30) and []):
-        started = time.monotonic()
+    released = threading.Event()
+    with (
+        mock.patch.object(socket, "getaddrinfo", lambda *_: released.wait(HANG_S) and []),
+        does_not_hang(),
+    ):
         trouble = network.probe_port("host.example", 22, "any", 0.2)
-        never.set()
-        assert trouble is not None
-        assert "does not answer" in trouble.found
-        assert time.monotonic() - started < 5
+    released.set()
+    assert trouble is not None
+    assert "does not answer" in trouble.found

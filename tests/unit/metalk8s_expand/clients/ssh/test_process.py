@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import time
 from pathlib import Path
 from typing import IO
 
@@ -12,9 +10,10 @@ import pytest
 
 from metalk8s_expand.clients.ssh import process
 from metalk8s_expand.errors import UnreachableError
+from tests.timing import GENEROUS_S, HANG_S, does_not_hang, eventually
 
 
-def shell(script: str, stdin: str = "", timeout: float = 10.0) -> process.ProcessResult:
+def shell(script: str, stdin: str = "", timeout: float = GENEROUS_S) -> process.ProcessResult:
     return process.run_program(["sh", "-c", script], stdin, timeout)
 
 
@@ -41,20 +40,24 @@ def test_input_that_is_refused() -> None:
 
 
 def test_the_deadline_takes_all_that_it_started(tmp_path: Path) -> None:
-    started = time.monotonic()
-    ended = shell(f"sleep 60 & echo $! >{tmp_path}/pid; wait", timeout=0.5)
+    pid_file = tmp_path / "pid"
+    pid_file.touch()
+    # The deadline passes as soon as the shell has started its child.
+    clock = mock.Mock(monotonic=lambda: GENEROUS_S if pid_file.read_text() else 0)
+    with (
+        mock.patch.object(process, "time", clock),
+        mock.patch.object(process, "TICK_S", 0.05),
+        does_not_hang(),
+    ):
+        ended = shell(f"sleep {HANG_S} & echo $! >{pid_file}; wait", timeout=GENEROUS_S)
     assert ended.returncode is None
-    assert time.monotonic() - started < 5
-    with pytest.raises(ProcessLookupError):
-        for _ in range(100):
-            os.kill(int((tmp_path / "pid").read_text()), 0)
-            time.sleep(0.05)
+    child = Path("/proc", pid_file.read_text().strip())
+    eventually("the child has ended", lambda: not child.exists())
 
 
 def test_a_process_that_closes_its_output_and_stays() -> None:
-    started = time.monotonic()
-    assert shell("exec >&- 2>&-; sleep 60", timeout=0.5).returncode is None
-    assert time.monotonic() - started < 5
+    with does_not_hang():
+        assert shell(f"exec >&- 2>&-; sleep {HANG_S}", timeout=0.5).returncode is None
 
 
 def test_a_flood() -> None:
@@ -64,11 +67,11 @@ def test_a_flood() -> None:
     assert len(ended.stdout) == process.LIMIT
 
 
+@mock.patch.object(process, "TICK_S", 0.05)
 def test_a_flood_that_pauses() -> None:
-    started = time.monotonic()
-    ended = shell(f"head -c {process.LIMIT} /dev/zero; sleep 60", timeout=30)
-    assert (ended.returncode, ended.flooded) == (None, True)
-    assert time.monotonic() - started < 20
+    with does_not_hang():
+        ended = shell(f"head -c {process.LIMIT} /dev/zero; sleep {HANG_S}", timeout=HANG_S)
+        assert (ended.returncode, ended.flooded) == (None, True)
 
 
 def test_log_of_a_program_may_be_larger_than_its_output(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +13,8 @@ import pytest
 from metalk8s_expand.clients.ssh import process
 from metalk8s_expand.clients.ssh.process import Allowance, on_all, run
 from metalk8s_expand.errors import SettingsError, UnreachableError
+from tests.fakes.clock import FakeClock
+from tests.timing import GENEROUS_S, HANG_S, does_not_hang, eventually
 
 
 @dataclass(frozen=True)
@@ -24,25 +27,39 @@ def hosts(count: int) -> list[Host]:
     return [Host(f"w-{number}") for number in range(count)]
 
 
-# Records how many of these processes run, itself included.
-COUNTED = 'touch "$1/$$"; ls "$1" | wc -l; sleep "$2"; rm "$1/$$"'
+# Waits until the expected number of these processes run, then prints how many do.
+# The last pause gives a faulty pool the time to start too many.
+COUNTED = """
+cd "$1"
+touch "running/$$"
+until [ -e reached ]; do
+    [ "$(ls running | wc -l)" -ge "$2" ] && touch reached
+    sleep 0.02
+done
+sleep 0.2
+ls running | wc -l
+rm "running/$$"
+"""
 
 
-def most_at_a_time(directory: Path, count: int, max_parallel: int, seconds: str = "0.3") -> int:
+def most_at_a_time(directory: Path, count: int, max_parallel: int, expected: int) -> int:
+    (directory / "running").mkdir()
+
     def work(host: Host) -> int:
-        command = ["sh", "-c", COUNTED, "sh", str(directory), seconds]
-        return int(run(command, Allowance(20)).stdout)
+        command = ["sh", "-c", COUNTED, "sh", str(directory), str(expected)]
+        return int(run(command, Allowance(GENEROUS_S)).stdout)
 
-    return max(
-        found
-        for found in on_all(hosts(count), work, max_parallel).values()
-        if isinstance(found, int)
-    )
+    counts = list(on_all(hosts(count), work, max_parallel).values())
+    assert all(isinstance(running, int) for running in counts), counts
+    return max(counts)
 
 
 @pytest.mark.parametrize("max_parallel", [1, 3])
 def test_processes_stay_within_max_parallel(tmp_path: Path, max_parallel: int) -> None:
-    assert most_at_a_time(tmp_path, 9, max_parallel) == max_parallel
+    # A slow process must not count as hanging, which would free its place.
+    with mock.patch.object(process, "HANGS_S", HANG_S):
+        most = most_at_a_time(tmp_path, 3 * max_parallel, max_parallel, expected=max_parallel)
+    assert most == max_parallel
 
 
 def test_results_are_in_the_order_of_the_hosts() -> None:
@@ -79,28 +96,34 @@ def test_error_of_the_master_ends_the_whole() -> None:
         begun.append(host.name)
         if host.name == "w-0":
             raise SettingsError("no key")
-        run(["sleep", "60"], Allowance(60))
+        run(["sleep", str(HANG_S)], Allowance(HANG_S))
 
-    started = time.monotonic()
-    with pytest.raises(SettingsError):
+    with does_not_hang(), pytest.raises(SettingsError):
         on_all(hosts(6), work, max_parallel=2)
-    assert time.monotonic() - started < 10
 
 
-def test_hanging_processes_step_aside() -> None:
+def test_hanging_processes_step_aside(tmp_path: Path) -> None:
+    """Two processes take both places and hang until all other hosts are done."""
+    stuck = [Host("stuck-1", hangs=True), Host("stuck-2", hangs=True)]
+    healthy = hosts(6)
+    released = tmp_path / "released"
+    all_done = threading.Barrier(len(healthy), action=released.touch)
+
+    def work(host: Host) -> int | None:
+        if host.hangs:
+            script = f"touch {tmp_path / host.name}; until [ -e {released} ]; do sleep 0.05; done"
+            return run(["sh", "-c", script], Allowance(GENEROUS_S)).returncode
+        eventually("both places are taken", lambda: len(list(tmp_path.glob("stuck-*"))) == 2)
+        result = run(["true"], Allowance(GENEROUS_S))
+        all_done.wait(GENEROUS_S)
+        return result.returncode
+
     with (
         mock.patch.object(process, "TICK_S", 0.05),
         mock.patch.object(process, "HANGS_S", 0.2),
     ):
-        ended: dict[str, float] = {}
-
-        def work(host: Host) -> None:
-            run(["sleep", "4" if host.hangs else "0"], Allowance(20))
-            ended[host.name] = time.monotonic() - started
-
-        started = time.monotonic()
-        on_all([Host("stuck-1", True), Host("stuck-2", True), *hosts(6)], work, max_parallel=2)
-        assert max(ended[host.name] for host in hosts(6)) < min(ended["stuck-1"], ended["stuck-2"])
+        exit_codes = on_all([*stuck, *healthy], work, max_parallel=2)
+    assert list(exit_codes.values()) == [0] * 8
 
 
 def test_no_more_of_them_than_those_that_work(tmp_path: Path) -> None:
@@ -108,18 +131,29 @@ def test_no_more_of_them_than_those_that_work(tmp_path: Path) -> None:
         mock.patch.object(process, "TICK_S", 0.02),
         mock.patch.object(process, "HANGS_S", 0.05),
     ):
-        # On a busy machine, a process may end before the pool looks at it.
-        assert 2 < most_at_a_time(tmp_path, 8, 2, seconds="1.5") <= 4
+        assert most_at_a_time(tmp_path, 8, max_parallel=2, expected=4) == 4
 
 
-def test_waiting_for_a_place_is_not_counted() -> None:
+def test_waiting_for_a_place_is_not_counted(clock: FakeClock) -> None:
+    all_started = threading.Barrier(4)
+
+    def run_for_five_seconds(*_: object) -> None:
+        # Let the other threads begin to wait for the place.
+        time.sleep(0.05)
+        clock.sleep(5)
+
     def work(host: Host) -> float:
         allowance = Allowance(20)
-        run(["sleep", "0.3"], allowance)
+        all_started.wait(GENEROUS_S)
+        run(["program"], allowance)
         return allowance.left
 
-    found = on_all(hosts(4), work, max_parallel=1)
-    assert all(isinstance(left, float) and 17 < left < 19.8 for left in found.values())
+    with (
+        mock.patch.object(process, "time", clock),
+        mock.patch.object(process, "run_program", run_for_five_seconds),
+    ):
+        seconds_left = on_all(hosts(4), work, max_parallel=1)
+    assert list(seconds_left.values()) == [15] * 4
 
 
 def test_the_allowance_is_spent_and_extended() -> None:
@@ -134,4 +168,4 @@ def test_the_allowance_is_spent_and_extended() -> None:
 
 
 def test_alone_there_is_nothing_to_wait_for() -> None:
-    assert run(["echo", "x"], Allowance(10)).stdout == "x\n"
+    assert run(["echo", "x"], Allowance(GENEROUS_S)).stdout == "x\n"

@@ -11,6 +11,7 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.ssh import command
+from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.conftest import Sshd
 
 SCRIPT = "import sys; print('script', list(sys.version_info[:2]), sys.argv[1:])"
@@ -58,7 +59,7 @@ def test_python_is_the_one_of_the_platform_when_python3_is_missing_or_older(
             capture_output=True,
             text=True,
             env={"PATH": str(tmp_path / "bin")},
-            timeout=30,
+            timeout=GENEROUS_S,
             check=True,
         )
         assert done.stdout == f'{selected} -BIS - {{"a": "b c"}}\n'
@@ -72,7 +73,7 @@ def test_sudo_runs_python_only(tmp_path: Path) -> None:
         capture_output=True,
         text=True,
         env={"PATH": f"{tmp_path}:{os.defpath}"},
-        timeout=30,
+        timeout=GENEROUS_S,
         check=True,
     )
     assert done.stdout == "sudo -n -- python3 -BIS - argument\n"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 
 import pytest
 from hypothesis import given
@@ -15,6 +14,7 @@ from metalk8s_expand.reports.node_logs import (
     LONGEST_READ,
     without_secrets,
 )
+from tests.timing import assert_scales_linearly
 
 PEM = ["-----BEGIN RSA PRIVATE KEY-----", "MIIEpAIBAAKCAQEA7" * 3, "cXdlcnR5dWlvcA==", "-----END RSA PRIVATE KEY-----"]  # fmt: skip
 JWT = "eyJhbGciOiJSUzI1NiIsImtpZCI6IngifQ.eyJpc3MiOiJrdWJlIn0.c2lnbmF0dXJl"
@@ -146,8 +146,9 @@ def test_ordinary_line_stays(line: str) -> None:
 )  # fmt: skip
 def test_time_does_not_grow_with_the_square_of_the_length(piece: str) -> None:
     """A program of a host can print any line."""
-    line = piece * (200_000 // len(piece))
-    started = time.process_time()
-    [found] = without_secrets([line])
-    assert time.process_time() - started < 1.0
-    assert len(found) <= 2 * LONGEST_READ
+
+    def redact(length: int) -> None:
+        [redacted] = without_secrets([piece * (length // len(piece))])
+        assert len(redacted) <= 2 * LONGEST_READ
+
+    assert_scales_linearly(redact, 200_000)
