@@ -16,9 +16,10 @@ import yaml
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.parsing import addresses
-from tests.integration.daemons import Daemon, eventually
+from tests.integration.daemons import Daemon
 from tests.integration.etcd_host import Host
 from tests.integration.pki import Authority, write_rsa_key
+from tests.timing import eventually
 
 TEMPLATE = (
     Path(__file__).resolve().parents[2]
@@ -101,7 +102,7 @@ class ApiServer:
             except Exception:  # the server is not up yet
                 return False
 
-        eventually("kube-apiserver is ready", ready, 60)
+        eventually("kube-apiserver is ready", ready)
         return self
 
     def stop(self) -> None:

@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from tests.integration.apiserver import ApiServer
-from tests.integration.daemons import eventually, loopback_network
+from tests.integration.daemons import loopback_network
 from tests.integration.etcd_host import PORTS, Host, Site, is_up
 from tests.integration.pki import Authority
 from tests.integration.programs import find
+from tests.timing import eventually
 
 HOSTS = 4
 

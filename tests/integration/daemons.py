@@ -1,4 +1,4 @@
-"""Daemons that end with their test, free loopback addresses, and a wait with a timeout."""
+"""Daemons that end with their test, and free loopback addresses."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import random
 import shutil
 import socket
 import subprocess
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
+
+from tests.timing import GENEROUS_S, eventually
 
 # If pytest is killed, the kernel kills each daemon together with the thread that started it.
 _TIED = ["setpriv", "--pdeathsig", "KILL"] if shutil.which("setpriv") else []
@@ -31,7 +32,7 @@ class Daemon:
     def crash(self) -> None:
         """Send SIGKILL, as in a power failure."""
         self._process.kill()
-        self._process.wait(10)
+        self._process.wait(GENEROUS_S)
 
     def stop(self) -> None:
         """Send SIGTERM, and SIGKILL if the process still runs after 5 s."""
@@ -68,15 +69,6 @@ def wait_for_ports(address: str, ports: Sequence[int], timeout: float = 120.0) -
         return all(_is_free(address, port) for port in ports)
 
     eventually(f"the ports {ports} of {address} are free", free, timeout)
-
-
-def eventually(what: str, probe: Callable[[], object], timeout: float = 60.0) -> None:
-    """Call ``probe`` until it returns a true value; fail after ``timeout`` seconds."""
-    deadline = time.monotonic() + timeout
-    while not probe():
-        if time.monotonic() > deadline:
-            raise AssertionError(f"not within {timeout:.0f} s: {what}")
-        time.sleep(0.05)
 
 
 def _is_free(address: str, port: int) -> bool:

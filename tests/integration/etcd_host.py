@@ -22,7 +22,8 @@ from metalk8s_expand.deployment.etcd_member import DesiredMember
 from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.parsing import addresses
 from metalk8s_expand.domain.quorum import Member
-from tests.integration.daemons import Daemon, eventually
+from tests.integration.daemons import Daemon
+from tests.timing import GENEROUS_S, eventually
 
 PORTS = (2379, 2380, 2381)
 _BACK_OFF = 0.2
@@ -89,7 +90,7 @@ class Host:
             "election-timeout": 500,
         }
         return DesiredMember(
-            self.name, peer, base, **{"timeout": 20.0, "start_timeout": 20.0, **limits}
+            self.name, peer, base, **{"timeout": GENEROUS_S, "start_timeout": GENEROUS_S, **limits}
         )
 
     def etcd(self, others: Sequence[Host], own: bool, kind: type[Etcd] = Etcd) -> Etcd:
@@ -143,7 +144,7 @@ class Host:
         """Kill the kubelet and the member at once."""
         self._off.set()
         if self._kubelet is not None:
-            self._kubelet.join(20)
+            self._kubelet.join(GENEROUS_S)
             assert not self._kubelet.is_alive()
 
     def wipe(self) -> None:
@@ -185,10 +186,10 @@ class Host:
             str(self.site.programs["etcdctl"]),
             f"--endpoints={quorum.client_url(self.address)}",
             *tls,
-            "--command-timeout=3s",
+            "--command-timeout=30s",
         ]
         return subprocess.run(
-            [*argv, *arguments], capture_output=True, text=True, timeout=20, check=False
+            [*argv, *arguments], capture_output=True, text=True, timeout=GENEROUS_S, check=False
         )
 
     def put(self, key: str, value: str) -> None:
@@ -204,7 +205,7 @@ class Host:
             answers.append(self.ctl("get", key, "--print-value-only"))
             return answers[-1].returncode == 0
 
-        eventually(f"{self.name} answers a read", ask, 15)
+        eventually(f"{self.name} answers a read", ask)
         return answers[-1].stdout.strip()
 
     def revision(self) -> int:

@@ -90,7 +90,7 @@ def turn(options: Options, kube: Kube) -> Options:
     with held:
         held.check()
         append(path, f"enter {pid} {held.epoch}")
-        deadline = time.monotonic() + 30
+        deadline = time.monotonic() + options["hold_at_most_s"]
         while (
             Path(path).read_text().count("told") < options["told"] and time.monotonic() < deadline
         ):

@@ -22,6 +22,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.clients.ssh.command import Target
+from tests.timing import GENEROUS_S
 
 SSHD = "/usr/sbin/sshd"
 SUDO = "/usr/bin/sudo"
@@ -114,7 +115,7 @@ class Server:
     def stop(self) -> None:
         """Stop the server and remove its files."""
         self._process.terminate()
-        self._process.wait(10)
+        self._process.wait(GENEROUS_S)
         shutil.rmtree(self.base)
 
     def _start(self) -> subprocess.Popen[bytes]:
@@ -156,8 +157,8 @@ def free_port() -> int:
 
 
 def wait_for_port(port: int, process: subprocess.Popen[bytes], log: Path) -> None:
-    """Wait until sshd listens; fail with the log if it ends or takes longer than 10 s."""
-    deadline = time.monotonic() + 10
+    """Wait until sshd listens; fail with the log if it ends or never listens."""
+    deadline = time.monotonic() + GENEROUS_S
     while True:
         try:
             socket.create_connection(("127.0.0.1", port), 1).close()
@@ -168,7 +169,7 @@ def wait_for_port(port: int, process: subprocess.Popen[bytes], log: Path) -> Non
             time.sleep(0.05)
 
 
-def in_namespace(setup: Iterable[str], code: str, timeout: float = 60.0) -> str:
+def in_namespace(setup: Iterable[str], code: str, timeout: float = GENEROUS_S) -> str:
     """Run Python code in new mount and network namespaces with loopback only; return its output."""
     library = Path(__file__).resolve().parents[2] / "salt" / "_utils"
     lines = ["set -e", "ip link set lo up", *setup, f"exec {shlex.quote(sys.executable)} -"]

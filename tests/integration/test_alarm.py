@@ -9,8 +9,8 @@ import pytest
 from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.quorum import Alarm
 from metalk8s_expand.errors import QuorumError
-from tests.integration.daemons import eventually
 from tests.integration.etcd_host import Host, is_up, voters
+from tests.timing import eventually
 
 QUOTA, VALUE = 4_000_000, "x" * 100_000
 
@@ -39,7 +39,6 @@ def test_alarm_of_a_full_store_is_reported_once_and_its_remedy_works(trio: list[
     eventually(
         "every member reports the alarm",
         lambda: all(member.alarms == (Alarm(own, "NOSPACE"),) for member in a.members()),
-        15,
     )
     assert voters(a) == sorted(host.name for host in (a, b, c))
     [problem] = quorum.health_problems(a.members())

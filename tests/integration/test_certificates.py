@@ -13,9 +13,9 @@ from metalk8s_expand.clients import certificates
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.minion import certificates as host_certificates
 from tests.integration.apiserver import ApiServer
-from tests.integration.daemons import eventually
 from tests.integration.etcd_host import Site
 from tests.integration.pki import Authority
+from tests.timing import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -73,7 +73,6 @@ def test_api_server_serves_renewed_certificate_after_file_change(
         eventually(
             "the new certificate is served",
             lambda serial=serial: certificates.served(address_of(server), 6443).serial == serial,
-            70,
         )
     assert server._daemon.exit_code() is None
 

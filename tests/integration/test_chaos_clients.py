@@ -6,7 +6,6 @@ import json
 import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -16,6 +15,7 @@ import pytest
 from tests.chaos import https, invariants, linearizability
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, Site
+from tests.timing import GENEROUS_S, eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -85,7 +85,7 @@ def test_collect_returns_history_of_each_member(trio: list[Host], keys: Path) ->
 def test_workload_and_watch_detect_lost_write(
     server: ApiServer, keys: Path, tmp_path: Path
 ) -> None:
-    """Write for 4 s: the histories contain every acknowledged write.
+    """Write for a while: the histories contain every acknowledged write.
 
     The check reports a loss if one event is removed from the history.
     """
@@ -101,14 +101,24 @@ def test_workload_and_watch_detect_lost_write(
         place,
     )
     write = beside("workload", f"--keys={keys}", f"--log={tmp_path / 'operations'}", place)
-    time.sleep(4)
-    for process in (write, watch):
-        process.communicate(timeout=60)
-    operations = [linearizability.operation(item) for item in lines(tmp_path / "operations")]
-    seen = [(item["member"], linearizability.event(item)) for item in lines(tmp_path / "seen")]
+
+    def has_enough_writes() -> bool:
+        # The last line may be incomplete.
+        complete = (tmp_path / "operations").read_text().split("\n")[:-1]
+        so_far = [linearizability.operation(json.loads(line)) for line in complete]
+        return len(linearizability.acknowledged(so_far)) > 20
+
+    eventually("more than 20 writes are acknowledged", has_enough_writes)
+    write.communicate(timeout=GENEROUS_S)
     gathered = json.loads(members("collect", keys, f"--start={start}", place))
     held = invariants.member_histories(gathered)
-    assert len(linearizability.acknowledged(operations)) > 20
+    eventually(
+        "the watch has seen every event",
+        lambda: (tmp_path / "seen").read_text().count("\n") >= len(held[0].events),
+    )
+    watch.communicate(timeout=GENEROUS_S)
+    operations = [linearizability.operation(item) for item in lines(tmp_path / "operations")]
+    seen = [(item["member"], linearizability.event(item)) for item in lines(tmp_path / "seen")]
     assert linearizability.problems(operations, held, seen) == []
     assert {event for _, event in seen} == set(held[0].events)
     assert gathered["problems"] == []

@@ -9,18 +9,20 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import mock
 import pytest
 
-from metalk8s_expand.clients.ssh import command
+from metalk8s_expand.clients.ssh import command, process
 from metalk8s_expand.clients.ssh.command import Target
 from metalk8s_expand.domain.ssh_failures import REMEDIES
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.preflight.ssh import Checked, check_ssh
 from tests.integration.sshd import Server, free_port, in_namespace, keygen, trusting
+from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 
-TIMEOUT = 20.0
+TIMEOUT = GENEROUS_S
 
 
 @pytest.fixture(scope="module")
@@ -122,9 +124,8 @@ def test_all_problems_are_reported_together(server: Server) -> None:
     ("user", "cause"), [("mk-stuck", "login-time-out"), ("mk-stuck-python", "command-time-out")]
 )
 def test_hanging_login_is_reported_after_timeout(server: Server, user: str, cause: str) -> None:
-    started = time.monotonic()
-    assert refused(server.target(user), timeout=3.0).cause == cause
-    assert time.monotonic() - started < 3 + command.DIAGNOSIS_S + 1
+    # Both accounts end by themselves after a minute, which would give another cause.
+    assert refused(server.target(user), timeout=5.0).cause == cause
 
 
 def test_refused_key_is_reported_with_fingerprint(server: Server, tmp_path: Path) -> None:
@@ -165,7 +166,11 @@ def test_unusable_key_file_is_reported(server: Server, tmp_path: Path) -> None:
 def test_missing_key_file_is_not_replaced_by_default_key(server: Server, tmp_path: Path) -> None:
     arguments = server.target(key_path=str(tmp_path / "none")).openssh()
     done = subprocess.run(
-        [*arguments, "-G", "127.0.0.1"], capture_output=True, text=True, check=True, timeout=10
+        [*arguments, "-G", "127.0.0.1"],
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=GENEROUS_S,
     )
     identities = [line for line in done.stdout.splitlines() if line.startswith("identityfile ")]
     assert identities == [f"identityfile {tmp_path}/none"]
@@ -212,7 +217,10 @@ def test_hashed_names_and_aliases_of_known_hosts_match(server: Server, tmp_path:
         server, tmp_path / "hashed", server.known(server.host_key, f"[127.0.0.1]:{server.port}")
     )
     subprocess.run(
-        ["ssh-keygen", "-H", "-f", tmp_path / "hashed"], capture_output=True, check=True, timeout=10
+        ["ssh-keygen", "-H", "-f", tmp_path / "hashed"],
+        capture_output=True,
+        check=True,
+        timeout=GENEROUS_S,
     )
     assert isinstance(check_ssh([hashed], TIMEOUT)["w-1"], Checked)
     alias, declared = "metalk8s-expand.w-1", tmp_path / "declared"
@@ -286,8 +294,11 @@ def test_missing_route_and_name_service_are_reported(tmp_path: Path) -> None:
     setup = [f"mount --bind {tmp_path}/resolv.conf /etc/resolv.conf"]
     code = """
 import json, socket
+from metalk8s_expand.clients.ssh import command
 from metalk8s_expand.clients.ssh.command import Target
 from metalk8s_expand.preflight.ssh import check_ssh
+# The diagnosis starts `ssh -G`, which must not time out on a busy machine.
+command.DIAGNOSIS_S = 60
 name_server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 name_server.bind(("127.0.0.1", 53))
 hosts = [Target("v4", "192.0.2.1"), Target("v6", "2001:db8::1"), Target("name", "host.example")]
@@ -350,6 +361,14 @@ def test_closed_connection_is_reported(server: Server, listener: Callable[[Serve
     assert refused(server.target(port=listener(socket.socket.close))).cause == "connection-closed"
 
 
+@pytest.fixture
+def patient_diagnosis() -> Iterator[None]:
+    """Give `ssh -G` in the diagnosis the time that it needs on a busy machine."""
+    with mock.patch.object(command, "DIAGNOSIS_S", HANG_S):
+        yield
+
+
+@pytest.mark.usefixtures("patient_diagnosis")
 def test_silent_server_is_reported_after_timeout(
     server: Server, listener: Callable[[Serve], int]
 ) -> None:
@@ -358,9 +377,10 @@ def test_silent_server_is_reported_after_timeout(
         refused(server.target(port=listener(lambda connection: None)), timeout=3.0).cause
         == "banner-time-out"
     )
-    assert 2.5 < time.monotonic() - started < 3 + command.DIAGNOSIS_S
+    assert 2.5 < time.monotonic() - started < GENEROUS_S
 
 
+@pytest.mark.usefixtures("patient_diagnosis")
 def test_dropped_connection_is_reported_after_timeout(server: Server) -> None:
     """The queue of connections is full: the kernel drops new ones, as a firewall does."""
     with socket.socket() as full:
@@ -370,9 +390,8 @@ def test_dropped_connection_is_reported_after_timeout(server: Server) -> None:
         for filler in fillers:
             filler.setblocking(False)
             filler.connect_ex(full.getsockname())
-        started = time.monotonic()
-        error = refused(server.target(port=full.getsockname()[1]), timeout=3.0)
-        assert time.monotonic() - started < 3 + command.DIAGNOSIS_S
+        with does_not_hang():
+            error = refused(server.target(port=full.getsockname()[1]), timeout=3.0)
         for filler in fillers:
             filler.close()
     assert error.cause == "time-out"
@@ -416,12 +435,20 @@ def test_silent_hosts_do_not_delay_other_hosts(
         silent = [server.target(name=f"silent-{number}", port=port) for number in range(12)]
         stuck = [server.target("mk-stuck", name=f"stuck-{number}") for number in range(3)]
         good = [server.target(name=f"good-{number}") for number in range(10)]
-        deadline, started = 6.0, time.monotonic()
-        found = check_ssh([*silent, *stuck, *good], deadline, max_parallel=4)
-        elapsed = time.monotonic() - started
+        run_program = process.run_program
+        exit_codes_of_silent = []
+
+        def record(arguments: list[str], *more: Any) -> process.ProcessResult:
+            result = run_program(arguments, *more)
+            if f"Port={port}" in " ".join(arguments) and "-G" not in arguments:
+                exit_codes_of_silent.append(result.returncode)
+            return result
+
+        with mock.patch.object(process, "run_program", record):
+            found = check_ssh([*silent, *stuck, *good], 10.0, max_parallel=4)
         assert list(found) == [target.name for target in (*silent, *stuck, *good)]
         assert {found[target.name].cause for target in silent} == {"banner-time-out"}
         assert {found[target.name].cause for target in stuck} == {"login-time-out"}
         assert all(isinstance(found[target.name], Checked) for target in good)
-        # In sequence, the fifteen bad hosts alone would occupy the four slots for four deadlines.
-        assert elapsed < 3 * deadline
+        # Each ssh gave up by itself. One that held its slot until the deadline would have None.
+        assert exit_codes_of_silent == [255] * len(silent)

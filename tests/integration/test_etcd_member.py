@@ -23,8 +23,8 @@ from metalk8s_expand.domain.node import health
 from metalk8s_expand.domain.runs.lease_rules import LockLostError
 from metalk8s_expand.errors import DeployError, QuorumError, UnreachableError
 from tests.integration.conftest import Growth, Hosts
-from tests.integration.daemons import eventually
 from tests.integration.etcd_host import Host, is_up, voters
+from tests.timing import eventually
 
 ABSENT_PEER = "https://127.255.255.1:2380"
 
@@ -171,7 +171,6 @@ def test_removed_member_is_added_with_old_data_set_aside(trio: list[Host]) -> No
     eventually(
         "etcd allows it",
         lambda: a.ctl("member", "remove", f"{member_id(b, seen_by=a):x}").returncode == 0,
-        15,
     )
     eventually("the removed member has stopped", lambda: b.exits)
     changes = b.deploy(trio[:3])
@@ -225,7 +224,7 @@ def test_member_that_was_rolled_back_panics_until_it_is_replaced(trio: list[Host
     b.power_off()
     # What remove_node does: the member leaves under the guard, and its host is wiped.
     remove = ("member", "remove", f"{member_id(b, seen_by=a):x}")
-    eventually("etcd allows it", lambda: a.ctl(*remove).returncode == 0, 15)
+    eventually("etcd allows it", lambda: a.ctl(*remove).returncode == 0)
     b.wipe()
     b.manifest.unlink()
     b.files.config.unlink()
@@ -360,7 +359,7 @@ def test_repair_with_two_of_three_members_down_is_refused(trio: list[Host]) -> N
 def add_foreign_learner(seen_by: Host) -> None:
     """Add a member as another process would, without starting it."""
     words = ("member", "add", "foreign", "--learner", f"--peer-urls={ABSENT_PEER}")
-    eventually("etcd accepts a learner", lambda: seen_by.ctl(*words).returncode == 0, 15)
+    eventually("etcd accepts a learner", lambda: seen_by.ctl(*words).returncode == 0)
 
 
 @pytest.mark.full
@@ -384,7 +383,6 @@ def test_refused_addition_keeps_data_of_removed_member(trio: list[Host]) -> None
     eventually(
         "etcd allows it",
         lambda: a.ctl("member", "remove", f"{member_id(b, seen_by=a):x}").returncode == 0,
-        15,
     )
     add_foreign_learner(a)
     before = identities(a), snapshot(b)
@@ -421,7 +419,7 @@ def test_second_cluster_is_refused_while_only_member_is_down(single: list[Host])
     a, b, _ = single
     a.power_off()
     with pytest.raises(UnreachableError, match="no etcd member answers"):
-        b.deploy([a], new_cluster=True)
+        b.deploy([a], new_cluster=True, timeout=1.0)
     with pytest.raises(QuorumError, match="must not start a second cluster"):
         b.deploy([])
     assert snapshot(b) == (None, [], False)

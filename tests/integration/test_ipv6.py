@@ -22,8 +22,9 @@ from metalk8s_expand.domain.declaration import settings
 from metalk8s_expand.domain.node import health as node_health
 from metalk8s_expand.domain.node import roles
 from tests.integration.apiserver import ApiServer
-from tests.integration.daemons import eventually, wait_for_ports
+from tests.integration.daemons import wait_for_ports
 from tests.integration.etcd_host import PORTS, Host, Site, is_up, voters
+from tests.timing import eventually
 
 LOOPBACK = "::1"
 

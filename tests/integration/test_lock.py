@@ -16,23 +16,34 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import mock
 import pytest
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.leases import Leases, claim
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.deployment import fence
-from metalk8s_expand.domain.runs.lease_rules import NAME, NAMESPACE, PREFIX
+from metalk8s_expand.domain.runs.lease_rules import DURATION_S, NAME, NAMESPACE, PREFIX
 from metalk8s_expand.errors import LockedError
 from metalk8s_expand.runs import lock
 from metalk8s_expand.runs.lock import Lock, acquire
+from tests.fakes.clock import FakeClock
 from tests.integration.apiserver import ApiServer
-from tests.integration.daemons import eventually
+from tests.timing import GENEROUS_S, eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 WORKER = Path(__file__).with_name("lock_worker.py")
 CROWD = 20
-SHORT = 2
+
+
+class SkippingClock(FakeClock):
+    """Skips waits, so that a Lease of the real duration expires at once for one candidate.
+
+    A short Lease would also expire whenever a busy machine delays its holder.
+    """
+
+    def now(self) -> float:
+        return time.time()
 
 
 @pytest.fixture
@@ -40,7 +51,7 @@ def kube(server: ApiServer) -> Iterator[Kube]:
     """Return an administrator's client; the Lease does not exist before the test."""
     found = Kube.from_kubeconfig(str(server.admin))
     path = f"/apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases/{NAME}"
-    eventually("the namespace is there", lambda: found.get(f"/api/v1/namespaces/{NAMESPACE}"), 30)
+    eventually("the namespace is there", lambda: found.get(f"/api/v1/namespaces/{NAMESPACE}"))
     found.request("DELETE", path)
     yield found
     found.request("DELETE", path)
@@ -55,13 +66,14 @@ def log(tmp_path: Path) -> Path:
 
 
 def start(
-    server: ApiServer, log: Path, mode: str, duration: int = SHORT, **options: Any
+    server: ApiServer, log: Path, mode: str, duration: int = DURATION_S, **options: Any
 ) -> subprocess.Popen[bytes]:
     given = {
         "kubeconfig": str(server.admin),
         "mode": mode,
         "log": str(log),
         "duration": duration,
+        "hold_at_most_s": GENEROUS_S,
         **options,
     }
     given["epoch_file"] = str(log.parent / "etc" / "expand-epoch")
@@ -88,7 +100,9 @@ class Worker:
 
     def answer(self) -> dict[str, Any]:
         assert self.process.stdout
-        assert select.select([self.process.stdout], [], [], 30)[0], "the worker says nothing"
+        assert select.select([self.process.stdout], [], [], GENEROUS_S)[0], (
+            "the worker says nothing"
+        )
         return dict(json.loads(self.process.stdout.readline()))
 
     def signal(self, number: signal.Signals) -> None:
@@ -111,17 +125,20 @@ def worker(server: ApiServer, kube: Kube, log: Path) -> Iterator[Worker]:
         process.communicate()
 
 
-def take(kube: Kube, wait_s: float = 0.0, duration: int = SHORT) -> Lock:
+def take(kube: Kube, wait_s: float = 0.0, clock: Clock | None = None) -> Lock:
     """Acquire the lock as another run."""
-    return acquire(
-        Leases(kube), claim("run-2", "the test"), wait_s, clock=Clock(), duration=duration
-    )
+    return acquire(Leases(kube), claim("run-2", "the test"), wait_s, clock=clock or Clock())
+
+
+def take_after_expiry(kube: Kube) -> Lock:
+    """Acquire the lock from a holder that no longer renews it."""
+    return take(kube, wait_s=2 * DURATION_S, clock=SkippingClock())
 
 
 def gather(process: subprocess.Popen[bytes]) -> list[dict[str, Any]]:
     """Return the result of each process of the crowd."""
     try:
-        output, _ = process.communicate(timeout=50)
+        output, _ = process.communicate(timeout=2 * GENEROUS_S)
     finally:
         process.kill()
     assert process.returncode == 0
@@ -131,7 +148,7 @@ def gather(process: subprocess.Popen[bytes]) -> list[dict[str, Any]]:
 def test_twenty_concurrent_processes_yield_single_holder(
     server: ApiServer, kube: Kube, log: Path
 ) -> None:
-    answers = gather(start(server, log, "crowd", 20, count=CROWD, wait_s=0, told=CROWD - 1))
+    answers = gather(start(server, log, "crowd", count=CROWD, wait_s=0, told=CROWD - 1))
     told = [answer for answer in answers if "retcode" in answer]
     [holder] = [answer for answer in answers if "epoch" in answer]
     assert [answer["retcode"] for answer in told] == [LockedError.retcode] * (CROWD - 1)
@@ -143,7 +160,7 @@ def test_twenty_concurrent_processes_yield_single_holder(
 def test_twenty_waiting_processes_hold_lock_one_after_another(
     server: ApiServer, kube: Kube, log: Path
 ) -> None:
-    answers = gather(start(server, log, "crowd", 20, count=CROWD, wait_s=40, told=0))
+    answers = gather(start(server, log, "crowd", count=CROWD, wait_s=GENEROUS_S, told=0))
     lines = [line.split() for line in log.read_text().splitlines()]
     assert [line[0] for line in lines] == ["enter", "leave"] * CROWD
     assert [line[1:] for line in lines[::2]] == [line[1:] for line in lines[1::2]], (
@@ -155,11 +172,22 @@ def test_twenty_waiting_processes_hold_lock_one_after_another(
 
 
 def test_lock_of_live_holder_is_not_taken_over(worker: Worker, kube: Kube) -> None:
+    class RenewingClock(SkippingClock):
+        """Each pause of the candidate lasts half of the Lease, and the holder renews meanwhile."""
+
+        def sleep(self, seconds: float) -> None:
+            # The check before a change renews the Lease once the last renewal is this old.
+            time.sleep(lock.FRESH_S)
+            worker.tell("change")
+            assert worker.answer()["changed"]
+            super().sleep(DURATION_S / 2)
+
+    wait_s = 2 * DURATION_S
     with pytest.raises(
         LockedError,
-        match=rf"after 4 s of waiting: a worker \(run run-1 of .*_{worker.process.pid}_",
+        match=rf"after {wait_s} s of waiting: a worker \(run run-1 of .*_{worker.process.pid}_",
     ):
-        take(kube, wait_s=2 * SHORT)
+        take(kube, wait_s, RenewingClock())
     worker.tell("change")
     assert worker.answer()["changed"]
     worker.tell("release")
@@ -178,7 +206,7 @@ def test_lock_of_holder_killed_on_this_host_is_taken_over_immediately(
     with pytest.raises(LockedError):
         take(kube)
     found.signal(signal.SIGKILL)
-    process.wait(10)
+    process.wait(GENEROUS_S)
     with take(kube) as held:
         assert held.epoch == found.epoch + 1
 
@@ -199,12 +227,13 @@ def test_lock_of_holder_killed_on_other_host_is_taken_over_after_expiry(
 ) -> None:
     worker = distant
     worker.signal(signal.SIGKILL)
-    worker.process.wait(10)
-    killed = time.monotonic()
+    worker.process.wait(GENEROUS_S)
+    clock = SkippingClock()
+    killed = clock.monotonic()
     with pytest.raises(LockedError):
         take(kube)
-    with take(kube, wait_s=30) as held:
-        assert SHORT < time.monotonic() - killed < SHORT + 10
+    with take(kube, 2 * DURATION_S, clock) as held:
+        assert DURATION_S < clock.monotonic() - killed < DURATION_S + 2 * lock.POLL_S
         assert held.epoch == worker.epoch + 1
         held.check()
 
@@ -215,9 +244,12 @@ def test_frozen_holder_detects_lost_lock_before_next_change(
     worker.tell("change")
     assert worker.answer()["changed"]
     worker.signal(signal.SIGSTOP)
-    with take(kube, wait_s=30) as held:
+    eventually("the worker is stopped", worker.is_stopped)
+    with take_after_expiry(kube) as held:
         assert held.epoch == worker.epoch + 1
         before = log.read_text()
+        # The holder trusts its last renewal for this long.
+        time.sleep(lock.FRESH_S)
         worker.signal(signal.SIGCONT)
         worker.tell("change")
         answer = worker.answer()
@@ -232,8 +264,8 @@ def test_process_frozen_between_check_and_change_is_refused_by_host(
 ) -> None:
     """The Lease alone would admit the change."""
     worker.tell("freeze and change")
-    eventually("the worker is stopped", worker.is_stopped, 20)
-    with take(kube, wait_s=30) as held:
+    eventually("the worker is stopped", worker.is_stopped)
+    with take_after_expiry(kube) as held:
         path = log.parent / "etc" / "expand-epoch"
         fence.check_fencing_epoch(str(path), held.epoch)
         worker.signal(signal.SIGCONT)
@@ -249,25 +281,23 @@ def test_process_frozen_between_check_and_change_is_refused_by_host(
 
 @pytest.mark.full
 def test_holder_tolerates_frozen_api_until_lease_expires(server: ApiServer, kube: Kube) -> None:
-    duration = 3
-    impatient = Kube.from_kubeconfig(str(server.admin), timeout=0.3)
-    with acquire(
-        Leases(impatient), claim("run-2", "the test"), clock=Clock(), duration=duration
-    ) as held:
-        end = time.monotonic() + 1.2
+    clock = SkippingClock()
+    impatient = Kube.from_kubeconfig(str(server.admin), timeout=2)
+    with take(impatient, wait_s=DURATION_S, clock=clock) as held:
         with Frozen(server):
-            while time.monotonic() < end:
-                held.tick()
-                held.check()
-                time.sleep(0.1)
-        eventually("it is renewed again", lambda: held.tick() or age(kube) < 1, 2)
-        held.check()
-        with Frozen(server):
-            time.sleep(duration)
-            started = time.monotonic()
+            clock.sleep(0.4 * DURATION_S)
+            held.tick()
+            held.check()
+        # Only renewals keep the lock for another whole duration.
+        for _ in range(12):
+            clock.sleep(DURATION_S / 12)
+            held.tick()
+            held.check()
+        with Frozen(server), mock.patch.object(Leases, "update") as update:
+            clock.sleep(DURATION_S)
             with pytest.raises(LockedError, match="it was not renewed for"):
                 held.check()
-            assert time.monotonic() - started < 0.1, "its own clock tells, the API need not"
+        update.assert_not_called()
 
 
 class Frozen:
@@ -283,18 +313,9 @@ class Frozen:
         os.kill(self._pid, signal.SIGCONT)
 
 
-def age(kube: Kube) -> float:
-    """Return the seconds since the last renewal that the API server stores."""
-    from datetime import datetime, timezone
-
-    stored = Leases(kube).get() or {}
-    renewed = datetime.strptime(stored["spec"]["renewTime"], "%Y-%m-%dT%H:%M:%S.%fZ")
-    return time.time() - renewed.replace(tzinfo=timezone.utc).timestamp()
-
-
 def test_lease_shown_by_kubectl_keeps_foreign_annotation(server: ApiServer, kube: Kube) -> None:
     lease = ["--namespace", NAMESPACE, "lease", NAME]
-    with take(kube, duration=60) as held:
+    with take(kube) as held:
         shown = server.kubectl("get", *lease, "--output=json")
         found = json.loads(shown.stdout)
         notes = {
@@ -321,7 +342,7 @@ def test_lease_shown_by_kubectl_keeps_foreign_annotation(server: ApiServer, kube
 def test_deleted_lease_is_lost_and_next_holder_gets_higher_epoch(
     server: ApiServer, kube: Kube
 ) -> None:
-    with take(kube, duration=60) as held:
+    with take(kube) as held:
         time.sleep(lock.FRESH_S)
         deleted = server.kubectl("delete", "--namespace", NAMESPACE, "lease", NAME)
         assert deleted.returncode == 0, deleted.stderr
@@ -357,7 +378,7 @@ def test_lock_works_with_documented_rights_alone(server: ApiServer, kube: Kube) 
     narrow = Kube.from_kubeconfig(
         str(server.kubeconfig("lock", {"token": token["status"]["token"]}))
     )
-    with take(narrow, duration=60) as held:
+    with take(narrow) as held:
         time.sleep(lock.FRESH_S)
         held.check()
     take(narrow).release()

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import shutil
 import socket
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -22,11 +21,11 @@ from metalk8s_expand.cluster import health
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.domain.node import manifest
 from metalk8s_expand.domain.quorum import Member
-from metalk8s_expand.domain.runs import lease_rules
 from metalk8s_expand.errors import ConflictError, UnreachableError
 from tests.fakes.etcd_members import FakeEtcd
 from tests.integration.apiserver import ApiServer
 from tests.integration.master import DECLARED, ROOT, Master
+from tests.timing import does_not_hang
 
 
 @pytest.fixture
@@ -177,7 +176,7 @@ def test_plan_of_changed_cluster_is_refused(master: Master) -> None:
 
 
 @pytest.mark.full
-def test_api_that_never_answers_costs_less_than_the_lock(
+def test_api_that_never_answers_is_unreachable(
     salt_factories: FactoriesManager, server: ApiServer, tmp_path: Path
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -185,8 +184,8 @@ def test_api_that_never_answers_costs_less_than_the_lock(
         config["clusters"][0]["cluster"]["server"] = f"https://127.0.0.1:{silent.getsockname()[1]}"
         (tmp_path / "silent.conf").write_text(json.dumps(config))
         master = Master(salt_factories, server, tmp_path, tmp_path / "silent.conf")
-        began = time.monotonic()
-        code, found = master.run("metalk8s_expand.expand")
-        assert time.monotonic() - began < lease_rules.SAFE_SHARE * lease_rules.DURATION_S
+        # A unit test with a fake clock checks that the request ends before a lock would expire.
+        with does_not_hang():
+            code, found = master.run("metalk8s_expand.expand")
     assert code == UnreachableError.retcode
     assert "does not answer" in json.dumps(found)

@@ -13,7 +13,7 @@ from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.domain.runs.queue_rules import NAME, NAMESPACE
 from metalk8s_expand.runs import queue
 from tests.integration.apiserver import ApiServer
-from tests.integration.daemons import eventually
+from tests.timing import eventually
 
 CROWD = 20
 PATH = f"/api/v1/namespaces/{NAMESPACE}/configmaps/{NAME}"
@@ -23,7 +23,7 @@ PATH = f"/api/v1/namespaces/{NAMESPACE}/configmaps/{NAME}"
 def kube(server: ApiServer) -> Iterator[Kube]:
     """Return an administrator's client; the queue does not exist before the test."""
     found = Kube.from_kubeconfig(str(server.admin))
-    eventually("the namespace is there", lambda: found.get(f"/api/v1/namespaces/{NAMESPACE}"), 30)
+    eventually("the namespace is there", lambda: found.get(f"/api/v1/namespaces/{NAMESPACE}"))
     found.request("DELETE", PATH)
     yield found
     found.request("DELETE", PATH)

@@ -28,6 +28,7 @@ from metalk8s_expand.errors import ConflictError, UnreachableError
 from tests.integration import metrics
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, Site
+from tests.timing import GENEROUS_S
 
 GOLDEN = Path(__file__).resolve().parents[1] / "unit/metalk8s_expand/domain/node/golden"
 MANY = 1200
@@ -424,7 +425,7 @@ class Writers:
     def __exit__(self, *_: object) -> None:
         self._stop.set()
         for thread in self._threads:
-            thread.join(10)
+            thread.join(GENEROUS_S)
 
     def _repeat(self, act: Callable[[], None]) -> None:
         while not self._stop.wait(0.03):

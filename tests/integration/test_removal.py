@@ -36,8 +36,8 @@ from tests.fakes.keys import FakeKeys
 from tests.fakes.lock import FakeLock
 from tests.fakes.removal import drained, removal_of
 from tests.integration.apiserver import ApiServer
-from tests.integration.daemons import eventually
 from tests.integration.etcd_host import Host, is_up, voters
+from tests.timing import GENEROUS_S, eventually
 
 NAMESPACE = "leaving"
 
@@ -299,7 +299,7 @@ def allow(kube: Kube, name: str, allowed: int) -> None:
     kube.merge_patch(f"{path}/status", {"status": {**status, "observedGeneration": generation}})
 
 
-def emptied(kube: Kube, node: str, timeout: float = 10.0) -> str:
+def emptied(kube: Kube, node: str, timeout: float = GENEROUS_S) -> str:
     """Run the drain step without a lock."""
     return drained(kube, node, Clock(), timeout)[0]
 

@@ -33,9 +33,9 @@ from metalk8s_expand.preflight import cluster, cluster_facts
 from metalk8s_expand.runs import journal, lock, queue
 from metalk8s_expand.runs.lock import FRESH_S, acquire
 from tests.integration.apiserver import ApiServer
-from tests.integration.daemons import eventually
 from tests.integration.etcd_host import Host, Site
 from tests.integration.master import DECLARED, Master
+from tests.timing import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 TEMPLATE = ROOT / "salt" / "roles" / "addons" / "files" / "expand-rbac.yaml.j2"
@@ -120,7 +120,6 @@ def install(server: ApiServer) -> None:
         eventually(
             f"the namespace {namespace} is there",
             lambda name=namespace: kube.get(f"/api/v1/namespaces/{name}"),
-            30,
         )
     manifest = server.root / "rights.yaml"
     manifest.write_text(jinja2.Template(TEMPLATE.read_text()).render())
@@ -298,7 +297,6 @@ def seen(server: ApiServer, kube: Kube) -> list[dict[str, Any]]:
     eventually(
         "the last event is written",
         lambda: any(event["requestURI"] == "/metrics" for event in server.audit()),
-        10,
     )
     return [event for event in server.audit() if event["requestURI"] != "/metrics"]
 

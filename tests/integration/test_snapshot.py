@@ -28,8 +28,8 @@ from metalk8s_expand.domain.snapshot_policy import SnapshotSettings
 from metalk8s_expand.errors import ConflictError, ExpandError, PreflightError, UnreachableError
 from tests.documented import steps
 from tests.integration.apiserver import ApiServer
-from tests.integration.daemons import eventually
 from tests.integration.etcd_host import Host, is_up, voters
+from tests.timing import GENEROUS_S, eventually
 
 RUN = "20261123020000"
 
@@ -80,7 +80,12 @@ def fill(host: Host, count: int) -> None:
             "txn",
         ]
         subprocess.run(
-            argv, input=f"\n{puts}\n\n\n", text=True, capture_output=True, check=True, timeout=30
+            argv,
+            input=f"\n{puts}\n\n\n",
+            text=True,
+            capture_output=True,
+            check=True,
+            timeout=GENEROUS_S,
         )
     host.put("large", "x" * 100_000)
 
@@ -100,7 +105,7 @@ class Writer:
             yield self
         finally:
             end.set()
-            thread.join(30)
+            thread.join(GENEROUS_S)
 
     def _write(self, end: threading.Event) -> None:
         while not end.is_set():

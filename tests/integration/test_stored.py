@@ -16,8 +16,8 @@ from saltfactories.manager import FactoriesManager
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.domain.node import manifest
 from tests.integration.apiserver import ApiServer
-from tests.integration.daemons import eventually
 from tests.integration.master import ROOT, Master
+from tests.timing import eventually
 
 STORED = ROOT / "tests" / "contract" / "stored"
 API = {"ConfigMap": "/api/v1", "Lease": "/apis/coordination.k8s.io/v1"}
@@ -37,7 +37,7 @@ def master(
     }
     made.declare({"defaults": {"version": "2.0.0"}, "nodes": declared})
     kube = Kube.from_kubeconfig(str(server.admin))
-    eventually("kube-system is there", lambda: kube.get("/api/v1/namespaces/kube-system"), 30)
+    eventually("kube-system is there", lambda: kube.get("/api/v1/namespaces/kube-system"))
     for item in json.loads((STORED / "objects.json").read_text()):
         kube.create(f"{API[item['kind']]}/namespaces/kube-system/{item['kind'].lower()}s", item)
     cache = made.base / "cache" / "metalk8s_expand"
