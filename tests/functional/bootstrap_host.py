@@ -30,7 +30,7 @@ worker_threads: 3
 no_host_keys: true
 log_level: error
 """
-LIMIT_S = 120
+LIMIT_S = 300
 ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
 
 

@@ -16,8 +16,10 @@ import pytest
 from saltfactories.manager import FactoriesManager
 
 from metalk8s_expand.commands.context import QUESTION
+from tests import masters
 from tests.fakes.runner import drifted
 from tests.functional.expanding_master import ExpandingMaster
+from tests.timing import GENEROUS_S
 
 COMMAND = ("metalk8s_expand.expand", "nodes=w-1", "confirm=True")
 
@@ -43,8 +45,8 @@ class Asked:
         self.shown = ""
         operator = threading.Thread(target=self._operate, args=(answer,))
         operator.start()
-        stdout, _ = process.communicate(timeout=120)
-        operator.join(10)
+        stdout, _ = process.communicate(timeout=masters.LIMIT_S)
+        operator.join(GENEROUS_S)
         os.close(self.leader)
         self.code = process.returncode
         self.result: dict[str, Any] = json.loads(stdout)
@@ -90,7 +92,7 @@ def test_command_in_a_pipe_is_refused(master: ExpandingMaster) -> None:
     command = master.salt_run()
     done = subprocess.run(
         command.cmdline(*COMMAND), input="yes\n", text=True,
-        capture_output=True, timeout=120, check=False, env=command.environ,
+        capture_output=True, timeout=masters.LIMIT_S, check=False, env=command.environ,
     )  # fmt: skip
     error = json.loads(done.stdout)["error"]
     assert (done.returncode, error["type"]) == (2, "SettingsError")

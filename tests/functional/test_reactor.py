@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import mock
 import pytest
 import salt.utils.event
 import salt.utils.reactor
@@ -24,6 +25,7 @@ from saltfactories.manager import FactoriesManager
 from metalk8s_expand.clients.salt.orchestrations import Bus
 from metalk8s_expand.domain.runs import events
 from tests import extension, masters
+from tests.timing import GENEROUS_S, does_not_hang
 
 SLS = extension.served("reactor") / "metalk8s_expand_add.sls"
 SERVED = "salt://metalk8s/reactor/metalk8s_expand_add.sls"
@@ -212,7 +214,7 @@ def test_only_short_text_of_random_event_reaches_runner(
 def test_runner_gets_unchanged_value(running: dict[str, Any], called: Path) -> None:
     """The master reacts to events of a minion."""
     sent, first = ["w-1", *HOSTILE], json.dumps([[], {"node": "first"}])
-    deadline = time.monotonic() + 120
+    deadline = time.monotonic() + masters.LIMIT_S
 
     def found() -> list[str]:
         time.sleep(0.1)
@@ -241,7 +243,9 @@ def test_step_event_is_received_on_bus(running: dict[str, Any]) -> None:
             "20260101000000", "w-1", "deploy", events.DONE, 12.3456, "20260101000001"
         )
         assert Bus(running).fire(tag, payload) is True
-        heard = listener.get_event(wait=10, tag="metalk8s_expand/20260101000000/w-1", full=True)
+        heard = listener.get_event(
+            wait=GENEROUS_S, tag="metalk8s_expand/20260101000000/w-1", full=True
+        )
     assert heard is not None
     assert heard["tag"] == "metalk8s_expand/20260101000000/w-1/deploy"
     assert {key: heard["data"][key] for key in payload} == payload
@@ -249,6 +253,7 @@ def test_step_event_is_received_on_bus(running: dict[str, Any]) -> None:
 
 def test_missing_bus_causes_no_error_and_no_long_delay(master: SaltMaster, tmp_path: Path) -> None:
     nowhere = Bus({**masters.opts(master), "sock_dir": str(tmp_path)})
-    started = time.monotonic()
-    assert [nowhere.fire("metalk8s_expand/1/started", {}) for _ in range(20)] == [False] * 20
-    assert time.monotonic() - started < 10
+    connect = mock.Mock(wraps=salt.utils.event.get_master_event)
+    with mock.patch.object(salt.utils.event, "get_master_event", connect), does_not_hang():
+        assert [nowhere.fire("metalk8s_expand/1/started", {}) for _ in range(20)] == [False] * 20
+    assert connect.call_count == 1, "only the first event waits for the bus"

@@ -127,18 +127,20 @@ def test_certificate_is_created_kept_and_renewed(node: Node) -> None:
     days = {"certificate_days": 10 * MINUTE, "certificate_renew_days": 2 * MINUTE}
     node.site.describe({**CLUSTER, **days})
     node.apply("metalk8s.roles.ca")
+    started = time.time()
     made, again = node.apply(), node.apply()
     assert signed(made) == dict.fromkeys(purposes, "it does not exist")
     assert changed(again) == set()
     found = certificates.read(node.pki / "admin.crt")
-    assert found.not_after - time.time() == pytest.approx(600, abs=90)
+    assert started - 60 <= found.not_after - 600 <= time.time() + 60
     serials, keys = node.serials(), node.keys()
 
     node.site.describe({**CLUSTER, "certificate_renew_days": 400})
+    started = time.time()
     renewed = node.apply()
     assert signed(renewed) == dict.fromkeys(purposes, "less than 400 days are left")
     assert "Sign the certificate of salt-api" in changed(renewed)
     assert node.keys() == keys
     assert not set(node.serials().values()) & set(serials.values())
     found = certificates.read(node.pki / "admin.crt")
-    assert found.not_after - time.time() == pytest.approx(365 * 86_400, abs=90)
+    assert started - 60 <= found.not_after - 365 * 86_400 <= time.time() + 60

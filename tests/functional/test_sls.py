@@ -22,6 +22,7 @@ from saltfactories.utils.functional import MultiStateResult
 from metalk8s_expand.domain import signing_policies
 from tests import extension
 from tests.functional.sls_site import Chunk, Site, documented
+from tests.timing import GENEROUS_S
 
 Low = Callable[[str, str, dict[str, Any]], list[Chunk]]
 HAND: dict[str, Any] = {}
@@ -261,7 +262,7 @@ def test_encryption_key_is_generated_on_host(low: Low, tmp_path: Path) -> None:
         subprocess.run(
             ["sh", "-c", command.replace("/etc/kubernetes", str(tmp_path))],
             check=True,
-            timeout=10,
+            timeout=GENEROUS_S,
             umask=0,
         )
         [resource] = yaml.safe_load(path.read_text())["resources"]

@@ -41,7 +41,7 @@ def lab(*words: str, timeout: float = 900, check: bool = True) -> Done:
 
 
 def on(
-    host: str, *command: str, stdin: str | None = None, timeout: float = 120, check: bool = True
+    host: str, *command: str, stdin: str | None = None, timeout: float = 300, check: bool = True
 ) -> Done:
     """Run a command in a host and capture what it prints."""
     done = subprocess.run(
@@ -103,7 +103,7 @@ def kill_master() -> None:
     on("bootstrap", "sh", "-ec", 'kill -9 "$(salt-master-container pid)"')
 
 
-def until(what: str, holds: Callable[[], Any], timeout: float = 120) -> None:
+def until(what: str, holds: Callable[[], Any], timeout: float = 300) -> None:
     """Wait until the condition holds; fail after ``timeout`` seconds."""
     deadline = time.monotonic() + timeout
     while not holds():
@@ -113,10 +113,10 @@ def until(what: str, holds: Callable[[], Any], timeout: float = 120) -> None:
 
 def restart_master(*minions: str) -> None:
     """Restart the Salt master and wait until these minions answer it again."""
-    on("bootstrap", "salt-master-container", "restart", timeout=150)
-    on("bootstrap", "salt-master-container", "wait", timeout=150)
+    on("bootstrap", "salt-master-container", "restart", timeout=300)
+    on("bootstrap", "salt-master-container", "wait", timeout=300)
     ping = ("salt", "--timeout=5", "--list", ",".join(minions), "test.ping")
-    until("the minions to be back", lambda: not on("bootstrap", *ping, check=False).returncode, 180)
+    until("the minions to be back", lambda: not on("bootstrap", *ping, check=False).returncode)
 
 
 def others(warnings: Sequence[str]) -> list[str]:

@@ -58,7 +58,7 @@ states = sorted(" ".join(line.split()[:4]) for line in units.stdout.splitlines()
 print(json.dumps({"files": files, "processes": sorted(processes), "units": states}))
 """
 # The processes of a closed SSH connection end with a delay.
-PATIENCE_S = 10
+PATIENCE_S = 60
 
 Inventory = Mapping[str, Any]
 

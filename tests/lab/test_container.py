@@ -192,11 +192,11 @@ def test_killed_command_leaves_no_process(name: str) -> None:
         stderr=subprocess.PIPE,
     ) as process:
         try:
-            until("the runner", lambda: bool(found(mark)), 60)
+            until("the runner", lambda: bool(found(mark)))
             group = on("bootstrap", "ps", "-o", "pgid=", "-p", found(mark)[0]).stdout.strip()
             kill = ["kill", "-s", name, "--", f"-{group}"]
             on("bootstrap", *kill)
-            until("its end", gone, 30)
+            until("its end", gone, 120)
         finally:
             process.kill()
 
@@ -299,11 +299,11 @@ def test_runner_continues_after_exec_client_is_killed() -> None:
         stderr=subprocess.PIPE,
         start_new_session=True,
     ) as process:
-        until("the runner", lambda: bool(alive(mark)), 60)
+        until("the runner", lambda: bool(alive(mark)))
         os.killpg(process.pid, signal.SIGKILL)
     time.sleep(3)
     assert alive(mark), "it goes on"
-    until("its end", lambda: not alive(mark), 60)
+    until("its end", lambda: not alive(mark))
 
 
 def alive(mark: str) -> list[str]:

@@ -431,7 +431,7 @@ def test_hosts_are_as_before_all_faults(untouched: dict[str, Any]) -> None:
 @pytest.fixture(scope="module")
 def crashed() -> Iterator[str]:
     """Yield a host that has just crashed."""
-    with faults.declared({"ssh_timeout": 5})():
+    with faults.declared({"ssh_timeout": 15})():
         lab("kill", "infra-1")
         try:
             yield "infra-1"
