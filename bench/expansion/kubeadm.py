@@ -85,16 +85,10 @@ def join(name: str) -> Run:
 
 
 def _program() -> tuple[Path, str]:
-    """Return kubeadm and its version; build it from the version of the lab's other programs.
-
-    It is not among the modules of the lab, so the artifacts of the hosts do not depend on it.
-    """
+    """Return kubeadm and its version, which is that of the lab's other programs."""
     sys.path.insert(0, str(ROOT / "lab"))
     from metalk8s_lab import settings
     from metalk8s_lab.builders import binaries
 
-    [kubernetes] = [module for module in binaries.MODULES if module.name == "kubernetes"]
-    package = "k8s.io/kubernetes/cmd/kubeadm"
-    module = binaries.Module("kubeadm", {"kubeadm": package}, ldflags=kubernetes.ldflags)
-    built = binaries.Builder(settings.from_environment()).build(module)
-    return built["kubeadm"], settings.KUBERNETES_VERSION
+    programs = binaries.collect(settings.from_environment(), ["kubeadm"])
+    return programs["kubeadm"], settings.KUBERNETES_VERSION

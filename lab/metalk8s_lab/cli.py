@@ -118,13 +118,11 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _announce_build(lab: Lab) -> None:
-    """Say before anything else how long a first build takes, and what shortens it."""
-    if lab.compiles_kubernetes():
-        version = settings.KUBERNETES_VERSION
+    """Warn that the first start is slower than later ones."""
+    if not lab.is_built():
         progress(
-            "Kubernetes has to be built from source first, which takes about ten minutes on two"
-            " cores. To save most of it, unpack the official server archive of Kubernetes"
-            f" {version} and set KUBERNETES_BINARIES to its directory kubernetes/server/bin"
+            "The lab has to download and build its programs first. That takes a few minutes, and"
+            f" the results are cached in {lab.settings.cache}"
         )
 
 

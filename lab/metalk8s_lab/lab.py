@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-from metalk8s_lab.builders import artifacts, binaries, golang, rootfs
+from metalk8s_lab.builders import artifacts, rootfs
 from metalk8s_lab.errors import LabError
 from metalk8s_lab.hosts import cgroups, disk, host, identity, machine, network
+from metalk8s_lab.parallel import for_each
 from metalk8s_lab.progress import progress, working
 from metalk8s_lab.settings import Settings
 from metalk8s_lab.topology import BOOTSTRAP, DEFAULT_NODES, NAMESPACE, Host, find, hosts
-
-T = TypeVar("T")
 
 # The read-only mount of the cache from which the bootstrap host serves the artifacts to all hosts.
 ARTIFACTS_ON_BOOTSTRAP = "/srv/artifacts"
@@ -119,24 +116,15 @@ class Lab:
 
     # The commands.
 
-    def compiles_kubernetes(self) -> bool:
-        """Return whether ``build`` has to compile Kubernetes, which takes most of its time.
-
-        Fetch nothing to find out: without a Go toolchain nothing was compiled yet.
-        """
-        kubernetes = binaries.KUBERNETES
-        if set(kubernetes.programs) <= set(binaries.prebuilt(self.settings.prebuilt)):
-            return False
-        if not golang.is_here(self.settings):
-            return True
-        packed = self.settings.cache / "artifacts" / artifacts.key(self.settings)
-        compiled = binaries.Builder(self.settings).place(kubernetes)
-        return not (packed.exists() or compiled.exists())
+    def is_built(self) -> bool:
+        """Return whether the cache has all input of the hosts."""
+        return artifacts.cache_path(self.settings).exists()
 
     def build(self) -> Path:
         """Fill the cache with all input of the hosts; return the directory of the artifacts."""
+        directory = self.artifacts
         rootfs.build(self.settings)
-        return self.artifacts
+        return directory
 
     def up(self, nodes: int | None = None) -> None:
         """Build what is missing and start all hosts."""
@@ -280,7 +268,7 @@ class Lab:
             host.launch(self.settings, one, system, binds)
             host.await_ready(self.settings, one)
 
-        _in_parallel(launch, chosen)
+        for_each(launch, chosen)
 
     def _stop_all(self) -> None:
         names = sorted({each.name for each in self.hosts} | cgroups.left_hosts())
@@ -292,23 +280,11 @@ class Lab:
 
     def _crash_all(self) -> None:
         names = sorted({each.name for each in self.hosts} | cgroups.left_hosts())
-        _in_parallel(lambda name: host.clean_up(self.settings, name), names)
+        for_each(lambda name: host.clean_up(self.settings, name), names)
 
     def _stop(self, names: Iterable[str]) -> None:
         def stop(name: str) -> None:
             if not host.stop(self.settings, name):
                 progress(f"{name} did not power off by itself and was killed")
 
-        _in_parallel(stop, names)
-
-
-def _in_parallel(work: Callable[[T], None], items: Iterable[T]) -> None:
-    """Call ``work`` for all items in parallel, and raise all errors together at the end."""
-    with ThreadPoolExecutor(max_workers=max(4, os.cpu_count() or 1)) as pool:
-        errors = [future.exception() for future in [pool.submit(work, item) for item in items]]
-    wrong = [error for error in errors if error]
-    for error in wrong:
-        if not isinstance(error, LabError):
-            raise error
-    if wrong:
-        raise LabError("\n".join(str(error) for error in wrong))
+        for_each(stop, names)

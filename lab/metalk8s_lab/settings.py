@@ -9,8 +9,9 @@ from pathlib import Path
 from metalk8s_lab.errors import LabError
 
 LAB_DIR = Path(__file__).resolve().parent.parent
-KUBERNETES_VERSION = "v1.34.4"
+KUBERNETES_VERSION = "v1.34.3"
 SALT_VERSION = "3006.28"
+_CONDA_CHANNEL = "conda-forge"
 _DEFAULT_NAME = "metalk8s-lab"
 # Another name makes a second lab beside the first. It has its own namespace, control groups and
 # disks; the labs share only the cache.
@@ -33,6 +34,8 @@ class Settings:
     tree: str = "own"
     # The addresses of the hosts: "ipv4", "ipv6", or "dual" for an IPv6 cluster on hosts of both.
     family: str = "ipv4"
+    # The name of the conda channel with the prebuilt programs, or the URL of a mirror.
+    conda_channel: str = _CONDA_CHANNEL
 
     @property
     def keys(self) -> Path:
@@ -79,6 +82,7 @@ def from_environment() -> Settings:
         install=_one_of("LAB_INSTALL", "synced", "wheel"),
         tree=_one_of("LAB_TREE", "own", "134"),
         family=_one_of("LAB_FAMILY", "ipv4", "ipv6", "dual"),
+        conda_channel=os.environ.get("CONDA_FORGE_MIRROR") or _CONDA_CHANNEL,
     )
 
 

@@ -13,40 +13,42 @@ from pathlib import Path
 from metalk8s_lab.builders import binaries, debs, images, rootfs, salt_env, salt_image, tarball
 from metalk8s_lab.builders.cache import cached, digest, file_digest
 from metalk8s_lab.builders.tarball import Entry
+from metalk8s_lab.parallel import run_all
 from metalk8s_lab.settings import Settings
 
 _SOURCES = ("artifacts.py", "images.py", "salt_image.py", "tarball.py")
 _CLIENTS = ("kubectl", "etcdctl", "crictl")
 
 
-def key(settings: Settings) -> str:
-    """Return a digest of the input of the artifacts."""
-    builder = binaries.Builder(settings)
-    files = {name: path.stat() for name, path in binaries.prebuilt(settings.prebuilt).items()}
-    given = {name: (stat.st_size, stat.st_mtime_ns) for name, stat in files.items()}
-    built = [
-        builder.key(module) for module in binaries.MODULES if not set(module.programs) <= set(given)
-    ]
-    own = [file_digest(Path(__file__).parent / name) for name in _SOURCES]
-    return digest(rootfs.key(), salt_env.key(settings), debs.key(), built, given, own)
+def cache_path(settings: Settings) -> Path:
+    """Return the directory of the artifacts, which exists only once they are built."""
+    sources = [file_digest(Path(__file__).parent / name) for name in _SOURCES]
+    key = digest(rootfs.key(), salt_env.key(settings), debs.key(), binaries.key(settings), sources)
+    return settings.cache / "artifacts" / key
 
 
 def build(settings: Settings) -> Path:
     """Return the directory with all artifacts; build it if it is not in the cache."""
-    place = settings.cache / "artifacts" / key(settings)
+    place = cache_path(settings)
     if place.exists():
         return place
-    programs, debian, salt = (
-        binaries.build(settings),
-        debs.build(settings),
-        salt_env.build(settings),
-    )
+    # Downloads and package installation overlap with compilation. Each step caches its result.
+    run_all(lambda: binaries.collect(settings), lambda: _install_packages(settings))
+    programs = binaries.collect(settings)
+    debian = debs.build(settings)
+    salt = salt_env.build(settings)
 
     def make(into: Path) -> None:
         with salt_image.entries(settings, salt / "salt-master.tar") as master:
             _make(into, programs, debian, salt, master)
 
     return cached(place, "packing the artifacts", make)
+
+
+def _install_packages(settings: Settings) -> None:
+    """Build the hosts' system, and then the parts that are installed in copies of it."""
+    rootfs.build(settings)
+    run_all(lambda: salt_env.build(settings), lambda: debs.build(settings))
 
 
 def _make(

@@ -5,6 +5,7 @@ The name of a directory contains the digest of its input. A directory appears on
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import json
 import shutil
@@ -36,10 +37,16 @@ def cached(place: Path, what: str, make: Callable[[Path], None]) -> Path:
     """
     if place.exists():
         return place
-    unfinished = place.with_name(f".new-{place.name}")
-    shutil.rmtree(unfinished, ignore_errors=True)
-    unfinished.mkdir(parents=True)
-    with working(what):
-        make(unfinished)
-    unfinished.rename(place)
+    place.parent.mkdir(parents=True, exist_ok=True)
+    # Labs share the cache, so another process may be building the same directory.
+    with place.with_name(f".lock-{place.name}").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if place.exists():
+            return place
+        unfinished = place.with_name(f".new-{place.name}")
+        shutil.rmtree(unfinished, ignore_errors=True)
+        unfinished.mkdir()
+        with working(what):
+            make(unfinished)
+        unfinished.rename(place)
     return place

@@ -15,6 +15,7 @@ from pathlib import Path
 from metalk8s_lab.builders import rootfs
 from metalk8s_lab.command import run
 from metalk8s_lab.hosts import disk
+from metalk8s_lab.registries import DEBIAN, downloading
 from metalk8s_lab.settings import Settings
 
 _AUTHORITIES = "etc/ssl/certs/ca-certificates.crt"
@@ -50,10 +51,10 @@ class Chroot:
 
     def install(self, *packages: str) -> None:
         """Install Debian packages inside, without starting their services."""
-        self.run("apt-get", "update", "-qq", timeout=300)
-        self.run(
-            "apt-get", "install", "-y", "-qq", "--no-install-recommends", *packages, timeout=900
-        )
+        install = ["apt-get", "install", "-y", "-qq", "--no-install-recommends"]
+        with downloading(", ".join(packages), DEBIAN):
+            self.run("apt-get", "update", "-qq", timeout=300)
+            self.run(*install, *packages, timeout=900)
 
     def libraries(self, program: str) -> list[str]:
         """Return the paths inside of a program's shared libraries; a static program has none."""

@@ -35,23 +35,25 @@ _IMAGE_PROGRAMS = {
     "image": ("/usr/sbin/nft", "/usr/sbin/xtables-nft-multi"),
     "nginx": ("/usr/sbin/nginx", NGINX_STREAM),
 }
+# What a dynamically linked Go program needs, such as the Kubernetes programs of conda-forge.
+_C_LIBRARIES = ("libc.so.6", "libdl.so.2", "libpthread.so.0", "libresolv.so.2")
 BUSYBOX = "busybox"
 _RECIPE = 1  # raise it when a change of the steps below changes their result
 
 
 def key() -> str:
     """Return a digest of the input of the files."""
-    return digest(rootfs.key(), _PACKAGES, NODE_PROGRAMS, _IMAGE_PROGRAMS, _RECIPE)
+    return digest(rootfs.key(), _PACKAGES, NODE_PROGRAMS, _IMAGE_PROGRAMS, _C_LIBRARIES, _RECIPE)
 
 
 def build(settings: Settings) -> Path:
-    """Return a directory with ``node/``, ``image/`` and ``nginx/``, ``busybox`` and its applets.
+    """Return a directory with ``node/``, ``image/``, ``nginx/``, ``libc/`` and ``busybox``.
 
-    The content of the three directories belongs at /.
+    The file ``applets`` lists busybox's commands. The content of the four directories belongs at /.
     """
     return cached(
         settings.cache / "debs" / key(),
-        "node programs from Debian packages",
+        "installing containerd and other node programs from Debian",
         lambda into: _make(settings, into),
     )
 
@@ -68,10 +70,21 @@ def _make(settings: Settings, into: Path) -> None:
             for program in programs:
                 for path in [program, *system.libraries(program)]:
                     _copy(system, path, into / directory / _merged(path))
+        for directory in ("libc", "image"):
+            _copy_c_libraries(system, into / directory)
         plugins = next(system.root.glob("usr/lib/*/xtables"))
         shutil.copytree(plugins, into / "image" / plugins.relative_to(system.root))
         _copy(system, "/usr/bin/busybox", into / BUSYBOX)
         (into / "applets").write_text(system.run("busybox", "--list"))
+
+
+def _copy_c_libraries(system: chroot.Chroot, target: Path) -> None:
+    """Copy the C libraries and the dynamic loader, which is a dependency of each."""
+    for name in _C_LIBRARIES:
+        library = next(system.root.glob(f"usr/lib/*/{name}"))
+        path = f"/{library.relative_to(system.root)}"
+        for dependency in [path, *system.libraries(path)]:
+            _copy(system, dependency, target / _merged(dependency))
 
 
 def _copy(system: chroot.Chroot, path: str, target: Path) -> None:

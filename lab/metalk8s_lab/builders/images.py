@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from metalk8s_lab.builders import debs, salt_image, tarball
+from metalk8s_lab.builders import conda, debs, salt_image, tarball
 from metalk8s_lab.builders.cache import file_digest
 from metalk8s_lab.builders.tarball import Entry
 from metalk8s_lab.settings import KUBERNETES_VERSION
@@ -64,8 +64,9 @@ def all_images(programs: dict[str, Path], debian: Path, master: Sequence[Entry])
     They hold the built programs, the files from Debian and the files of the Salt master.
     """
     tools = _merged_usr(debian / "image")
+    libc = _merged_usr(debian / "libc")
     kube = [
-        _kube(name, programs)
+        _kube(name, programs, libc)
         for name in ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
     ]
     iptables = [Entry(f"usr/sbin/{name}", link="xtables-nft-multi") for name in _IPTABLES]
@@ -84,7 +85,7 @@ def all_images(programs: dict[str, Path], debian: Path, master: Sequence[Entry])
         _kube("kube-proxy", programs, tools),
         _image(
             "coredns",
-            "registry.k8s.io/coredns/coredns:v1.12.1",
+            f"registry.k8s.io/coredns/coredns:v{conda.COREDNS_VERSION}",
             "/coredns",
             [_program("coredns", programs["coredns"])],
         ),
@@ -104,9 +105,9 @@ def _image(name: str, reference: str, entrypoint: str, entries: list[Entry]) -> 
     return Image(name, reference, (entrypoint,), (*_BASE, *entries))
 
 
-def _kube(name: str, programs: dict[str, Path], more: list[Entry] | None = None) -> Image:
+def _kube(name: str, programs: dict[str, Path], system_files: list[Entry]) -> Image:
     path = f"usr/local/bin/{name}"
-    entries = [_program(path, programs[name]), *(more or [])]
+    entries = [_program(path, programs[name]), *system_files]
     return _image(name, f"registry.k8s.io/{name}:{KUBERNETES_VERSION}", f"/{path}", entries)
 
 

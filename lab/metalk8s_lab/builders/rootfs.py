@@ -10,6 +10,7 @@ from pathlib import Path
 
 from metalk8s_lab.builders.cache import cached, digest
 from metalk8s_lab.command import run
+from metalk8s_lab.registries import DEBIAN, downloading
 from metalk8s_lab.settings import Settings
 
 _SUITE = "trixie"
@@ -113,14 +114,15 @@ def key() -> str:
 def build(settings: Settings) -> Path:
     """Return the directory of the read-only system; build it if it is not in the cache."""
     place = settings.cache / "rootfs" / key()
-    return cached(place, "Debian system for the hosts (mmdebstrap, about 70 s)", _make)
+    return cached(place, "installing Debian for the hosts", _make)
 
 
 def _make(directory: Path) -> None:
     directory.rmdir()
     include = ",".join(_PACKAGES)
     options = ["--quiet", "--variant=minbase", f"--include={include}"]
-    run(["mmdebstrap", *options, _SUITE, str(directory), _MIRROR], timeout=1200)
+    with downloading("the packages of the hosts' system", DEBIAN):
+        run(["mmdebstrap", *options, _SUITE, str(directory), _MIRROR], timeout=1200)
     for name, content in _FILES.items():
         path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)

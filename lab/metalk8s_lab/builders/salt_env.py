@@ -6,12 +6,14 @@ from pathlib import Path
 
 from metalk8s_lab.builders import chroot, rootfs, salt_python, tarball
 from metalk8s_lab.builders.cache import cached, digest, file_digest
+from metalk8s_lab.registries import PYPI, downloading
 from metalk8s_lab.settings import KUBERNETES_CLIENT_VERSION, Settings
 
 _HOME = "opt/salt"
-_RECIPE = 2  # raise it when a change of the steps below changes their result
+_RECIPE = 3  # raise it when a change of the steps below changes their result
 _PIP = ("pip/", "pip-")
-_UNUSED = ("libcloud/",)  # the drivers of salt-cloud; Salt works without them
+# The drivers of salt-cloud, and the asyncio half of the Kubernetes client.
+_UNUSED = ("libcloud/", "kubernetes/aio/")
 
 
 def key(settings: Settings) -> str:
@@ -34,49 +36,54 @@ def build(settings: Settings) -> Path:
     """Return the directory with ``salt-minion.tar`` and ``salt-master.tar``."""
     place = settings.cache / "salt" / f"{settings.salt_version}-{key(settings)}"
     return cached(
-        place, f"Salt {settings.salt_version} from PyPI", lambda into: _make(settings, into)
+        place,
+        f"installing Salt {settings.salt_version} from PyPI",
+        lambda into: _make(settings, into),
     )
 
 
 def _make(settings: Settings, into: Path) -> None:
-    with chroot.build_root(settings, "salt") as system:
-        system.install("gcc", "libc6-dev", "python3-dev", "python3-venv")
+    with chroot.build_root(settings, f"salt-{settings.salt_version}") as system:
         python = salt_python.install(system, settings.salt_version, f"/{_HOME}/python")
         system.run(python, "-m", "venv", f"/{_HOME}", timeout=300)
-        pip = [f"/{_HOME}/bin/pip", "install", "--quiet"]
-        if settings.constraints.exists():
-            (system.root / "constraints.txt").write_text(settings.constraints.read_text())
-            pip += ["--constraint", "/constraints.txt"]
-        system.run(*pip, f"salt=={settings.salt_version}", timeout=1800)
-        _pack(system, into / "salt-minion.tar", with_pip=False)
-        system.run(*pip, f"kubernetes=={KUBERNETES_CLIENT_VERSION}", timeout=900)
-        _pack(system, into / "salt-master.tar", with_pip=True)
+
+        _pip_install(system, settings, f"salt=={settings.salt_version}")
+        minion_files = _list_files(system, with_pip=False)
+        _compile(system, minion_files)
+        tarball.write(into / "salt-minion.tar", _list_files(system, with_pip=False))
+
+        _pip_install(system, settings, f"kubernetes=={KUBERNETES_CLIENT_VERSION}")
+        _compile(system, _list_files(system, with_pip=True) - minion_files)
+        tarball.write(into / "salt-master.tar", _list_files(system, with_pip=True))
         (into / "freeze.txt").write_text(system.run(f"/{_HOME}/bin/pip", "freeze"))
 
 
-def _pack(system: chroot.Chroot, target: Path, *, with_pip: bool) -> None:
-    """Compile all Python files and pack the environment.
+def _pip_install(system: chroot.Chroot, settings: Settings, requirement: str) -> None:
+    # pip's bytecode is validated by timestamps, which our archives do not keep.
+    pip = [f"/{_HOME}/bin/pip", "install", "--quiet", "--no-compile"]
+    if settings.constraints.exists():
+        (system.root / "constraints.txt").write_text(settings.constraints.read_text())
+        pip += ["--constraint", "/constraints.txt"]
+    with downloading(requirement, PYPI):
+        system.run(*pip, requirement, timeout=1800)
 
-    The files never change, so Python need not check them: a start then reads half as much. The step
-    also replaces the bytecode of pip. That is valid by time stamps, which our archives do not keep,
-    so every host would compile it again.
+
+def _list_files(system: chroot.Chroot, *, with_pip: bool) -> set[tarball.Entry]:
+    """Return the files of the environment that belong in an archive."""
+    return set(tarball.tree(system.root / _HOME, _HOME, lambda path: _is_needed(path, with_pip)))
+
+
+def _compile(system: chroot.Chroot, files: set[tarball.Entry]) -> None:
+    """Compile the Python sources among the files, so that no host has to.
+
+    The files never change, so Python need not check them: a start then reads half as much.
     """
-    python = [
-        f"/{_HOME}/bin/python",
-        "-m",
-        "compileall",
-        "-q",
-        "-f",
-        "-j",
-        "0",
-        "--invalidation-mode",
-        "unchecked-hash",
-    ]
+    sources = sorted(f"/{file.name}\n" for file in files if file.name.endswith(".py"))
+    (system.root / "sources.txt").write_text("".join(sources))
+    compileall = [f"/{_HOME}/bin/python", "-m", "compileall", "-q", "-f", "-i", "/sources.txt"]
+    compileall.append("--invalidation-mode=unchecked-hash")
     # Salt contains files for other Python versions that do not compile: pack their source alone.
-    system.run("sh", "-c", '"$@" || true', "sh", *python, f"/{_HOME}", timeout=600)
-    tarball.write(
-        target, tarball.tree(system.root / _HOME, _HOME, lambda path: _is_needed(path, with_pip))
-    )
+    system.run("sh", "-c", '"$@" || true', "sh", *compileall, timeout=1800)
 
 
 def _is_needed(path: str, with_pip: bool) -> bool:

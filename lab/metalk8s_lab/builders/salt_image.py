@@ -36,8 +36,6 @@ _OWN = ("/etc/passwd", "/etc/group", "/etc/nsswitch.conf", "/tmp", "/root", "/ru
 # No package lists these files: installation scripts make them. Python needs ldconfig's cache.
 _MADE = ("/etc/ssl/certs/ca-certificates.crt", "/etc/ld.so.cache")
 _LINKS = ("bin", "sbin", "lib", "lib64")
-# The second half of the Kubernetes client, for asyncio.
-_ASYNC_CLIENT = "site-packages/kubernetes/aio"
 _LIBRARY = "usr/lib/python3.13"
 # The image of MetalK8s has this file.
 SSH = Entry("root/.ssh/config", 0o600, content=b"Host *\n    StrictHostKeyChecking no\n")
@@ -53,9 +51,7 @@ def entries(settings: Settings, salt: Path) -> Iterator[list[Entry]]:
         run(["tar", "-C", system.root, "-xf", salt], timeout=300)
         compiling = ["-m", "compileall", "-q", "-f", "--invalidation-mode", "unchecked-hash"]
         system.run("/usr/bin/python3", *compiling, f"/{_LIBRARY}", timeout=600)
-        own = tarball.tree(
-            system.root / "opt/salt", "opt/salt", lambda path: _ASYNC_CLIENT not in path
-        )
+        own = tarball.tree(system.root / "opt/salt", "opt/salt")
         yield [*_debian(system.root), SSH, *own]
 
 

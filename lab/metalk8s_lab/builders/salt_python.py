@@ -8,6 +8,7 @@ system.
 from __future__ import annotations
 
 from metalk8s_lab.builders.chroot import Chroot
+from metalk8s_lab.registries import DEBIAN, downloading
 
 _NEEDS_OLDER = ("3006.",)
 _VERSION = "3.11"
@@ -26,7 +27,7 @@ _PACKAGES = (
 )
 _UNPACK = """
 set -e
-echo "deb [signed-by=$1] $2 $3 main" > /etc/apt/sources.list.d/older.list
+echo "deb [signed-by=$1] $2 $3 main" > /etc/apt/sources.list
 apt-get update -qq
 mkdir /var/tmp/older && cd /var/tmp/older
 suite=$3 home=$4 version=$5; shift 5
@@ -55,9 +56,12 @@ def install(system: Chroot, salt_version: str, place: str) -> str:
     Install an older Python with its library below ``place`` if this Salt needs it.
     """
     if not key(salt_version):
+        # Some dependencies of newer Salt versions have no wheel and need a compiler.
+        system.install("gcc", "libc6-dev", "python3-dev", "python3-venv")
         return "python3"
     unpack = ["sh", "-c", _UNPACK, "unpack", _KEYS, _MIRROR, _SUITE, place, _VERSION, *_PACKAGES]
-    system.run(*unpack, timeout=600)
+    with downloading(f"Python {_VERSION}", DEBIAN):
+        system.run(*unpack, timeout=600)
     return f"{place}/bin/python{_VERSION}"
 
 

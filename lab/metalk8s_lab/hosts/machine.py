@@ -17,6 +17,7 @@ from metalk8s_lab.command import run, succeeds
 from metalk8s_lab.errors import LabError
 from metalk8s_lab.hosts import cgroups
 from metalk8s_lab.progress import working
+from metalk8s_lab.registries import DEBIAN, downloading
 from metalk8s_lab.settings import Settings
 
 _GIB = 1024**3
@@ -36,7 +37,6 @@ _PROGRAMS = {
     "systemd-nspawn": "systemd-container",
     "mmdebstrap": "mmdebstrap",
     "mkfs.xfs": "xfsprogs",
-    "gcc": "gcc",
     "ip": "iproute2",
     "ssh-keygen": "openssh-client",
     "nsenter": "util-linux",
@@ -44,7 +44,6 @@ _PROGRAMS = {
 }
 _FILES = {
     "/usr/share/keyrings/debian-archive-keyring.gpg": "debian-archive-keyring",
-    "/usr/include/stdlib.h": "libc6-dev",
     "/etc/ssl/certs/ca-certificates.crt": "ca-certificates",
 }
 
@@ -134,21 +133,22 @@ def install_packages() -> None:
     if not packages:
         return
     with working(f"installing Debian packages: {' '.join(packages)}"):
-        run(["apt-get", "update", "-qq"], timeout=300)
         apt_install(packages)
 
 
 def apt_install(packages: Sequence[str]) -> None:
-    """Install these Debian packages, whose lists are there.
+    """Install these Debian packages.
 
     A machine that has just started may be installing its updates, so wait for another apt.
     """
     wait = ["-o", "DPkg::Lock::Timeout=600"]
-    run(
-        ["apt-get", "install", "-y", "-qq", "--no-install-recommends", *wait, *packages],
-        timeout=1500,
-        env={**os.environ, "DEBIAN_FRONTEND": "noninteractive"},
-    )
+    with downloading(", ".join(packages), DEBIAN):
+        run(["apt-get", "update", "-qq"], timeout=300)
+        run(
+            ["apt-get", "install", "-y", "-qq", "--no-install-recommends", *wait, *packages],
+            timeout=1500,
+            env={**os.environ, "DEBIAN_FRONTEND": "noninteractive"},
+        )
 
 
 def _path() -> str:

@@ -2,13 +2,14 @@
 
 import ipaddress
 import json
-from pathlib import Path
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import mock
 import pytest
 import yaml
 from metalk8s_lab import bootstrap, cli, settings
-from metalk8s_lab.builders import binaries, golang, salt_env
+from metalk8s_lab.builders import artifacts, golang, salt_env
 from metalk8s_lab.builders.cache import cached, digest
 from metalk8s_lab.errors import LabError
 from metalk8s_lab.hosts import host, identity, machine
@@ -119,47 +120,19 @@ def build(monkeypatch, tmp_path, capsys):
         yield call
 
 
-@pytest.mark.parametrize("has_go", [True, False])
-def test_first_build_says_how_long_it_takes_and_what_saves_it(build, has_go):
-    with (
-        mock.patch.object(golang, "_machines", lambda: Path("/go") if has_go else None),
-        mock.patch.object(golang, "version", return_value="go version go1.26.5 linux/amd64"),
-    ):
-        code, said = build()
-        assert code == 0
-        assert "about ten minutes" in said
-        assert "KUBERNETES_BINARIES" in said
+def test_only_the_first_build_warns_of_its_duration(build, tmp_path):
+    code, stderr = build()
+    assert code == 0
+    assert str(tmp_path / "cache") in stderr
 
+    artifacts.cache_path(settings.from_environment()).mkdir(parents=True)
 
-def test_build_says_nothing_of_kubernetes_in_cache(build):
-    with (
-        mock.patch.object(golang, "_machines", lambda: Path("/go")),
-        mock.patch.object(golang, "version", return_value="go version go1.26.5 linux/amd64"),
-    ):
-        binaries.Builder(settings.from_environment()).place(binaries.KUBERNETES).mkdir(parents=True)
-        assert build() == (0, "")
-
-
-def test_build_says_nothing_with_programs_of_user(build, tmp_path):
-    given = tmp_path / "kubernetes/server/bin"
-    given.mkdir(parents=True)
-    for name in binaries.KUBERNETES.programs:
-        (given / name).write_text(name)
-    assert build(KUBERNETES_BINARIES=given) == (0, "")
-    (given / "kubelet").unlink()
-    assert "about ten minutes" in build()[1]
+    assert build() == (0, "")
 
 
 def test_build_refuses_missing_directory_of_programs(build, tmp_path):
     code, said = build(KUBERNETES_BINARIES=tmp_path / "nowhere")
     assert (code, said.count("there is no such directory")) == (1, 1)
-
-
-def test_build_refuses_programs_that_no_image_can_run(build, tmp_path):
-    (tmp_path / "kubelet").write_bytes(b"\x7fELF /lib64/ld-linux-x86-64.so.2")
-    (tmp_path / "kube-apiserver").write_bytes(b"\x7fELF /lib64/ld-linux-x86-64.so.2")
-    code, said = build(KUBERNETES_BINARIES=tmp_path)
-    assert (code, "no image has the program loader of kube-apiserver" in said) == (1, True)
 
 
 def test_lock_has_one_holder_at_a_time(tmp_path):
@@ -182,6 +155,24 @@ def test_cache_ignores_result_of_failed_build(tmp_path):
             tmp_path / "thing", "a thing", lambda directory: (directory / "whole").touch()
         ).iterdir()
     ) == [tmp_path / "thing" / "whole"]
+
+
+def test_concurrent_builds_of_one_cache_entry_run_once(tmp_path):
+    builds = []
+    all_started = threading.Barrier(4)
+
+    def build(directory):
+        builds.append(directory)
+        for number in range(100):
+            (directory / str(number)).touch()
+
+    def request(_):
+        all_started.wait()
+        return len(list(cached(tmp_path / "thing", "a thing", build).iterdir()))
+
+    with ThreadPoolExecutor(4) as pool:
+        assert list(pool.map(request, range(4))) == [100] * 4
+    assert len(builds) == 1
 
 
 def test_digest_depends_on_every_input():

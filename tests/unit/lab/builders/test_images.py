@@ -100,9 +100,11 @@ def test_tree_keeps_links_and_omits_filtered_paths(tmp_path):
 
 
 def test_all_images_contain_every_image_of_the_cluster(tmp_path):
-    names = [name for module in binaries.MODULES for name in module.programs]
+    names = binaries.CLUSTER_PROGRAMS
     (tmp_path / "image/usr/sbin").mkdir(parents=True)
     (tmp_path / "image/usr/sbin/nft").write_text("")
+    (tmp_path / "libc/usr/lib64").mkdir(parents=True)
+    (tmp_path / "libc/usr/lib64/ld-linux-x86-64.so.2").write_text("")
     (tmp_path / "applets").write_text("sh\nbusybox\nwget\n")
     found = {
         each.reference: each
@@ -113,15 +115,15 @@ def test_all_images_contain_every_image_of_the_cluster(tmp_path):
         "docker.io/library/busybox:1.37",
         "docker.io/library/nginx:1.26",
         "docker.io/metalk8s/salt-master:lab",
-        "registry.k8s.io/coredns/coredns:v1.12.1",
+        "registry.k8s.io/coredns/coredns:v1.8.4",
         "registry.k8s.io/etcd:3.6.5-0",
-        "registry.k8s.io/kube-apiserver:v1.34.4",
-        "registry.k8s.io/kube-controller-manager:v1.34.4",
-        "registry.k8s.io/kube-proxy:v1.34.4",
-        "registry.k8s.io/kube-scheduler:v1.34.4",
+        "registry.k8s.io/kube-apiserver:v1.34.3",
+        "registry.k8s.io/kube-controller-manager:v1.34.3",
+        "registry.k8s.io/kube-proxy:v1.34.3",
+        "registry.k8s.io/kube-scheduler:v1.34.3",
         "registry.k8s.io/pause:3.10.1",
     ]
-    proxy = {entry.name for entry in found["registry.k8s.io/kube-proxy:v1.34.4"].entries}
+    proxy = {entry.name for entry in found["registry.k8s.io/kube-proxy:v1.34.3"].entries}
     assert {
         "usr/local/bin/kube-proxy",
         "usr/sbin/nft",
@@ -129,6 +131,9 @@ def test_all_images_contain_every_image_of_the_cluster(tmp_path):
         "etc/nsswitch.conf",
         "tmp",
     } <= proxy
+    for name in ("kube-apiserver", "kube-controller-manager", "kube-scheduler"):
+        files = {entry.name for entry in found[f"registry.k8s.io/{name}:v1.34.3"].entries}
+        assert {"lib64", "usr/lib64/ld-linux-x86-64.so.2"} <= files
 
 
 def test_extended_image_has_an_additional_layer(image, tmp_path):

@@ -22,4 +22,6 @@ def test_older_python_is_installed_only_for_salt_3006(version: str, own: bool) -
             chroot.Chroot(Path("/r"), Path("/s")), version, "/opt/salt/python"
         )
         assert program == ("/opt/salt/python/bin/python3.11" if own else "python3")
-        assert bool(ran) is bool(salt_python.key(version)) is own
+        assert bool(salt_python.key(version)) is own
+        assert any("python3.11-minimal" in command for command in ran) is own
+        assert any("gcc" in command for command in ran) is not own

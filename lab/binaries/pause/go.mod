@@ -1,3 +1,0 @@
-module metalk8s-expand/lab/pause
-
-go 1.24

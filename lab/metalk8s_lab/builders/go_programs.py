@@ -1,0 +1,141 @@
+"""Compile the programs that no registry has in a suitable version. go.sum pins their sources."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+from metalk8s_lab.builders import golang
+from metalk8s_lab.builders.cache import cached, digest, file_digest
+from metalk8s_lab.command import run
+from metalk8s_lab.registries import GO_PROXY, downloading
+from metalk8s_lab.settings import LAB_DIR, Settings
+
+_FLANNEL = "github.com/flannel-io/flannel"
+# This package exists only in the overlay that ``_write_flanneld_overlay`` creates.
+_FLANNELD = "./flanneld"
+_UNUSED_BACKEND_IMPORT = re.compile(rf'\t_ "{_FLANNEL}/pkg/backend/(?!hostgw")\w+"\n')
+_BUILD_FLAGS = (
+    "-trimpath",
+    "-ldflags=-s -w"
+    " -X sigs.k8s.io/cri-tools/pkg/version.Version=v1.34.0"
+    f" -X {_FLANNEL}/pkg/version.Version=v0.26.7",
+    # The linker discards debug information, so the compiler need not generate it.
+    "-gcflags=all=-dwarf=false",
+    # The Kubernetes client is most of the source, and its speed matters to neither flannel nor
+    # crictl. It compiles much faster without optimization and inlining.
+    "-gcflags=k8s.io/...=-dwarf=false -N -l",
+)
+_TIMEOUT_S = 3600
+
+
+@dataclass(frozen=True)
+class Module:
+    """A directory below lab/binaries with a go.mod."""
+
+    name: str
+    # The Go package of each program.
+    packages: dict[str, str]
+
+    @property
+    def directory(self) -> Path:
+        """The directory of its go.mod."""
+        return LAB_DIR / "binaries" / self.name
+
+
+MODULES = (
+    # One module selects one version of each dependency, so shared packages compile only once.
+    Module(
+        "programs",
+        {
+            "etcd": "go.etcd.io/etcd/server/v3",
+            "etcdctl": "go.etcd.io/etcd/etcdctl/v3",
+            "etcdutl": "go.etcd.io/etcd/etcdutl/v3",
+            "crictl": "sigs.k8s.io/cri-tools/cmd/crictl",
+            "flanneld": _FLANNELD,
+            "pause": "./pause",
+        },
+    ),
+    # The CNI plugins dropped this plugin in 1.0, and flanneld requires a later version of them.
+    Module(
+        "flannel-cni", {"flannel": "github.com/containernetworking/plugins/plugins/meta/flannel"}
+    ),
+)
+
+
+def key(programs: set[str]) -> str:
+    """Return a digest of everything that these programs are built from."""
+    return digest([_module_key(module) for module in _select_modules(programs)])
+
+
+def build(settings: Settings, programs: set[str]) -> dict[str, Path]:
+    """Return the paths of those programs that the lab compiles; compile them if needed."""
+    paths: dict[str, Path] = {}
+    for module in _select_modules(programs):
+        directory = _build_module(settings, module)
+        paths.update({name: directory / name for name in module.packages})
+    return paths
+
+
+def _select_modules(programs: set[str]) -> list[Module]:
+    """Return the modules that contain any of these programs, without their other programs."""
+    modules = []
+    for module in MODULES:
+        packages = {name: path for name, path in module.packages.items() if name in programs}
+        if packages:
+            modules.append(Module(module.name, packages))
+    return modules
+
+
+def _module_key(module: Module) -> str:
+    files = sorted(path for path in module.directory.rglob("*") if path.is_file())
+    sources = {str(path.relative_to(module.directory)): file_digest(path) for path in files}
+    return digest(sources, module.packages, _BUILD_FLAGS, _UNUSED_BACKEND_IMPORT.pattern)
+
+
+def _build_module(settings: Settings, module: Module) -> Path:
+    path = settings.cache / "binaries" / f"{module.name}-{_module_key(module)}"
+    description = f"compiling {', '.join(module.packages)}"
+    return cached(path, description, lambda into: _compile(golang.find(settings), module, into))
+
+
+def _compile(go: Path, module: Module, into: Path) -> None:
+    packages = list(module.packages.values())
+    with tempfile.TemporaryDirectory() as scratch:
+        flags = list(_BUILD_FLAGS)
+        with downloading(f"the sources of {', '.join(module.packages)}", GO_PROXY):
+            if _FLANNELD in packages:
+                flags.append(f"-overlay={_write_flanneld_overlay(go, module, Path(scratch))}")
+            # Listing the dependencies downloads them, and nothing else. Go runs one download per
+            # processor, which leaves a small machine waiting for the network.
+            _run_go(go, module, ["list", "-deps", *flags, *packages], GOMAXPROCS="16")
+        # One command for all programs keeps every core busy. Fewer garbage collections make the
+        # compiler faster at the cost of memory.
+        _run_go(go, module, ["build", *flags, "-o", f"{into}{os.sep}", *packages], GOGC="400")
+    for name, package in module.packages.items():
+        # Go names a program after the last element of its package, ignoring a major version.
+        built = into / Path(package.removesuffix("/v3")).name
+        built.rename(into / name)
+
+
+def _write_flanneld_overlay(go: Path, module: Module, scratch: Path) -> Path:
+    """Write an overlay with flannel's main.go that imports only the host-gw backend.
+
+    The lab uses no other backend. The others would need a C compiler and a large cloud SDK.
+    """
+    _run_go(go, module, ["mod", "download", _FLANNEL])
+    flannel = Path(_run_go(go, module, ["list", "-m", "-f", "{{.Dir}}", _FLANNEL]).strip())
+    main = scratch / "main.go"
+    main.write_text(_UNUSED_BACKEND_IMPORT.sub("", (flannel / "main.go").read_text()))
+    overlay = scratch / "overlay.json"
+    overlay.write_text(json.dumps({"Replace": {f"{_FLANNELD}/main.go": str(main)}}))
+    return overlay
+
+
+def _run_go(go: Path, module: Module, arguments: list[str], **variables: str) -> str:
+    environment = {**golang.environment(go), **variables}
+    return run([go, *arguments], cwd=module.directory, env=environment, timeout=_TIMEOUT_S).stdout
