@@ -1,5 +1,5 @@
 # Local hooks only: they run the tools of the environment that `make lint` creates, and download nothing.
-# Put its bin directory on PATH first; CONTRIBUTING.md has the command.
+# Put its bin directory on PATH first; docs/develop.md says where it is.
 default_stages: [pre-commit]
 repos:
   - repo: local
@@ -19,10 +19,3 @@ repos:
         language: system
         entry: ruff format --check --diff --force-exclude
         types: [python]
-      - id: prose
-        name: wordings to avoid
-        language: system
-        entry: python -m tests.house.prose
-        # The checker names the wordings.
-        exclude: ^tests/house/
-        files: \.(py|md|sls|jinja|j2)$

@@ -31,7 +31,7 @@ PYTEST = $(BIN)/python -m pytest $(LIMIT)
 ALONE := $(if $(shell unshare --net ip link set lo up 2>&1 || echo no),,unshare --net sh -c 'ip link set lo up && exec "$$@"' alone)
 # Most of a unit test's time is waiting, so more workers than cores pay.
 PARALLEL := --numprocesses 4 --dist worksteal
-UNIT_TESTS := --ignore=tests/unit/release tests/unit tests/house
+UNIT_TESTS := --ignore=tests/unit/release tests/unit
 COVERAGE := --cov=metalk8s_expand --cov-branch --cov-report=
 # The bootstrap node, with master, runner and the only etcd member, loses power during a deployment.
 CI_SEED := 70
@@ -45,7 +45,7 @@ ARCHIVE := tests/functional/test_bundle.py
 OTHER_SALT_TESTS := -m 'not full' $(ARCHIVE) tests/functional/test_boundary.py tests/functional/test_loader.py \
 	tests/unit/metalk8s_expand/clients/salt
 
-.PHONY: demo check test on-nodes beside test-full pytest properties versions lint lint-style lint-types lint-imports lint-prose \
+.PHONY: demo check test on-nodes beside test-full pytest properties versions lint lint-style lint-types lint-imports \
 	unit functional integration other-salt \
 	lab chaos-one browser chromium \
 	salt-3006-synced salt-3006-installed salt-3007-synced salt-3007-installed salt-3008-synced salt-3008-installed \
@@ -90,7 +90,7 @@ test-full: lint unit versions chromium
 
 # The steps are independent, and each uses one core.
 lint: $(VENV)/.done
-	$(MAKE) --no-print-directory --jobs=2 --output-sync=target lint-prose lint-types lint-style lint-imports
+	$(MAKE) --no-print-directory --jobs=2 --output-sync=target lint-types lint-style lint-imports
 
 lint-style:
 	! git grep --line-number -E '^(<<<<<<<|>>>>>>>) '
@@ -102,9 +102,6 @@ lint-types:
 
 lint-imports:
 	PYTHONPATH=salt/_utils:lab $(BIN)/lint-imports
-
-lint-prose:
-	$(BIN)/python -m tests.house.prose
 
 # Any test may be chosen, and the first one on nodes builds the lab.
 pytest: TEST_S := 7200

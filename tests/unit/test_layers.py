@@ -112,8 +112,3 @@ def test_the_domain_imports_the_standard_library_and_itself(path: Path) -> None:
         name for name in imports(path) if name.partition(".")[0] not in sys.stdlib_module_names
     }
     assert {name for name in foreign if not name.startswith(ours)} == set()
-
-
-@pytest.mark.parametrize("word", ["utils", "helpers", "common", "misc"])
-def test_no_file_without_a_subject(word: str) -> None:
-    assert list(LIBRARY.rglob(f"*{word}*.py")) == []

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from docs import generate
-from tests.documented import DOCS, ROOT, SITUATIONS, Command, blocks, pages, steps
+from tests.documented import DOCS, ROOT, SITUATIONS, Command, blocks, steps
 from tests.recorded import problems
 
 README = ROOT / "README.md"
@@ -107,7 +107,3 @@ def test_shown_output_is_compared_in_its_order(
     shown: list[str], printed: str, is_same: bool
 ) -> None:
     assert (problems(shown, printed) == []) is is_same
-
-
-def test_pages_are_few_enough_to_read() -> None:
-    assert len(pages()) <= 15

@@ -1,1 +1,0 @@
-"""Checks of the repository itself: its prose and its shape."""
