@@ -107,6 +107,15 @@ def test_metadata_names_dependencies(fields: Message) -> None:
     assert needed == {"salt", "pyyaml", "kubernetes"}
 
 
+def test_tests_extra_has_the_test_libraries_and_plugins(fields: Message) -> None:
+    extra = {
+        requirement.name
+        for requirement in map(Requirement, fields.get_all("Requires-Dist", []))
+        if requirement.marker and requirement.marker.evaluate({"extra": "tests"})
+    }
+    assert extra >= {"mock", "pytest", "pytest-cov", "pytest-salt-factories", "pytest-xdist"}
+
+
 def test_metadata_claims_pythons_that_page_names(fields: Message) -> None:
     prefix = "Programming Language :: Python :: 3."
     claimed = {
