@@ -1,19 +1,13 @@
-# make demo       from nothing to the architecture of the page "Cluster expansion" on real nodes of this machine
-# make check      lint, types and unit tests: two minutes, for every change
-# make test       all that CI runs: check with coverage, functional and integration tests, one other Salt, and real nodes
-# make test-full  everything, also what is many of a kind: hours
-# make properties half an hour of new examples for each property test; MINUTES=1, or ONLY="queue or journal"
-# make browser    the page of a run in Chromium, with axe-core; PICTURES=DIRECTORY keeps pictures
-# make versions   unit and functional tests on every Salt, synced and installed; one of them: make salt-3006-installed
-# make bench      measurements beside peers, with limits; one part: make bench PARTS=api; whole expansions: PARTS=expansion
-# make chaos      faults at every boundary and at random moments of expansions; hours, and a stopped run is resumed:
-#                 SEED=4711 RUNS=1 for a random run, RUN=promoted+master-killed for another, MORE="--short" for options
-# make docs       the manual as HTML, with its links and its spelling checked
-# make bundle     dist/metalk8s-expand-VERSION.tar.gz and its SHA-256; on a MetalK8s bootstrap host: tar xf, then ./install
-# make release    dist/VERSION: wheel, bundle, checksums, SBOM and notes of the commit; docs/release.md
+# `make` lists the targets. A target appears there if its line ends with a ## comment.
 
+.DEFAULT_GOAL := help
 SHELL := /bin/sh
+# root shares the cache of the lab. Other users cannot write there.
+ifeq ($(shell id -u),0)
 CACHE := $(or $(METALK8S_LAB_CACHE),/var/cache/metalk8s-expand-lab)
+else
+CACHE := $(or $(METALK8S_LAB_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/metalk8s-expand)
+endif
 # The name of a virtual environment holds the hash of what it is made of, so a change makes a new one.
 venv = $(CACHE)/venv-$(shell cat $(1) tests/setup 2>/dev/null | sha256sum | cut -c1-12)
 VENV := $(call venv,tests/requirements.txt)
@@ -45,52 +39,50 @@ ARCHIVE := tests/functional/test_bundle.py
 OTHER_SALT_TESTS := -m 'not full' $(ARCHIVE) tests/functional/test_boundary.py tests/functional/test_loader.py \
 	tests/unit/metalk8s_expand/clients/salt
 
-.PHONY: demo check test on-nodes beside test-full pytest properties versions lint lint-style lint-types lint-imports \
-	unit functional integration other-salt \
-	lab chaos-one browser chromium \
-	salt-3006-synced salt-3006-installed salt-3007-synced salt-3007-installed salt-3008-synced salt-3008-installed \
-	bench chaos docs bundle release clean
+SALT_TARGETS := $(foreach series,3006 3007 3008,salt-$(series)-synced salt-$(series)-installed)
+# The suites of `make test`. The two lanes run in parallel, because both spend much of their time waiting. Within a
+# lane, suites must not overlap: unit tests would see the orchestrations of functional tests as other operations.
+LAB_LANE := lab-build nodes imitation chaos-one
+LOCAL_LANE := lint unit release-tests docs other-salt functional-without-archive integration
 
-demo:
+.PHONY: help demo check test test-full pytest properties versions lint lint-style lint-types lint-imports \
+	$(LAB_LANE) $(LOCAL_LANE) functional lab browser chromium \
+	$(SALT_TARGETS) bench chaos bundle release clean
+
+help:
+	@echo 'Usage: make TARGET'
+	@echo
+	@sed -n 's/^\([a-z-]*\):.* ## /\1|/p' Makefile | awk -F '|' '{ printf "  %-12s%s\n", $$1, $$2 }'
+	@echo
+	@echo 'Targets marked (root) install Debian packages and start containers. See docs/develop.md for options.'
+
+demo: ## Start a one-node cluster on this machine and expand it to five nodes (root)
 	@command -v python3 >/dev/null || { apt-get update -qq && apt-get install -y -qq python3; }
 	./lab/lab up
 	./lab/lab exec bootstrap -- salt-run metalk8s_expand.plan
 	./lab/lab exec bootstrap -- salt-run metalk8s_expand.expand probe=True
 	./lab/lab exec bootstrap -- kubectl get nodes --output=wide
 	./lab/lab exec bootstrap -- salt-run metalk8s_expand.health
+	@cat lab/demo-next-steps.txt
 
 # Coverage, the release and the slow tests would double its time: make test has them.
-check: lint
+check: lint ## Run the linters, the type checker and the fast unit tests
 	$(ALONE) $(PYTEST) -m "not full and not slow" $(PARALLEL) $(UNIT_TESTS)
 
-# Two lanes at the same time, since both wait much of the time; they take about equally long. The output of each target
-# comes when the target has ended. Of tests that are many of a kind, a handful runs here: pytest says how many others it
-# deselected, and test-full runs them all.
-test: lint
-	./lab/lab build >/dev/null
-	$(MAKE) --no-print-directory --jobs=2 --output-sync=target on-nodes beside
+# Tests marked "full" are left to test-full. System packages come first, because two runs of apt cannot overlap.
+test: ## Run every test suite, including tests on real nodes, as CI does (root)
+	@test "$$(id -u)" = 0 || { echo 'make test needs root: run sudo make test, or make check without root' >&2; exit 1; }
+	./tests/machine
+	@python3 -m tests.suites --logs build/test-logs "$(LAB_LANE)" "$(LOCAL_LANE)"
 
-on-nodes:
-	$(MAKE) --no-print-directory lab LAB_TESTS="$(filter-out $(IMITATION),$(wildcard tests/lab/test_*.py))"
-	$(MAKE) --no-print-directory lab LAB_TESTS=$(IMITATION)
-
-# Not at the same time: the functional tests start orchestrations, which unit tests would see as other operations.
-beside:
-	$(MAKE) --no-print-directory unit
-	$(MAKE) --no-print-directory docs
-	$(MAKE) --no-print-directory other-salt
-	$(MAKE) --no-print-directory functional FUNCTIONAL_TESTS="--ignore=$(ARCHIVE) tests/functional"
-	$(MAKE) --no-print-directory integration
-	$(MAKE) --no-print-directory chaos-one
-
-test-full: lint unit versions chromium
-	./lab/lab build >/dev/null
+test-full: lint unit release-tests versions chromium lab-build ## Run all tests and the short chaos runs; takes hours (root)
+	./tests/machine
 	$(MAKE) --no-print-directory pytest ARGS=tests
 	$(BIN)/python -m tests.chaos --short
 
 # The steps are independent, and each uses one core.
-lint: $(VENV)/.done
-	$(MAKE) --no-print-directory --jobs=2 --output-sync=target lint-types lint-style lint-imports
+lint: $(VENV)/.done ## Run ruff, mypy and import-linter
+	$(MAKE) --no-print-directory --jobs=2 --keep-going --output-sync=target lint-types lint-style lint-imports
 
 lint-style:
 	! git grep --line-number -E '^(<<<<<<<|>>>>>>>) '
@@ -105,19 +97,21 @@ lint-imports:
 
 # Any test may be chosen, and the first one on nodes builds the lab.
 pytest: TEST_S := 7200
-pytest: $(VENV)/.done
+pytest: $(VENV)/.done ## Run selected tests: make pytest ARGS="-k swap tests/unit"
 	$(PYTEST) $(ARGS)
 
-# The tests of a release run `make release`, which reads the package registry.
-unit: $(VENV)/.done $(VENV_RELEASE)/.done
+unit: $(VENV)/.done
 	$(ALONE) $(PYTEST) -m "not full" $(PARALLEL) $(COVERAGE) $(UNIT_TESTS)
-	$(PYTEST) $(PARALLEL) tests/unit/release
 	$(BIN)/coverage report --format=total --fail-under=90
 	$(BIN)/coverage report --format=total --fail-under=98 --include='*/domain/*,*/reports/*'
 
+# These tests run `make release`, which reads the package registry.
+release-tests: $(VENV)/.done $(VENV_RELEASE)/.done
+	$(PYTEST) $(PARALLEL) tests/unit/release
+
 # A test that finds nothing has no end: 124 says that its time is over.
 properties: TEST_S := 0
-properties: $(VENV)/.done
+properties: $(VENV)/.done ## Run each property test with new examples for 30 minutes, or MINUTES=N
 	@for test in $$($(PYTEST) -m hypothesis -k "$(ONLY)" --collect-only -q tests/unit | grep ::); do \
 		echo "$$test"; code=0; \
 		said=$$(timeout --signal=INT $(or $(MINUTES),30)m $(PYTEST) -q --hypothesis-profile=endless "$$test" 2>&1) || code=$$?; \
@@ -128,30 +122,39 @@ functional: $(VENV)/.done
 	./tests/machine
 	$(ALONE) $(PYTEST) -m "not full" $(FUNCTIONAL_TESTS)
 
-integration: $(VENV)/.done
+functional-without-archive:
+	$(MAKE) --no-print-directory functional FUNCTIONAL_TESTS="--ignore=$(ARCHIVE) tests/functional"
+
+integration: $(VENV)/.done lab-build
 	./tests/machine
-	./lab/lab build >/dev/null
 	$(ALONE) $(PYTEST) -m "not full" tests/integration
 
 other-salt:
 	$(MAKE) --no-print-directory salt-3006-installed TESTS="$(OTHER_SALT_TESTS)"
 
-chaos-one: $(VENV)/.done
-	./lab/lab build >/dev/null
+lab-build:
+	./lab/lab build
+
+chaos-one: $(VENV)/.done lab-build
 	$(BIN)/python -m tests.chaos --seed $(CI_SEED) --runs 1 --again
 
-lab: $(VENV)/.done
-	./lab/lab build >/dev/null
+lab: $(VENV)/.done lab-build
 	$(PYTEST) -m "not full" $(LAB_TESTS)
 
-browser: $(VENV)/.done chromium
+nodes:
+	$(MAKE) --no-print-directory lab LAB_TESTS="--ignore=$(IMITATION) tests/lab"
+
+imitation:
+	$(MAKE) --no-print-directory lab LAB_TESTS=$(IMITATION)
+
+browser: $(VENV)/.done chromium ## Test the HTML report in Chromium
 	$(PYTEST) tests/browser
 
 chromium:
 	@command -v chromium >/dev/null || { apt-get update -qq && apt-get install -y -qq chromium; }
 	@command -v npm >/dev/null || { apt-get update -qq && apt-get install -y -qq npm; }
 
-versions: salt-3006-synced salt-3006-installed salt-3007-synced salt-3007-installed salt-3008-synced salt-3008-installed
+versions: $(SALT_TARGETS) ## Run the unit and functional tests on every supported Salt
 	@echo "== unit and functional tests passed: $^"
 
 salt-3006-synced: $(VENV_3006)/.done
@@ -172,27 +175,25 @@ salt-3008-synced: $(VENV)/.done
 salt-3008-installed: $(VENV)/.done
 	INSTALLED=installed $(ALONE) $(VENV)/bin/python -m pytest $(LIMIT) $(TESTS)
 
-bench: $(VENV)/.done
-	./lab/lab build >/dev/null
+bench: $(VENV)/.done lab-build ## Run the benchmarks and check their limits; select some with PARTS=api (root)
 	$(BIN)/python -m bench $(PARTS)
 
-chaos: $(VENV)/.done
-	./lab/lab build >/dev/null
+chaos: $(VENV)/.done lab-build ## Inject faults into expansions; takes hours and can be resumed (root)
 	$(BIN)/python -m tests.chaos $(if $(SEED),--seed $(SEED)) $(if $(RUNS),--runs $(RUNS)) $(MORE) $(RUN)
 
-docs: $(VENV_DOCS)/.done
+docs: $(VENV_DOCS)/.done ## Build the manual as HTML and check its spelling
 	$(VENV_DOCS)/bin/sphinx-build --fail-on-warning --fresh-env --quiet -b html docs docs/_build/html
 	git ls-files docs '*.md' pillar salt packaging lab/metalk8s_lab | xargs $(VENV_DOCS)/bin/codespell
 	@echo docs/_build/html/add-nodes.html
 
 # No environment: what an operator's machine has is enough.
-bundle:
+bundle: ## Build the archive that installs the extension on MetalK8s
 	@python3 packaging/bundle/build.py
 
-release: $(VENV_RELEASE)/.done
+release: $(VENV_RELEASE)/.done ## Build the wheel, archive, checksums and SBOM of this commit
 	@PYTHONPATH=packaging $(VENV_RELEASE)/bin/python -m release
 
-clean:
+clean: ## Delete build output from this directory
 	rm -rf build dist docs/_build salt/_utils/*.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .coverage
 
 # Another make, of another tree, may want the same environment at the same time: the lock lets one of them make it.
