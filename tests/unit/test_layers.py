@@ -103,6 +103,23 @@ def test_the_probe_stands_alone(probe: Path) -> None:
     assert foreign == set()
 
 
+@pytest.mark.parametrize("probe", PROBES, ids=lambda path: path.name)
+@pytest.mark.parametrize(("name", "caches"), [("__main__", False), ("imported", True)])
+def test_probe_disables_bytecode_caching_only_as_a_script(
+    probe: Path, name: str, caches: bool, tmp_path: Path
+) -> None:
+    """Otherwise every ``salt-run`` and every minion job would compile the library again."""
+    # Without its last statement, the script does nothing to this machine.
+    definitions = ast.parse(probe.read_text(encoding="utf-8"))
+    assert "main(" in ast.unparse(definitions.body.pop())
+    (tmp_path / "later.py").touch()
+    program = f"__name__ = {name!r}\n{ast.unparse(definitions)}\nimport later"
+
+    subprocess.run([sys.executable, "-E", "-"], input=program, text=True, cwd=tmp_path, check=True)
+
+    assert (tmp_path / "__pycache__").exists() is caches
+
+
 @pytest.mark.parametrize(
     "path", sorted((LIBRARY / "domain").rglob("*.py")), ids=lambda path: path.name
 )

@@ -9,22 +9,24 @@ starts it. The master puts the request before the script, as the variable REQUES
 
 import sys
 
-# As root, Python would write compiled modules into an installation that has none.
-sys.dont_write_bytecode = True
+# As root, Python would write compiled modules into a host's installation that has none. Salt's
+# processes import this file too, and they must keep caching their bytecode.
+if __name__ == "__main__":
+    sys.dont_write_bytecode = True
 
-import base64  # noqa: E402
-import contextlib  # noqa: E402
-import hashlib  # noqa: E402
-import http.client  # noqa: E402
-import io  # noqa: E402
-import json  # noqa: E402
-import os  # noqa: E402
-import shutil  # noqa: E402
-import stat  # noqa: E402
-import subprocess  # noqa: E402
-import tarfile  # noqa: E402
-import tempfile  # noqa: E402
-import urllib.request  # noqa: E402
+import base64
+import contextlib
+import hashlib
+import http.client
+import io
+import json
+import os
+import shutil
+import stat
+import subprocess
+import tarfile
+import tempfile
+import urllib.request
 
 # The mark separates the answer from other output of a login shell.
 MARK = "metalk8s-expand-minion:"

@@ -9,19 +9,21 @@ is abandoned at the deadline.
 
 import sys
 
-# As root, Python would write compiled modules into an installation that has none.
-sys.dont_write_bytecode = True
+# As root, Python would write compiled modules into a host's installation that has none. Salt's
+# processes import this file too, and they must keep caching their bytecode.
+if __name__ == "__main__":
+    sys.dont_write_bytecode = True
 
-import errno  # noqa: E402
-import fcntl  # noqa: E402
-import json  # noqa: E402
-import os  # noqa: E402
-import re  # noqa: E402
-import select  # noqa: E402
-import socket  # noqa: E402
-import struct  # noqa: E402
-import threading  # noqa: E402
-import time  # noqa: E402
+import errno
+import fcntl
+import json
+import os
+import re
+import select
+import socket
+import struct
+import threading
+import time
 
 # The mark separates the answer from other output of a login shell.
 MARK = "metalk8s-expand-probe:"

@@ -10,21 +10,23 @@ never enters another mount.
 
 import sys
 
-# As root, Python would write compiled modules into an installation that has none.
-sys.dont_write_bytecode = True
+# As root, Python would write compiled modules into a host's installation that has none. Salt's
+# processes import this file too, and they must keep caching their bytecode.
+if __name__ == "__main__":
+    sys.dont_write_bytecode = True
 
-import contextlib  # noqa: E402
-import errno  # noqa: E402
-import fcntl  # noqa: E402
-import glob  # noqa: E402
-import ipaddress  # noqa: E402
-import json  # noqa: E402
-import os  # noqa: E402
-import re  # noqa: E402
-import signal  # noqa: E402
-import stat  # noqa: E402
-import subprocess  # noqa: E402
-import time  # noqa: E402
+import contextlib
+import errno
+import fcntl
+import glob
+import ipaddress
+import json
+import os
+import re
+import signal
+import stat
+import subprocess
+import time
 
 # The mark separates the answer from other output of a login shell.
 MARK = "metalk8s-expand-retire:"

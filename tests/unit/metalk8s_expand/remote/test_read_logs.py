@@ -213,7 +213,6 @@ def test_log_that_hangs_delays_no_other(tmp_path: Path, monkeypatch: pytest.Monk
         assert parts[0]["lines"] == ["up"]
         assert parts[1]["problem"] in ("journalctl did not end in time", "it was not read in time")
         assert parts[3]["problem"] == "it was not read in time"
-        assert sys.dont_write_bytecode
 
 
 @hypothesis.given(st.lists(st.sampled_from(["a 1", "a 2", "b", "c"]), max_size=40))
