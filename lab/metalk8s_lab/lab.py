@@ -123,6 +123,7 @@ class Lab:
     def build(self) -> Path:
         """Fill the cache with all input of the hosts; return the directory of the artifacts."""
         directory = self.artifacts
+        # Cached artifacts do not imply that the hosts' system is still in the cache.
         rootfs.build(self.settings)
         return directory
 

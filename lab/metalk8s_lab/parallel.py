@@ -3,30 +3,47 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import TypeVar
 
 from metalk8s_lab.errors import LabError
 
-T = TypeVar("T")
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+# Python raises KeyboardInterrupt in the main thread only. This passes it on to the others.
+_interrupted = threading.Event()
 
 
-def for_each(function: Callable[[T], object], items: Iterable[T]) -> None:
-    """Call ``function`` for all items in parallel.
+def for_each(function: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
+    """Call ``function`` for all items in parallel, and return the results in order.
 
     A failure does not stop the other calls. Their errors are raised together at the end.
     """
     with ThreadPoolExecutor(max_workers=max(4, os.cpu_count() or 1)) as pool:
-        futures = [pool.submit(function, item) for item in items]
+        try:
+            futures = [pool.submit(function, item) for item in items]
+            wait(futures)
+        except KeyboardInterrupt:
+            _interrupted.set()
+            raise
     errors = [error for future in futures if (error := future.exception())]
     for error in errors:
         if not isinstance(error, LabError):
             raise error
     if errors:
         raise LabError("\n".join(str(error) for error in errors))
+    return [future.result() for future in futures]
 
 
-def run_all(*tasks: Callable[[], object]) -> None:
+def run_all(*tasks: Callable[[], Result]) -> list[Result]:
     """Run the tasks in parallel, with the error handling of ``for_each``."""
-    for_each(lambda task: task(), tasks)
+    return for_each(lambda task: task(), tasks)
+
+
+def raise_if_interrupted() -> None:
+    """Stop the calling task if the user has pressed Ctrl-C."""
+    if _interrupted.is_set():
+        raise KeyboardInterrupt

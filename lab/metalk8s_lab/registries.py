@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from metalk8s_lab.errors import LabError
+from metalk8s_lab.parallel import raise_if_interrupted
 
 
 @dataclass(frozen=True)
@@ -14,27 +15,29 @@ class Registry:
     """A source of packages."""
 
     name: str
-    # What the user can do if a download from this registry fails.
+    # What the user can do if this registry cannot be reached.
     hint: str
 
 
-DEBIAN = Registry("Debian", "Check that apt-get update works; set http_proxy if you need a proxy.")
-PYPI = Registry("PyPI", "Check that pip works; set PIP_INDEX_URL if you need a mirror.")
-GO_PROXY = Registry("the Go module proxy", "Check your network; set GOPROXY if you need a mirror.")
+DEBIAN = Registry("Debian", "check that apt-get update works, or set http_proxy to a proxy")
+PYPI = Registry("PyPI", "check that pip works, or set PIP_INDEX_URL to a mirror")
+GO_PROXY = Registry("the Go module proxy", "restore the connection, or set GOPROXY to a mirror")
 CONDA_FORGE = Registry(
     "conda-forge",
-    "Check your network; set CONDA_FORGE_MIRROR if you need a mirror, or provide the programs in"
-    " KUBERNETES_BINARIES (see docs/lab.md).",
+    "restore the connection, set CONDA_FORGE_MIRROR to a mirror, or provide the programs in"
+    " KUBERNETES_BINARIES (see docs/lab.md)",
 )
 
 
 @contextmanager
 def downloading(what: str, registry: Registry) -> Iterator[None]:
     """Add the download's name and the registry's hint to a ``LabError`` raised in the block."""
+    raise_if_interrupted()
     try:
         yield
     except LabError as error:
         raise LabError(
-            f"cannot get {what} from {registry.name}:\n{error}\n{registry.hint}\n"
+            f"cannot get {what} from {registry.name}:\n{error}\n"
+            f"If this is a network problem, {registry.hint}.\n"
             "Then run the same command again. It skips the steps that have finished."
         ) from error

@@ -46,13 +46,12 @@ def key(settings: Settings) -> str:
 
 def collect(settings: Settings, programs: Collection[str] = CLUSTER_PROGRAMS) -> dict[str, Path]:
     """Return the paths of the programs by name; download and compile what the cache lacks."""
-    paths = _find_provided(settings, programs)
-    missing = set(programs).difference(paths)
-    run_all(
-        lambda: paths.update(conda.fetch(settings, missing)),
-        lambda: paths.update(go_programs.build(settings, missing)),
+    provided = _find_provided(settings, programs)
+    missing = set(programs).difference(provided)
+    downloaded, compiled = run_all(
+        lambda: conda.fetch(settings, missing), lambda: go_programs.build(settings, missing)
     )
-    return paths
+    return provided | downloaded | compiled
 
 
 def _find_provided(settings: Settings, programs: Collection[str]) -> dict[str, Path]:

@@ -12,6 +12,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+from metalk8s_lab.parallel import raise_if_interrupted
 from metalk8s_lab.progress import working
 
 
@@ -48,5 +49,7 @@ def cached(place: Path, what: str, make: Callable[[Path], None]) -> Path:
         unfinished.mkdir()
         with working(what):
             make(unfinished)
+            # Ctrl-C may have killed a command whose failure the build tolerates.
+            raise_if_interrupted()
         unfinished.rename(place)
     return place

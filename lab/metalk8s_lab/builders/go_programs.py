@@ -31,6 +31,8 @@ _BUILD_FLAGS = (
     "-gcflags=k8s.io/...=-dwarf=false -N -l",
 )
 _TIMEOUT_S = 3600
+# Increase this to rebuild cached programs, such as after a change to the steps or to the toolchain.
+_RECIPE = 1
 
 
 @dataclass(frozen=True)
@@ -94,7 +96,7 @@ def _select_modules(programs: set[str]) -> list[Module]:
 def _module_key(module: Module) -> str:
     files = sorted(path for path in module.directory.rglob("*") if path.is_file())
     sources = {str(path.relative_to(module.directory)): file_digest(path) for path in files}
-    return digest(sources, module.packages, _BUILD_FLAGS, _UNUSED_BACKEND_IMPORT.pattern)
+    return digest(sources, module.packages, _BUILD_FLAGS, _RECIPE)
 
 
 def _build_module(settings: Settings, module: Module) -> Path:

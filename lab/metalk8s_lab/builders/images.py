@@ -64,6 +64,7 @@ def all_images(programs: dict[str, Path], debian: Path, master: Sequence[Entry])
     They hold the built programs, the files from Debian and the files of the Salt master.
     """
     tools = _merged_usr(debian / "image")
+    # The programs from conda-forge need it, and so may any from KUBERNETES_BINARIES.
     libc = _merged_usr(debian / "libc")
     kube = [
         _kube(name, programs, libc)
@@ -78,16 +79,16 @@ def all_images(programs: dict[str, Path], debian: Path, master: Sequence[Entry])
             "pause",
             "registry.k8s.io/pause:3.10.1",
             "/pause",
-            [_program("pause", programs["pause"])],
+            [_program("pause", programs["pause"]), *libc],
         ),
-        _image("etcd", "registry.k8s.io/etcd:3.6.5-0", "/usr/local/bin/etcd", etcd),
+        _image("etcd", "registry.k8s.io/etcd:3.6.5-0", "/usr/local/bin/etcd", [*etcd, *libc]),
         *kube,
         _kube("kube-proxy", programs, tools),
         _image(
             "coredns",
             f"registry.k8s.io/coredns/coredns:v{conda.COREDNS_VERSION}",
             "/coredns",
-            [_program("coredns", programs["coredns"])],
+            [_program("coredns", programs["coredns"]), *libc],
         ),
         _image(
             "flannel",

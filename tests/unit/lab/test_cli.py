@@ -2,19 +2,22 @@
 
 import ipaddress
 import json
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import mock
 import pytest
 import yaml
-from metalk8s_lab import bootstrap, cli, settings
+from metalk8s_lab import bootstrap, cli, parallel, settings
 from metalk8s_lab.builders import artifacts, golang, salt_env
 from metalk8s_lab.builders.cache import cached, digest
 from metalk8s_lab.errors import LabError
 from metalk8s_lab.hosts import host, identity, machine
 from metalk8s_lab.lab import Lab
 from metalk8s_lab.lock import locked
+
+from tests.timing import GENEROUS_S
 
 
 def test_exec_passes_the_command_unchanged():
@@ -173,6 +176,24 @@ def test_concurrent_builds_of_one_cache_entry_run_once(tmp_path):
     with ThreadPoolExecutor(4) as pool:
         assert list(pool.map(request, range(4))) == [100] * 4
     assert len(builds) == 1
+
+
+def test_interrupted_parallel_build_is_not_cached(tmp_path):
+    def build(_directory):
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        assert parallel._interrupted.wait(GENEROUS_S)
+
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with (
+            mock.patch.object(parallel, "_interrupted", threading.Event()),
+            pytest.raises(KeyboardInterrupt),
+        ):
+            parallel.run_all(lambda: cached(tmp_path / "thing", "a thing", build))
+    finally:
+        signal.signal(signal.SIGINT, previous_handler)
+
+    assert not (tmp_path / "thing").exists()
 
 
 def test_digest_depends_on_every_input():

@@ -131,8 +131,10 @@ def test_all_images_contain_every_image_of_the_cluster(tmp_path):
         "etc/nsswitch.conf",
         "tmp",
     } <= proxy
-    for name in ("kube-apiserver", "kube-controller-manager", "kube-scheduler"):
-        files = {entry.name for entry in found[f"registry.k8s.io/{name}:v1.34.3"].entries}
+    images_by_name = {image.name: image for image in found.values()}
+    kubernetes = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
+    for name in (*kubernetes, "coredns", "etcd", "pause"):
+        files = {entry.name for entry in images_by_name[name].entries}
         assert {"lib64", "usr/lib64/ld-linux-x86-64.so.2"} <= files
 
 
