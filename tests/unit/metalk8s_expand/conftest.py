@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import getpass
+import os
 import shutil
 import socket
 import subprocess
@@ -51,7 +52,9 @@ class Sshd:
             pytest.fail(
                 f"{SSHD} is missing, and these tests talk to a real server: apt-get install -y openssh-server"
             )
-        Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
+        if os.geteuid() == 0:
+            # Only a privileged sshd needs this directory, and only root can create it.
+            Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
         with (self.base / "log").open("wb") as log:
             return subprocess.Popen(
                 [SSHD, "-D", "-e", "-f", str(self.base / "sshd_config")], stdout=log, stderr=log
