@@ -237,6 +237,7 @@ def test_expand_adds_all_declared_nodes() -> None:
             + ", ".join(f"{step['name']} {step['elapsed']:.1f}" for step in node["steps"])
         )
     assert written.count > 50
+    # This checks availability, not speed: while etcd has quorum, a pause lasts about a second.
     assert written.longest_pause < 30
 
 

@@ -375,6 +375,7 @@ def test_control_plane_node_is_removed_and_added_again() -> None:
         assert 25 < told["elapsed"] < 60
     assert behind() == ["infra-1", "worker-1"]
     print(f"longest pause between acknowledged writes {written.longest_pause:.2f} s")
+    # This checks availability, not speed: while etcd has quorum, a pause lasts about a second.
     assert written.longest_pause < 30
     assert voters() == ["bootstrap", "cp-1", "cp-2"]
     is_back("cp-2", {"master", "etcd"})

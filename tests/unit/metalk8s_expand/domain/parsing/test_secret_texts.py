@@ -151,4 +151,10 @@ def test_time_does_not_grow_with_the_square_of_the_length(piece: str) -> None:
         [redacted] = without_secrets([piece * (length // len(piece))])
         assert len(redacted) <= 2 * LONGEST_READ
 
+    def redact_repeatedly(length: int) -> None:
+        for _ in range(10):
+            redact(length)
+
     assert_scales_linearly(redact, 200_000)
+    # Most rules see only this much of a line, so the long input says nothing about them.
+    assert_scales_linearly(redact_repeatedly, LONGEST_READ)
