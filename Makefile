@@ -2,6 +2,8 @@
 
 .DEFAULT_GOAL := help
 SHELL := /bin/sh
+# Tests start thousands of Python processes, and each would compile its modules again.
+unexport PYTHONDONTWRITEBYTECODE
 # root shares the cache of the lab. Other users cannot write there.
 ifeq ($(shell id -u),0)
 CACHE := $(or $(METALK8S_LAB_CACHE),/var/cache/metalk8s-expand-lab)
@@ -23,6 +25,7 @@ PYTEST = $(BIN)/python -m pytest $(LIMIT)
 # Programs that a test starts reach this machine alone, whatever address a fixture has. Where the kernel refuses it, as
 # for users that are not root, only the guard in Python watches.
 ALONE := $(if $(shell unshare --net ip link set lo up 2>&1 || echo no),,unshare --net sh -c 'ip link set lo up && exec "$$@"' alone)
+INSTALL_PYTHON := @command -v python3 >/dev/null || { apt-get update -qq && apt-get install -y -qq python3; }
 # Most of a unit test's time is waiting, so more workers than cores pay.
 PARALLEL := --numprocesses 4 --dist worksteal
 UNIT_TESTS := --ignore=tests/unit/release tests/unit
@@ -34,7 +37,6 @@ IMITATION := tests/lab/test_metalk8s.py
 # The tests of one Salt. `make test` runs a few of them on one other Salt, that of MetalK8s: its loader, its exit codes,
 # and the archive, which the functional tests then leave out. The lab's nodes have that Salt, too, and show the rest.
 TESTS := tests/functional tests/unit/metalk8s_expand
-FUNCTIONAL_TESTS := tests/functional
 ARCHIVE := tests/functional/test_bundle.py
 OTHER_SALT_TESTS := -m 'not full' $(ARCHIVE) tests/functional/test_boundary.py tests/functional/test_loader.py \
 	tests/unit/metalk8s_expand/clients/salt
@@ -43,10 +45,10 @@ SALT_TARGETS := $(foreach series,3006 3007 3008,salt-$(series)-synced salt-$(ser
 # The suites of `make test`. The two lanes run in parallel, because both spend much of their time waiting. Within a
 # lane, suites must not overlap: unit tests would see the orchestrations of functional tests as other operations.
 LAB_LANE := lab-build nodes imitation chaos-one
-LOCAL_LANE := lint unit release-tests docs other-salt functional-without-archive integration
+LOCAL_LANE := lint unit release-tests docs other-salt functional integration
 
 .PHONY: help demo check test test-full pytest properties versions lint lint-style lint-types lint-imports \
-	$(LAB_LANE) $(LOCAL_LANE) functional lab browser chromium \
+	$(LAB_LANE) $(LOCAL_LANE) lab browser chromium \
 	$(SALT_TARGETS) bench chaos bundle release clean
 
 help:
@@ -57,7 +59,7 @@ help:
 	@echo 'Targets marked (root) install Debian packages and start containers. See docs/develop.md for options.'
 
 demo: ## Start a one-node cluster on this machine and expand it to five nodes (root)
-	@command -v python3 >/dev/null || { apt-get update -qq && apt-get install -y -qq python3; }
+	$(INSTALL_PYTHON)
 	./lab/lab up
 	./lab/lab exec bootstrap -- salt-run metalk8s_expand.plan
 	./lab/lab exec bootstrap -- salt-run metalk8s_expand.expand probe=True
@@ -65,13 +67,15 @@ demo: ## Start a one-node cluster on this machine and expand it to five nodes (r
 	./lab/lab exec bootstrap -- salt-run metalk8s_expand.health
 	@cat lab/demo-next-steps.txt
 
-# Coverage, the release and the slow tests would double its time: make test has them.
+# To stay fast, this target leaves coverage, the release tests and the slow tests to make test.
 check: lint ## Run the linters, the type checker and the fast unit tests
 	$(ALONE) $(PYTEST) -m "not full and not slow" $(PARALLEL) $(UNIT_TESTS)
 
-# Tests marked "full" are left to test-full. System packages come first, because two runs of apt cannot overlap.
+# Tests marked "full" are left to test-full. tests/machine runs before the lanes start, because lab-build
+# also runs apt, and two runs cannot overlap.
 test: ## Run every test suite, including tests on real nodes, as CI does (root)
 	@test "$$(id -u)" = 0 || { echo 'make test needs root: run sudo make test, or make check without root' >&2; exit 1; }
+	$(INSTALL_PYTHON)
 	./tests/machine
 	@python3 -m tests.suites --logs build/test-logs "$(LAB_LANE)" "$(LOCAL_LANE)"
 
@@ -100,7 +104,9 @@ pytest: TEST_S := 7200
 pytest: $(VENV)/.done ## Run selected tests: make pytest ARGS="-k swap tests/unit"
 	$(PYTEST) $(ARGS)
 
+# The first command caches the compiled tests, so that the workers do not all compile them. The second reports errors.
 unit: $(VENV)/.done
+	-$(PYTEST) --collect-only $(UNIT_TESTS) >/dev/null
 	$(ALONE) $(PYTEST) -m "not full" $(PARALLEL) $(COVERAGE) $(UNIT_TESTS)
 	$(BIN)/coverage report --format=total --fail-under=90
 	$(BIN)/coverage report --format=total --fail-under=98 --include='*/domain/*,*/reports/*'
@@ -120,10 +126,7 @@ properties: $(VENV)/.done ## Run each property test with new examples for 30 min
 
 functional: $(VENV)/.done
 	./tests/machine
-	$(ALONE) $(PYTEST) -m "not full" $(FUNCTIONAL_TESTS)
-
-functional-without-archive:
-	$(MAKE) --no-print-directory functional FUNCTIONAL_TESTS="--ignore=$(ARCHIVE) tests/functional"
+	$(ALONE) $(PYTEST) -m "not full" --ignore=$(ARCHIVE) tests/functional
 
 integration: $(VENV)/.done lab-build
 	./tests/machine
@@ -132,7 +135,9 @@ integration: $(VENV)/.done lab-build
 other-salt:
 	$(MAKE) --no-print-directory salt-3006-installed TESTS="$(OTHER_SALT_TESTS)"
 
+# ./lab/lab writes no bytecode into the checkout, but the tests start it so often that it pays.
 lab-build:
+	python3 -m compileall -q lab/metalk8s_lab
 	./lab/lab build
 
 chaos-one: $(VENV)/.done lab-build

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -17,6 +18,8 @@ PILLAR = "/etc/salt/metalk8s-expand/pillar/metalk8s_expand.sls"
 LAB = str(REPOSITORY / "lab" / "lab")
 # The tests use a lab of their own, so that a developer's lab is not changed.
 ENVIRONMENT = {**os.environ, "METALK8S_LAB_NAME": os.environ.get("TEST_LAB_NAME", "metalk8s-test")}
+# Every command in a host starts Python. Use this one directly, not a slow wrapper such as pyenv's.
+ENVIRONMENT["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 
 ETCDCTL = (
     "etcdctl --endpoints=https://127.0.0.1:2379 --cacert=/etc/kubernetes/pki/etcd/ca.crt "

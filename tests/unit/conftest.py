@@ -15,6 +15,19 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 )
 
 
+# Hypothesis adds its marker in the same hook, so this one must run later.
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Run property tests and slow tests without measuring coverage.
+
+    They repeat the same lines thousands of times, and tracing more than doubles their time. The
+    other tests must reach the coverage thresholds on their own.
+    """
+    for item in items:
+        if item.get_closest_marker("hypothesis") or item.get_closest_marker("slow"):
+            item.add_marker(pytest.mark.no_cover)
+
+
 @pytest.fixture(autouse=True, scope="session")
 def _short_collections() -> None:
     """Let no collection of garbage walk through thousands of tests and Salt's modules again."""

@@ -8,10 +8,11 @@ import sys
 import pytest
 
 from tests.extension import ROOT
+from tests.timing import GENEROUS_S, HANG_S
 
 # An outer make must not pass its options to the ones that these tests start.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
-SUITES = """
+SUITES = f"""
 good:
 \t@echo '===== 3 passed, 1 deselected in 0.10s ====='
 bad:
@@ -21,11 +22,11 @@ bad:
 later:
 \t@touch later-ran
 writer:
-\t@timeout 600 sh -c 'echo hello > pipe'
+\t@timeout {HANG_S} sh -c 'echo hello > pipe'
 reader:
-\t@timeout 600 cat pipe
+\t@timeout {HANG_S} cat pipe
 endless:
-\t@exec 3> pipe; exec sleep 600
+\t@exec 3> pipe; exec sleep {HANG_S}
 """
 
 
@@ -51,14 +52,16 @@ def start_suites(tmp_path):
 
 
 def read_summary(process):
-    output, _ = process.communicate(timeout=600)
+    output, _ = process.communicate(timeout=GENEROUS_S)
     return output.partition("== Summary\n")[2].splitlines()
 
 
 def test_bare_make_only_prints_help():
     def make(*arguments):
         command = ["make", "--no-print-directory", *arguments]
-        return subprocess.check_output(command, cwd=ROOT, env=ENVIRONMENT, text=True, timeout=600)
+        return subprocess.check_output(
+            command, cwd=ROOT, env=ENVIRONMENT, text=True, timeout=GENEROUS_S
+        )
 
     # Compare dry runs first, so that a regression does not start a cluster.
     assert make("--dry-run") == make("--dry-run", "help")

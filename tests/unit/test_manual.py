@@ -15,12 +15,11 @@ from tests.recorded import problems
 README = ROOT / "README.md"
 
 
-@pytest.mark.parametrize("path", generate.written(), ids=lambda path: path.name)
-def test_written_file_is_that_of_the_code(path: Path) -> None:
-    text = generate.written()[path]
-    if os.environ.get("UPDATE_GOLDEN"):
-        path.write_text(text, encoding="utf-8")
-    assert text == path.read_text(encoding="utf-8"), "python docs/generate.py writes it"
+def test_generated_files_are_up_to_date() -> None:
+    for path, text in generate.written().items():
+        if os.environ.get("UPDATE_GOLDEN"):
+            path.write_text(text, encoding="utf-8")
+        assert text == path.read_text(encoding="utf-8"), f"{path}: run python docs/generate.py"
 
 
 def anchors(page: Path) -> set[str]:
