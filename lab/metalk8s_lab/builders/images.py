@@ -8,7 +8,6 @@ from __future__ import annotations
 import hashlib
 import json
 import platform
-import tarfile
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -17,6 +16,7 @@ from pathlib import Path
 from metalk8s_lab.builders import conda, debs, salt_image, tarball
 from metalk8s_lab.builders.cache import file_digest
 from metalk8s_lab.builders.tarball import Entry
+from metalk8s_lab.command import run
 from metalk8s_lab.settings import KUBERNETES_VERSION
 
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
@@ -161,8 +161,7 @@ def write(image: Image, target: Path) -> None:
 def extend(base: Path, reference: str, entries: Sequence[Entry], target: Path) -> None:
     """Write an archive as ``write`` does: the image in ``base`` with an additional layer."""
     with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
-        with tarfile.open(base) as archive:
-            archive.extractall(scratch, filter="data")
+        run(["tar", "-C", scratch, "-xf", base], timeout=300)
         [manifest] = json.loads((Path(scratch) / "manifest.json").read_text())
         config = json.loads((Path(scratch) / manifest["Config"]).read_text())
         layer = Path(scratch) / "layer.tar"
