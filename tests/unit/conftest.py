@@ -17,12 +17,14 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 
 # Hypothesis adds its marker in the same hook, so this one must run later.
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Run property tests and slow tests without measuring coverage.
 
     They repeat the same lines thousands of times, and tracing more than doubles their time. The
     other tests must reach the coverage thresholds on their own.
     """
+    if not config.pluginmanager.has_plugin("pytest_cov"):
+        return  # The environments of the other Salt versions do not have it.
     for item in items:
         if item.get_closest_marker("hypothesis") or item.get_closest_marker("slow"):
             item.add_marker(pytest.mark.no_cover)
