@@ -26,7 +26,7 @@ PYTEST = $(BIN)/python -m pytest $(LIMIT)
 # for users that are not root, only the guard in Python watches.
 ALONE := $(if $(shell unshare --net ip link set lo up 2>&1 || echo no),,unshare --net sh -c 'ip link set lo up && exec "$$@"' alone)
 INSTALL_PYTHON := @command -v python3 >/dev/null || { apt-get update -qq && apt-get install -y -qq python3; }
-# Most of a unit test's time is waiting, so more workers than cores pay.
+# Many unit tests wait for a subprocess, so it pays to have more workers than cores.
 PARALLEL := --numprocesses 4 --dist worksteal
 UNIT_TESTS := --ignore=tests/unit/release tests/unit
 COVERAGE := --cov=metalk8s_expand --cov-branch --cov-report=
@@ -143,6 +143,8 @@ lab-build:
 chaos-one: $(VENV)/.done lab-build
 	$(BIN)/python -m tests.chaos --seed $(CI_SEED) --runs 1 --again
 
+# The first test of a lab also starts it, and may expand it: ten minutes are normal on a busy machine.
+lab: TEST_S := 2400
 lab: $(VENV)/.done lab-build
 	$(PYTEST) -m "not full" $(LAB_TESTS)
 
