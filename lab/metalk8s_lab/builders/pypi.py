@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,6 +12,9 @@ from metalk8s_lab.command import run, succeeds
 from metalk8s_lab.hosts import machine
 from metalk8s_lab.registries import PYPI, downloading
 from metalk8s_lab.settings import Settings
+
+# Wheels are installed in parallel, but two runs of apt-get update cannot overlap.
+_PIP_SETUP_LOCK = threading.Lock()
 
 
 @dataclass(frozen=True)
@@ -43,7 +47,8 @@ def _run_pip(wheel: Wheel, directory: Path) -> None:
 
 def _find_python_with_pip() -> str:
     """Return this Python if it has pip. Otherwise install Debian's pip and return its Python."""
-    if succeeds([sys.executable, "-m", "pip", "--version"], timeout=120):
-        return sys.executable
-    machine.apt_install(["python3-pip"])
+    with _PIP_SETUP_LOCK:
+        if succeeds([sys.executable, "-m", "pip", "--version"], timeout=120):
+            return sys.executable
+        machine.apt_install(["python3-pip"])
     return "/usr/bin/python3"
