@@ -6,7 +6,6 @@ Any HTTP server can serve the directory.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -17,12 +16,13 @@ from metalk8s_lab.parallel import run_all
 from metalk8s_lab.settings import Settings
 
 _SOURCES = ("artifacts.py", "images.py", "salt_image.py", "tarball.py")
+_MASTER_IMAGE = "images/salt-master.tar"
 _CLIENTS = ("kubectl", "etcdctl", "crictl")
 
 
 def cache_path(settings: Settings) -> Path:
     """Return the directory of the artifacts, which exists only once they are built."""
-    sources = [file_digest(Path(__file__).parent / name) for name in _SOURCES]
+    sources = _hash_sources()
     key = digest(rootfs.key(), salt_env.key(settings), debs.key(), binaries.key(settings), sources)
     return settings.cache / "artifacts" / key
 
@@ -34,26 +34,36 @@ def build(settings: Settings) -> Path:
         return place
     # Downloads and package installation overlap with compilation. Each step caches its result.
     run_all(lambda: binaries.collect(settings), lambda: _install_packages(settings))
-    programs = binaries.collect(settings)
-    debian = debs.build(settings)
-    salt = salt_env.build(settings)
+    return cached(place, "packing the artifacts", lambda into: _pack(settings, into))
 
-    def make(into: Path) -> None:
-        with salt_image.entries(settings, salt / "salt-master.tar") as master:
-            _make(into, programs, debian, salt, master)
 
-    return cached(place, "packing the artifacts", make)
+def _hash_sources() -> list[str]:
+    return [file_digest(Path(__file__).parent / name) for name in _SOURCES]
 
 
 def _install_packages(settings: Settings) -> None:
     """Build the hosts' system, and then the parts that are installed in copies of it."""
     rootfs.build(settings)
-    run_all(lambda: salt_env.build(settings), lambda: debs.build(settings))
+    run_all(lambda: _build_master_image(settings), lambda: debs.build(settings))
 
 
-def _make(
-    into: Path, programs: dict[str, Path], debian: Path, salt: Path, master: Sequence[Entry]
-) -> None:
+def _build_master_image(settings: Settings) -> Path:
+    """Return the archive with the Salt master's image; build it if it is not in the cache."""
+    salt = salt_env.build(settings)
+    key = digest(rootfs.key(), salt_env.key(settings), _hash_sources())
+
+    def write_image(into: Path) -> None:
+        with salt_image.entries(settings, salt / "salt-master.tar") as files:
+            images.write(images.salt_master_image(files), into / "image.tar")
+
+    directory = settings.cache / "salt" / f"image-{key}"
+    return cached(directory, "packing the Salt master's image", write_image) / "image.tar"
+
+
+def _pack(settings: Settings, into: Path) -> None:
+    programs = binaries.collect(settings)
+    debian = debs.build(settings)
+    salt = salt_env.build(settings)
     for name in ("salt-minion.tar", "salt-master.tar"):
         (into / name).hardlink_to(salt / name)
     node = [
@@ -70,12 +80,14 @@ def _make(
         [_program(f"usr/local/bin/{name}", programs[name]) for name in _CLIENTS],
     )
     (into / "images").mkdir()
-    made = {
-        f"images/{image.name}.tar": image for image in images.all_images(programs, debian, master)
+    (into / _MASTER_IMAGE).hardlink_to(_build_master_image(settings))
+    by_path = {
+        f"images/{image.name}.tar": image for image in images.cluster_images(programs, debian)
     }
     with ThreadPoolExecutor(max_workers=2) as pool:
-        list(pool.map(lambda item: images.write(item[1], into / item[0]), made.items()))
-    _describe(into, {name: image.reference for name, image in made.items()})
+        list(pool.map(lambda item: images.write(item[1], into / item[0]), by_path.items()))
+    references = {path: image.reference for path, image in by_path.items()}
+    _describe(into, {**references, _MASTER_IMAGE: salt_image.REFERENCE})
 
 
 def _program(path: str, source: Path) -> Entry:

@@ -18,7 +18,20 @@ from metalk8s_lab.settings import LAB_DIR, Settings
 _FLANNEL = "github.com/flannel-io/flannel"
 # This package exists only in the overlay that ``_write_flanneld_overlay`` creates.
 _FLANNELD = "./flanneld"
+_PROGRAMS_MODULE = "metalk8s-expand/lab/programs"
+_IMPORT_REPLACEMENTS = {
+    f'"{_FLANNEL}/pkg/subnet/kube"': f'"{_PROGRAMS_MODULE}/flanneld/kube"',
+    '"k8s.io/client-go/kubernetes"': f'"{_PROGRAMS_MODULE}/nodeclient"',
+}
 _UNUSED_BACKEND_IMPORT = re.compile(rf'\t_ "{_FLANNEL}/pkg/backend/(?!hostgw")\w+"\n')
+_UNOPTIMIZED_PACKAGES = (
+    "k8s.io",
+    "sigs.k8s.io",
+    "github.com/flannel-io",
+    "github.com/google/gnostic-models",
+    "github.com/onsi",
+    "github.com/vishvananda",
+)
 _BUILD_FLAGS = (
     "-trimpath",
     "-ldflags=-s -w"
@@ -26,9 +39,9 @@ _BUILD_FLAGS = (
     f" -X {_FLANNEL}/pkg/version.Version=v0.26.7",
     # The linker discards debug information, so the compiler need not generate it.
     "-gcflags=all=-dwarf=false",
-    # The Kubernetes client is most of the source, and its speed matters to neither flannel nor
-    # crictl. It compiles much faster without optimization and inlining.
-    "-gcflags=k8s.io/...=-dwarf=false -N -l",
+    # These packages compile much faster without optimization and inlining. etcd uses none of them
+    # to serve requests, and the speed of flanneld and crictl does not matter.
+    *(f"-gcflags={prefix}/...=-dwarf=false -N -l" for prefix in _UNOPTIMIZED_PACKAGES),
 )
 _TIMEOUT_S = 3600
 # Increase this to rebuild cached programs, such as after a change to the steps or to the toolchain.
@@ -125,19 +138,40 @@ def _compile(go: Path, module: Module, into: Path) -> None:
 
 
 def _write_flanneld_overlay(go: Path, module: Module, scratch: Path) -> Path:
-    """Write an overlay with flannel's main.go that imports only the host-gw backend.
+    """Write an overlay that adds a copy of flanneld with fewer imports to our module.
 
-    The lab uses no other backend. The others would need a C compiler and a large cloud SDK.
+    Go does not allow an overlay to replace files in the module cache.
     """
     _run_go(go, module, ["mod", "download", _FLANNEL])
     flannel = Path(_run_go(go, module, ["list", "-m", "-f", "{{.Dir}}", _FLANNEL]).strip())
-    main = scratch / "main.go"
-    main.write_text(_UNUSED_BACKEND_IMPORT.sub("", (flannel / "main.go").read_text()))
+    originals = {
+        "main.go": flannel / "main.go",
+        "kube/kube.go": flannel / "pkg/subnet/kube/kube.go",
+        "kube/annotations.go": flannel / "pkg/subnet/kube/annotations.go",
+    }
+    replacements = {}
+    for name, original in originals.items():
+        copy = scratch / original.name
+        copy.write_text(_reduce_imports(original.read_text()))
+        replacements[f"{_FLANNELD}/{name}"] = str(copy)
     overlay = scratch / "overlay.json"
-    overlay.write_text(json.dumps({"Replace": {f"{_FLANNELD}/main.go": str(main)}}))
+    overlay.write_text(json.dumps({"Replace": replacements}))
     return overlay
+
+
+def _reduce_imports(source: str) -> str:
+    """Return flannel's source with only the host-gw backend and our small Kubernetes client.
+
+    The lab uses no other backend. The others would need a C compiler and a large cloud SDK.
+    """
+    for original, replacement in _IMPORT_REPLACEMENTS.items():
+        source = source.replace(original, replacement)
+    return _UNUSED_BACKEND_IMPORT.sub("", source)
 
 
 def _run_go(go: Path, module: Module, arguments: list[str], **variables: str) -> str:
     environment = {**golang.environment(go), **variables}
-    return run([go, *arguments], cwd=module.directory, env=environment, timeout=_TIMEOUT_S).stdout
+    # Go can use every core at any time, but the other build steps use one core each and depend on
+    # each other. They go first, so that no core is idle at the end of the build.
+    command = ["nice", go, *arguments]
+    return run(command, cwd=module.directory, env=environment, timeout=_TIMEOUT_S).stdout

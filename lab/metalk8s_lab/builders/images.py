@@ -58,11 +58,13 @@ class Image:
     entries: tuple[Entry, ...]
 
 
-def all_images(programs: dict[str, Path], debian: Path, master: Sequence[Entry]) -> list[Image]:
-    """Return every image of the lab.
+def salt_master_image(files: Sequence[Entry]) -> Image:
+    """Return the image of the Salt master."""
+    return _image("salt-master", salt_image.REFERENCE, "/opt/salt/bin/salt-master", list(files))
 
-    They hold the built programs, the files from Debian and the files of the Salt master.
-    """
+
+def cluster_images(programs: dict[str, Path], debian: Path) -> list[Image]:
+    """Return all other images of the lab, which contain the built programs and Debian's files."""
     tools = _merged_usr(debian / "image")
     # The programs from conda-forge need it, and so may any from KUBERNETES_BINARIES.
     libc = _merged_usr(debian / "libc")
@@ -96,7 +98,6 @@ def all_images(programs: dict[str, Path], debian: Path, master: Sequence[Entry])
             "/opt/bin/flanneld",
             [_program("opt/bin/flanneld", programs["flanneld"]), *tools, *iptables],
         ),
-        _image("salt-master", salt_image.REFERENCE, "/opt/salt/bin/salt-master", list(master)),
         _nginx(debian),
         _image("busybox", "docker.io/library/busybox:1.37", "/bin/sh", _busybox(debian)),
     ]

@@ -50,6 +50,7 @@ def _make(settings: Settings, into: Path) -> None:
         _pip_install(system, settings, f"salt=={settings.salt_version}")
         minion_files = _list_files(system, with_pip=False)
         _compile(system, minion_files)
+        # List the files again to include the new bytecode.
         tarball.write(into / "salt-minion.tar", _list_files(system, with_pip=False))
 
         _pip_install(system, settings, f"kubernetes=={KUBERNETES_CLIENT_VERSION}")

@@ -106,10 +106,9 @@ def test_all_images_contain_every_image_of_the_cluster(tmp_path):
     (tmp_path / "libc/usr/lib64").mkdir(parents=True)
     (tmp_path / "libc/usr/lib64/ld-linux-x86-64.so.2").write_text("")
     (tmp_path / "applets").write_text("sh\nbusybox\nwget\n")
-    found = {
-        each.reference: each
-        for each in images.all_images({name: tmp_path / name for name in names}, tmp_path, [])
-    }
+    programs = {name: tmp_path / name for name in names}
+    all_images = [*images.cluster_images(programs, tmp_path), images.salt_master_image([])]
+    found = {image.reference: image for image in all_images}
     assert sorted(found) == [
         "docker.io/flannel/flannel:v0.26.7",
         "docker.io/library/busybox:1.37",
