@@ -79,6 +79,9 @@ def test_log_line_does_not_mix_with_lines() -> None:
     stream, screen = Stream(), Screen()
     handler = logging.StreamHandler(stream)
     log = logging.getLogger()
+    # Other threads and the garbage collector may log at any time.
+    handler.addFilter(lambda record: record.name == log.name)
+    own_filters = list(handler.filters)
     log.addHandler(handler)
     try:
         block = TerminalBlock(stream)
@@ -88,7 +91,7 @@ def test_log_line_does_not_mix_with_lines() -> None:
         assert screen.feed(stream.taken()) == ["a warning", "a", "b2"]
         block.leave()
         log.warning("another")
-        assert handler.filters == []
+        assert handler.filters == own_filters
         assert screen.feed(stream.taken()) == ["a warning", "a", "b2", "another"]
     finally:
         log.removeHandler(handler)

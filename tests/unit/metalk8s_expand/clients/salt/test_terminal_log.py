@@ -22,6 +22,8 @@ def test_result_is_printed_on_terminal_once(
     terminal = io.StringIO()
     with mock.patch.object(sys, "stderr", terminal):
         handler = logging.StreamHandler(terminal)
+        # Other threads and the garbage collector may log at any time.
+        handler.addFilter(logging.Filter(log.name))
         logging.getLogger().addHandler(handler)
         try:
             with without_result(opts):
@@ -31,7 +33,8 @@ def test_result_is_printed_on_terminal_once(
             logging.getLogger().removeHandler(handler)
         printed = terminal.getvalue().splitlines()
         assert printed == ([] if opts else ["no quorum"]) + ["another line"]
-        assert caplog.messages == ["no quorum", "another line"]
+        logged = [record.message for record in caplog.records if record.name == log.name]
+        assert logged == ["no quorum", "another line"]
 
 
 def test_warnings_on_open_objects_of_salt_run_alone_are_dropped(
@@ -48,4 +51,5 @@ def test_warnings_on_open_objects_of_salt_run_alone_are_dropped(
     finally:
         for name, before in filters.items():
             logging.getLogger(name).filters[:] = before
-    assert caplog.messages == ["unclosed RunnerClient <object>", "the master is gone"]
+    logged = [record.message for record in caplog.records if record.pathname == __file__]
+    assert logged == ["unclosed RunnerClient <object>", "the master is gone"]
