@@ -44,8 +44,9 @@ OTHER_SALT_TESTS := -m 'not full' $(ARCHIVE) tests/functional/test_boundary.py t
 SALT_TARGETS := $(foreach series,3006 3007 3008,salt-$(series)-synced salt-$(series)-installed)
 # The suites of `make test`. The two lanes run in parallel, because both spend much of their time waiting. Within a
 # lane, suites must not overlap: unit tests would see the orchestrations of functional tests as other operations.
+# Which lane is longer depends on the machine, so the one that finishes first runs chaos-one.
 LAB_LANE := lab-build nodes imitation chaos-one
-LOCAL_LANE := lint unit release-tests docs other-salt functional integration
+LOCAL_LANE := lint unit release-tests docs other-salt functional integration chaos-one
 
 .PHONY: help demo check test test-full pytest properties versions lint lint-style lint-types lint-imports \
 	$(LAB_LANE) $(LOCAL_LANE) lab browser chromium \

@@ -1,7 +1,8 @@
 """Run test suites and summarize their results. ``make test`` calls this.
 
 A suite is a target of the Makefile. A lane is a list of suites that run one after another, and the
-lanes run in parallel. A suite that fails does not stop the others.
+lanes run in parallel. A suite that is listed in several lanes runs once, in the lane that reaches it
+first. A suite that fails does not stop the others.
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ class Runner:
         self.interrupted = threading.Event()
         self._log_directory = log_directory
         self._output_lock = threading.Lock()
+        self._started: set[str] = set()
+        self._start_lock = threading.Lock()
 
     def run(self, lanes: Sequence[Sequence[str]]) -> None:
         """Run all lanes. After Ctrl-C, let the running suites clean up and start no others."""
@@ -55,8 +58,15 @@ class Runner:
 
     def _run_lane(self, suites: Sequence[str]) -> None:
         for suite in suites:
-            if not self.interrupted.is_set():
+            if not self.interrupted.is_set() and self._claim(suite):
                 self.results[suite] = self._run_suite(suite)
+
+    def _claim(self, suite: str) -> bool:
+        """Return whether no other lane has started this suite, and prevent them from doing so."""
+        with self._start_lock:
+            is_free = suite not in self._started
+            self._started.add(suite)
+        return is_free
 
     def _run_suite(self, suite: str) -> Result:
         log = self._log_directory / f"{suite}.log"
@@ -116,7 +126,7 @@ def main() -> int:
     runner.run(arguments.lanes)
 
     print("== Summary")
-    suites = [suite for lane in arguments.lanes for suite in lane]
+    suites = dict.fromkeys(suite for lane in arguments.lanes for suite in lane)
     for suite in suites:
         result = runner.results.get(suite)
         print(format_result(result) if result else f"{suite:<14} not run")

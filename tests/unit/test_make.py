@@ -69,6 +69,19 @@ def test_bare_make_only_prints_help():
     assert targets >= {"demo", "check", "test"}
 
 
+def test_suite_of_two_lanes_runs_once_in_the_lane_that_is_free(start_suites):
+    # The first lane cannot continue before the second one has run the writer.
+    process = start_suites("reader writer", "writer")
+
+    summary = read_summary(process)
+
+    assert process.returncode == 0
+    assert [line.split()[:2] for line in summary[:-1]] == [
+        ["reader", "passed"],
+        ["writer", "passed"],
+    ]
+
+
 def test_failed_suite_does_not_stop_the_later_ones(start_suites, tmp_path):
     process = start_suites("bad later", "good")
 
