@@ -5,3 +5,6 @@
     {%- for role in ("etcd", "master") if role in roles %}
     - metalk8s.roles.{{ role }}
     {%- endfor %}
+    {%- if "master" in roles %}
+    - metalk8s.backup.replicated
+    {%- endif %}

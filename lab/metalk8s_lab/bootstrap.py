@@ -59,11 +59,14 @@ MARKER = "/var/lib/metalk8s-provisioned"
 # With the wheel: the modules that minions get by sync, and the other trees in the master's Python.
 FOR_MINIONS = ("_modules", "_states", "_utils")
 MINIONS_TREE = f"{EXTENSION}/minions"
-# MetalK8s asks the mine for the address of a new member.
+# MetalK8s reads the addresses of nodes from the mine.
 MINE = """mine_functions:
   control_plane_ip:
     - mine_function: grains.get
     - metalk8s:control_plane_ip
+  workload_plane_ip:
+    - mine_function: grains.get
+    - metalk8s:workload_plane_ip
 """
 # Our role of a master, where MetalK8s's orchestration registers the etcd member and promotes none.
 WITHOUT_PROMOTION = (

@@ -70,3 +70,24 @@ def rollout_restart(name, namespace, **_kwargs):
     mark = {"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": now}}}
     _api("AppsV1Api").patch_namespaced_deployment(name, namespace, {"spec": {"template": mark}})
     return True
+
+
+def apply_object(kind, namespace, name, content):
+    """Create a ``service`` or ``config_map`` and its Namespace, or patch the existing object."""
+    api = _api("CoreV1Api")
+    body = {"metadata": {"name": name}, **content}
+    _create(api.create_namespace, {"metadata": {"name": namespace}})
+    if not _create(getattr(api, f"create_namespaced_{kind}"), namespace, body):
+        getattr(api, f"patch_namespaced_{kind}")(name, namespace, body)
+    return True
+
+
+def _create(create, *arguments):
+    """Create an object; return False if it already exists."""
+    try:
+        create(*arguments)
+    except client.ApiException as error:
+        if error.status == 409:
+            return False
+        raise
+    return True

@@ -17,7 +17,10 @@ def static_pod(name, source, configuration):
             found = file.read()
     changes = {} if found == wanted else {"digest": digest}
     if changes and not __opts__["test"]:
-        os.makedirs(os.path.dirname(name), exist_ok=True)
+        # As in MetalK8s, only the kubelet package creates this directory.
+        if not os.path.isdir(os.path.dirname(name)):
+            comment = f"the directory {os.path.dirname(name)} does not exist"
+            return {"name": name, "result": False, "changes": {}, "comment": comment}
         # The kubelet would start a Pod from a half-written file; it skips those with a dot.
         hidden = os.path.join(os.path.dirname(name), f".{os.path.basename(name)}")
         with open(hidden, "w", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:

@@ -206,6 +206,18 @@ Restart CoreDNS pods:
     - require: [{metalk8s_cordon: Uncordon the node}]
 {% endif %}
 
+{#- MetalK8s runs the SLS of these add-ons as inner orchestrations, which would cost seconds each. #}
+{%- if "master" in roles %}
+Reconfigure Control Plane Ingress:
+  metalk8s_addons.ingress_exposed:
+    - name: ingress-nginx-control-plane-controller
+    - require: [{metalk8s_cordon: Uncordon the node}]
+{% endif %}
+Update NPD workload plane peers:
+  metalk8s_addons.peers_listed:
+    - name: npd-wp-peers
+    - require: [{metalk8s_cordon: Uncordon the node}]
+
 {#- Not after a failure: the mark stays then. #}
 Mark the deployment as ended:
   metalk8s_kubernetes.annotated:

@@ -1,0 +1,57 @@
+{#- The timer and the boot unit both start containerd, even if it is disabled. They import nothing here. -#}
+Install containerd image preload:
+  metalk8s_package_manager.installed:
+    - name: containerd-image-preload
+    - files:
+        /usr/lib/systemd/system/containerd-image-preload.service: |
+          [Unit]
+          Requires=containerd.service
+          After=containerd.service
+          [Service]
+          Type=oneshot
+          ExecStart=/bin/true
+        /usr/lib/systemd/system/containerd-image-preload.timer: |
+          [Timer]
+          OnBootSec=0
+          OnUnitActiveSec=10min
+          [Install]
+          WantedBy=timers.target
+{%- set files = {
+  "/var/lib/image-cache/worker/pause.tar": "stand-in for an image",
+  "/etc/sysconfig/containerd-image-preload": "IMAGE_CACHE_DIR=/var/lib/image-cache",
+  "/etc/containerd/certs.d/metalk8s-registry-from-config.invalid/hosts.toml": "# stand-in for the registry's address",
+} %}
+{%- for path, text in files.items() %}
+
+Write {{ path }}:
+  file.managed:
+    - name: {{ path }}
+    - contents: {{ text | json }}
+    - makedirs: True
+{%- endfor %}
+
+Install containerd image preload boot service:
+  file.managed:
+    - name: /etc/systemd/system/containerd-image-preload-boot.service
+    - contents: |
+        [Unit]
+        Wants=containerd.service
+        After=containerd.service
+        [Service]
+        Type=oneshot
+        RemainAfterExit=yes
+        ExecStart=/bin/true
+        [Install]
+        WantedBy=multi-user.target
+
+{#- One command, because Salt's service states run systemctl many times each. #}
+Enable containerd image preload:
+  cmd.run:
+    - name: >-
+        systemctl enable containerd-image-preload-boot.service containerd-image-preload.timer
+        && systemctl start containerd-image-preload.timer
+    - creates: /etc/systemd/system/timers.target.wants/containerd-image-preload.timer
+    - require:
+      - metalk8s_package_manager: Install containerd image preload
+      - file: Install containerd image preload boot service
+      - service: Run the container runtime

@@ -1,0 +1,4 @@
+Install kubelet:
+  metalk8s_package_manager.installed:
+    - name: kubelet
+    - directories: [/etc/kubernetes/manifests, /var/lib/kubelet]
