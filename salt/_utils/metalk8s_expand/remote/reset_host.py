@@ -5,7 +5,8 @@ The master sends the script to ``python3 -`` in one SSH call, like ``host_facts.
 file, uses only the standard library, and supports every Python from 3.6. Its only argument is the
 request, with the mode: ``look`` inspects the host, ``withdraw`` stops the API server, ``retire``
 resets the host. The script wipes only the paths listed below, never follows a symbolic link, and
-never enters another mount.
+never enters another mount. It empties the directories that a package owns, but keeps them: the
+packages stay installed, so the next deployment would not create them again.
 """
 
 import sys
@@ -49,15 +50,37 @@ MINION_OF_METALK8S = MINION_DIRECTORY + "/99-metalk8s.conf"
 MASTER_KEY = "/etc/salt/pki/minion/minion_master.pub"
 GRAINS = "/etc/salt/grains"
 SUBNET = "/run/flannel/subnet.env"
+BACKUPS = "/var/lib/metalk8s/backups"
+DPKG_FILE_LISTS = "/var/lib/dpkg/info/*.list"
 
 # The kubelet first, or it would restart what is stopped; the minion last, since it identifies the
 # node.
 SERVICES = ("kubelet", "containerd", "apiserver-proxy", "salt-minion")
+# MetalK8s imports its image cache with these units. They start containerd, even if it is disabled.
+IMAGE_CACHE_UNITS = (
+    "containerd-image-preload.timer",
+    "containerd-image-preload-boot.service",
+    "containerd-image-preload.service",
+)
+# A host that is not a node may have these paths too, such as a backup for a bootstrap restore. They
+# are not traces of a node, and are wiped only on a host that has the node's name.
+AMBIGUOUS_PATHS = (
+    BACKUPS,
+    "/var/lib/image-cache",
+    "/etc/sysconfig/containerd-image-preload",
+    "/etc/systemd/system/containerd-image-preload-boot.service",
+    "/etc/containerd/certs.d",
+    "/etc/metalk8s/crypt",
+    "/run/fluent-bit",
+    # salt-ssh leaves the pillar here. That of a master has sa.key and the encryption key.
+    "/var/tmp/.*_??????_salt",
+)
 # Files that the role states of this project or of MetalK8s, or the programs they run, create on a
 # host. Programs, packages, archives and logs stay, since they hold no cluster data. Volumes stay:
 # nothing below /var/lib/metalk8s/storage is listed. Files that identify the node go last, so that
 # the next call recognizes and continues an interrupted wipe. "*" stands for the rest of a name.
 PATHS = (
+    *AMBIGUOUS_PATHS,
     "/etc/kubernetes",
     "/var/lib/etcd",
     "/var/lib/kubelet",
@@ -110,10 +133,13 @@ IDENTITY = (MINION_ID, MINION_OF_METALK8S, KUBELET_UNIT, MINION)
 # Packages of the cluster. MetalK8s installs them and locks their versions.
 PACKAGES = (
     "containerd",
+    "containerd-image-preload",
     "containerd.io",
     "cri-tools",
+    "imagecachectl",
     "kubectl",
     "kubelet",
+    "metalk8s-sosreport",
     "runc",
     "salt",
     "salt-minion",
@@ -193,6 +219,7 @@ class Host:
         # ``left`` is intended, ``failed`` is not.
         self.left = []
         self.failed = []
+        self._package_paths = None
 
     def path(self, path):
         return self.root + path
@@ -207,6 +234,13 @@ class Host:
 
     def exists(self, path):
         return os.path.lexists(self.path(path))
+
+    def is_owned_by_package(self, path: str) -> bool:
+        """Return whether a package owns a path, which is given as ``real`` returns it."""
+        # Listing the files of all packages takes seconds, so it happens only when needed.
+        if self._package_paths is None:
+            self._package_paths = read_package_paths(self)
+        return path in self._package_paths
 
     def command(self, *arguments, **options):
         """Return (exit code, output) of a program; the code is 127 if it is missing, 124 if it
@@ -301,13 +335,16 @@ def names(host):
 def traces(host):
     """Return the paths from which a wipe would remove something."""
     mounts = mount_points(host)
-    return [path for path in paths(host) if host.exists(path) and holds(real(host, path), mounts)]
+    existing = [path for path in paths(host, include_ambiguous=False) if host.exists(path)]
+    return [path for path in existing if holds(host, real(host, path), mounts)]
 
 
-def paths(host):
+def paths(host, include_ambiguous: bool):
     """Return ``PATHS`` with each pattern replaced by the paths that match it."""
     listed = []
     for path in PATHS:
+        if path in AMBIGUOUS_PATHS and not include_ambiguous:
+            continue
         if "*" in path:
             listed += [each[len(host.root) :] for each in sorted(glob.glob(host.path(path)))]
         else:
@@ -321,28 +358,42 @@ def real(host, path):
     return os.path.join(os.path.realpath(parent), name)
 
 
-def holds(path, mounts):
-    """Return whether a path holds more than mounts and empty directories (mount points or
-    ``DIRECTORIES``). A new file system is empty.
+def read_package_paths(host: Host):
+    """Return the paths at or below ``PATHS`` that an installed RPM or Debian package owns."""
+    code, output = host.command("rpm", "--query", "--all", "--list")
+    owned = output.splitlines()
+    if code == 127:
+        owned = []
+    elif code:
+        # The RPM database is unreadable. This is the one directory that MetalK8s cannot do without.
+        owned = [MANIFESTS]
+    for file_list in glob.glob(host.path(DPKG_FILE_LISTS)):
+        owned += host.read(file_list[len(host.root) :]).splitlines()
+    return {real(host, path) for path in owned if path.startswith(PATHS)}
+
+
+def holds(host, path, mounts):
+    """Return whether a path holds more than mounts and the empty directories that a wipe may keep
+    (mount points, ``DIRECTORIES`` and those of packages). A new file system is empty.
     """
     if os.path.islink(path) or not os.path.isdir(path):
-        return path not in mounts and not is_link_to_empty_disk(path, mounts)
+        return path not in mounts and not is_link_to_empty_disk(host, path, mounts)
     try:
         entries = [os.path.join(path, name) for name in os.listdir(path)]
     except OSError:
         return True
     entries = [each for each in entries if not is_of_file_system(each, mounts)]
     if not entries:
-        return path not in mounts and not path.endswith(DIRECTORIES)
-    return any(each not in mounts and holds(each, mounts) for each in entries)
+        return not (path in mounts or path.endswith(DIRECTORIES) or host.is_owned_by_package(path))
+    return any(each not in mounts and holds(host, each, mounts) for each in entries)
 
 
-def is_link_to_empty_disk(path, mounts):
+def is_link_to_empty_disk(host, path, mounts):
     """Return whether one of ``DIRECTORIES`` is an operator's link to an empty directory."""
     if not (path.endswith(DIRECTORIES) and os.path.islink(path)):
         return False
     target = os.path.realpath(path)
-    return is_empty(target) or (target in mounts and not holds(target, mounts))
+    return is_empty(target) or (target in mounts and not holds(host, target, mounts))
 
 
 def is_of_file_system(path, mounts):
@@ -394,10 +445,15 @@ def services(host):
     return [name for name in SERVICES if is_in_use(host, name)]
 
 
-def is_in_use(host, service):
-    """Return whether a service runs or starts at the next boot."""
+def qualify_unit(name: str) -> str:
+    """Return the full name of a systemd unit. A name without a type is that of a service."""
+    return name if name.endswith((".service", ".timer")) else name + ".service"
+
+
+def is_in_use(host, unit):
+    """Return whether a service or timer runs or starts at the next boot."""
     code, output = host.command(
-        "systemctl", "show", "--property=ActiveState,UnitFileState", service + ".service"
+        "systemctl", "show", "--property=ActiveState,UnitFileState", qualify_unit(unit)
     )
     values = {}
     if not code:
@@ -549,6 +605,12 @@ def retire(host):
             " removed etcd member. Before the node is added again, mount it and empty it, or remove"
             " it from /etc/fstab"
         )
+    # The name has to be read first, because the wipe removes it.
+    is_node = bool(names(host))
+    if not is_node and host.exists(BACKUPS):
+        host.left.append(f"{BACKUPS}, because this host has no node name; backups hold the CA keys")
+    for name in IMAGE_CACHE_UNITS:
+        stop_service(host, name)
     take_manifests(host)
     stop_service(host, "kubelet")
     stop_containers(host)
@@ -562,7 +624,7 @@ def retire(host):
     forget_rules(host)
     unlock_versions(host)
     forget_grains(host)
-    listed = paths(host)
+    listed = paths(host, include_ambiguous=is_node)
     units = [path for path in listed if path.startswith("/etc/systemd/") and host.exists(path)]
     for path in listed:
         # The next call finds the mounts below a link by that link alone.
@@ -574,7 +636,7 @@ def retire(host):
             os.rmdir(host.path(path))
     if units:
         host.command("systemctl", "daemon-reload")
-        host.command("systemctl", "reset-failed", *(name + ".service" for name in SERVICES))
+        host.command("systemctl", "reset-failed", *map(qualify_unit, SERVICES + IMAGE_CACHE_UNITS))
     name_packages(host)
 
 
@@ -588,7 +650,7 @@ def take_manifests(host):
 def stop_service(host, name):
     if not is_in_use(host, name):
         return
-    code, output = host.command("systemctl", "disable", "--now", name + ".service", seconds=60)
+    code, output = host.command("systemctl", "disable", "--now", qualify_unit(name), seconds=60)
     if code:
         host.failed.append(f"{name} did not stop: {output[-200:]}")
     else:
@@ -954,8 +1016,8 @@ def rewrite(host, path, lines):
 
 
 def wipe(host, path):
-    """Remove a path and what is below it. Empty a mount point and keep it; do not enter mounts
-    below it.
+    """Remove a path and what is below it. Empty mount points and the directories of packages, and
+    keep them; do not enter mounts below the path.
     """
     full = host.path(path)
     try:
@@ -963,7 +1025,7 @@ def wipe(host, path):
     except OSError:
         return
     mounts, place = mount_points(host), real(host, path)
-    if is_link_to_empty_disk(place, mounts):
+    if is_link_to_empty_disk(host, place, mounts):
         return
     removed: list[str] = []
     if not stat.S_ISDIR(kind):
@@ -972,7 +1034,7 @@ def wipe(host, path):
         take(host, place, mounts, removed, lambda: os.unlink(place))
     else:
         empty(host, place, mounts, removed)
-        if place not in mounts and is_empty(place):
+        if place not in mounts and is_empty(place) and not host.is_owned_by_package(place):
             take(host, place, mounts, removed, lambda: os.rmdir(place))
     if removed:
         host.changes.append("wiped " + path)
@@ -1010,7 +1072,7 @@ def clear(host, descriptor, directory, mounts, removed):
                 clear(host, below, path, mounts, removed)
             finally:
                 os.close(below)
-            if is_empty(path):
+            if is_empty(path) and not host.is_owned_by_package(path):
                 take(
                     host, path, mounts, removed, lambda name=name: os.rmdir(name, dir_fd=descriptor)
                 )

@@ -374,6 +374,9 @@ kubelet-0:1.34.7-150500.1.1.*
 salt-minion-0:3006.26-0.*
 !salt-minion-0:3007.1-0.*
 0:containerd.io-2.2.5-1.el8.*
+containerd-image-preload-0:0.1.0-1.el8.*
+imagecachectl-0:0.1.0-1.el8.*
+metalk8s-sosreport-0:134.0.0-2.el8.*
 salt-minion-tools-0:1-1.*
 """
 UNLOCKED = """
@@ -395,6 +398,13 @@ ROCKY: dict[str, str] = {
     "/etc/cni/net.d/calico-kubeconfig": "secret",
     "/var/lib/calico/nodename": "w-1",
     "/etc/containerd/config.toml": "version = 2",
+    "/etc/containerd/certs.d/metalk8s-registry-from-config.invalid/hosts.toml": "x",
+    "/var/lib/image-cache/worker-134-0-0/pause.tar": "an image",
+    "/etc/sysconfig/containerd-image-preload": "x",
+    "/etc/systemd/system/containerd-image-preload-boot.service": "x",
+    "/var/lib/metalk8s/backups/20261123_100000.tar.gz": "secret",
+    "/etc/metalk8s/crypt/apiserver.key": "secret",
+    "/var/tmp/.root_1a2b3c_salt/salt_state.tgz": "secret",
     "/etc/crictl.yaml": "x",
     "/etc/metalk8s/pki/nginx-ingress/ca.crt": "x",
     "/etc/sysctl.d/60-metalk8s.conf": "net.ipv4.ip_forward = 1",
@@ -507,6 +517,48 @@ class TestNodeOfMetalk8s:
         assert left == [
             "the packages containerd.io kubelet; to remove them: dnf remove containerd.io kubelet"
         ]
+
+    @pytest.mark.parametrize("manager", ["rpm", "dpkg"])
+    def test_directories_of_packages_are_emptied_and_kept(self, rocky: Place, manager: str) -> None:
+        owned = ["/etc/kubernetes/manifests", "/var/lib/kubelet", "/etc/salt/pki/minion"]
+        listing = "\n".join([*owned, "/etc/salt/minion", "/usr/bin/kubelet"])
+        answers = {"rpm --query --all --list": (0, listing)} if manager == "rpm" else {}
+        if manager == "dpkg":
+            rocky.write({"/var/lib/dpkg/info/kubelet.list": listing})
+        rocky.write({"/etc/kubernetes/pki/etcd/peer.key": "secret"})
+
+        assert rocky.work(answers=answers)["failed"] == []
+
+        assert [list(rocky.at(path).iterdir()) for path in owned] == [[], [], []]
+        assert not rocky.at("/etc/kubernetes/pki").exists()
+        inventory = rocky.work(answers=answers, mode="look")
+        assert (inventory["names"], inventory["traces"]) == ([], [])
+        again = rocky.work(answers=answers)
+        assert (again["changes"], again["refused"]) == ([], "")
+
+    def test_manifests_directory_is_kept_if_rpm_fails(self, rocky: Place) -> None:
+        rocky.work(answers={"rpm": (1, "error: cannot open Packages database")})
+        assert list(rocky.at(reset_host.MANIFESTS).iterdir()) == []
+
+    def test_image_cache_units_stop_before_containerd(self, rocky: Place) -> None:
+        host = rocky.host({"systemctl show": (0, "ActiveState=active"), "systemctl": (0, "")})
+        reset_host.work(host)
+        stopped = [line.split()[-1] for line in host.called if "disable --now" in line]
+        assert stopped[: stopped.index("containerd.service")] == [
+            "containerd-image-preload.timer",
+            "containerd-image-preload-boot.service",
+            "containerd-image-preload.service",
+            "kubelet.service",
+        ]
+
+    def test_backup_on_a_host_without_a_node_name_is_reported_and_kept(self, place: Place) -> None:
+        """The operator may have copied it there to restore the bootstrap node."""
+        files = {f"{reset_host.BACKUPS}/1.tar.gz": "kept", "/var/lib/image-cache/x": "kept"}
+        place.write(files)
+        answer = place.work()
+        assert (answer["refused"], answer["changes"]) == ("", [])
+        assert [reset_host.BACKUPS in item for item in answer["left"]] == [True]
+        assert set(files) <= place.files()
 
     def test_network_of_calico_is_removed(self, rocky: Place) -> None:
         rocky.mount("/run/calico/cgroup")
