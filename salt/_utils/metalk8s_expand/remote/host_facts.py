@@ -68,6 +68,8 @@ SYSCTL_DIRECTORIES = (
     "/lib/sysctl.d",
 )
 RPM_DATABASES = ("/var/lib/rpm", "/usr/lib/sysimage/rpm")
+# MetalK8s needs these directories, and only the installation of their package creates them.
+PACKAGE_DIRECTORIES = {"kubelet": "/etc/kubernetes/manifests"}
 # If the server is gone, a query for free space hangs forever.
 NETWORK_FILESYSTEMS = (
     "nfs",
@@ -902,8 +904,22 @@ def measured_writes(host, descriptor, writes, seconds):
 
 
 def packages(host):
+    """Return which packages of the request are installed; None without a package database."""
+    return find_installed(host, host.asked("packages"))
+
+
+def find_missing_directories(host):
+    """Return the directories of ``PACKAGE_DIRECTORIES`` that an installed package has lost."""
+    missing = {}
+    for package, directory in PACKAGE_DIRECTORIES.items():
+        if not host.exists(directory):
+            missing[package] = directory
+    installed = find_installed(host, list(missing)) if missing else None
+    return [missing[package] for package in installed or ()]
+
+
+def find_installed(host, names):
     """Return which packages are installed, from dpkg's file and rpm's output; None without both."""
-    names = host.asked("packages")
     status = host.read("/var/lib/dpkg/status")
     has_rpm = any(host.names(place) for place in RPM_DATABASES)
     if status is None and not has_rpm:
@@ -1024,6 +1040,7 @@ SLOW = {
     "name_servers": name_servers,
     "fsync": fsync,
     "packages": packages,
+    "missing_directories": find_missing_directories,
     "services": services,
     "paths": paths,
     "filters": filters,
@@ -1076,6 +1093,7 @@ ANSWER = {
     "name_servers": {None: bool},
     "fsync": {"path": str, "problem": str, "writes?": int, "p99_ms?": float},
     "packages": [str],
+    "missing_directories": [str],
     "services": {None: {"active": bool, "enabled": bool}},
     "paths": {None: {"gateway": str, "mtu": int, "passes": bool}},
     "filters": [{"chain": str, "hook": str, "accepts": [int]}],

@@ -472,6 +472,22 @@ def test_packages_of_rpm(place: Any, script: Any, database: str) -> None:
     assert host_facts.packages(place({database: ""}, packages=NAMES)) == ["containerd.io"]
 
 
+@pytest.mark.parametrize(
+    ("installed", "files", "missing"),
+    [
+        ("kubelet", {}, ["/etc/kubernetes/manifests"]),
+        ("kubelet", {"/etc/kubernetes/manifests/etcd.yaml": ""}, []),
+        ("package kubelet is not installed", {}, []),
+    ],
+)
+def test_missing_directory_of_kubelet_package(
+    place: Any, script: Any, installed: str, files: dict[str, str], missing: list[str]
+) -> None:
+    script("rpm", f"echo {installed}")
+    host = place({"/var/lib/rpm/Packages": "", **files})
+    assert host_facts.find_missing_directories(host) == missing
+
+
 def test_packages_of_neither(place: Any, script: Any) -> None:
     script("rpm", "echo docker-ce")
     assert host_facts.packages(place({}, packages=NAMES)) is None

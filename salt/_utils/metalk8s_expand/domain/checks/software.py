@@ -5,6 +5,7 @@ MetalK8s lists in its saltenv what it refuses, and these lists precede those bel
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.domain.checks.context import (
@@ -88,12 +89,35 @@ def ports(host: CheckContext) -> CheckFailure | None:
 
 @check
 def packages(host: CheckContext) -> CheckFailure | None:
-    """Check that no other container runtime or kubelet is installed.
+    """Check that no other container runtime or kubelet is installed, and that the kubelet package
+    of MetalK8s still has its directory for static Pods.
 
     Of MetalK8s's list, a package that conflicts in some versions only is a warning.
     """
-    if host.is_resumed:
+    conflict = None if host.is_resumed else _find_conflicting_packages(host)
+    if conflict and conflict.severity == ERROR:
+        return conflict
+    return _find_missing_directories(host) or conflict
+
+
+def _find_missing_directories(host: CheckContext) -> CheckFailure | None:
+    """Report package directories that MetalK8s needs but does not create.
+
+    The reset of release 0.1.0 deleted them. This project's own deployment creates them.
+    """
+    if host.lists is None:
         return None
+    missing = host.fact("missing_directories")
+    if not missing:
+        return None
+    return CheckFailure(
+        f"the kubelet package is installed, but {', '.join(missing)} is missing",
+        "the directories of the package, because MetalK8s does not create them",
+        f"mkdir -p -Z {shlex.join(missing)}",
+    )
+
+
+def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
     asked = asked_packages(host.lists)
     installed = [name for name in host.fact("packages") if name in asked]
     versions = (host.lists.packages or {}) if host.lists else {}

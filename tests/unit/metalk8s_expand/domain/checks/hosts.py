@@ -85,6 +85,7 @@ FACTS: dict[str, Any] = {
     "name_servers": {"10.200.0.53": True},
     "fsync": {"path": "/var/lib", "problem": "", "writes": 500, "p99_ms": 2.0},
     "packages": [],
+    "missing_directories": [],
     "services": {},
     "paths": {"10.200.0.10": {"gateway": "", "mtu": 1500, "passes": True}},
     "filters": [],
@@ -305,6 +306,9 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
                               inbound={"bootstrap": {2379: "connection refused", 2380: ""}})),
     ("packages", E, "containerd.io, docker-ce", host({"packages": ["containerd.io", "docker-ce"],
                                                       "services": {"docker": {"active": True, "enabled": True}}})),
+    ("packages", E, "/etc/kubernetes/manifests", metalk8s({"missing_directories": ["/etc/kubernetes/manifests"]})),
+    # The deployment of this host has already failed for this reason.
+    ("packages", E, "/etc/kubernetes/manifests", metalk8s({"missing_directories": ["/etc/kubernetes/manifests"], "minion_id": NAME})),
     ("services", E, "firewalld runs", host({"services": {"firewalld": {"active": True, "enabled": True}}})),
     ("services", E, "docker runs", host({"services": {"docker": {"active": True, "enabled": False}}})),
     ("services", W, "ufw is enabled", host({"services": {"ufw": {"active": False, "enabled": True}}})),
