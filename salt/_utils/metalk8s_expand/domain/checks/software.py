@@ -89,8 +89,8 @@ def ports(host: CheckContext) -> CheckFailure | None:
 
 @check
 def packages(host: CheckContext) -> CheckFailure | None:
-    """Check that no other container runtime or kubelet is installed, and that the kubelet package
-    of MetalK8s still has its directory for static Pods.
+    """Check that no other container runtime or kubelet is installed, and MetalK8s's kubelet package
+    still has its directory for static Pods.
 
     Of MetalK8s's list, a package that conflicts in some versions only is a warning.
     """
