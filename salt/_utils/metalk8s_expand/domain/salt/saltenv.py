@@ -25,6 +25,12 @@ RENEWAL = "metalk8s.orchestrate.renew_certificates"
 RENEWAL_OF_METALK8S = "metalk8s.orchestrate.certs.renew"
 # It prepares hosts before they join the cluster. MetalK8s's own deployment has no such part.
 PREPARATION = "metalk8s.orchestrate.prepare_node"
+# These SLS of MetalK8s rewrite an object that lists nodes. Older trees lack the second.
+CONTROL_PLANE_INGRESS = "metalk8s.addons.nginx-ingress-control-plane.deployed"
+PROBLEM_DETECTOR_PEERS = "metalk8s.addons.node-problem-detector.deployed.wp-monitor"
+# These orchestrations of MetalK8s restart the API servers, so a report only suggests them.
+CHANGE_INGRESS_ADDRESS = "metalk8s.orchestrate.update-control-plane-ingress-ip"
+API_SERVERS = "metalk8s.orchestrate.apiserver"
 PREFIX = "metalk8s-"
 # The file of the lists, relative to the root of the saltenv.
 LISTS_FILE = "metalk8s/defaults.yaml"

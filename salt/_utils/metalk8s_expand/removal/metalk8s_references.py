@@ -1,0 +1,271 @@
+"""Remove what MetalK8s still records about nodes that no longer exist, or report it.
+
+MetalK8s writes lists of nodes when it deploys one, and has no procedure that shortens them. This
+module compares each list with the existing Nodes and runs MetalK8s's own SLS where they differ. It
+needs no record of the removal, so repeating an interrupted removal completes the cleanup.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from urllib.parse import urlsplit
+
+from metalk8s_expand.clients.clock import Pending, Wait, poll_until
+from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube, allowed
+from metalk8s_expand.clients.salt import orchestrations
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.domain.declaration.settings import Settings
+from metalk8s_expand.domain.node import health, roles
+from metalk8s_expand.domain.node.manifest import VERSION_LABEL
+from metalk8s_expand.domain.node.spec import first_names, labels_of, name_of
+from metalk8s_expand.domain.parsing.addresses import canonical
+from metalk8s_expand.domain.salt import orchestration_result, saltenv
+from metalk8s_expand.errors import ExpandError, foreign
+from metalk8s_expand.runs.context import RunContext
+
+log = logging.getLogger(__name__)
+
+INGRESS_SERVICE = (
+    "/api/v1/namespaces/metalk8s-ingress/services/ingress-nginx-control-plane-controller"
+)
+PEERS_NAMESPACE = "metalk8s-monitoring"
+PEERS_CONFIG_MAP = "npd-wp-peers"
+SYSTEM_PODS = "/api/v1/namespaces/kube-system/pods"
+ETCD_SERVERS_FLAG = "--etcd-servers="
+# Each SLS only writes a few API objects, but compiling the pillar is slow in a large cluster.
+ORCHESTRATION_TIMEOUT_S = 300.0
+
+
+@dataclass(frozen=True)
+class NodeList:
+    """An object in which MetalK8s lists nodes."""
+
+    description: str
+    # The SLS that rewrites the object from the existing Nodes.
+    sls: str
+    # Returns the entries that belong to no existing Node.
+    find_stale_entries: Callable[[Kube, Settings], list[str]]
+
+
+def find_stale_ingress_addresses(kube: Kube, settings: Settings) -> list[str]:
+    """Return the addresses in the control-plane ingress Service that belong to no master."""
+    # The first one is the ingress address, which may be a virtual IP or that of a load balancer.
+    listed = _read_ingress_addresses(kube)[1:]
+    if not listed:
+        return []
+    masters = kube.nodes(roles.label_key(roles.MASTER))
+    addresses = health.node_addresses(settings.nodes, masters)
+    current = {address for master in masters for address in addresses[name_of(master)]}
+    return [address for address in listed if address not in current]
+
+
+def find_stale_peers(kube: Kube, _settings: Settings) -> list[str]:
+    """Return the names in node-problem-detector's peers map that belong to no Node."""
+    config_map = allowed(
+        "read the peers of node-problem-detector",
+        lambda: kube.config_map(PEERS_NAMESPACE, PEERS_CONFIG_MAP),
+    )
+    if config_map is None:
+        return []
+    existing = {name_of(node) for node in kube.nodes()}
+    stale = []
+    for line in (config_map.get("data") or {}).get("peers", "").splitlines():
+        fields = line.partition("#")[0].split()
+        if fields and fields[0] not in existing:
+            stale.append(foreign(fields[0]))
+    return stale
+
+
+NODE_LISTS = (
+    NodeList(
+        "the control-plane ingress Service",
+        saltenv.CONTROL_PLANE_INGRESS,
+        find_stale_ingress_addresses,
+    ),
+    NodeList(
+        f"the ConfigMap {PEERS_NAMESPACE}/{PEERS_CONFIG_MAP}",
+        saltenv.PROBLEM_DETECTOR_PEERS,
+        find_stale_peers,
+    ),
+)
+
+
+def warn_about_ingress_address(
+    cluster: ClusterContext, name: str, addresses: Collection[str]
+) -> list[str]:
+    """Return a warning if the control-plane ingress is reached at one of a node's addresses."""
+    try:
+        version = _find_metalk8s_version(cluster)
+        if version is None or not _has_sls(cluster, saltenv.CONTROL_PLANE_INGRESS, version):
+            return []
+        listed = _read_ingress_addresses(cluster.kube)
+    except ExpandError as error:
+        return [f"cannot tell whether {name} has the ingress address: {error.as_problem}"]
+    if not listed or listed[0] not in addresses:
+        return []
+    return [
+        f"{listed[0]}, the address of {name}, is the address of the control-plane ingress: the"
+        " MetalK8s UI, Grafana and OIDC logins do not work without this node. To move it, follow"
+        " 'Changing the Control Plane Ingress IP' in the MetalK8s documentation: change"
+        " spec.controlPlane.ingress of the ClusterConfig main, and finish with"
+        f" {_format_command(saltenv.CHANGE_INGRESS_ADDRESS, version)}"
+    ]
+
+
+def clean_up(
+    run: RunContext, settings: Settings, name: str, addresses: Collection[str]
+) -> list[str]:
+    """Update MetalK8s's lists of nodes after a removal. Return notes for the report.
+
+    ``addresses`` are those of the removed node, if they are still known. No other thread may run
+    during the call, because Salt forks to start an orchestration.
+    """
+    cluster = run.cluster
+    version = _find_metalk8s_version(cluster)
+    if version is None:
+        return []
+    notes = []
+    for node_list in NODE_LISTS:
+        if _has_sls(cluster, node_list.sls, version):
+            notes += _update_list(run, settings, node_list, version)
+    # Another Node may have taken over the address.
+    in_use = {address for node in cluster.kube.nodes() for address in health.internal_ips(node)}
+    released = set(addresses) - in_use
+    if released:
+        notes += warn_about_ingress_address(cluster, name, released)
+        notes += _report_etcd_endpoints(cluster.kube, name, released, version)
+    return notes
+
+
+def _update_list(
+    run: RunContext, settings: Settings, node_list: NodeList, version: str
+) -> list[str]:
+    """Rewrite one list if it has stale entries, and verify the result. Return notes."""
+    kube = run.cluster.kube
+    command = _format_command(node_list.sls, version)
+    try:
+        stale = node_list.find_stale_entries(kube, settings)
+        if not stale:
+            return []
+        problems = _find_upgrade_problems(kube, version)
+        if not problems:
+            run.progress("", "references", f"updating {node_list.description}")
+            problems = _orchestrate(run, node_list.sls, version)
+        remaining = node_list.find_stale_entries(kube, settings)
+    except ExpandError as error:
+        return [
+            f"{node_list.description} may still list removed nodes: {error.as_problem}. To update"
+            f" it, run {command}"
+        ]
+    if remaining:
+        reason = "; ".join(problems) or f"{node_list.sls} succeeded but did not change that"
+        return [
+            f"{node_list.description} still lists {first_names(remaining)}: {reason}. To update"
+            f" it, fix the cause and run {command}"
+        ]
+    notes = [f"{node_list.description} no longer lists {first_names(stale)}"]
+    if problems:
+        notes.append(f"{node_list.sls} failed: {'; '.join(problems)}. To repeat it, run {command}")
+    return notes
+
+
+def _find_upgrade_problems(kube: Kube, version: str) -> list[str]:
+    """Return a problem during an upgrade or downgrade, whose order the SLS would disturb.
+
+    Each SLS deploys its add-on in the version of its saltenv.
+    """
+    lagging = [
+        name_of(node)
+        for node in kube.nodes()
+        if health.is_deployed(node) and labels_of(node).get(VERSION_LABEL, version) != version
+    ]
+    if not lagging:
+        return []
+    return [f"the upgrade or downgrade of {first_names(lagging)} to {version} is not finished"]
+
+
+def _orchestrate(run: RunContext, sls: str, version: str) -> list[str]:
+    """Run an SLS as an orchestration, wait for its result, and return its failures."""
+    run.ensure_may_begin("references")
+    jobs = orchestrations.Orchestrations(run.cluster.opts)
+    job = jobs.new()
+
+    def read_failures() -> list[str] | Pending:
+        result = jobs.result(job)
+        if result is not None:
+            return orchestration_result.problems(result)
+        if jobs.is_dead(job):
+            return [f"job {job} exited without a result"]
+        return Pending((f"job {job} is still running",))
+
+    log.debug("starting %s as job %s", sls, job)
+    try:
+        jobs.start(job, sls, saltenv.of_version(version), {})
+        return poll_until(Wait(sls, ORCHESTRATION_TIMEOUT_S), read_failures, run.patient_clock)
+    finally:
+        jobs.forget_states(job)
+
+
+def _report_etcd_endpoints(
+    kube: Kube, name: str, addresses: Collection[str], version: str
+) -> list[str]:
+    """Return a note about API servers that still have the node among their etcd endpoints.
+
+    Changing the flag restarts every API server, so the operator chooses the time.
+    """
+    try:
+        pods = kube.listed(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
+    except ExpandError as error:
+        return [f"the API servers may still list {name} as an etcd endpoint: {error.as_problem}"]
+    nodes = [
+        foreign(pod["spec"].get("nodeName", ""))
+        for pod in pods
+        if any(host in addresses for host in _parse_etcd_hosts(pod))
+    ]
+    # The mirror Pod of the removed node may outlive its Node for a minute.
+    nodes = [node for node in nodes if node != name]
+    if not nodes:
+        return []
+    return [
+        f"the API servers of {first_names(nodes)} still list {name} in --etcd-servers. They use"
+        " the other members, and updating the flag restarts them one after another. To update it,"
+        f" run {_format_command(saltenv.API_SERVERS, version)}"
+    ]
+
+
+def _parse_etcd_hosts(pod: JsonObject) -> list[str]:
+    """Return the hosts in the flag ``--etcd-servers`` of an API server's Pod."""
+    urls = []
+    for container in pod["spec"].get("containers") or ():
+        arguments: Sequence[str] = [*container.get("command", ()), *container.get("args", ())]
+        for argument in arguments:
+            if argument.startswith(ETCD_SERVERS_FLAG):
+                urls += argument.removeprefix(ETCD_SERVERS_FLAG).split(",")
+    return [canonical(urlsplit(url).hostname or "") for url in urls if url]
+
+
+def _read_ingress_addresses(kube: Kube) -> list[str]:
+    """Return the external IPs of the control-plane ingress, the ingress address first."""
+    service = allowed("read the control-plane ingress Service", lambda: kube.get(INGRESS_SERVICE))
+    if service is None:
+        return []
+    return [canonical(foreign(address)) for address in service["spec"].get("externalIPs") or ()]
+
+
+def _find_metalk8s_version(cluster: ClusterContext) -> str | None:
+    """Return the cluster's version, or None if MetalK8s's own states do not deploy its nodes."""
+    value = cluster.version()
+    if value is None:
+        return None
+    version = value.items[0]
+    return version if cluster.is_of_metalk8s(version) else None
+
+
+def _has_sls(cluster: ClusterContext, sls: str, version: str) -> bool:
+    return cluster.files.has(sls, saltenv.of_version(version))
+
+
+def _format_command(sls: str, version: str) -> str:
+    return f"salt-run state.orchestrate {sls} saltenv={saltenv.of_version(version)}"
