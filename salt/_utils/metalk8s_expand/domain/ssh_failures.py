@@ -57,9 +57,10 @@ REMEDIES = {
         " service"
     ),
     "command-time-out": "log in by hand and find out what hangs: python3 or sudo",
+    # Only for a login through a proxy that did not reach the host's sshd.
     "ssh-failed": (
-        "check this proxy: ssh -v -p {port} {user}@{host}; if {host} needs none, remove it from the"
-        " master's ssh configuration"
+        "check that the host and the proxy are running: ssh -v -p {port} {user}@{host}; if {host}"
+        " needs no proxy, remove it from the master's ssh configuration"
     ),
     "shell-runs-no-command": (
         "give {user} a login shell that runs commands, and no forced command: getent passwd {user}"

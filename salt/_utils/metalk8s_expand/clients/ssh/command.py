@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from metalk8s_expand.clients.ssh import process
+from metalk8s_expand.clients.ssh import process, proxy
 from metalk8s_expand.clients.ssh.diagnosis import FAILED, DiagnosedFailure, error
 from metalk8s_expand.clients.ssh.process import Allowance, ProcessResult, on_all
 from metalk8s_expand.clients.ssh.target import Target
@@ -77,23 +77,48 @@ def _run(target: Target, command: str, stdin: str, timeout: float) -> CommandRes
     failure = DiagnosedFailure(target, allowance)
     watched = max(WATCH_S, min(timeout / 2, BANNER_S) - ended.elapsed)
     trouble = None if ended.flooded else failure.network(watched)
-    if (
-        trouble is None
-        and ended.returncode == FAILED
-        and ended.elapsed >= patience
-        and not ended.stdout
-    ):
+    banner_is_late = ended.returncode == FAILED and ended.elapsed >= patience and not ended.stdout
+    if failure.proxy:
+        return _retry_through_proxy(failure, ended, command, stdin, timeout, banner_is_late)
+    if trouble is None and banner_is_late:
         ended = _attempt(target, command, stdin, allowance, allowance.left)
         if ended.returncode not in _UNANSWERED:
             return _answer(ended)
         allowance.at_least(DIAGNOSIS_S)
     trouble = trouble or _hanging(ended, timeout)
-    if trouble is not None and trouble.cause == LOGIN_TIME_OUT and failure.proxy:
-        trouble = failure.proxy_failure(f"did not end within {timeout:.0f} s")
-    elif trouble is not None and trouble.cause == LOGIN_TIME_OUT:
+    if trouble is not None and trouble.cause == LOGIN_TIME_OUT:
         allowance.at_least(DIAGNOSIS_S)
         trouble = failure.key_exchange() or trouble
     raise error(target, trouble or failure.login(), output=ended.stderr)
+
+
+def _retry_through_proxy(
+    failure: DiagnosedFailure,
+    first: ProcessResult,
+    command: str,
+    stdin: str,
+    timeout: float,
+    banner_is_late: bool,
+) -> CommandResult:
+    """Run the command again if the proxy may only be slow; otherwise raise the failure's cause."""
+    login = proxy.trace_login(failure, command, stdin) if banner_is_late else None
+    last = login.result if login else first
+    if last.returncode not in _UNANSWERED:
+        return _answer(last)
+    trouble = _hanging(last, timeout)
+    if trouble is not None and trouble.cause != LOGIN_TIME_OUT:
+        raise error(failure.target, trouble, output=last.stderr)
+    if login is None:
+        # The first attempt waited PATIENCE_S for the banner. With less time, this one could miss
+        # an sshd that responded then.
+        failure.allowance.at_least(PATIENCE_S + DIAGNOSIS_S)
+        login = proxy.trace_login(failure, "true")
+    elif login.authenticated and last.returncode == FAILED:
+        lost = SSHFailure("connection-lost", "the connection was closed after the login")
+        raise error(failure.target, lost, output=last.stderr)
+    failure.allowance.at_least(DIAGNOSIS_S)
+    output = login.output if banner_is_late else first.stderr
+    raise error(failure.target, proxy.diagnose(failure, first, login), output=output)
 
 
 _UNANSWERED = {FAILED, None}

@@ -265,16 +265,11 @@ class DiagnosedFailure:
             return probe_port(host, port, family, min(seconds, self.allowance.left))
 
     def login(self) -> SSHFailure:
-        """Return why the login failed although sshd answers."""
+        """Return why a login without a proxy failed although sshd answers."""
         # The configuration is empty when the deadline ended ``ssh -G``.
-        if (
-            self.config
-            and not self.proxy
-            and (trouble := host_keys.host_key_problem(self.config, self.allowance))
-        ):
+        if self.config and (trouble := host_keys.host_key_problem(self.config, self.allowance)):
             return trouble
-        path = self.target.key_path
-        return (private_key_problem(path, self.allowance) if path else None) or self._again()
+        return self.diagnose_key_file() or self._again()
 
     def key_exchange(self) -> SSHFailure | None:
         """Return the failure of a login that hangs before both sides have their keys, else None.
@@ -301,10 +296,29 @@ class DiagnosedFailure:
                 return f"{title} {value}"
         return ""
 
-    def proxy_failure(self, what: str) -> SSHFailure:
-        """Return the failure of a login through the proxy: only OpenSSH knows on which side."""
+    def diagnose_key_file(self) -> SSHFailure | None:
+        """Return what is wrong with the master's private key file, or None."""
+        path = self.target.key_path
+        return private_key_problem(path, self.allowance) if path else None
+
+    def describe_session(self, returncode: int) -> SSHFailure:
+        """Return the failure of a host that accepts a second login, which ran ``true``."""
+        if returncode == 0:
+            return SSHFailure(
+                "connection-lost",
+                "the connection was closed or the command ended with 255; a login works now",
+            )
+        return SSHFailure("shell-runs-no-command", "sshd accepts the login, but runs no command")
+
+    def describe_refused_key(self) -> SSHFailure:
+        """Return the failure of a host whose sshd does not authenticate the master."""
+        path, key = self.target.key_path, "every key of the master"
+        if path:
+            key = f"{path} ({key_fingerprint(path, self.allowance)})"
         return SSHFailure(
-            "ssh-failed", f"the login through the proxy of OpenSSH ({self.proxy}) {what}"
+            "key-refused-or-user-unknown",
+            f"sshd refuses {key} for {self.target.user}: the key is not authorized, or the user"
+            " does not exist or may not log in; sshd does not report which",
         )
 
     def _again(self) -> SSHFailure:
@@ -314,22 +328,6 @@ class DiagnosedFailure:
         ended = run(again, self.allowance)
         if ended.returncode is None:
             return SSHFailure("login-time-out", "a second login hangs")
-        if ended.returncode == 0:
-            return SSHFailure(
-                "connection-lost",
-                "the connection was closed or the command ended with 255; a login works now",
-            )
-        if LOGGED_IN in ended.stdout:
-            return SSHFailure(
-                "shell-runs-no-command", "sshd accepts the login, but runs no command"
-            )
-        if self.proxy:
-            return self.proxy_failure("failed")
-        path, key = self.target.key_path, "every key of the master"
-        if path:
-            key = f"{path} ({key_fingerprint(path, self.allowance)})"
-        return SSHFailure(
-            "key-refused-or-user-unknown",
-            f"sshd refuses {key} for {self.target.user}: the key is not authorized, or the user"
-            " does not exist or may not log in; sshd does not report which",
-        )
+        if ended.returncode == 0 or LOGGED_IN in ended.stdout:
+            return self.describe_session(ended.returncode)
+        return self.describe_refused_key()

@@ -81,7 +81,7 @@ def host_key_problem(config: Mapping[str, str], allowance: Allowance) -> SSHFail
             "host-key-revoked", f"the host shows a revoked key: {_shown(offered, stolen)}"
         )
     if not known:
-        return None if strict == "accept-new" else _unknown(config, known, offered)
+        return None if strict == "accept-new" else _unknown(config, known, _shown(offered))
     changed = {
         kind: keys for kind, keys in offered.items() if kind in known and not keys & known[kind]
     }
@@ -90,12 +90,39 @@ def host_key_problem(config: Mapping[str, str], allowance: Allowance) -> SSHFail
         problem = f"{_title(config)}: known is {_shown(wanted)}, the host shows {_shown(changed)}"
         return SSHFailure("host-key-changed", problem)
     is_known = not offered or known.keys() & offered.keys()
-    return None if is_known else _unknown(config, known, offered)
+    return None if is_known else _unknown(config, known, _shown(offered))
 
 
-def _unknown(config: Mapping[str, str], known: Keys, offered: Keys) -> SSHFailure:
+@dataclass(frozen=True)
+class Rejection:
+    """What OpenSSH logged about a host key that it rejected."""
+
+    # The type and fingerprint of the host's key; empty without a debug log.
+    kind: str
+    fingerprint: str
+    changed: bool
+    revoked: bool
+
+
+def describe_rejection(
+    config: Mapping[str, str], rejection: Rejection, allowance: Allowance
+) -> SSHFailure:
+    """Return the failure for a host whose keys cannot be scanned because it is behind a proxy."""
+    offered = f"{rejection.fingerprint} ({rejection.kind})" if rejection.kind else "another key"
+    if rejection.revoked:
+        return SSHFailure("host-key-revoked", f"the host shows a revoked key: {offered}")
+    known, _, _ = _known(config, allowance)
+    # As for a direct login, a known key of another type does not show that this key has changed.
+    only_other_types = bool(known and rejection.kind) and rejection.kind not in known
+    if rejection.changed and not only_other_types:
+        problem = f"{_title(config)}: known is {_shown(known)}, the host shows {offered}"
+        return SSHFailure("host-key-changed", problem)
+    return _unknown(config, known, offered if rejection.kind else "")
+
+
+def _unknown(config: Mapping[str, str], known: Keys, offered: str) -> SSHFailure:
     held = f"contain only {_shown(known)}" if known else "contain no key"
-    shown = f"; the host shows {_shown(offered)}" if offered else ""
+    shown = f"; the host shows {offered}" if offered else ""
     files = [name if Path(name).exists() else f"{name} (missing)" for name in _files(config)]
     listed = ", ".join(files) or "no file"
     return SSHFailure(

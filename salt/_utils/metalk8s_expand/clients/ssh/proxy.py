@@ -1,0 +1,121 @@
+"""Diagnose a failed login through ProxyJump or ProxyCommand.
+
+The master cannot probe a port or scan host keys behind a proxy, so OpenSSH's debug log shows how
+far the login got. That log goes to its own file: a jump host's ssh prints the same messages about
+its own login on standard error.
+
+The cause is ``ssh-failed`` only if the target's sshd was not reached. A removal takes every other
+cause as proof that the host is running.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from tempfile import NamedTemporaryFile
+
+from metalk8s_expand.clients.ssh import host_keys, process
+from metalk8s_expand.clients.ssh.diagnosis import HAS_KEYS, KEYS_SENT, DiagnosedFailure
+from metalk8s_expand.clients.ssh.process import ProcessResult
+from metalk8s_expand.domain.ssh_failures import SSHFailure
+
+BANNER_RECEIVED = re.compile(r"^debug1: Remote protocol version ", re.MULTILINE)
+AUTHENTICATED = re.compile(r"^(Authenticated to |debug1: Authentication succeeded)", re.MULTILINE)
+SERVER_HOST_KEY = re.compile(r"^debug1: Server host key: (\S+) (\S+)", re.MULTILINE)
+HOST_KEY_REJECTED = "Host key verification failed"
+HOST_KEY_CHANGED = "REMOTE HOST IDENTIFICATION HAS CHANGED"
+HOST_KEY_REVOKED = "REVOKED HOST KEY"
+PERMISSION_DENIED = "Permission denied ("
+
+
+@dataclass(frozen=True)
+class TracedLogin:
+    """The result of one ssh process, and its log without the proxy's output."""
+
+    result: ProcessResult
+    log: str
+
+    @property
+    def reached_sshd(self) -> bool:
+        return BANNER_RECEIVED.search(self.log) is not None
+
+    @property
+    def authenticated(self) -> bool:
+        return AUTHENTICATED.search(self.log) is not None
+
+    @property
+    def output(self) -> str:
+        """What the proxy and OpenSSH reported, without debug messages."""
+        messages = [line for line in self.log.splitlines() if not line.startswith("debug")]
+        return "\n".join([self.result.stderr, *messages])
+
+
+def trace_login(failure: DiagnosedFailure, command: str, stdin: str = "") -> TracedLogin:
+    """Run a command on the target with debug logging, within the host's remaining time."""
+    target, allowance = failure.target, failure.allowance
+    openssh = target.openssh("LogLevel=DEBUG", connect_timeout=allowance.left)
+    with NamedTemporaryFile(prefix="metalk8s-expand-ssh-") as log:
+        arguments = [*openssh, "-E", log.name, "--", target.host, command]
+        result = process.run(arguments, allowance, stdin)
+        return TracedLogin(result, log.read(process.LIMIT).decode(errors="replace"))
+
+
+def diagnose(failure: DiagnosedFailure, first: ProcessResult, login: TracedLogin) -> SSHFailure:
+    """Return why the login failed. ``first`` is the first attempt, which has no debug log."""
+    if not login.reached_sshd:
+        return _diagnose_first_attempt(failure, first) or _describe_proxy_failure(failure, login)
+    return _diagnose_response(failure, first, login)
+
+
+def _diagnose_response(
+    failure: DiagnosedFailure, first: ProcessResult, login: TracedLogin
+) -> SSHFailure:
+    """Return the cause that a direct login to this sshd would have."""
+    if HOST_KEY_REJECTED in login.log:
+        return _describe_host_key(failure, login.log)
+    if login.result.returncode is None and KEYS_SENT in login.log and HAS_KEYS not in login.log:
+        return SSHFailure(
+            "key-exchange-time-out", "sshd shows its banner, but the key exchange hangs"
+        )
+    if login.result.returncode is None or first.returncode is None:
+        return SSHFailure("login-time-out", "sshd responds, but the login does not finish in time")
+    if login.authenticated:
+        return failure.describe_session(login.result.returncode)
+    if HAS_KEYS not in login.log:
+        return SSHFailure(
+            "connection-closed", "sshd shows its banner, but the key exchange is aborted"
+        )
+    return failure.diagnose_key_file() or failure.describe_refused_key()
+
+
+def _diagnose_first_attempt(failure: DiagnosedFailure, first: ProcessResult) -> SSHFailure | None:
+    """Return the cause if the first attempt reached sshd, although the next one did not.
+
+    A host may block a client after one failed login, as fail2ban and PerSourcePenalties do.
+    """
+    if first.stdout:
+        return SSHFailure("connection-lost", "the connection was closed while the command ran")
+    # If a jump host rejects the login, OpenSSH's error about the lost proxy follows that message.
+    last_line = first.stderr.strip().rpartition("\n")[2]
+    if HOST_KEY_REJECTED in last_line:
+        return _describe_host_key(failure, first.stderr)
+    if PERMISSION_DENIED in last_line:
+        return failure.diagnose_key_file() or failure.describe_refused_key()
+    return None
+
+
+def _describe_proxy_failure(failure: DiagnosedFailure, login: TracedLogin) -> SSHFailure:
+    outcome = "timed out" if login.result.returncode is None else "failed"
+    return SSHFailure(
+        "ssh-failed",
+        f"the connection through {failure.proxy} {outcome} before the host's sshd responded",
+    )
+
+
+def _describe_host_key(failure: DiagnosedFailure, log: str) -> SSHFailure:
+    offered = SERVER_HOST_KEY.search(log)
+    kind, fingerprint = offered.groups() if offered else ("", "")
+    rejection = host_keys.Rejection(
+        kind, fingerprint, changed=HOST_KEY_CHANGED in log, revoked=HOST_KEY_REVOKED in log
+    )
+    return host_keys.describe_rejection(failure.config, rejection, failure.allowance)
