@@ -19,7 +19,7 @@ from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube
 from metalk8s_expand.clients.kubernetes.readiness import PORT
 from metalk8s_expand.clients.salt import minions
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.node import health
+from metalk8s_expand.domain.node import health, termination
 from metalk8s_expand.domain.node.manifest import PROXY_BEHIND, VERSION_LABEL
 from metalk8s_expand.domain.node.spec import Node, first_names, labels_of, name_of
 from metalk8s_expand.domain.parsing import scalars
@@ -50,9 +50,10 @@ def update(
     """Update the proxies of these Nodes; one job per version.
 
     A Node that is not Ready or is ``silent`` is behind: its minion is not asked. Nodes whose proxy
-    is behind are marked, the others are unmarked. Raises UnreachableError without a Salt master or
-    the API.
+    is behind are marked, the others are unmarked. Terminating Nodes are left alone. Raises
+    UnreachableError without a Salt master or the API.
     """
+    nodes = [node_obj for node_obj in nodes if not termination.is_terminating(node_obj)]
     master = minions.Minions(cluster.opts)
     ready: dict[str, list[str]] = {}
     updated: list[str] = []

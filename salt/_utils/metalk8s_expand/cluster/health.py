@@ -16,7 +16,7 @@ from metalk8s_expand.clients.kubernetes.readiness import (
     unreached_kubelets,
 )
 from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.node import health, roles
+from metalk8s_expand.domain.node import health, roles, termination
 from metalk8s_expand.domain.node.spec import Node, labels_of, name_of
 from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.errors import DeployError, ExpandError, QuorumError
@@ -60,8 +60,10 @@ def node_health_problems(
     etcd itself; otherwise they are problems of an etcd node. A caller that gives ``observed``
     checks the agents and kubelets of all nodes together, with ``agent_problems`` and
     ``kubelet_problems``. A static Pod of the components ``later`` has to exist, and may restart.
+    Raises ConflictError if the Node is terminating, because no wait makes it healthy.
     """
     node_obj = observed or access.kube.node(node.name)
+    termination.ensure_not_terminating(node_obj, "verify", node)
     problems = health.node_problems(node, node_obj)
     if observed is None:
         problems += agent_problems(access, [node.name])
@@ -102,9 +104,11 @@ def agent_problems(access: ClusterAccess, names: Sequence[str]) -> list[str]:
 def running_problems(access: ClusterAccess, name: str) -> list[str]:
     """Return the components of a registered Node that do not run.
 
-    Its own role labels and address count, not its declaration.
+    Its own role labels and address count, not its declaration. Raises ConflictError if the Node
+    is terminating.
     """
     observed = access.kube.node(name)
+    termination.ensure_not_terminating(observed, "verify")
     if observed is None:
         return [f"Node {name} is not registered"]
     return health.ready_problems(observed) + _component_problems(access, _observed_node(observed))
@@ -118,6 +122,8 @@ def restarting_pods(kube: Kube, besides: Collection[str] = ()) -> dict[str, list
     """
     down = {}
     for observed in kube.nodes(roles.label_key(roles.MASTER)):
+        if termination.is_terminating(observed):
+            continue
         if name_of(observed) not in besides and not health.ready_problems(observed):
             pods = kube.pods_of(name_of(observed))
             down.update(health.static_pods_down(_observed_node(observed), pods))

@@ -22,7 +22,7 @@ from metalk8s_expand.clients.salt.minions import CHUNK, Minions
 from metalk8s_expand.cluster import apiserver_proxies
 from metalk8s_expand.cluster.apiserver_proxies import ProxyUpdate
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.node import health, roles
+from metalk8s_expand.domain.node import health, roles, termination
 from metalk8s_expand.domain.node.manifest import PROXY_BEHIND, VERSION_LABEL
 from metalk8s_expand.domain.node.spec import first_names, labels_of, name_of
 from metalk8s_expand.domain.parsing.addresses import host_port
@@ -80,6 +80,8 @@ def update(cluster: ClusterContext, clock: Clock, may_restart: MayRestart) -> Pr
     if not nodes:
         return ProxyUpdate()
     servers, complete = _api_servers(nodes)
+    # MetalK8s still lists the API server of a terminating Node, but its own proxy is left alone.
+    nodes = {name: item for name, item in nodes.items() if not termination.is_terminating(item)}
 
     def is_right(found: frozenset[str]) -> bool:
         return servers <= found and (found <= servers or not complete)

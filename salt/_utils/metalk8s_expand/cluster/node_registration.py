@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 from metalk8s_expand.clients.kubernetes.api import CONNECTIONS
 from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube, allowed, store_config_map
 from metalk8s_expand.domain import plan
-from metalk8s_expand.domain.node import manifest, ownership_record, roles
+from metalk8s_expand.domain.node import manifest, ownership_record, roles, termination
 from metalk8s_expand.domain.node.manifest import NOTHING, Owned
 from metalk8s_expand.domain.node.ownership_record import EMPTY, KEY, NAMESPACE, SHARED
 from metalk8s_expand.domain.node.spec import Node, name_of
@@ -189,8 +189,9 @@ def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
 def register(kube: Kube, node: Node, test: bool = False) -> Changes:
     """Create or patch the Node; return the changes made (with ``test``, the changes to make).
 
-    The changes are empty when the Node is right already. Raises ConflictError when the roles of a
-    deployed Node differ, or when other clients write it all the time.
+    The changes are empty when the Node is right already. Raises ConflictError when the Node is
+    terminating, when the roles of a deployed Node differ, or when other clients write it all the
+    time.
     """
 
     def attempt() -> tuple[Changes, str | None]:
@@ -199,6 +200,7 @@ def register(kube: Kube, node: Node, test: bool = False) -> Changes:
         refuse(damaged.get(node.name))
         owned = records.get(node.name, NOTHING)
         node_obj = kube.node(node.name)
+        termination.ensure_not_terminating(node_obj, "register", node)
         outdated, refused = False, None
         if node_obj is None:
             changes = [{"path": "Node", "found": None, "wanted": "created and cordoned"}]
@@ -220,22 +222,24 @@ def register(kube: Kube, node: Node, test: bool = False) -> Changes:
     return changes
 
 
-def uncordon(kube: Kube, name: str, test: bool = False) -> bool:
+def uncordon(kube: Kube, name: str, test: bool = False, declared: Node | None = None) -> bool:
     """Undo the cordon of a registration, and no other; return whether there was one.
 
     If another client has undone it, the function still removes what the registration set with it
-    (its mark, the exclusion from disruptions).
+    (its mark, the exclusion from disruptions). Raises ConflictError if the Node is terminating;
+    ``declared`` completes the advice of that error.
     """
 
     def attempt() -> bool:
         node_obj = kube.node(name)
+        termination.ensure_not_terminating(node_obj, "uncordon", declared)
         if node_obj is None or not manifest.is_marked(node_obj):
             return False
         ours = manifest.is_cordoned_by_us(node_obj)
         if not test:
             patch = {
                 "metadata": {
-                    "uid": node_obj["metadata"]["uid"],
+                    **_preconditions(node_obj),
                     "annotations": {manifest.CORDONED: None},
                     "labels": {manifest.EXCLUDE_DISRUPTION: None},
                 },
@@ -268,15 +272,28 @@ def _write(
         taints = manifest.taints_patch(node, node_obj, owned)
         if taints:
             same = {"op": "test", "path": "/metadata/uid", "value": uid}
-            _still_there(kube.json_patch_node(node.name, [same, *taints]), node.name)
+            patched = kube.json_patch_node(node.name, [same, *taints])
+            _still_there(patched, node.name)
+            termination.ensure_not_terminating(patched, "register", node)
         metadata = manifest.merge_patch(node, node_obj, owned)
         if metadata:
             patch = {"metadata": {"uid": uid, **metadata["metadata"]}}
-            _still_there(kube.merge_patch_node(node.name, patch), node.name)
+            patched = kube.merge_patch_node(node.name, patch)
+            _still_there(patched, node.name)
+            termination.ensure_not_terminating(patched, "register", node)
     # A conflict here undoes nothing: another run has acquired the lock, or the record lists more
     # than the Node has, which the next run finds.
     with suppress(ConflictError):
         _write_record(kube, node.name, before, after)
+
+
+def _preconditions(node_obj: JsonObject) -> dict[str, str]:
+    """Return the metadata that makes a patch fail if the Node was deleted since it was read.
+
+    A terminating Node keeps its UID, so only the resourceVersion shows its deletion.
+    """
+    metadata = node_obj["metadata"]
+    return {key: metadata[key] for key in ("uid", "resourceVersion") if key in metadata}
 
 
 def _still_there(answer: JsonObject | None, name: str) -> None:
@@ -296,6 +313,8 @@ def _repeated(attempt: Callable[[], Result], name: str) -> Result:
         try:
             return attempt()
         except ConflictError as error:
+            if termination.is_cause_of(error):
+                raise
             conflict = error
     raise ConflictError(
         f"the Node could not be changed in {ATTEMPTS} attempts: {conflict.message}",

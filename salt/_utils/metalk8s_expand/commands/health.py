@@ -20,6 +20,7 @@ from metalk8s_expand.commands.reports import history
 from metalk8s_expand.domain import expiry
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node import health as node_health
+from metalk8s_expand.domain.node import termination
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.salt import saltenv
@@ -50,6 +51,11 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
     observed = nodes_by_name(ctx)
     overview = read_overview(access, ctx.cluster.leases(), list(observed.values()), ctx.clock.now())
     problems = cluster_health.cluster_health_problems(access, overview.members)
+    problems += [
+        termination.explain(observed[name], settings.nodes.get(name))
+        for name in (observed if names is None else names)
+        if termination.is_terminating(observed.get(name))
+    ]
     problems += cluster_health.addon_problems(access, observed.values())
     chosen = settings.chosen(names)
     # The bootstrap node is not declared, and its controllers serve all nodes.
@@ -111,6 +117,9 @@ def _node_problems(
         if node_obj is None:
             problems.append(f"Node {node.name} is declared and not registered")
             continue
+        if termination.is_terminating(node_obj):
+            # The caller reports it, and no other advice applies to it.
+            continue
         problems += cluster_health.node_health_problems(access, node, members, node_obj)
         if node.name in unfinished:
             command = node.command()
@@ -149,9 +158,18 @@ def nodes_by_name(ctx: CommandContext) -> dict[str, JsonObject]:
 def deployed_nodes(
     observed: Mapping[str, JsonObject], names: Sequence[str] | None = None
 ) -> list[str]:
-    """Return the deployed nodes among ``names``, or all of them, also undeclared ones."""
+    """Return the deployed nodes among ``names``, or all of them, also undeclared ones.
+
+    Terminating Nodes are left out.
+    """
     chosen = observed.keys() if names is None else observed.keys() & set(names)
-    return [name for name in observed if name in chosen and node_health.is_deployed(observed[name])]
+    return [
+        name
+        for name, node_obj in observed.items()
+        if name in chosen
+        and node_health.is_deployed(node_obj)
+        and not termination.is_terminating(node_obj)
+    ]
 
 
 def certificates_of(ctx: CommandContext, names: Sequence[str]) -> dict[str, Any]:

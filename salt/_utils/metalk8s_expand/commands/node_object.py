@@ -15,6 +15,7 @@ from metalk8s_expand.domain import plan
 from metalk8s_expand.domain.declaration import description, selection, settings
 from metalk8s_expand.domain.declaration.description import Description
 from metalk8s_expand.domain.node import manifest as manifests
+from metalk8s_expand.domain.node import termination
 from metalk8s_expand.errors import ConflictError, refuse
 
 
@@ -53,13 +54,16 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
     names = description.chosen(wanted, seen.nodes)
     for name in wanted.nodes or ():
         refuse(seen.damaged.get(name))
-    chosen = {name: seen.nodes[name] for name in names if name not in seen.damaged}
+    excluded = {name: seen.damage(name) for name in names if name in seen.damaged}
+    for name in names:
+        if termination.is_terminating(seen.nodes[name]):
+            excluded[name] = termination.explain(seen.nodes[name])
+    chosen = {name: seen.nodes[name] for name in names if name not in excluded}
     told = ctx.cluster.version(list(seen.nodes.values()))
     # The profiles and the key directory of the pillar, or the defaults without a pillar.
     terms = settings.parse(declared_pillar(ctx.opts)).terms
     described = description.describe(chosen, seen.owned, terms, told.items[0] if told else "")
-    damaged = {name: seen.damage(name) for name in names if name in seen.damaged}
-    described = replace(described, undescribed={**described.undescribed, **damaged})
+    described = replace(described, undescribed={**described.undescribed, **excluded})
     refused = [name for name in wanted.nodes or () if name in described.undescribed]
     if refused:
         raise ConflictError(

@@ -25,7 +25,7 @@ from metalk8s_expand.commands.health import certificates_of, deployed_nodes, nod
 from metalk8s_expand.commands.reports import history
 from metalk8s_expand.domain.configuration import VERSION
 from metalk8s_expand.domain.declaration.settings import Settings, contradictions, fill, stated
-from metalk8s_expand.domain.node import health, roles
+from metalk8s_expand.domain.node import health, roles, termination
 from metalk8s_expand.domain.node.spec import Node, labels_of
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.reports.status import render_status
@@ -69,12 +69,7 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
         "certificates": expiry,
         # The pillar does not declare the bootstrap node, for example.
         "undeclared": {
-            name: _registered(
-                node_obj,
-                roles.observed_roles(labels_of(node_obj)),
-                health.ready_problems(node_obj),
-                declared=False,
-            )
+            name: _describe_undeclared(node_obj)
             for name, node_obj in observed.items()
             if name not in settings.nodes
         },
@@ -115,10 +110,22 @@ def _configured(ctx: CommandContext) -> tuple[Settings, Result, SettingsError | 
 
 def _status(node: Node, node_obj: JsonObject | None, in_progress: bool) -> dict[str, Any]:
     """Return the state of a node. A node in deployment has no problems to report yet."""
+    if node_obj is not None and termination.is_terminating(node_obj):
+        problem = termination.explain(node_obj, node)
+        return {"state": termination.STATE, "roles": list(node.roles), "problems": [problem]}
     if in_progress or node_obj is None:
         state = "in progress" if in_progress else "not registered"
         return {"state": state, "roles": list(node.roles), "problems": []}
     return _registered(node_obj, node.roles, health.node_problems(node, node_obj))
+
+
+def _describe_undeclared(node_obj: JsonObject) -> dict[str, Any]:
+    """Return the state of a Node that the pillar does not declare."""
+    node_roles = roles.observed_roles(labels_of(node_obj))
+    if termination.is_terminating(node_obj):
+        problem = termination.explain(node_obj)
+        return {"state": termination.STATE, "roles": list(node_roles), "problems": [problem]}
+    return _registered(node_obj, node_roles, health.ready_problems(node_obj), declared=False)
 
 
 def _registered(

@@ -14,7 +14,7 @@ from typing import Any
 
 from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import health, manifest, roles
+from metalk8s_expand.domain.node import health, manifest, roles, termination
 from metalk8s_expand.domain.node.health import is_deployed
 from metalk8s_expand.domain.node.manifest import Change, Object, Owned
 from metalk8s_expand.domain.node.spec import Node
@@ -410,12 +410,14 @@ def _names(plans: Iterable[NodePlan]) -> list[str]:
 def _refusal(node: Node, node_obj: Object, found: Condition) -> str | None:
     """Return why the expansion must not change this Node, or None.
 
-    The bootstrap node is refused, and so is a deployed node whose roles would change, or which
-    lives at another address: its name is that of another host.
+    The bootstrap node and a terminating Node are refused. So is a deployed node whose roles would
+    change, or which lives at another address: its name is that of another host.
     """
     observed_roles = roles.observed_roles((node_obj.get("metadata") or {}).get("labels") or {})
     if roles.BOOTSTRAP in observed_roles:
         return f"{node.name} is the bootstrap node: remove it from the declaration"
+    if termination.is_terminating(node_obj):
+        return termination.explain(node_obj, node)
     if not is_deployed(node_obj):
         return None
     lives_at = health.internal_ips(node_obj)

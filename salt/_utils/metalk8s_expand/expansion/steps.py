@@ -8,7 +8,7 @@ The steps share one ``Expansion``, which has the results of the nodes so far.
 from __future__ import annotations
 
 import re
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from metalk8s_expand.clients.clock import Wait, poll_problems
@@ -18,23 +18,27 @@ from metalk8s_expand.cluster import apiserver_proxies, minion_key, node_registra
 from metalk8s_expand.cluster import health as node_health
 from metalk8s_expand.domain.checks.findings import PreflightResult
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node.spec import Node
+from metalk8s_expand.domain.node import termination
+from metalk8s_expand.domain.node.spec import Node, name_of
 from metalk8s_expand.domain.plan import Plan
 from metalk8s_expand.domain.runs import events
 from metalk8s_expand.domain.salt import orchestration_result
 from metalk8s_expand.domain.salt.saltenv import ORCHESTRATION, PREPARATION, of_version
 from metalk8s_expand.domain.steps import CHECK_SSH, DEPLOY, HOST_CHECKS, PREFLIGHT, PREPARE
 from metalk8s_expand.errors import (
+    ConflictError,
     DeadlineError,
     DeployError,
     ExpandError,
     LockedError,
     PreflightError,
     QuorumError,
+    UnreachableError,
+    foreign,
 )
 from metalk8s_expand.preflight import cluster as cluster_preflight
 from metalk8s_expand.reports.run import NodeReport, StepResult
-from metalk8s_expand.runs.context import Advance, Operation, RunContext
+from metalk8s_expand.runs.context import Advance, Operation, RunContext, failure_of
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
 
 # The state of this project's deployment that changes the other nodes.
@@ -95,6 +99,27 @@ class Expansion(Operation):
         names = dict.fromkeys([*(item.node.name for item in current.nodes), *self.errors])
         return [self.report(name) for name in names]
 
+    def fail_deleted_nodes(self, current: Plan) -> None:
+        """Record an error for each successful node whose Node was deleted after its last step."""
+        unsuccessful = self.errors.keys() | self.skipped.keys()
+        nodes = [item.node for item in current.nodes if item.node.name not in unsuccessful]
+        if not nodes:
+            return
+        existing = {name_of(item): item for item in self.run.cluster.kube.nodes()}
+        for node in nodes:
+            node_obj = existing.get(node.name)
+            if node_obj is None:
+                error = ConflictError(
+                    "cannot add the node: its Node was deleted during the run",
+                    hint=f"to add it again: {node.command()}",
+                )
+            elif termination.is_terminating(node_obj):
+                error = termination.build_error(node_obj, "add", node)
+            else:
+                continue
+            self.errors[node.name] = failure_of(node.name, error)
+            self.run.journal.node_finished(node.name, error.message)
+
     def record_host_checks(self, current: Plan, hosts: PreflightResult) -> None:
         """Record and publish the result of the host checks, which took until now.
 
@@ -114,8 +139,15 @@ class Expansion(Operation):
         self.skipped = dict(hosts.reasons)
 
 
+def _ensure_not_terminating(expansion: Expansion, node: Node, operation: str) -> None:
+    """Raise ConflictError if the Node was deleted since the plan was made."""
+    node_obj = expansion.run.cluster.kube.node(node.name)
+    termination.ensure_not_terminating(node_obj, operation, node)
+
+
 def health(expansion: Expansion, node: Node) -> Advance:
     """Wait until the control plane is healthy and etcd can take this member."""
+    _ensure_not_terminating(expansion, node, "add")
     cluster, settings = expansion.run.cluster, expansion.settings
     what = "the control plane to be healthy"
     wait = Wait(what, HEALTH_TIMEOUT_S, hint=AGAIN, log=node_health.LOG, error=QuorumError)
@@ -137,6 +169,7 @@ def register(expansion: Expansion, node: Node) -> None:
 
 def reconnect(expansion: Expansion, node: Node) -> Advance:
     """Restart the minion over SSH, and accept its key if the host shows the same."""
+    _ensure_not_terminating(expansion, node, "reconnect")
     run, world = expansion.run, expansion.run.cluster
     access = roster.access_from(world.opts, expansion.settings)
     [target] = roster.ssh_targets([node], access)
@@ -175,6 +208,7 @@ def _orchestrate(
     run = expansion.run
     deadline = run.clock.monotonic() + expansion.settings.deploy_timeout
     while True:
+        _ensure_not_terminating(expansion, node, step)
         started = run.clock.now()
         job = _start(expansion, node, step, sls, options)
         answer = yield from _result(expansion, node, step, sls, deadline)
@@ -193,6 +227,7 @@ def _orchestrate(
             expansion.notes.append(_behind(expansion, node, state))
     expansion.notes += orchestration_result.replaced_members(answer)
     if problems:
+        _explain_failure_by_termination(expansion, node, step, problems, job)
         raise DeployError(
             f"{sls} failed",
             node=node.name,
@@ -203,6 +238,22 @@ def _orchestrate(
             ),
             job=job,
         )
+
+
+def _explain_failure_by_termination(
+    expansion: Expansion, node: Node, step: str, problems: Sequence[str], job: str
+) -> None:
+    """Raise ConflictError for a failed job whose Node is terminating: a retry would be refused."""
+    try:
+        node_obj = expansion.run.cluster.kube.node(node.name)
+    except UnreachableError:
+        # A failed deployment may take the API down, and then its own error says more.
+        return
+    if node_obj is not None and termination.is_terminating(node_obj):
+        error = termination.build_error(node_obj, step, node)
+        error.problems = tuple(foreign(problem) for problem in problems)
+        error.job = job
+        raise error
 
 
 def _start(
@@ -297,7 +348,7 @@ def verify(expansion: Expansion, node: Node) -> Advance:
 
 def uncordon(expansion: Expansion, node: Node) -> None:
     """Let the node take Pods, if this project has cordoned it."""
-    node_registration.uncordon(expansion.run.cluster.kube, node.name)
+    node_registration.uncordon(expansion.run.cluster.kube, node.name, declared=node)
 
 
 def _behind(expansion: Expansion, node: Node, state: orchestration_result.State) -> str:

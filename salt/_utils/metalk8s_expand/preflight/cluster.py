@@ -23,7 +23,7 @@ from metalk8s_expand.cluster import running_operations
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.declaration.settings import PILLAR, Settings
-from metalk8s_expand.domain.node import health, roles
+from metalk8s_expand.domain.node import health, roles, termination
 from metalk8s_expand.domain.node.manifest import VERSION_LABEL
 from metalk8s_expand.domain.node.spec import Node, first_names, labels_of, name_of
 from metalk8s_expand.domain.parsing.addresses import IPV6, family, is_ipv6
@@ -88,12 +88,16 @@ def health_problems(world: ClusterContext, settings: Settings, nodes: Sequence[N
         members = _steady_members(access.etcd.members(), settings, nodes)
     except ExpandError as exc:
         return [*problems, exc.message]
-    addresses = _addresses(world, settings)
-    # The plan refuses a node whose member is at another address.
+    etcd_nodes = world.kube.nodes(roles.label_key(roles.ETCD))
+    addresses = health.node_addresses(settings.nodes, etcd_nodes)
+    terminating = {name_of(item) for item in etcd_nodes if termination.is_terminating(item)}
+    # The plan refuses a terminating Node, and a node whose member is at another address.
     newcomers = [
         node
         for node in nodes
-        if node.is_etcd and quorum.member_of(members, node.name, addresses) is None
+        if node.is_etcd
+        and node.name not in terminating
+        and quorum.member_of(members, node.name, addresses) is None
     ]
     if not newcomers:
         return problems + quorum.steady_problems(members)
@@ -208,6 +212,7 @@ def minion_notes(world: ClusterContext, declared: Settings, plan: Plan) -> list[
     minions, planned = world.minions(), {item.node.name for item in plan.nodes}
     try:
         silent = silent_minions(minions, sorted(minions.accepted() - planned))
+        existing = world.kube.nodes() if silent else []
     except ExpandError as error:
         return [f"whether all minions answer is unknown: {error.message}"]
     if not silent:
@@ -217,8 +222,14 @@ def minion_notes(world: ClusterContext, declared: Settings, plan: Plan) -> list[
         # The time that Salt waits for an answer, and then for a sign that the job still runs.
         waited = sum(int(world.opts.get(key) or 0) for key in ("timeout", "gather_job_timeout"))
         price = f", but MetalK8s waits {waited} s or more for them with each node that it deploys"
+    terminating = {name_of(item): item for item in existing if termination.is_terminating(item)}
     remedies = [
-        *minion_remedies(declared.nodes, silent),
+        *minion_remedies(declared.nodes, [name for name in silent if name not in terminating]),
+        *(
+            termination.explain(terminating[name], declared.nodes.get(name))
+            for name in silent[:SHOWN]
+            if name in terminating
+        ),
         "delete the key of a host that is gone: salt-key --delete NAME",
     ]
     return [

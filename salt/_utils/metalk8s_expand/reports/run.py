@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from metalk8s_expand.domain.node import health, roles
+from metalk8s_expand.domain.node import health, roles, termination
 from metalk8s_expand.domain.node.spec import labels_of, name_of
 from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.steps import EXPANSION
@@ -340,12 +340,16 @@ def cluster_state(nodes: Iterable[Object], members: Sequence[Member] | None) -> 
             if taint.get("key") != CORDON_TAINT
         ]
         state = NOT_READY if health.ready_problems(node) else READY
+        if termination.is_terminating(node):
+            state = termination.STATE
+        elif not health.is_deployed(node):
+            state = NOT_DEPLOYED
         rows.append(
             {
                 "name": name_of(node),
                 "roles": roles.observed_roles(labels_of(node)),
                 "taints": taints,
-                "state": state if health.is_deployed(node) else NOT_DEPLOYED,
+                "state": state,
                 "cordoned": spec.get("unschedulable") is True,
             }
         )

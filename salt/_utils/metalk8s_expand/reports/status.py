@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from metalk8s_expand.domain import quorum, snapshot_policy
-from metalk8s_expand.domain.node import health, roles
+from metalk8s_expand.domain.node import health, roles, termination
 from metalk8s_expand.domain.node.manifest import PROXY_BEHIND
 from metalk8s_expand.domain.node.name_ranges import listed
 from metalk8s_expand.domain.node.spec import labels_of, name_of
@@ -97,12 +97,12 @@ class Overview:
 def nodes_part(nodes: Iterable[Object]) -> dict[str, Any]:
     """Return the number of Nodes and of Ready ones, ``total`` and ``ready``, also by role.
 
-    A Node counts in each of its ``roles``.
+    A Node counts in each of its ``roles``. A terminating Node does not count as ready.
     """
     every = {"total": 0, "ready": 0}
     by_role: dict[str, dict[str, int]] = {}
     for item in nodes:
-        ready = not health.ready_problems(item)
+        ready = not health.ready_problems(item) and not termination.is_terminating(item)
         counts = [every]
         for role in roles.observed_roles(labels_of(item)):
             counts.append(by_role.setdefault(role, {"total": 0, "ready": 0}))
