@@ -18,7 +18,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.domain import plan, quorum
 from metalk8s_expand.domain.declaration import settings
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import health, manifest, roles
+from metalk8s_expand.domain.node import address_conflicts, health, manifest, roles, termination
 from metalk8s_expand.domain.node.spec import Node, name_of
 from metalk8s_expand.domain.plan import HostState, LastDeployment, Plan
 from metalk8s_expand.domain.quorum import Member
@@ -29,6 +29,9 @@ from metalk8s_expand.preflight import cluster as cluster_preflight
 from metalk8s_expand.preflight.cluster import foreign_deployments, saltenv_refusals
 from metalk8s_expand.preflight.hosts import absent_files
 from metalk8s_expand.runs import journal
+
+# Skipping this preflight check also lets the plan accept the address of an existing Node.
+ADDRESS_CHECK = "address"
 
 
 def current_plan(
@@ -49,14 +52,20 @@ def current_plan(
         cluster.kube, None if names is None else [node.name for node in chosen]
     )
     there = {name for name, item in seen.nodes.items() if health.is_deployed(item)}
-    deployed = [node for node in chosen if node.name in there]
+    # The plan refuses a terminating Node, so neither its host nor its minion is queried.
+    active = [node for node in chosen if not termination.is_terminating(seen.nodes.get(node.name))]
+    deployed = [node for node in active if node.name in there]
     last = last_deployments(cluster, [node.name for node in deployed])
     access = cluster.access()
     members = etcd_members(access, deployed)
     conditions = _conditions(cluster, declared, deployed, seen.nodes, members, last, clock)
     if redeploy:
         conditions = {name: replace(each, redeploy=True) for name, each in conditions.items()}
-    refused = verify.broken_members(access, chosen, declared.nodes, members)
+    refused = verify.broken_members(access, active, declared.nodes, members)
+    if new := [node for node in active if node.name not in there]:
+        # For a single node, only its own Node was read.
+        existing = cluster.kube.nodes() if len(chosen) == 1 and names else seen.nodes.values()
+        refused |= _find_address_conflicts(cluster, declared, new, existing)
     refused |= {name: seen.damage(name) for name in seen.damaged}
     for name, problem in refused.items():
         conditions[name] = replace(conditions.get(name, Condition()), refused=problem)
@@ -86,15 +95,48 @@ def current_plan(
     return replace(built, late_failures=late, outlived=outlived, room=room)
 
 
+def _find_address_conflicts(
+    cluster: ClusterContext,
+    declared: Settings,
+    new: Sequence[Node],
+    existing: Iterable[JsonObject],
+) -> dict[str, str]:
+    """Return the refusal of each new node whose address belongs to an existing Node."""
+    by_address = {address: item for item in existing for address in health.internal_ips(item)}
+    owners = {}
+    for node in new:
+        node_obj = by_address.get(node.address)
+        if node_obj is None or name_of(node_obj) == node.name:
+            continue
+        if ADDRESS_CHECK not in declared.skipped(node.name):
+            owners[node.name] = address_conflicts.Owner.from_node(node_obj, declared.nodes)
+    # Only the host can tell a reinstallation from a node whose kubelet has stopped.
+    files = {name: [plan.KUBELET] for name, owner in owners.items() if owner.may_be_replaced}
+    responses = absent_files(cluster, declared, files) if files else {}
+    refusals = {}
+    for name, owner in owners.items():
+        absent = responses.get(name)
+        is_blank = bool(absent) if isinstance(absent, list) else None
+        refusals[name] = address_conflicts.explain_refusal(declared.nodes[name], owner, is_blank)
+    return refusals
+
+
 def warnings(world: ClusterContext, declared: Settings, current: Plan) -> list[str]:
     """Return warnings about allowed conditions that the operator must know before the start."""
-    members = map(name_of, world.kube.nodes(roles.label_key(roles.ETCD)))
-    others = [name for name in members if name not in declared.nodes]
+    # A renamed node is not declared under its old name, but it is no additional member.
+    addresses = {node.address for node in declared.nodes.values() if node.is_etcd}
+    others = [
+        item
+        for item in world.kube.nodes(roles.label_key(roles.ETCD))
+        if name_of(item) not in declared.nodes and health.internal_ip(item) not in addresses
+    ]
     found = [settings.even_members_warning(len(others), declared)]
     # An operator cordoned the Node on purpose, or a deployment that this project did not start
     # failed half-way.
     kept = declared.nodes.keys() - current.deploying
     for item in world.kube.cordoned_nodes():
+        if termination.is_terminating(item):
+            continue
         if name_of(item) in kept and manifest.foreign_cordon(item):
             found += [f"{text}; expand keeps it" for text in health.cordon_problems(item)]
     # MetalK8s's deployment uncordons the node before its last states. The node works then, so it is
@@ -226,6 +268,9 @@ def problems_of_life(
     problems = {}
     for node in nodes:
         node_obj = observed[node.name]
+        if termination.is_terminating(node_obj):
+            problems[node.name] = [termination.explain(node_obj, node)]
+            continue
         others = set(health.node_problems(node, node_obj)) - set(health.ready_problems(node_obj))
         found = verify.node_health_problems(access, node, members, node_obj)
         problems[node.name] = [item for item in found if item not in others | common]

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlsplit
@@ -29,7 +29,8 @@ from metalk8s_expand.domain.checks.context import ClusterFacts, Endpoint, Existi
 from metalk8s_expand.domain.checks.network import ETCD_PORTS
 from metalk8s_expand.domain.configuration import ClusterConfiguration, own_options
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import health, roles
+from metalk8s_expand.domain.node import health, roles, termination
+from metalk8s_expand.domain.node.address_conflicts import Owner
 from metalk8s_expand.domain.node.manifest import VERSION_LABEL
 from metalk8s_expand.domain.node.spec import labels_of, name_of
 from metalk8s_expand.domain.parsing.addresses import canonical, host_port
@@ -162,10 +163,12 @@ def collect_cluster_facts(
     names = list(settings.nodes if names is None else names)
     minion_keys = minions.Keys(world.opts).public_keys(names)
     lists = _lists(world, settings, names)
+    # The host of a terminating Node may be reset already, which is no problem of a new host.
+    remaining = [item for item in items if not termination.is_terminating(item)]
     return ClusterFacts(
-        nodes=_neighbours(world, items),
-        endpoints=endpoints_of(world, described, items, lists.values()),
-        etcd_peers=_addresses(items, roles.ETCD),
+        nodes=_neighbours(world, items, settings.nodes),
+        endpoints=endpoints_of(world, described, remaining, lists.values()),
+        etcd_peers=_addresses(remaining, roles.ETCD),
         keys={name: fingerprint(known_key) for name, known_key in minion_keys.items()},
         master_key=fingerprint(key) if key else "",
         master_finger=master.master_finger(world.opts) if key else "",
@@ -197,7 +200,9 @@ def _lists(
     return by_version
 
 
-def _neighbours(world: ClusterContext, items: Sequence[JsonObject]) -> dict[str, ExistingNode]:
+def _neighbours(
+    world: ClusterContext, items: Sequence[JsonObject], declared: Collection[str]
+) -> dict[str, ExistingNode]:
     macs = {}
     for name, grains in Minions(world.opts).grains(map(name_of, items)):
         interfaces = grains.get("hwaddr_interfaces")
@@ -220,6 +225,7 @@ def _neighbours(world: ClusterContext, items: Sequence[JsonObject]) -> dict[str,
             macs=macs.get(name, ()),
             version=labels_of(item).get(VERSION_LABEL, ""),
             deployed=health.is_deployed(item),
+            state=Owner.from_node(item, declared),
         )
     return neighbours
 

@@ -64,12 +64,16 @@ def run_host_preflight(
     others, by node name: for labs whose hosts share one machine.
     """
     show_hosts(progress, nodes)
-    targets = roster.ssh_targets(nodes, roster.access_from(world.opts, settings))
     names = [node.name for node in nodes]
     cluster_facts = collect_cluster_facts(world, settings, names)
+    # Nothing on its host can make a terminating Node deployable, so the host is not checked.
+    terminating = findings.find_terminating(nodes, cluster_facts)
+    nodes = [node for node in nodes if node.name not in terminating]
+    targets = roster.ssh_targets(nodes, roster.access_from(world.opts, settings))
     sources = own_options(world.opts).get("probe_sources") or {}
     peers = Minions(world.opts)
-    return ask_hosts(nodes, settings, cluster_facts, targets, clock, peers, sources)
+    result = ask_hosts(nodes, settings, cluster_facts, targets, clock, peers, sources)
+    return replace(result, findings=(*terminating.values(), *result.findings))
 
 
 def absent_files(

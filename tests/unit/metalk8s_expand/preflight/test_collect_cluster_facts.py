@@ -14,6 +14,7 @@ import salt.config
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.domain.checks.context import Endpoint, ExistingNode
 from metalk8s_expand.domain.declaration.settings import Settings
+from metalk8s_expand.domain.node.address_conflicts import Owner
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.salt.fingerprint import fingerprint
 from metalk8s_expand.preflight import cluster_facts
@@ -81,9 +82,9 @@ def test_facts_of_node_come_from_api(world: Make) -> None:
     kube = FakeKube(BOOT, node("new", None, "node"))
     found = cluster_facts.collect_cluster_facts(world(kube), SETTINGS)
     assert found.nodes["boot"] == ExistingNode(
-        "boot", ("192.0.2.1",), "m", "u", (), "2.0-boot", True
+        "boot", ("192.0.2.1",), "m", "u", (), "2.0-boot", True, Owner("boot", bootstrap=True)
     )
-    assert found.nodes["new"] == ExistingNode("new", version="2.0-new")
+    assert found.nodes["new"] == ExistingNode("new", version="2.0-new", state=Owner("new"))
     assert kube.lists == 1, "one list is enough"
 
 

@@ -15,6 +15,7 @@ from functools import cached_property
 from typing import Any
 
 from metalk8s_expand.domain.checks.thresholds import Thresholds
+from metalk8s_expand.domain.node.address_conflicts import Owner
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.salt.fingerprint import fingerprint
 from metalk8s_expand.domain.salt.saltenv import SaltenvLists
@@ -47,6 +48,13 @@ class ExistingNode:
     macs: tuple[str, ...] = ()
     version: str = ""
     deployed: bool = False
+    # Whether it is Ready, declared or terminating; None if that is unknown.
+    state: Owner | None = None
+
+    @property
+    def owner(self) -> Owner:
+        """The Node as the owner of its address. Unless its state is known, it counts as Ready."""
+        return self.state or Owner(self.name)
 
 
 @dataclass(frozen=True)
@@ -88,6 +96,7 @@ class DuplicateIndex:
 
     holders: Mapping[Identity, AbstractSet[str]] = field(default_factory=dict)
     median_skew: float | None = None
+    nodes_by_address: Mapping[str, Sequence[ExistingNode]] = field(default_factory=dict)
 
     def others(self, kind: str, values: Iterable[str], name: str) -> list[str]:
         """Return the names of other hosts and Nodes that have one of these values."""
@@ -138,10 +147,21 @@ class CheckContext:
     inbound: Mapping[str, Mapping[int, str]] = field(default_factory=dict)
     thresholds: Thresholds = field(default_factory=Thresholds)
     census: DuplicateIndex = field(default_factory=DuplicateIndex)
+    # The dead Node whose address this blank host has taken over; ``findings`` fills it in.
+    replaces: ExistingNode | None = None
 
     @property
     def name(self) -> str:
         return self.node.name
+
+    def find_duplicates(self, kind: str, values: Iterable[str]) -> list[str]:
+        """Return the other hosts and Nodes that have one of these values.
+
+        A reinstalled host shares its hardware with the Node that it replaces. The check ``address``
+        reports that Node once, and its removal resolves all of these duplicates.
+        """
+        others = self.census.others(kind, values, self.name)
+        return [name for name in others if not self.replaces or name != self.replaces.name]
 
     def fact(self, name: str) -> Any:
         """Return a fact of the host. Raise FactUnknown if the host does not report it."""
@@ -222,7 +242,11 @@ def index_duplicates(hosts: Sequence[CheckContext]) -> DuplicateIndex:
             holders[kind, str(value).lower()].add(name)
     # Of two middle values, the one nearer to the master's clock.
     middle = sorted(skews)[(len(skews) - 1) // 2 : len(skews) // 2 + 1]
-    return DuplicateIndex(holders, min(middle, key=abs, default=None))
+    nodes_by_address: defaultdict[str, list[ExistingNode]] = defaultdict(list)
+    for node in nodes.values():
+        for address in node.addresses:
+            nodes_by_address[address].append(node)
+    return DuplicateIndex(holders, min(middle, key=abs, default=None), nodes_by_address)
 
 
 @dataclass(frozen=True)

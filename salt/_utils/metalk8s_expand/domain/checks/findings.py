@@ -10,11 +10,20 @@ import dataclasses
 import ipaddress
 import json
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import product
 from typing import Any
 
-from metalk8s_expand.domain.checks import context, leftovers, network, resources, software, system
+from metalk8s_expand.domain.checks import (
+    context,
+    existing_nodes,
+    leftovers,
+    network,
+    resources,
+    software,
+    system,
+)
 from metalk8s_expand.domain.checks.context import (
     ERROR,
     UNKNOWN,
@@ -55,6 +64,7 @@ CHECKS: Mapping[str, Check] = dict(
     sorted(context.CHECKS.items(), key=lambda item: SUBJECTS.index(item[1].__module__))
 )
 NAMES = tuple(CHECKS)
+STALE_NODE = "stale-node"
 HINT = "fix these hosts, or continue without them with skip_failed=True; nothing was changed"
 
 
@@ -160,10 +170,32 @@ def findings(
     for host in hosts:
         left_out = skipped(host.name)
         known = dataclasses.replace(host, census=everyone)
+        # Malformed facts are reported by the checks that read them.
+        with suppress(AttributeError, TypeError):
+            if renamed := existing_nodes.check_renamed(known):
+                all_findings.append(Finding(host.name, STALE_NODE, **renamed.__dict__))
+                continue
+            known = dataclasses.replace(known, replaces=existing_nodes.find_replaced_node(known))
         for name, check in CHECKS.items():
             if name not in left_out and (failure := _failure(known, name, check)):
                 all_findings.append(Finding(host.name, name, **failure.__dict__))
     return all_findings
+
+
+def find_terminating(nodes: Iterable[Node], cluster: ClusterFacts) -> dict[str, Finding]:
+    """Return the only finding of each node whose Node is terminating, by name."""
+    terminating = {}
+    for node in nodes:
+        existing = cluster.nodes.get(node.name)
+        if existing and existing.owner.termination:
+            terminating[node.name] = Finding(
+                node.name,
+                STALE_NODE,
+                found=existing.owner.termination.problem,
+                wanted="a Node that is not being deleted",
+                remedy=f"{existing.owner.termination.advice}; then run {node.command()}",
+            )
+    return terminating
 
 
 def errors(all_findings: Iterable[Finding]) -> list[Finding]:

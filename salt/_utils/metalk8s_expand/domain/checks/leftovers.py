@@ -108,7 +108,12 @@ def _is_harmless(host: CheckContext, path: str, option: str, value: str) -> bool
 
 @check
 def stale_node(host: CheckContext) -> CheckFailure | None:
-    """Check that neither the cluster nor the master knows another machine by the node's name."""
+    """Check that neither the cluster nor the master knows another machine by the node's name. The
+    host is no existing node of another name, and its Node is not terminating; these two findings
+    cannot be skipped.
+
+    ``findings`` reports those two instead of running any check on the host.
+    """
     node = host.surroundings.nodes.get(host.name, ExistingNode(host.name))
     own = host.facts.get("machine_id")
     conflicts = []

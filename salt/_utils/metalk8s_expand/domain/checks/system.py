@@ -17,6 +17,7 @@ from metalk8s_expand.domain.checks.context import (
     FactUnknown,
     check,
 )
+from metalk8s_expand.domain.node import address_conflicts
 from metalk8s_expand.domain.parsing.addresses import parsed
 
 # The first supported major version by ID of os-release.
@@ -145,7 +146,8 @@ def hostname(host: CheckContext) -> CheckFailure | None:
     short = reported.partition(".")[0]
     if host.name in (reported, short) or host.name.partition(".")[0] == reported:
         return None
-    if any(name in host.everybody or name in host.surroundings.nodes for name in (reported, short)):
+    names = {reported, short} - {host.replaces.name if host.replaces else None}
+    if any(name in host.everybody or name in host.surroundings.nodes for name in names):
         return CheckFailure(
             f"{reported}, which is another node",
             host.name,
@@ -158,7 +160,7 @@ def hostname(host: CheckContext) -> CheckFailure | None:
 def machine_id(host: CheckContext) -> CheckFailure | None:
     """Check that no other host or Node has the same machine ID."""
     own = str(host.fact("machine_id"))
-    twins = host.census.others(context.MACHINE_ID, [own], host.name)
+    twins = host.find_duplicates(context.MACHINE_ID, [own])
     if own and not twins:
         return None
     shown = f"{own}, also on {', '.join(twins)}" if own else "none"
@@ -177,7 +179,7 @@ def product_uuid(host: CheckContext) -> CheckFailure | None:
     if unknown and context.PRODUCT_UUID not in host.census.kinds:
         return None
     own = str(host.fact("product_uuid"))
-    twins = host.census.others(context.PRODUCT_UUID, [own], host.name)
+    twins = host.find_duplicates(context.PRODUCT_UUID, [own])
     if not twins:
         return None
     remedy = (
@@ -193,7 +195,7 @@ def mac(host: CheckContext) -> CheckFailure | None:
 
     An interface without a MAC, such as a tunnel, cannot have the MAC of another host.
     """
-    twins = host.census.others(context.MAC, host.macs, host.name)
+    twins = host.find_duplicates(context.MAC, host.macs)
     if twins:
         shown = f"{', '.join(host.macs)}, also on {', '.join(twins)}"
         return CheckFailure(
@@ -216,7 +218,13 @@ def address(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             ", ".join(usable) or "none", own, "correct the node's address or ssh:host in the pillar"
         )
-    twins = host.census.others(context.ADDRESS, [own], host.name)
+    if host.replaces:
+        return CheckFailure(
+            f"{own}, also on Node {host.replaces.name}, which is not installed on this host",
+            "a unique one",
+            address_conflicts.advise_replacement(host.node, host.replaces.owner),
+        )
+    twins = host.find_duplicates(context.ADDRESS, [own])
     if not twins:
         return None
     return CheckFailure(

@@ -1,0 +1,79 @@
+"""The runner's functions on a fake cluster whose hosts and deployments are in memory, too."""
+
+from __future__ import annotations
+
+import copy
+import json
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import mock
+import salt.config
+
+from metalk8s_expand.clients.salt import orchestrations, running_jobs
+from metalk8s_expand.clients.ssh.command import CommandResult, Target
+from metalk8s_expand.cluster import health
+from metalk8s_expand.commands.status import DEPLOYMENT
+from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.expansion import steps
+from metalk8s_expand.preflight import hosts
+from metalk8s_expand.remote import host_facts
+from tests.fakes.clock import FakeClock
+from tests.fakes.cluster import FakeCluster
+from tests.fakes.kube import FakeKube
+from tests.fakes.orchestrations import FakeOrchestrations
+from tests.fakes.runner import RunnerCalls
+
+OPTIONS = salt.config.master_config(None)
+
+
+def patch_host_facts(patches: ExitStack, facts: dict[str, dict[str, Any]]) -> None:
+    """Let each host report its entry of ``facts``, by node name. Other hosts are unreachable."""
+
+    def run_script(target: Target, source: str, argument: str, timeout: float) -> CommandResult:
+        if target.name not in facts:
+            raise UnreachableError("no response", node=target.name, cause="time-out")
+        return CommandResult(0, f"{host_facts.MARK}{json.dumps(facts[target.name])}\n", "", 0.1)
+
+    patches.enter_context(mock.patch.object(hosts, "run_script", run_script))
+
+
+class FakeSite:
+    """A master with a declaration, its cluster, the facts of its hosts and its deployments."""
+
+    def __init__(
+        self, root: Path, clock: FakeClock, patches: ExitStack, pillar: dict[str, Any]
+    ) -> None:
+        self._pillar = root / "pillar"
+        self._pillar.mkdir()
+        (self._pillar / "top.sls").write_text(json.dumps({"base": {"lab_master": ["declared"]}}))
+        self.declare(pillar)
+        deployment = root / "tree" / DEPLOYMENT
+        deployment.parent.mkdir(parents=True)
+        deployment.touch()
+        opts = {
+            **copy.deepcopy(OPTIONS),
+            "id": "lab_master",
+            "cachedir": str(root / "cache"),
+            "extension_modules": str(root / "ext"),
+            "file_roots": {"metalk8s-2.0": [str(root / "tree")]},
+            "pillar_roots": {"base": [str(self._pillar)]},
+        }
+        self.kube = FakeKube()
+        self.kube.coredns = {"metadata": {"name": "coredns"}, "status": {"availableReplicas": 1}}
+        self.cluster = FakeCluster(opts, self.kube)
+        self.runner = RunnerCalls.on(opts, clock, lambda opts: self.cluster)
+        self.jobs = FakeOrchestrations(clock, self.cluster.deployed)
+        self.facts: dict[str, dict[str, Any]] = {}
+        patch_host_facts(patches, self.facts)
+        for patch in (
+            mock.patch.object(running_jobs, "running", return_value=[]),
+            mock.patch.object(steps, "Orchestrations", return_value=self.jobs),
+            mock.patch.object(orchestrations, "prepare_ssh"),
+            mock.patch.object(health, "unreached_kubelets", return_value={}),
+        ):
+            patches.enter_context(patch)
+
+    def declare(self, pillar: dict[str, Any]) -> None:
+        (self._pillar / "declared.sls").write_text(json.dumps({"metalk8s_expand": pillar}))
