@@ -173,5 +173,5 @@ def _run_go(go: Path, module: Module, arguments: list[str], **variables: str) ->
     environment = {**golang.environment(go), **variables}
     # Go can use every core at any time, but the other build steps use one core each and depend on
     # each other. They go first, so that no core is idle at the end of the build.
-    command = ["nice", go, *arguments]
+    command = ["nice", str(go), *arguments]
     return run(command, cwd=module.directory, env=environment, timeout=_TIMEOUT_S).stdout
