@@ -168,13 +168,16 @@ def exclusive_run(
     nodes: Collection[str],
     jobs_timeout_s: float,
     gives_up: bool = False,
+    changes_members: bool = False,
 ) -> Iterator[RunContext]:
     """Hold the lock for one run, and yield after jobs of earlier runs on its nodes have ended.
 
     No other run changes the cluster while this one holds the lock. ``wait_s`` limits the wait for
     the lock, ``jobs_timeout_s`` that for the jobs. With ``gives_up`` the run then begins without
-    the busy nodes. Raises LockedError if a wait expires, StoppedError if a signal ends it, and
-    QuorumError if etcd has an alarm: the run could not even write its Lease.
+    the busy nodes. A run that ``changes_members`` of etcd also waits for jobs on other etcd nodes.
+
+    Raises LockedError if a wait expires, StoppedError if a signal ends it, and QuorumError if etcd
+    has an alarm: the run could not even write its Lease.
     """
     health.ensure_no_alarm(ctx.cluster.access())
     progress, began = ctx.progress, ctx.clock.monotonic()
@@ -205,6 +208,8 @@ def exclusive_run(
         progress.event(events.started(progress.run, command, journal.now.host))
         try:
             journal.keep()
+            if changes_members:
+                nodes = {*nodes, *orphaned_jobs.etcd_nodes_among(run, journal.now.nodes)}
             busy = _wait_for_earlier_jobs(run, nodes, jobs_timeout_s, gives_up)
             lock.check()
             waited = ctx.clock.monotonic() - began > FRESH_S

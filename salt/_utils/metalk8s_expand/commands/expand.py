@@ -151,7 +151,15 @@ def expand(
     settings, names = ctx.resolve(request)
     command = f"expand {request.selection}"
     chosen = [node.name for node in settings.chosen(names)]
-    with exclusive_run(ctx, command, options.wait_s, chosen, settings.deploy_timeout) as run:
+    has_etcd_nodes = any(settings.nodes[name].is_etcd for name in chosen)
+    with exclusive_run(
+        ctx,
+        command,
+        options.wait_s,
+        chosen,
+        settings.deploy_timeout,
+        changes_members=has_etcd_nodes,
+    ) as run:
         # Decide, as plan does: the cluster, the steps, the hosts. Nothing is changed yet.
         with run.interruptible(workflow.DECISION_S), run.cluster.one_look():
             if run.waited:

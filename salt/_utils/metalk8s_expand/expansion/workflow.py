@@ -33,6 +33,7 @@ from metalk8s_expand.expansion.steps import VERIFY_TIMEOUT_S, Expansion
 from metalk8s_expand.preflight import hosts as host_preflight
 from metalk8s_expand.reports.plan import unknown_lines
 from metalk8s_expand.reports.run import StepResult
+from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext, failure_of
 from metalk8s_expand.runs.report import read_state
 
@@ -50,7 +51,8 @@ RECOVERY_POLL_S, PODS = 2.0, "Pods"
 def without_busy(expansion: Expansion, plan: Plan) -> Plan:
     """Return the plan without the nodes on which a job of an earlier run still works.
 
-    Their error names the job. The other nodes do not wait for them.
+    Their error names the job. The other nodes do not wait for them, except new etcd members if the
+    job may add one, too.
     """
     busy = [item.node.name for item in plan.nodes if item.node.name in expansion.run.busy]
     for name in busy:
@@ -65,6 +67,12 @@ def without_busy(expansion: Expansion, plan: Plan) -> Plan:
             ),
             log="/var/log/salt/minion on the node",
         )
+    for item in plan.without(busy).nodes:
+        name = item.node.name
+        adds_member = item.node.is_etcd and item.has(DEPLOY)
+        if adds_member and (conflict := orphaned_jobs.membership_conflict(expansion.run, name)):
+            expansion.errors[name] = conflict
+            busy.append(name)
     return plan.without(busy)
 
 

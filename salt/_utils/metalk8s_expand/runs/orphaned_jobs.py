@@ -14,6 +14,8 @@ from typing import Any
 from metalk8s_expand.clients.clock import Pending, Wait, poll_until
 from metalk8s_expand.clients.salt import running_jobs
 from metalk8s_expand.cluster import running_operations
+from metalk8s_expand.domain.node import roles
+from metalk8s_expand.domain.node.spec import name_of
 from metalk8s_expand.errors import LockedError, foreign
 from metalk8s_expand.runs.context import RunContext
 
@@ -26,6 +28,7 @@ ASK_S = 5.0
 RECONNECT_S = 30.0
 # The longest time for one question. A thread renews the lock meanwhile.
 ANSWER_S = 20.0
+KILL_TIMEOUT_S = 30.0
 # A minion may answer anything. The most characters of a job's title, and the most jobs of a node.
 LONGEST, MOST_JOBS = 200, 10
 
@@ -117,6 +120,64 @@ def wait(
 
         busy |= _wait_for_none(run, states, ASK_S, max(deadline, silent_until), gives_up)
     return busy
+
+
+def etcd_nodes_among(run: RunContext, names: Collection[str]) -> list[str]:
+    """Return those of these nodes whose jobs may change etcd's membership.
+
+    A node is registered before any job starts on it, so its Node has its roles.
+    """
+    if not names:
+        return []
+    etcd_nodes = run.cluster.kube.nodes(roles.label_key(roles.ETCD))
+    return sorted(set(map(name_of, etcd_nodes)).intersection(names))
+
+
+def membership_conflict(run: RunContext, node: str) -> LockedError | None:
+    """Return an error if a job of an earlier run may add another node's etcd member.
+
+    Each change is safe only for the members that its guard has seen, so two must not overlap.
+    """
+    others = etcd_nodes_among(run, run.busy.keys() - {node})
+    if not others:
+        return None
+    return LockedError(
+        f"an interrupted run is still deploying {', '.join(others)}, and etcd may change only one"
+        " member at a time",
+        node=node,
+        problems=[run.busy[name] for name in others],
+        hint=(
+            "wait for the job to finish and run the same command again. To stop it: kill PROCESS"
+            f" on the master, or salt {others[0]} saltutil.kill_job JOB"
+        ),
+    )
+
+
+def stop(run: RunContext, node: str) -> None:
+    """Kill the orchestration and the state jobs that an earlier run left on this node.
+
+    Raises LockedError if the orchestration survives. A state job that survives ends with its
+    minion, when the host is reset.
+    """
+    step = run.journal.now.nodes.get(node)
+    job = step.job if step else ""
+
+    def kill_orchestration() -> bool | Pending:
+        # Each process of the job is listed only once the one before it has gone.
+        runners = [item for item in running_jobs.running(run.cluster.opts) if item.does(job)]
+        for runner in runners:
+            running_jobs.kill(runner)
+        return not runners or Pending([f"process {runner.pid} still runs" for runner in runners])
+
+    run.lock.check()
+    run.progress(node, "resume", f"stopping what an interrupted run left: {run.busy[node]}")
+    if job:
+        hint = "kill the process on the master, and run the same command again"
+        wait = Wait(f"job {job} to stop", KILL_TIMEOUT_S, node=node, hint=hint, error=LockedError)
+        poll_until(wait, kill_orchestration, run.clock)
+    for state_job in JobWatch(run).ask([node]).get(node, ()):
+        with run.lock.renewing(2 * ANSWER_S):
+            run.cluster.minions().ask([node], "saltutil.kill_job", [state_job], limit_s=ANSWER_S)
 
 
 def _wait_for_none(

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import dropwhile
 from pathlib import Path
@@ -51,6 +52,17 @@ def running(opts: Mapping[str, Any], proc: str = "/proc") -> list[Runner]:
             found.append(runner)
             jobs.add(runner.job)
     return found
+
+
+def kill(runner: Runner) -> None:
+    """Kill the process of a runner and its descendants, such as salt-ssh."""
+    import psutil
+
+    with suppress(psutil.NoSuchProcess):
+        parent = psutil.Process(runner.pid)
+        for process in (parent, *parent.children(recursive=True)):
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
 
 
 def _by_job_file(opts: Mapping[str, Any], proc: str) -> Iterator[Runner]:

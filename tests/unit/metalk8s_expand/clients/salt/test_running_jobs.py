@@ -235,3 +235,15 @@ def test_processes_of_other_container_are_ignored(start: Start, tmp_path: Path) 
     finally:
         process.kill()
         process.wait(GENEROUS_S)
+
+
+def test_kill_ends_a_runner_with_its_children() -> None:
+    script = f"sleep {HANG_S} & echo started; wait"
+    with subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout.readline() == "started\n"
+
+        running_jobs.kill(Runner((), process.pid))
+
+        # The pipe stays open as long as the child lives.
+        assert process.communicate(timeout=GENEROUS_S) == ("", None)
+    assert process.returncode == -9
