@@ -52,6 +52,36 @@ def take_etcd_snapshot(
     return take(etcd, declared.etcd_snapshot, run, clock, tell) if etcd else None
 
 
+def predict_failure(settings: SnapshotSettings, members: Sequence[Member]) -> PreflightError | None:
+    """Return why a snapshot of these members could not be saved now. Nothing is changed."""
+    cluster_ids = [member.cluster_id for member in members if member.cluster_id is not None]
+    size = snapshot_policy.needed(members)
+    if not settings.enabled or not cluster_ids or size is None:
+        return None
+    files = SnapshotFiles(settings.directory, "directory")
+    try:
+        existing = files.nearest_existing()
+        saved = []
+        if existing.directory == files.directory:
+            files.prepare(create=True)
+            saved = files.names()
+        _check_room(existing, cluster_ids[0], size, snapshot_policy.SPARE_BYTES)
+        if settings.copy_to:
+            earlier = snapshot_policy.surplus(saved, cluster_ids[0], 1, "")
+            copies, _ = _open_copy_directory(existing, settings, earlier)
+            _check_room(copies, cluster_ids[0], size, 0)
+    except PreflightError as error:
+        return error
+    return None
+
+
+def _check_room(files: SnapshotFiles, cluster: int, size: int, spare: int) -> None:
+    """Raise PreflightError unless a snapshot fits once the partial files have been deleted."""
+    files.ensure_writable()
+    partial_files = snapshot_policy.leftovers(files.names(), cluster)
+    _check_space(files, size, spare, files.total_size(partial_files))
+
+
 def take(
     etcd: Etcd,
     settings: SnapshotSettings,
@@ -115,8 +145,8 @@ def _kept(files: SnapshotFiles, name: str) -> VerifiedSnapshot | None:
         return None
 
 
-def _check_space(files: SnapshotFiles, size: int, spare: int) -> None:
-    free = files.free()
+def _check_space(files: SnapshotFiles, size: int, spare: int, reclaimable: int = 0) -> None:
+    free = files.free() + reclaimable
     if free < size + spare:
         raise PreflightError(
             f"{files.directory} has {size_text(free)} free, but the snapshot of etcd needs"
@@ -168,27 +198,11 @@ def _copied(
     tell: Progress,
 ) -> dict[str, str]:
     """Copy the file to the second directory and verify the copy; return its data for the report."""
-    place = SnapshotFiles(settings.copy_to or "", "copy_to")
-    place.prepare(create=False)
-    if place.is_beside(files):
-        raise PreflightError(
-            f"{place.directory} is on the same file system as {files.directory}, "
-            "so a copy there protects from nothing",
-            hint=f"mount another file system there, or set {SWITCH}:copy_to to another directory",
-        )
+    earlier = snapshot_policy.surplus(files.names(), cluster, 1, name)
+    place, warning = _open_copy_directory(files, settings, earlier)
     copy = {"copied_to": str(place.path(name))}
-    if settings.copy_to_is_mount and place.is_on_root():
-        found = f"{place.directory} is on the root file system: its mount is missing"
-        remedy = (
-            f"mount it. If a plain directory is what you want: set {SWITCH}:copy_to_is_mount to"
-            " false"
-        )
-        # A declaration that is older than the setting may mean the plain directory that has its
-        # newest earlier snapshot. It may as well have filled a bare mount point.
-        earlier = snapshot_policy.surplus(files.names(), cluster, 1, name)
-        if not earlier or earlier[-1] not in place.names():
-            raise PreflightError(found, hint=remedy)
-        copy["warning"] = f"{found}, so the copy is lost with this host; {remedy}"
+    if warning:
+        copy["warning"] = warning
     place.remove(snapshot_policy.leftovers(place.names(), cluster))
     if _kept(place, name) != original:
         tell("", STEP, f"copying the snapshot to {place.directory}")
@@ -196,6 +210,34 @@ def _copied(
         place.save(name, contents(files.path(name)), lambda path: _same(path, original))
     place.remove(snapshot_policy.surplus(place.names(), cluster, settings.keep, name))
     return copy
+
+
+def _open_copy_directory(
+    files: SnapshotFiles, settings: SnapshotSettings, earlier: Sequence[str]
+) -> tuple[SnapshotFiles, str | None]:
+    """Validate the directory for copies; return it, and a warning if its mount is missing.
+
+    ``earlier`` are the names of the snapshots of earlier runs, oldest first.
+    """
+    place = SnapshotFiles(settings.copy_to or "", "copy_to")
+    place.prepare(create=False)
+    if place.is_beside(files):
+        raise PreflightError(
+            f"{place.directory} is on the same file system as {settings.directory}, "
+            "so a copy there protects from nothing",
+            hint=f"mount another file system there, or set {SWITCH}:copy_to to another directory",
+        )
+    if not (settings.copy_to_is_mount and place.is_on_root()):
+        return place, None
+    problem = f"{place.directory} is on the root file system: its mount is missing"
+    hint = (
+        f"mount it. If a plain directory is what you want: set {SWITCH}:copy_to_is_mount to false"
+    )
+    # A declaration that is older than the setting may mean the plain directory that has its
+    # newest earlier snapshot. It may as well have filled a bare mount point.
+    if not earlier or earlier[-1] not in place.names():
+        raise PreflightError(problem, hint=hint)
+    return place, f"{problem}, so the copy is lost with this host; {hint}"
 
 
 def _same(path: Path, original: VerifiedSnapshot) -> None:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 
 from metalk8s_expand.clients.salt import cache
+from metalk8s_expand.cluster import etcd_snapshot, health
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.arguments import ExpandOptions, ExpandRequest
 from metalk8s_expand.commands.context import CommandContext, Result, exclusive_run
@@ -62,6 +63,9 @@ def _foreseen(
         current, warnings = decide(ctx, request, options, settings, names, errors.append)
         data = {**current.as_dict(), **request.to_saved(names), "warnings": warnings}
         cache.save_plan(ctx.opts, data)
+        if etcd_snapshot.adds_member(current):
+            members = health.members_of(ctx.cluster.access())
+            errors.append(etcd_snapshot.predict_failure(settings.etcd_snapshot, members or ()))
         if preflight:
             result = hosts.run_host_preflight(
                 ctx.cluster, current.touched, settings, ctx.clock, ctx.progress

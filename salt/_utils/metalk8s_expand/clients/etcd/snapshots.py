@@ -223,6 +223,23 @@ class SnapshotFiles:
             if create and status.st_uid not in (0, os.geteuid()):
                 self._refuse(f"belongs to the user {status.st_uid}", "chown root")
 
+    def nearest_existing(self) -> SnapshotFiles:
+        """Return this directory, or the closest parent in which it would be created."""
+        with self._refusing("be accessed"):
+            parents = (self.directory, *self.directory.parents)
+            existing = next(path for path in parents if path.exists())
+        return SnapshotFiles(str(existing), self.setting)
+
+    def ensure_writable(self) -> None:
+        """Raise PreflightError if no file can be created here, without creating one."""
+        if not self.directory.is_dir() or not os.access(self.directory, os.W_OK):
+            self._refuse("is not a writable directory", "make this directory accessible:")
+
+    def total_size(self, names: Iterable[str]) -> int:
+        """Return the size of these files in bytes."""
+        with self._refusing("be accessed"):
+            return sum(self.path(name).stat().st_size for name in names)
+
     def free(self) -> int:
         """Return the free bytes of the file system."""
         with self._refusing("report its free space"):
