@@ -368,15 +368,17 @@ def remove_node(
     force
         Confirms that the host is permanently powered off. The host is not contacted, its Pods are
         deleted with the Node, and the report lists the credentials that it still holds. Refused
-        while the host shows any sign of life. The quorum of etcd is never put at risk.
+        while the node shows any sign of life. The quorum of etcd is never put at risk.
     dry_run
-        Show the steps with their reasons, and the refusals. Nothing is changed.
+        Show the steps with their reasons, the refusals, and the Pods that would block the drain.
+        Nothing is changed.
     delete_emptydir_data
         Also evict Pods with emptyDir volumes, whose data is lost.
     delete_bare_pods
         Also evict Pods without a controller that would start them on another node.
     delete_local_volumes
-        Also evict Pods whose volumes are on disks of this node. The disks are not changed.
+        Also remove a node with bound PersistentVolumes that no other node can serve, and evict the
+        Pods that use its disks. The volumes and disks are not changed.
     drain_timeout_s
         Seconds to wait for the Pods to leave, as their disruption budgets let them.
     wait_s

@@ -152,9 +152,10 @@ class FakeKube(Kube):
         assert path == "/readyz"
         return self.readyz
 
-    def answer(self, method: str, path: str, body: Any) -> tuple[int, str]:
+    def answer(self, method, path, body, query=None, timeout=None):
         try:
-            return (404, "not found") if self.request(method, path, body) is None else (201, "")
+            found = self.request(method, path, body, query)
+            return (404, "not found") if found is None else (201, "")
         except ConflictError as error:
             return 409, error.message
 

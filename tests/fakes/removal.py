@@ -1,4 +1,4 @@
-"""A removal as its steps see it, without a lock."""
+"""A removal as its etcd steps see it, without a lock."""
 
 from __future__ import annotations
 
@@ -7,11 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.domain.node.drain_rules import Allowed
 from metalk8s_expand.domain.quorum import Member
-from metalk8s_expand.domain.removal_plan import RemovalOptions
-from metalk8s_expand.removal import steps
 
 
 def nothing() -> None:
@@ -25,34 +21,19 @@ def removal_of(etcd: Any, name: str, admit: Callable[[], None] = nothing) -> Any
         return next((member for member in members if member.name == name), None)
 
     run = SimpleNamespace(
+        cluster=SimpleNamespace(opts={"cachedir": "/nonexistent"}),
+        earlier_jobs=(),
         clock=getattr(etcd, "clock", Clock()),
         lock=SimpleNamespace(check=admit),
         save_etcd=lambda settings: None,
     )
     return SimpleNamespace(
-        run=run, name=name, notes=[], settings=None, etcd=lambda: etcd, member=own
+        run=run,
+        name=name,
+        notes=[],
+        settings=None,
+        snapshot=None,
+        inventory=SimpleNamespace(is_identified=True),
+        etcd=lambda: etcd,
+        member=own,
     )
-
-
-def drained(
-    kube: Kube,
-    node: str,
-    clock: Clock,
-    timeout: float,
-    allowed: Allowed | None = None,
-    admit: Callable[[], None] = nothing,
-    tell: Callable[[str], None] = lambda what: None,
-    tick: Callable[[], None] = nothing,
-) -> tuple[str, list[str]]:
-    """Drain a Node; return the result of the step and the notes."""
-    run = SimpleNamespace(
-        cluster=SimpleNamespace(kube=kube),
-        clock=clock,
-        lock=SimpleNamespace(check=admit),
-        ensure_not_stopped=tick,
-    )
-    options = RemovalOptions(allowed=allowed or Allowed(), drain_timeout_s=timeout)
-    removal: Any = SimpleNamespace(
-        name=node, notes=[], options=options, run=run, show_wait=lambda step, what: tell(what)
-    )
-    return steps.drain(removal), removal.notes

@@ -1,7 +1,4 @@
-"""Test the removal of a node with a real etcd and a real API server.
-
-The tests cover leadership, the guard, disruption budgets, and the deletion of the Node by its UID.
-"""
+"""Test the removal of an etcd member with a real etcd: leadership, the guard and a whole run."""
 
 from __future__ import annotations
 
@@ -14,8 +11,6 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
-from metalk8s_expand.clients.kubernetes import evictions
-from metalk8s_expand.clients.kubernetes.evictions import Eviction
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.cluster import node_registration
 from metalk8s_expand.cluster.context import ClusterContext
@@ -23,10 +18,11 @@ from metalk8s_expand.commands import remove_node
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import manifest, ownership_record, roles
+from metalk8s_expand.domain.node import ownership_record, roles
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.removal_plan import RemovalOptions
-from metalk8s_expand.errors import ConflictError, DeadlineError, DeployError, QuorumError
+from metalk8s_expand.domain.snapshot_policy import SnapshotSettings
+from metalk8s_expand.errors import ConflictError, QuorumError
 from metalk8s_expand.removal import discovery, host_reset, steps
 from metalk8s_expand.runs import context as run_context
 from metalk8s_expand.runs.context import RunContext
@@ -34,12 +30,10 @@ from metalk8s_expand.runs.progress import Progress
 from tests.fakes.journal import FakeJournal
 from tests.fakes.keys import FakeKeys
 from tests.fakes.lock import FakeLock
-from tests.fakes.removal import drained, removal_of
+from tests.fakes.removal import removal_of
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, is_up, voters
-from tests.timing import GENEROUS_S, eventually
-
-NAMESPACE = "leaving"
+from tests.timing import eventually
 
 
 def by_leadership(trio: list[Host]) -> tuple[Host, Host, Host]:
@@ -172,7 +166,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
     with mock.patch.object(host_reset, "ask", ask):
         master_keys = FakeKeys({leaving.name: ("minions", "key")})
         with (
-            mock.patch.object(discovery.minions, "Keys", return_value=master_keys),
+            mock.patch.object(ClusterContext, "keys", return_value=master_keys),
             mock.patch.object(
                 discovery, "etcd_of_others", lambda *_: others[0].etcd(others, own=True)
             ),
@@ -182,7 +176,8 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                     leaving.name: Node(
                         leaving.name, "2", ("master", "etcd"), (), address=leaving.address
                     )
-                }
+                },
+                etcd_snapshot=SnapshotSettings(directory=str(tmp_path / "snapshots")),
             )
             world = ClusterContext(
                 {"id": "lab_master", "cachedir": str(tmp_path), "pki_dir": str(tmp_path)}, cluster
@@ -217,7 +212,16 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                 [report] = outcome["nodes"]
                 assert report["ok"], report["error"]
                 done = [step["name"] for step in report["steps"] if step["name"] != "leadership"]
-                assert done == ["guard", "cordon", "api_server", "member", "retire", "key", "node"]
+                assert done == [
+                    "guard",
+                    "cordon",
+                    "drain",
+                    "api_server",
+                    "member",
+                    "retire",
+                    "key",
+                    "node",
+                ]
                 assert calls == ["withdraw", "retire"]
                 assert sorted(voters(others[0])) == sorted(host.name for host in others)
                 assert cluster.node(leaving.name) is None
@@ -226,154 +230,3 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                 again = remove(RemovalOptions())
                 assert again["unchanged"]
                 assert calls == ["withdraw", "retire"]
-
-
-# The API. Its etcd has the addresses of the hosts above, so the tests below do not use them.
-
-
-@pytest.fixture(scope="module")
-def kube(server: ApiServer) -> Iterator[Kube]:
-    """Return an administrator's client; create a namespace for Pods without a controller."""
-    found = Kube.from_kubeconfig(str(server.admin))
-    found.create("/api/v1/namespaces", {"metadata": {"name": NAMESPACE}})
-    eventually("namespace", lambda: found.get(f"/api/v1/namespaces/{NAMESPACE}"))
-    found.create(
-        f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts", {"metadata": {"name": "nobody"}}
-    )
-    yield found
-    found.request("DELETE", f"/api/v1/namespaces/{NAMESPACE}")
-
-
-@pytest.fixture
-def node(kube: Kube, request: pytest.FixtureRequest) -> Iterator[str]:
-    """Create a Node named like its test, and delete it with its Pods."""
-    name = request.node.name.removeprefix("test_").replace("_", "-")[:50].rstrip("-")
-    kube.create_node({"metadata": {"name": name}})
-    yield name
-    for pod in evictions.pods_on(kube, name):
-        path = f"/api/v1/namespaces/{NAMESPACE}/pods/{pod['metadata']['name']}"
-        kube.request("DELETE", path, {"gracePeriodSeconds": 0})
-    kube.request("DELETE", f"/api/v1/nodes/{name}")
-
-
-def make_pod(kube: Kube, node: str, name: str, owner: str = "ReplicaSet") -> dict[str, Any]:
-    """Create a Pod with the status that the kubelet of its Node would report."""
-    owners = (
-        [{"apiVersion": "apps/v1", "kind": owner, "name": "o", "uid": "u", "controller": True}]
-        if owner
-        else []
-    )
-    spec = {
-        "nodeName": node, "serviceAccountName": "nobody", "automountServiceAccountToken": False,
-        "terminationGracePeriodSeconds": 0, "containers": [{"name": "c", "image": "x"}],
-    }  # fmt: skip
-    body = {
-        "metadata": {"name": name, "labels": {"app": node}, "ownerReferences": owners},
-        "spec": spec,
-    }
-    made = kube.create(f"/api/v1/namespaces/{NAMESPACE}/pods", body)
-    running = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
-    kube.merge_patch(f"/api/v1/namespaces/{NAMESPACE}/pods/{name}/status", {"status": running})
-    return made
-
-
-def make_budget(kube: Kube, node: str, name: str, allowed: int) -> str:
-    """Create a disruption budget with the status of its controller; no controller runs here."""
-    base = f"/apis/policy/v1/namespaces/{NAMESPACE}/poddisruptionbudgets"
-    spec = {"minAvailable": 1, "selector": {"matchLabels": {"app": node}}}
-    kube.create(base, {"metadata": {"name": name}, "spec": spec})
-    allow(kube, name, allowed)
-    return name
-
-
-def allow(kube: Kube, name: str, allowed: int) -> None:
-    """Set the number of allowed disruptions."""
-    path = f"/apis/policy/v1/namespaces/{NAMESPACE}/poddisruptionbudgets/{name}"
-    generation = (kube.get(path) or {})["metadata"]["generation"]
-    status = {
-        "disruptionsAllowed": allowed,
-        "currentHealthy": 1,
-        "desiredHealthy": 1,
-        "expectedPods": 1,
-    }
-    kube.merge_patch(f"{path}/status", {"status": {**status, "observedGeneration": generation}})
-
-
-def emptied(kube: Kube, node: str, timeout: float = GENEROUS_S) -> str:
-    """Run the drain step without a lock."""
-    return drained(kube, node, Clock(), timeout)[0]
-
-
-def test_drain_waits_for_disruption_budget(kube: Kube, node: str) -> None:
-    pod = make_pod(kube, node, f"web-{node}")
-    budget = make_budget(kube, node, f"web-{node}", 0)
-    answer, reason = evictions.evict(kube, pod)
-    assert answer is Eviction.WAIT
-    assert "disruption budget" in reason
-    with pytest.raises(DeadlineError, match="is blocked: Cannot evict pod"):
-        emptied(kube, node, 2.0)
-    allow(kube, budget, 1)
-    assert emptied(kube, node) == "1 Pods have left"
-    assert evictions.pods_on(kube, node) == []
-    assert emptied(kube, node) == "0 Pods have left"
-
-
-def test_two_disruption_budgets_are_reported_together(kube: Kube, node: str) -> None:
-    make_pod(kube, node, f"web-{node}")
-    for name in ("a", "b"):
-        make_budget(kube, node, f"{name}-{node}", 1)
-    with pytest.raises(DeployError, match="more than one PodDisruptionBudget"):
-        emptied(kube, node)
-
-
-def test_drain_keeps_daemon_set_pod_and_refuses_bare_pod(kube: Kube, node: str) -> None:
-    make_pod(kube, node, f"ds-{node}", "DaemonSet")
-    assert emptied(kube, node) == "0 Pods have left"
-    make_pod(kube, node, f"bare-{node}", "")
-    with pytest.raises(steps.PodsRefusedError, match="may not be evicted"):
-        emptied(kube, node)
-
-
-def test_pod_with_other_uid_is_gone(kube: Kube, node: str) -> None:
-    pod = make_pod(kube, node, f"web-{node}")
-    pod["metadata"]["uid"] = "00000000-0000-0000-0000-000000000000"
-    assert evictions.evict(kube, pod)[0] is Eviction.GONE
-    assert (
-        evictions.evict(kube, {"metadata": {**pod["metadata"], "name": "absent"}})[0]
-        is Eviction.GONE
-    )
-
-
-def test_node_is_cordoned_and_deleted_by_uid(kube: Kube, node: str) -> None:
-    found = kube.node(node)
-    assert found is not None
-    uid = manifest.uid(found)
-    with pytest.raises(ConflictError):
-        evictions.cordon(kube, node, "00000000-0000-0000-0000-000000000000", {})
-    evictions.cordon(kube, node, uid, {manifest.CORDONED: "true"})
-    assert manifest.is_cordoned_by_us(kube.node(node) or {}), (
-        "expand takes it back when the removal is given up"
-    )
-    with pytest.raises(ConflictError):
-        kube.delete_node(node, "00000000-0000-0000-0000-000000000000")
-    assert kube.node(node) is not None
-    assert kube.delete_node(node, uid)
-    assert not kube.delete_node(node, uid)
-
-
-def test_volume_attachments_and_local_claims_are_listed(kube: Kube, node: str) -> None:
-    base = {
-        "apiVersion": "storage.k8s.io/v1",
-        "kind": "VolumeAttachment",
-        "metadata": {"name": f"va-{node}"},
-    }
-    spec = {
-        "attacher": "csi.example.com",
-        "nodeName": node,
-        "source": {"persistentVolumeName": "pv-far"},
-    }
-    kube.create(evictions.ATTACHMENTS, {**base, "spec": spec})
-    assert evictions.attachments(kube, node) == ["pv-far"]
-    kube.request("DELETE", f"{evictions.ATTACHMENTS}/va-{node}")
-    assert drained(kube, node, Clock(), 10.0)[1] == []
-    assert evictions.local_claims(kube, [(NAMESPACE, "absent")]) == frozenset()

@@ -19,7 +19,6 @@ from saltfactories.manager import FactoriesManager
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes import evictions
-from metalk8s_expand.clients.kubernetes.evictions import Eviction
 from metalk8s_expand.clients.kubernetes.leases import claim
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.cluster import health, node_registration, roster
@@ -279,13 +278,14 @@ def empty(admin: Kube, kube: Kube) -> None:
         "containers": [{"name": "c", "image": "x"}],
     }
     admin.create("/api/v1/namespaces/default/pods", {"metadata": {"name": "web"}, "spec": spec})
-    evictions.local_claims(kube, [("default", "claim")])
+    evictions.bound_volumes(kube, [("default", "claim")])
+    evictions.persistent_volumes(kube)
     found = kube.node("leaving")
     assert found is not None
     uid = found["metadata"]["uid"]
     evictions.cordon(kube, "leaving", uid, {})
     [pod] = evictions.pods_on(kube, "leaving")
-    assert evictions.evict(kube, pod)[0] is Eviction.ACCEPTED
+    assert evictions.evict(kube, pod).accepted
     assert evictions.attachments(kube, "leaving") == []
     assert evictions.volumes_on(kube, "leaving") == []
     assert kube.delete_node("leaving", uid)

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import yaml
 
+from tests import manifests
 from tests.lab import writer
 from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, names, on, runner, until
 from tests.lab.members import voters
@@ -140,55 +141,19 @@ def test_force_is_refused_for_reachable_host() -> None:
     assert "answers over SSH" in result["error"]["text"]
 
 
-VOLUMES = {
-    "apiVersion": "apiextensions.k8s.io/v1",
-    "kind": "CustomResourceDefinition",
-    "metadata": {"name": "volumes.storage.metalk8s.scality.com"},
-    "spec": {
-        "group": "storage.metalk8s.scality.com",
-        "scope": "Cluster",
-        "names": {"kind": "Volume", "plural": "volumes", "singular": "volume"},
-        "versions": [
-            {
-                "name": "v1alpha1",
-                "served": True,
-                "storage": True,
-                "schema": {
-                    "openAPIV3Schema": {
-                        "type": "object",
-                        "x-kubernetes-preserve-unknown-fields": True,
-                    }
-                },
-            }
-        ],
-    },
-}
-
-
-def volume(name: str, node: str) -> str:
-    """Return a Volume of MetalK8s's storage operator on the disks of a node."""
-    spec = {"nodeName": node, "storageClassName": "metalk8s", "sparseLoopDevice": {"size": "1Gi"}}
-    return json.dumps(
-        {
-            "apiVersion": "storage.metalk8s.scality.com/v1alpha1",
-            "kind": "Volume",
-            "metadata": {"name": name},
-            "spec": spec,
-        }
-    )
-
-
 @pytest.mark.full
 def test_worker_with_volumes_is_refused_by_their_names() -> None:
     """The master's own rights suffice to list the Volumes of MetalK8s's storage operator."""
     code, plan, _ = runner("remove_node", "worker-1", "dry_run=True")
     assert code == 0, plan
-    definition = VOLUMES["metadata"]["name"]
+    definition = manifests.VOLUME_DEFINITION["metadata"]["name"]
     try:
-        kubectl("create", "--filename=-", stdin=json.dumps(VOLUMES))
+        kubectl("create", "--filename=-", stdin=json.dumps(manifests.VOLUME_DEFINITION))
         kubectl("wait", "--for=condition=Established", f"crd/{definition}", "--timeout=60s")
         for name, node in (("logs", "worker-1"), ("metrics", "worker-1"), ("other", "cp-1")):
-            kubectl("create", "--filename=-", stdin=volume(name, node))
+            kubectl(
+                "create", "--filename=-", stdin=json.dumps(manifests.operator_volume(name, node))
+            )
         before = names(get("nodes")), keys()
         code, result, _ = runner("remove_node", "worker-1")
         assert code == 5, result
@@ -424,15 +389,11 @@ def behind() -> list[str]:
 
 
 def given_up(name: str) -> None:
-    """Kill a host, and remove its node with the confirmation of the operator.
-
-    The removal starts when the Node is no longer Ready.
-    """
+    """Kill a host, and remove its node with the confirmation of the operator."""
     lab("kill", name)
     code, result, _ = runner("remove_node", name)
     assert code == 4, result
     assert "force=True" in result["error"]["text"]
-    until(f"{name} is not Ready", lambda: not is_true(get("node", name), "Ready"), 180)
     report = succeeded("remove_node", name, "force=True")
     notes = "\n".join(report["notes"])
     assert all(

@@ -20,6 +20,7 @@ EARLIER = "an orchestration of an earlier metalk8s_expand run"
 # and newer versions mark the Node meanwhile.
 UNKNOWN = "an orchestration, started through Salt's API, as by MetalK8s's user interface,"
 
+NOT_STARTED = "nothing was started"
 # Before Salt 3008 no runner lists them: jobs.active has what they do on the minions.
 REMEDY = (
     "wait until it ends: salt-run jobs.active shows what it does; to stop it, end its process where"
@@ -51,15 +52,17 @@ def operations(world: ClusterContext, known: Collection[str] = ()) -> list[str]:
     return descriptions
 
 
-def ensure_none(world: ClusterContext, known: Collection[str] = ()) -> None:
+def ensure_none(
+    world: ClusterContext, known: Collection[str] = (), consequence: str = NOT_STARTED
+) -> None:
     """Raise LockedError if another operation than these jobs runs on this cluster."""
-    refuse(refusal_of(operations(world, known)))
+    refuse(refusal_of(operations(world, known), consequence))
 
 
-def refusal_of(running: Sequence[str]) -> LockedError | None:
+def refusal_of(running: Sequence[str], consequence: str = NOT_STARTED) -> LockedError | None:
     if not running:
         return None
-    message = "another operation runs on this cluster, so nothing was started"
+    message = f"another operation runs on this cluster, so {consequence}"
     return LockedError(message, problems=running, hint=REMEDY)
 
 

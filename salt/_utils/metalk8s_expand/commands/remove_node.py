@@ -7,10 +7,12 @@ next run finds the steps that an interrupted run has done.
 
 from __future__ import annotations
 
+import math
+from dataclasses import replace
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
-from metalk8s_expand.cluster import apiserver_proxies, running_operations
+from metalk8s_expand.cluster import apiserver_proxies, former_hosts, running_operations
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result, exclusive_run
@@ -18,28 +20,26 @@ from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node import roles
 from metalk8s_expand.domain.node.drain_rules import Allowed
 from metalk8s_expand.domain.node.inventory import NodeInventory
-from metalk8s_expand.domain.node.spec import first_names
-from metalk8s_expand.domain.removal_plan import (
-    QUORUM,
-    RemovalOptions,
-    RemovalPlan,
-    build_removal_plan,
-    credential_advice,
-)
-from metalk8s_expand.domain.steps import change_of
-from metalk8s_expand.errors import ExpandError, SettingsError, command_line, refuse
-from metalk8s_expand.removal import discovery, steps
-from metalk8s_expand.removal.steps import Removal
+from metalk8s_expand.domain.node.spec import first_names, labels_of
+from metalk8s_expand.domain.removal_blockers import Blocker, Code
+from metalk8s_expand.domain.removal_credentials import credential_advice
+from metalk8s_expand.domain.removal_plan import RemovalOptions, RemovalPlan, build_removal_plan
+from metalk8s_expand.domain.steps import DRAIN, NODE, change_of
+from metalk8s_expand.errors import ExpandError, LockedError, SettingsError, command_line, refuse
+from metalk8s_expand.removal import discovery, drain, steps
+from metalk8s_expand.removal.operation import Removal
 from metalk8s_expand.reports.plan import render_removal_plan
 from metalk8s_expand.reports.run import NodeReport, render_report
+from metalk8s_expand.runs import journal, orphaned_jobs
+from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.report import read_state, save_report
 
 # The number of quorum reads before a refusal, and the seconds between them.
 LOOKS, PAUSE_S = 4, 2.0
 # The most seconds of all reads together. One read of a cluster that answers takes a few.
 DISCOVERY_S = 900.0
-# A removal ends the minion and its jobs, so it waits this many seconds at most for jobs of earlier
-# runs on the node: a job that hangs must not prevent it.
+# How long a removal waits for jobs of earlier runs on the node before it stops them: a job that
+# hangs must not prevent it.
 JOBS_TIMEOUT_S = 60.0
 # The most seconds of all reads before the first change.
 DECISION_S = 1800.0
@@ -51,32 +51,37 @@ def discover_and_plan(
     world: ClusterContext, settings: Settings, name: str, options: RemovalOptions, clock: Clock
 ) -> tuple[NodeInventory, RemovalPlan]:
     """Return the inventory and the plan; an etcd election at this moment is no reason to refuse."""
+    inventory = discovery.discover_node(world, settings, name, clock)
     attempts = 0
 
-    def attempt() -> tuple[NodeInventory, RemovalPlan] | Pending:
-        nonlocal attempts
+    def attempt() -> RemovalPlan | Pending:
+        nonlocal attempts, inventory
+        if attempts:
+            inventory = discovery.refresh_control_plane(world, inventory)
         attempts += 1
-        inventory = discovery.discover_node(world, settings, name)
         plan = build_removal_plan(inventory, options)
-        kinds = {refusal.kind for refusal in plan.refused}
-        if QUORUM in kinds and attempts < LOOKS:
+        lacks_quorum = any(blocker.code is Code.QUORUM for blocker in plan.refused)
+        if lacks_quorum and attempts < LOOKS:
             return Pending(("etcd has no healthy quorum at the moment",))
-        return inventory, plan
+        return plan
 
     wait = Wait("etcd to be healthy", DISCOVERY_S, interval=PAUSE_S, node=name)
-    return poll_until(wait, attempt, clock)
+    plan = poll_until(wait, attempt, clock)
+    return inventory, plan
 
 
 def run_steps(removal: Removal) -> NodeReport:
-    """Run the planned steps in order until one fails; return their results."""
-    journal, name = removal.run.journal, removal.name
-    planned = [step.name for step in removal.plan.steps]
-    for _ in removal.run_steps(name, planned, lambda step: getattr(steps, step)(removal)):
+    """Run the steps in order until one fails; return their results."""
+    name = removal.name
+    names = steps.steps_to_run(removal)
+    for _ in removal.run_steps(name, names, lambda step: steps.STEPS[step](removal)):
         pass
     report = removal.report(name)
     if report.ok:
-        journal.deployment_settled(name)
-    journal.node_finished(name, report.error["message"] if report.error else "")
+        removal.run.journal.deployment_settled(name)
+    if report.ok and removal.inventory.said:
+        former_hosts.forget(removal.run.cluster.opts, name)
+    removal.run.journal.node_finished(name, report.error["message"] if report.error else "")
     return report
 
 
@@ -87,7 +92,9 @@ def final_notes(removal: Removal, result: NodeReport) -> list[str]:
         return [f"{name} does not exist: nothing to do"]
     if not result.ok:
         note = f"{name} is partly removed and stays cordoned: run the same command again"
-        if name in removal.settings.nodes:
+        # A Node that is being deleted cannot be kept.
+        may_be_deleted = any(step.name == NODE for step in result.steps)
+        if name in removal.settings.nodes and not (may_be_deleted or removal.inventory.terminating):
             note += f", or add the node again: {command_line('expand', name)}"
         return [note]
     notes = credential_advice(name, plan.roles) if plan.given_up else []
@@ -143,7 +150,7 @@ def remove_or_preview(
         lambda: arguments.flags(dry_run=dry_run, confirm=confirm),
     )
     if dry_run:
-        plan = _current_plan(ctx, name, parsed)
+        plan = _preview(ctx, name, parsed)
         code = plan.refusal.retcode if plan.refusal else 0
         data = {**plan.as_dict(), "dry_run": True, "retcode": code}
         return ctx.render(render_removal_plan, data)
@@ -160,16 +167,57 @@ def confirmed(ctx: CommandContext, node: str, options: RemovalOptions) -> Remova
     shown = resuming_command(node, options, dry_run=True)
     remedy = f"show the removal with {shown}, then run it"
     ctx.ensure_can_ask(f"{remedy} without confirm=True")
-    plan = _current_plan(ctx, node, options)
+    plan = _preview(ctx, node, options)
     refuse(plan.refusal)
     if not plan.empty:
         ctx.ask(f"remove_node {node}", render_removal_plan(plan.as_dict()))
     return plan
 
 
-def _current_plan(ctx: CommandContext, node: str, options: RemovalOptions) -> RemovalPlan:
-    """Return the plan of the removal as the cluster is now, without changes and the lock."""
-    return discover_and_plan(ctx.cluster, ctx.settings(), node, options, ctx.clock)[1]
+def _preview(ctx: CommandContext, node: str, options: RemovalOptions) -> RemovalPlan:
+    """Return the plan with everything that would stop the removal now. Nothing is changed."""
+    cluster = ctx.cluster
+    inventory, plan = discover_and_plan(cluster, ctx.settings(), node, options, ctx.clock)
+    # The removal waits for the jobs of our own runs, but not for those of MetalK8s.
+    record = journal.read(cluster.kube)
+    operations = running_operations.operations(cluster, record.jobs if record else ())
+    if operations:
+        text = f"{'; '.join(operations)}: {running_operations.REMEDY}"
+        blocker = Blocker(Code.OTHER_OPERATION, text, LockedError)
+        return replace(plan, steps=(), refused=(blocker, *plan.refused))
+    if not plan.has(DRAIN):
+        return plan
+    timeout_s = options.drain_timeout_s
+    blocked = drain.predict_blocked_pods(cluster.kube, inventory, timeout_s, ctx.clock.now())
+    return replace(plan, blocked_pods=tuple(blocked))
+
+
+def _decide(
+    run: RunContext,
+    settings: Settings,
+    node: str,
+    options: RemovalOptions,
+    shown: RemovalPlan | None,
+) -> Removal:
+    """Plan the removal, and raise if anything speaks against it. Nothing is changed."""
+    with run.interruptible(DECISION_S):
+        running_operations.ensure_none(run.cluster, run.earlier_jobs)
+        run.progress(node, "look", "at the cluster and the host")
+        inventory, plan = discover_and_plan(run.cluster, settings, node, options, run.clock)
+        if roles.ETCD in plan.roles and not plan.empty:
+            refuse(orphaned_jobs.membership_conflict(run, node))
+    refuse(plan.refusal)
+    if shown:
+        refuse(change_of(plan, shown.digest, shown.as_dict(), node))
+    return Removal(run, settings, inventory=inventory, options=options, plan=plan)
+
+
+def _has_etcd_role(ctx: CommandContext, settings: Settings, name: str) -> bool:
+    if name in settings.nodes and settings.nodes[name].is_etcd:
+        return True
+    node = ctx.cluster.kube.node(name)
+    # Without a Node, only the discovery can tell whether the node has left a member behind.
+    return node is None or roles.label_key(roles.ETCD) in labels_of(node)
 
 
 def remove_node(
@@ -187,23 +235,26 @@ def remove_node(
     """
     settings = ctx.settings()
     command = f"remove_node {node}"
-    with exclusive_run(ctx, command, wait_s, [node], JOBS_TIMEOUT_S, gives_up=True) as run:
+    has_etcd_role = _has_etcd_role(ctx, settings, node)
+    with exclusive_run(
+        ctx, command, wait_s, [node], JOBS_TIMEOUT_S, gives_up=True, changes_members=has_etcd_role
+    ) as run:
         # Decide: nothing is changed yet.
         with run.interruptible(DECISION_S):
             if run.waited:
                 # Meanwhile the operator may have changed the declaration.
                 settings = ctx.settings()
-            running_operations.ensure_none(run.cluster, run.earlier_jobs)
             before = read_state(run.cluster)
-            run.progress(node, "look", "at the cluster and the host")
-            inventory, plan = discover_and_plan(run.cluster, settings, node, options, run.clock)
-            refuse(plan.refusal)
-            if shown:
-                refuse(change_of(plan, shown.digest, shown.as_dict(), node))
-            removal = Removal(run, settings, inventory=inventory, options=options, plan=plan)
-            removal.notes += [
-                f"the removal did not wait any longer for a job: {job}" for job in run.busy.values()
-            ]
+        removal = _decide(run, settings, node, options, shown)
+        if node in run.busy:
+            # The job kept changing the node, and perhaps etcd, until it was stopped.
+            orphaned_jobs.stop(run, node)
+            removal = _decide(run, settings, node, options, shown)
+            removal.notes.append(f"the removal stopped a job of an earlier run: {run.busy[node]}")
+        plan = removal.plan
+        for warning in plan.warnings:
+            run.progress(node, "warning", warning)
+        removal.notes += plan.warnings
 
         # Change: guard, cordon, drain, leadership, API server, member, reset, key, Node.
         result = run_steps(removal)
@@ -218,6 +269,7 @@ def remove_node(
         report = removal.build_report(() if plan.empty else (result,))
         data = {**report.as_dict(), "plan": plan.as_dict(), "unchanged": plan.empty}
         data["command"] = resuming_command(node, options, wait_s=wait_s or None)
+        data["blocked_pods"] = [pod.as_dict() for pod in removal.blocked_pods]
         data["cluster"] = {"before": before, "after": after}
         if result.ok:
             data[discovery.REMOVED] = node
@@ -247,7 +299,7 @@ def parse_options(
     if (
         isinstance(drain_timeout_s, bool)
         or not isinstance(drain_timeout_s, (int, float))
-        or drain_timeout_s <= 0
+        or not 0 < drain_timeout_s < math.inf
     ):
         problems.append(
             f"drain_timeout_s is {drain_timeout_s!r}: write a number of seconds, more than 0"

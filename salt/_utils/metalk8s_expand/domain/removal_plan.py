@@ -1,21 +1,23 @@
-"""The plan of a node's removal: its steps and their reasons, built from the inventory alone.
-
-Reasons to refuse the removal of a node, all reported together before the first change.
-
-Credentials that remain on the host of a node removed with ``force``, and what to do about each.
-The removal does not contact such a host, so it cannot wipe it.
-"""
+"""The plan of a node's removal: its steps and their reasons, built from the inventory alone."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from metalk8s_expand.domain import quorum, signing_policies
-from metalk8s_expand.domain.node import drain_rules, health, roles
+from metalk8s_expand.domain import quorum
+from metalk8s_expand.domain.node.drain_blockers import BlockedPod
 from metalk8s_expand.domain.node.drain_rules import Allowed
 from metalk8s_expand.domain.node.inventory import NodeInventory
+from metalk8s_expand.domain.node.spec import first_names
+from metalk8s_expand.domain.removal_blockers import (
+    Blocker,
+    Code,
+    describe_orphaned_volumes,
+    find_blockers,
+    guard_blockers,
+)
 from metalk8s_expand.domain.steps import (
     REMOVAL,
     RETIRE,
@@ -24,150 +26,7 @@ from metalk8s_expand.domain.steps import (
     planned_steps,
     refusal_of,
 )
-from metalk8s_expand.errors import (
-    ConflictError,
-    ExpandError,
-    QuorumError,
-    SettingsError,
-    UnreachableError,
-    command_line,
-)
-
-# Kinds of refusals, the most serious first.
-BLOCKER_KINDS = ("quorum", "bootstrap", "unknown", "host", "unreached", "pods", "volumes")
-QUORUM, BOOTSTRAP, UNKNOWN, HOST, UNREACHED, PODS, VOLUMES = BLOCKER_KINDS
-# The class of the error if a blocker of this kind is the gravest.
-ERRORS: dict[str, type[ExpandError]] = {
-    QUORUM: QuorumError,
-    UNKNOWN: SettingsError,
-    UNREACHED: UnreachableError,
-}
-# Privileges of a certificate's holder that go beyond the identity of this node.
-POWERS: Mapping[str, str] = {
-    "kubelet-client": "it may register the Node again and read the data for this node",
-    "etcd-server": "it may read and write all of etcd",
-    "etcd-peer": "it may read and write all of etcd",
-    "etcd-healthcheck-client": "it may read and write all of etcd",
-    "apiserver-etcd-client": "it may read and write all of etcd",
-    "apiserver-kubelet-client": "it may run commands in every Pod",
-    "controller-manager": "it has the permissions of the controller manager",
-    "scheduler": "it has the permissions of the scheduler",
-}
-CERTIFICATES = (
-    "Kubernetes and etcd cannot revoke certificates: each of these is valid until it expires, so"
-    " wipe or destroy the disk. If another person may have read it, replace the CAs"
-)
-
-
-@dataclass(frozen=True)
-class Blocker:
-    """A reason to refuse the removal."""
-
-    kind: str
-    text: str
-
-
-def removal_blockers(inventory: NodeInventory, force: bool, allowed: Allowed) -> Iterator[Blocker]:
-    """Yield every reason why this node may not be removed with these options."""
-    if not inventory.exists and inventory.declared is None:
-        if not inventory.removed:
-            yield Blocker(
-                UNKNOWN,
-                f"{inventory.name} is unknown: it is not declared, and it has no Node, "
-                "no etcd member and no key on the master",
-            )
-        return
-    yield from _indispensable(inventory)
-    yield from guard_blockers(inventory)
-    yield from _alive(inventory) if force else _unreached(inventory)
-    if inventory.node and not force and not inventory.is_blank:
-        for problem in drain_rules.obstacles(inventory.pods, allowed, inventory.local_claims):
-            yield Blocker(PODS, problem)
-    if inventory.exists and inventory.volumes and not allowed.volumes:
-        yield Blocker(
-            VOLUMES,
-            f"the storage operator has the Volumes {', '.join(inventory.volumes)} on its disks:"
-            " move their data and delete them with kubectl delete volumes.storage.metalk8s.scality."
-            f"com {' '.join(inventory.volumes)}, or use volumes=True, which keeps the Volumes and"
-            " their disks as they are",
-        )
-
-
-def _indispensable(inventory: NodeInventory) -> Iterator[Blocker]:
-    """Refuse the Salt master's node and the CA's node."""
-    if (
-        roles.BOOTSTRAP in inventory.roles
-        or inventory.is_salt_master
-        or (inventory.host.said or {}).get("authority")
-    ):
-        yield Blocker(
-            BOOTSTRAP,
-            f"{inventory.name} is the bootstrap node: it runs the Salt master and holds the CA",
-        )
-    elif inventory.is_ca:
-        yield Blocker(
-            BOOTSTRAP, f"{inventory.name} holds the CA: its minion signs the cluster's certificates"
-        )
-
-
-def guard_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
-    """Yield why the cluster would not work without this node: the verdict of the guard."""
-    if (
-        roles.MASTER in inventory.roles
-        and (inventory.node or inventory.member)
-        and not inventory.masters
-    ):
-        yield Blocker(
-            BOOTSTRAP,
-            f"no other Node with an API server is Ready: {inventory.name} is the last one",
-        )
-    if inventory.member:
-        for problem in quorum.remove_problems(inventory.members, inventory.member.id):
-            yield Blocker(QUORUM, problem)
-    elif roles.ETCD in inventory.roles and not inventory.is_blank:
-        for member in inventory.unclaimed:
-            yield Blocker(
-                QUORUM,
-                f"etcd has no member at the address of {inventory.name}, and the member"
-                f" {member.title} is at the address of no known node: if it is the one of"
-                f" {inventory.name}, etcd would count it after the removal. Declare that address"
-                f" for its node, or remove the member: etcdctl member remove {member.id:x}",
-            )
-
-
-def _unreached(inventory: NodeInventory) -> Iterator[Blocker]:
-    if inventory.mistaken and inventory.exists:
-        yield Blocker(
-            HOST,
-            f"{inventory.mistaken}: correct the address, or use force=True "
-            "if the node's own host is permanently off",
-        )
-    elif inventory.host.said is None and inventory.exists:
-        yield Blocker(
-            UNREACHED,
-            "its host cannot be reached, so the removal can stop and wipe nothing there: "
-            f"{inventory.host.silence or 'it was not contacted'}; "
-            "make it reachable, or use force=True if you know that it is permanently off",
-        )
-
-
-def _alive(inventory: NodeInventory) -> Iterator[Blocker]:
-    """Refuse ``force`` if the host, its kubelet or its etcd member shows that the host is on."""
-    signs = []
-    if inventory.said and not inventory.is_blank:
-        signs.append("its host answers over SSH")
-    if inventory.host.answers:
-        signs.append(f"something answers at its address ({inventory.host.silence})")
-    if inventory.node and not inventory.is_blank and not health.ready_problems(inventory.node):
-        signs.append("its kubelet has reported within the last minute")
-    if inventory.member and inventory.member.healthy:
-        signs.append("its etcd member answers")
-    if signs:
-        yield Blocker(
-            HOST,
-            f"force is for a host that is off, but {', '.join(signs)}: remove the node without"
-            " force, or switch the host off",
-        )
+from metalk8s_expand.errors import ExpandError, command_line, foreign
 
 
 @dataclass(frozen=True)
@@ -203,6 +62,9 @@ class RemovalPlan:
     given_up: bool = False
     guard: Mapping[str, Any] | None = None
     options: RemovalOptions = field(default_factory=RemovalOptions)
+    warnings: tuple[str, ...] = ()
+    # Only a preview asks the API server which evictions it would reject.
+    blocked_pods: tuple[BlockedPod, ...] = ()
 
     def has(self, step: str) -> bool:
         return any(planned.name == step for planned in self.steps)
@@ -211,18 +73,37 @@ class RemovalPlan:
     def empty(self) -> bool:
         return not self.steps and not self.refused
 
+    def command(self, **changes: bool) -> str:
+        """Return the command line of this removal, with some flags set or cleared."""
+        arguments = {**self.options.arguments(), **changes}
+        given = {name: value for name, value in arguments.items() if value}
+        return command_line("remove_node", self.name, **given)
+
     @property
     def shown_by(self) -> str:
-        return command_line("remove_node", self.name, **self.options.arguments(), dry_run=True)
+        return self.command(dry_run=True)
+
+    @property
+    def next_command(self) -> str | None:
+        """The command that lifts all blockers; None without any, or if one needs a repair."""
+        if not self.refused or not all(blocker.lifted_by for blocker in self.refused):
+            return None
+        changes: dict[str, bool] = {}
+        for blocker in self.refused:
+            changes.update(blocker.lifted_by)
+        return self.command(**changes)
 
     @property
     def refusal(self) -> ExpandError | None:
-        """The error with all that the plan refuses; the gravest selects the class."""
+        """The error with all blockers; the most serious one selects its class."""
         if not self.refused:
             return None
-        gravest = min((item.kind for item in self.refused), key=BLOCKER_KINDS.index)
-        problems = [item.text for item in self.refused]
-        return refusal_of(self, ERRORS.get(gravest, ConflictError), self.name, problems)
+        most_serious = min(self.refused, key=lambda blocker: list(Code).index(blocker.code))
+        problems = [blocker.text for blocker in self.refused]
+        error = refusal_of(self, most_serious.error, self.name, problems)
+        if self.next_command:
+            error.hint = f"fix these problems, or accept the consequences: {self.next_command}"
+        return error
 
     def differences(self, before: Mapping[str, Any]) -> list[str]:
         """Return what has changed since a plan of the removal was made, one sentence each."""
@@ -256,7 +137,15 @@ class RemovalPlan:
         return digest_of(content)
 
     def as_dict(self) -> dict[str, Any]:
-        return {**self._content(), "guard": self.guard, "digest": self.digest}
+        return {
+            **self._content(),
+            "guard": self.guard,
+            "digest": self.digest,
+            "refusal_codes": [blocker.code.value for blocker in self.refused],
+            "next_command": self.next_command,
+            "warnings": list(self.warnings),
+            "blocked_pods": [pod.as_dict() for pod in self.blocked_pods],
+        }
 
     def _content(self) -> dict[str, Any]:
         return {
@@ -269,7 +158,7 @@ class RemovalPlan:
 
 
 def build_removal_plan(inventory: NodeInventory, options: RemovalOptions) -> RemovalPlan:
-    refused = tuple(removal_blockers(inventory, options.force, options.allowed))
+    refused = tuple(find_blockers(inventory, options.force, options.allowed))
     found = replace(inventory, given_up=options.force and not inventory.is_blank)
     return RemovalPlan(
         inventory.name,
@@ -279,6 +168,7 @@ def build_removal_plan(inventory: NodeInventory, options: RemovalOptions) -> Rem
         found.given_up,
         _guard(inventory) if inventory.exists else None,
         options,
+        () if refused else tuple(_warnings(found)),
     )
 
 
@@ -301,33 +191,26 @@ def _guard(inventory: NodeInventory) -> dict[str, Any]:
     }
 
 
-def credentials(node_roles: Sequence[str]) -> Iterator[str]:
-    """Yield every credential that a node of these roles received, one sentence each."""
-    for name, purpose in signing_policies.purposes(node_roles).items():
-        power = f": {POWERS[name]}" if name in POWERS else ""
-        yield f"the certificate {name} of {purpose.ca}{power}"
-    if roles.MASTER in node_roles:
+def _warnings(inventory: NodeInventory) -> Iterator[str]:
+    """Yield what the removal leaves behind, or may have to wait for."""
+    name = inventory.name
+    yield from inventory.warnings
+    if not inventory.exists:
+        if inventory.declared and inventory.host.said is None:
+            yield f"the host of {name} was not checked for leftovers: {inventory.host.silence}"
+        return
+    if inventory.finalizers:
+        finalizers = foreign(", ".join(inventory.finalizers))
+        yield f"the deletion of Node {name} waits for its finalizers: {finalizers}"
+    if inventory.pinned_volumes:
+        claims = first_names(["/".join(item.claim) for item in inventory.pinned_volumes])
         yield (
-            f"{signing_policies.PKI}/sa.key: its holder can create tokens of every service"
-            " account; if the disk is not under your control, give all API servers a new key"
+            f"these claims stay bound to volumes that only {name} can serve: {claims}. Their Pods"
+            " stay Pending until you add the node again or delete the claims"
         )
+    if inventory.volumes:
+        volumes = first_names(inventory.volumes)
         yield (
-            "/etc/kubernetes/encryption.conf: its holder can read the Secrets in copies of etcd;"
-            " if the disk is not under your control, add a new key to this file and rewrite all"
-            " Secrets"
+            f"the Volumes {volumes} keep referring to {name}."
+            f" {describe_orphaned_volumes(inventory.volumes)}"
         )
-    yield (
-        "the minion's key: the master has deleted it, and accepts a key only after comparing it"
-        " with the key on the host"
-    )
-
-
-def credential_advice(name: str, node_roles: Sequence[str]) -> list[str]:
-    """Return the sentences of the report about a host that is permanently off."""
-    again = (
-        f"if the host of {name} starts again, the other etcd members refuse its member, but its"
-        f" kubelet may register the Node again: then run {command_line('remove_node', name)} again,"
-        " without force, to wipe the host"
-    )
-    listed = [f"the host of {name} still holds {item}" for item in credentials(node_roles)]
-    return [*listed, CERTIFICATES, again]

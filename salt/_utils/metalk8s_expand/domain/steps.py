@@ -21,6 +21,7 @@ from metalk8s_expand.errors import ConflictError, ExpandError
 # The steps that other code asks for by name.
 CHECK_SSH, PREFLIGHT, PREPARE, HEALTH = "check_ssh", "preflight", "prepare", "health"
 DEPLOY, VERIFY, DRAIN, RETIRE = "deploy", "verify", "drain", "retire"
+MEMBER, KEY, NODE = "member", "key", "node"
 # One SSH call serves both steps.
 HOST_CHECKS = f"{CHECK_SSH}, {PREFLIGHT}"
 # The reasons of the steps of a node that is new to the cluster.
@@ -210,7 +211,8 @@ def _drain(node: NodeInventory) -> str | None:
     if not node.node or node.given_up or node.is_blank:
         return None
     pods = drain_rules.leaving(node.pods)
-    return f"{len(pods)} Pods must move" if pods else None
+    # The scheduler may bind a Pod at any time until the Node is cordoned.
+    return f"{len(pods)} Pods must move" if pods else "Pods may arrive before the cordon"
 
 
 def _api_server(node: NodeInventory) -> str | None:
@@ -248,7 +250,7 @@ REMOVAL = (
         undoes=True,
     ),
     Step(
-        "member",
+        MEMBER,
         "etcd no longer counts its member",
         lambda node: f"etcd has the member {node.member.title}" if node.member else None,
         undoes=True,
@@ -260,12 +262,12 @@ REMOVAL = (
         undoes=True,
     ),
     Step(
-        "key",
+        KEY,
         "the master no longer knows its minion",
         lambda node: f"the master has its key in {node.key}" if node.key else None,
         undoes=True,
     ),
-    Step("node", "the cluster no longer knows the node", _node, undoes=True),
+    Step(NODE, "the cluster no longer knows the node", _node, undoes=True),
 )
 
 

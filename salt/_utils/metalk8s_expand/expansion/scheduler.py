@@ -18,7 +18,7 @@ import logging
 from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field
 
-from metalk8s_expand.cluster import node_registration
+from metalk8s_expand.cluster import former_hosts, node_registration
 from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.node import health, manifest
 from metalk8s_expand.domain.node.spec import Node
@@ -114,6 +114,7 @@ def delete_unclaimed_node(run: RunContext, node: Node, done: list[str]) -> None:
     node_obj = kube.node(node.name)
     if node_obj is None or health.is_deployed(node_obj) or not manifest.is_marked(node_obj):
         return
+    former_hosts.remember(run.cluster.opts, node)
     run.lock.check()
     try:
         kube.delete_node(

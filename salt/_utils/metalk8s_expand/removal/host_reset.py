@@ -11,7 +11,7 @@ from typing import Any
 from metalk8s_expand.clients.salt import pillar as master
 from metalk8s_expand.clients.ssh.command import Target, no_answer, run_script
 from metalk8s_expand.cluster import roster
-from metalk8s_expand.cluster.context import ClusterContext, cluster_configuration, from_observed
+from metalk8s_expand.cluster.context import ClusterContext, cluster_configuration
 from metalk8s_expand.domain import configuration
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node.inventory import HostInventory
@@ -49,35 +49,35 @@ ANSWERS: Mapping[str, Shape] = {
     WITHDRAW: CHANGED,
     RETIRE: CHANGED,
 }
-# With these causes there was no answer at all. Any other cause shows that the host runs.
-SILENT = ("no-route", "time-out", "name-does-not-resolve")
+# These failures do not show that any machine is running at the host's address. A proxy that cannot
+# reach the host reports ssh-failed, and the last two occur before a connection is attempted.
+NO_SIGN_OF_LIFE = (
+    "no-route",
+    "time-out",
+    "name-does-not-resolve",
+    "ssh-failed",
+    "openssh-missing",
+    "options-refused",
+)
 
 
 def target(world: ClusterContext, settings: Settings, node: Node) -> Target:
     return roster.ssh_targets([node], roster.access_from(world.opts, settings))[0]
 
 
-def described(settings: Settings, name: str, observed: Mapping[str, Any] | None) -> Node | None:
-    """Return the node from its declaration, else from its Node object.
-
-    Returns None when neither describes how to reach it.
-    """
-    if name in settings.nodes:
-        return settings.nodes[name]
-    try:
-        return None if observed is None else from_observed(dict(observed))
-    except SettingsError:
-        return None
-
-
 def look(world: ClusterContext, settings: Settings, node: Node | None) -> HostInventory:
     """Return the inventory of the host, or why it is unknown."""
     if node is None:
-        return HostInventory(silence="neither the pillar nor a Node has its address, so declare it")
+        return HostInventory(silence="neither the pillar nor a Node has its address")
     try:
         return HostInventory(ask(world, settings, node, LOOK))
     except UnreachableError as error:
-        return HostInventory(silence=error.message, answers=error.cause not in SILENT)
+        return HostInventory(
+            silence=error.message,
+            hint=error.hint or "",
+            answers=error.cause not in NO_SIGN_OF_LIFE,
+            has_new_host_key=error.cause == "host-key-changed",
+        )
 
 
 def ask(
@@ -160,6 +160,9 @@ def change(
             f"the host could not {mode} everything",
             node=node.name,
             problems=result["failed"],
-            hint="fix it on the host and run the same command again, which skips what is done",
+            hint=(
+                "fix it on the host and run the same command again, which skips what is done; if"
+                " the host is beyond repair, switch it off and use force=True"
+            ),
         )
     return list(result["changes"]), list(result["left"])

@@ -1,44 +1,35 @@
-"""The work of each step of a removal: the functions have the names of the steps.
+"""The steps of a removal, apart from the drain.
 
-Each compares the current state with the desired one, changes it, and returns what it has done. A
-lost reply of etcd proves nothing, so the member list is read again until it shows the change.
+A drain may take minutes, so the plan is out of date by the time the destructive steps run. Each
+step therefore reads the current state, checks its preconditions again, and returns what it has
+done. A lost reply of etcd proves nothing, so the member list is read until it shows the change.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 
-from metalk8s_expand.clients.clock import (
-    Pending,
-    Wait,
-    current_problems,
-    poll_until,
-    retry_until,
-    wait_until,
-)
-from metalk8s_expand.clients.etcd.api import Etcd
-from metalk8s_expand.clients.kubernetes import evictions
-from metalk8s_expand.clients.kubernetes.evictions import Eviction
-from metalk8s_expand.clients.kubernetes.objects import JsonObject
-from metalk8s_expand.clients.salt import minions
-from metalk8s_expand.cluster import node_registration
+from metalk8s_expand.clients.clock import Pending, Wait, retry_until, wait_until
+from metalk8s_expand.cluster import former_hosts, node_registration, running_operations
 from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.node import drain_rules, health, manifest, roles
-from metalk8s_expand.domain.node.inventory import NodeInventory
+from metalk8s_expand.domain.node import manifest, roles
+from metalk8s_expand.domain.node.drain_blockers import REMOVE_FINALIZERS
 from metalk8s_expand.domain.quorum import Member
-from metalk8s_expand.domain.removal_plan import RemovalOptions, RemovalPlan
-from metalk8s_expand.domain.steps import DRAIN
+from metalk8s_expand.domain.removal_blockers import guard_blockers
+from metalk8s_expand.domain.steps import KEY, MEMBER, NODE, REMOVAL
 from metalk8s_expand.errors import (
     ConflictError,
-    DeadlineError,
+    DeployError,
     ExpandError,
+    PreflightError,
     QuorumError,
     UnreachableError,
+    foreign,
 )
-from metalk8s_expand.removal import discovery, host_reset
-from metalk8s_expand.runs.context import Operation
+from metalk8s_expand.removal import discovery, host_reset, kubelet_monitor
+from metalk8s_expand.removal.drain import cordon, drain
+from metalk8s_expand.removal.operation import NOTHING, Removal
 
 # The longest time that a blocking call to the host may hold the lock.
 CALL_S = 400.0
@@ -46,53 +37,29 @@ GUARD_S, DELETE_S = 30.0, 20.0
 # The longest time for another member of etcd to lead, and for the removal of the member.
 MOVE_S, REMOVE_S = 30.0, 60.0
 ETCD_LOG = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes"
-DRAIN_INTERVAL_S = 1.0
-# A controller detaches a volume within seconds after its Pod has ended. A volume of a DaemonSet
-# stays attached as long as its Node exists.
-DETACH_S = 90.0
-NOTHING = "already done"
 
 
-class PodsRefusedError(ConflictError):
-    """A retry is useless: only the operator can accept the loss of the data that a Pod holds."""
+def steps_to_run(removal: Removal) -> Iterator[str]:
+    """Yield the planned steps, and a step for each object that has appeared since the plan.
 
-    retry = False
-
-
-@dataclass
-class Removal(Operation):
-    """The removal of one node. ``inventory`` is what existed of it when the run began."""
-
-    inventory: NodeInventory = field(kw_only=True)
-    options: RemovalOptions = field(kw_only=True)
-    plan: RemovalPlan = field(kw_only=True)
-    shown: str = ""
-
-    @property
-    def name(self) -> str:
-        return self.plan.name
-
-    def etcd(self) -> Etcd:
-        """Return a client of the other members."""
-        etcd = discovery.etcd_of_others(self.run.cluster, self.name)
-        if etcd is None:
-            raise QuorumError("no reachable etcd member is known", node=self.name)
-        return etcd
-
-    def member(self, members: Sequence[Member]) -> Member | None:
-        """Return the node's own member among these."""
-        return quorum.member_of(members, self.name, self.inventory.addresses)
-
-    def show_wait(self, step: str, reason: str) -> None:
-        """Show once what a step waits for, renew the lock, and heed a request to stop."""
-        self.run.ensure_not_stopped()
-        if reason != self.shown:
-            self.shown = reason
-            self.run.progress(self.name, step, reason)
+    The caller must run each step before it requests the next one.
+    """
+    if removal.plan.empty:
+        return
+    cluster = removal.run.cluster
+    has_etcd_role = roles.ETCD in removal.plan.roles
+    exists_now: dict[str, Callable[[], object]] = {
+        MEMBER: lambda: has_etcd_role and _read_member(removal),
+        KEY: lambda: cluster.keys().public_key(removal.name),
+        NODE: lambda: cluster.kube.node(removal.name),
+    }
+    for step in REMOVAL:
+        if removal.plan.has(step.name) or (step.name in exists_now and exists_now[step.name]()):
+            yield step.name
 
 
 def guard(removal: Removal) -> str:
-    """Check the blockers again right before the changes; a single bad answer decides nothing."""
+    """Check that the cluster works without the node; a single bad answer decides nothing."""
     wait = Wait(
         "the rest of the cluster to work without it",
         GUARD_S,
@@ -100,125 +67,15 @@ def guard(removal: Removal) -> str:
         hint="repair the other nodes first",
         error=QuorumError,
     )
-    cluster, name = removal.run.cluster, removal.name
 
     def attempt() -> bool | Pending:
         removal.run.ensure_not_stopped()
-        problems = []
-        is_master = roles.MASTER in removal.plan.roles
-        if is_master and not discovery.other_masters(cluster.kube.nodes(), name):
-            problems.append("no other API server")
-        etcd = discovery.etcd_of_others(cluster, name)
-        members = etcd.members() if etcd else []
-        own = removal.member(members)
-        problems += quorum.remove_problems(members, own.id) if own else []
+        inventory = discovery.refresh_control_plane(removal.run.cluster, removal.inventory)
+        problems = [blocker.text for blocker in guard_blockers(inventory)]
         return Pending(problems) if problems else True
 
     retry_until(wait, attempt, removal.run.clock)
     return "the rest of the cluster works without it"
-
-
-def cordon(removal: Removal) -> str:
-    """Cordon the Node with the extension's mark, so that a later ``expand`` can undo it."""
-    node_obj = removal.run.cluster.kube.node(removal.name)
-    if node_obj is None or health.cordon_problems(node_obj):
-        return NOTHING
-    evictions.cordon(
-        removal.run.cluster.kube, removal.name, manifest.uid(node_obj), {manifest.CORDONED: "true"}
-    )
-    return "cordoned"
-
-
-def drain(removal: Removal) -> str:
-    """Evict every Pod that has to leave, until none is left, and wait for its volumes to detach.
-
-    No Pod is evicted twice. Raises DeadlineError with the remaining Pods and what blocks them,
-    DeployError when waiting is useless, and PodsRefusedError when a Pod has appeared that may not
-    be evicted.
-    """
-    kube, name = removal.run.cluster.kube, removal.name
-    seen: set[str] = set()
-
-    def attempt() -> bool | Pending:
-        pods = drain_rules.leaving(evictions.pods_on(kube, name))
-        _refuse_pods(removal, pods)
-        seen.update(map(drain_rules.identity, pods))
-        remaining = [_evict(removal, pod) for pod in pods]
-        first = f": {remaining[0]}" if remaining else ""
-        removal.show_wait(DRAIN, f"{len(pods)} of {len(seen)} Pods are left{first}")
-        return Pending(remaining) if remaining else True
-
-    wait = Wait(
-        f"the Pods of {name} to move to other nodes",
-        removal.options.drain_timeout_s,
-        interval=DRAIN_INTERVAL_S,
-        node=name,
-        hint=(
-            "check the disruption budgets (kubectl get poddisruptionbudgets -A) and run the same"
-            " command again, or allow more with drain_timeout_s; the node stays cordoned"
-        ),
-    )
-    retry_until(wait, attempt, removal.run.clock)
-    _wait_for_volumes(removal)
-    return f"{len(seen)} Pods have left"
-
-
-def _refuse_pods(removal: Removal, pods: list[JsonObject]) -> None:
-    """Refuse Pods that bypassed the cordon, and whose loss the operator did not accept."""
-    allowed = removal.options.allowed
-    waiting = [pod for pod in pods if not drain_rules.is_terminating(pod)]
-    claims = [claim for pod in waiting for claim in drain_rules.claims(pod)]
-    local = (
-        evictions.local_claims(removal.run.cluster.kube, claims)
-        if claims and not allowed.delete_local_volumes
-        else frozenset()
-    )
-    problems = drain_rules.obstacles(waiting, allowed, local)
-    if problems:
-        raise PodsRefusedError(
-            "there are Pods that may not be evicted",
-            node=removal.name,
-            problems=problems,
-            hint=(
-                "move it or set the option, then run the same command again; the node stays"
-                " cordoned"
-            ),
-        )
-
-
-def _evict(removal: Removal, pod: JsonObject) -> str:
-    """Request the eviction of this Pod once; return why it still exists."""
-    title = f"Pod {drain_rules.title(pod)}"
-    if drain_rules.is_terminating(pod):
-        return f"{title} is terminating since {pod['metadata']['deletionTimestamp']}"
-    removal.run.lock.check()
-    answer, reason = evictions.evict(removal.run.cluster.kube, pod)
-    words = {
-        Eviction.ACCEPTED: "is being evicted",
-        Eviction.GONE: "is already deleted",
-        Eviction.WAIT: f"is blocked: {reason}",
-    }
-    return f"{title} {words[answer]}"
-
-
-def _wait_for_volumes(removal: Removal) -> None:
-    """Wait, for a limited time, until no volume is attached to the Node; note those that stay."""
-    run, name = removal.run, removal.name
-
-    def attempt() -> bool | Pending:
-        attached = current_problems(lambda: evictions.attachments(run.cluster.kube, name))
-        if attached:
-            run.ensure_not_stopped()
-        return Pending(attached) if attached else True
-
-    try:
-        wait = Wait("its volumes to detach", DETACH_S, interval=DRAIN_INTERVAL_S)
-        poll_until(wait, attempt, run.clock)
-    except DeadlineError as error:
-        attached = ", ".join(map(str, error.problems))
-        removal.notes.append(
-            f"volumes are still attached to {name} after {DETACH_S:.0f} s: {attached}"
-        )
 
 
 def leadership(removal: Removal) -> str:
@@ -226,12 +83,14 @@ def leadership(removal: Removal) -> str:
 
     Raises QuorumError when no other voter can lead.
     """
-    etcd, moved = removal.etcd(), False
+    etcd = removal.etcd()
+    moved = False
 
     def attempt() -> bool | Pending:
         nonlocal moved
         members = etcd.members()
-        own, leader = removal.member(members), etcd.leader()
+        own = removal.member(members)
+        leader = etcd.leader()
         if own is None or (leader and leader != own.id):
             return True
         if not leader:
@@ -250,16 +109,22 @@ def leadership(removal: Removal) -> str:
     return "another member leads" if moved else NOTHING
 
 
-def member(removal: Removal) -> str:
-    """Remove the member, after the steps that must precede it; the guard runs right before that.
+def api_server(removal: Removal) -> str:
+    """Stop the node's API server, unless the removal of its etcd member is bound to fail."""
+    if removal.plan.has(MEMBER):
+        _save_snapshot(removal)
+    guard(removal)
+    _ensure_undisturbed(removal)
+    return _change_host(removal, host_reset.WITHDRAW)
 
-    Raises QuorumError when the guard refuses.
-    """
-    etcd = removal.etcd()
-    wait = _etcd_wait(removal, "an etcd member to answer", GUARD_S)
-    if removal.member(retry_until(wait, etcd.members, removal.run.clock)) is None:
+
+def member(removal: Removal) -> str:
+    """Remove the node's etcd member. Raises QuorumError when the others could not work alone."""
+    if _read_member(removal) is None:
         return NOTHING
-    removal.snapshot = removal.run.save_etcd(removal.settings)
+    _save_snapshot(removal)
+    _ensure_undisturbed(removal)
+    etcd = removal.etcd()
 
     def attempt() -> bool | Pending:
         members = etcd.members()
@@ -269,6 +134,10 @@ def member(removal: Removal) -> str:
         problems = quorum.remove_problems(members, own.id)
         if problems:
             return Pending(problems)
+        if etcd.leader() == own.id:
+            # It has won an election since the plan was made.
+            leadership(removal)
+            return Pending(("its member was the leader",))
         removal.run.lock.check()
         etcd.remove(own.id)
         return Pending(("etcd still lists the removed member",))
@@ -283,35 +152,26 @@ def member(removal: Removal) -> str:
     return "removed"
 
 
-def _etcd_wait(removal: Removal, what: str, timeout: float) -> Wait:
-    return Wait(
-        what,
-        timeout,
-        interval=0.3,
-        node=removal.name,
-        hint="make every other etcd member healthy, then run the same command again",
-        log=ETCD_LOG,
-        error=QuorumError,
-    )
-
-
-def api_server(removal: Removal) -> str:
-    return _on_host(removal, host_reset.WITHDRAW)
-
-
 def retire(removal: Removal) -> str:
     """Reset everything on the host.
 
     The master forgets the key before the host does: a key without a host would look like that of
     another host to the ``expand`` that follows an interrupted removal.
     """
-    minions.Keys(removal.run.cluster.opts).delete(removal.name)
-    return _on_host(removal, host_reset.RETIRE)
+    # If the Node was uncordoned after the drain, it may have received Pods again.
+    if cordon(removal) != NOTHING:
+        drain(removal)
+    if roles.ETCD in removal.plan.roles:
+        _ensure_no_member(removal)
+    _ensure_undisturbed(removal)
+    removal.run.cluster.keys().delete(removal.name)
+    return _change_host(removal, host_reset.RETIRE)
 
 
 def key(removal: Removal) -> str:
     """Delete the minion key; a minion that starts again then shows an unknown key."""
-    master_keys = minions.Keys(removal.run.cluster.opts)
+    _ensure_undisturbed(removal)
+    master_keys = removal.run.cluster.keys()
     deleted = master_keys.delete(removal.name)
     if master_keys.public_key(removal.name) is not None:
         raise ConflictError(
@@ -325,7 +185,11 @@ def key(removal: Removal) -> str:
 
 def node(removal: Removal) -> str:
     """Delete the ownership record, then the Node: without the Node no run would find the record."""
-    kube, name = removal.run.cluster.kube, removal.name
+    kube = removal.run.cluster.kube
+    name = removal.name
+    _ensure_undisturbed(removal)
+    if removal.plan.given_up and removal.inventory.contact:
+        former_hosts.remember(removal.run.cluster.opts, removal.inventory.contact)
     node_registration.forget_owned(kube, name)
     node_obj = kube.node(name)
     if node_obj is None:
@@ -333,35 +197,116 @@ def node(removal: Removal) -> str:
     uid = manifest.uid(node_obj)
     removal.run.lock.check()
     kube.delete_node(name, uid)
+    _wait_for_deletion(removal, uid)
+    return "deleted"
+
+
+STEPS: Mapping[str, Callable[[Removal], str]] = {
+    step.__name__: step
+    for step in (guard, cordon, drain, leadership, api_server, member, retire, key, node)
+}
+
+
+def _ensure_undisturbed(removal: Removal) -> None:
+    """Raise if the lock is lost, another operation has started, or a dead node has come back."""
+    run = removal.run
+    run.lock.check()
+    # MetalK8s's user interface and upgrade script do not know our lock.
+    running_operations.ensure_none(run.cluster, run.earlier_jobs, "the removal has stopped")
+    if removal.inventory.is_identified:
+        return
+    wait = Wait("the Lease of its kubelet", GUARD_S, node=removal.name, error=UnreachableError)
+    renewal = retry_until(
+        wait, lambda: kubelet_monitor.read_renewal(run.cluster.kube, removal.name), run.clock
+    )
+    if renewal and renewal != removal.inventory.last_renewal:
+        raise ConflictError(
+            "its kubelet has started to renew its Lease again, so its host is not off",
+            node=removal.name,
+            hint=f"drain the node and wipe its host: {removal.plan.command(force=False)}",
+        )
+
+
+def _ensure_no_member(removal: Removal) -> None:
+    """Raise QuorumError if etcd may still count on the data that the reset is about to wipe."""
+
+    def attempt() -> bool | Pending:
+        inventory = discovery.refresh_control_plane(removal.run.cluster, removal.inventory)
+        members = [inventory.member] if inventory.member else []
+        # A new member that has not started has no name, and perhaps an unexpected address.
+        members += [item for item in inventory.unclaimed if item.id not in known_ids]
+        return not members or Pending([f"etcd has the member {item.title}" for item in members])
+
+    known_ids = {item.id for item in removal.inventory.members}
+    wait = Wait(
+        "etcd to stop counting on the host",
+        GUARD_S,
+        node=removal.name,
+        hint="the host was not wiped; run the same command again",
+        log=ETCD_LOG,
+        error=QuorumError,
+    )
+    retry_until(wait, attempt, removal.run.clock)
+
+
+def _read_member(removal: Removal) -> Member | None:
+    wait = _etcd_wait(removal, "an etcd member to answer", GUARD_S)
+    members = retry_until(wait, lambda: removal.etcd().members(), removal.run.clock)
+    return removal.member(members)
+
+
+def _save_snapshot(removal: Removal) -> None:
+    """Take the run's etcd snapshot, unless an earlier step has taken it."""
+    if removal.snapshot is not None:
+        return
+    try:
+        removal.snapshot = removal.run.save_etcd(removal.settings)
+    except PreflightError as error:
+        # The exit code of PreflightError promises that nothing was changed.
+        raise DeployError(error.message, node=removal.name, hint=error.hint) from error
+
+
+def _etcd_wait(removal: Removal, what: str, timeout: float) -> Wait:
+    return Wait(
+        what,
+        timeout,
+        interval=0.3,
+        node=removal.name,
+        hint="make every other etcd member healthy, then run the same command again",
+        log=ETCD_LOG,
+        error=QuorumError,
+    )
+
+
+def _wait_for_deletion(removal: Removal, uid: str) -> None:
+    name = removal.name
 
     def problems() -> list[str]:
-        there = kube.node(name)
-        return ["it is still there"] if there is not None and manifest.uid(there) == uid else []
+        node_obj = removal.run.cluster.kube.node(name)
+        if node_obj is None or manifest.uid(node_obj) != uid:
+            return []
+        finalizers = ", ".join(node_obj["metadata"].get("finalizers") or ())
+        return [f"it is terminating and waits for its finalizers: {foreign(finalizers)}"]
 
     wait = Wait(
         "the Node to be gone",
         DELETE_S,
         node=name,
         hint=(
-            "find out what blocks its deletion, first its finalizers: kubectl get node --output"
-            " yaml"
+            "check the controller that owns the finalizers, and run the same command again. If"
+            f" that controller no longer exists: kubectl patch node {name} {REMOVE_FINALIZERS}"
         ),
     )
     wait_until(wait, problems, removal.run.clock)
-    return "deleted"
 
 
-def _on_host(removal: Removal, mode: str) -> str:
-    host = host_reset.described(removal.settings, removal.name, removal.inventory.node)
-    if host is None:
-        raise UnreachableError(
-            "no address is known for its host",
-            node=removal.name,
-            hint="declare the node, or use force=True",
-        )
-    with removal.run.lock.renewing(CALL_S):
+def _change_host(removal: Removal, mode: str) -> str:
+    run = removal.run
+    contact = removal.inventory.contact
+    assert contact is not None, "only a host that has answered gets a step that changes it"
+    with run.lock.renewing(CALL_S):
         changes, left = host_reset.change(
-            removal.run.cluster, removal.settings, host, mode, removal.run.lock.epoch
+            run.cluster, removal.settings, contact, mode, run.lock.epoch
         )
     removal.notes += [f"left on the host of {removal.name}: {item}" for item in left]
     return "; ".join(changes) or NOTHING

@@ -23,6 +23,7 @@ from metalk8s_expand.reports.text import (
     by_cause,
     by_row,
     counted,
+    list_block,
     named,
     paragraph,
     plain,
@@ -210,6 +211,9 @@ def render_removal_plan(plan: Object) -> list[Block]:
     if plan["refused"]:
         entries = [(paragraph(Segment("REFUSED: ", "bad"), reason),) for reason in plan["refused"]]
         blocks.append(Block(entries=tuple(entries), noun="reasons"))
+    if plan.get("next_command"):
+        title = Segment("To accept the consequences:", "title")
+        blocks.append(text_block(title, f" {plan['next_command']}"))
     if guard := plan["guard"]:
         # The refusals of the plan contain the problems of the guard.
         verdict = Segment("agrees", "good") if guard["agrees"] else Segment("refuses", "bad")
@@ -221,7 +225,16 @@ def render_removal_plan(plan: Object) -> list[Block]:
     if plan["steps"]:
         steps = tuple((step["name"], step["reason"]) for step in plan["steps"])
         blocks.append(Block(header=("step", "reason"), rows=steps, noun="steps"))
-        summary = Segment("refused", "bad") if plan["refused"] else "1 node to remove"
+    blocked_pods = plan.get("blocked_pods") or ()
+    if blocked_pods:
+        heading = paragraph(Segment("The drain would wait for these Pods:", "warn"))
+        pods = [f"{pod['pod']}: {pod['detail']}; {pod['hint']}" for pod in blocked_pods]
+        blocks.append(list_block(heading, pods, "Pods"))
+    blocks += warning_blocks(plan.get("warnings") or ())
+    if plan["steps"]:
+        summary = "1 node to remove"
+        if blocked_pods:
+            summary += f", unless {counted(len(blocked_pods), 'Pod')} cannot leave in time"
         blocks.append(text_block(Segment("Plan: ", "title"), summary))
     return blocks
 

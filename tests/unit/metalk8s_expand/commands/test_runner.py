@@ -68,7 +68,7 @@ from tests.fakes import journal
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import voter
-from tests.fakes.inventories import BLANK
+from tests.fakes.inventories import LIVES
 from tests.fakes.kube import FakeKube
 from tests.fakes.leases import outlast_lease, who
 from tests.fakes.nodes import infra
@@ -2659,9 +2659,14 @@ def test_plan_prepares_hosts_if_the_tree_has_the_orchestration(make: Make, tmp_p
         assert names.index("prepare") + 1 == names.index("deploy")
 
 
+def identify_host(cluster, declared, contact, mode):
+    """Return what the host of a deployed node without an API server reports to a removal."""
+    return {**LIVES, "names": [contact.name], "api_server": False}
+
+
 @pytest.fixture
 def jobs_of(patches: ExitStack) -> Callable[[RunnerCalls], FakeOrchestrations]:
-    """Return a function after which the hosts of calls are blank and fit, and jobs deploy them."""
+    """Return a function after which the hosts of calls pass all checks, and jobs deploy them."""
 
     def made(call: RunnerCalls) -> FakeOrchestrations:
         jobs = FakeOrchestrations(call.clock, call.cluster.deployed)
@@ -2669,11 +2674,11 @@ def jobs_of(patches: ExitStack) -> Callable[[RunnerCalls], FakeOrchestrations]:
             (expansion_steps, "Orchestrations", jobs),
             (orchestrations, "prepare_ssh", None),
             (workflow.host_preflight, "run_host_preflight", PreflightResult()),
-            (host_reset, "ask", dict(BLANK)),
+            (host_reset, "change", ([], [])),
             (discovery, "etcd_of_others", call.cluster.etcd),
-            (discovery.minions, "Keys", call.cluster.keys()),
         ):
             patches.enter_context(mock.patch.object(owner, name, return_value=value))
+        patches.enter_context(mock.patch.object(host_reset, "ask", identify_host))
         return jobs
 
     return made
@@ -2738,6 +2743,59 @@ class TestOneOddNode:
             mock.patch.object(Etcd, "tls"),
         ):
             assert "127.0.0.9:2379 does not answer" in json.dumps(call.status()["overview"])
+
+
+class TestOrphanedMember:
+    """A killed run has left a job on e-1, which may add its etcd member at any time."""
+
+    def call(self, make, running):
+        nodes = {**CONTROL_PLANE["nodes"], "e-2": {"profile": "member", "address": "192.0.2.10"}}
+        registered = manifest.registration(settings.parse(CONTROL_PLANE).node("e-1"))
+        call = make(registered, pillar={**NO_SNAPSHOT, "nodes": nodes})
+        journal.writer(call.cluster.kube, epoch=0).step_started("e-1", "deploy")
+        job = {"jid": "44", "fun": "state.sls"}
+        call.cluster.salt.every = lambda name: [job] if name == "e-1" and running() else True
+        return call
+
+    @pytest.mark.parametrize("selection", ["e-2,w-1", "e-1,e-2,w-1"])
+    def test_no_other_member_is_added_while_it_runs(self, make, jobs_of, selection):
+        call = self.call(make, lambda: True)
+        jobs = jobs_of(call)
+
+        results = {node["name"]: node for node in call.expand(selection)["nodes"]}
+
+        assert results["e-2"]["error"]["retcode"] == 9
+        assert jobs.names == ["w-1"]
+
+    def test_other_member_waits_until_it_has_ended(self, make, jobs_of, clock):
+        ends_at = clock.now() + 100
+        call = self.call(make, lambda: clock.now() < ends_at)
+        jobs = jobs_of(call)
+
+        call.expand("e-2")
+
+        [(started_at, name)] = jobs.started
+        assert (name, started_at >= ends_at) == ("e-2", True)
+
+
+def test_rolled_back_node_can_be_removed_without_its_declaration(make, jobs_of):
+    call = make()
+    jobs_of(call).returns["w-9"] = FAILURE
+    call.add_node("w-9", {"profile": "worker", "address": "192.0.2.99"})
+    assert "w-9" not in call.cluster.kube.nodes_by_name
+
+    [result] = call.remove_node("w-9")["nodes"]
+
+    assert [step["name"] for step in result["steps"]] == ["guard", "retire"]
+    assert host_reset.change.call_args.args[2].ssh.host == "192.0.2.99"
+
+
+def test_plan_predicts_missing_space_for_the_snapshot(make, tmp_path):
+    snapshots = {"directory": str(tmp_path / "snapshots")}
+    call = make(pillar={**CONTROL_PLANE, "etcd_snapshot": snapshots})
+    call.cluster.etcd.put(voter(1, name="boot", db_size=2**60))
+
+    assert (call.plan("e-1")["retcode"], call.plan("w-1")["retcode"]) == (3, 0)
 
 
 def test_member_that_is_ill_for_a_while_costs_a_removal_no_lock(make: Make, jobs_of: Any) -> None:

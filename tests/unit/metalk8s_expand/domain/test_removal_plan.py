@@ -13,19 +13,9 @@ from metalk8s_expand.domain.node.drain_rules import Allowed
 from metalk8s_expand.domain.node.inventory import HostInventory, NodeInventory
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.quorum import Member
-from metalk8s_expand.domain.removal_plan import (
-    BOOTSTRAP,
-    HOST,
-    PODS,
-    QUORUM,
-    UNKNOWN,
-    UNREACHED,
-    VOLUMES,
-    RemovalOptions,
-    RemovalPlan,
-    credential_advice,
-    credentials,
-)
+from metalk8s_expand.domain.removal_blockers import Code
+from metalk8s_expand.domain.removal_credentials import credential_advice, credentials
+from metalk8s_expand.domain.removal_plan import RemovalOptions, RemovalPlan
 from metalk8s_expand.domain.steps import REMOVAL
 from metalk8s_expand.reports.plan import render_removal_plan
 from metalk8s_expand.reports.text import text_of
@@ -114,11 +104,10 @@ def test_plan_of_worker_has_no_etcd_steps() -> None:
     ("changes", "missing"),
     [
         ({"node": node(unschedulable=True)}, {"cordon"}),
-        ({"pods": (pod("ds", "DaemonSet"),)}, {"drain"}),
+        ({"pods": (pod("ds", "DaemonSet"),)}, set()),
         ({"leader": 1}, {"leadership"}),
         ({"members": (VOTERS[0], VOTERS[2]), "leader": 1}, {"leadership", "member"}),
         ({"host": HostInventory({**LIVES, "api_server": False})}, {"api_server"}),
-        ({"host": HostInventory(BLANK)}, {"api_server", "retire", "drain"}),
         ({"key": ""}, {"key"}),
         ({"node": None}, {"cordon", "drain", "node"}),
     ],
@@ -173,7 +162,7 @@ def test_host_that_returns_after_removal_is_wiped() -> None:
 def test_volumes_of_the_storage_operator_are_named_unless_the_operator_allows_them() -> None:
     state = worker(volumes=("data-1", "data-2"))
     [refusal] = built(state).refused
-    assert refusal.kind == VOLUMES
+    assert refusal.code == Code.OPERATOR_VOLUMES
     assert "the Volumes data-1, data-2 on its disks" in refusal.text
     assert "volumes=True" in refusal.text
     allowed = built(state, RemovalOptions(allowed=Allowed(volumes=True)))
@@ -181,7 +170,7 @@ def test_volumes_of_the_storage_operator_are_named_unless_the_operator_allows_th
 
 
 def test_volumes_of_a_dead_node_are_named_also_with_force() -> None:
-    assert kinds(dead(volumes=("data-1",)), FORCE) == [VOLUMES]
+    assert codes(dead(volumes=("data-1",)), FORCE) == [Code.OPERATOR_VOLUMES]
     both = RemovalOptions(force=True, allowed=Allowed(volumes=True))
     assert built(dead(volumes=("data-1",)), both).steps
 
@@ -191,69 +180,69 @@ def test_volumes_of_a_removed_node_refuse_nothing() -> None:
     assert built(gone).empty
 
 
-def kinds(state: NodeInventory, options: RemovalOptions | None = None) -> list[str]:
+def codes(state: NodeInventory, options: RemovalOptions | None = None) -> list[Code]:
     plan = built(state, options)
     assert not (plan.refused and plan.steps)
-    return [refusal.kind for refusal in plan.refused]
+    return [refusal.code for refusal in plan.refused]
 
 
 @pytest.mark.parametrize(
-    ("state", "options", "kind"),
+    ("state", "options", "code"),
     [
-        (NodeInventory("x", members=VOTERS), RemovalOptions(), UNKNOWN),
-        (NodeInventory("x", members=VOTERS), FORCE, UNKNOWN),
+        (NodeInventory("x", members=VOTERS), RemovalOptions(), Code.UNKNOWN_NODE),
+        (NodeInventory("x", members=VOTERS), FORCE, Code.UNKNOWN_NODE),
         (
             found(node=node(node_roles=("bootstrap", "master", "etcd"))),
             RemovalOptions(),
-            BOOTSTRAP,
+            Code.INDISPENSABLE,
         ),
-        (found(is_salt_master=True), RemovalOptions(), BOOTSTRAP),
-        (found(is_ca=True), RemovalOptions(), BOOTSTRAP),
+        (found(is_salt_master=True), RemovalOptions(), Code.INDISPENSABLE),
+        (found(is_ca=True), RemovalOptions(), Code.INDISPENSABLE),
         (
             found(host=HostInventory({**LIVES, "authority": True})),
             RemovalOptions(),
-            BOOTSTRAP,
+            Code.INDISPENSABLE,
         ),
-        (found(masters=()), RemovalOptions(), BOOTSTRAP),
-        (dead(masters=()), FORCE, BOOTSTRAP),
+        (found(masters=()), RemovalOptions(), Code.INDISPENSABLE),
+        (dead(masters=()), FORCE, Code.INDISPENSABLE),
         (
             found(members=(VOTERS[0], VOTERS[1], member(3, "cp-2", None))),
             RemovalOptions(),
-            QUORUM,
+            Code.QUORUM,
         ),
         (
             dead(members=(VOTERS[0], member(2, "cp-1", None), member(3, "cp-2", False))),
             FORCE,
-            QUORUM,
+            Code.QUORUM,
         ),
-        (dead(), RemovalOptions(), UNREACHED),
+        (dead(), RemovalOptions(), Code.HOST_IS_MISSING),
         (
             found(host=HostInventory({**LIVES, "names": ["cp-1", "cp-2"]})),
             RemovalOptions(),
-            HOST,
+            Code.NODE_IS_ALIVE,
         ),
         (
             found(host=HostInventory({**LIVES, "machine_id": "other"})),
             RemovalOptions(),
-            HOST,
+            Code.NODE_IS_ALIVE,
         ),
         (
             found(host=HostInventory({**LIVES, "master_key": "other"})),
             RemovalOptions(),
-            HOST,
+            Code.NODE_IS_ALIVE,
         ),
-        (found(host=HostInventory({**LIVES, "names": []})), RemovalOptions(), HOST),
-        (found(pods=(pod("p", "ReplicaSet", EMPTY),)), RemovalOptions(), PODS),
-        (dead(host=HostInventory(LIVES)), FORCE, HOST),
-        (dead(host=HostInventory(silence="key refused", answers=True)), FORCE, HOST),
-        (dead(node=node()), FORCE, HOST),
-        (dead(members=VOTERS), FORCE, HOST),
+        (found(host=HostInventory({**LIVES, "names": []})), RemovalOptions(), Code.NODE_IS_ALIVE),
+        (found(pods=(pod("p", "ReplicaSet", EMPTY),)), RemovalOptions(), Code.PODS),
+        (dead(host=HostInventory(LIVES)), FORCE, Code.HOST_IS_ON),
+        (dead(host=HostInventory(silence="key refused", answers=True)), FORCE, Code.LOGIN_FAILED),
+        (dead(kubelet_is_alive=True), FORCE, Code.NODE_IS_ALIVE),
+        (dead(members=VOTERS), FORCE, Code.NODE_IS_ALIVE),
     ],
 )
-def test_removal_is_refused_with_kind_of_blocker(
-    state: NodeInventory, options: RemovalOptions, kind: str
+def test_removal_is_refused_with_code_of_blocker(
+    state: NodeInventory, options: RemovalOptions, code: Code
 ) -> None:
-    assert kind in kinds(state, options)
+    assert code in codes(state, options)
 
 
 def test_refusals_are_all_reported_together() -> None:
@@ -262,10 +251,10 @@ def test_refusals_are_all_reported_together() -> None:
         pods=(pod("a", ""), pod("b", "", EMPTY)),
         members=(VOTERS[0], VOTERS[1], member(3, "cp-2", None)),
     )
-    assert set(kinds(state)) == {BOOTSTRAP, QUORUM, PODS}
-    assert len(kinds(state)) >= 5
+    assert set(codes(state)) == {Code.INDISPENSABLE, Code.QUORUM, Code.PODS}
+    assert len(codes(state)) >= 5
     assert text_of(render_removal_plan(built(state).as_dict())).count("REFUSED") == len(
-        kinds(state)
+        codes(state)
     )
 
 

@@ -3,25 +3,18 @@
 from __future__ import annotations
 
 import inspect
-from types import ModuleType
 
-import pytest
-
-from metalk8s_expand.domain.steps import EXPANSION, REMOVAL, Step
+from metalk8s_expand.domain.steps import EXPANSION
 from metalk8s_expand.expansion import steps as expansion
-from metalk8s_expand.removal import steps as removal
 
 
-@pytest.mark.parametrize(("table", "module"), [(EXPANSION, expansion), (REMOVAL, removal)])
-def test_steps_and_functions_have_the_same_names(
-    table: tuple[Step, ...], module: ModuleType
-) -> None:
+def test_steps_and_functions_have_the_same_names() -> None:
     functions = [
         name
-        for name, value in vars(module).items()
-        if inspect.isfunction(value) and value.__module__ == module.__name__ and name[0] != "_"
+        for name, value in vars(expansion).items()
+        if inspect.isfunction(value) and value.__module__ == expansion.__name__ and name[0] != "_"
     ]
-    assert sorted(functions) == sorted(step.name for step in table if not step.beforehand)
+    assert sorted(functions) == sorted(step.name for step in EXPANSION if not step.beforehand)
 
 
 def test_steps_have_one_order() -> None:

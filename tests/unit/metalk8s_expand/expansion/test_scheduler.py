@@ -6,6 +6,7 @@ import copy
 import itertools
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import mock
@@ -62,12 +63,17 @@ def member(name: str) -> Node:
 
 class Setting:
     def __init__(
-        self, clock: FakeClock, *nodes: Node, max_parallel: int = 10, deploy_timeout: float = 600.0
+        self,
+        clock: FakeClock,
+        cache: Path,
+        *nodes: Node,
+        max_parallel: int = 10,
+        deploy_timeout: float = 600.0,
     ) -> None:
         self.clock = clock
         self.kube = FakeKube()
         self.etcd = FakeEtcd(voter(1, name="boot"), clock=clock)
-        self.cluster = FakeCluster({}, self.kube, self.etcd)
+        self.cluster = FakeCluster({"cachedir": str(cache)}, self.kube, self.etcd)
         self.jobs = FakeOrchestrations(clock, self.cluster.deployed)
         self.nodes = nodes
         self.lock = FakeLock(clock, epoch=41)
@@ -123,9 +129,9 @@ class Setting:
 
 
 @pytest.fixture
-def setting(clock: FakeClock, patches: ExitStack) -> Callable[..., Setting]:
+def setting(clock: FakeClock, patches: ExitStack, tmp_path: Path) -> Callable[..., Setting]:
     def make(*nodes: Node, **limits: Any) -> Setting:
-        made = Setting(clock, *nodes, **limits)
+        made = Setting(clock, tmp_path, *nodes, **limits)
         patches.enter_context(
             mock.patch.object(cluster_preflight, "health_problems", lambda *_: made.health())
         )

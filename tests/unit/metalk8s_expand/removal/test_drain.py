@@ -1,144 +1,340 @@
-"""Tests that the drain waits for budgets and terminating Pods, and evicts no Pod twice."""
+"""Test the drain of a removal, and its prediction by the dry run.
 
-from __future__ import annotations
+tests/lab/test_drain.py compares it with kubectl drain on real nodes.
+"""
 
-from typing import Any
+import threading
 
 import pytest
 
 from metalk8s_expand.clients.kubernetes import evictions
-from metalk8s_expand.domain.node.drain_rules import Allowed
-from metalk8s_expand.domain.runs.lease_rules import LockLostError
-from metalk8s_expand.errors import DeadlineError, DeployError
-from metalk8s_expand.removal import steps
-from tests.fakes.clock import FakeClock
-from tests.fakes.kube import PODS, FakeKube
-from tests.fakes.pods import CLAIM, EMPTY, pod
-from tests.fakes.removal import drained
+from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.reports.plan import render_removal_plan
+from metalk8s_expand.reports.text import text_of
+from tests.fakes.pods import EMPTY, pod
+from tests.fakes.removal_cluster import error_of
+from tests.timing import GENEROUS_S
 
-
-class DrainedKube(FakeKube):
-    """Pods of w-1 that take ``grace`` seconds to end, behind a budget that opens at a given time."""
-
-    def __init__(self, clock: FakeClock, *pods: dict[str, Any], grace: float = 3.0) -> None:
-        super().__init__(clock=clock)
-        for item in pods:
-            self.put_pod(item, "w-1")
-        self.grace = grace
-        self.opens = 0.0
-        self.status = 201
-        self.evicted: list[str] = []
-        self.ends: dict[str, float] = {}
-
-    def listed(self, path: str, query: Any = None, slim: Any = None) -> list[dict[str, Any]]:
-        pods = self.objects[PODS.format("ns")]
-        for name in [name for name, end in self.ends.items() if end <= self.clock.monotonic()]:
-            pods.pop(name, None)
-        return super().listed(path, query, slim)
-
-    def answer(self, method: str, path: str, body: Any) -> tuple[int, str]:
-        name = path.split("/")[-2]
-        if self.clock.monotonic() < self.opens:
-            return 429, "the budget web needs 1 and has 1"
-        if self.status < 300:
-            self.evicted.append(name)
-            self.objects[PODS.format("ns")][name]["metadata"]["deletionTimestamp"] = "now"
-            self.ends[name] = self.clock.monotonic() + self.grace
-        return self.status, "told"
-
-
-def attach(api: FakeKube, volume: str) -> None:
-    """Attach a volume to w-1."""
-    spec = {"nodeName": "w-1", "source": {"persistentVolumeName": volume}}
-    api.put(evictions.ATTACHMENTS, {"metadata": {"name": volume}, "spec": spec})
-
-
-def emptied(api: DrainedKube, timeout: float = 60.0, **more: Any) -> tuple[str, list[str]]:
-    return drained(api, "w-1", api.clock, timeout, **more)
-
-
-def test_every_pod_is_evicted_once_and_awaited(clock: FakeClock) -> None:
-    api = DrainedKube(clock, pod("a"), pod("b"), pod("ds", "DaemonSet"))
-    started = clock.time
-    assert emptied(api) == ("2 Pods have left", [])
-    assert api.evicted == ["a", "b"]
-    assert clock.time - started == 3
-    assert emptied(api) == ("0 Pods have left", [])
-
-
-def test_blocking_budget_is_awaited_and_reported(clock: FakeClock) -> None:
-    api = DrainedKube(clock, pod("a"))
-    api.opens = clock.time + 20
-    told: list[str] = []
-    emptied(api, tell=told.append)
-    assert api.evicted == ["a"]
-    assert "ns/a is blocked: the budget web" in told[0]
-
-
-def test_deadline_names_what_blocks_the_pods(clock: FakeClock) -> None:
-    api = DrainedKube(clock, pod("a"))
-    api.opens = clock.time + 1000
-    with pytest.raises(DeadlineError, match="the budget web") as raised:
-        emptied(api, timeout=30)
-    assert raised.value.node == "w-1"
-    assert "drain_timeout_s" in (raised.value.hint or "")
-
-
-def test_overlapping_budgets_end_drain_at_once(clock: FakeClock) -> None:
-    api = DrainedKube(clock, pod("a"))
-    api.status = 500
-    started = clock.time
-    with pytest.raises(DeployError, match="500"):
-        emptied(api)
-    assert clock.time == started
-
-
-@pytest.mark.parametrize(
-    "late", [pod("late", ""), pod("late", "ReplicaSet", EMPTY), pod("late", "ReplicaSet", CLAIM)]
+BUDGET = (
+    429,
+    "Cannot evict pod as it would violate the pod's disruption budget."
+    " The disruption budget web needs 1 healthy pods and has 1 currently",
 )
-def test_late_pod_is_not_evicted(clock: FakeClock, late: dict[str, Any]) -> None:
-    api = DrainedKube(clock, late)
-    claim = {"metadata": {"name": "data"}, "spec": {"volumeName": "pv"}}
-    api.put("/api/v1/namespaces/ns/persistentvolumeclaims", claim)
-    volume = {"metadata": {"name": "pv"}, "spec": {"local": {"path": "/x"}}}
-    api.put("/api/v1/persistentvolumes", volume)
-    with pytest.raises(steps.PodsRefusedError, match="may not be evicted"):
-        emptied(api)
-    assert api.evicted == []
-    assert emptied(api, allowed=Allowed(True, True, True)) == ("1 Pods have left", [])
+OVERLAP = (500, "This pod has more than one PodDisruptionBudget")
+REJECTIONS = [
+    (BUDGET, "disruption-budget"),
+    ((403, 'poddisruptionbudget.policy "web" is forbidden: negative'), "disruption-budget"),
+    (
+        (500, 'Internal error occurred: failed calling webhook "a.b": refused'),
+        "webhook-unavailable",
+    ),
+    ((400, 'admission webhook "a.b" denied the request: no'), "admission-denied"),
+    ((429, 'admission webhook "a.b" denied the request: disruption budget'), "admission-denied"),
+    ((422, "ValidatingAdmissionPolicy 'a' denied request"), "admission-denied"),
+    ((500, "etcdserver: leader changed"), "api-error"),
+    ((403, "User cannot create resource pods/eviction"), "api-error"),
+    ((409, "the object has been modified"), "api-error"),
+]
 
 
-def test_terminating_pod_is_awaited_despite_its_data(clock: FakeClock) -> None:
-    api = DrainedKube(clock, pod("a", "", EMPTY, metadata={"deletionTimestamp": "then"}))
-    api.ends["a"] = clock.time + 5
-    assert emptied(api) == ("1 Pods have left", [])
-    assert api.evicted == []
+def add_pod(cluster, name, owner="ReplicaSet", *volumes, **changes):
+    """Add a Pod to w-1 that has a controller of its own."""
+    added = pod(name, owner, *volumes, **changes)
+    for reference in added["metadata"]["ownerReferences"]:
+        reference["name"] = name
+    cluster.kube.put_pod(added, "w-1")
+    return added
 
 
-def test_run_that_lost_the_lock_evicts_no_pod(clock: FakeClock) -> None:
-    api = DrainedKube(clock, pod("a"))
-
-    def lost() -> None:
-        raise LockLostError("lost")
-
-    with pytest.raises(LockLostError):
-        emptied(api, admit=lost)
-    assert api.evicted == []
+def causes(result):
+    return {item["pod"]: item["cause"] for item in result["blocked_pods"]}
 
 
-def test_attached_volumes_are_awaited_and_then_reported(clock: FakeClock) -> None:
-    api = DrainedKube(clock)
-    attach(api, "pv-1")
-    started = clock.time
-    ticks: list[int] = []
+def drain_step(report):
+    return next(step for step in report["nodes"][0]["steps"] if step["name"] == "drain")
 
-    def tick() -> None:
-        ticks.append(1)
-        if len(ticks) == 10:
-            api.objects[evictions.ATTACHMENTS].clear()
 
-    assert emptied(api, tick=tick)[1] == []
-    assert (len(ticks), clock.time - started) == (10, 10)
-    attach(api, "pv-1")
-    [note] = emptied(api)[1]
-    assert "volumes are still attached to w-1 after 90 s: pv-1" in note
+def at(cluster, seconds, action):
+    """Run an action once, this many seconds after the start of the next removal."""
+    due = [cluster.clock.time + 60 + seconds]
+    sleep = cluster.clock.sleep
+
+    def sleep_and_act(duration):
+        sleep(duration)
+        if due and cluster.clock.time >= due[0]:
+            due.clear()
+            action()
+
+    cluster.clock.sleep = sleep_and_act
+
+
+def test_every_pod_is_evicted_once_and_awaited(cluster):
+    add_pod(cluster, "done", "DaemonSet", phase="Succeeded")
+    add_pod(cluster, "static", "", metadata={"annotations": {"kubernetes.io/config.mirror": "1"}})
+    cluster.kube.shutdown_s["web"] = 12
+
+    report = cluster.remove("w-1")
+
+    assert sorted(cluster.kube.eviction_requests) == ["done", "web"]
+    assert (drain_step(report)["elapsed"], drain_step(report)["detail"]) == (12, "2 Pods have left")
+    assert report["blocked_pods"] == []
+    assert len(report["notes"]) == 1, "only that the node is still declared"
+
+
+@pytest.mark.parametrize(("rejection", "cause"), REJECTIONS)
+def test_rejected_eviction_is_retried_until_the_timeout(cluster, rejection, cause):
+    cluster.kube.rejections["web"] = rejection
+    add_pod(cluster, "later")
+
+    plan = cluster.remove("w-1", dry_run=True)
+    report = cluster.remove("w-1", drain_timeout_s=60)
+
+    assert causes(plan) == causes(report) == {"ns/web": cause}
+    assert (report["retcode"], drain_step(report)["elapsed"]) == (7, 60)
+    assert cluster.kube.evicted == ["later"]
+    assert cluster.kube.eviction_requests.count("web") == 13
+    error = error_of(report)
+    assert rejection[1] in error["problems"][0]
+    assert ("poddisruptionbudgets" in error["hint"]) == (cause == "disruption-budget")
+    assert not cluster.host("w-1").is_wiped
+
+
+@pytest.mark.parametrize(("rejection", "_cause"), REJECTIONS)
+def test_drain_continues_when_the_cause_disappears(cluster, rejection, _cause):
+    cluster.kube.rejections["web"] = rejection
+    at(cluster, 20, cluster.kube.rejections.clear)
+
+    assert cluster.remove("w-1")["retcode"] == 0
+
+
+def test_eviction_without_a_response_does_not_affect_other_pods(cluster):
+    add_pod(cluster, "later")
+
+    def drop_eviction(request):
+        if request.endswith("/web/eviction"):
+            raise UnreachableError("timed out")
+
+    cluster.kube.fail = drop_eviction
+
+    report = cluster.remove("w-1", drain_timeout_s=10)
+
+    assert (causes(report), cluster.kube.evicted) == ({"ns/web": "api-error"}, ["later"])
+
+
+def test_outage_of_the_api_server_is_waited_out(cluster):
+    cluster.kube.shutdown_s["web"] = 100
+    at(cluster, 2, lambda: setattr(cluster.kube, "down_until", cluster.clock.time + 50))
+    # No kubelet renews its Lease during the outage, and this one is late afterwards.
+    cluster.stop_kubelet("w-1", ready="True")
+    at(cluster, 58, cluster.kube.dead_kubelets.clear)
+
+    assert drain_step(cluster.remove("w-1"))["elapsed"] == 100
+
+
+def test_overlapping_budgets_end_the_drain_once_the_other_pods_have_left(cluster):
+    cluster.kube.rejections["web"] = OVERLAP
+    add_pod(cluster, "later")
+    cluster.kube.shutdown_s["later"] = 3
+
+    report = cluster.remove("w-1")
+
+    assert (report["retcode"], drain_step(report)["elapsed"]) == (8, 3)
+    assert causes(report) == {"ns/web": "overlapping-budgets"}
+
+
+def test_stop_request_ends_a_blocked_drain(cluster):
+    cluster.kube.rejections["web"] = (403, "forbidden")
+    at(cluster, 10, cluster.request_stop)
+
+    report = cluster.remove("w-1")
+
+    assert report["retcode"] == 10
+    assert drain_step(report)["elapsed"] < 30
+
+
+def test_stop_request_does_not_wait_for_a_slow_webhook(cluster):
+    finished = threading.Event()
+    responded = []
+
+    def hang(name):
+        cluster.request_stop()
+        responded.append(finished.wait(GENEROUS_S))
+
+    cluster.kube.on_eviction = hang
+    try:
+        assert cluster.remove("w-1")["retcode"] == 10
+        assert responded == []
+    finally:
+        finished.set()
+
+
+def test_finalizer_is_named(cluster):
+    add_pod(cluster, "held", metadata={"finalizers": ["example.com/hold"]})
+
+    before = cluster.remove("w-1", dry_run=True)
+    report = cluster.remove("w-1", drain_timeout_s=10)
+    after = cluster.remove("w-1", dry_run=True)
+
+    assert causes(before) == causes(report) == causes(after) == {"ns/held": "finalizer"}
+    assert "example.com/hold" in error_of(report)["problems"][0]
+    assert "kubectl --namespace ns patch pod held " in error_of(report)["hint"]
+
+
+def test_long_grace_period_is_named(cluster):
+    slow = add_pod(cluster, "slow", metadata={"finalizers": ["batch.kubernetes.io/job-tracking"]})
+    slow["spec"]["terminationGracePeriodSeconds"] = 3600
+    cluster.kube.shutdown_s["slow"] = 3600
+
+    before = cluster.remove("w-1", dry_run=True)
+    patient = cluster.remove("w-1", dry_run=True, drain_timeout_s=3600)
+    report = cluster.remove("w-1")
+    after = cluster.remove("w-1", dry_run=True)
+
+    assert causes(before) == causes(report) == causes(after) == {"ns/slow": "grace-period"}
+    assert "3000 s" in error_of(report)["problems"][0]
+    assert (
+        causes(patient) == causes(cluster.remove("w-1", dry_run=True, drain_timeout_s=3600)) == {}
+    )
+
+
+def test_pod_that_a_healthy_kubelet_does_not_terminate_is_named(cluster):
+    cluster.kube.shutdown_s["web"] = float("inf")
+
+    assert causes(cluster.remove("w-1")) == {"ns/web": "not-terminated"}
+
+
+def test_dry_run_shows_the_budget_and_evicts_nothing(cluster):
+    cluster.kube.rejections["web"] = BUDGET
+    add_pod(cluster, "free")
+    add_pod(cluster, "gone")
+    cluster.kube.rejections["gone"] = (404, "not found")
+
+    plan = cluster.remove("w-1", dry_run=True)
+
+    assert (plan["retcode"], causes(plan)) == (0, {"ns/web": "disruption-budget"})
+    assert "budget web needs 1" in " ".join(text_of(render_removal_plan(plan)).split())
+    assert cluster.kube.writes == []
+
+
+def test_pod_that_tolerates_the_cordon_is_evicted_once(cluster):
+    cluster.kube.on_eviction = lambda name: cluster.kube.put_pod(pod(f"{name}+"), "w-1")
+
+    report = cluster.remove("w-1")
+
+    assert (report["retcode"], cluster.kube.evicted) == (0, ["web"])
+    assert any("ReplicaSet ns/o" in note for note in report["notes"])
+
+
+def test_pod_that_was_bound_during_the_cordon_is_evicted_too(cluster):
+    cluster.kube.on_eviction = lambda name: add_pod(cluster, f"{name}+")
+
+    report = cluster.remove("w-1")
+
+    assert (report["retcode"], cluster.kube.evicted) == (0, ["web", "web+"])
+    assert drain_step(report)["elapsed"] == 2
+
+
+class TestBrokenNode:
+    @pytest.mark.parametrize(("ready", "seconds"), [("True", 41), ("Unknown", 21)])
+    def test_pods_of_a_dead_kubelet_are_left_to_the_reset(self, cluster, ready, seconds):
+        cluster.stop_kubelet("w-1", ready)
+        attach_volume(cluster)
+
+        report = cluster.remove("w-1")
+
+        assert (report["retcode"], drain_step(report)["elapsed"]) == (0, seconds)
+        assert drain_step(report)["detail"] == "0 Pods have left"
+        assert any("ns/web" in note for note in report["notes"])
+        assert cluster.kube.evicted == ["web"]
+        assert cluster.host("w-1").is_wiped
+
+    def test_budget_still_protects_the_pods_of_a_dead_kubelet(self, cluster):
+        cluster.stop_kubelet("w-1")
+        cluster.kube.rejections["web"] = BUDGET
+        add_pod(cluster, "free")
+
+        assert causes(cluster.remove("w-1")) == {"ns/web": "disruption-budget"}
+
+    def test_pods_of_a_dead_runtime_get_their_grace_period(self, cluster):
+        cluster.stop_kubelet("w-1", ready="False")
+        cluster.kube.unready_kubelets.add("w-1")
+
+        report = cluster.remove("w-1")
+
+        assert (report["retcode"], drain_step(report)["elapsed"]) == (0, 61)
+
+    def test_dry_run_does_not_report_pods_that_the_reset_will_stop(self, cluster):
+        cluster.stop_kubelet("w-1")
+        cluster.kube.terminate(cluster.kube.pods_by_name["web"])
+        add_pod(cluster, "slow")["spec"]["terminationGracePeriodSeconds"] = 3600
+
+        assert causes(cluster.remove("w-1", dry_run=True)) == {}
+        assert cluster.remove("w-1")["retcode"] == 0
+
+
+class TestDataGuard:
+    def test_all_obstacles_are_reported_before_any_change(self, cluster):
+        add_pod(cluster, "bare", "")
+        add_pod(cluster, "scratch", "ReplicaSet", EMPTY)
+
+        plan = cluster.remove("w-1", dry_run=True, drain_timeout_s=30)
+        refusal = cluster.remove("w-1")
+
+        assert (refusal["retcode"], len(error_of(refusal)["problems"])) == (5, 2)
+        assert cluster.changes == []
+        assert plan["next_command"] == (
+            "salt-run metalk8s_expand.remove_node w-1 drain_timeout_s=30 delete_bare_pods=True"
+            " delete_emptydir_data=True"
+        )
+        assert plan["next_command"] in " ".join(text_of(render_removal_plan(plan)).split())
+        assert cluster.run(plan["next_command"])["retcode"] == 0
+
+    @pytest.mark.parametrize("late", [pod("late", ""), pod("late", "Job", EMPTY)])
+    def test_late_pod_is_not_evicted(self, cluster, late):
+        cluster.before_step("cordon", lambda: cluster.kube.put_pod(late, "w-1"))
+
+        report = cluster.remove("w-1")
+
+        assert (report["retcode"], cluster.kube.evicted) == (5, [])
+        command = error_of(report)["hint"].rpartition(": ")[2]
+        assert cluster.run(command)["retcode"] == 0
+
+    def test_terminating_pod_is_awaited_despite_its_data(self, cluster):
+        cluster.kube.shutdown_s["bare"] = 65
+        cluster.kube.terminate(add_pod(cluster, "bare", "", EMPTY))
+
+        report = cluster.remove("w-1")
+
+        assert (report["retcode"], drain_step(report)["elapsed"]) == (0, 5)
+        assert cluster.kube.evicted == ["web"]
+
+
+def attach_volume(cluster):
+    spec = {"nodeName": "w-1", "source": {"persistentVolumeName": "pv-1"}}
+    cluster.kube.put(evictions.ATTACHMENTS, {"metadata": {"name": "a"}, "spec": spec})
+
+
+def test_attached_volume_is_awaited(cluster):
+    attach_volume(cluster)
+    at(cluster, 10, cluster.kube.objects[evictions.ATTACHMENTS].clear)
+
+    report = cluster.remove("w-1")
+
+    assert drain_step(report)["elapsed"] == 10
+    assert not any("pv-1" in note for note in report["notes"])
+
+
+def test_volume_that_stays_attached_is_reported(cluster):
+    attach_volume(cluster)
+
+    report = cluster.remove("w-1")
+
+    assert report["retcode"] == 0
+    assert any("pv-1" in note for note in report["notes"])
+
+
+def test_stop_request_ends_the_wait_for_volumes(cluster):
+    attach_volume(cluster)
+    at(cluster, 10, cluster.request_stop)
+
+    assert drain_step(cluster.remove("w-1"))["elapsed"] < 30

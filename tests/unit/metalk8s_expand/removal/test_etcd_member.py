@@ -26,6 +26,7 @@ def moved(etcd: FakeEtcd) -> bool:
 
 
 def removed(etcd: FakeEtcd) -> bool:
+    etcd.led_by = 2
     return steps.member(removal_of(etcd, "m1")) != steps.NOTHING
 
 

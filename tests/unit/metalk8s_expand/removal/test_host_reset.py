@@ -52,11 +52,7 @@ def test_silent_host_may_be_off(world: ClusterContext, sshd: Sshd) -> None:
 
 
 def test_host_without_description_is_unknown(world: ClusterContext) -> None:
-    host = host_reset.look(
-        world,
-        SETTINGS,
-        host_reset.described(SETTINGS, "w-1", {"metadata": {"name": "w-1"}, "spec": {}}),
-    )
+    host = host_reset.look(world, SETTINGS, None)
     assert (host.said, host.answers) == (None, False)
     assert "has its address" in host.silence
 

@@ -149,9 +149,18 @@ class KubeApi:
         response = self._send("GET", path, None, None, "application/json", self._probes)
         return response.status, response.data.decode("utf-8", "replace")
 
-    def answer(self, method: str, path: str, body: Any) -> tuple[int, str]:
+    def answer(
+        self,
+        method: str,
+        path: str,
+        body: Any,
+        query: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+    ) -> tuple[int, str]:
         """Return status and reason, for callers that distinguish more refusals than ``request``."""
-        response = self._send(method, path, body, None, "application/json", self._questions)
+        response = self._send(
+            method, path, body, query, "application/json", self._questions, timeout
+        )
         return response.status, _reason(response.data)
 
     def get(self, path: str) -> JsonObject | None:
@@ -213,6 +222,7 @@ class KubeApi:
         query: Mapping[str, str] | None,
         content_type: str,
         retries: Any,
+        timeout: float | None = None,
     ) -> Any:
         import urllib3
 
@@ -225,7 +235,7 @@ class KubeApi:
                 self._prefix + path + ("?" + urlencode(wanted) if wanted else ""),
                 body=None if body is None else json.dumps(body),
                 headers={**self._headers, "Content-Type": content_type},
-                timeout=self._timeout,
+                timeout=timeout or self._timeout,
                 retries=retries.begun(),
             )
         except urllib3.exceptions.HTTPError as exc:
@@ -276,8 +286,17 @@ def _json(text: bytes) -> JsonObject:
 
 
 def _reason(data: bytes) -> str:
+    """Return the message of a Status, with the causes that the message does not repeat.
+
+    Only the causes of a rejected eviction name its disruption budget.
+    """
     text = data.decode("utf-8", "replace")
     try:
-        return foreign(json.loads(text).get("message", text), 500)
-    except (ValueError, AttributeError, RecursionError):
+        status = json.loads(text)
+        message = str(status.get("message", text))
+        causes = (status.get("details") or {}).get("causes") or ()
+        details = [str(cause.get("message", "")) for cause in causes]
+    except (ValueError, AttributeError, TypeError, RecursionError):
         return foreign(text, 500)
+    new_details = [detail for detail in details if detail not in message]
+    return foreign(" ".join([message, *new_details]), 500)

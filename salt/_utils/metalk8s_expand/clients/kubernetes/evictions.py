@@ -1,28 +1,39 @@
-"""Kubernetes API calls that drain and delete a Node: Pods, evictions, volumes, the Node itself."""
+"""Kubernetes API calls that drain a Node: Pods, evictions and volumes."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from enum import Enum
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent import futures
+from dataclasses import dataclass
+from datetime import datetime
 from typing import Any
 
-from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube
-from metalk8s_expand.domain.node import drain_rules
+from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube, allowed
 from metalk8s_expand.domain.node.drain_rules import Claim
-from metalk8s_expand.errors import ConflictError, DeployError, UnreachableError
+from metalk8s_expand.errors import ConflictError, UnreachableError
 
 PODS = "/api/v1/pods"
+PERSISTENT_VOLUMES = "/api/v1/persistentvolumes"
 ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
 # The storage operator of MetalK8s makes its Volumes on disks of one node.
 VOLUMES = "/apis/storage.metalk8s.scality.com/v1alpha1/volumes"
+# The API server waits up to 30 s for a webhook, and may then allow the eviction without it.
+EVICTION_TIMEOUT_S = 40.0
+PARALLEL_EVICTIONS = 10
+_CHECK_INTERVAL_S = 0.5
 
 
-class Eviction(Enum):
-    """Result of an eviction: accepted, the Pod is gone, or a disruption budget blocks it."""
+@dataclass(frozen=True)
+class EvictionResult:
+    """The API server's response to an eviction."""
 
-    ACCEPTED = "accepted"
-    GONE = "gone"
-    WAIT = "wait"
+    # None if there was no response.
+    status: int | None
+    message: str
+
+    @property
+    def accepted(self) -> bool:
+        return self.status is not None and self.status < 300
 
 
 def pods_on(kube: Kube, node: str) -> list[JsonObject]:
@@ -30,41 +41,60 @@ def pods_on(kube: Kube, node: str) -> list[JsonObject]:
     return kube.listed(PODS, {"fieldSelector": f"spec.nodeName={node}"})
 
 
-def evict(kube: Kube, pod: Mapping[str, Any]) -> tuple[Eviction, str]:
-    """Request the eviction of the Pod with this UID and return the result and its reason.
+def evict(kube: Kube, pod: Mapping[str, Any], dry_run: bool = False) -> EvictionResult:
+    """Request the eviction of the Pod with this UID. A failed request is a result, not an error.
 
-    Raises DeployError when a retry cannot help: Kubernetes answers 500 when several
-    PodDisruptionBudgets cover one Pod.
+    A dry run consults disruption budgets and admission webhooks, but changes nothing.
     """
     metadata = pod["metadata"]
-    name, namespace = metadata["name"], metadata["namespace"]
-    path = f"/api/v1/namespaces/{namespace}/pods/{name}"
+    name = metadata["name"]
+    namespace = metadata["namespace"]
+    options: JsonObject = {"preconditions": {"uid": metadata["uid"]}}
+    query = {}
+    if dry_run:
+        # The deletion reads the option in the body, and admission webhooks the one in the query.
+        options["dryRun"] = ["All"]
+        query["dryRun"] = "All"
     body = {
         "apiVersion": "policy/v1",
         "kind": "Eviction",
         "metadata": {"name": name, "namespace": namespace},
-        "deleteOptions": {"preconditions": {"uid": metadata["uid"]}},
+        "deleteOptions": options,
     }
-    status, reason = kube.answer("POST", f"{path}/eviction", body)
-    if status < 300:
-        return Eviction.ACCEPTED, ""
-    # 409 means that the name now has another UID: the Pod that was read is gone.
-    if status in (404, 409):
-        return Eviction.GONE, reason
-    if status == 429:
-        return Eviction.WAIT, reason
-    if status == 500:
-        raise DeployError(
-            f"the eviction of Pod {namespace}/{name} was answered 500: {reason}",
-            hint=(
-                f"let only one PodDisruptionBudget select the Pod: kubectl -n {namespace} get"
-                " poddisruptionbudgets"
-            ),
-            log="/var/log/containers/kube-apiserver-*.log on the control-plane nodes",
-        )
-    raise UnreachableError(
-        f"the eviction of Pod {namespace}/{name} was answered {status}: {reason}"
-    )
+    path = f"/api/v1/namespaces/{namespace}/pods/{name}/eviction"
+    try:
+        return EvictionResult(*kube.answer("POST", path, body, query, EVICTION_TIMEOUT_S))
+    except UnreachableError as error:
+        return EvictionResult(None, error.message)
+
+
+def evict_all(
+    kube: Kube,
+    pods: Sequence[Mapping[str, Any]],
+    dry_run: bool = False,
+    check: Callable[[], None] = lambda: None,
+) -> list[EvictionResult]:
+    """Evict Pods in parallel, so that a slow webhook does not delay the others.
+
+    ``check`` is called before the first request and while requests are pending. If it raises, no
+    further request is sent.
+    """
+    check()
+    pool = futures.ThreadPoolExecutor(PARALLEL_EVICTIONS, thread_name_prefix="evict")
+    try:
+        requests = [pool.submit(evict, kube, pod, dry_run) for pod in pods]
+        while futures.wait(requests, _CHECK_INTERVAL_S).not_done:
+            check()
+        return [request.result() for request in requests]
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)
+
+
+def grace_left_s(pod: Mapping[str, Any], now: float) -> float:
+    """Return the seconds until a terminating Pod's grace period ends; negative if it is over."""
+    # Despite its name, deletionTimestamp is the end of the grace period.
+    deadline = datetime.fromisoformat(pod["metadata"]["deletionTimestamp"].replace("Z", "+00:00"))
+    return deadline.timestamp() - now
 
 
 def attachments(kube: Kube, node: str) -> list[str]:
@@ -98,15 +128,26 @@ def volumes_on(kube: Kube, node: str) -> list[str]:
     )
 
 
-def local_claims(kube: Kube, wanted: Collection[Claim]) -> frozenset[Claim]:
-    """Return the claims that are bound to a disk or directory of one node."""
-    local = set()
-    for namespace, name in wanted:
-        stored = kube.get(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}") or {}
-        volume = (stored.get("spec") or {}).get("volumeName")
-        if volume and drain_rules.is_local(kube.get(f"/api/v1/persistentvolumes/{volume}") or {}):
-            local.add((namespace, name))
-    return frozenset(local)
+def persistent_volumes(kube: Kube) -> list[JsonObject]:
+    """Return all PersistentVolumes. The API cannot select them by node."""
+
+    def drop_managed_fields(volume: JsonObject) -> None:
+        volume["metadata"].pop("managedFields", None)
+
+    return allowed(
+        "list PersistentVolumes", lambda: kube.listed(PERSISTENT_VOLUMES, slim=drop_managed_fields)
+    )
+
+
+def bound_volumes(kube: Kube, claims: Collection[Claim]) -> dict[Claim, JsonObject]:
+    """Return the PersistentVolume of each of these claims that has one."""
+    volumes = {}
+    for namespace, name in claims:
+        claim = kube.get(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}") or {}
+        volume_name = (claim.get("spec") or {}).get("volumeName")
+        if volume_name and (volume := kube.get(f"{PERSISTENT_VOLUMES}/{volume_name}")):
+            volumes[namespace, name] = volume
+    return volumes
 
 
 def cordon(kube: Kube, name: str, uid: str, annotations: Mapping[str, str]) -> None:

@@ -11,6 +11,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from metalk8s_expand.errors import foreign
+
 Object = Mapping[str, Any]
 Pod = TypeVar("Pod", bound=Object)
 # Namespace and name of a claim.
@@ -33,46 +35,54 @@ class Allowed:
     volumes: bool = False
 
 
+@dataclass(frozen=True)
+class Obstacle:
+    """Why a Pod may not be evicted without the operator's consent."""
+
+    reason: str
+    # The argument of remove_node that gives the consent.
+    option: str
+
+    def __str__(self) -> str:
+        return f"{self.reason}: {self.option}=True"
+
+
 def leaving(pods: Iterable[Pod]) -> list[Pod]:
     """Return the Pods that a drain must evict."""
     return [
         pod
         for pod in pods
         if MIRROR not in (_metadata(pod).get("annotations") or {})
-        and (_ended(pod) or controller(pod) != "DaemonSet")
+        and (has_ended(pod) or controller(pod) != "DaemonSet")
     ]
 
 
 def obstacles(
     pods: Iterable[Object], allowed: Allowed, local_claims: Collection[Claim] = ()
-) -> list[str]:
-    """Return why these Pods may not be evicted, one sentence each, with the option that allows it.
+) -> list[Obstacle]:
+    """Return why these Pods may not be evicted. A Pod that is already terminating is no obstacle.
 
     ``local_claims`` are the claims whose volumes are on disks of this node.
     """
-    problems: list[str] = []
+    problems = []
     for pod in leaving(pods):
-        if not (allowed.delete_bare_pods or _ended(pod) or controller(pod)):
-            problems.append(
-                f"Pod {title(pod)} has no controller that would create it again:"
-                " delete_bare_pods=True"
-            )
+        if is_terminating(pod):
+            continue
+        if not (allowed.delete_bare_pods or has_ended(pod) or controller(pod)):
+            reason = f"Pod {title(pod)} has no controller that would create it again"
+            problems.append(Obstacle(reason, "delete_bare_pods"))
         volumes = [
             str(volume.get("name", ""))
             for volume in _volumes(pod)
             if volume.get("emptyDir") is not None
         ]
-        if volumes and not (allowed.delete_emptydir_data or _ended(pod)):
-            problems.append(
-                f"Pod {title(pod)} has data in emptyDir {', '.join(volumes)}:"
-                " delete_emptydir_data=True"
-            )
+        if volumes and not (allowed.delete_emptydir_data or has_ended(pod)):
+            reason = f"Pod {title(pod)} has data in emptyDir {', '.join(volumes)}"
+            problems.append(Obstacle(reason, "delete_emptydir_data"))
         local = [claim[1] for claim in claims(pod) if claim in local_claims]
         if local and not allowed.delete_local_volumes:
-            problems.append(
-                f"Pod {title(pod)} uses the claim {', '.join(local)} on a disk of this node: "
-                "delete_local_volumes=True"
-            )
+            reason = f"Pod {title(pod)} uses the claim {', '.join(local)} on a disk of this node"
+            problems.append(Obstacle(reason, "delete_local_volumes"))
     return problems
 
 
@@ -93,12 +103,6 @@ def claims(pod: Object) -> list[Claim]:
     return pod_claims
 
 
-def is_local(volume: Object) -> bool:
-    """Return whether a PersistentVolume is a disk or a directory of one node."""
-    spec = volume.get("spec") or {}
-    return bool(spec.get("local") or spec.get("hostPath"))
-
-
 def title(pod: Object) -> str:
     return f"{_metadata(pod).get('namespace', '')}/{_metadata(pod).get('name', '')}"
 
@@ -114,12 +118,24 @@ def is_terminating(pod: Object) -> bool:
 
 def controller(pod: Object) -> str:
     """Return the kind of the controller that would recreate the Pod; empty if there is none."""
-    owners: Sequence[Object] = _metadata(pod).get("ownerReferences") or ()
-    return next((str(owner.get("kind", "")) for owner in owners if owner.get("controller")), "")
+    return str(_controller_reference(pod).get("kind", ""))
 
 
-def _ended(pod: Object) -> bool:
+def describe_owner(pod: Object) -> str:
+    """Return the kind and name of the Pod's controller, or of the Pod if it has none."""
+    reference = _controller_reference(pod)
+    if not reference:
+        return f"Pod {title(pod)}"
+    return foreign(f"{reference['kind']} {_metadata(pod)['namespace']}/{reference['name']}")
+
+
+def has_ended(pod: Object) -> bool:
     return (pod.get("status") or {}).get("phase") in ENDED
+
+
+def _controller_reference(pod: Object) -> Object:
+    owners: Sequence[Object] = _metadata(pod).get("ownerReferences") or ()
+    return next((owner for owner in owners if owner.get("controller")), {})
 
 
 def _volumes(pod: Object) -> Sequence[Object]:

@@ -10,6 +10,7 @@ from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.node import health, roles
 from metalk8s_expand.domain.node.drain_rules import Claim
 from metalk8s_expand.domain.node.spec import Node, labels_of
+from metalk8s_expand.domain.node.volume_rules import PinnedVolume
 from metalk8s_expand.domain.quorum import Member
 
 Object = Mapping[str, Any]
@@ -17,46 +18,60 @@ Object = Mapping[str, Any]
 
 @dataclass(frozen=True)
 class HostInventory:
-    """What the node's host reported over SSH, or why it did not.
-
-    ``answers`` is true if something answers at the host's address, even without a login.
-    """
+    """What the machine at the node's address reported over SSH, or why it did not."""
 
     said: Mapping[str, Any] | None = None
+    # Why there is no report, and how to get one.
     silence: str = ""
+    hint: str = ""
+    # Whether a machine responds at the address, even though the login fails.
     answers: bool = False
+    # Whether that machine has another SSH host key than the node had.
+    has_new_host_key: bool = False
 
 
 @dataclass(frozen=True)
 class NodeInventory:
-    """Everything that exists of one node.
-
-    ``others`` are the addresses of the other nodes, as ``health.node_addresses`` returns them.
-    ``masters`` are the other Ready Nodes with an API server. ``volumes`` are the names of the
-    storage operator's Volumes on its disks. ``removed`` is true if an earlier run removed a node of
-    this name, ``is_salt_master`` if the Salt master has the node's name, ``is_ca`` if its minion
-    signs the cluster's certificates. ``given_up`` is true if the operator says that the host is off
-    for good.
-    """
+    """Everything that exists of one node."""
 
     name: str
     declared: Node | None = None
     node: Object | None = None
     members: tuple[Member, ...] = ()
+    # The addresses of the other nodes, as ``health.node_addresses`` returns them.
     others: Mapping[str, Sequence[str]] = field(default_factory=dict)
     leader: int = 0
+    # The directory in which the master has the minion's key; empty without a key.
     key: str = ""
+    # The address and SSH settings with which the host was contacted.
+    contact: Node | None = None
     host: HostInventory = field(default_factory=HostInventory)
+    # Whether the kubelet renewed its Lease during the discovery, and the last renewal that was
+    # seen. Both are read only if the host has not identified itself as this node.
+    kubelet_is_alive: bool = False
+    last_renewal: str = ""
     pods: tuple[Object, ...] = ()
+    # The claims of these Pods whose volumes are on the node's disks.
     local_claims: Collection[Claim] = frozenset()
-    masters: tuple[str, ...] = ()
+    pinned_volumes: tuple[PinnedVolume, ...] = ()
+    # The names of the storage operator's Volumes on its disks.
     volumes: tuple[str, ...] = ()
+    # The other Ready Nodes with an API server.
+    masters: tuple[str, ...] = ()
+    # Whether the node has an ownership record.
     recorded: bool = False
+    # Whether an earlier run removed a node of this name.
     removed: bool = False
     is_salt_master: bool = False
+    # Whether its minion signs the cluster's certificates.
     is_ca: bool = False
     master_key: str = ""
+    # Whether the operator has confirmed that the host is permanently off.
     given_up: bool = False
+    # Why no snapshot can be saved before the node's etcd member is removed.
+    snapshot_problem: str | None = None
+    # What the discovery could not check.
+    warnings: tuple[str, ...] = ()
 
     @property
     def member(self) -> Member | None:
@@ -77,8 +92,8 @@ class NodeInventory:
     def roles(self) -> tuple[str, ...]:
         """The union of the roles from the Node's labels, the declaration and the etcd member."""
         known = set(roles.observed_roles(labels_of(self.node or {})))
-        if self.declared:
-            known.update(self.declared.roles)
+        for described in filter(None, (self.declared, self.contact)):
+            known.update(described.roles)
         if self.member:
             known.add(roles.ETCD)
         return tuple(role for role in roles.KNOWN if role in known)
@@ -90,10 +105,13 @@ class NodeInventory:
 
     @property
     def mistaken(self) -> str:
-        """Why the host that answered is not this node's; empty if it is."""
-        answer = self.host.said
-        if answer is None:
-            return ""
+        """Why the machine that answered is not this node's host; empty if it may be."""
+        if self.host.said is None:
+            return self._describe_successor()
+        return self._describe_mismatch(self.host.said)
+
+    def _describe_mismatch(self, answer: Mapping[str, Any]) -> str:
+        """Return how a machine's report contradicts what the cluster knows of this node."""
         others = [name for name in answer.get("names") or () if name != self.name]
         ours = _without_spaces(self.master_key)
         theirs = _without_spaces(answer.get("master_key") or "")
@@ -113,7 +131,48 @@ class NodeInventory:
                 f"the host at its address does not report the name {self.name}, "
                 f"but it holds {answer['traces'][0]}"
             )
+        reported = health.internal_ips(self.node or {})
+        declared = self.declared.address if self.declared else ""
+        # Clones of a template share their machine ID, so only the address tells them apart.
+        if not answer.get("names") and declared and reported and declared not in reported:
+            return f"the machine at {declared} is not a node, and the Node has another address"
         return ""
+
+    def _describe_successor(self) -> str:
+        """Return why a machine that rejects the login is not this node's host, if that is known."""
+        if self.host.has_new_host_key:
+            return "the machine at its address has another SSH host key"
+        if not self.host.answers or self.contact is None:
+            return ""
+        for name, addresses in self.others.items():
+            if self.contact.address in addresses:
+                return f"its address now belongs to {name}"
+        return ""
+
+    @property
+    def is_identified(self) -> bool:
+        """Whether the machine at the node's address has identified itself as this node."""
+        return bool(self.said.get("names"))
+
+    @property
+    def signs_of_life(self) -> list[str]:
+        """What shows that the node is running, whichever machine has its address."""
+        signs = []
+        if self.kubelet_is_alive:
+            signs.append("its kubelet renews its Lease")
+        if self.member and self.member.healthy:
+            signs.append("its etcd member is healthy")
+        return signs
+
+    @property
+    def terminating(self) -> bool:
+        """Whether the deletion of its Node has been requested."""
+        return bool(((self.node or {}).get("metadata") or {}).get("deletionTimestamp"))
+
+    @property
+    def finalizers(self) -> list[str]:
+        """The finalizers of its Node."""
+        return list(((self.node or {}).get("metadata") or {}).get("finalizers") or ())
 
     @property
     def traces(self) -> str | None:
@@ -140,10 +199,18 @@ class NodeInventory:
         return bool(self.node or self.member or self.key or self.recorded)
 
     @property
+    def is_known(self) -> bool:
+        """Whether the name belongs to a node now or did so before, rather than being a typo."""
+        return self.exists or self.removed or bool(self.declared or self.contact)
+
+    @property
     def addresses(self) -> dict[str, Sequence[str]]:
         """The addresses of every known node, as ``health.node_addresses`` returns them."""
         declared = self.declared.address if self.declared else ""
-        return {**self.others, self.name: [declared, *health.internal_ips(self.node or {})]}
+        reported = health.internal_ips(self.node or {})
+        if self.contact and not self.declared:
+            reported.append(self.contact.address)
+        return {**self.others, self.name: [declared, *reported]}
 
 
 def _without_spaces(text: object) -> str:

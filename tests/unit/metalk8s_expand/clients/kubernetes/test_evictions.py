@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.clients.kubernetes import evictions
-from metalk8s_expand.clients.kubernetes.evictions import Eviction
-from metalk8s_expand.errors import ConflictError, DeployError, UnreachableError
+from metalk8s_expand.errors import ConflictError
 
 POD = {"metadata": {"name": "p", "namespace": "ns", "uid": "u"}}
 
@@ -23,8 +22,9 @@ class FakeApi:
         self.status, self.reason = status, reason
         self.asked: list[tuple[str, str, Any]] = []
 
-    def answer(self, method: str, path: str, body: Any) -> tuple[int, str]:
+    def answer(self, method, path, body, query, timeout):
         self.asked.append((method, path, body))
+        self.query = query
         return self.status, self.reason
 
     def request(self, method: str, path: str, body: Any = None) -> Any:
@@ -43,10 +43,6 @@ class FakeApi:
         return self.objects.get(name)
 
 
-def asked(status: int, reason: str = "") -> tuple[Eviction, str]:
-    return evictions.evict(FakeApi(status=status, reason=reason), POD)  # type: ignore[arg-type]
-
-
 def test_eviction_requires_uid_of_pod() -> None:
     api = FakeApi()
     evictions.evict(api, POD)  # type: ignore[arg-type]
@@ -56,30 +52,18 @@ def test_eviction_requires_uid_of_pod() -> None:
     assert body["deleteOptions"] == {"preconditions": {"uid": "u"}}
 
 
+def test_dry_run_is_requested_from_admission_and_from_the_deletion() -> None:
+    api = FakeApi()
+    evictions.evict(api, POD, dry_run=True)
+    [(_, _, body)] = api.asked
+    assert (api.query, body["deleteOptions"]["dryRun"]) == ({"dryRun": "All"}, ["All"])
+
+
 @pytest.mark.parametrize(
-    ("status", "wanted"),
-    [
-        (200, Eviction.ACCEPTED),
-        (201, Eviction.ACCEPTED),
-        (404, Eviction.GONE),
-        (409, Eviction.GONE),
-        (429, Eviction.WAIT),
-    ],
+    ("status", "accepted"), [(200, True), (201, True), (300, False), (429, False)]
 )
-def test_eviction_status_gives_result(status: int, wanted: Eviction) -> None:
-    assert asked(status, "why")[0] is wanted
-
-
-def test_overlapping_budgets_are_reported_at_once() -> None:
-    with pytest.raises(DeployError, match="more than one") as raised:
-        asked(500, "This pod has more than one PodDisruptionBudget")
-    assert not raised.value.retry
-    assert "ns/p" in str(raised.value)
-
-
-def test_eviction_with_other_status_is_unreachable() -> None:
-    with pytest.raises(UnreachableError, match="403: no right"):
-        asked(403, "no right")
+def test_only_a_success_is_accepted(status: int, accepted: bool) -> None:
+    assert evictions.evict(FakeApi(status=status), POD).accepted is accepted
 
 
 def test_pods_of_one_node() -> None:
@@ -94,15 +78,15 @@ def test_attachments_of_one_node() -> None:
     assert evictions.attachments(api, "w-1") == ["pv-1"]  # type: ignore[arg-type]
 
 
-def test_local_claims() -> None:
+def test_unbound_and_missing_claims_have_no_volume() -> None:
     base = "/api/v1/namespaces/ns/persistentvolumeclaims"
+    volume = {"spec": {"csi": {}}}
     api = FakeApi({
-        f"{base}/local": {"spec": {"volumeName": "pv-1"}}, f"{base}/far": {"spec": {"volumeName": "pv-2"}},
-        f"{base}/unbound": {"spec": {}}, "/api/v1/persistentvolumes/pv-1": {"spec": {"local": {"path": "/x"}}},
-        "/api/v1/persistentvolumes/pv-2": {"spec": {"csi": {}}},
+        f"{base}/bound": {"spec": {"volumeName": "pv-1"}}, f"{base}/lost": {"spec": {"volumeName": "pv-2"}},
+        f"{base}/unbound": {"spec": {}}, "/api/v1/persistentvolumes/pv-1": volume,
     })  # fmt: skip
-    wanted = [("ns", name) for name in ("local", "far", "unbound", "absent")]
-    assert evictions.local_claims(api, wanted) == {("ns", "local")}  # type: ignore[arg-type]
+    claims = [("ns", name) for name in ("bound", "lost", "unbound", "absent")]
+    assert evictions.bound_volumes(api, claims) == {("ns", "bound"): volume}
 
 
 def test_a_node_that_is_gone_cannot_be_cordoned() -> None:

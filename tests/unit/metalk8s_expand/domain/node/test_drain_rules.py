@@ -32,7 +32,7 @@ HOST_PATH = {"name": "host", "hostPath": {"path": "/var/log"}}
 def test_obstacle_names_pod_and_option_that_allows_it(found: dict[str, Any], words: str) -> None:
     problems = drain_rules.obstacles([found], Allowed(), {("ns", "data"), ("ns", "p-tmp")})
     assert len(problems) == bool(words)
-    assert all(words in problem and "ns/p" in problem for problem in problems)
+    assert all(words in str(problem) and "ns/p" in str(problem) for problem in problems)
     assert (
         drain_rules.obstacles([found], Allowed(True, True, True), {("ns", "data"), ("ns", "p-tmp")})
         == []
@@ -53,12 +53,6 @@ def test_drain_leaves_out_static_and_daemonset_pods() -> None:
     mirror = pod("mirror", "Node", metadata={"annotations": {drain_rules.MIRROR: "x"}})
     pods = [pod("a"), pod("ds", "DaemonSet"), mirror, pod("done", "DaemonSet", phase="Failed")]
     assert [drain_rules.title(item) for item in drain_rules.leaving(pods)] == ["ns/a", "ns/done"]
-
-
-def test_local_and_host_path_volumes_are_local() -> None:
-    assert drain_rules.is_local({"spec": {"local": {"path": "/x"}}})
-    assert drain_rules.is_local({"spec": {"hostPath": {"path": "/x"}}})
-    assert not drain_rules.is_local({"spec": {"csi": {"driver": "d"}}})
 
 
 def test_pod_with_deletion_timestamp_is_terminating() -> None:

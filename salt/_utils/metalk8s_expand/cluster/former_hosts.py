@@ -1,0 +1,45 @@
+"""Remember how to reach a host whose Node was deleted although the host was not wiped.
+
+A rollback and a forced removal both do that. Unless the node is declared, its Node was the only
+record of its address, which ``remove_node`` needs to wipe the host later.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from metalk8s_expand.clients.kubernetes.objects import JsonObject
+from metalk8s_expand.clients.salt import cache
+from metalk8s_expand.domain.node import manifest
+from metalk8s_expand.domain.node.spec import Node
+
+log = logging.getLogger(__name__)
+
+
+def remember(opts: Mapping[str, Any], node: Node) -> None:
+    """Store the manifest of a node. A failure is logged: declaring the node works as well."""
+    path = _path(opts, node.name)
+    try:
+        cache.keep(str(path.parent), path.name, json.dumps(manifest.manifest(node)))
+    except OSError as error:
+        log.warning("the address of %s was not saved in %s: %s", node.name, path, error.strerror)
+
+
+def recall(opts: Mapping[str, Any], name: str) -> JsonObject | None:
+    """Return the stored manifest of a node, or None."""
+    return cache.load_report(_path(opts, name))
+
+
+def forget(opts: Mapping[str, Any], name: str) -> None:
+    """Delete the stored manifest of a node whose host has been wiped."""
+    with suppress(OSError):
+        _path(opts, name).unlink()
+
+
+def _path(opts: Mapping[str, Any], name: str) -> Path:
+    return cache.path(opts) / "former-hosts" / f"{name}.json"

@@ -1,0 +1,92 @@
+"""Decide which PersistentVolumes depend on one node."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from metalk8s_expand.domain.node.spec import labels_of, name_of
+
+Object = Mapping[str, Any]
+
+_COMPARISONS = {"Gt": operator.gt, "Lt": operator.lt}
+
+
+@dataclass(frozen=True)
+class PinnedVolume:
+    """A bound PersistentVolume that only one node can serve."""
+
+    name: str
+    claim_namespace: str
+    claim_name: str
+
+    @property
+    def claim(self) -> tuple[str, str]:
+        """The namespace and name of its PersistentVolumeClaim."""
+        return self.claim_namespace, self.claim_name
+
+
+def is_on_local_disk(volume: Object) -> bool:
+    """Return whether a PersistentVolume is a disk or directory of the node that mounts it."""
+    spec = volume.get("spec") or {}
+    return bool(spec.get("local") or spec.get("hostPath"))
+
+
+def find_pinned(
+    volumes: Iterable[Object], node: Object, other_nodes: Iterable[Object]
+) -> list[PinnedVolume]:
+    """Return the bound volumes whose node affinity matches this Node and no other.
+
+    The affinity decides, not the kind of volume: CSI drivers such as TopoLVM also use local disks.
+    """
+    staying = [other for other in other_nodes if not other["metadata"].get("deletionTimestamp")]
+    pinned = []
+    for volume in volumes:
+        spec = volume.get("spec") or {}
+        required = (spec.get("nodeAffinity") or {}).get("required") or {}
+        terms = required.get("nodeSelectorTerms") or ()
+        if not _is_bound(volume) or not _matches_any_term(node, terms):
+            continue
+        if not any(_matches_any_term(other, terms) for other in staying):
+            claim = spec["claimRef"]
+            namespace = claim.get("namespace", "")
+            pinned.append(PinnedVolume(name_of(volume), namespace, claim.get("name", "")))
+    return sorted(pinned, key=lambda item: item.name)
+
+
+def _is_bound(volume: Object) -> bool:
+    # A volume keeps its claimRef after the claim has been deleted.
+    is_released = (volume.get("status") or {}).get("phase") in ("Released", "Failed")
+    claim = (volume.get("spec") or {}).get("claimRef")
+    return bool(claim) and not is_released
+
+
+def _matches_any_term(node: Object, terms: Iterable[Object]) -> bool:
+    return any(_matches_term(node, term) for term in terms)
+
+
+def _matches_term(node: Object, term: Object) -> bool:
+    """Evaluate a NodeSelectorTerm as the scheduler does; an empty term matches no Node."""
+    fields = {"metadata.name": name_of(node)}
+    results = [_satisfies(labels_of(node), item) for item in term.get("matchExpressions") or ()]
+    results += [_satisfies(fields, item) for item in term.get("matchFields") or ()]
+    return bool(results) and all(results)
+
+
+def _satisfies(labels: Mapping[str, str], requirement: Object) -> bool:
+    actual = labels.get(requirement["key"])
+    values = list(requirement.get("values") or ())
+    name = requirement["operator"]
+    if name in _COMPARISONS:
+        try:
+            return bool(_COMPARISONS[name](int(actual or ""), int(values[0])))
+        except (ValueError, IndexError):
+            return False
+    return {
+        "In": actual in values,
+        "NotIn": actual not in values,
+        "Exists": actual is not None,
+        "DoesNotExist": actual is None,
+    }.get(name, False)

@@ -1,0 +1,214 @@
+"""The reasons to refuse the removal of a node. All are reported together, before any change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+
+from metalk8s_expand.domain import quorum
+from metalk8s_expand.domain.node import drain_rules, health, roles, ssh_annotations
+from metalk8s_expand.domain.node.drain_blockers import REMOVE_FINALIZERS
+from metalk8s_expand.domain.node.drain_rules import Allowed
+from metalk8s_expand.domain.node.inventory import NodeInventory
+from metalk8s_expand.domain.node.spec import first_names
+from metalk8s_expand.errors import (
+    ConflictError,
+    ExpandError,
+    PreflightError,
+    QuorumError,
+    SettingsError,
+    UnreachableError,
+)
+
+VOLUME_RESOURCE = "volumes.storage.metalk8s.scality.com"
+
+
+class Code(str, Enum):
+    """Why a removal is refused, the most serious first. The values are part of the JSON output."""
+
+    OTHER_OPERATION = "other-operation"
+    QUORUM = "quorum"
+    INDISPENSABLE = "indispensable"
+    UNKNOWN_NODE = "unknown-node"
+    HOST_IS_ON = "host-is-on"
+    NODE_IS_ALIVE = "node-is-alive"
+    LOGIN_FAILED = "login-failed"
+    HOST_IS_MISSING = "host-is-missing"
+    PODS = "pods"
+    LOCAL_VOLUMES = "local-volumes"
+    OPERATOR_VOLUMES = "operator-volumes"
+    SNAPSHOT = "snapshot"
+
+
+@dataclass(frozen=True)
+class Blocker:
+    """A reason to refuse the removal."""
+
+    code: Code
+    text: str
+    # The error, and so the exit code, if this is the most serious blocker.
+    error: type[ExpandError] = ConflictError
+    # The arguments of remove_node that lift this blocker; empty if the operator must fix something.
+    lifted_by: Mapping[str, bool] = field(default_factory=dict)
+
+
+def find_blockers(inventory: NodeInventory, force: bool, allowed: Allowed) -> Iterator[Blocker]:
+    """Yield every reason why this node may not be removed with these options."""
+    if not inventory.is_known:
+        yield Blocker(
+            Code.UNKNOWN_NODE,
+            f"{inventory.name} is unknown: it is not declared, and it has no Node, no etcd member"
+            " and no key on the master. Check the name; to wipe a host that the cluster has"
+            " forgotten, declare it first",
+            SettingsError,
+        )
+        return
+    yield from _indispensable_blockers(inventory)
+    yield from guard_blockers(inventory)
+    yield from _host_blockers(inventory, force)
+    if inventory.node and not force and not inventory.is_blank:
+        for obstacle in drain_rules.obstacles(inventory.pods, allowed, inventory.local_claims):
+            yield Blocker(Code.PODS, str(obstacle), lifted_by={obstacle.option: True})
+    if inventory.exists:
+        yield from _volume_blockers(inventory, allowed)
+    if inventory.snapshot_problem:
+        yield Blocker(Code.SNAPSHOT, inventory.snapshot_problem, PreflightError)
+
+
+def _indispensable_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
+    """Refuse the Salt master's node and the CA's node."""
+    name = inventory.name
+    holds_ca_key = (inventory.host.said or {}).get("authority") and not inventory.mistaken
+    if roles.BOOTSTRAP in inventory.roles or inventory.is_salt_master or holds_ca_key:
+        text = f"{name} is the bootstrap node: it runs the Salt master and holds the CA"
+        yield Blocker(Code.INDISPENSABLE, text)
+    elif inventory.is_ca:
+        text = f"{name} holds the CA: its minion signs the cluster's certificates"
+        yield Blocker(Code.INDISPENSABLE, text)
+
+
+def guard_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
+    """Yield why the cluster would not work without this node."""
+    is_master = roles.MASTER in inventory.roles and (inventory.node or inventory.member)
+    if is_master and not inventory.masters:
+        text = f"no other Node with an API server is Ready: {inventory.name} is the last one"
+        yield Blocker(Code.INDISPENSABLE, text)
+    for problem in _etcd_problems(inventory):
+        yield Blocker(Code.QUORUM, problem, QuorumError)
+
+
+def _etcd_problems(inventory: NodeInventory) -> list[str]:
+    if inventory.member:
+        return quorum.remove_problems(inventory.members, inventory.member.id)
+    # With an alarm, etcd accepts none of the removal's writes.
+    problems = quorum.alarm_problems(inventory.members)
+    if roles.ETCD in inventory.roles and not inventory.is_blank:
+        problems += [
+            f"etcd has no member at the address of {inventory.name}, and the member"
+            f" {member.title} is at the address of no known node: if it is the one of"
+            f" {inventory.name}, etcd would count it after the removal. Declare that address"
+            f" for its node, or remove the member: etcdctl member remove {member.id:x}"
+            for member in inventory.unclaimed
+        ]
+    return problems
+
+
+def _host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Blocker]:
+    """Require that the node's own host can be reset, or that it is certainly off.
+
+    The state of the host selects the advice, and ``force`` does not. So the advice never sends the
+    operator back and forth between a removal with and without it.
+    """
+    host = inventory.host
+    # Exit code 4 tells programs that the host was needed and could not be reached.
+    error = UnreachableError if host.said is None and not force else ConflictError
+    if inventory.signs_of_life and not inventory.is_identified:
+        yield Blocker(Code.NODE_IS_ALIVE, _describe_live_node(inventory), error)
+    elif inventory.said:
+        if force and not inventory.is_blank:
+            text = "force is for a host that is off, but its host answers over SSH"
+            yield Blocker(Code.HOST_IS_ON, text, lifted_by={"force": False})
+    elif not inventory.exists:
+        return
+    elif host.answers and not inventory.mistaken:
+        yield Blocker(Code.LOGIN_FAILED, _describe_failed_login(inventory), error)
+    elif not force:
+        text = (
+            f"the removal can stop and wipe nothing on its host: {_describe_host(inventory)}."
+            f" {_how_to_reach(inventory)}; or use force=True if you know that the node's own host"
+            " is permanently off"
+        )
+        yield Blocker(Code.HOST_IS_MISSING, text, error, {"force": True})
+
+
+def _describe_live_node(inventory: NodeInventory) -> str:
+    return (
+        f"the node is alive ({', '.join(inventory.signs_of_life)}), but the removal cannot reach"
+        f" its host: {_describe_host(inventory)}. {_how_to_reach(inventory)}; or switch the"
+        " node's host off, and then use force=True"
+    )
+
+
+def _describe_failed_login(inventory: NodeInventory) -> str:
+    name = inventory.name
+    forget_address = ["delete the node from the declaration"] if inventory.declared else []
+    if inventory.node:
+        forget_address.append(f"run kubectl annotate node {name} {ssh_annotations.HOST}-")
+    text = (
+        f"a machine answers at its address, and may be its host: {inventory.host.silence}."
+        f" {_how_to_reach(inventory)}; or switch it off, and then use force=True"
+    )
+    if forget_address:
+        text += (
+            f". If it is an unrelated machine, {' and '.join(forget_address)}, and then use"
+            " force=True"
+        )
+    return text
+
+
+def _describe_host(inventory: NodeInventory) -> str:
+    if inventory.said:
+        return "the machine at its address is not a node of this cluster"
+    return inventory.mistaken or inventory.host.silence
+
+
+def _how_to_reach(inventory: NodeInventory) -> str:
+    if inventory.host.hint and not inventory.mistaken:
+        return f"Make the host reachable: {inventory.host.hint}"
+    address = health.internal_ip(inventory.node or {})
+    reported = f" (its kubelet last reported {address})" if address else ""
+    return f"Declare the node with the address of its own host{reported}"
+
+
+def _volume_blockers(inventory: NodeInventory, allowed: Allowed) -> Iterator[Blocker]:
+    # The PersistentVolume of a Volume has its name, and the option volumes covers both.
+    pinned = [item for item in inventory.pinned_volumes if item.name not in inventory.volumes]
+    if pinned and not allowed.delete_local_volumes:
+        titles = [f"{item.name} (claim {'/'.join(item.claim)})" for item in pinned]
+        yield Blocker(
+            Code.LOCAL_VOLUMES,
+            f"no other node can serve the PersistentVolumes {first_names(titles)}: move their data"
+            " and delete their claims, or use delete_local_volumes=True",
+            lifted_by={"delete_local_volumes": True},
+        )
+    if inventory.volumes and not allowed.volumes:
+        yield Blocker(
+            Code.OPERATOR_VOLUMES,
+            f"the storage operator has the Volumes {', '.join(inventory.volumes)} on its disks:"
+            f" move their data and delete them with kubectl delete {VOLUME_RESOURCE}"
+            f" {' '.join(inventory.volumes)}, or use volumes=True, which keeps the Volumes and"
+            f" their disks as they are. {describe_orphaned_volumes(inventory.volumes)}",
+            lifted_by={"volumes": True},
+        )
+
+
+def describe_orphaned_volumes(volumes: Sequence[str]) -> str:
+    """Explain how to delete Volumes of MetalK8s's storage operator once their Node is gone."""
+    names = " ".join(volumes)
+    return (
+        "The storage operator cannot delete a Volume without its Node. After the removal, delete"
+        " the claims, and then run:"
+        f" kubectl delete --wait=false {VOLUME_RESOURCE},persistentvolumes {names};"
+        f" kubectl patch {VOLUME_RESOURCE},persistentvolumes {names} {REMOVE_FINALIZERS}"
+    )

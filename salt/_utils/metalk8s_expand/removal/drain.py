@@ -1,0 +1,280 @@
+"""Cordon and drain a node as ``kubectl drain`` does, and predict what would block the drain."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from metalk8s_expand.clients.clock import Pending, Wait, current_problems, poll_until, retry_until
+from metalk8s_expand.clients.kubernetes import evictions
+from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube
+from metalk8s_expand.domain.node import drain_blockers, drain_rules, health, manifest
+from metalk8s_expand.domain.node.drain_blockers import BlockedPod, Cause
+from metalk8s_expand.domain.node.inventory import NodeInventory
+from metalk8s_expand.domain.node.spec import first_names
+from metalk8s_expand.domain.steps import DRAIN
+from metalk8s_expand.errors import ConflictError, DeadlineError, DeployError, ExpandError
+from metalk8s_expand.removal import discovery
+from metalk8s_expand.removal.kubelet_monitor import KubeletMonitor
+from metalk8s_expand.removal.operation import NOTHING, Removal
+
+POLL_INTERVAL_S = 1.0
+# kubectl retries a rejected eviction at this interval, too.
+EVICTION_RETRY_S = 5.0
+# How long after its grace period a Pod may take to disappear from a Node that is not Ready.
+TERMINATION_MARGIN_S = 30.0
+# A controller detaches a volume within seconds after its Pod has ended. A volume of a DaemonSet
+# stays attached as long as its Node exists.
+DETACH_TIMEOUT_S = 90.0
+MAX_HINTS = 3
+
+
+class PodsRefusedError(ConflictError):
+    """A retry is useless: only the operator can accept the loss of the data that a Pod holds."""
+
+    retry = False
+
+
+def cordon(removal: Removal) -> str:
+    """Cordon the Node with the extension's mark, so that a later ``expand`` can undo it."""
+    kube = removal.run.cluster.kube
+    node = kube.node(removal.name)
+    if node is None or manifest.is_cordoned(node):
+        return NOTHING
+    evictions.cordon(kube, removal.name, manifest.uid(node), {manifest.CORDONED: "true"})
+    return "cordoned"
+
+
+def drain(removal: Removal) -> str:
+    """Evict the node's Pods, wait until they are gone, and then for their volumes to detach.
+
+    Raises DeadlineError with the remaining Pods and what blocks them, DeployError when waiting is
+    useless, and PodsRefusedError when a Pod has appeared that may not be evicted.
+    """
+    progress = _Drain(removal)
+    wait = Wait(
+        f"the Pods of {removal.name} to move to other nodes",
+        removal.options.drain_timeout_s,
+        interval=POLL_INTERVAL_S,
+        node=removal.name,
+        hint="run the same command again; the node stays cordoned",
+    )
+    try:
+        retry_until(wait, progress.advance, removal.run.clock)
+    except (DeadlineError, DeployError) as error:
+        _add_blocked_pods(error, progress.blocked)
+        removal.blocked_pods = progress.blocked
+        raise
+    removal.notes += progress.describe_remaining_pods()
+    # Without a kubelet nothing unmounts the volumes before the reset does.
+    if not progress.abandoned:
+        _wait_for_volumes(removal)
+    return f"{len(progress.selected) - len(progress.abandoned)} Pods have left"
+
+
+def predict_blocked_pods(
+    kube: Kube, inventory: NodeInventory, timeout_s: float, now: float
+) -> list[BlockedPod]:
+    """Return the Pods that would hold up a drain that started now. Nothing is changed."""
+    pods = drain_rules.leaving(inventory.pods)
+    running = [pod for pod in pods if not drain_rules.is_terminating(pod)]
+    results = evictions.evict_all(kube, running, dry_run=True)
+    rejected = [
+        drain_blockers.explain_rejection(pod, result.status, result.message)
+        for pod, result in zip(running, results, strict=True)
+        # 404 means that the Pod has disappeared since it was listed.
+        if not result.accepted and result.status != 404
+    ]
+    # The drain does not wait for a broken node to terminate its Pods.
+    if health.ready_problems(inventory.node or {}):
+        return rejected
+    rejected_titles = {item.pod for item in rejected}
+    evictable = [pod for pod in pods if drain_rules.title(pod) not in rejected_titles]
+    slow = [_predict_termination(pod, timeout_s, now) for pod in evictable]
+    return [*rejected, *filter(None, slow)]
+
+
+def _predict_termination(
+    pod: drain_rules.Object, timeout_s: float, now: float
+) -> BlockedPod | None:
+    if not drain_rules.is_terminating(pod):
+        return drain_blockers.predict_slow_termination(pod, timeout_s)
+    grace_left_s = evictions.grace_left_s(pod, now)
+    blocked = drain_blockers.explain_termination(pod, grace_left_s)
+    leaves_in_time = blocked.cause is Cause.GRACE_PERIOD and grace_left_s <= timeout_s
+    return None if leaves_in_time else blocked
+
+
+class _Drain:
+    """The progress of one drain. Pods are tracked by UID, because a replacement may reuse a name.
+
+    Like kubectl, the drain evicts the Pods that it finds after the cordon and ignores their
+    replacements: a Pod that tolerates the cordon would come back forever. Unlike kubectl, it lists
+    the Pods a second time, because the scheduler may have bound one just before it saw the cordon.
+    """
+
+    def __init__(self, removal: Removal) -> None:
+        self._removal = removal
+        self._kube = removal.run.cluster.kube
+        self._clock = removal.run.clock
+        self._kubelet = KubeletMonitor(self._kube, removal.name, self._clock)
+        self._selections_left = 2
+        self._next_eviction = self._clock.monotonic()
+        self._rejections: dict[str, BlockedPod] = {}
+        self._pods: list[JsonObject] = []
+        # The Pods to evict, by UID.
+        self.selected: dict[str, JsonObject] = {}
+        # The UIDs of terminating Pods that the kubelet cannot stop. The reset of the host will.
+        self.abandoned: set[str] = set()
+        self.blocked: list[BlockedPod] = []
+
+    def advance(self) -> bool | Pending:
+        """Do what is possible now; return True once no selected Pod is left."""
+        self._removal.run.ensure_not_stopped()
+        self._pods = drain_rules.leaving(evictions.pods_on(self._kube, self._removal.name))
+        self._abandon_unstoppable_pods()
+        while self._selections_left and not self._pending_pods():
+            self._select_new_pods()
+        pending = self._pending_pods()
+        if not pending:
+            return True
+        self._evict_if_due([pod for pod in pending if not drain_rules.is_terminating(pod)])
+        self.blocked = [blocked for pod in pending if (blocked := self._explain(pod))]
+        self._show_progress(len(pending))
+        overlapping = [item for item in self.blocked if item.cause is Cause.OVERLAPPING_BUDGETS]
+        if len(overlapping) == len(pending):
+            raise DeployError(
+                "the remaining Pods can never be evicted",
+                node=self._removal.name,
+                problems=list(map(str, self.blocked)),
+            )
+        return Pending(list(map(str, self.blocked)))
+
+    def describe_remaining_pods(self) -> list[str]:
+        """Return notes about the Pods that the drain leaves to the reset of the host."""
+        name = self._removal.name
+        notes = []
+        if self.abandoned:
+            titles = sorted(drain_rules.title(self.selected[uid]) for uid in self.abandoned)
+            notes.append(
+                f"the kubelet of {name} could not stop these Pods, so they were left to the reset"
+                f" of the host: {first_names(titles)}"
+            )
+        returned = [pod for pod in self._pods if drain_rules.identity(pod) not in self.selected]
+        if returned:
+            owners = sorted({drain_rules.describe_owner(pod) for pod in returned})
+            notes.append(
+                f"Pods came back to {name} despite the cordon, and stop with its host:"
+                f" {first_names(owners)}; check their tolerations and nodeName"
+            )
+        return notes
+
+    def _pending_pods(self) -> list[JsonObject]:
+        awaited = self.selected.keys() - self.abandoned
+        return [pod for pod in self._pods if drain_rules.identity(pod) in awaited]
+
+    def _select_new_pods(self) -> None:
+        """Select the Pods that do not replace an evicted one, unless a data guard objects."""
+        evicted_owners = {drain_rules.describe_owner(pod) for pod in self.selected.values()}
+        new_pods = [
+            pod
+            for pod in self._pods
+            if drain_rules.identity(pod) not in self.selected
+            and drain_rules.describe_owner(pod) not in evicted_owners
+        ]
+        _ensure_evictable(self._removal, new_pods)
+        self.selected.update({drain_rules.identity(pod): pod for pod in new_pods})
+        self._selections_left -= 1
+        self._next_eviction = self._clock.monotonic()
+
+    def _abandon_unstoppable_pods(self) -> None:
+        """Stop waiting for Pods whose termination a broken node will never confirm."""
+        terminating = list(filter(drain_rules.is_terminating, self._pending_pods()))
+        if not terminating:
+            return
+        if self._kubelet.is_dead():
+            self.abandoned.update(map(drain_rules.identity, terminating))
+            return
+        overdue = [
+            pod
+            for pod in terminating
+            if evictions.grace_left_s(pod, self._clock.now()) < -TERMINATION_MARGIN_S
+        ]
+        # The kubelet lives, but its container runtime may not.
+        if overdue and health.ready_problems(self._kube.node(self._removal.name) or {}):
+            self.abandoned.update(map(drain_rules.identity, overdue))
+
+    def _evict_if_due(self, pods: Sequence[JsonObject]) -> None:
+        if not pods or self._clock.monotonic() < self._next_eviction:
+            return
+        results = evictions.evict_all(self._kube, pods, check=self._ensure_may_evict)
+        self._next_eviction = self._clock.monotonic() + EVICTION_RETRY_S
+        self._rejections = {
+            drain_rules.identity(pod): drain_blockers.explain_rejection(
+                pod, result.status, result.message
+            )
+            for pod, result in zip(pods, results, strict=True)
+            if not result.accepted
+        }
+
+    def _ensure_may_evict(self) -> None:
+        self._removal.run.lock.check()
+        self._removal.run.ensure_not_stopped()
+
+    def _explain(self, pod: JsonObject) -> BlockedPod | None:
+        """Return why a Pod is still there, or None if its eviction has just been accepted."""
+        if not drain_rules.is_terminating(pod):
+            return self._rejections.get(drain_rules.identity(pod))
+        grace_left_s = evictions.grace_left_s(pod, self._clock.now())
+        return drain_blockers.explain_termination(pod, grace_left_s)
+
+    def _show_progress(self, pending_count: int) -> None:
+        text = f"{pending_count} of {len(self.selected)} Pods are left"
+        # A Pod within its grace period is normal, and its countdown would flood the log.
+        unusual = [item for item in self.blocked if item.cause is not Cause.GRACE_PERIOD]
+        self._removal.show_wait(DRAIN, f"{text}: {unusual[0]}" if unusual else text)
+
+
+def _ensure_evictable(removal: Removal, pods: Sequence[JsonObject]) -> None:
+    """Raise PodsRefusedError for Pods whose loss the operator has not accepted."""
+    allowed = removal.options.allowed
+    local_claims = discovery.find_local_claims(removal.run.cluster.kube, removal.name, pods)
+    obstacles = drain_rules.obstacles(pods, allowed, local_claims)
+    if obstacles:
+        options = dict.fromkeys((obstacle.option for obstacle in obstacles), True)
+        raise PodsRefusedError(
+            "there are Pods that may not be evicted",
+            node=removal.name,
+            problems=list(map(str, obstacles)),
+            hint=(
+                "the node stays cordoned; move them and run the same command again, or accept"
+                f" their loss: {removal.plan.command(**options)}"
+            ),
+        )
+
+
+def _add_blocked_pods(error: ExpandError, blocked: Sequence[BlockedPod]) -> None:
+    """Give the error of a drain the advice that fits its Pods."""
+    hints = list(dict.fromkeys(item.hint for item in blocked))[:MAX_HINTS]
+    if hints:
+        error.hint = "; ".join([*hints, "then run the same command again; the node stays cordoned"])
+
+
+def _wait_for_volumes(removal: Removal) -> None:
+    """Wait, for a limited time, until no volume is attached to the Node; note those that stay."""
+    run = removal.run
+
+    def attempt() -> bool | Pending:
+        attached = current_problems(lambda: evictions.attachments(run.cluster.kube, removal.name))
+        if attached:
+            run.ensure_not_stopped()
+        return Pending(attached) if attached else True
+
+    try:
+        wait = Wait("its volumes to detach", DETACH_TIMEOUT_S, interval=POLL_INTERVAL_S)
+        poll_until(wait, attempt, run.clock)
+    except DeadlineError as error:
+        attached = ", ".join(map(str, error.problems))
+        removal.notes.append(
+            f"volumes are still attached to {removal.name} after {DETACH_TIMEOUT_S:.0f} s:"
+            f" {attached}"
+        )

@@ -1,0 +1,67 @@
+"""Tell from its Lease whether the kubelet of a node is alive.
+
+The Ready condition cannot: it stays True for a while after the kubelet has died, and a live kubelet
+reports False when its container runtime fails. Nor can the age of the Lease, because the node's
+clock may be wrong. So the monitor watches for a renewal.
+"""
+
+from __future__ import annotations
+
+import math
+
+from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
+from metalk8s_expand.clients.kubernetes import leases
+from metalk8s_expand.clients.kubernetes.objects import Kube
+from metalk8s_expand.domain.node import health
+
+POLL_INTERVAL_S = 1.0
+
+
+def read_renewal(kube: Kube, name: str) -> str:
+    """Return the time of the kubelet's last renewal; empty if it has no Lease."""
+    heartbeat = leases.node_heartbeat(kube, name).get(name)
+    return heartbeat.renewed if heartbeat else ""
+
+
+class KubeletMonitor:
+    """Watches the Lease of one kubelet, across repeated calls of ``is_dead``."""
+
+    def __init__(self, kube: Kube, name: str, clock: Clock) -> None:
+        self._kube = kube
+        self._name = name
+        self._clock = clock
+        self._last_poll = -math.inf
+        self._silent_since = 0.0
+        self.last_renewal = ""
+
+    def is_dead(self) -> bool:
+        """Read the Lease, and return whether it has gone unrenewed for long enough."""
+        renewal = read_renewal(self._kube, self._name)
+        node = self._kube.node(self._name)
+        is_ready = node is not None and not health.ready_problems(node)
+        now = self._clock.monotonic()
+        # A long gap may have been an outage of the API server, in which no kubelet could renew.
+        if renewal != self.last_renewal or now - self._last_poll > leases.RENEWAL_S:
+            self._silent_since = now
+        self.last_renewal = renewal
+        self._last_poll = now
+        if not renewal and not is_ready:
+            return True
+        # Overrule a Ready condition no sooner than the node controller would.
+        timeout = leases.DURATION_S if is_ready else leases.RENEWAL_S
+        return now - self._silent_since >= timeout
+
+    def wait_for_renewal(self) -> bool:
+        """Return True as soon as the kubelet renews its Lease, or False once it counts as dead."""
+        if self.is_dead():
+            return False
+        first_renewal = self.last_renewal
+
+        def attempt() -> bool | Pending:
+            if self.is_dead():
+                return False
+            return self.last_renewal != first_renewal or Pending(("the API server is slow",))
+
+        timeout = 5 * leases.DURATION_S
+        wait = Wait("the Lease of its kubelet", timeout, POLL_INTERVAL_S, node=self._name)
+        return poll_until(wait, attempt, self._clock)

@@ -1,0 +1,54 @@
+"""The state that the steps of one removal share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from metalk8s_expand.clients.etcd.api import Etcd
+from metalk8s_expand.domain import quorum
+from metalk8s_expand.domain.node.drain_blockers import BlockedPod
+from metalk8s_expand.domain.node.inventory import NodeInventory
+from metalk8s_expand.domain.quorum import Member
+from metalk8s_expand.domain.removal_plan import RemovalOptions, RemovalPlan
+from metalk8s_expand.errors import QuorumError
+from metalk8s_expand.removal import discovery
+from metalk8s_expand.runs.context import Operation
+
+# The result of a step that found nothing to change.
+NOTHING = "already done"
+
+
+@dataclass
+class Removal(Operation):
+    """The removal of one node."""
+
+    # What existed of the node when the run began.
+    inventory: NodeInventory = field(kw_only=True)
+    options: RemovalOptions = field(kw_only=True)
+    plan: RemovalPlan = field(kw_only=True)
+    # The Pods that made the drain fail.
+    blocked_pods: list[BlockedPod] = field(default_factory=list)
+    _last_progress: str = field(default="", init=False)
+
+    @property
+    def name(self) -> str:
+        return self.plan.name
+
+    def etcd(self) -> Etcd:
+        """Return a client of the other members."""
+        etcd = discovery.etcd_of_others(self.run.cluster, self.name)
+        if etcd is None:
+            raise QuorumError("no reachable etcd member is known", node=self.name)
+        return etcd
+
+    def member(self, members: Sequence[Member]) -> Member | None:
+        """Return the node's own member among these."""
+        return quorum.member_of(members, self.name, self.inventory.addresses)
+
+    def show_wait(self, step: str, reason: str) -> None:
+        """Show once what a step waits for, renew the lock, and heed a request to stop."""
+        self.run.ensure_not_stopped()
+        if reason != self._last_progress:
+            self._last_progress = reason
+            self.run.progress(self.name, step, reason)

@@ -1,0 +1,92 @@
+"""A fake API server whose Pods and Nodes terminate as they do with kubelets and finalizers."""
+
+from __future__ import annotations
+
+from metalk8s_expand.clients.kubernetes.leases import LEASES, stamp
+from metalk8s_expand.clients.kubernetes.objects import NODES
+from tests.fakes.kube import PODS, FakeKube
+
+NAMESPACE = "ns"
+
+
+class KubeWithKubelets(FakeKube):
+    """An API server that rejects evictions on request, and keeps terminating objects."""
+
+    def __init__(self, *nodes, clock):
+        super().__init__(*nodes, clock=clock)
+        # The status and message with which to reject the eviction of a Pod, by its name.
+        self.rejections = {}
+        # The seconds that a Pod takes to shut down, by its name. Others disappear at once.
+        self.shutdown_s = {}
+        # The Nodes whose kubelet renews its Lease although they are not Ready.
+        self.unready_kubelets = set()
+        self.eviction_requests = []
+        self.on_eviction = lambda name: None
+        self._stops_at = {}
+
+    @property
+    def pods_by_name(self):
+        return self.objects[PODS.format(NAMESPACE)]
+
+    @property
+    def evicted(self):
+        """The names of the evicted Pods, sorted."""
+        prefix = "evict "
+        return sorted(item.removeprefix(prefix) for item in self.writes if item.startswith(prefix))
+
+    def answer(self, method, path, body, query=None, timeout=None):
+        name = body["metadata"]["name"]
+        if not query:
+            self.eviction_requests.append(name)
+        if name in self.rejections:
+            return self.rejections[name]
+        response = super().answer(method, path, body, query)
+        if not query:
+            self.on_eviction(name)
+        return response
+
+    def request(self, *arguments, **options):
+        with self._lock:
+            self._finish_terminations()
+            return super().request(*arguments, **options)
+
+    def terminate(self, pod):
+        """Start the graceful deletion of a Pod."""
+        metadata = pod["metadata"]
+        grace_s = pod["spec"].get("terminationGracePeriodSeconds", 30)
+        metadata["deletionTimestamp"] = stamp(self.clock.now() + grace_s)
+        metadata["deletionGracePeriodSeconds"] = grace_s
+        self._stops_at[metadata["uid"]] = self.clock.now() + self.shutdown_s.get(
+            metadata["name"], 0
+        )
+
+    def _renew_leases(self):
+        super()._renew_leases()
+        for name in self.unready_kubelets:
+            self.put_lease(name, stamp(self.clock.now()))
+
+    def _delete(self, path, options):
+        collection, _, name = path.rpartition("/")
+        stored = self.objects[collection].get(name)
+        if stored is not None and collection == PODS.format(NAMESPACE):
+            self.terminate(stored)
+            self._finish_terminations()
+            return stored
+        if stored is not None and stored["metadata"].get("finalizers"):
+            stored["metadata"]["deletionTimestamp"] = stamp(self.clock.now())
+            return stored
+        if collection == NODES:
+            self.objects[LEASES].pop(name, None)
+        return super()._delete(path, options)
+
+    def _finish_terminations(self):
+        for name, pod in list(self.pods_by_name.items()):
+            metadata = pod["metadata"]
+            has_kubelet = pod["spec"]["nodeName"] not in self.dead_kubelets
+            if has_kubelet and self._stops_at.get(metadata["uid"], 1e99) <= self.clock.now():
+                metadata["deletionGracePeriodSeconds"] = 0
+                if not metadata.get("finalizers"):
+                    del self.pods_by_name[name]
+        for name, node in list(self.nodes_by_name.items()):
+            if node["metadata"].get("deletionTimestamp") and not node["metadata"].get("finalizers"):
+                del self.nodes_by_name[name]

@@ -1,0 +1,222 @@
+"""Remove a worker from a real API server. Its host and Salt are fakes, and no controller runs."""
+
+import json
+import re
+import shlex
+import time
+from dataclasses import replace
+
+import pytest
+
+from metalk8s_expand.clients.kubernetes import evictions
+from metalk8s_expand.clients.kubernetes.objects import Kube
+from metalk8s_expand.domain.node import manifest
+from metalk8s_expand.errors import ConflictError
+from tests import manifests
+from tests.fakes.clock import FakeClock
+from tests.fakes.removal_cluster import RemovalCluster, error_of, ready_node
+from tests.timing import eventually
+
+PODS = "/api/v1/namespaces/default/pods"
+BUDGETS = "/apis/policy/v1/namespaces/default/poddisruptionbudgets"
+WEBHOOKS = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"
+OTHER_UID = "00000000-0000-0000-0000-000000000000"
+
+
+@pytest.fixture(scope="module")
+def kube(server):
+    client = Kube.from_kubeconfig(str(server.admin))
+    for namespace in ("default", "kube-system"):
+        eventually(namespace, lambda name=namespace: client.namespace(name))
+    client.create("/api/v1/namespaces/default/serviceaccounts", {"metadata": {"name": "default"}})
+    return client
+
+
+@pytest.fixture
+def cluster(kube, tmp_path, patches):
+    """Return a cluster whose worker w-1 is a Ready Node of the real API server."""
+    clock = FakeClock()
+    # Each removal advances the clock by a minute first.
+    clock.time = time.time() - 60
+    cluster = RemovalCluster(tmp_path, clock, patches)
+    cluster.context = replace(cluster.context, kube=kube)
+    node = ready_node("w-1", "node")
+    del node["metadata"]["uid"]
+    kube.create_node(node)
+    yield cluster
+    for pod in kube.listed(PODS):
+        kube.merge_patch(f"{PODS}/{pod['metadata']['name']}", {"metadata": {"finalizers": None}})
+    for path in (PODS, BUDGETS, WEBHOOKS, "/api/v1/nodes/w-1"):
+        kube.request("DELETE", path, {"gracePeriodSeconds": 0})
+
+
+def create_pod(kube, name, owner="ReplicaSet", grace_s=0, finalizers=()):
+    """Create a running Pod on w-1. Without a grace period, no kubelet has to confirm its end."""
+    reference = {
+        "apiVersion": "apps/v1",
+        "kind": owner,
+        "name": name,
+        "uid": "u",
+        "controller": True,
+    }
+    metadata = {"name": name, "labels": {"app": name}, "finalizers": list(finalizers)}
+    spec = {
+        "nodeName": "w-1",
+        "terminationGracePeriodSeconds": grace_s,
+        "containers": [{"name": "c", "image": "x"}],
+    }
+    kube.create(PODS, {"metadata": {**metadata, "ownerReferences": [reference]}, "spec": spec})
+    running = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+    return kube.merge_patch(f"{PODS}/{name}/status", {"status": running})
+
+
+def create_budget(kube, name, app, allowed):
+    spec = {"minAvailable": 1, "selector": {"matchLabels": {"app": app}}}
+    kube.create(BUDGETS, {"metadata": {"name": name}, "spec": spec})
+    allow_disruptions(kube, name, allowed)
+
+
+def allow_disruptions(kube, name, allowed):
+    """Write the status that the disruption controller would."""
+    status = {"disruptionsAllowed": allowed, "currentHealthy": 1, "desiredHealthy": 1}
+    status.update(expectedPods=1, observedGeneration=1)
+    kube.merge_patch(f"{BUDGETS}/{name}/status", {"status": status})
+
+
+def causes(result):
+    return {item["pod"].partition("/")[2]: item["cause"] for item in result["blocked_pods"]}
+
+
+def pod_names(kube):
+    return sorted(pod["metadata"]["name"] for pod in kube.listed(PODS))
+
+
+def run_kubectl_commands(server, text, verb):
+    """Run the kubectl commands of a message that start with one of these verbs, as printed."""
+    commands = re.findall(rf"kubectl ((?:--namespace \S+ )?(?:{verb}) [^;]*)", text)
+    assert commands, text
+    for command in commands:
+        done = server.kubectl(*shlex.split(command))
+        assert done.returncode == 0, done.stderr
+
+
+def test_dry_run_changes_no_pod_and_no_budget(cluster, kube):
+    create_pod(kube, "web")
+    create_budget(kube, "generous", "web", 1)
+    before = kube.listed(PODS), kube.listed(BUDGETS), kube.node("w-1")
+
+    assert cluster.remove("w-1", dry_run=True)["blocked_pods"] == []
+    assert (kube.listed(PODS), kube.listed(BUDGETS), kube.node("w-1")) == before
+
+
+def test_blocking_budget_is_named(cluster, kube):
+    create_pod(kube, "web")
+    create_pod(kube, "other")
+    create_pod(kube, "agent", "DaemonSet")
+    create_budget(kube, "strict", "web", 0)
+
+    plan = cluster.remove("w-1", dry_run=True)
+    report = cluster.remove("w-1", drain_timeout_s=6)
+
+    assert causes(plan) == causes(report) == {"web": "disruption-budget"}
+    assert "budget strict " in plan["blocked_pods"][0]["detail"]
+    assert "budget strict " in error_of(report)["problems"][0]
+    assert (report["retcode"], pod_names(kube)) == (7, ["agent", "web"])
+    assert manifest.is_cordoned_by_us(kube.node("w-1"))
+
+    allow_disruptions(kube, "strict", 1)
+    assert cluster.remove("w-1")["retcode"] == 0
+    assert (kube.node("w-1"), pod_names(kube)) == (None, ["agent"])
+
+
+def test_overlapping_budgets_are_named(cluster, kube):
+    create_pod(kube, "web")
+    for name in ("a", "b"):
+        create_budget(kube, name, "web", 1)
+
+    plan = cluster.remove("w-1", dry_run=True)
+    report = cluster.remove("w-1")
+
+    assert causes(plan) == causes(report) == {"web": "overlapping-budgets"}
+    assert report["retcode"] == 8
+
+
+def test_webhook_that_is_down_is_named(cluster, kube):
+    pod = create_pod(kube, "web")
+    kube.create(WEBHOOKS, manifests.eviction_webhook("down", "https://127.0.0.1:1/"))
+    eventually("the webhook", lambda: not evictions.evict(kube, pod, dry_run=True).accepted)
+
+    report = cluster.remove("w-1", drain_timeout_s=6)
+
+    assert (report["retcode"], causes(report)) == (7, {"web": "webhook-unavailable"})
+    kube.request("DELETE", WEBHOOKS)
+    eventually("no webhook", lambda: evictions.evict(kube, pod, dry_run=True).accepted)
+
+
+def test_pod_with_a_finalizer_leaves_after_the_suggested_command(cluster, kube, server):
+    create_pod(kube, "held", finalizers=["example.com/hold"])
+
+    report = cluster.remove("w-1", drain_timeout_s=6)
+
+    assert causes(report) == {"held": "finalizer"}
+    run_kubectl_commands(server, error_of(report)["hint"], "patch")
+    assert pod_names(kube) == []
+
+
+def test_pod_of_a_dead_kubelet_is_left_to_the_reset(cluster, kube):
+    create_pod(kube, "slow", grace_s=3600)
+
+    assert causes(cluster.remove("w-1", drain_timeout_s=6)) == {"slow": "grace-period"}
+    assert cluster.remove("w-1")["retcode"] == 0
+    assert cluster.host("w-1").is_wiped
+
+
+def test_node_with_a_finalizer_is_gone_after_the_suggested_command(cluster, kube, server):
+    del cluster.pillar["nodes"]["w-1"]
+    kube.merge_patch_node("w-1", {"metadata": {"finalizers": ["example.com/hold"]}})
+
+    error = error_of(cluster.remove("w-1"))
+
+    assert "example.com/hold" in error["problems"][0]
+    run_kubectl_commands(server, error["hint"], "patch")
+    assert (kube.node("w-1"), cluster.remove("w-1")["retcode"]) == (None, 0)
+
+
+def test_volume_is_deleted_after_the_removal_by_the_suggested_commands(cluster, kube, server):
+    finalizers = ["storage.metalk8s.scality.com/volume-protection"]
+    definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+    kube.create(definitions, manifests.VOLUME_DEFINITION)
+    eventually("the Volume resource", lambda: kube.get(evictions.VOLUMES))
+    volume = manifests.operator_volume("logs", "w-1")
+    volume["metadata"]["finalizers"] = finalizers
+    kube.create(evictions.VOLUMES, volume)
+    on_node = {"key": manifest.HOSTNAME, "operator": "In", "values": ["w-1"]}
+    spec = {
+        "capacity": {"storage": "1Gi"},
+        "accessModes": ["ReadWriteOnce"],
+        "local": {"path": "/dev/loop0"},
+        "claimRef": {"namespace": "default", "name": "logs"},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
+    }
+    metadata = {"name": "logs", "finalizers": finalizers}
+    kube.create(evictions.PERSISTENT_VOLUMES, {"metadata": metadata, "spec": spec})
+
+    plan = cluster.remove("w-1", dry_run=True)
+    report = cluster.run(plan["next_command"])
+
+    assert (plan["refusal_codes"], report["retcode"]) == (["operator-volumes"], 0)
+    run_kubectl_commands(server, ";".join(report["notes"]), "delete|patch")
+    assert kube.listed(evictions.VOLUMES) == kube.listed(evictions.PERSISTENT_VOLUMES) == []
+
+
+def test_objects_with_another_uid_are_left_alone(cluster, kube):
+    pod = create_pod(kube, "web")
+    successor = json.loads(json.dumps(pod).replace(pod["metadata"]["uid"], OTHER_UID))
+
+    assert evictions.evict(kube, successor).status == 409
+    with pytest.raises(ConflictError):
+        evictions.cordon(kube, "w-1", OTHER_UID, {})
+    with pytest.raises(ConflictError):
+        kube.delete_node("w-1", OTHER_UID)
+    assert pod_names(kube) == ["web"]
+    assert not manifest.is_cordoned(kube.node("w-1"))

@@ -1,0 +1,62 @@
+"""Kubernetes objects that both the integration tests and the lab tests create."""
+
+VOLUME_DEFINITION = {
+    "apiVersion": "apiextensions.k8s.io/v1",
+    "kind": "CustomResourceDefinition",
+    "metadata": {"name": "volumes.storage.metalk8s.scality.com"},
+    "spec": {
+        "group": "storage.metalk8s.scality.com",
+        "scope": "Cluster",
+        "names": {"kind": "Volume", "plural": "volumes", "singular": "volume"},
+        "versions": [
+            {
+                "name": "v1alpha1",
+                "served": True,
+                "storage": True,
+                "schema": {
+                    "openAPIV3Schema": {
+                        "type": "object",
+                        "x-kubernetes-preserve-unknown-fields": True,
+                    }
+                },
+            }
+        ],
+    },
+}
+
+
+def operator_volume(name, node):
+    """Return a Volume of MetalK8s's storage operator on the disks of a node."""
+    spec = {"nodeName": node, "storageClassName": "metalk8s", "sparseLoopDevice": {"size": "1Gi"}}
+    return {
+        "apiVersion": "storage.metalk8s.scality.com/v1alpha1",
+        "kind": "Volume",
+        "metadata": {"name": name},
+        "spec": spec,
+    }
+
+
+def eviction_webhook(name, url, pod=None, ca_bundle=None, **settings):
+    """Return an admission webhook for the evictions of one Pod, or of all Pods."""
+    rule = {
+        "apiGroups": [""],
+        "apiVersions": ["v1"],
+        "operations": ["CREATE"],
+        "resources": ["pods/eviction"],
+    }
+    webhook = {
+        "name": f"{name}.example.com",
+        "admissionReviewVersions": ["v1"],
+        "sideEffects": "None",
+        "clientConfig": {"url": url, "caBundle": ca_bundle},
+        "rules": [rule],
+        **settings,
+    }
+    if pod:
+        webhook["matchConditions"] = [{"name": "pod", "expression": f"request.name == '{pod}'"}]
+    return {
+        "apiVersion": "admissionregistration.k8s.io/v1",
+        "kind": "ValidatingWebhookConfiguration",
+        "metadata": {"name": name},
+        "webhooks": [webhook],
+    }

@@ -1,0 +1,222 @@
+"""Test that the advice of ``remove_node`` leads out of every state of a node.
+
+An operator runs each suggested command literally, and does what the error asks for by hand.
+"""
+
+import itertools
+import re
+
+import pytest
+
+from metalk8s_expand.cluster import former_hosts
+from metalk8s_expand.domain.declaration import settings
+from metalk8s_expand.domain.node import ssh_annotations
+from tests.fakes.removal_cluster import ADDRESSES, FakeHost, error_of, ready_node
+
+# What the master finds at the node's address, as arguments of FakeHost and the SSH failure.
+OTHER_MACHINES = {
+    "reinstalled": ({"machine_id": "new"}, None),
+    "reinstalled from the template": ({"machine_id": "m"}, None),
+    "reinstalled with a new host key": ({"machine_id": "new"}, "host-key-changed"),
+    "reinstalled without our SSH key": ({"machine_id": "new"}, "key-refused-or-user-unknown"),
+    "replaced by another node": ({"name": "new", "machine_id": "new"}, None),
+    "replaced by the bootstrap node of another cluster": ({"name": "new"}, None),
+}
+UNREACHABLE = {
+    "off": "time-out",
+    "off behind a jump host": "ssh-failed",
+    "without sshd": "connection-refused",
+}
+HOSTS = ["reachable", *UNREACHABLE, *OTHER_MACHINES]
+COMMAND = re.compile(r"salt-run metalk8s_expand\.remove_node \S+(?: \w+=True)*")
+MAX_COMMANDS = 5
+
+
+def prepare(cluster, name, host, kubelet_is_alive, node_state, is_declared):
+    """Put the node in this state, and return its own host.
+
+    A kubelet that is alive without its host at the address runs at another one.
+    """
+    own_host = cluster.host(name)
+    if host in UNREACHABLE:
+        own_host.ssh_failure = UNREACHABLE[host]
+    elif host in OTHER_MACHINES:
+        arguments, ssh_failure = OTHER_MACHINES[host]
+        cluster.hosts[ADDRESSES[name]] = FakeHost(**arguments)
+        cluster.host(name).ssh_failure = ssh_failure
+        cluster.host(name).facts["authority"] = "bootstrap" in host
+    if not kubelet_is_alive:
+        cluster.stop_kubelet(name)
+        # Containers outlive their kubelet, but not their host.
+        if host not in ("reachable", "without sshd"):
+            cluster.stop_etcd(name)
+    if node_state == "terminating":
+        cluster.node(name)["metadata"].update(deletionTimestamp="now", finalizers=["a.b/hold"])
+    elif node_state == "absent":
+        cluster.kube.delete_node(name, f"uid-{name}")
+    if not is_declared:
+        del cluster.pillar["nodes"][name]
+    return own_host
+
+
+def follow_advice(cluster, name, command, result):
+    """Do what the error says, and return the next command."""
+    error = error_of(result)
+    text = error["text"]
+    if "kubectl patch node" in text:
+        del cluster.node(name)["metadata"]["finalizers"]
+        return command
+    suggested = [item for item in COMMAND.findall(error["hint"]) if "dry_run" not in item]
+    if suggested:
+        return suggested[0]
+    assert re.search("switch (it|the node's host) off, and then use force=True", text), text
+    if "switch it off" in text:
+        cluster.host(name).ssh_failure = "time-out"
+    # The node's own host may be at its address or elsewhere.
+    if cluster.host(name).facts["names"] == [name]:
+        cluster.host(name).ssh_failure = "time-out"
+    cluster.stop_kubelet(name)
+    cluster.stop_etcd(name)
+    return f"salt-run metalk8s_expand.remove_node {name} force=True"
+
+
+@pytest.mark.parametrize("first_option", ["", " force=True"], ids=["plain", "force"])
+@pytest.mark.parametrize("name", ["w-1", "cp-1"])
+@pytest.mark.parametrize("is_declared", [True, False], ids=["declared", "undeclared"])
+@pytest.mark.parametrize("node_state", ["present", "terminating", "absent"])
+@pytest.mark.parametrize("kubelet_is_alive", [True, False], ids=["alive", "dead"])
+@pytest.mark.parametrize("host", HOSTS)
+def test_advice_ends_with_the_node_removed(
+    cluster, host, kubelet_is_alive, node_state, is_declared, name, first_option
+):
+    own_host = prepare(cluster, name, host, kubelet_is_alive, node_state, is_declared)
+    machine = cluster.host(name)
+    command = f"salt-run metalk8s_expand.remove_node {name}{first_option}"
+    errors = []
+
+    for attempt in itertools.count(1):
+        is_running = name in cluster.kube.nodes_by_name and name not in cluster.kube.dead_kubelets
+        prediction = cluster.run(f"{command} dry_run=True")
+        result = cluster.run(command)
+        if own_host.is_wiped:
+            cluster.stop_kubelet(name)
+        if "error" in result:
+            assert prediction["retcode"] == result["retcode"]
+        else:
+            assert prediction["retcode"] == 0
+            assert own_host.is_wiped or not is_running, "a live node was removed without a reset"
+        if result["retcode"] == 0:
+            break
+        errors.append((command, error_of(result)["text"]))
+        assert errors[-1] not in errors[:-1], f"the advice goes in a circle: {errors}"
+        assert attempt < MAX_COMMANDS, errors
+        command = follow_advice(cluster, name, command, result)
+
+    assert cluster.is_removed(name)
+    assert machine is own_host or machine.requests == [], "another machine was changed"
+    if host == "reachable" and (is_declared or node_state != "absent"):
+        assert own_host.is_wiped
+
+
+@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize("force", [False, True])
+def test_no_command_is_suggested_that_would_cost_the_quorum(cluster, host, force):
+    prepare(cluster, "cp-1", host, False, "present", True)
+    cluster.power_off("cp-2")
+
+    plan = cluster.remove("cp-1", force=force, dry_run=True)
+
+    assert (plan["retcode"], plan["next_command"]) == (6, None)
+
+
+@pytest.mark.parametrize(
+    ("host", "commands"),
+    [
+        ("off", 2),
+        ("off behind a jump host", 2),
+        ("reinstalled", 2),
+        ("reinstalled from the template", 1),
+        ("reinstalled with a new host key", 2),
+        ("replaced by another node", 2),
+    ],
+)
+def test_dead_node_needs_no_manual_work(cluster, host, commands):
+    prepare(cluster, "cp-1", host, False, "present", True)
+    command = "salt-run metalk8s_expand.remove_node cp-1"
+
+    for _ in range(commands - 1):
+        command = cluster.run(f"{command} dry_run=True")["next_command"]
+
+    assert cluster.run(command)["retcode"] == 0
+
+
+class TestAddressOfAnotherNode:
+    """The old name is no longer declared, and a new one has its address."""
+
+    @pytest.fixture(autouse=True)
+    def _rename(self, cluster):
+        nodes = cluster.pillar["nodes"]
+        nodes["new"] = {**nodes.pop("w-1"), "ssh": {"user": "admin"}}
+
+    def test_renamed_node_is_reached_with_the_new_ssh_settings(self, cluster):
+        cluster.host("w-1").user = "admin"
+
+        assert cluster.remove("w-1")["retcode"] == 0
+        assert cluster.host("w-1").is_wiped
+
+    def test_failed_login_to_its_successor_is_no_sign_of_life(self, cluster):
+        cluster.stop_kubelet("w-1")
+        cluster.host("w-1").ssh_failure = "key-refused-or-user-unknown"
+
+        command = cluster.remove("w-1", dry_run=True)["next_command"]
+
+        assert cluster.run(command)["retcode"] == 0
+
+
+@pytest.mark.parametrize("cause", ["key-refused-or-user-unknown", "connection-refused", "no-sudo"])
+def test_unrelated_machine_that_rejects_the_login_can_be_ignored(cluster, cause):
+    cluster.stop_kubelet("w-1")
+    cluster.host("w-1").ssh_failure = cause
+
+    refusal = cluster.remove("w-1", force=True)
+    assert refusal["retcode"] == 5
+    assert f"kubectl annotate node w-1 {ssh_annotations.HOST}-" in error_of(refusal)["text"]
+
+    del cluster.pillar["nodes"]["w-1"]
+    del cluster.node("w-1")["metadata"]["annotations"][ssh_annotations.HOST]
+    assert cluster.remove("w-1", force=True)["retcode"] == 0
+
+
+def test_live_node_is_removed_once_its_address_is_corrected(cluster):
+    cluster.hosts["192.0.2.44"] = FakeHost(machine_id="m")
+    cluster.pillar["nodes"]["w-1"]["address"] = "192.0.2.44"
+
+    [problem] = error_of(cluster.remove("w-1"))["problems"]
+    [address] = re.findall(r"last reported ([\d.]+)", problem)
+    cluster.pillar["nodes"]["w-1"]["address"] = address
+
+    assert cluster.remove("w-1")["retcode"] == 0
+    assert cluster.kube.evicted == ["web"]
+
+
+@pytest.mark.parametrize("has_key", [True, False])
+def test_undeclared_node_is_wiped_after_a_rollback(cluster, has_key):
+    former_hosts.remember(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
+    del cluster.pillar["nodes"]["w-1"]
+    del cluster.kube.nodes_by_name["w-1"]
+    if not has_key:
+        del cluster.keys.known["w-1"]
+
+    assert cluster.remove("w-1")["retcode"] == 0
+    assert cluster.host("w-1").is_wiped
+
+
+def test_unstarted_member_of_an_undeclared_node_is_found_by_its_ssh_address(cluster):
+    del cluster.pillar["nodes"]["cp-1"]
+    cluster.kube.nodes_by_name["cp-1"] = {**ready_node("cp-1", "master", "etcd"), "status": {}}
+    cluster.etcd.led_by = 2
+    del cluster.etcd.listed[1]
+    cluster.etcd.add_learner("https://192.0.2.1:2380")
+
+    assert cluster.remove("cp-1")["retcode"] == 0
+    assert list(cluster.etcd.listed) == [2, 3]
