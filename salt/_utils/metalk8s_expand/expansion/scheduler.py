@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster import former_hosts, node_registration
 from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.node import health, manifest
+from metalk8s_expand.domain.node import health, manifest, termination
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.plan import NodePlan, Plan
 from metalk8s_expand.domain.runs.lease_rules import LockLostError
@@ -61,6 +61,8 @@ def final_state(run: RunContext, node: Node) -> str:
         return f"unknown: {error.message}"
     if node_obj is None:
         return "there is no Node of this name"
+    if termination.is_terminating(node_obj):
+        return termination.describe(node_obj)
     cordon, other = "not cordoned", manifest.foreign_cordon(node_obj)
     if manifest.is_cordoned_by_us(node_obj):
         cordon = "cordoned by us, so it takes no Pods"
@@ -115,6 +117,8 @@ def delete_unclaimed_node(run: RunContext, node: Node, done: list[str]) -> None:
     if node_obj is None or health.is_deployed(node_obj) or not manifest.is_marked(node_obj):
         return
     former_hosts.remember(run.cluster.opts, node)
+    if termination.is_terminating(node_obj):
+        return
     run.lock.check()
     try:
         kube.delete_node(
@@ -226,7 +230,9 @@ def run_control_plane(expansion: Expansion, plan: Plan, progress: ControlPlane) 
         left = [each.name for each in item.own_steps if not (prepared and each.step.early)]
         yield from run_node(expansion, item.node, [HEALTH, *left])
         stopped = isinstance(expansion.errors.get(name), StoppedError)
-        progress.failed = name if name in expansion.errors and not stopped else ""
+        # A deleted Node says nothing about etcd, and the next node begins with a health check.
+        deleted = termination.is_cause_of(expansion.errors.get(name))
+        progress.failed = name if name in expansion.errors and not (stopped or deleted) else ""
         progress.joined = progress.joined or name in expansion.finished
 
 

@@ -13,6 +13,7 @@ from metalk8s_expand.cluster import apiserver_proxies, etcd_snapshot, health, ru
 from metalk8s_expand.domain.checks import findings
 from metalk8s_expand.domain.checks.findings import PreflightResult
 from metalk8s_expand.domain.declaration.settings import Settings
+from metalk8s_expand.domain.node import termination
 from metalk8s_expand.domain.node.health import silent_longer
 from metalk8s_expand.domain.node.spec import name_of
 from metalk8s_expand.domain.plan import NodePlan, Plan
@@ -224,7 +225,11 @@ def _unrecovered(
     for name, problem in expansion.heartbeats.silent([node.name for node in there]).items():
         problems[name].append(problem)
     ill = [node for node in nodes if problems[node.name]]
-    return problems, health.broken_members(access, ill, expansion.settings.nodes, members)
+    broken = health.broken_members(access, ill, expansion.settings.nodes, members)
+    for node in there:
+        if termination.is_terminating(observed[node.name]):
+            broken[node.name] = termination.explain(observed[node.name], node)
+    return problems, broken
 
 
 def complete(
@@ -254,7 +259,10 @@ def complete(
             )
             expansion.errors[name] = failure_of(name, error)
     what = "the final check of the cluster"
-    return [*(problems or ()), *(run.after_changes(what, check, None, notes) or ())]
+    cluster_problems = run.after_changes(what, check, None, notes)
+    what = "the check for deleted Nodes"
+    run.after_changes(what, lambda: expansion.fail_deleted_nodes(usable), None, notes)
+    return [*(problems or ()), *(cluster_problems or ())]
 
 
 def state_afterwards(expansion: Expansion) -> dict[str, Any] | None:
