@@ -29,6 +29,7 @@ from metalk8s_expand.domain.runs.journal_record import JournalRecord
 from metalk8s_expand.errors import DeployError, SettingsError, UnreachableError
 from metalk8s_expand.expansion import smoke_test
 from metalk8s_expand.preflight import cluster, cluster_facts
+from metalk8s_expand.removal import metalk8s_references
 from metalk8s_expand.runs import journal, lock, queue
 from metalk8s_expand.runs.lock import FRESH_S, acquire
 from tests.integration.apiserver import ApiServer
@@ -209,6 +210,8 @@ def look(master: Master) -> None:
         with contextlib.suppress(DeployError):
             health.wait_until_healthy(access, node, 0, Clock())
     assert health.addon_problems(access)
+    for node_list in metalk8s_references.NODE_LISTS:
+        assert node_list.find_stale_entries(world.kube, declared) == []
     master.commands.status()
     assert master.commands.health(None)["retcode"] == DeployError.retcode
     assert set(roster.from_cluster(master.opts, "plan-*")) == set(DECLARED["nodes"])

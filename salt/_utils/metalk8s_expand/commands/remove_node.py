@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
@@ -26,7 +27,7 @@ from metalk8s_expand.domain.removal_credentials import credential_advice
 from metalk8s_expand.domain.removal_plan import RemovalOptions, RemovalPlan, build_removal_plan
 from metalk8s_expand.domain.steps import DRAIN, NODE, change_of
 from metalk8s_expand.errors import ExpandError, LockedError, SettingsError, command_line, refuse
-from metalk8s_expand.removal import discovery, drain, steps
+from metalk8s_expand.removal import discovery, drain, metalk8s_references, steps
 from metalk8s_expand.removal.operation import Removal
 from metalk8s_expand.reports.plan import render_removal_plan
 from metalk8s_expand.reports.run import NodeReport, render_report
@@ -89,7 +90,11 @@ def final_notes(removal: Removal, result: NodeReport) -> list[str]:
     """Return notes for the operator, and the nodes that do not know of the removal yet."""
     name, plan = removal.name, removal.plan
     if plan.empty:
-        return [f"{name} does not exist: nothing to do"]
+        notes = [f"{name} does not exist: nothing to do"]
+        if roles.MASTER in removal.inventory.roles:
+            # An earlier run may have been killed right after it deleted the Node.
+            notes += removal.run.update_proxies_of_metalk8s()
+        return notes
     if not result.ok:
         note = f"{name} is partly removed and stays cordoned: run the same command again"
         # A Node that is being deleted cannot be kept.
@@ -261,6 +266,10 @@ def remove_node(
 
         # Report. From here an error is a note, because the report lists the changes.
         notes = removal.notes
+        if result.ok:
+            # This forks, so it cannot run beside the thread that renews the lock below.
+            clean_up = partial(metalk8s_references.clean_up, run, settings, removal.inventory)
+            notes += run.after_changes("the update of MetalK8s's add-ons", clean_up, [], notes)
         with run.lock.renewing(LAST_STEP_S):
             what = "the update of other nodes"
             notes += run.after_changes(what, lambda: final_notes(removal, result), [], notes)

@@ -23,7 +23,7 @@ from metalk8s_expand.domain.node.inventory import NodeInventory
 from metalk8s_expand.domain.node.spec import Node, labels_of, name_of
 from metalk8s_expand.domain.node.volume_rules import PinnedVolume
 from metalk8s_expand.errors import SettingsError, UnreachableError
-from metalk8s_expand.removal import host_reset
+from metalk8s_expand.removal import host_reset, metalk8s_references
 from metalk8s_expand.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.runs import journal
 
@@ -66,6 +66,8 @@ def discover_node(
     if not inventory.is_known:
         return replace(inventory, removed=_was_removed(cluster, name))
     inventory = _add_pinned_volumes(kube, inventory, nodes)
+    warnings = metalk8s_references.warn_about_ingress_address(cluster, inventory)
+    inventory = replace(inventory, warnings=(*inventory.warnings, *warnings))
     if inventory.member and (
         error := etcd_snapshot.predict_failure(settings.etcd_snapshot, inventory.members)
     ):

@@ -18,6 +18,7 @@ from metalk8s_expand.clients.salt import orchestrations
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node import health, roles
+from metalk8s_expand.domain.node.inventory import NodeInventory
 from metalk8s_expand.domain.node.manifest import VERSION_LABEL
 from metalk8s_expand.domain.node.spec import first_names, labels_of, name_of
 from metalk8s_expand.domain.parsing.addresses import canonical
@@ -92,10 +93,9 @@ NODE_LISTS = (
 )
 
 
-def warn_about_ingress_address(
-    cluster: ClusterContext, name: str, addresses: Collection[str]
-) -> list[str]:
+def warn_about_ingress_address(cluster: ClusterContext, node: NodeInventory) -> list[str]:
     """Return a warning if the control-plane ingress is reached at one of a node's addresses."""
+    name = node.name
     try:
         version = _find_metalk8s_version(cluster)
         if version is None or not _has_sls(cluster, saltenv.CONTROL_PLANE_INGRESS, version):
@@ -103,7 +103,7 @@ def warn_about_ingress_address(
         listed = _read_ingress_addresses(cluster.kube)
     except ExpandError as error:
         return [f"cannot tell whether {name} has the ingress address: {error.as_problem}"]
-    if not listed or listed[0] not in addresses:
+    if not listed or listed[0] not in _find_released_addresses(node):
         return []
     return [
         f"{listed[0]}, the address of {name}, is the address of the control-plane ingress: the"
@@ -114,13 +114,10 @@ def warn_about_ingress_address(
     ]
 
 
-def clean_up(
-    run: RunContext, settings: Settings, name: str, addresses: Collection[str]
-) -> list[str]:
+def clean_up(run: RunContext, settings: Settings, node: NodeInventory) -> list[str]:
     """Update MetalK8s's lists of nodes after a removal. Return notes for the report.
 
-    ``addresses`` are those of the removed node, if they are still known. No other thread may run
-    during the call, because Salt forks to start an orchestration.
+    No other thread may run during the call, because Salt forks to start an orchestration.
     """
     cluster = run.cluster
     version = _find_metalk8s_version(cluster)
@@ -130,13 +127,16 @@ def clean_up(
     for node_list in NODE_LISTS:
         if _has_sls(cluster, node_list.sls, version):
             notes += _update_list(run, settings, node_list, version)
-    # Another Node may have taken over the address.
-    in_use = {address for node in cluster.kube.nodes() for address in health.internal_ips(node)}
-    released = set(addresses) - in_use
-    if released:
-        notes += warn_about_ingress_address(cluster, name, released)
-        notes += _report_etcd_endpoints(cluster.kube, name, released, version)
-    return notes
+    addresses = _find_released_addresses(node)
+    return notes + _report_etcd_endpoints(cluster.kube, node.name, addresses, version)
+
+
+def _find_released_addresses(node: NodeInventory) -> set[str]:
+    """Return the addresses of a node, except those that another Node's kubelet now reports."""
+    addresses = set(filter(None, node.addresses[node.name]))
+    for _declared, *reported in node.others.values():
+        addresses.difference_update(reported)
+    return addresses
 
 
 def _update_list(

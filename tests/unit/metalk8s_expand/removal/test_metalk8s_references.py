@@ -1,100 +1,84 @@
-"""Test the cleanup of MetalK8s's lists of nodes after the removal of cp-1."""
+"""Test that remove_node updates MetalK8s's lists of nodes, or reports why it could not."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from types import SimpleNamespace
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import mock
 import pytest
 
 from metalk8s_expand.clients.salt import orchestrations
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.node import roles
+from metalk8s_expand.cluster import metalk8s_proxies
 from metalk8s_expand.domain.node.manifest import VERSION_LABEL
 from metalk8s_expand.domain.salt import saltenv
-from metalk8s_expand.errors import StoppedError, UnreachableError
+from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.removal import metalk8s_references as references
 from tests.fakes.clock import FakeClock
-from tests.fakes.cluster import FakeCluster
-from tests.fakes.kube import CONFIG_MAPS, FakeKube
+from tests.fakes.kube import CONFIG_MAPS
 from tests.fakes.orchestrations import FAILURE, SUCCESS
+from tests.fakes.removal_cluster import ADDRESSES, RemovalCluster, ready_node
 
-VERSION = "134.0.0"
-SALTENV = saltenv.of_version(VERSION)
+SALTENV = "metalk8s-2.0"
 INGRESS = saltenv.CONTROL_PLANE_INGRESS
 PEERS = saltenv.PROBLEM_DETECTOR_PEERS
-BOOTSTRAP, REMOVED, VIRTUAL_IP = "192.0.2.1", "192.0.2.2", "192.0.2.200"
+SERVICES, _, SERVICE = references.INGRESS_SERVICE.rpartition("/")
+MONITORING = CONFIG_MAPS.format(references.PEERS_NAMESPACE)
+BOOT, CP_1, CP_2 = (ADDRESSES[name] for name in ("boot", "cp-1", "cp-2"))
+VIRTUAL_IP = "192.0.2.200"
 
 
-def node(name: str, address: str, *node_roles: str, version: str = VERSION) -> dict[str, Any]:
-    labels = {VERSION_LABEL: version, **dict.fromkeys(map(roles.label_key, node_roles), "")}
-    status = {
-        "addresses": [{"type": "InternalIP", "address": address}],
-        "nodeInfo": {"kubeletVersion": "v1"},
-    }
-    return {"metadata": {"name": name, "labels": labels}, "status": status}
+class Metalk8s(RemovalCluster):
+    """A cluster of MetalK8s with both lists. It also stands in for the orchestrations."""
 
-
-class Metalk8s:
-    """A cluster without cp-1 whose objects still list it, and the orchestrations of its master."""
-
-    def __init__(self) -> None:
-        self.kube = FakeKube(node("boot", BOOTSTRAP, roles.BOOTSTRAP, roles.MASTER))
-        self.cluster = FakeCluster({}, self.kube)
-        self.tree = {saltenv.ORCHESTRATION, INGRESS, PEERS}
-        vars(self.cluster)["files"] = SimpleNamespace(has=lambda sls, _: sls in self.tree)
-        self.declared: dict[str, Any] = {}
+    def __init__(self, directory: Path, patches: ExitStack) -> None:
+        super().__init__(directory, FakeClock(), patches)
+        self.sls = {saltenv.ORCHESTRATION, INGRESS, PEERS}
+        for node in self.kube.nodes_by_name.values():
+            node["metadata"]["labels"][VERSION_LABEL] = "2.0"
+        self.set_ingress(BOOT, CP_1, CP_2)
+        self.set_peers(*ADDRESSES)
         self.started: list[tuple[str, str]] = []
+        self.threads_at_start: list[int] = []
         self.job_result: Any = SUCCESS
         self.job_is_dead = False
-        self.effects: dict[str, Callable[[], None]] = {
-            INGRESS: lambda: self.set_ingress(BOOTSTRAP),
-            PEERS: lambda: self.set_peers("boot"),
-        }
-        self.run: Any = SimpleNamespace(
-            cluster=self.cluster,
-            patient_clock=FakeClock(),
-            progress=lambda *_: None,
-            ensure_may_begin=lambda step: None,
+        self.job_has_effect = True
+        jobs = mock.Mock(
+            new=lambda: "job-1",
+            start=self._start,
+            result=lambda job: self.job_result,
+            is_dead=lambda job: self.job_is_dead,
         )
-        self.set_ingress(BOOTSTRAP, REMOVED)
-        self.set_peers("boot", "cp-1")
+        patches.enter_context(mock.patch.object(orchestrations, "Orchestrations", lambda _: jobs))
+        self.update_proxies = patches.enter_context(
+            mock.patch.object(metalk8s_proxies, "catch_up", return_value=[])
+        )
 
     def set_ingress(self, *addresses: str) -> None:
-        collection, _, name = references.INGRESS_SERVICE.rpartition("/")
         spec = {"externalIPs": list(addresses)}
-        self.kube.put(collection, {"metadata": {"name": name}, "spec": spec})
+        self.kube.put(SERVICES, {"metadata": {"name": SERVICE}, "spec": spec})
 
     def set_peers(self, *names: str) -> None:
         lines = ["# name address", "", *(f"{name} 192.0.2.9" for name in names)]
-        self.kube.put(
-            CONFIG_MAPS.format(references.PEERS_NAMESPACE),
-            {"metadata": {"name": "npd-wp-peers"}, "data": {"peers": "\n".join(lines)}},
-        )
+        data = {"peers": "\n".join(lines)}
+        self.kube.put(MONITORING, {"metadata": {"name": "npd-wp-peers"}, "data": data})
 
-    def start(self, job: str, sls: str, env: str, pillar: Any) -> None:
+    def _start(self, job: str, sls: str, env: str, pillar: Any) -> None:
         self.started.append((sls, env))
-        self.effects.get(sls, lambda: None)()
-
-    def clean_up(self) -> list[str]:
-        declared = settings.parse({"defaults": {"version": VERSION}, "nodes": self.declared})
-        return references.clean_up(self.run, declared, "cp-1", [REMOVED])
+        self.threads_at_start.append(threading.active_count())
+        if self.job_has_effect and sls == INGRESS:
+            self.set_ingress(BOOT, CP_2)
+        if self.job_has_effect and sls == PEERS:
+            self.set_peers(*self.kube.nodes_by_name)
 
 
 @pytest.fixture
-def metalk8s() -> Iterator[Metalk8s]:
-    fake = Metalk8s()
-    jobs = SimpleNamespace(
-        new=lambda: "job-1",
-        start=fake.start,
-        result=lambda job: fake.job_result,
-        is_dead=lambda job: fake.job_is_dead,
-        forget_states=lambda job: None,
-    )
-    with mock.patch.object(orchestrations, "Orchestrations", return_value=jobs):
-        yield fake
+def cluster(tmp_path: Path) -> Iterator[Metalk8s]:
+    with ExitStack() as patches:
+        yield Metalk8s(tmp_path, patches)
 
 
 def suggested(notes: list[str]) -> list[str]:
@@ -103,44 +87,74 @@ def suggested(notes: list[str]) -> list[str]:
     return [command.removesuffix(f" saltenv={SALTENV}") for command in commands if command]
 
 
-def test_both_lists_are_updated_once(metalk8s: Metalk8s) -> None:
-    notes = metalk8s.clean_up()
+def test_both_lists_are_updated_once(cluster: Metalk8s) -> None:
+    threads = threading.active_count()
 
-    assert (len(notes), suggested(notes)) == (2, [])
-    assert metalk8s.clean_up() == []
-    assert metalk8s.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
+    report = cluster.remove("cp-1")
+    cluster.remove("cp-1")
 
-
-def test_sls_that_the_tree_lacks_is_not_run(metalk8s: Metalk8s) -> None:
-    metalk8s.tree.remove(PEERS)
-    metalk8s.clean_up()
-    assert metalk8s.started == [(INGRESS, SALTENV)]
+    assert (report["retcode"], suggested(report["notes"])) == (0, [])
+    assert cluster.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
+    assert max(cluster.threads_at_start) <= threads, "Salt forks, which is unsafe with threads"
 
 
-def test_nothing_is_run_without_metalk8s(metalk8s: Metalk8s) -> None:
-    metalk8s.tree.add(saltenv.RENEWAL)
-    assert (metalk8s.clean_up(), metalk8s.started) == ([], [])
+def test_removal_of_a_worker_leaves_the_ingress_alone(cluster: Metalk8s) -> None:
+    cluster.remove("w-1")
+    assert cluster.started == [(PEERS, SALTENV)]
 
 
-def test_missing_objects_are_not_created(metalk8s: Metalk8s) -> None:
-    metalk8s.kube.objects[references.INGRESS_SERVICE.rpartition("/")[0]].clear()
-    metalk8s.kube.objects[CONFIG_MAPS.format(references.PEERS_NAMESPACE)].clear()
-    assert (metalk8s.clean_up(), metalk8s.started) == ([], [])
+def test_repeated_removal_finishes_the_cleanup(cluster: Metalk8s) -> None:
+    cluster.job_has_effect = False
+    cluster.remove("cp-1")
+    cluster.job_has_effect = True
+    cluster.started.clear()
+    cluster.update_proxies.reset_mock()
+
+    report = cluster.remove("cp-1")
+
+    assert (report["nodes"], suggested(report["notes"])) == ([], [])
+    assert cluster.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
+    cluster.update_proxies.assert_called_once()
 
 
-def test_virtual_ip_and_master_without_a_kubelet_are_not_stale(metalk8s: Metalk8s) -> None:
-    metalk8s.kube.put("/api/v1/nodes", {**node("cp-2", "", roles.MASTER), "status": {}})
-    metalk8s.declared["cp-2"] = {"profile": "control-plane", "address": "192.0.2.3"}
-    metalk8s.set_ingress(VIRTUAL_IP, BOOTSTRAP, "192.0.2.3")
-    metalk8s.set_peers("boot", "cp-2")
-    assert (metalk8s.clean_up(), metalk8s.started) == ([], [])
+def test_dry_run_and_failed_removal_start_nothing(cluster: Metalk8s) -> None:
+    cluster.set_peers("gone")
+    cluster.host("cp-1").failed = ["a disk is busy"]
+
+    assert cluster.remove("cp-1", dry_run=True)["retcode"] == 0
+    assert cluster.remove("cp-1")["retcode"] == 8
+    assert cluster.started == []
 
 
-def test_address_is_stale_although_declared_or_used_by_a_worker(metalk8s: Metalk8s) -> None:
-    metalk8s.declared["cp-1"] = {"profile": "control-plane", "address": REMOVED}
-    metalk8s.kube.put("/api/v1/nodes", node("w-1", REMOVED, roles.NODE))
-    metalk8s.clean_up()
-    assert (INGRESS, SALTENV) in metalk8s.started
+def test_sls_that_the_tree_lacks_is_not_run(cluster: Metalk8s) -> None:
+    cluster.sls.remove(PEERS)
+    cluster.remove("cp-1")
+    assert cluster.started == [(INGRESS, SALTENV)]
+
+
+def test_nothing_is_run_without_metalk8s(cluster: Metalk8s) -> None:
+    cluster.sls.add(saltenv.RENEWAL)
+    assert (cluster.remove("w-1")["retcode"], cluster.started) == (0, [])
+
+
+def test_missing_objects_are_not_created(cluster: Metalk8s) -> None:
+    cluster.kube.objects[SERVICES].clear()
+    cluster.kube.objects[MONITORING].clear()
+    assert (cluster.remove("cp-1")["retcode"], cluster.started) == (0, [])
+
+
+def test_virtual_ip_and_master_without_a_kubelet_are_not_stale(cluster: Metalk8s) -> None:
+    cluster.node("cp-1")["status"] = {}
+    cluster.set_ingress(VIRTUAL_IP, BOOT, CP_1, CP_2)
+    cluster.remove("w-1")
+    assert cluster.started == [(PEERS, SALTENV)]
+
+
+def test_address_that_now_belongs_to_a_worker_is_stale(cluster: Metalk8s) -> None:
+    cluster.kube.put("/api/v1/nodes", ready_node("w-2", "node", address="192.0.2.7"))
+    cluster.set_ingress(BOOT, "192.0.2.7")
+    cluster.remove("w-1")
+    assert (INGRESS, SALTENV) in cluster.started
 
 
 @pytest.mark.parametrize(
@@ -153,74 +167,88 @@ def test_address_is_stale_although_declared_or_used_by_a_worker(metalk8s: Metalk
     ],
 )
 def test_failed_update_is_reported_with_cause_and_command(
-    metalk8s: Metalk8s, result: Any, is_dead: bool, cause: str
+    cluster: Metalk8s, result: Any, is_dead: bool, cause: str
 ) -> None:
-    metalk8s.effects.clear()
-    metalk8s.job_result = result
-    metalk8s.job_is_dead = is_dead
+    cluster.job_has_effect = False
+    cluster.job_result = result
+    cluster.job_is_dead = is_dead
 
-    notes = metalk8s.clean_up()
+    report = cluster.remove("cp-1")
 
-    assert suggested(notes) == [INGRESS, PEERS]
-    assert all(cause in note for note in notes)
-
-
-def test_failure_is_reported_even_if_the_list_was_updated(metalk8s: Metalk8s) -> None:
-    metalk8s.job_result = FAILURE
-    assert suggested(metalk8s.clean_up()) == [INGRESS, PEERS]
+    assert report["retcode"] == 0
+    assert suggested([note for note in report["notes"] if cause in note]) == [INGRESS, PEERS]
 
 
-def test_add_ons_are_not_deployed_during_an_upgrade(metalk8s: Metalk8s) -> None:
-    metalk8s.kube.put("/api/v1/nodes", node("w-1", "192.0.2.7", roles.NODE, version="133.0.0"))
-    assert (suggested(metalk8s.clean_up()), metalk8s.started) == ([INGRESS, PEERS], [])
+def test_failure_is_reported_even_if_the_list_was_updated(cluster: Metalk8s) -> None:
+    cluster.job_result = FAILURE
+    assert suggested(cluster.remove("cp-1")["notes"]) == [INGRESS, PEERS]
 
 
-def test_stopped_run_starts_no_orchestration(metalk8s: Metalk8s) -> None:
-    metalk8s.run.ensure_may_begin = mock.Mock(side_effect=StoppedError("stopped"))
-    assert (suggested(metalk8s.clean_up()), metalk8s.started) == ([INGRESS, PEERS], [])
+def test_add_ons_are_not_deployed_during_an_upgrade(cluster: Metalk8s) -> None:
+    cluster.node("w-1")["metadata"]["labels"][VERSION_LABEL] = "1.0"
+    assert suggested(cluster.remove("cp-1")["notes"]) == [INGRESS, PEERS]
+    assert cluster.started == []
 
 
-def test_unreadable_service_does_not_prevent_the_other_update(metalk8s: Metalk8s) -> None:
+def test_stopped_run_starts_no_orchestration(cluster: Metalk8s) -> None:
+    cluster.before_step("node", cluster.request_stop)
+    assert suggested(cluster.remove("cp-1")["notes"]) == [INGRESS, PEERS]
+    assert cluster.started == []
+
+
+def test_unreadable_service_prevents_neither_removal_nor_other_update(cluster: Metalk8s) -> None:
     def deny_services(request: str) -> None:
         if "/services/" in request:
             raise UnreachableError("forbidden")
 
-    metalk8s.kube.fail = deny_services
+    cluster.kube.fail = deny_services
 
-    assert suggested(metalk8s.clean_up()) == [INGRESS]
-    assert metalk8s.started == [(PEERS, SALTENV)]
+    report = cluster.remove("cp-1")
+
+    assert (report["retcode"], len(report["plan"]["warnings"])) == (0, 1)
+    assert suggested(report["notes"]) == [INGRESS]
+    assert cluster.started == [(PEERS, SALTENV)]
 
 
 @pytest.mark.parametrize(
     ("listed", "expected"),
-    [((REMOVED, BOOTSTRAP), [saltenv.CHANGE_INGRESS_ADDRESS]), ((BOOTSTRAP, REMOVED), [])],
+    [((CP_1, BOOT, CP_2), [saltenv.CHANGE_INGRESS_ADDRESS]), ((BOOT, CP_1, CP_2), [])],
 )
-def test_ingress_address_is_reported_before_and_after(
-    metalk8s: Metalk8s, listed: tuple[str, ...], expected: list[str]
+def test_ingress_address_is_a_warning_of_dry_run_and_removal(
+    cluster: Metalk8s, listed: tuple[str, ...], expected: list[str]
 ) -> None:
-    metalk8s.set_ingress(*listed)
+    cluster.set_ingress(*listed)
 
-    warnings = references.warn_about_ingress_address(metalk8s.cluster, "cp-1", [REMOVED])
+    assert suggested(cluster.remove("cp-1", dry_run=True)["warnings"]) == expected
+    assert suggested(cluster.remove("cp-1")["notes"]) == expected
 
-    assert suggested(warnings) == expected
-    assert suggested(metalk8s.clean_up()) == expected
+
+def test_no_warning_if_another_node_has_taken_over_the_address(cluster: Metalk8s) -> None:
+    cluster.kube.put("/api/v1/nodes", ready_node("renamed", "master", address=CP_1))
+    cluster.set_ingress(CP_1, BOOT, CP_2)
+    assert suggested(cluster.remove("cp-1", dry_run=True)["warnings"]) == []
 
 
 @pytest.mark.parametrize(
     ("pod_node", "endpoint", "expected"),
     [
-        ("boot", REMOVED, [saltenv.API_SERVERS]),
-        ("boot", REMOVED + "0", []),
-        pytest.param("cp-1", REMOVED, [], id="mirror Pod of the removed node"),
+        ("boot", CP_1, [saltenv.API_SERVERS]),
+        ("boot", CP_1 + "0", []),
+        pytest.param("cp-1", CP_1, [], id="mirror Pod of the removed node"),
     ],
 )
 def test_api_server_with_the_removed_etcd_endpoint_is_reported(
-    metalk8s: Metalk8s, pod_node: str, endpoint: str, expected: list[str]
+    cluster: Metalk8s, pod_node: str, endpoint: str, expected: list[str]
 ) -> None:
-    flag = f"--etcd-servers=https://{BOOTSTRAP}:2379,https://{endpoint}:2379"
-    metadata = {"name": "a", "namespace": "kube-system", "labels": {"component": "kube-apiserver"}}
+    flag = f"--etcd-servers=https://{BOOT}:2379,https://{endpoint}:2379"
+    metadata = {
+        "name": f"kube-apiserver-{pod_node}",
+        "namespace": "kube-system",
+        "labels": {"component": "kube-apiserver"},
+        "annotations": {"kubernetes.io/config.mirror": "hash"},
+    }
     pod = {"metadata": metadata, "spec": {"containers": [{"command": ["kube-apiserver", flag]}]}}
-    metalk8s.kube.put_pod(pod, pod_node)
+    cluster.kube.put_pod(pod, pod_node)
 
-    assert suggested(metalk8s.clean_up()) == expected
-    assert saltenv.API_SERVERS not in dict(metalk8s.started)
+    assert suggested(cluster.remove("cp-1")["notes"]) == expected
+    assert saltenv.API_SERVERS not in dict(cluster.started)
