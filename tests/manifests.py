@@ -36,8 +36,8 @@ def operator_volume(name, node):
     }
 
 
-def eviction_webhook(name, url, pod=None, ca_bundle=None, **settings):
-    """Return an admission webhook for the evictions of one Pod, or of all Pods."""
+def eviction_webhook(name, url, pod_prefix=None, ca_bundle=None, **settings):
+    """Return an admission webhook for the evictions of Pods whose name has a prefix, or of all Pods."""
     rule = {
         "apiGroups": [""],
         "apiVersions": ["v1"],
@@ -52,8 +52,9 @@ def eviction_webhook(name, url, pod=None, ca_bundle=None, **settings):
         "rules": [rule],
         **settings,
     }
-    if pod:
-        webhook["matchConditions"] = [{"name": "pod", "expression": f"request.name == '{pod}'"}]
+    if pod_prefix:
+        expression = f"request.name.startsWith('{pod_prefix}')"
+        webhook["matchConditions"] = [{"name": "pod", "expression": expression}]
     return {
         "apiVersion": "admissionregistration.k8s.io/v1",
         "kind": "ValidatingWebhookConfiguration",

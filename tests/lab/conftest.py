@@ -22,7 +22,11 @@ ALONE = ("test_versions.py", "test_metalk8s.py", "test_upgrade.py")
 # These tests need blank hosts; the tests after them turn the hosts into nodes.
 FIRST = "test_preflight.py"
 # These tests need the nodes as the tests of the other file leave them.
-AFTER = {"test_book.py": "test_expansion.py", "test_contract.py": "test_expansion.py"}
+AFTER = {
+    "test_book.py": "test_expansion.py",
+    "test_contract.py": "test_expansion.py",
+    "test_drain.py": "test_removal.py",
+}
 # These tests need the nodes, and leave them with new certificates.
 LAST = "test_certificates.py"
 

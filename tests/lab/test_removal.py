@@ -19,6 +19,7 @@ from tests import manifests
 from tests.lab import writer
 from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, names, on, runner, until
 from tests.lab.members import voters
+from tests.lab.removals import is_blank, succeeded
 
 SSH = "metalk8s.scality.com/ssh-"
 PROXY_BEHIND = "metalk8s-expand.scality.com/api-proxy-behind"
@@ -65,30 +66,6 @@ def keys() -> list[str]:
     """Return every minion whose key the master has, accepted or not."""
     found = json.loads(on("bootstrap", "salt-key", "--out=json", "--list=all").stdout)
     return sorted(name for listed in found.values() for name in listed)
-
-
-def succeeded(function: str, *arguments: str) -> dict[str, Any]:
-    """Call a runner function that must succeed, and return its report."""
-    code, report, done = runner(function, *arguments)
-    assert code == 0, json.dumps(report, indent=1)[-5000:] + done.stderr[-3000:]
-    took = {step["name"]: step["elapsed"] for node in report["nodes"] for step in node["steps"]}
-    print(f"\n{function} {' '.join(arguments)} took {report['elapsed']:.1f} s: " + json.dumps(took))
-    return dict(report)
-
-
-def is_blank(host: str) -> None:
-    """Check that the host has no process or file of the cluster, except the epoch file."""
-    left = on(
-        host, "sh", "-c",
-        "ls -d /etc/kubernetes /etc/salt/minion /etc/salt/pki/minion /var/lib/cni /etc/systemd/system/kubelet.service; "
-        "ls -A /var/lib/etcd /var/lib/kubelet /var/lib/containerd | grep -v :; "
-        "pgrep --list-name 'kubelet|containerd|salt-minion|etcd|kube-|haproxy|pause'; "
-        "ls /sys/class/net | grep -E 'cni0|flannel'; nft list tables | grep -E 'kube-proxy|flannel'; "
-        "grep -E ' /var/lib/kubelet/| /run/containerd/' /proc/self/mounts",
-        check=False,
-    ).stdout  # fmt: skip
-    assert left.strip() == "", left
-    assert on(host, "cat", "/etc/metalk8s/expand-epoch").stdout.strip().isdigit()
 
 
 def is_away(name: str) -> None:
