@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import hypothesis
+import mock
 import pytest
 from hypothesis import strategies as st
 
@@ -764,6 +765,24 @@ def test_script_runs_as_sent_over_ssh(python: str, node: Place) -> None:
     assert host_facts.answer("noise\n" + done.stdout, reset_host.MARK)["names"] == ["w-1"]
     assert host_facts.answer("noise", reset_host.MARK) is None
     assert host_facts.answer(reset_host.MARK + "no JSON", reset_host.MARK) is None
+
+
+def test_directory_of_another_device_is_not_entered(node: Place) -> None:
+    """The mount table lists neither a Btrfs subvolume nor a mount made during the wipe."""
+    node.write({"/var/lib/kubelet/subvolume/data": "kept", "/var/lib/kubelet/layer": "wiped"})
+    real_stat = os.stat
+
+    def stat_on_other_device(path, **options):
+        status = real_stat(path, **options)
+        if path not in ("subvolume", "layer"):
+            return status
+        return os.stat_result((*status[:2], status.st_dev + 1, *status[3:]))
+
+    with mock.patch.object(os, "stat", stat_on_other_device):
+        result = node.work()
+
+    assert result["left"] == [f"{node.at('/var/lib/kubelet/subvolume')} is a mount point"]
+    assert node.files() - KEPT == {"/var/lib/kubelet/subvolume/data"}
 
 
 def test_real_mounts_are_never_entered(node: Place) -> None:
