@@ -18,7 +18,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result, exclusive_run
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import roles
+from metalk8s_expand.domain.node import roles, termination
 from metalk8s_expand.domain.node.drain_rules import Allowed
 from metalk8s_expand.domain.node.inventory import NodeInventory
 from metalk8s_expand.domain.node.spec import first_names, labels_of
@@ -98,8 +98,9 @@ def final_notes(removal: Removal, result: NodeReport) -> list[str]:
     if not result.ok:
         note = f"{name} is partly removed and stays cordoned: run the same command again"
         # A Node that is being deleted cannot be kept.
-        may_be_deleted = any(step.name == NODE for step in result.steps)
-        if name in removal.settings.nodes and not (may_be_deleted or removal.inventory.terminating):
+        was_terminating = termination.is_terminating(removal.inventory.node)
+        may_be_deleted = was_terminating or any(step.name == NODE for step in result.steps)
+        if name in removal.settings.nodes and not may_be_deleted:
             note += f", or add the node again: {command_line('expand', name)}"
         return [note]
     notes = credential_advice(name, plan.roles) if plan.given_up else []

@@ -8,10 +8,10 @@ from enum import Enum
 
 from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.node import drain_rules, health, roles, ssh_annotations
-from metalk8s_expand.domain.node.drain_blockers import REMOVE_FINALIZERS
 from metalk8s_expand.domain.node.drain_rules import Allowed
 from metalk8s_expand.domain.node.inventory import NodeInventory
 from metalk8s_expand.domain.node.spec import first_names
+from metalk8s_expand.domain.node.termination import CLEAR_FINALIZERS
 from metalk8s_expand.errors import (
     ConflictError,
     ExpandError,
@@ -210,5 +210,5 @@ def describe_orphaned_volumes(volumes: Sequence[str]) -> str:
         "The storage operator cannot delete a Volume without its Node. After the removal, delete"
         " the claims, and then run:"
         f" kubectl delete --wait=false {VOLUME_RESOURCE},persistentvolumes {names};"
-        f" kubectl patch {VOLUME_RESOURCE},persistentvolumes {names} {REMOVE_FINALIZERS}"
+        f" kubectl patch {VOLUME_RESOURCE},persistentvolumes {names} {CLEAR_FINALIZERS}"
     )

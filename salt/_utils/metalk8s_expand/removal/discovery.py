@@ -17,7 +17,14 @@ from metalk8s_expand.cluster import etcd_snapshot, former_hosts, node_registrati
 from metalk8s_expand.cluster import health as verify
 from metalk8s_expand.cluster.context import ClusterContext, from_observed
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import drain_rules, health, manifest, roles, volume_rules
+from metalk8s_expand.domain.node import (
+    drain_rules,
+    health,
+    manifest,
+    roles,
+    termination,
+    volume_rules,
+)
 from metalk8s_expand.domain.node.drain_rules import Claim
 from metalk8s_expand.domain.node.inventory import NodeInventory
 from metalk8s_expand.domain.node.spec import Node, labels_of, name_of
@@ -109,7 +116,7 @@ def other_masters(nodes: Sequence[Mapping[str, Any]], name: str) -> tuple[str, .
         if name_of(node) != name
         and roles.label_key(roles.MASTER) in labels_of(node)
         and not health.ready_problems(node)
-        and not node["metadata"].get("deletionTimestamp")
+        and not termination.is_terminating(node)
     )
 
 

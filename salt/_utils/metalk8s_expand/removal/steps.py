@@ -13,8 +13,7 @@ from contextlib import suppress
 from metalk8s_expand.clients.clock import Pending, Wait, retry_until, wait_until
 from metalk8s_expand.cluster import former_hosts, node_registration, running_operations
 from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.node import manifest, roles
-from metalk8s_expand.domain.node.drain_blockers import REMOVE_FINALIZERS
+from metalk8s_expand.domain.node import manifest, roles, termination
 from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.removal_blockers import guard_blockers
 from metalk8s_expand.domain.steps import KEY, MEMBER, NODE, REMOVAL
@@ -25,7 +24,6 @@ from metalk8s_expand.errors import (
     PreflightError,
     QuorumError,
     UnreachableError,
-    foreign,
 )
 from metalk8s_expand.removal import discovery, host_reset, kubelet_monitor
 from metalk8s_expand.removal.drain import cordon, drain
@@ -285,8 +283,7 @@ def _wait_for_deletion(removal: Removal, uid: str) -> None:
         node_obj = removal.run.cluster.kube.node(name)
         if node_obj is None or manifest.uid(node_obj) != uid:
             return []
-        finalizers = ", ".join(node_obj["metadata"].get("finalizers") or ())
-        return [f"it is terminating and waits for its finalizers: {foreign(finalizers)}"]
+        return [termination.describe(node_obj)]
 
     wait = Wait(
         "the Node to be gone",
@@ -294,7 +291,8 @@ def _wait_for_deletion(removal: Removal, uid: str) -> None:
         node=name,
         hint=(
             "check the controller that owns the finalizers, and run the same command again. If"
-            f" that controller no longer exists: kubectl patch node {name} {REMOVE_FINALIZERS}"
+            " that controller no longer exists:"
+            f" kubectl patch node {name} {termination.CLEAR_FINALIZERS}"
         ),
     )
     wait_until(wait, problems, removal.run.clock)

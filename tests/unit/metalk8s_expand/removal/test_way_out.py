@@ -80,6 +80,7 @@ def follow_advice(cluster, name, command, result):
     return f"salt-run metalk8s_expand.remove_node {name} force=True"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_option", ["", " force=True"], ids=["plain", "force"])
 @pytest.mark.parametrize("name", ["w-1", "cp-1"])
 @pytest.mark.parametrize("is_declared", [True, False], ids=["declared", "undeclared"])

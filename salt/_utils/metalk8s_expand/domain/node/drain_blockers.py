@@ -8,6 +8,7 @@ from enum import Enum
 from typing import Any
 
 from metalk8s_expand.domain.node import drain_rules
+from metalk8s_expand.domain.node.termination import CLEAR_FINALIZERS
 from metalk8s_expand.errors import foreign
 
 Object = Mapping[str, Any]
@@ -15,7 +16,6 @@ Object = Mapping[str, Any]
 DEFAULT_GRACE_PERIOD_S = 30
 # The Job controller removes this finalizer as soon as the Pod has terminated.
 _JOB_TRACKING_FINALIZER = "batch.kubernetes.io/job-tracking"
-REMOVE_FINALIZERS = """--type=merge --patch '{"metadata":{"finalizers":null}}'"""
 
 
 class Cause(str, Enum):
@@ -124,7 +124,7 @@ def _blocked_by_finalizers(pod: Object, finalizers: list[str]) -> BlockedPod:
         Cause.FINALIZER,
         f"its deletion waits for the finalizers {foreign(', '.join(finalizers))}",
         "check the controller that owns them; if it no longer exists:"
-        f" {_kubectl('patch', pod)} {REMOVE_FINALIZERS}",
+        f" {_kubectl('patch', pod)} {CLEAR_FINALIZERS}",
     )
 
 

@@ -165,11 +165,6 @@ class NodeInventory:
         return signs
 
     @property
-    def terminating(self) -> bool:
-        """Whether the deletion of its Node has been requested."""
-        return bool(((self.node or {}).get("metadata") or {}).get("deletionTimestamp"))
-
-    @property
     def finalizers(self) -> list[str]:
         """The finalizers of its Node."""
         return list(((self.node or {}).get("metadata") or {}).get("finalizers") or ())

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from metalk8s_expand.domain.node.spec import labels_of, name_of
+from metalk8s_expand.domain.node.termination import is_terminating
 
 Object = Mapping[str, Any]
 
@@ -41,7 +42,7 @@ def find_pinned(
 
     The affinity decides, not the kind of volume: CSI drivers such as TopoLVM also use local disks.
     """
-    staying = [other for other in other_nodes if not other["metadata"].get("deletionTimestamp")]
+    staying = [other for other in other_nodes if not is_terminating(other)]
     pinned = []
     for volume in volumes:
         spec = volume.get("spec") or {}
