@@ -113,7 +113,10 @@ def test_renamed_node_that_has_moved_is_recognized_by_its_hardware(site: FakeSit
     site.facts["new"] = host_facts(OTHER_ADDRESS, **INSTALLED)
     stop_kubelet(site)
 
-    assert [finding["check"] for finding in run_preflight(site)] == ["stale-node"]
+    [finding] = run_preflight(site)
+
+    assert finding["check"] == "stale-node"
+    assert "declare this host as old again" in str(finding), "remove_node needs its new address"
 
 
 @pytest.mark.parametrize(("uuid", "kubelet_stopped"), [(hosts.UUID, False), ("other", True)])

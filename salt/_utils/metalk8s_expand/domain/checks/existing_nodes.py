@@ -17,10 +17,14 @@ def check_renamed(host: CheckContext) -> CheckFailure | None:
     existing = _find_same_host(host)
     if existing is None:
         return None
+    addresses = host.facts.get("addresses") or ()
+    has_moved = all(
+        existing not in host.census.nodes_by_address.get(item, ()) for item in addresses
+    )
     return CheckFailure(
         f"this host is node {existing.name}",
         "a host that is not in the cluster",
-        address_conflicts.advise_rename(host.node, existing.owner),
+        address_conflicts.advise_rename(host.node, existing.owner, has_moved),
     )
 
 

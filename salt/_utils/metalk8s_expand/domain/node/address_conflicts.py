@@ -58,10 +58,17 @@ class Owner:
         return not self.ready or self.termination is not None
 
 
-def advise_rename(node: Node, owner: Owner) -> str:
-    """Return the advice for a host that is the existing node."""
+def advise_rename(node: Node, owner: Owner, has_moved: bool = False) -> str:
+    """Return the advice for a host that is the existing node, perhaps at a new address."""
     if owner.bootstrap:
         return f"{owner.name} is the bootstrap node: correct the address of {node.name}"
+    if has_moved:
+        # remove_node would look for the host at its old address, and leave it unwiped.
+        return (
+            f"a node cannot be renamed in place, so declare this host as {owner.name} again, run"
+            f" {command_line('remove_node', owner.name)}, declare it as {node.name}, and run"
+            f" {node.command()}"
+        )
     if owner.termination:
         return f"{owner.termination}; then run {node.command()}"
     return (
