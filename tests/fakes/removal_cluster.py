@@ -236,6 +236,19 @@ class RemovalCluster:
 
         self._patches.enter_context(mock.patch.dict(steps.STEPS, {name: run_both}))
 
+    def after(self, seconds, action):
+        """Run an action once, this many seconds after the start of the next removal."""
+        due = [self.clock.time + 60 + seconds]
+        sleep = self.clock.sleep
+
+        def sleep_and_act(duration):
+            sleep(duration)
+            if due and self.clock.time >= due[0]:
+                due.clear()
+                action()
+
+        self.clock.sleep = sleep_and_act
+
     def lose_lock(self):
         self.context.shared.delete()
         self.clock.time += 5
@@ -280,6 +293,7 @@ class RemovalCluster:
             (host_reset, "run_script", self._run_script),
             (cache, "CompiledTemplates", lambda opts: COMPILED_TEMPLATES),
             (health, "cluster_access", self._connect),
+            (FakeCluster, "access", cluster_context.ClusterContext.access),
             (minions, "Minions", lambda opts: self.minions),
             (cluster_context, "FileServer", lambda opts: self),
             (etcd_snapshot, "take_etcd_snapshot", self._take_snapshot),
@@ -303,7 +317,12 @@ class RemovalCluster:
         return CommandResult(0, reset_host.MARK + json.dumps(response), "", 0.1)
 
     def _connect(self, kube, nodes):
-        names = [node["metadata"]["name"] for node in nodes]
+        etcd_role = roles.label_key(roles.ETCD)
+        names = [
+            node["metadata"]["name"] for node in nodes if etcd_role in node["metadata"]["labels"]
+        ]
+        if not names:
+            return health.ClusterAccess(kube, None)
         stale = [etcd for name, etcd in self.stale_etcd.items() if name in names]
         return health.ClusterAccess(kube, stale[0] if stale else self.etcd)
 

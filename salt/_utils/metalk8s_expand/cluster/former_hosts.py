@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 def remember(opts: Mapping[str, Any], node: Node) -> None:
     """Store the manifest of a node. A failure is logged: declaring the node works as well."""
-    path = _path(opts, node.name)
+    path = locate(opts, node.name)
     try:
         cache.keep(str(path.parent), path.name, json.dumps(manifest.manifest(node)))
     except OSError as error:
@@ -32,14 +32,15 @@ def remember(opts: Mapping[str, Any], node: Node) -> None:
 
 def recall(opts: Mapping[str, Any], name: str) -> JsonObject | None:
     """Return the stored manifest of a node, or None."""
-    return cache.load_report(_path(opts, name))
+    return cache.load_report(locate(opts, name))
 
 
 def forget(opts: Mapping[str, Any], name: str) -> None:
     """Delete the stored manifest of a node whose host has been wiped."""
     with suppress(OSError):
-        _path(opts, name).unlink()
+        locate(opts, name).unlink()
 
 
-def _path(opts: Mapping[str, Any], name: str) -> Path:
+def locate(opts: Mapping[str, Any], name: str) -> Path:
+    """Return the path of a node's file, which may not exist."""
     return cache.path(opts) / "former-hosts" / f"{name}.json"

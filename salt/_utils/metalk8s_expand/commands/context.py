@@ -209,7 +209,8 @@ def exclusive_run(
         try:
             journal.keep()
             if changes_members:
-                nodes = {*nodes, *orphaned_jobs.etcd_nodes_among(run, journal.now.nodes)}
+                unfinished = orphaned_jobs.etcd_nodes_among(ctx.cluster.kube, journal.now.nodes)
+                nodes = {*nodes, *unfinished}
             busy = _wait_for_earlier_jobs(run, nodes, jobs_timeout_s, gives_up)
             lock.check()
             waited = ctx.clock.monotonic() - began > FRESH_S

@@ -25,7 +25,7 @@ from metalk8s_expand.domain.node.spec import first_names, labels_of
 from metalk8s_expand.domain.removal_blockers import Blocker, Code
 from metalk8s_expand.domain.removal_credentials import credential_advice
 from metalk8s_expand.domain.removal_plan import RemovalOptions, RemovalPlan, build_removal_plan
-from metalk8s_expand.domain.steps import DRAIN, NODE, change_of
+from metalk8s_expand.domain.steps import DRAIN, GUARD, NODE, change_of
 from metalk8s_expand.errors import ExpandError, LockedError, SettingsError, command_line, refuse
 from metalk8s_expand.removal import discovery, drain, metalk8s_references, steps
 from metalk8s_expand.removal.operation import Removal
@@ -95,6 +95,8 @@ def final_notes(removal: Removal, result: NodeReport) -> list[str]:
             # An earlier run may have been killed right after it deleted the Node.
             notes += removal.run.update_proxies_of_metalk8s()
         return notes
+    if not result.ok and all(step.name == GUARD for step in result.steps):
+        return [f"this run has not changed {name}: run the same command again"]
     if not result.ok:
         note = f"{name} is partly removed and stays cordoned: run the same command again"
         # A Node that is being deleted cannot be kept.
@@ -184,9 +186,7 @@ def _preview(ctx: CommandContext, node: str, options: RemovalOptions) -> Removal
     """Return the plan with everything that would stop the removal now. Nothing is changed."""
     cluster = ctx.cluster
     inventory, plan = discover_and_plan(cluster, ctx.settings(), node, options, ctx.clock)
-    # The removal waits for the jobs of our own runs, but not for those of MetalK8s.
-    record = journal.read(cluster.kube)
-    operations = running_operations.operations(cluster, record.jobs if record else ())
+    operations = running_operations.operations(cluster, _find_harmless_jobs(ctx, plan))
     if operations:
         text = f"{'; '.join(operations)}: {running_operations.REMEDY}"
         blocker = Blocker(Code.OTHER_OPERATION, text, LockedError)
@@ -194,8 +194,22 @@ def _preview(ctx: CommandContext, node: str, options: RemovalOptions) -> Removal
     if not plan.has(DRAIN):
         return plan
     timeout_s = options.drain_timeout_s
-    blocked = drain.predict_blocked_pods(cluster.kube, inventory, timeout_s, ctx.clock.now())
+    blocked = drain.predict_blocked_pods(cluster.kube, inventory, timeout_s, ctx.clock)
     return replace(plan, blocked_pods=tuple(blocked))
+
+
+def _find_harmless_jobs(ctx: CommandContext, plan: RemovalPlan) -> set[str]:
+    """Return the jobs of our own runs that would not prevent this removal."""
+    kube = ctx.cluster.kube
+    record = journal.read(kube)
+    if record is None:
+        return set()
+    # The jobs of an active run have ended by the time the removal gets the lock.
+    current = journal.current(kube, ctx.cluster.leases(), ctx.clock.now())
+    if (current and current["alive"]) or roles.ETCD not in plan.roles:
+        return record.jobs
+    others = orphaned_jobs.etcd_nodes_among(kube, record.nodes.keys() - {plan.name})
+    return record.jobs - {record.nodes[name].job for name in others}
 
 
 def _decide(

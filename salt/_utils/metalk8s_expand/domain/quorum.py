@@ -92,13 +92,20 @@ def member_of(
     """Return the member of the node ``name``: the one with the peer URL of the node.
 
     A member may have any name, and has none before it starts. ``addresses`` has all known nodes:
-    the declared address of each, empty without one, then those that its kubelet reports. A kubelet
-    may report the address of another node, so a reported one counts only if no other node has it.
-    The name decides last, and only for a member at an address that no other node has: the member
-    that a node has left behind when it got another address.
+    the declared address of each, empty without one, then those that its kubelet reports.
+
+    Either kind of address may be wrong: an operator may mistype a declaration or rename a node in
+    it, and a kubelet may report the address of another node. A member whose name and reported
+    address both belong to one node is therefore that node's, whatever is declared. Otherwise the
+    declared address decides, then a reported one that no other node has. The name alone decides
+    last, and only for a member at an address that no other node has: the member that a node has
+    left behind when it got another address.
     """
+    members = [item for item in members if _confirmed_owner(item, addresses) in (None, name)]
     declared, *reported = addresses.get(name) or ("",)
     if declared and (member := member_at(members, peer_url(declared))):
+        return member
+    if member := next((item for item in members if _confirmed_owner(item, addresses)), None):
         return member
     urls = [peer_url(address) for address in reported]
     if not any(item.name == name or set(urls).intersection(item.peer_urls) for item in members):
@@ -109,6 +116,13 @@ def member_of(
         if member := member_at(free, url):
             return member
     return next((member for member in free if member.name == name), None)
+
+
+def _confirmed_owner(member: Member, addresses: Mapping[str, Sequence[str]]) -> str | None:
+    """Return the node that has the member's name and reports its address, if there is one."""
+    reported = addresses.get(member.name, ())[1:]
+    is_confirmed = any(peer_url(address) in member.peer_urls for address in reported)
+    return member.name if is_confirmed else None
 
 
 def unclaimed_members(

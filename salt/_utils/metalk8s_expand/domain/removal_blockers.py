@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -67,7 +68,9 @@ def find_blockers(inventory: NodeInventory, force: bool, allowed: Allowed) -> It
     yield from _indispensable_blockers(inventory)
     yield from guard_blockers(inventory)
     yield from _host_blockers(inventory, force)
-    if inventory.node and not force and not inventory.is_blank:
+    # A host that answers is drained even if force was given, once the operator has dropped it.
+    will_drain = not inventory.is_blank and (inventory.said or not force)
+    if inventory.node and will_drain:
         for obstacle in drain_rules.obstacles(inventory.pods, allowed, inventory.local_claims):
             yield Blocker(Code.PODS, str(obstacle), lifted_by={obstacle.option: True})
     if inventory.exists:
@@ -155,6 +158,8 @@ def _describe_failed_login(inventory: NodeInventory) -> str:
     forget_address = ["delete the node from the declaration"] if inventory.declared else []
     if inventory.node:
         forget_address.append(f"run kubectl annotate node {name} {ssh_annotations.HOST}-")
+    if inventory.contact_file:
+        forget_address.append(f"run rm {shlex.quote(inventory.contact_file)}")
     text = (
         f"a machine answers at its address, and may be its host: {inventory.host.silence}."
         f" {_how_to_reach(inventory)}; or switch it off, and then use force=True"
@@ -168,17 +173,23 @@ def _describe_failed_login(inventory: NodeInventory) -> str:
 
 
 def _describe_host(inventory: NodeInventory) -> str:
-    if inventory.said:
-        return "the machine at its address is not a node of this cluster"
-    return inventory.mistaken or inventory.host.silence
+    if inventory.host.said is None:
+        return "; ".join(filter(None, (inventory.mistaken, inventory.host.silence)))
+    is_blank = "the machine at its address is not a node of this cluster"
+    return inventory.mistaken or inventory.machine_id_conflict or is_blank
 
 
 def _how_to_reach(inventory: NodeInventory) -> str:
-    if inventory.host.hint and not inventory.mistaken:
-        return f"Make the host reachable: {inventory.host.hint}"
     address = health.internal_ip(inventory.node or {})
+    if inventory.said.get("names"):
+        return "If you have changed the machine ID, restart the kubelet"
+    if inventory.contact and address == inventory.contact.address and inventory.host.hint:
+        return f"If that is its host, make it reachable: {inventory.host.hint}"
+    if inventory.contact and address == inventory.contact.address:
+        return "If its host has moved, declare the node with its new address"
     reported = f" (its kubelet last reported {address})" if address else ""
-    return f"Declare the node with the address of its own host{reported}"
+    advice = f"Declare the node with the address of its own host{reported}"
+    return f"{advice}, or fix SSH: {inventory.host.hint}" if inventory.host.hint else advice
 
 
 def _volume_blockers(inventory: NodeInventory, allowed: Allowed) -> Iterator[Blocker]:
@@ -195,7 +206,7 @@ def _volume_blockers(inventory: NodeInventory, allowed: Allowed) -> Iterator[Blo
     if inventory.volumes and not allowed.volumes:
         yield Blocker(
             Code.OPERATOR_VOLUMES,
-            f"the storage operator has the Volumes {', '.join(inventory.volumes)} on its disks:"
+            f"the storage operator has the Volumes {first_names(inventory.volumes)} on its disks:"
             f" move their data and delete them with kubectl delete {VOLUME_RESOURCE}"
             f" {' '.join(inventory.volumes)}, or use volumes=True, which keeps the Volumes and"
             f" their disks as they are. {describe_orphaned_volumes(inventory.volumes)}",

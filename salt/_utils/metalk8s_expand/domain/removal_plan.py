@@ -196,8 +196,14 @@ def _warnings(inventory: NodeInventory) -> Iterator[str]:
     name = inventory.name
     yield from inventory.warnings
     if not inventory.exists:
-        if inventory.declared and inventory.host.said is None:
-            yield f"the host of {name} was not checked for leftovers: {inventory.host.silence}"
+        if inventory.mistaken:
+            yield (
+                f"the host of {name} was not wiped, because {inventory.mistaken}. To wipe a host,"
+                " declare it under the name that it has"
+            )
+        elif inventory.contact and inventory.host.said is None:
+            reason = f"{inventory.host.silence}; {inventory.host.hint}"
+            yield f"the host of {name} could not be checked, and may not be wiped: {reason}"
         return
     if inventory.finalizers:
         finalizers = foreign(", ".join(inventory.finalizers))

@@ -21,7 +21,7 @@ from metalk8s_expand.errors import ConflictError, ExpandError
 # The steps that other code asks for by name.
 CHECK_SSH, PREFLIGHT, PREPARE, HEALTH = "check_ssh", "preflight", "prepare", "health"
 DEPLOY, VERIFY, DRAIN, RETIRE = "deploy", "verify", "drain", "retire"
-MEMBER, KEY, NODE = "member", "key", "node"
+GUARD, MEMBER, KEY, NODE = "guard", "member", "key", "node"
 # One SSH call serves both steps.
 HOST_CHECKS = f"{CHECK_SSH}, {PREFLIGHT}"
 # The reasons of the steps of a node that is new to the cluster.
@@ -230,7 +230,7 @@ def _node(node: NodeInventory) -> str | None:
 # Node goes last: while it exists, the removal is known to be unfinished, and no StatefulSet starts
 # a second copy of a Pod.
 REMOVAL = (
-    Step("guard", "etcd keeps its quorum, and an API server remains", _guard, changes=False),
+    Step(GUARD, "etcd keeps its quorum, and an API server remains", _guard, changes=False),
     Step("cordon", "the scheduler places no new Pods on the node", _cordon),
     Step(
         DRAIN,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -20,7 +20,6 @@ from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node import (
     drain_rules,
     health,
-    manifest,
     roles,
     termination,
     volume_rules,
@@ -46,6 +45,7 @@ def discover_node(
     nodes = kube.nodes()
     node = next((item for item in nodes if name_of(item) == name), None)
     contact = _find_contact(cluster, settings, name, node)
+    contact_file = former_hosts.locate(cluster.opts, name)
     host = host_reset.look(cluster, settings, contact)
     pods = evictions.pods_on(kube, name)
     etcd = etcd_of_others(cluster, name, nodes)
@@ -60,6 +60,7 @@ def discover_node(
         leader=etcd.leader() if etcd else 0,
         key=(cluster.keys().public_key(name) or ("",))[0],
         contact=contact,
+        contact_file=str(contact_file) if contact_file.exists() else None,
         host=host,
         pods=tuple(pods),
         local_claims=find_local_claims(kube, name, pods, nodes),
@@ -152,13 +153,13 @@ def _add_pinned_volumes(
 
 
 def _find_pinned(
-    volumes: Iterable[JsonObject], name: str, nodes: Sequence[JsonObject]
+    volumes: Collection[JsonObject], name: str, nodes: Sequence[JsonObject]
 ) -> list[PinnedVolume]:
-    # If the Node has already been deleted, its name is all that an affinity can be matched with.
-    deleted_node = {"metadata": {"name": name, "labels": {manifest.HOSTNAME: name}}}
-    node = next((item for item in nodes if name_of(item) == name), deleted_node)
+    node = next((item for item in nodes if name_of(item) == name), None)
     other_nodes = [item for item in nodes if item is not node]
-    return volume_rules.find_pinned(volumes, node, other_nodes)
+    return volume_rules.find_pinned(
+        volumes, node or volume_rules.infer_deleted_node(name, volumes), other_nodes
+    )
 
 
 def _find_contact(

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from metalk8s_expand.clients.clock import Pending, Wait, current_problems, poll_until, retry_until
+from metalk8s_expand.clients.clock import (
+    Clock,
+    Pending,
+    Wait,
+    current_problems,
+    poll_until,
+    retry_until,
+)
 from metalk8s_expand.clients.kubernetes import evictions
 from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube
 from metalk8s_expand.domain.node import drain_blockers, drain_rules, health, manifest
@@ -72,7 +79,7 @@ def drain(removal: Removal) -> str:
 
 
 def predict_blocked_pods(
-    kube: Kube, inventory: NodeInventory, timeout_s: float, now: float
+    kube: Kube, inventory: NodeInventory, timeout_s: float, clock: Clock
 ) -> list[BlockedPod]:
     """Return the Pods that would hold up a drain that started now. Nothing is changed."""
     pods = drain_rules.leaving(inventory.pods)
@@ -84,13 +91,16 @@ def predict_blocked_pods(
         # 404 means that the Pod has disappeared since it was listed.
         if not result.accepted and result.status != 404
     ]
-    # The drain does not wait for a broken node to terminate its Pods.
-    if health.ready_problems(inventory.node or {}):
-        return rejected
     rejected_titles = {item.pod for item in rejected}
     evictable = [pod for pod in pods if drain_rules.title(pod) not in rejected_titles]
-    slow = [_predict_termination(pod, timeout_s, now) for pod in evictable]
-    return [*rejected, *filter(None, slow)]
+    predictions = (_predict_termination(pod, timeout_s, clock.now()) for pod in evictable)
+    slow = list(filter(None, predictions))
+    # The drain does not wait for a dead kubelet, nor beyond the grace period on a broken node.
+    if not slow or not KubeletMonitor(kube, inventory.name, clock).wait_for_renewal():
+        return rejected
+    if health.ready_problems(inventory.node or {}):
+        slow = [item for item in slow if item.cause is Cause.GRACE_PERIOD]
+    return [*rejected, *slow]
 
 
 def _predict_termination(
@@ -107,9 +117,9 @@ def _predict_termination(
 class _Drain:
     """The progress of one drain. Pods are tracked by UID, because a replacement may reuse a name.
 
-    Like kubectl, the drain evicts the Pods that it finds after the cordon and ignores their
-    replacements: a Pod that tolerates the cordon would come back forever. Unlike kubectl, it lists
-    the Pods a second time, because the scheduler may have bound one just before it saw the cordon.
+    Like kubectl, the drain evicts the Pods that it finds after the cordon and ignores replacements
+    that tolerate the cordon, which would come back forever. Unlike kubectl, it selects Pods a
+    second time, because the scheduler may have bound one just before it saw the cordon.
     """
 
     def __init__(self, removal: Removal) -> None:
@@ -119,6 +129,7 @@ class _Drain:
         self._kubelet = KubeletMonitor(self._kube, removal.name, self._clock)
         self._selections_left = 2
         self._next_eviction = self._clock.monotonic()
+        self._deadline = self._clock.monotonic() + removal.options.drain_timeout_s
         self._rejections: dict[str, BlockedPod] = {}
         self._pods: list[JsonObject] = []
         # The Pods to evict, by UID.
@@ -130,10 +141,14 @@ class _Drain:
     def advance(self) -> bool | Pending:
         """Do what is possible now; return True once no selected Pod is left."""
         self._removal.run.ensure_not_stopped()
-        self._pods = drain_rules.leaving(evictions.pods_on(self._kube, self._removal.name))
+        self._list_pods()
         self._abandon_unstoppable_pods()
         while self._selections_left and not self._pending_pods():
             self._select_new_pods()
+            if self._selections_left and not self._pending_pods():
+                # The node is empty. Give a binding that is under way the time to arrive.
+                self._clock.sleep(POLL_INTERVAL_S)
+                self._list_pods()
         pending = self._pending_pods()
         if not pending:
             return True
@@ -168,18 +183,25 @@ class _Drain:
             )
         return notes
 
+    def _list_pods(self) -> None:
+        self._pods = drain_rules.leaving(evictions.pods_on(self._kube, self._removal.name))
+
     def _pending_pods(self) -> list[JsonObject]:
         awaited = self.selected.keys() - self.abandoned
         return [pod for pod in self._pods if drain_rules.identity(pod) in awaited]
 
     def _select_new_pods(self) -> None:
-        """Select the Pods that do not replace an evicted one, unless a data guard objects."""
+        """Select the Pods that have not come back on purpose, unless a data guard objects."""
         evicted_owners = {drain_rules.describe_owner(pod) for pod in self.selected.values()}
+
+        def has_come_back(pod: JsonObject) -> bool:
+            is_replacement = drain_rules.describe_owner(pod) in evicted_owners
+            return is_replacement and drain_rules.tolerates_cordon(pod)
+
         new_pods = [
             pod
             for pod in self._pods
-            if drain_rules.identity(pod) not in self.selected
-            and drain_rules.describe_owner(pod) not in evicted_owners
+            if drain_rules.identity(pod) not in self.selected and not has_come_back(pod)
         ]
         _ensure_evictable(self._removal, new_pods)
         self.selected.update({drain_rules.identity(pod): pod for pod in new_pods})
@@ -206,19 +228,22 @@ class _Drain:
     def _evict_if_due(self, pods: Sequence[JsonObject]) -> None:
         if not pods or self._clock.monotonic() < self._next_eviction:
             return
-        results = evictions.evict_all(self._kube, pods, check=self._ensure_may_evict)
+        results = evictions.evict_all(self._kube, pods, may_continue=self._may_evict)
         self._next_eviction = self._clock.monotonic() + EVICTION_RETRY_S
-        self._rejections = {
-            drain_rules.identity(pod): drain_blockers.explain_rejection(
-                pod, result.status, result.message
-            )
-            for pod, result in zip(pods, results, strict=True)
-            if not result.accepted
-        }
+        for pod, result in zip(pods, results, strict=True):
+            uid = drain_rules.identity(pod)
+            if result.accepted:
+                self._rejections.pop(uid, None)
+            # A request that the timeout has cut short says less than an earlier response.
+            elif result is not evictions.UNFINISHED or uid not in self._rejections:
+                blocked = drain_blockers.explain_rejection(pod, result.status, result.message)
+                self._rejections[uid] = blocked
 
-    def _ensure_may_evict(self) -> None:
+    def _may_evict(self) -> bool:
+        """Return whether there is time left. Raise after a stop request or the loss of the lock."""
         self._removal.run.lock.check()
         self._removal.run.ensure_not_stopped()
+        return self._clock.monotonic() < self._deadline
 
     def _explain(self, pod: JsonObject) -> BlockedPod | None:
         """Return why a Pod is still there, or None if its eviction has just been accepted."""

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.clients.clock import Pending, Wait, poll_until
+from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.clients.salt import running_jobs
 from metalk8s_expand.cluster import running_operations
 from metalk8s_expand.domain.node import roles
@@ -122,14 +123,14 @@ def wait(
     return busy
 
 
-def etcd_nodes_among(run: RunContext, names: Collection[str]) -> list[str]:
+def etcd_nodes_among(kube: Kube, names: Collection[str]) -> list[str]:
     """Return those of these nodes whose jobs may change etcd's membership.
 
     A node is registered before any job starts on it, so its Node has its roles.
     """
     if not names:
         return []
-    etcd_nodes = run.cluster.kube.nodes(roles.label_key(roles.ETCD))
+    etcd_nodes = kube.nodes(roles.label_key(roles.ETCD))
     return sorted(set(map(name_of, etcd_nodes)).intersection(names))
 
 
@@ -138,7 +139,7 @@ def membership_conflict(run: RunContext, node: str) -> LockedError | None:
 
     Each change is safe only for the members that its guard has seen, so two must not overlap.
     """
-    others = etcd_nodes_among(run, run.busy.keys() - {node})
+    others = etcd_nodes_among(run.cluster.kube, run.busy.keys() - {node})
     if not others:
         return None
     return LockedError(

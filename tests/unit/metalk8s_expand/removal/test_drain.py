@@ -8,9 +8,11 @@ import threading
 import pytest
 
 from metalk8s_expand.clients.kubernetes import evictions
+from metalk8s_expand.clients.kubernetes.leases import stamp
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.reports.plan import render_removal_plan
 from metalk8s_expand.reports.text import text_of
+from metalk8s_expand.runs import journal
 from tests.fakes.pods import EMPTY, pod
 from tests.fakes.removal_cluster import error_of
 from tests.timing import GENEROUS_S
@@ -31,6 +33,7 @@ REJECTIONS = [
     ((400, 'admission webhook "a.b" denied the request: no'), "admission-denied"),
     ((429, 'admission webhook "a.b" denied the request: disruption budget'), "admission-denied"),
     ((422, "ValidatingAdmissionPolicy 'a' denied request"), "admission-denied"),
+    ((403, "in namespace ns because it is being terminated"), "namespace-terminating"),
     ((500, "etcdserver: leader changed"), "api-error"),
     ((403, "User cannot create resource pods/eviction"), "api-error"),
     ((409, "the object has been modified"), "api-error"),
@@ -52,20 +55,6 @@ def causes(result):
 
 def drain_step(report):
     return next(step for step in report["nodes"][0]["steps"] if step["name"] == "drain")
-
-
-def at(cluster, seconds, action):
-    """Run an action once, this many seconds after the start of the next removal."""
-    due = [cluster.clock.time + 60 + seconds]
-    sleep = cluster.clock.sleep
-
-    def sleep_and_act(duration):
-        sleep(duration)
-        if due and cluster.clock.time >= due[0]:
-            due.clear()
-            action()
-
-    cluster.clock.sleep = sleep_and_act
 
 
 def test_every_pod_is_evicted_once_and_awaited(cluster):
@@ -92,7 +81,7 @@ def test_rejected_eviction_is_retried_until_the_timeout(cluster, rejection, caus
     assert causes(plan) == causes(report) == {"ns/web": cause}
     assert (report["retcode"], drain_step(report)["elapsed"]) == (7, 60)
     assert cluster.kube.evicted == ["later"]
-    assert cluster.kube.eviction_requests.count("web") == 13
+    assert cluster.kube.eviction_requests.count("web") == 12
     error = error_of(report)
     assert rejection[1] in error["problems"][0]
     assert ("poddisruptionbudgets" in error["hint"]) == (cause == "disruption-budget")
@@ -102,7 +91,7 @@ def test_rejected_eviction_is_retried_until_the_timeout(cluster, rejection, caus
 @pytest.mark.parametrize(("rejection", "_cause"), REJECTIONS)
 def test_drain_continues_when_the_cause_disappears(cluster, rejection, _cause):
     cluster.kube.rejections["web"] = rejection
-    at(cluster, 20, cluster.kube.rejections.clear)
+    cluster.after(20, cluster.kube.rejections.clear)
 
     assert cluster.remove("w-1")["retcode"] == 0
 
@@ -123,10 +112,10 @@ def test_eviction_without_a_response_does_not_affect_other_pods(cluster):
 
 def test_outage_of_the_api_server_is_waited_out(cluster):
     cluster.kube.shutdown_s["web"] = 100
-    at(cluster, 2, lambda: setattr(cluster.kube, "down_until", cluster.clock.time + 50))
+    cluster.after(2, lambda: setattr(cluster.kube, "down_until", cluster.clock.time + 50))
     # No kubelet renews its Lease during the outage, and this one is late afterwards.
     cluster.stop_kubelet("w-1", ready="True")
-    at(cluster, 58, cluster.kube.dead_kubelets.clear)
+    cluster.after(58, cluster.kube.dead_kubelets.clear)
 
     assert drain_step(cluster.remove("w-1"))["elapsed"] == 100
 
@@ -142,9 +131,27 @@ def test_overlapping_budgets_end_the_drain_once_the_other_pods_have_left(cluster
     assert causes(report) == {"ns/web": "overlapping-budgets"}
 
 
-def test_stop_request_ends_a_blocked_drain(cluster):
-    cluster.kube.rejections["web"] = (403, "forbidden")
-    at(cluster, 10, cluster.request_stop)
+def test_progress_names_a_blocked_pod_but_not_one_that_is_shutting_down(cluster):
+    cluster.kube.shutdown_s["web"] = 20
+    add_pod(cluster, "strict")
+    cluster.kube.rejections["strict"] = BUDGET
+    cluster.after(12, cluster.kube.rejections.clear)
+
+    cluster.remove("w-1")
+
+    lines = [line for line in journal.read(cluster.kube).lines if "Pods are left" in line]
+    assert [("ns/strict" in line, "ns/web" in line) for line in lines] == [
+        (True, False),
+        (False, False),
+        (False, False),
+    ]
+
+
+@pytest.mark.parametrize("rejections", [{"web": (403, "forbidden")}, {}])
+def test_stop_request_ends_a_drain(cluster, rejections):
+    cluster.kube.rejections = rejections
+    cluster.kube.shutdown_s["web"] = 100
+    cluster.after(10, cluster.request_stop)
 
     report = cluster.remove("w-1")
 
@@ -166,6 +173,23 @@ def test_stop_request_does_not_wait_for_a_slow_webhook(cluster):
         assert responded == []
     finally:
         finished.set()
+
+
+def test_timeout_does_not_wait_for_a_slow_webhook(cluster):
+    finished = threading.Event()
+
+    def hang(request):
+        if request.endswith("/eviction"):
+            cluster.clock.time += 10
+            finished.wait(GENEROUS_S)
+
+    cluster.kube.answer = lambda method, path, *arguments: hang(path)
+    try:
+        report = cluster.remove("w-1", drain_timeout_s=5)
+    finally:
+        finished.set()
+
+    assert (report["retcode"], causes(report)) == (7, {"ns/web": "api-error"})
 
 
 def test_finalizer_is_named(cluster):
@@ -205,7 +229,14 @@ def test_pod_that_a_healthy_kubelet_does_not_terminate_is_named(cluster):
 
 def test_dry_run_shows_the_budget_and_evicts_nothing(cluster):
     cluster.kube.rejections["web"] = BUDGET
+    cluster.kube.pods_by_name["web"]["metadata"]["finalizers"] = ["example.com/hold"]
     add_pod(cluster, "free")
+    cluster.kube.shutdown_s["leaving"] = 70
+    cluster.kube.terminate(add_pod(cluster, "leaving"))
+    cluster.kube.pods_by_name["leaving"]["metadata"]["deletionTimestamp"] = stamp(
+        cluster.clock.time + 90
+    )
+    cluster.kube.rejections["leaving"] = BUDGET
     add_pod(cluster, "gone")
     cluster.kube.rejections["gone"] = (404, "not found")
 
@@ -216,17 +247,38 @@ def test_dry_run_shows_the_budget_and_evicts_nothing(cluster):
     assert cluster.kube.writes == []
 
 
-def test_pod_that_tolerates_the_cordon_is_evicted_once(cluster):
-    cluster.kube.on_eviction = lambda name: cluster.kube.put_pod(pod(f"{name}+"), "w-1")
+@pytest.mark.parametrize(
+    ("toleration", "tolerates_cordon"),
+    [
+        ({"operator": "Exists"}, True),
+        ({"operator": "Exists", "effect": "NoSchedule"}, True),
+        ({"key": "node.kubernetes.io/unschedulable", "operator": "Exists"}, True),
+        ({"operator": "Exists", "effect": "NoExecute"}, False),
+        ({"key": "node.kubernetes.io/not-ready", "operator": "Exists"}, False),
+    ],
+)
+def test_replacement_is_not_evicted_if_it_tolerates_the_cordon(
+    cluster, toleration, tolerates_cordon
+):
+    def replace_pod(name):
+        replacement = pod(f"{name}+")
+        replacement["spec"]["tolerations"] = [toleration]
+        cluster.kube.put_pod(replacement, "w-1")
+
+    cluster.kube.on_eviction = replace_pod
 
     report = cluster.remove("w-1")
 
-    assert (report["retcode"], cluster.kube.evicted) == (0, ["web"])
+    assert report["retcode"] == 0
+    assert cluster.kube.evicted == (["web"] if tolerates_cordon else ["web", "web+"])
     assert any("ReplicaSet ns/o" in note for note in report["notes"])
 
 
 def test_pod_that_was_bound_during_the_cordon_is_evicted_too(cluster):
-    cluster.kube.on_eviction = lambda name: add_pod(cluster, f"{name}+")
+    def bind_pod(name):
+        add_pod(cluster, f"{name}+")["spec"]["tolerations"] = [{"operator": "Exists"}]
+
+    cluster.kube.on_eviction = bind_pod
 
     report = cluster.remove("w-1")
 
@@ -245,6 +297,7 @@ class TestBrokenNode:
         assert (report["retcode"], drain_step(report)["elapsed"]) == (0, seconds)
         assert drain_step(report)["detail"] == "0 Pods have left"
         assert any("ns/web" in note for note in report["notes"])
+        assert not any("ReplicaSet" in note for note in report["notes"]), "no Pod came back"
         assert cluster.kube.evicted == ["web"]
         assert cluster.host("w-1").is_wiped
 
@@ -263,13 +316,24 @@ class TestBrokenNode:
 
         assert (report["retcode"], drain_step(report)["elapsed"]) == (0, 61)
 
-    def test_dry_run_does_not_report_pods_that_the_reset_will_stop(self, cluster):
-        cluster.stop_kubelet("w-1")
+    @pytest.mark.parametrize("ready", ["True", "Unknown"])
+    def test_dry_run_does_not_report_pods_that_the_reset_will_stop(self, cluster, ready):
+        cluster.stop_kubelet("w-1", ready)
         cluster.kube.terminate(cluster.kube.pods_by_name["web"])
         add_pod(cluster, "slow")["spec"]["terminationGracePeriodSeconds"] = 3600
 
         assert causes(cluster.remove("w-1", dry_run=True)) == {}
         assert cluster.remove("w-1")["retcode"] == 0
+
+    def test_dry_run_predicts_a_long_grace_period_with_a_dead_runtime(self, cluster):
+        cluster.stop_kubelet("w-1", ready="False")
+        cluster.kube.unready_kubelets.add("w-1")
+        cluster.kube.terminate(cluster.kube.pods_by_name["web"])
+        add_pod(cluster, "slow")["spec"]["terminationGracePeriodSeconds"] = 3600
+
+        plan = cluster.remove("w-1", dry_run=True)
+
+        assert causes(plan) == causes(cluster.remove("w-1")) == {"ns/slow": "grace-period"}
 
 
 class TestDataGuard:
@@ -316,7 +380,7 @@ def attach_volume(cluster):
 
 def test_attached_volume_is_awaited(cluster):
     attach_volume(cluster)
-    at(cluster, 10, cluster.kube.objects[evictions.ATTACHMENTS].clear)
+    cluster.after(10, cluster.kube.objects[evictions.ATTACHMENTS].clear)
 
     report = cluster.remove("w-1")
 
@@ -335,6 +399,6 @@ def test_volume_that_stays_attached_is_reported(cluster):
 
 def test_stop_request_ends_the_wait_for_volumes(cluster):
     attach_volume(cluster)
-    at(cluster, 10, cluster.request_stop)
+    cluster.after(10, cluster.request_stop)
 
     assert drain_step(cluster.remove("w-1"))["elapsed"] < 30

@@ -11,10 +11,12 @@ from metalk8s_expand.clients.salt.running_jobs import Runner
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.errors import PreflightError
+from metalk8s_expand.runs.lock import acquire
 from tests.fakes import journal
 from tests.fakes.etcd_members import FakeEtcd
+from tests.fakes.leases import who
 from tests.fakes.pods import pod
-from tests.fakes.removal_cluster import FakeHost, error_of, ready_node, step_names
+from tests.fakes.removal_cluster import ADDRESSES, FakeHost, error_of, ready_node, step_names
 
 UPGRADE = Runner(("state.orchestrate", "metalk8s.orchestrate.upgrade"), 7)
 
@@ -50,6 +52,14 @@ class TestPlan:
         assert_refused(cluster, "cp-1", 6, "quorum")
         assert cluster.remove("w-1")["retcode"] == 0, "the member cannot be that of a worker"
 
+    @pytest.mark.parametrize("name", ["w-1", "cp-1"])
+    def test_mistyped_address_does_not_remove_the_member_of_another_node(self, cluster, name):
+        declaration = cluster.pillar["nodes"][name]
+        declaration.update(ssh={"host": declaration["address"]}, address=ADDRESSES["boot"])
+
+        assert cluster.remove(name)["retcode"] == 0
+        assert list(cluster.etcd.listed) == ([1, 2, 3] if name == "w-1" else [2, 3])
+
     def test_departing_member_is_not_asked_about_the_others(self, cluster):
         cluster.stale_etcd["cp-1"] = FakeEtcd(*cluster.etcd.listed.values())
         cluster.stop_etcd("cp-2")
@@ -81,6 +91,19 @@ class TestPlan:
         cluster.host("w-1").facts["authority"] = True
 
         assert_refused(cluster, "w-1", 5, "indispensable")
+
+    def test_only_member_is_found_and_kept(self, cluster):
+        for name, number in (("boot", 2), ("cp-2", 3)):
+            del cluster.node(name)["metadata"]["labels"]["node-role.kubernetes.io/etcd"]
+            del cluster.etcd.listed[number]
+
+        assert_refused(cluster, "cp-1", 6, "quorum")
+
+    def test_malformed_report_does_not_identify_a_host(self, cluster):
+        cluster.stop_kubelet("w-1")
+        cluster.host("w-1").facts["names"] = "w-1"
+
+        assert_refused(cluster, "w-1", 4, "login-failed")
 
     def test_host_of_another_cluster_is_not_wiped(self, cluster):
         cluster.host("w-1").facts["master_key"] = "another key"
@@ -145,7 +168,7 @@ class TestLiveNodeElsewhere:
         started = cluster.clock.time + 60
 
         assert cluster.remove("w-1")["retcode"] == 0
-        assert cluster.clock.time == started
+        assert cluster.clock.time - started < 5
 
 
 class TestChangeDuringTheRun:
@@ -167,6 +190,7 @@ class TestChangeDuringTheRun:
 
         assert (report["retcode"], step_names(report)[-1]) == (6, step)
         assert cluster.host("cp-1").modes == []
+        assert any("cordoned" in note for note in report["notes"]) == (step != "guard")
 
     def test_member_becomes_the_leader(self, cluster):
         cluster.etcd.led_by = 2
@@ -227,6 +251,19 @@ class TestChangeDuringTheRun:
         assert cluster.remove("w-1")["retcode"] == 0
         assert cluster.kube.evicted == ["late"]
 
+    def test_pod_is_bound_to_an_empty_node_just_after_the_cordon(self, cluster):
+        del cluster.kube.pods_by_name["web"]
+        sleep = cluster.clock.sleep
+
+        def bind_pod(seconds):
+            cluster.kube.put_pod(pod("late", ""), "w-1")
+            sleep(seconds)
+
+        cluster.clock.sleep = bind_pod
+
+        assert cluster.remove("w-1")["retcode"] == 5
+        assert not cluster.host("w-1").is_wiped
+
     def test_node_is_uncordoned_after_the_drain(self, cluster):
         def uncordon():
             cluster.node("w-1")["spec"] = {}
@@ -266,6 +303,33 @@ class TestChangeDuringTheRun:
         assert cluster.remove("cp-1")["retcode"] == 9
         assert cluster.changes == changes
 
+    def test_lock_is_lost_just_before_the_node_is_deleted(self, cluster):
+        def lose_lock_while_reading_the_node(request):
+            if request == "GET /api/v1/nodes/w-1":
+                cluster.kube.fail = lambda request: None
+                cluster.lose_lock()
+
+        cluster.before_step(
+            "node", lambda: setattr(cluster.kube, "fail", lose_lock_while_reading_the_node)
+        )
+
+        assert cluster.remove("w-1")["retcode"] == 9
+        assert "w-1" in cluster.kube.nodes_by_name
+
+    def test_lock_is_lost_while_the_member_waits_for_the_quorum(self, cluster):
+        healthy = cluster.etcd.listed[3]
+        cluster.before_step("member", lambda: cluster.stop_etcd("cp-2"))
+        cluster.after(10, lambda: (cluster.lose_lock(), cluster.etcd.put(healthy)))
+
+        assert cluster.remove("cp-1")["retcode"] == 9
+        assert len(cluster.etcd.listed) == 3
+
+    def test_stop_request_ends_the_wait_of_the_guard(self, cluster):
+        cluster.before_step("guard", lambda: cluster.stop_etcd("cp-2"))
+        cluster.after(1, cluster.request_stop)
+
+        assert cluster.remove("cp-1")["retcode"] == 10
+
     @pytest.mark.parametrize("step", ["member", "key", "node"])
     def test_dead_host_starts_again(self, cluster, step):
         cluster.power_off("cp-1")
@@ -276,6 +340,17 @@ class TestChangeDuringTheRun:
         assert (report["retcode"], step_names(report)[-1]) == (5, step)
         assert error_of(report)["hint"].endswith("remove_node cp-1")
         assert "cp-1" in cluster.kube.nodes_by_name
+
+    def test_node_of_a_dead_host_is_deleted_by_somebody_else(self, cluster):
+        cluster.power_off("w-1")
+        cluster.before_step("node", lambda: cluster.kube.delete_node("w-1", "uid-w-1"))
+
+        assert cluster.remove("w-1", force=True)["retcode"] == 0
+
+    def test_outage_of_etcd_does_not_stop_the_wipe_of_a_worker(self, cluster):
+        cluster.before_step("drain", lambda: setattr(cluster.etcd, "down_until", float("inf")))
+
+        assert cluster.remove("w-1")["retcode"] == 0
 
     def test_node_is_replaced_during_its_deletion(self, cluster):
         successor = copy.deepcopy(cluster.node("w-1"))
@@ -303,8 +378,8 @@ class TestChangeDuringTheRun:
 class TestOrphanedDeployment:
     """An expand was killed, and its orchestration is still running."""
 
-    def leave_deployment(self, cluster, name):
-        writer = journal.writer(cluster.kube, epoch=0)
+    def leave_deployment(self, cluster, name, run="killed"):
+        writer = journal.writer(cluster.kube, epoch=0, run=run)
         writer.step_started(name, "deploy")
         writer.job_started(name, "42")
         orchestration = Runner(("state.orchestrate", "metalk8s.orchestrate.deploy_node"), 5, "42")
@@ -362,11 +437,14 @@ class TestOrphanedDeployment:
             del cluster.kube.nodes_by_name["cp-1"]
             cluster.stop_etcd("cp-1")
 
-        assert cluster.remove("cp-1", force=state == "without Node")["retcode"] == 9
+        force = state == "without Node"
+        assert cluster.remove("cp-1", force=force, dry_run=True)["retcode"] == 9
+        assert cluster.remove("cp-1", force=force)["retcode"] == 9
         assert (cluster.changes, cluster.orchestrations) == ([], [orchestration])
 
     def test_deployment_of_a_member_does_not_delay_a_worker(self, cluster):
         orchestration = self.leave_deployment(cluster, "cp-2")
+        assert cluster.remove("w-1", dry_run=True)["retcode"] == 0
         started = cluster.clock.time + 60
 
         assert cluster.remove("w-1")["retcode"] == 0
@@ -377,5 +455,12 @@ class TestOrphanedDeployment:
         cluster.kube.nodes_by_name["w-2"] = ready_node("w-2", "node", address="192.0.2.5")
         orchestration = self.leave_deployment(cluster, "w-2")
 
+        assert cluster.remove("cp-1", dry_run=True)["retcode"] == 0
         assert cluster.remove("cp-1")["retcode"] == 0
         assert cluster.orchestrations == [orchestration]
+
+    def test_dry_run_ignores_the_deployments_of_an_active_run(self, cluster):
+        with acquire(cluster.context.shared, who("a"), clock=cluster.clock) as lock:
+            self.leave_deployment(cluster, "cp-2", lock.run)
+
+            assert cluster.remove("cp-1", dry_run=True)["retcode"] == 0

@@ -107,8 +107,10 @@ def test_terminating_node_cannot_take_over_a_volume(cluster):
     assert refusal_codes(cluster) == ["local-volumes"]
 
 
-def test_volume_blocks_after_its_node_object_was_deleted(cluster):
-    add_volume(cluster, ON_WORKER)
+@pytest.mark.parametrize("key", [HOSTNAME, "topology.topolvm.io/node"])
+def test_volume_blocks_after_its_node_object_was_deleted(cluster, key):
+    add_volume(cluster, label(key, "In", "w-1"))
+    add_volume(cluster, label("other", "In", "w-2"), name="elsewhere")
     del cluster.kube.nodes_by_name["w-1"]
 
     assert refusal_codes(cluster) == ["local-volumes"]

@@ -5,12 +5,15 @@ An operator runs each suggested command literally, and does what the error asks 
 
 import itertools
 import re
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from metalk8s_expand.cluster import former_hosts
 from metalk8s_expand.domain.declaration import settings
 from metalk8s_expand.domain.node import ssh_annotations
+from tests.fakes.pods import pod
 from tests.fakes.removal_cluster import ADDRESSES, FakeHost, error_of, ready_node
 
 # What the master finds at the node's address, as arguments of FakeHost and the SSH failure.
@@ -154,30 +157,113 @@ def test_dead_node_needs_no_manual_work(cluster, host, commands):
 class TestAddressOfAnotherNode:
     """The old name is no longer declared, and a new one has its address."""
 
-    @pytest.fixture(autouse=True)
-    def _rename(self, cluster):
+    def rename(self, cluster, name):
         nodes = cluster.pillar["nodes"]
-        nodes["new"] = {**nodes.pop("w-1"), "ssh": {"user": "admin"}}
+        nodes["new"] = {**nodes.pop(name), "ssh": {"user": "admin"}}
+        cluster.host(name).user = "admin"
 
     def test_renamed_node_is_reached_with_the_new_ssh_settings(self, cluster):
-        cluster.host("w-1").user = "admin"
+        self.rename(cluster, "w-1")
 
         assert cluster.remove("w-1")["retcode"] == 0
         assert cluster.host("w-1").is_wiped
 
-    def test_failed_login_to_its_successor_is_no_sign_of_life(self, cluster):
-        cluster.stop_kubelet("w-1")
-        cluster.host("w-1").ssh_failure = "key-refused-or-user-unknown"
+    @pytest.mark.parametrize("member_name", ["cp-1", "restored", ""])
+    @pytest.mark.parametrize("is_reinstalled", [False, True])
+    def test_member_leaves_with_its_old_name(self, cluster, member_name, is_reinstalled):
+        if is_reinstalled:
+            cluster.power_off("cp-1")
+            cluster.hosts[ADDRESSES["cp-1"]] = FakeHost(machine_id="new")
+        self.rename(cluster, "cp-1")
+        cluster.etcd.put(replace(cluster.etcd.listed[1], name=member_name))
 
-        command = cluster.remove("w-1", dry_run=True)["next_command"]
+        assert cluster.remove("cp-1", force=is_reinstalled)["retcode"] == 0
+        assert list(cluster.etcd.listed) == [2, 3]
+
+    def test_quorum_guard_counts_the_member_of_a_renamed_node(self, cluster):
+        self.rename(cluster, "cp-1")
+        cluster.stop_etcd("cp-2")
+
+        assert (cluster.remove("cp-1")["retcode"], cluster.changes) == (6, [])
+
+    def test_failed_login_under_the_new_name_may_still_be_the_node(self, cluster):
+        self.rename(cluster, "w-1")
+        cluster.stop_kubelet("w-1")
+        cluster.host("w-1").ssh_failure = "sudo-needs-password"
+
+        plan = cluster.remove("w-1", dry_run=True, force=True)
+
+        assert plan["refusal_codes"] == ["login-failed"]
+        assert "fix SSH" in plan["refused"][0]
+
+    def test_failed_login_to_a_deployed_successor_is_no_sign_of_life(self, cluster):
+        cluster.power_off("cp-1")
+        del cluster.pillar["nodes"]["cp-1"]
+        cluster.kube.nodes_by_name["new"] = ready_node("new", "node", address=ADDRESSES["cp-1"])
+        cluster.host("cp-1").ssh_failure = "key-refused-or-user-unknown"
+
+        command = cluster.remove("cp-1", dry_run=True)["next_command"]
 
         assert cluster.run(command)["retcode"] == 0
+        assert list(cluster.etcd.listed) == [2, 3]
+
+    def test_member_of_a_successor_stays(self, cluster):
+        cluster.stop_kubelet("cp-1")
+        cluster.hosts[ADDRESSES["cp-1"]] = FakeHost("new", machine_id="new")
+        self.rename(cluster, "cp-1")
+        cluster.etcd.put(replace(cluster.etcd.listed[1], name="new"))
+
+        assert cluster.remove("cp-1", force=True)["retcode"] == 0
+        assert cluster.etcd.changed == []
+
+
+@pytest.mark.parametrize("cause", ["host-key-changed", "no-sudo", "time-out"])
+def test_advice_for_a_live_node_includes_the_remedy_for_ssh(cluster, cause):
+    cluster.host("w-1").ssh_failure = cause
+
+    [problem] = error_of(cluster.remove("w-1"))["problems"]
+
+    assert "SSH failed" in problem
+    assert "make it reachable: fix SSH" in problem
+
+
+def test_own_host_with_a_new_machine_id_is_wiped_rather_than_given_up(cluster):
+    cluster.host("w-1").facts["machine_id"] = "new"
+    assert "restart the kubelet" in error_of(cluster.remove("w-1"))["problems"][0]
+    cluster.stop_kubelet("w-1")
+
+    command = cluster.remove("w-1", force=True, dry_run=True)["next_command"]
+
+    assert cluster.run(command)["retcode"] == 0
+    assert cluster.host("w-1").is_wiped
+
+
+def test_command_without_force_includes_the_options_for_the_drain(cluster):
+    cluster.kube.put_pod(pod("bare", ""), "w-1")
+
+    command = cluster.remove("w-1", force=True, dry_run=True)["next_command"]
+
+    assert cluster.run(command)["retcode"] == 0
+
+
+@pytest.mark.parametrize("machine", ["rejects the login", "is another node"])
+def test_host_that_was_not_wiped_after_a_forced_removal_is_a_warning(cluster, machine):
+    del cluster.pillar["nodes"]["cp-1"]
+    cluster.power_off("cp-1")
+    cluster.remove("cp-1", force=True)
+    cluster.hosts[ADDRESSES["cp-1"]] = FakeHost("other")
+    cluster.host("cp-1").ssh_failure = "no-sudo" if machine == "rejects the login" else None
+
+    report = cluster.remove("cp-1")
+
+    assert (report["unchanged"], len(report["plan"]["warnings"])) == (True, 1)
 
 
 @pytest.mark.parametrize("cause", ["key-refused-or-user-unknown", "connection-refused", "no-sudo"])
 def test_unrelated_machine_that_rejects_the_login_can_be_ignored(cluster, cause):
     cluster.stop_kubelet("w-1")
     cluster.host("w-1").ssh_failure = cause
+    former_hosts.remember(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
 
     refusal = cluster.remove("w-1", force=True)
     assert refusal["retcode"] == 5
@@ -185,6 +271,8 @@ def test_unrelated_machine_that_rejects_the_login_can_be_ignored(cluster, cause)
 
     del cluster.pillar["nodes"]["w-1"]
     del cluster.node("w-1")["metadata"]["annotations"][ssh_annotations.HOST]
+    [saved_settings] = re.findall(r"run rm (\S+),", error_of(refusal)["text"])
+    Path(saved_settings).unlink()
     assert cluster.remove("w-1", force=True)["retcode"] == 0
 
 

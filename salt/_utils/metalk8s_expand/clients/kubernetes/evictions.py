@@ -36,6 +36,9 @@ class EvictionResult:
         return self.status is not None and self.status < 300
 
 
+UNFINISHED = EvictionResult(None, "the drain timed out before its eviction got a response")
+
+
 def pods_on(kube: Kube, node: str) -> list[JsonObject]:
     """Return the Pods of all namespaces that are bound to a Node."""
     return kube.listed(PODS, {"fieldSelector": f"spec.nodeName={node}"})
@@ -72,20 +75,21 @@ def evict_all(
     kube: Kube,
     pods: Sequence[Mapping[str, Any]],
     dry_run: bool = False,
-    check: Callable[[], None] = lambda: None,
+    may_continue: Callable[[], bool] = lambda: True,
 ) -> list[EvictionResult]:
     """Evict Pods in parallel, so that a slow webhook does not delay the others.
 
-    ``check`` is called before the first request and while requests are pending. If it raises, no
-    further request is sent.
+    ``may_continue`` is called before the first request and while requests are pending. Once it
+    returns False or raises, no further request is sent.
     """
-    check()
     pool = futures.ThreadPoolExecutor(PARALLEL_EVICTIONS, thread_name_prefix="evict")
     try:
+        if not may_continue():
+            return [UNFINISHED] * len(pods)
         requests = [pool.submit(evict, kube, pod, dry_run) for pod in pods]
-        while futures.wait(requests, _CHECK_INTERVAL_S).not_done:
-            check()
-        return [request.result() for request in requests]
+        while futures.wait(requests, _CHECK_INTERVAL_S).not_done and may_continue():
+            pass
+        return [request.result() if request.done() else UNFINISHED for request in requests]
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
 

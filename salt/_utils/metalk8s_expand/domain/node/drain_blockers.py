@@ -25,6 +25,7 @@ class Cause(str, Enum):
     OVERLAPPING_BUDGETS = "overlapping-budgets"
     WEBHOOK_UNAVAILABLE = "webhook-unavailable"
     ADMISSION_DENIED = "admission-denied"
+    NAMESPACE_TERMINATING = "namespace-terminating"
     API_ERROR = "api-error"
     FINALIZER = "finalizer"
     GRACE_PERIOD = "grace-period"
@@ -67,6 +68,10 @@ def explain_rejection(pod: Object, status: int | None, message: str) -> BlockedP
         Cause.OVERLAPPING_BUDGETS: f"let only one budget select the Pod: {list_budgets}",
         Cause.WEBHOOK_UNAVAILABLE: f"repair the webhook or delete it: {list_webhooks}",
         Cause.ADMISSION_DENIED: "resolve the objection of the admission webhook or policy",
+        Cause.NAMESPACE_TERMINATING: (
+            "the Pod is deleted with its namespace; see what delays that:"
+            f" kubectl describe namespace {_namespace(pod)}"
+        ),
         Cause.API_ERROR: "check the API server's log and the permissions of the Salt master",
     }
     detail = message if status is None else f"its eviction failed with status {status}: {message}"
@@ -79,6 +84,7 @@ def _classify_rejection(message: str) -> Cause:
         ("failed calling webhook", Cause.WEBHOOK_UNAVAILABLE),
         ("admission webhook", Cause.ADMISSION_DENIED),
         ("ValidatingAdmissionPolicy", Cause.ADMISSION_DENIED),
+        ("because it is being terminated", Cause.NAMESPACE_TERMINATING),
         ("more than one PodDisruptionBudget", Cause.OVERLAPPING_BUDGETS),
         ("disruption budget", Cause.DISRUPTION_BUDGET),
         ("poddisruptionbudget", Cause.DISRUPTION_BUDGET),

@@ -19,6 +19,7 @@ Pod = TypeVar("Pod", bound=Object)
 Claim = tuple[str, str]
 
 MIRROR = "kubernetes.io/config.mirror"
+CORDON_TAINT = "node.kubernetes.io/unschedulable"
 ENDED = ("Succeeded", "Failed")
 
 
@@ -127,6 +128,16 @@ def describe_owner(pod: Object) -> str:
     if not reference:
         return f"Pod {title(pod)}"
     return foreign(f"{reference['kind']} {_metadata(pod)['namespace']}/{reference['name']}")
+
+
+def tolerates_cordon(pod: Object) -> bool:
+    """Return whether the scheduler may bind the Pod to a cordoned Node."""
+    for toleration in (pod.get("spec") or {}).get("tolerations") or ():
+        key = toleration.get("key")
+        matches_key = key == CORDON_TAINT or (not key and toleration.get("operator") == "Exists")
+        if matches_key and toleration.get("effect") in (None, "", "NoSchedule"):
+            return True
+    return False
 
 
 def has_ended(pod: Object) -> bool:

@@ -12,8 +12,10 @@ from metalk8s_expand.domain.node.drain_rules import Claim
 from metalk8s_expand.domain.node.spec import Node, labels_of
 from metalk8s_expand.domain.node.volume_rules import PinnedVolume
 from metalk8s_expand.domain.quorum import Member
+from metalk8s_expand.errors import foreign
 
 Object = Mapping[str, Any]
+MAX_MACHINE_ID_LENGTH = 64
 
 
 @dataclass(frozen=True)
@@ -45,6 +47,8 @@ class NodeInventory:
     key: str = ""
     # The address and SSH settings with which the host was contacted.
     contact: Node | None = None
+    # The file in which an earlier run has saved these settings; None without one.
+    contact_file: str | None = None
     host: HostInventory = field(default_factory=HostInventory)
     # Whether the kubelet renewed its Lease during the discovery, and the last renewal that was
     # seen. Both are read only if the host has not identified itself as this node.
@@ -115,17 +119,13 @@ class NodeInventory:
         others = [name for name in answer.get("names") or () if name != self.name]
         ours = _without_spaces(self.master_key)
         theirs = _without_spaces(answer.get("master_key") or "")
-        node_info = ((self.node or {}).get("status") or {}).get("nodeInfo") or {}
-        machine = str(node_info.get("machineID") or "")
         if others:
             return f"the host at its address is {', '.join(others)}"
         if ours and theirs and ours != theirs:
             return "the minion of the host at its address has another Salt master"
-        if machine and answer.get("machine_id") and answer["machine_id"] != machine:
-            return (
-                f"the host at its address is the machine {answer['machine_id']}, "
-                f"but the Node's machine is {machine}"
-            )
+        # A host that has the node's name and trusts this master may just have a new machine ID.
+        if not answer.get("names") and self.machine_id_conflict:
+            return self.machine_id_conflict
         if not answer.get("names") and answer.get("traces"):
             return (
                 f"the host at its address does not report the name {self.name}, "
@@ -144,15 +144,29 @@ class NodeInventory:
             return "the machine at its address has another SSH host key"
         if not self.host.answers or self.contact is None:
             return ""
-        for name, addresses in self.others.items():
-            if self.contact.address in addresses:
-                return f"its address now belongs to {name}"
+        # A declaration alone proves nothing, because the operator may have renamed the node.
+        for name, (_declared, *reported) in self.others.items():
+            if self.contact.address in reported:
+                return f"its address now belongs to Node {name}"
         return ""
 
     @property
+    def machine_id_conflict(self) -> str:
+        """How the ID of the machine that answered differs from the Node's; empty if it does not."""
+        node_info = ((self.node or {}).get("status") or {}).get("nodeInfo") or {}
+        expected = node_info.get("machineID")
+        actual = (self.host.said or {}).get("machine_id")
+        if not expected or not actual or expected == actual:
+            return ""
+        return (
+            f"the host at its address is the machine {actual}, but its kubelet reports the machine"
+            f" {foreign(expected, MAX_MACHINE_ID_LENGTH)}"
+        )
+
+    @property
     def is_identified(self) -> bool:
-        """Whether the machine at the node's address has identified itself as this node."""
-        return bool(self.said.get("names"))
+        """Whether the machine at the node's address is beyond doubt the one that runs the node."""
+        return bool(self.said.get("names")) and not self.machine_id_conflict
 
     @property
     def signs_of_life(self) -> list[str]:
@@ -205,7 +219,14 @@ class NodeInventory:
         reported = health.internal_ips(self.node or {})
         if self.contact and not self.declared:
             reported.append(self.contact.address)
-        return {**self.others, self.name: [declared, *reported]}
+        member_names = {member.name for member in self.members}
+        # A node that is only declared has no member. At our address, it is our new name.
+        others = {
+            name: addresses
+            for name, addresses in self.others.items()
+            if len(addresses) > 1 or name in member_names or addresses[0] not in reported
+        }
+        return {**others, self.name: [declared, *reported]}
 
 
 def _without_spaces(text: object) -> str:

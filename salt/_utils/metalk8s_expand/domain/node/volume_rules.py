@@ -45,16 +45,34 @@ def find_pinned(
     staying = [other for other in other_nodes if not is_terminating(other)]
     pinned = []
     for volume in volumes:
-        spec = volume.get("spec") or {}
-        required = (spec.get("nodeAffinity") or {}).get("required") or {}
-        terms = required.get("nodeSelectorTerms") or ()
+        terms = _affinity_terms(volume)
         if not _is_bound(volume) or not _matches_any_term(node, terms):
             continue
         if not any(_matches_any_term(other, terms) for other in staying):
-            claim = spec["claimRef"]
+            claim = volume["spec"]["claimRef"]
             namespace = claim.get("namespace", "")
             pinned.append(PinnedVolume(name_of(volume), namespace, claim.get("name", "")))
     return sorted(pinned, key=lambda item: item.name)
+
+
+def infer_deleted_node(name: str, volumes: Iterable[Object]) -> Object:
+    """Return a stand-in for a deleted Node, with the labels by which volumes select its name.
+
+    Drivers of local storage label each Node with its own name, under a key of their choice.
+    """
+    labels = {
+        requirement["key"]: name
+        for volume in volumes
+        for term in _affinity_terms(volume)
+        for requirement in term.get("matchExpressions") or ()
+        if name in (requirement.get("values") or ())
+    }
+    return {"metadata": {"name": name, "labels": labels}}
+
+
+def _affinity_terms(volume: Object) -> list[Object]:
+    affinity = (volume.get("spec") or {}).get("nodeAffinity") or {}
+    return list((affinity.get("required") or {}).get("nodeSelectorTerms") or ())
 
 
 def _is_bound(volume: Object) -> bool:
