@@ -44,14 +44,21 @@ Install containerd image preload boot service:
         [Install]
         WantedBy=multi-user.target
 
-{#- One command, because Salt's service states run systemctl many times each. #}
-Enable containerd image preload:
+{#- Links instead of `systemctl enable`, whose reload takes seconds while the images are imported. #}
+Enable containerd image preload at boot:
+  file.symlink:
+    - name: /etc/systemd/system/multi-user.target.wants/containerd-image-preload-boot.service
+    - target: /etc/systemd/system/containerd-image-preload-boot.service
+
+Ensure containerd image preload timer running:
+  file.symlink:
+    - name: /etc/systemd/system/timers.target.wants/containerd-image-preload.timer
+    - target: /usr/lib/systemd/system/containerd-image-preload.timer
+    - makedirs: True
   cmd.run:
-    - name: >-
-        systemctl enable containerd-image-preload-boot.service containerd-image-preload.timer
-        && systemctl start containerd-image-preload.timer
-    - creates: /etc/systemd/system/timers.target.wants/containerd-image-preload.timer
+    - name: systemctl start --no-block containerd-image-preload.timer
+    - onchanges:
+      - file: Ensure containerd image preload timer running
     - require:
       - metalk8s_package_manager: Install containerd image preload
-      - file: Install containerd image preload boot service
       - service: Run the container runtime
