@@ -20,6 +20,7 @@ from tests.lab.hosts import (
     SALTENV,
     get,
     is_true,
+    kubectl,
     lab,
     names,
     on,
@@ -31,6 +32,19 @@ NAME = "metalk8s-134"
 ADDED = ["cp-1", "infra-1"]
 IN_PROGRESS = "metalk8s.scality.com/version-in-progress"
 PROXY_BEHIND = "metalk8s-expand.scality.com/api-proxy-behind"
+INGRESS = ("service", "ingress-nginx-control-plane-controller", "--namespace=metalk8s-ingress")
+PEERS = ("configmap", "npd-wp-peers", "--namespace=metalk8s-monitoring")
+MANIFESTS = "/etc/kubernetes/manifests"
+BACKUPS = "/var/lib/metalk8s/backups"
+# A reset leaves none of these paths. The links would start containerd at the next boot.
+WIPED = (
+    BACKUPS,
+    "/var/lib/image-cache",
+    "/etc/containerd/certs.d",
+    "/etc/systemd/system/*.wants/containerd*",
+    "/var/tmp/.*_salt",
+    f"{MANIFESTS}/*",
+)
 # A service that MetalK8s refuses, and the preflight does not know.
 CONFLICT = """[Service]
 ExecStart=/bin/sleep infinity
@@ -92,6 +106,34 @@ def deploy_through_api(name: str) -> str:
 def is_marked(name: str) -> bool:
     """Return whether MetalK8s counts the deployment of a node as unfinished."""
     return IN_PROGRESS in get("node", name)["metadata"]["annotations"]
+
+
+def read_ingress_addresses() -> list[str]:
+    return list(get(*INGRESS)["spec"]["externalIPs"])
+
+
+def read_peers() -> list[str]:
+    """Return the node names in the peers map of node-problem-detector."""
+    lines = get(*PEERS)["data"]["peers"].splitlines()
+    return [line.split()[0] for line in lines if not line.startswith("#")]
+
+
+def run_successfully(function: str, *arguments: str) -> Any:
+    """Call a runner function, require exit code 0, and return its result."""
+    code, result, done = runner(function, *arguments, timeout=1800)
+    assert code == 0, json.dumps(result, indent=1)[-5000:] + done.stderr[-3000:]
+    return result
+
+
+def assert_host_is_reset(name: str) -> None:
+    """Check that a host has the directories of its packages, and nothing else of MetalK8s."""
+    script = f"""
+        test -d {MANIFESTS} || echo {MANIFESTS} is missing
+        ls -d {" ".join(WIPED)} 2>/dev/null
+        systemctl is-active containerd.service containerd-image-preload.timer | grep -x active
+        cat /etc/dnf/plugins/versionlock.list
+    """
+    assert on(name, "sh", "-c", script).stdout == ""
 
 
 def test_expand_calls_their_deployment_and_verifies_nodes() -> None:
@@ -255,6 +297,9 @@ def test_healthy_nodes_are_not_deployed_again() -> None:
 
 def test_control_plane_node_is_removed() -> None:
     """Remove a member that their deployment has added, while the minion of another node is down."""
+    assert on("cp-1", "ls", BACKUPS).stdout
+    assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
+    assert read_peers() == ["bootstrap", "cp-1", "infra-1"]
     on("infra-1", "systemctl", "stop", "salt-minion")
     try:
         code, report, done = runner("remove_node", "cp-1", timeout=1800)
@@ -265,6 +310,9 @@ def test_control_plane_node_is_removed() -> None:
     assert [member["name"] for member in members()] == ["bootstrap"]
     assert listed("bootstrap") == ["10.200.0.10"]
     assert names(get("nodes", f"--selector={PROXY_BEHIND}")["items"]) == ["infra-1"]
+    assert_host_is_reset("cp-1")
+    assert read_ingress_addresses() == ["10.200.0.10"]
+    assert read_peers() == ["bootstrap", "infra-1"]
 
 
 @pytest.mark.full
@@ -275,3 +323,65 @@ def test_next_expand_updates_proxy_that_is_behind() -> None:
     assert (code, report["unchanged"]) == (0, True), report
     assert listed("infra-1") == ["10.200.0.10"]
     assert get("nodes", f"--selector={PROXY_BEHIND}")["items"] == []
+
+
+@pytest.mark.full
+def test_repeated_removal_cleans_up_after_a_node_that_is_already_gone() -> None:
+    """A removal that is killed right after it deletes the Node leaves these objects behind."""
+    service = {"spec": {"externalIPs": ["10.200.0.10", "10.200.0.11"]}}
+    config_map = {"data": {"peers": get(*PEERS)["data"]["peers"] + "cp-1 10.200.0.11\n"}}
+    kubectl("patch", *INGRESS, f"--patch={json.dumps(service)}")
+    kubectl("patch", *PEERS, f"--patch={json.dumps(config_map)}")
+
+    run_successfully("remove_node", "cp-1")
+
+    assert read_ingress_addresses() == ["10.200.0.10"]
+    assert read_peers() == ["bootstrap", "infra-1"]
+
+
+@pytest.mark.full
+def test_preflight_reports_the_directory_that_an_earlier_reset_deleted() -> None:
+    on("cp-1", "rm", "--dir", MANIFESTS, "/etc/kubernetes")
+    try:
+        code, result, _ = runner("preflight", "nodes=cp-1")
+        [finding] = [item for item in result["findings"] if item["severity"] == "error"]
+        assert (code, finding["check"]) == (3, "packages")
+        on("cp-1", "sh", "-c", finding["remedy"])
+        run_successfully("preflight", "nodes=cp-1")
+    finally:
+        on("cp-1", "mkdir", "--parents", MANIFESTS)
+
+
+@pytest.mark.full
+def test_removed_control_plane_node_is_added_again() -> None:
+    run_successfully("expand", "nodes=cp-1")
+
+    assert is_true(get("node", "cp-1"), "Ready")
+    assert sorted(member["name"] for member in members()) == ["bootstrap", "cp-1"]
+    assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
+    assert read_peers() == ["bootstrap", "cp-1", "infra-1"]
+
+
+@pytest.mark.full
+def test_dry_run_warns_about_the_node_with_the_ingress_address() -> None:
+    def find_warnings(addresses: list[str]) -> list[str]:
+        kubectl("patch", *INGRESS, f"--patch={json.dumps({'spec': {'externalIPs': addresses}})}")
+        plan = runner("remove_node", "cp-1", "dry_run=True")[1]
+        return [text for text in plan["warnings"] if "update-control-plane-ingress-ip" in text]
+
+    assert len(find_warnings(["10.200.0.11", "10.200.0.10"])) == 1
+    assert find_warnings(["10.200.0.10", "10.200.0.11"]) == []
+
+
+@pytest.mark.full
+def test_worker_is_removed_and_added_again() -> None:
+    run_successfully("remove_node", "infra-1")
+
+    assert_host_is_reset("infra-1")
+    assert read_peers() == ["bootstrap", "cp-1"]
+
+    run_successfully("expand", "nodes=infra-1")
+
+    assert is_true(get("node", "infra-1"), "Ready")
+    assert read_peers() == ["bootstrap", "cp-1", "infra-1"]
+    on("infra-1", "systemctl", "is-active", "containerd-image-preload.timer")
