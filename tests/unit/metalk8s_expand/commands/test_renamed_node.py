@@ -116,7 +116,7 @@ def test_renamed_node_that_has_moved_is_recognized_by_its_hardware(site: FakeSit
     [finding] = run_preflight(site)
 
     assert finding["check"] == "stale-node"
-    assert "declare this host as old again" in str(finding), "remove_node needs its new address"
+    assert "declare this host as w-1 again" in str(finding), "remove_node needs its new address"
 
 
 @pytest.mark.parametrize(("uuid", "kubelet_stopped"), [(hosts.UUID, False), ("other", True)])
