@@ -146,7 +146,9 @@ def running(objects):
 
     def budgets_are_current():
         budgets = get("poddisruptionbudgets", f"--selector={LABEL}")["items"]
-        return all(item["status"]["currentHealthy"] for item in budgets)
+        # The controller updates only one of the budgets that overlap, and the eviction reads none.
+        single = [item for item in budgets if not item["metadata"]["name"].startswith("overlap")]
+        return all(item["status"]["currentHealthy"] for item in single)
 
     def remaining():
         return {original[uid] for pod in list_pods() if (uid := pod["metadata"]["uid"]) in original}

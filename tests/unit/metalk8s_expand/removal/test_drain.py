@@ -120,6 +120,13 @@ def test_outage_of_the_api_server_is_waited_out(cluster):
     assert drain_step(cluster.remove("w-1"))["elapsed"] == 100
 
 
+def test_cause_of_a_rejection_is_the_latest_one(cluster):
+    cluster.kube.rejections["web"] = (500, "etcdserver: leader changed")
+    cluster.after(3, lambda: cluster.kube.rejections.update(web=BUDGET))
+
+    assert causes(cluster.remove("w-1", drain_timeout_s=20)) == {"ns/web": "disruption-budget"}
+
+
 def test_overlapping_budgets_end_the_drain_once_the_other_pods_have_left(cluster):
     cluster.kube.rejections["web"] = OVERLAP
     add_pod(cluster, "later")
@@ -195,12 +202,15 @@ def test_timeout_does_not_wait_for_a_slow_webhook(cluster):
 def test_finalizer_is_named(cluster):
     add_pod(cluster, "held", metadata={"finalizers": ["example.com/hold"]})
 
+    cluster.kube.rejections["web"] = BUDGET
+
     before = cluster.remove("w-1", dry_run=True)
     report = cluster.remove("w-1", drain_timeout_s=10)
     after = cluster.remove("w-1", dry_run=True)
 
-    assert causes(before) == causes(report) == causes(after) == {"ns/held": "finalizer"}
-    assert "example.com/hold" in error_of(report)["problems"][0]
+    expected = {"ns/web": "disruption-budget", "ns/held": "finalizer"}
+    assert causes(before) == causes(report) == causes(after) == expected
+    assert "example.com/hold" in error_of(report)["problems"][1]
     assert "kubectl --namespace ns patch pod held " in error_of(report)["hint"]
 
 

@@ -71,6 +71,21 @@ class TestPlan:
 
         assert_refused(cluster, "cp-1", 5, "indispensable")
 
+    def test_last_api_server_is_kept_without_its_node_or_its_member(self, cluster):
+        stop_other_kubelets(cluster)
+        node = cluster.kube.nodes_by_name.pop("cp-1")
+        assert_refused(cluster, "cp-1", 5, "indispensable")
+
+        cluster.kube.nodes_by_name["cp-1"] = node
+        del cluster.etcd.listed[1]
+        assert_refused(cluster, "cp-1", 5, "indispensable")
+
+    def test_worker_does_not_need_a_ready_master(self, cluster):
+        stop_other_kubelets(cluster)
+        cluster.stop_kubelet("cp-1")
+
+        assert cluster.remove("w-1")["retcode"] == 0
+
     def test_terminating_masters_do_not_count(self, cluster):
         for name in ("boot", "cp-2"):
             cluster.node(name)["metadata"].update(deletionTimestamp="now", finalizers=["a"])
@@ -161,6 +176,13 @@ class TestLiveNodeElsewhere:
 
         assert cluster.remove("w-1", force=True)["retcode"] == 0
         assert seconds <= cluster.clock.time - started < seconds + 5
+
+    def test_ready_node_whose_lease_was_just_deleted_is_watched(self, cluster):
+        cluster.host("w-1").ssh_failure = "time-out"
+        cluster.kube.dead_kubelets.add("w-1")
+        cluster.after(5, cluster.kube.dead_kubelets.clear)
+
+        assert cluster.remove("w-1", force=True)["retcode"] == 5
 
     def test_node_that_never_had_a_kubelet_is_not_watched(self, cluster):
         cluster.node("w-1")["status"] = {}

@@ -327,11 +327,29 @@ class TestConfirmation:
 
         assert error["hint"].endswith("w-1 force=True delete_emptydir_data=True dry_run=True")
 
+    def test_new_role_changes_the_plan(self, cluster):
+        labels = cluster.node("w-1")["metadata"]["labels"]
+        operator = FakeOperator(
+            "yes", meddle=lambda: labels.update({"node-role.kubernetes.io/infra": ""})
+        )
+
+        assert cluster.confirm("w-1", operator)["retcode"] == 5
+
+    def test_blank_host_that_goes_off_changes_the_plan(self, cluster):
+        cluster.stop_kubelet("w-1")
+        cluster.hosts["192.0.2.4"] = FakeHost()
+        operator = FakeOperator("yes", meddle=lambda: cluster.power_off("w-1"))
+
+        assert cluster.confirm("w-1", operator, force=True)["retcode"] == 5
+
     def test_count_of_containers_may_change(self, cluster):
         facts = cluster.host("w-1").facts
         operator = FakeOperator("yes", meddle=lambda: facts.update(containers=99))
 
-        assert cluster.confirm("w-1", operator)["ok"] is True
+        digest = cluster.remove("w-1", dry_run=True)["digest"]
+
+        assert cluster.confirm("w-1", operator)["plan"]["digest"] == digest
+        assert cluster.is_removed("w-1")
 
     def test_refusal_and_absent_node_ask_nothing(self, cluster):
         operator = FakeOperator("no")
