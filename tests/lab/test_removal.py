@@ -289,6 +289,28 @@ def test_node_of_kubectl_is_declared_and_deployed_as_it_is() -> None:
 
 
 @pytest.mark.full
+def test_hanging_deployment_of_a_killed_run_is_stopped() -> None:
+    command = "salt-run metalk8s_expand.add_node worker-1 redeploy=True >/dev/null 2>&1 &"
+    on("bootstrap", "sh", "-c", command)
+
+    def find_processes(pattern):
+        return set(on("bootstrap", "pgrep", "--full", pattern, check=False).stdout.split())
+
+    until("the orchestration", lambda: find_processes("[f]un=state.orchestrate"))
+    orchestrations = find_processes("[f]un=state.orchestrate")
+    on("bootstrap", "kill", "-STOP", *orchestrations)
+    runners = find_processes("[m]etalk8s_expand.add_node") - orchestrations
+    on("bootstrap", "kill", "-KILL", *runners, check=False)
+
+    report = succeeded("remove_node", "worker-1", "delete_emptydir_data=True", "wait_s=90")
+
+    assert any("an orchestration, process" in note for note in report["notes"]), report["notes"]
+    assert find_processes("[f]un=state.orchestrate") == set()
+    is_blank("worker-1")
+    succeeded("add_node", "worker-1")
+
+
+@pytest.mark.full
 def test_control_plane_node_is_removed_and_added_again() -> None:
     """Three voters become two and then three again, while a client writes to the API."""
     guard = runner("remove_node", "cp-2", "dry_run=True")[1]["guard"]

@@ -8,37 +8,28 @@ next run finds the steps that an interrupted run has done.
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.cluster import apiserver_proxies, former_hosts, running_operations
-from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result, exclusive_run
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node import roles, termination
 from metalk8s_expand.domain.node.drain_rules import Allowed
-from metalk8s_expand.domain.node.inventory import NodeInventory
 from metalk8s_expand.domain.node.spec import first_names, labels_of
-from metalk8s_expand.domain.removal_blockers import Blocker, Code
 from metalk8s_expand.domain.removal_credentials import credential_advice
-from metalk8s_expand.domain.removal_plan import RemovalOptions, RemovalPlan, build_removal_plan
-from metalk8s_expand.domain.steps import DRAIN, GUARD, NODE, change_of
-from metalk8s_expand.errors import ExpandError, LockedError, SettingsError, command_line, refuse
-from metalk8s_expand.removal import discovery, drain, metalk8s_references, steps
+from metalk8s_expand.domain.removal_plan import RemovalOptions, RemovalPlan
+from metalk8s_expand.domain.steps import GUARD, NODE, change_of
+from metalk8s_expand.errors import ExpandError, SettingsError, command_line, refuse
+from metalk8s_expand.removal import discovery, metalk8s_references, planner, steps
 from metalk8s_expand.removal.operation import Removal
 from metalk8s_expand.reports.plan import render_removal_plan
 from metalk8s_expand.reports.run import NodeReport, render_report
-from metalk8s_expand.runs import journal, orphaned_jobs
+from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.report import read_state, save_report
 
-# The number of quorum reads before a refusal, and the seconds between them.
-LOOKS, PAUSE_S = 4, 2.0
-# The most seconds of all reads together. One read of a cluster that answers takes a few.
-DISCOVERY_S = 900.0
 # How long a removal waits for jobs of earlier runs on the node before it stops them: a job that
 # hangs must not prevent it.
 JOBS_TIMEOUT_S = 60.0
@@ -46,29 +37,6 @@ JOBS_TIMEOUT_S = 60.0
 DECISION_S = 1800.0
 # The most seconds of the update of other nodes after the removal.
 LAST_STEP_S = 900.0
-
-
-def discover_and_plan(
-    world: ClusterContext, settings: Settings, name: str, options: RemovalOptions, clock: Clock
-) -> tuple[NodeInventory, RemovalPlan]:
-    """Return the inventory and the plan; an etcd election at this moment is no reason to refuse."""
-    inventory = discovery.discover_node(world, settings, name, clock)
-    attempts = 0
-
-    def attempt() -> RemovalPlan | Pending:
-        nonlocal attempts, inventory
-        if attempts:
-            inventory = discovery.refresh_control_plane(world, inventory)
-        attempts += 1
-        plan = build_removal_plan(inventory, options)
-        lacks_quorum = any(blocker.code is Code.QUORUM for blocker in plan.refused)
-        if lacks_quorum and attempts < LOOKS:
-            return Pending(("etcd has no healthy quorum at the moment",))
-        return plan
-
-    wait = Wait("etcd to be healthy", DISCOVERY_S, interval=PAUSE_S, node=name)
-    plan = poll_until(wait, attempt, clock)
-    return inventory, plan
 
 
 def run_steps(removal: Removal) -> NodeReport:
@@ -158,7 +126,7 @@ def remove_or_preview(
         lambda: arguments.flags(dry_run=dry_run, confirm=confirm),
     )
     if dry_run:
-        plan = _preview(ctx, name, parsed)
+        plan = planner.preview(ctx.cluster, ctx.settings(), name, parsed, ctx.clock)
         code = plan.refusal.retcode if plan.refusal else 0
         data = {**plan.as_dict(), "dry_run": True, "retcode": code}
         return ctx.render(render_removal_plan, data)
@@ -175,41 +143,11 @@ def confirmed(ctx: CommandContext, node: str, options: RemovalOptions) -> Remova
     shown = resuming_command(node, options, dry_run=True)
     remedy = f"show the removal with {shown}, then run it"
     ctx.ensure_can_ask(f"{remedy} without confirm=True")
-    plan = _preview(ctx, node, options)
+    plan = planner.preview(ctx.cluster, ctx.settings(), node, options, ctx.clock)
     refuse(plan.refusal)
     if not plan.empty:
         ctx.ask(f"remove_node {node}", render_removal_plan(plan.as_dict()))
     return plan
-
-
-def _preview(ctx: CommandContext, node: str, options: RemovalOptions) -> RemovalPlan:
-    """Return the plan with everything that would stop the removal now. Nothing is changed."""
-    cluster = ctx.cluster
-    inventory, plan = discover_and_plan(cluster, ctx.settings(), node, options, ctx.clock)
-    operations = running_operations.operations(cluster, _find_harmless_jobs(ctx, plan))
-    if operations:
-        text = f"{'; '.join(operations)}: {running_operations.REMEDY}"
-        blocker = Blocker(Code.OTHER_OPERATION, text, LockedError)
-        return replace(plan, steps=(), refused=(blocker, *plan.refused))
-    if not plan.has(DRAIN):
-        return plan
-    timeout_s = options.drain_timeout_s
-    blocked = drain.predict_blocked_pods(cluster.kube, inventory, timeout_s, ctx.clock)
-    return replace(plan, blocked_pods=tuple(blocked))
-
-
-def _find_harmless_jobs(ctx: CommandContext, plan: RemovalPlan) -> set[str]:
-    """Return the jobs of our own runs that would not prevent this removal."""
-    kube = ctx.cluster.kube
-    record = journal.read(kube)
-    if record is None:
-        return set()
-    # The jobs of an active run have ended by the time the removal gets the lock.
-    current = journal.current(kube, ctx.cluster.leases(), ctx.clock.now())
-    if (current and current["alive"]) or roles.ETCD not in plan.roles:
-        return record.jobs
-    others = orphaned_jobs.etcd_nodes_among(kube, record.nodes.keys() - {plan.name})
-    return record.jobs - {record.nodes[name].job for name in others}
 
 
 def _decide(
@@ -223,7 +161,7 @@ def _decide(
     with run.interruptible(DECISION_S):
         running_operations.ensure_none(run.cluster, run.earlier_jobs)
         run.progress(node, "look", "at the cluster and the host")
-        inventory, plan = discover_and_plan(run.cluster, settings, node, options, run.clock)
+        inventory, plan = planner.discover_and_plan(run.cluster, settings, node, options, run.clock)
         if roles.ETCD in plan.roles and not plan.empty:
             refuse(orphaned_jobs.membership_conflict(run, node))
     refuse(plan.refusal)

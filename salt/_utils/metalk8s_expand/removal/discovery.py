@@ -28,6 +28,7 @@ from metalk8s_expand.domain.node.drain_rules import Claim
 from metalk8s_expand.domain.node.inventory import NodeInventory
 from metalk8s_expand.domain.node.spec import Node, labels_of, name_of
 from metalk8s_expand.domain.node.volume_rules import PinnedVolume
+from metalk8s_expand.domain.runs.journal_record import UNDONE
 from metalk8s_expand.errors import SettingsError, UnreachableError
 from metalk8s_expand.removal import host_reset, metalk8s_references
 from metalk8s_expand.removal.kubelet_monitor import KubeletMonitor
@@ -189,7 +190,7 @@ def _was_removed(cluster: ClusterContext, name: str) -> bool:
     """Return whether an earlier run has removed this node, even if it could not report so."""
     # A run that was killed, or that gave up on a finalizer, may still have deleted the Node.
     record = journal.read(cluster.kube)
-    if record and name in record.unfinished:
+    if record and record.unfinished.get(name) == UNDONE:
         return True
     reports = filter(None, map(cache.load_report, reversed(cache.reports(cluster.opts))))
     return any(report.get(REMOVED) == name and report.get("ok") for report in reports)

@@ -18,6 +18,7 @@ from metalk8s_expand.removal import steps
 from metalk8s_expand.reports.plan import render_removal_plan
 from metalk8s_expand.reports.text import text_of
 from metalk8s_expand.runs import journal
+from tests.fakes.journal import writer as journal_writer
 from tests.fakes.operator import FakeOperator
 from tests.fakes.pods import pod
 from tests.fakes.removal_cluster import MASTER_KEY, FakeHost, error_of, ready_node, step_names
@@ -111,6 +112,15 @@ def test_undeclared_node_is_a_known_name_after_its_removal(cluster):
     assert (second["retcode"], second["unchanged"], second["nodes"]) == (0, True, [])
     assert len(cache.reports(cluster.opts)) == 2
     assert cluster.remove("w-2")["retcode"] == 2
+
+
+def test_failed_deployment_of_a_forgotten_node_is_not_taken_for_its_removal(cluster):
+    writer = journal_writer(cluster.kube, epoch=0)
+    writer.step_started("w-9", "deploy")
+    writer.job_started("w-9", "42")
+    writer.node_finished("w-9", "it failed")
+
+    assert cluster.remove("w-9")["retcode"] == 2
 
 
 class Killed(BaseException):
