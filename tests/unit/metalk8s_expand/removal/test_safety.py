@@ -120,6 +120,30 @@ class TestPlan:
 
         assert_refused(cluster, "w-1", 4, "login-failed")
 
+    def test_nameless_host_with_files_of_a_cluster_is_not_wiped(self, cluster):
+        cluster.host("w-1").facts["names"] = []
+        cluster.stop_kubelet("w-1")
+
+        assert_refused(cluster, "w-1", 5, "host-is-missing")
+
+    def test_kubelet_cannot_claim_the_unstarted_member_of_another_node(self, cluster):
+        cluster.node("w-1")["status"]["addresses"][0]["address"] = ADDRESSES["cp-1"]
+        cluster.etcd.put(replace(cluster.etcd.listed[1], name=""))
+
+        assert cluster.remove("w-1")["retcode"] == 0
+        assert cluster.etcd.changed == []
+
+    @pytest.mark.parametrize("leftover", ["node", "member"])
+    def test_any_leftover_of_a_dead_node_needs_force(self, cluster, leftover):
+        cluster.power_off("cp-1")
+        del cluster.keys.known["cp-1"]
+        if leftover == "node":
+            del cluster.etcd.listed[1]
+        else:
+            del cluster.kube.nodes_by_name["cp-1"]
+
+        assert cluster.remove("cp-1")["retcode"] == 4
+
     def test_host_of_another_cluster_is_not_wiped(self, cluster):
         cluster.host("w-1").facts["master_key"] = "another key"
         cluster.stop_kubelet("w-1")
