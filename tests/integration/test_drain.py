@@ -159,7 +159,7 @@ def test_pod_with_a_finalizer_leaves_after_the_suggested_command(cluster, kube, 
     report = cluster.remove("w-1", drain_timeout_s=6)
 
     assert causes(report) == {"held": "finalizer"}
-    run_kubectl_commands(server, error_of(report)["hint"], "patch")
+    run_kubectl_commands(server, error_of(report)["problems"][0], "patch")
     assert pod_names(kube) == []
 
 

@@ -61,10 +61,9 @@ def test_both_block_on_the_same_pods_and_we_name_the_causes():
 
     with workloads.running(objects) as remaining:
         _, plan, _ = runner("remove_node", NODE, *OPTIONS, "drain_timeout_s=60", "dry_run=True")
-        code, report, done = runner("remove_node", NODE, *OPTIONS, "drain_timeout_s=60")
+        code, report, _ = runner("remove_node", NODE, *OPTIONS, "drain_timeout_s=60")
         left_by_us = remaining()
 
-    print(done.stderr, report["nodes"][0]["error"]["text"])
     assert left_by_us == left_by_kubectl == {*CAUSES, *STAYING}
     assert code == 7
     assert causes(report) == causes(plan) == CAUSES

@@ -19,7 +19,7 @@ from metalk8s_expand.domain.node.drain_blockers import BlockedPod, Cause
 from metalk8s_expand.domain.node.inventory import NodeInventory
 from metalk8s_expand.domain.node.spec import first_names
 from metalk8s_expand.domain.steps import DRAIN
-from metalk8s_expand.errors import ConflictError, DeadlineError, DeployError, ExpandError
+from metalk8s_expand.errors import ConflictError, DeadlineError, DeployError
 from metalk8s_expand.removal import discovery
 from metalk8s_expand.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.removal.operation import NOTHING, Removal
@@ -32,7 +32,7 @@ TERMINATION_MARGIN_S = 30.0
 # A controller detaches a volume within seconds after its Pod has ended. A volume of a DaemonSet
 # stays attached as long as its Node exists.
 DETACH_TIMEOUT_S = 90.0
-MAX_HINTS = 3
+RETRY_HINT = "resolve what blocks the Pods and run the same command again; the node stays cordoned"
 
 
 class PodsRefusedError(ConflictError):
@@ -63,12 +63,11 @@ def drain(removal: Removal) -> str:
         removal.options.drain_timeout_s,
         interval=POLL_INTERVAL_S,
         node=removal.name,
-        hint="run the same command again; the node stays cordoned",
+        hint=RETRY_HINT,
     )
     try:
         retry_until(wait, progress.advance, removal.run.clock)
-    except (DeadlineError, DeployError) as error:
-        _add_blocked_pods(error, progress.blocked)
+    except (DeadlineError, DeployError):
         removal.blocked_pods = progress.blocked
         raise
     removal.notes += progress.describe_remaining_pods()
@@ -155,14 +154,16 @@ class _Drain:
         self._evict_if_due([pod for pod in pending if not drain_rules.is_terminating(pod)])
         self.blocked = [blocked for pod in pending if (blocked := self._explain(pod))]
         self._show_progress(len(pending))
+        problems = [f"{item}. To resolve it, {item.hint}" for item in self.blocked]
         overlapping = [item for item in self.blocked if item.cause is Cause.OVERLAPPING_BUDGETS]
         if len(overlapping) == len(pending):
             raise DeployError(
                 "the remaining Pods can never be evicted",
                 node=self._removal.name,
-                problems=list(map(str, self.blocked)),
+                problems=problems,
+                hint=RETRY_HINT,
             )
-        return Pending(list(map(str, self.blocked)))
+        return Pending(problems)
 
     def describe_remaining_pods(self) -> list[str]:
         """Return notes about the Pods that the drain leaves to the reset of the host."""
@@ -275,13 +276,6 @@ def _ensure_evictable(removal: Removal, pods: Sequence[JsonObject]) -> None:
                 f" their loss: {removal.plan.command(**options)}"
             ),
         )
-
-
-def _add_blocked_pods(error: ExpandError, blocked: Sequence[BlockedPod]) -> None:
-    """Give the error of a drain the advice that fits its Pods."""
-    hints = list(dict.fromkeys(item.hint for item in blocked))[:MAX_HINTS]
-    if hints:
-        error.hint = "; ".join([*hints, "then run the same command again; the node stays cordoned"])
 
 
 def _wait_for_volumes(removal: Removal) -> None:

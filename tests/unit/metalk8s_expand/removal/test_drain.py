@@ -82,9 +82,9 @@ def test_rejected_eviction_is_retried_until_the_timeout(cluster, rejection, caus
     assert (report["retcode"], drain_step(report)["elapsed"]) == (7, 60)
     assert cluster.kube.evicted == ["later"]
     assert cluster.kube.eviction_requests.count("web") == 12
-    error = error_of(report)
-    assert rejection[1] in error["problems"][0]
-    assert ("poddisruptionbudgets" in error["hint"]) == (cause == "disruption-budget")
+    [problem] = error_of(report)["problems"]
+    assert rejection[1] in problem
+    assert ("get poddisruptionbudgets" in problem) == (cause == "disruption-budget")
     assert not cluster.host("w-1").is_wiped
 
 
@@ -211,7 +211,7 @@ def test_finalizer_is_named(cluster):
     expected = {"ns/web": "disruption-budget", "ns/held": "finalizer"}
     assert causes(before) == causes(report) == causes(after) == expected
     assert "example.com/hold" in error_of(report)["problems"][1]
-    assert "kubectl --namespace ns patch pod held " in error_of(report)["hint"]
+    assert "kubectl --namespace ns patch pod held " in error_of(report)["problems"][1]
 
 
 def test_long_grace_period_is_named(cluster):
@@ -372,6 +372,13 @@ class TestDataGuard:
         assert (report["retcode"], cluster.kube.evicted) == (5, [])
         command = error_of(report)["hint"].rpartition(": ")[2]
         assert cluster.run(command)["retcode"] == 0
+
+    def test_owner_that_is_not_a_controller_does_not_recreate_a_pod(self, cluster):
+        add_pod(cluster, "owned", "DaemonSet")["metadata"]["ownerReferences"][0]["controller"] = (
+            False
+        )
+
+        assert cluster.remove("w-1", dry_run=True)["refusal_codes"] == ["pods"]
 
     def test_terminating_pod_is_awaited_despite_its_data(self, cluster):
         cluster.kube.shutdown_s["bare"] = 65

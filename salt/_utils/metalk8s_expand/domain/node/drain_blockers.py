@@ -67,13 +67,14 @@ def explain_rejection(pod: Object, status: int | None, message: str) -> BlockedP
         Cause.DISRUPTION_BUDGET: f"add healthy replicas or relax the budget: {list_budgets}",
         Cause.OVERLAPPING_BUDGETS: f"let only one budget select the Pod: {list_budgets}",
         Cause.WEBHOOK_UNAVAILABLE: f"repair the webhook or delete it: {list_webhooks}",
-        Cause.ADMISSION_DENIED: "resolve the objection of the admission webhook or policy",
+        Cause.ADMISSION_DENIED: "ask the owner of that admission webhook or policy",
         Cause.NAMESPACE_TERMINATING: (
-            "the Pod is deleted with its namespace; see what delays that:"
+            "find out what delays the deletion of its namespace:"
             f" kubectl describe namespace {_namespace(pod)}"
         ),
         Cause.API_ERROR: "check the API server's log and the permissions of the Salt master",
     }
+    message = message.rstrip(".")
     detail = message if status is None else f"its eviction failed with status {status}: {message}"
     return BlockedPod(drain_rules.title(pod), cause, detail, hints[cause])
 
