@@ -290,7 +290,11 @@ class TestForce:
         cluster.power_off("w-1")
         cluster.remove("w-1", force=True)
         cluster.host("w-1").ssh_failure = None
+        cluster.host("w-1").failed = ["busy"]
         cluster.remove("w-1")
+        cluster.host("w-1").failed = []
+        cluster.remove("w-1")
+        assert cluster.host("w-1").is_wiped, "a failed wipe keeps the address"
         cluster.hosts["192.0.2.4"] = FakeHost("w-1")
 
         assert cluster.remove("w-1")["unchanged"] is True
@@ -315,6 +319,10 @@ class TestConfirmation:
         [shown] = operator.asked
         assert shown.startswith("Removal of w-1, plan ")
         assert shown.endswith("Plan: 1 node to remove")
+
+    def test_caller_without_a_terminal_is_not_asked(self, cluster):
+        assert cluster.remove("w-1", confirm=True)["retcode"] == 2
+        assert cluster.changes == []
 
     def test_removal_without_yes_changes_nothing(self, cluster):
         assert cluster.confirm("w-1", FakeOperator("no"))["retcode"] == 10
@@ -412,6 +420,12 @@ class TestDryRun:
             (tmp_path / "copies").mkdir()
 
         self.assert_predicted(cluster, "cp-1", 3, "snapshot")
+
+    def test_forced_removal_ignores_budgets(self, cluster):
+        cluster.power_off("w-1")
+        cluster.kube.rejections["web"] = (429, "disruption budget")
+
+        assert cluster.remove("w-1", force=True, dry_run=True)["blocked_pods"] == []
 
     def test_operation_of_metalk8s(self, cluster):
         cluster.orchestrations.append(Runner(("state.orch", "metalk8s.orchestrate.upgrade"), 7))
