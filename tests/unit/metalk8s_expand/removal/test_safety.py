@@ -448,6 +448,17 @@ class TestOrphanedDeployment:
         assert "member" in [step["name"] for step in report["plan"]["steps"]]
         assert (cluster.orchestrations, list(cluster.etcd.listed)) == ([], [2, 3])
 
+    def test_deployment_of_another_node_is_not_stopped_with_it(self, cluster):
+        self.leave_deployment(cluster, "w-1")
+        writer = journal.writer(cluster.kube, epoch=0)
+        writer.step_started("cp-2", "deploy")
+        writer.job_started("cp-2", "43")
+        other = Runner(("state.orchestrate", "metalk8s.orchestrate.deploy_node"), 6, "43")
+        cluster.orchestrations.append(other)
+
+        assert cluster.remove("w-1")["retcode"] == 0
+        assert cluster.orchestrations == [other]
+
     def test_state_job_on_the_minion_is_stopped(self, cluster):
         self.leave_deployment(cluster, "w-1")
         cluster.minions.answers["w-1"] = [{"jid": "44", "fun": "state.sls"}]
