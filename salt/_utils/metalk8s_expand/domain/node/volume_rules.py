@@ -105,7 +105,7 @@ def _satisfies(labels: Mapping[str, str], requirement: Object) -> bool:
             return False
     return {
         "In": actual in values,
-        "NotIn": actual not in values,
+        "NotIn": actual not in values,  # codespell:ignore notin
         "Exists": actual is not None,
         "DoesNotExist": actual is None,
     }.get(name, False)
