@@ -140,7 +140,7 @@ def confirmed(ctx: CommandContext, node: str, options: RemovalOptions) -> Remova
     There is no question if there is nothing to do. Raises SettingsError without a terminal, all
     that the plan refuses, and StoppedError if the operator refuses the plan.
     """
-    shown = resuming_command(node, options, dry_run=True)
+    shown = options.command(node, dry_run=True)
     remedy = f"show the removal with {shown}, then run it"
     ctx.ensure_can_ask(f"{remedy} without confirm=True")
     plan = planner.preview(ctx.cluster, ctx.settings(), node, options, ctx.clock)
@@ -230,7 +230,7 @@ def remove_node(
             after = run.after_changes(what, lambda: read_state(run.cluster), None, notes)
         report = removal.build_report(() if plan.empty else (result,))
         data = {**report.as_dict(), "plan": plan.as_dict(), "unchanged": plan.empty}
-        data["command"] = resuming_command(node, options, wait_s=wait_s or None)
+        data["command"] = options.command(node, wait_s=wait_s)
         data["blocked_pods"] = [pod.as_dict() for pod in removal.blocked_pods]
         data["cluster"] = {"before": before, "after": after}
         if result.ok:
@@ -270,8 +270,3 @@ def parse_options(
         raise SettingsError("the arguments are wrong, so nothing was changed", problems=problems)
     allowed = Allowed(delete_emptydir_data, delete_bare_pods, delete_local_volumes, volumes)
     return RemovalOptions(force, allowed, float(drain_timeout_s))
-
-
-def resuming_command(node: str, options: RemovalOptions, **more: object) -> str:
-    """Return the command line that resumes this removal, with more arguments if given."""
-    return command_line("remove_node", node, **options.arguments(), **more)

@@ -340,13 +340,13 @@ def deployment_data(
     """
     node = cluster.node(name)
     nodes = cluster.kube.nodes()
-    beat = leases.node_heartbeat(cluster.kube, name).get(name)
+    last_renewal = leases.read_renewal(cluster.kube, name)
     node_roles = [role for role in (roles.ETCD, roles.MASTER) if role in node.roles]
     return {
         "ca_server": _ca_server(nodes),
         "roles": [f"metalk8s.roles.{role}" for role in node_roles],
         "minion": _minion(name, described),
-        "heartbeat": beat.renewed if beat else "",
+        "heartbeat": last_renewal,
         # The SLS of earlier versions updates the API proxies of these nodes by itself.
         "proxies": [
             name_of(node_obj)

@@ -45,6 +45,12 @@ class RemovalOptions:
             given["drain_timeout_s"] = self.drain_timeout_s
         return given
 
+    def command(self, node: str, **changes: object) -> str:
+        """Return the command line that removes a node. A change to False or 0 omits an argument."""
+        arguments = {**self.arguments(), **changes}
+        given = {name: value for name, value in arguments.items() if value}
+        return command_line("remove_node", node, **given)
+
 
 @dataclass(frozen=True)
 class RemovalPlan:
@@ -75,9 +81,7 @@ class RemovalPlan:
 
     def command(self, **changes: bool) -> str:
         """Return the command line of this removal, with some flags set or cleared."""
-        arguments = {**self.options.arguments(), **changes}
-        given = {name: value for name, value in arguments.items() if value}
-        return command_line("remove_node", self.name, **given)
+        return self.options.command(self.name, **changes)
 
     @property
     def shown_by(self) -> str:

@@ -17,12 +17,6 @@ from metalk8s_expand.domain.node import health
 POLL_INTERVAL_S = 1.0
 
 
-def read_renewal(kube: Kube, name: str) -> str:
-    """Return the time of the kubelet's last renewal; empty if it has no Lease."""
-    heartbeat = leases.node_heartbeat(kube, name).get(name)
-    return heartbeat.renewed if heartbeat else ""
-
-
 class KubeletMonitor:
     """Watches the Lease of one kubelet, across repeated calls of ``is_dead``."""
 
@@ -36,7 +30,7 @@ class KubeletMonitor:
 
     def is_dead(self) -> bool:
         """Read the Lease, and return whether it has gone unrenewed for long enough."""
-        renewal = read_renewal(self._kube, self._name)
+        renewal = leases.read_renewal(self._kube, self._name)
         node = self._kube.node(self._name)
         is_ready = node is not None and not health.ready_problems(node)
         now = self._clock.monotonic()

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 
 from metalk8s_expand.clients.clock import Pending, Wait, retry_until, wait_until
+from metalk8s_expand.clients.kubernetes import leases
 from metalk8s_expand.cluster import former_hosts, node_registration, running_operations
 from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.node import manifest, roles, termination
@@ -25,7 +26,7 @@ from metalk8s_expand.errors import (
     QuorumError,
     UnreachableError,
 )
-from metalk8s_expand.removal import discovery, host_reset, kubelet_monitor
+from metalk8s_expand.removal import discovery, host_reset
 from metalk8s_expand.removal.drain import cordon, drain
 from metalk8s_expand.removal.operation import NOTHING, Removal
 
@@ -215,7 +216,7 @@ def _ensure_undisturbed(removal: Removal) -> None:
         return
     wait = Wait("the Lease of its kubelet", GUARD_S, node=removal.name, error=UnreachableError)
     renewal = retry_until(
-        wait, lambda: kubelet_monitor.read_renewal(run.cluster.kube, removal.name), run.clock
+        wait, lambda: leases.read_renewal(run.cluster.kube, removal.name), run.clock
     )
     if renewal and renewal != removal.inventory.last_renewal:
         raise ConflictError(

@@ -5,10 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Any
 
-from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube, allowed
+from metalk8s_expand.clients.kubernetes.objects import (
+    JsonObject,
+    Kube,
+    allowed,
+    drop_managed_fields,
+    parse_timestamp,
+)
 from metalk8s_expand.domain.node.drain_rules import Claim
 from metalk8s_expand.errors import ConflictError, UnreachableError
 
@@ -97,8 +102,7 @@ def evict_all(
 def grace_left_s(pod: Mapping[str, Any], now: float) -> float:
     """Return the seconds until a terminating Pod's grace period ends; negative if it is over."""
     # Despite its name, deletionTimestamp is the end of the grace period.
-    deadline = datetime.fromisoformat(pod["metadata"]["deletionTimestamp"].replace("Z", "+00:00"))
-    return deadline.timestamp() - now
+    return parse_timestamp(pod["metadata"]["deletionTimestamp"]) - now
 
 
 def attachments(kube: Kube, node: str) -> list[str]:
@@ -134,10 +138,6 @@ def volumes_on(kube: Kube, node: str) -> list[str]:
 
 def persistent_volumes(kube: Kube) -> list[JsonObject]:
     """Return all PersistentVolumes. The API cannot select them by node."""
-
-    def drop_managed_fields(volume: JsonObject) -> None:
-        volume["metadata"].pop("managedFields", None)
-
     return allowed(
         "list PersistentVolumes", lambda: kube.listed(PERSISTENT_VOLUMES, slim=drop_managed_fields)
     )

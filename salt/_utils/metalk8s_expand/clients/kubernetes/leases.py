@@ -18,7 +18,12 @@ from typing import Any
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.kubernetes.api import JsonObject, KubeApi
-from metalk8s_expand.clients.kubernetes.objects import Kube, allowed
+from metalk8s_expand.clients.kubernetes.objects import (
+    Kube,
+    allowed,
+    drop_managed_fields,
+    parse_timestamp,
+)
 from metalk8s_expand.domain.node import health
 from metalk8s_expand.domain.node.health import Heartbeat, Heartbeats
 from metalk8s_expand.domain.node.spec import name_of
@@ -175,11 +180,7 @@ def node_heartbeats(kube: Kube) -> dict[str, Heartbeat]:
 
     Raises UnreachableError, with its remedy if the role of the master lacks this right.
     """
-
-    def slim(lease: JsonObject) -> None:
-        lease["metadata"].pop("managedFields", None)
-
-    leases = allowed(RIGHT, lambda: kube.listed(LEASES, slim=slim))
+    leases = allowed(RIGHT, lambda: kube.listed(LEASES, slim=drop_managed_fields))
     return {name_of(lease): beat for lease in leases if (beat := _heartbeat(lease))}
 
 
@@ -190,12 +191,18 @@ def node_heartbeat(kube: Kube, name: str) -> dict[str, Heartbeat]:
     return {} if beat is None else {name: beat}
 
 
+def read_renewal(kube: Kube, name: str) -> str:
+    """Return the time at which a kubelet last renewed its Lease; empty if it has none."""
+    heartbeat = node_heartbeat(kube, name).get(name)
+    return heartbeat.renewed if heartbeat else ""
+
+
 def _heartbeat(lease: JsonObject) -> Heartbeat | None:
     """Return the renewal that a Lease shows, or None if no kubelet has renewed it yet."""
     spec = lease.get("spec") or {}
     renewed = str(spec.get("renewTime") or "")
     try:
-        seconds = datetime.fromisoformat(renewed.replace("Z", "+00:00")).timestamp()
+        seconds = parse_timestamp(renewed)
     except ValueError:
         return None
     return Heartbeat(renewed, seconds, float(spec.get("leaseDurationSeconds") or DURATION_S))

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, TypeVar
 
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, JsonObject, KubeApi
@@ -156,6 +157,17 @@ def store_config_map(
     if stored is None:
         raise ConflictError(f"ConfigMap {namespace}/{name} was deleted at the same time")
     return stored
+
+
+def drop_managed_fields(item: JsonObject) -> None:
+    """Remove the field managers of a listed object, which are often most of its size."""
+    item["metadata"].pop("managedFields", None)
+
+
+def parse_timestamp(text: str) -> float:
+    """Return a Time or MicroTime of the API in seconds since the epoch. Raises ValueError."""
+    # Python 3.10 does not accept the suffix Z.
+    return datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp()
 
 
 def _config_maps(namespace: str) -> str:
