@@ -68,7 +68,7 @@ def find_blockers(inventory: NodeInventory, force: bool, allowed: Allowed) -> It
     yield from _indispensable_blockers(inventory)
     yield from guard_blockers(inventory)
     yield from _host_blockers(inventory, force)
-    # A host that answers is drained even if force was given, once the operator has dropped it.
+    # force is rejected for a host that responds, so report what the retry without it will meet.
     will_drain = not inventory.is_blank and (inventory.said or not force)
     if inventory.node and will_drain:
         for obstacle in drain_rules.obstacles(inventory.pods, allowed, inventory.local_claims):
@@ -138,7 +138,7 @@ def _host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Blocker]:
         yield Blocker(Code.LOGIN_FAILED, _describe_failed_login(inventory), error)
     elif not force:
         text = (
-            f"the removal can stop and wipe nothing on its host: {_describe_host(inventory)}."
+            f"the removal cannot reset its host: {_describe_host(inventory)}."
             f" {_how_to_reach(inventory)}; or use force=True if you know that the node's own host"
             " is permanently off"
         )
@@ -175,17 +175,17 @@ def _describe_failed_login(inventory: NodeInventory) -> str:
 def _describe_host(inventory: NodeInventory) -> str:
     if inventory.host.said is None:
         return "; ".join(filter(None, (inventory.mistaken, inventory.host.silence)))
-    is_blank = "the machine at its address is not a node of this cluster"
-    return inventory.mistaken or inventory.machine_id_conflict or is_blank
+    mismatch = inventory.mistaken or inventory.machine_id_conflict
+    return mismatch or "the machine at its address is not a node of this cluster"
 
 
 def _how_to_reach(inventory: NodeInventory) -> str:
     address = health.internal_ip(inventory.node or {})
     if inventory.said.get("names"):
         return "If you have changed the machine ID, restart the kubelet"
-    if inventory.contact and address == inventory.contact.address and inventory.host.hint:
-        return f"If that is its host, make it reachable: {inventory.host.hint}"
     if inventory.contact and address == inventory.contact.address:
+        if inventory.host.hint:
+            return f"If that is its host, make it reachable: {inventory.host.hint}"
         return "If its host has moved, declare the node with its new address"
     reported = f" (its kubelet last reported {address})" if address else ""
     advice = f"Declare the node with the address of its own host{reported}"

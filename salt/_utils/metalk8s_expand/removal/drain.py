@@ -192,7 +192,7 @@ class _Drain:
         return [pod for pod in self._pods if drain_rules.identity(pod) in awaited]
 
     def _select_new_pods(self) -> None:
-        """Select the Pods that have not come back on purpose, unless a data guard objects."""
+        """Select new Pods, except replacements that tolerate the cordon. Check the data guards."""
         evicted_owners = {drain_rules.describe_owner(pod) for pod in self.selected.values()}
 
         def has_come_back(pod: JsonObject) -> bool:

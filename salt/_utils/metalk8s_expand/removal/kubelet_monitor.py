@@ -54,7 +54,10 @@ class KubeletMonitor:
         def attempt() -> bool | Pending:
             if self.is_dead():
                 return False
-            return self.last_renewal != first_renewal or Pending(("the API server is slow",))
+            if self.last_renewal != first_renewal:
+                return True
+            # Only gaps between the polls can keep the question open until the timeout.
+            return Pending(("the API server is slow",))
 
         timeout = 5 * leases.DURATION_S
         wait = Wait("the Lease of its kubelet", timeout, POLL_INTERVAL_S, node=self._name)

@@ -228,15 +228,16 @@ def _ensure_undisturbed(removal: Removal) -> None:
 
 def _ensure_no_member(removal: Removal) -> None:
     """Raise QuorumError if etcd may still count on the data that the reset is about to wipe."""
+    known_ids = {item.id for item in removal.inventory.members}
 
     def attempt() -> bool | Pending:
         inventory = discovery.refresh_control_plane(removal.run.cluster, removal.inventory)
         members = [inventory.member] if inventory.member else []
         # A new member that has not started has no name, and perhaps an unexpected address.
         members += [item for item in inventory.unclaimed if item.id not in known_ids]
-        return not members or Pending([f"etcd has the member {item.title}" for item in members])
+        problems = [f"etcd has the member {item.title}" for item in members]
+        return Pending(problems) if problems else True
 
-    known_ids = {item.id for item in removal.inventory.members}
     wait = Wait(
         "etcd to stop counting on the host",
         GUARD_S,

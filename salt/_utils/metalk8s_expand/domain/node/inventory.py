@@ -220,12 +220,13 @@ class NodeInventory:
         if self.contact and not self.declared:
             reported.append(self.contact.address)
         member_names = {member.name for member in self.members}
-        # A node that is only declared has no member. At our address, it is our new name.
-        others = {
-            name: addresses
-            for name, addresses in self.others.items()
-            if len(addresses) > 1 or name in member_names or addresses[0] not in reported
-        }
+        others = {}
+        for name, addresses in self.others.items():
+            other_declared, *other_reported = addresses
+            is_only_declared = not other_reported and name not in member_names
+            # A declaration at this node's address is a rename, which must not hide the member.
+            if not (is_only_declared and other_declared in reported):
+                others[name] = addresses
         return {**others, self.name: [declared, *reported]}
 
 
