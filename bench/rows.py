@@ -65,7 +65,32 @@ class Figure:
         return f"{self.what:<62} {self.value:>8.3f} {self.unit}"
 
 
-Line = Row | Figure
+@dataclass(frozen=True)
+class Bounded:
+    """A measurement without a peer, which must not exceed ``limit``."""
+
+    what: str
+    value: float
+    limit: float
+    unit: str = "s"
+    aim: float | None = None
+
+    @property
+    def ok(self) -> bool:
+        return self.value <= self.limit
+
+    def __str__(self) -> str:
+        verdict = "ok" if self.ok else "MISSED"
+        text = (
+            f"{self.what:<62} {self.value:>8.3f} {self.unit:<22} <= {self.limit:<5g} {verdict:<6}"
+        )
+        if self.aim is None:
+            return text.rstrip()
+        aim_verdict = "reached" if self.value <= self.aim else "not reached"
+        return f"{text}  aim <= {self.aim:g} {aim_verdict}"
+
+
+Line = Row | Figure | Bounded
 
 
 def timed(work: Callable[[], object]) -> float:

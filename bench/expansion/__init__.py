@@ -1,6 +1,12 @@
 """Measure whole expansions on real hosts of the lab, beside peers that reach the same end.
 
-Set ``ROUNDS`` to the number of runs of each work (3), whose medians count.
+Set ``ROUNDS`` to the number of runs of each work (3), whose medians count. Set ``WORKS`` to a
+comma-separated selection of works. These run on the imitation of MetalK8s:
+
+* ``metalk8s``: ``expand`` of six nodes, with the restarts and downtime of controller managers;
+* ``metalk8s-hand``: the same nodes by ``deploy_node``, one at a time;
+* ``metalk8s-snapshot``: a snapshot of 1.5 GB, by this project and by etcdctl;
+* ``metalk8s-member``: the longest gap between writes while that database gets a second member.
 """
 
 from bench.expansion.measure import rows

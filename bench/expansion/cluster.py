@@ -44,12 +44,16 @@ for _ in range(2):
         client.cmd_async("{BOOTSTRAP}", "pillar.items")
     client.cmd("{BOOTSTRAP}", "pillar.items")
 """
+ETCD_CA = "/etc/kubernetes/pki/etcd/ca.crt"
+ETCD_CERT = "/etc/kubernetes/pki/etcd/healthcheck-client.crt"
+ETCD_KEY = "/etc/kubernetes/pki/etcd/healthcheck-client.key"
+ETCD_CREDENTIALS = (ETCD_CA, ETCD_CERT, ETCD_KEY)
 ETCDCTL = (
     "etcdctl",
     f"--endpoints=https://{ADDRESS}:2379",
-    "--cacert=/etc/kubernetes/pki/etcd/ca.crt",
-    "--cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt",
-    "--key=/etc/kubernetes/pki/etcd/healthcheck-client.key",
+    f"--cacert={ETCD_CA}",
+    f"--cert={ETCD_CERT}",
+    f"--key={ETCD_KEY}",
 )
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -123,28 +124,32 @@ def measured(*hosts: str, port: int = 0) -> Iterator[Run]:
     With ``port`` a client on the bootstrap node writes continuously through that port.
     """
     run = Run()
-    writer = _start_writer(port) if port else None
-    try:
+    with _write_through(port, run) if port else nullcontext():
         before = {host: cpu_seconds(host) for host in hosts}
         started = time.perf_counter()
         yield run
         run.seconds = time.perf_counter() - started
         run.cpu = {host: cpu_seconds(host) - before[host] for host in hosts}
-    finally:
-        if writer:
-            out, _ = writer.communicate(input="stop\n", timeout=60)
-            run.gap = Written([float(line) for line in out.split()]).longest_pause
 
 
-def _start_writer(port: int) -> subprocess.Popen[str]:
+@contextmanager
+def _write_through(port: int, run: Run) -> Iterator[None]:
+    """Write to the API while the block runs, then record the longest gap in ``run``."""
     on(BOOTSTRAP, "tee", "/root/writer.py", data=SCRIPT.replace("7443", str(port)))
-    return subprocess.Popen(
-        [LAB, "exec", BOOTSTRAP, "--", "python3", "/root/writer.py"],
-        env=ENVIRONMENT,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-    )
+    # A pipe would fill up after three minutes and block the writer for the rest of the run.
+    with tempfile.TemporaryFile() as output:
+        writer = subprocess.Popen(
+            [LAB, "exec", BOOTSTRAP, "--", "python3", "/root/writer.py"],
+            env=ENVIRONMENT,
+            stdin=subprocess.PIPE,
+            stdout=output,
+        )
+        try:
+            yield
+        finally:
+            writer.communicate(input=b"stop\n", timeout=60)
+        output.seek(0)
+        run.gap = Written([float(line) for line in output]).longest_pause
 
 
 def cpu_seconds(host: str) -> float:

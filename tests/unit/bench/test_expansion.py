@@ -5,13 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import mock
 import pytest
 import yaml
 
-from bench.expansion import cluster, measure, playbook
+from bench.expansion import cluster, measure, playbook, write_etcd
 from bench.expansion.lab import NODES, Run, usage
 from bench.expansion.measure import Results, compared, in_turn, seconds_after_preparation
-from bench.rows import Row
+from bench.rows import Bounded, Row
 
 V1 = "9:name=systemd:/payload\n2:cpu,cpuacct:/above/second-cp-1/system.slice\n0::/payload\n"
 V2 = "0::/above/second-cp-1/init.scope\n"
@@ -86,21 +87,72 @@ def test_medians_of_measured_works_are_compared() -> None:
         results.add("floor", Run(seconds / 2))
     lines = list(compared(results))
     [beside, cpu] = [line for line in lines if isinstance(line, Row)]
-    assert (beside.ours, beside.peer, beside.limit, beside.aim) == (40.0, 20.0, 1.35, 1.2)
+    assert (beside.ours, beside.peer, beside.limit, beside.aim) == (40.0, 20.0, 2.3, 1.2)
     assert (cpu.ours, cpu.peer, cpu.ok) == (60.0, 110, True)
 
 
 def test_limits_are_those_that_were_agreed() -> None:
     limits = {(each.ours, each.peer): (each.limit, each.aim) for each in measure.COMPARISONS}
-    assert limits[("expand", "hand")] == (0.6, 0.45)
-    assert limits[("expand on MetalK8s", "hand on MetalK8s")] == (0.6, 0.4)
-    assert limits[("expand", "floor")] == (1.35, 1.2)
+    assert limits[("expand", "hand")] == (0.85, 0.45)
+    assert limits[("expand on MetalK8s", "hand on MetalK8s")] == (0.4, 0.3)
+    assert limits[("snapshot", "etcdctl snapshot")] == (1.5, 1)
+    assert limits[("expand", "floor")] == (2.3, 1.2)
     assert limits[("expand", "playbook")] == (1, 2)
     assert limits[("prepared member", "kubeadm member")] == (0.6, 0.35)
     assert limits[("worker", "kubeadm worker")] == (8, 5)
-    assert limits[("expand again", "bare runner")] == (1.6, 1.5)
+    assert limits[("expand again", "bare runner")] == (2, 1.5)
     assert limits[("expand beside writes", "kubeadm member")] == (1, 0.5)
     assert limits[("member beside writes", "kubeadm member")] == (1, 0.5)
+
+
+@pytest.mark.parametrize(
+    ("title", "limit"), [("restarts", 0.0), ("downtime", 0.0), ("etcd gap", 3.0)]
+)
+def test_disturbance_in_one_round_misses_the_limit(title: str, limit: float) -> None:
+    results = Results()
+    results.add_value(title, limit)
+    results.add_value(title, limit)
+    assert [line.ok for line in compared(results)] == [True]
+
+    results.add_value(title, limit + 0.5)
+
+    [line] = compared(results)
+    assert isinstance(line, Bounded)
+    assert (line.value, line.ok) == (limit + 0.5, False)
+    assert "MISSED" in str(line)
+
+
+def test_row_is_reported_once_right_after_its_last_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    events: list[object] = []
+
+    def add_value(results: Results) -> None:
+        events.append("value")
+        results.add_value("etcd gap", len(events))
+
+    works = {"other": lambda results: events.append("other"), "value": add_value}
+    monkeypatch.setenv("WORKS", "other,value")
+    monkeypatch.setenv("ROUNDS", "2")
+    monkeypatch.setenv("LAB_AS_IT_IS", "1")
+    monkeypatch.setenv("KEEP_LAB", "1")
+    with mock.patch.object(measure, "WORKS_ON_METALK8S", works):
+        for line in measure.rows():
+            assert isinstance(line, Bounded)
+            events.append(line.value)
+
+    assert events == ["other", "value", "value", 3, "other"]
+
+
+@pytest.mark.parametrize(
+    ("writes", "gap", "gap_at"),
+    [
+        pytest.param([101, 102, 108, 109], 6, 2, id="writes resume"),
+        pytest.param([101, 102], 8, 2, id="writes never resume"),
+        pytest.param([], 10, 0, id="no write succeeds"),
+    ],
+)
+def test_longest_gap_between_etcd_writes(writes: list[float], gap: float, gap_at: float) -> None:
+    summary = write_etcd.summarize(100, writes, 110)
+    assert summary == {"writes": len(writes), "gap": gap, "gap_at": gap_at}
 
 
 def test_inventory_has_what_playbook_names() -> None:

@@ -1,0 +1,25 @@
+"""Take and verify an etcd snapshot as ``expand`` does, and print its report as JSON.
+
+This script runs in the Salt master's container: ``python3 take_snapshot.py URL DIRECTORY CA CERT
+KEY``, with the library on ``PYTHONPATH``.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+
+from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.clients.etcd.api import Credentials, Etcd
+from metalk8s_expand.cluster import etcd_snapshot
+from metalk8s_expand.domain.snapshot_policy import SnapshotSettings
+
+
+def main(url: str, directory: str, ca: str, cert: str, key: str) -> None:
+    etcd = Etcd([url], Credentials(ca, cert, key))
+    settings = SnapshotSettings(directory=directory)
+    print(json.dumps(etcd_snapshot.take(etcd, settings, "1", Clock())))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
