@@ -95,8 +95,9 @@ def logs(lines=50, node=""):
 
 def certificates():
     """
-    Return the certificates below ``/etc/kubernetes/pki`` and those that the node's ports serve.
-    Nothing is changed.
+    Return the certificates below ``/etc/kubernetes/pki``, in the node's kubeconfigs and of
+    MetalK8s's add-ons, and those that the node's ports serve. Nothing is changed, and no private
+    key leaves the host.
 
     The pillar's ``metalk8s:certificates`` lists the expected certificates. Additional ones are
     returned too.

@@ -516,9 +516,10 @@ def health(nodes=None, profiles=None):
     """
     Check the cluster and its declared nodes: API, etcd, Nodes, static Pods, CoreDNS, certificates.
 
-    Returns ``healthy``, the number of declared ``nodes``, ``warnings`` (certificates that expire
-    soon), ``certificates``, the last three runs (``history``) and the ``overview``, each as
-    ``status`` has it. Exit code 8 if a check finds a problem: ``error`` has all problems.
+    Returns ``healthy``, the number of declared ``nodes``, how many of them were ``checked``, what
+    was ``untested``, ``warnings`` (certificates that expire soon), ``certificates``, the last three
+    runs (``history``) and the ``overview``, each as ``status`` has it. Exit code 8 if a check finds
+    a problem or cannot tell: ``error`` has all problems.
 
     nodes
         Names of declared nodes and globs, a list or comma separated. All declared nodes by default.

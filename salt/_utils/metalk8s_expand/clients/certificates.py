@@ -5,7 +5,6 @@ Of a private key it returns only whether the key fits.
 
 from __future__ import annotations
 
-import base64
 import datetime
 import socket
 import ssl
@@ -89,29 +88,6 @@ def plain_public_key(value: object) -> str:
         return _pem(load_pem_public_key(value.encode()))
     except (ValueError, UnsupportedAlgorithm):
         raise ValueError("it is not a public key as PEM") from None
-
-
-def of_kubeconfig(path: str | Path, context: str | None = None) -> tuple[str, Certificate] | None:
-    """Return the place and the client certificate of the user of a kubeconfig's context.
-
-    The current context is the default. Return None when the user has a token. Raises OSError or
-    ValueError. The private key is not read.
-    """
-    import yaml
-
-    try:
-        config = yaml.safe_load(Path(path).read_text(encoding="utf-8"))
-        contexts = {entry["name"]: entry.get("context") for entry in config["contexts"]}
-        users = {entry["name"]: entry.get("user") for entry in config["users"]}
-        user = dict(users[contexts[context or config["current-context"]]["user"]] or {})
-    except (yaml.YAMLError, KeyError, TypeError, ValueError):
-        raise ValueError("it is not a kubeconfig with a current user") from None
-    if data := user.get("client-certificate-data"):
-        return str(path), parse(base64.b64decode(data))
-    if file := user.get("client-certificate"):
-        place = Path(path).parent / file
-        return str(place), read(place)
-    return None
 
 
 def key_fits(path: str | Path, certificate: Certificate) -> bool:

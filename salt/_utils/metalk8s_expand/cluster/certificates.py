@@ -35,15 +35,21 @@ def observed(minions: Minions, names: Sequence[str]) -> dict[str, Answer | str]:
 def overview(answers: Mapping[str, Answer | str]) -> dict[str, dict[str, Any]]:
     """Return for each node the certificate that ends first, or why it is ``unknown``.
 
-    The keys are ``first``, ``not_after`` and ``days_left``.
+    The keys are ``first``, ``not_after`` and ``days_left``. A node of which only some certificates
+    were read has those and ``unknown``.
     """
-    return {name: _row(answer) for name, answer in answers.items()}
+    return {name: _row(name, answer) for name, answer in answers.items()}
 
 
-def _row(answer: Answer | str) -> dict[str, Any]:
+def _row(name: str, answer: Answer | str) -> dict[str, Any]:
     if isinstance(answer, str):
         return {"unknown": answer}
-    return expiry.first(answer) or {"unknown": "it has no readable certificate"}
+    row = expiry.first(answer)
+    if row is None:
+        return {"unknown": "it has no readable certificate"}
+    if unread := expiry.describe_unread(name, answer):
+        row["unknown"] = "; ".join(unread)
+    return row
 
 
 def _answer(name: str, reply: Any, accepted: bool) -> Answer | str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.clients import terminal
@@ -21,14 +21,14 @@ from metalk8s_expand.domain import expiry
 from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node import health as node_health
 from metalk8s_expand.domain.node import termination
-from metalk8s_expand.domain.node.spec import Node
+from metalk8s_expand.domain.node.spec import Node, first_names, name_of
 from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.salt import saltenv
 from metalk8s_expand.errors import DeployError, command_line
 from metalk8s_expand.expansion import planner
 from metalk8s_expand.minion import certificates as host_certificates
 from metalk8s_expand.preflight import cluster
-from metalk8s_expand.reports.status import render_health
+from metalk8s_expand.reports.status import Overview, Unknown, api_servers_part, render_health
 
 log = logging.getLogger(__name__)
 
@@ -70,9 +70,13 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
     problems += cluster_health.agent_problems(access, there)
     kubelets = cluster_health.kubelet_problems(observed[name] for name in there)
     problems += [text for texts in kubelets.values() for text in texts]
+    undeclared = [observed[name] for name in there if name not in settings.nodes]
+    problems += [text for item in undeclared for text in node_health.ready_problems(item)]
+    problems += _api_server_problems(overview, {node.name for node in chosen})
     answers = certificates_of(ctx, there)
     renewal = _renewal(ctx)
     problems += expiry.problems(answers, settings.certificates, renewal)
+    problems += expiry.unknown_problems(answers)
     # The wait comes last: meanwhile most kubelets have renewed their Leases.
     # The API also shows a dead host as Ready for a while.
     ready = [name for name in there if not node_health.ready_problems(observed[name])]
@@ -80,8 +84,9 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
     data = {
         "healthy": not problems,
         "nodes": len(settings.nodes),
+        "checked": len(chosen),
         "warnings": expiry.warnings(answers, settings.certificates, renewal),
-        "untested": [node_health.UNTESTED],
+        "untested": [node_health.UNTESTED, *_describe_unchecked(settings, observed, names)],
         "overview": overview.as_dict(),
         "certificates": certificates.overview(answers),
         "history": history(cache.reports_by_run(ctx.opts), HISTORY),
@@ -127,6 +132,42 @@ def _node_problems(
         else:
             problems += node_health.cordon_problems(node_obj)
     return problems
+
+
+def _api_server_problems(overview: Overview, checked: Collection[str]) -> list[str]:
+    """Return the API servers that serve no clients, apart from those of the ``checked`` nodes."""
+    if isinstance(overview.endpoints, Unknown):
+        return [f"the state of the API servers is unknown: {overview.endpoints.cause}"]
+    others = [
+        item
+        for item in overview.nodes
+        if name_of(item) not in checked
+        and node_health.is_deployed(item)
+        and node_health.internal_ip(item)
+        and not termination.is_terminating(item)
+    ]
+    return [
+        f"the API server of {name} is not an endpoint of the Service kubernetes; see its log:"
+        f" {command_line('logs', name)}"
+        for name in api_servers_part(others, overview.endpoints)["missing"]
+    ]
+
+
+def _describe_unchecked(
+    settings: Settings, observed: Mapping[str, JsonObject], names: Sequence[str] | None
+) -> list[str]:
+    """Return the nodes that the verdict does not cover."""
+    if names is not None:
+        skipped = sorted({*settings.nodes, *observed} - set(names))
+        return [f"the nodes that were not selected: {first_names(skipped)}"] if skipped else []
+    undeployed = [
+        name
+        for name, node_obj in observed.items()
+        if name not in settings.nodes and not node_health.is_deployed(node_obj)
+    ]
+    if not undeployed:
+        return []
+    return [f"the Nodes that are neither declared nor deployed: {first_names(undeployed)}"]
 
 
 def _renewal(ctx: CommandContext) -> expiry.Renewal:

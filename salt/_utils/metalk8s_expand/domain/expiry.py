@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from metalk8s_expand.domain import signing_policies
+from metalk8s_expand.domain import certificate_files, signing_policies
 from metalk8s_expand.domain.parsing import scalars
 from metalk8s_expand.domain.parsing.reader import Reader, Shape, misfit
 from metalk8s_expand.domain.salt.saltenv import RENEWAL, RENEWAL_OF_METALK8S
@@ -38,14 +38,26 @@ Answers = Mapping[str, "Answer | str"]
 # Names for the master's kubeconfig if its certificate is not one of the nodes'; no node can have
 # the name of MASTER.
 KUBECONFIG, MASTER = "kubeconfig", "(this master)"
+AUTHORITIES = {
+    *signing_policies.AUTHORITIES,
+    *certificate_files.METALK8S_AUTHORITIES,
+    *map(certificate_files.authority_of, certificate_files.KUBECONFIGS),
+}
+KUBECONFIGS = {KUBECONFIG, *certificate_files.KUBECONFIGS}
 # The directory may also contain old copies and certificates of other programs.
-PURPOSES = {KUBECONFIG, signing_policies.SALT_API}.union(
-    signing_policies.PATHS, signing_policies.AUTHORITIES
-)
+PURPOSES = {
+    signing_policies.SALT_API,
+    *signing_policies.PATHS,
+    *certificate_files.METALK8S_CERTIFICATES,
+    *AUTHORITIES,
+    *KUBECONFIGS,
+}
+# Every deployed node has one of these, depending on who deployed it.
+KUBELET_CLIENT = ("kubelet-client", certificate_files.KUBELET_KUBECONFIG)
 DAY = 86_400
 MAX_DAYS = 3_650
-# MetalK8s renews this kubeconfig with its own certificates.
-KUBECONFIG_OF_METALK8S = "/etc/salt/master-kubeconfig.conf"
+# MetalK8s renews these kubeconfigs with its own certificates.
+RENEWED_KUBECONFIGS = {f"/etc/{name}" for name in certificate_files.METALK8S_KUBECONFIGS.values()}
 
 
 @dataclass(frozen=True)
@@ -61,10 +73,10 @@ class Renewal:
 
     def remedy(self, node: str, purpose: str, path: str) -> str:
         """Return the command that renews a certificate, or the page that describes how."""
-        if purpose in signing_policies.AUTHORITIES:
+        if purpose in AUTHORITIES:
             place = "MetalK8s's documentation" if self.of_metalk8s else manual("docs/standalone.md")
             return f"see {place}"
-        if purpose == KUBECONFIG and not (self.of_metalk8s and path == KUBECONFIG_OF_METALK8S):
+        if purpose in KUBECONFIGS and not (self.of_metalk8s and path in RENEWED_KUBECONFIGS):
             return f"see {manual('docs/security.md')}"
         sls, pillar = RENEWAL, ""
         if self.of_metalk8s:
@@ -136,11 +148,47 @@ def first(answer: Answer) -> dict[str, Any] | None:
     }
 
 
+def describe_unread(node: str, answer: Answer) -> list[str]:
+    """Return why the certificate that expires first may not be among those that were read."""
+    reasons = [
+        f"{entry['path']}: {entry['error']}"
+        for purpose, entry in answer.items()
+        if purpose in PURPOSES and "error" in entry
+    ]
+    return reasons + _describe_missing_kubelet(node, answer)
+
+
+def _describe_missing_kubelet(node: str, answer: Answer) -> list[str]:
+    if node == MASTER or any(purpose in answer for purpose in KUBELET_CLIENT):
+        return []
+    # An earlier release of the minion's library does not read kubeconfigs.
+    return [
+        "its minion reports no client certificate of the kubelet; if /etc/kubernetes/kubelet.conf"
+        f" exists, update the minion's library: salt {node} saltutil.sync_all"
+        " saltenv=metalk8s-VERSION"
+    ]
+
+
+def _skip_repeated_master(answers: Answers) -> Answers:
+    """Return the answers without the master's if its node reports the same kubeconfig."""
+    master = answers.get(MASTER)
+    if not isinstance(master, Mapping) or "serial" not in master.get(KUBECONFIG, {}):
+        return answers
+    serial = master[KUBECONFIG]["serial"]
+    is_repeated = any(
+        answer.get(purpose, {}).get("serial") == serial
+        for answer in answers.values()
+        if not isinstance(answer, str)
+        for purpose in certificate_files.KUBECONFIGS
+    )
+    return {node: answer for node, answer in answers.items() if node != MASTER or not is_repeated}
+
+
 def problems(answers: Answers, limits: Limits, renewal: Renewal = Renewal()) -> list[str]:
     """Return one sentence per problem; unknown certificates are problems."""
     return [
         sentence
-        for node, answer in answers.items()
+        for node, answer in _skip_repeated_master(answers).items()
         for sentence in _problems(node, answer, limits, renewal)
     ]
 
@@ -149,11 +197,21 @@ def warnings(answers: Answers, limits: Limits, renewal: Renewal = Renewal()) -> 
     """Return one sentence per certificate that expires soon but is not a problem yet."""
     return [
         _expires(node, purpose, entry, renewal)
-        for node, answer in answers.items()
+        for node, answer in _skip_repeated_master(answers).items()
         if not isinstance(answer, str)
         for purpose, entry in answer.items()
         if purpose in PURPOSES
         and limits.error * DAY <= entry.get("seconds_left", -1) < limits.warning * DAY
+    ]
+
+
+def unknown_problems(answers: Answers) -> list[str]:
+    """Return a problem for each node whose answer lacks a certificate that it must have."""
+    return [
+        f"some certificates of {node} are unknown: {reason}"
+        for node, answer in answers.items()
+        if not isinstance(answer, str)
+        for reason in _describe_missing_kubelet(node, answer)
     ]
 
 
@@ -171,7 +229,7 @@ def _problems(node: str, answer: Answer | str, limits: Limits, renewal: Renewal)
             continue
         title = f"certificate {purpose} of {node}"
         # A CA's key is on one node only. Any other key is next to its certificate.
-        is_elsewhere = purpose in signing_policies.AUTHORITIES and entry.get("key") == "is missing"
+        is_elsewhere = purpose in AUTHORITIES and entry.get("key") == "is missing"
         if "error" in entry:
             yield f"{title}: {entry['path']}: {entry['error']}"
         elif entry.get("key", "fits") != "fits" and not is_elsewhere:

@@ -1,19 +1,20 @@
-"""Make the ports of this host serve the certificates that are on its disk.
+"""Inspect the certificates of this host, and make its ports serve those that are on its disk.
 
 A process that has read the old file and does not reload it does not use a renewed one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients import certificates
+from metalk8s_expand.clients import certificates, kubeconfig_certificates
 from metalk8s_expand.clients.certificates import Certificate
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
-from metalk8s_expand.domain import signing_policies
+from metalk8s_expand.domain import certificate_files, signing_policies
 from metalk8s_expand.domain.expiry import KUBECONFIG, MASTER, stale_problems
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.remote import host_facts
@@ -41,11 +42,14 @@ def observed(
 
     ``expected`` maps each purpose to a path without suffix. Each port is asked where it listens:
     the processes of MetalK8s listen on the node's address only. ``address`` is that address, for a
-    port that does not listen.
+    port that does not listen. Kubeconfigs and MetalK8s's other certificates are found relative to
+    ``directory``.
     """
     now = clock.now()
-    paths = {**_existing(Path(directory)), **expected}
+    etc = Path(directory).parent.parent
+    paths = {**_existing(Path(directory), etc), **expected}
     entries = {purpose: _entry(path, now) for purpose, path in paths.items()}
+    entries.update(_inspect_kubeconfigs(etc, entries.values(), now))
     places, asked = _listening(ports.values()), {}
     for purpose, port in ports.items():
         if "serial" in entries.get(purpose, {}):
@@ -62,17 +66,16 @@ def of_master(kubeconfig: str, context: str | None, clock: Clock) -> dict[str, d
     """Return the certificate of this master's kubeconfig, unless the node itself reports it."""
     now = clock.now()
     try:
-        loaded = certificates.of_kubeconfig(kubeconfig, context)
+        loaded = kubeconfig_certificates.load(kubeconfig, context).read_client_certificate()
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
         return {MASTER: {KUBECONFIG: {"path": kubeconfig, "error": f"it cannot be read: {error}"}}}
     if loaded is None:
         return {}
-    path, certificate = loaded
-    if path.startswith(f"{signing_policies.PKI}/"):
+    if loaded.path.startswith(f"{signing_policies.PKI}/"):
         return {}
-    return {MASTER: {KUBECONFIG: {"path": path, **_described(certificate, now)}}}
+    return {MASTER: {KUBECONFIG: {"path": loaded.path, **_described(loaded.certificate, now)}}}
 
 
 def serve(
@@ -122,15 +125,21 @@ def _listening(ports: Iterable[int]) -> dict[int, list[str]]:
     return places
 
 
-def _existing(directory: Path) -> dict[str, str]:
+def _existing(directory: Path, etc: Path) -> dict[str, str]:
     purposes = {path: purpose for purpose, path in signing_policies.PATHS.items()}
     for name in signing_policies.AUTHORITIES:
         purposes[f"{signing_policies.PKI}/{name}"] = name
     paths = {}
     if Path(f"{signing_policies.SALT_API_PATH}.crt").exists():
         paths[signing_policies.SALT_API] = signing_policies.SALT_API_PATH
+    others = {**certificate_files.METALK8S_CERTIFICATES, **certificate_files.METALK8S_AUTHORITIES}
+    for purpose, name in others.items():
+        if (etc / f"{name}.crt").exists():
+            paths[purpose] = str(etc / name)
     for file in sorted(directory.rglob("*.crt")):
         path = file.with_suffix("")
+        if str(path) in paths.values():
+            continue
         expected = f"{signing_policies.PKI}/{path.relative_to(directory)}"
         paths[purposes.get(expected, str(path))] = str(path)
     return paths
@@ -144,14 +153,51 @@ def _entry(path: str, now: float) -> Entry:
         return {"path": file, "error": "it is missing"}
     except (OSError, ValueError) as error:
         return {"path": file, "error": f"it cannot be read: {error}"}
+    key = _check_key(partial(certificates.key_fits, f"{path}.key", certificate))
+    return {"path": file, **_described(certificate, now), "key": key}
+
+
+def _check_key(key_fits: Callable[[], bool]) -> str:
     try:
-        key = "fits" if certificates.key_fits(f"{path}.key", certificate) else "is another's"
+        return "fits" if key_fits() else "is another's"
     except FileNotFoundError:
-        key = "is missing"
+        return "is missing"
     except (OSError, ValueError, TypeError):
         # The error text could contain parts of the key.
-        key = "cannot be read"
-    return {"path": file, **_described(certificate, now), "key": key}
+        return "cannot be read"
+
+
+def _inspect_kubeconfigs(etc: Path, reported: Collection[Entry], now: float) -> dict[str, Entry]:
+    """Return the certificates in this host's kubeconfigs that are not among ``reported``."""
+    files = {entry["path"] for entry in reported}
+    copies = {(entry["issuer"], entry["serial"]) for entry in reported if "serial" in entry}
+    entries = {}
+    for kubeconfig, name in certificate_files.KUBECONFIGS.items():
+        for purpose, entry in _inspect_kubeconfig(kubeconfig, etc / name, now).items():
+            # The standalone deployment's kubeconfigs refer to files; MetalK8s's embed a CA's copy.
+            is_copy = "key" not in entry and (entry.get("issuer"), entry.get("serial")) in copies
+            if entry["path"] not in files and not is_copy:
+                entries[purpose] = entry
+    return entries
+
+
+def _inspect_kubeconfig(purpose: str, path: Path, now: float) -> dict[str, Entry]:
+    try:
+        credentials = kubeconfig_certificates.load(path)
+        client = credentials.read_client_certificate()
+        authority = credentials.read_authority()
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError) as error:
+        return {purpose: {"path": str(path), "error": f"it cannot be read: {error}"}}
+    entries = {}
+    if client:
+        key = _check_key(partial(credentials.key_fits, client.certificate))
+        entries[purpose] = {"path": client.path, **_described(client.certificate, now), "key": key}
+    if authority:
+        entry = {"path": authority.path, **_described(authority.certificate, now)}
+        entries[certificate_files.authority_of(purpose)] = entry
+    return entries
 
 
 def _described(certificate: Certificate, now: float) -> Entry:

@@ -248,7 +248,7 @@ def _dns(part: Object) -> Segment:
     text = f"{part['ready']} of {part['wanted']} CoreDNS Pods ready"
     if part["nodes"]:
         text += f", on {counted(len(part['nodes']), 'node')}: {listed(part['nodes'])}"
-    if part["ready"] >= part["wanted"]:
+    if part["ready"] and part["ready"] >= part["wanted"]:
         return Segment(text, "good")
     return Segment(text, "warn" if part["ready"] else "bad")
 
@@ -341,5 +341,7 @@ def render_health(data: Object) -> list[Block]:
         return blocks + render_error(data["error"])
     blocks += warning_blocks(data["untested"], Segment("Not tested: ", "warn"))
     checked = counted(data["nodes"], "declared node")
+    if data["checked"] < data["nodes"]:
+        checked = f"checked {data['checked']} of {checked}"
     blocks.append(text_block(Segment("Healthy: ", "good"), f"no check found a problem; {checked}"))
     return blocks
