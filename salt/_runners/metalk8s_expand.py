@@ -184,7 +184,8 @@ def host_keys(nodes=None, profiles=None):
     Show the SSH host keys of the hosts, as lines for the pillar. Nothing is changed.
 
     The keys are not verified: compare each fingerprint with the one on the host's own console
-    before you declare it as ``ssh:host_key``.
+    before you declare it as ``ssh:host_key``. They are fetched over the route of a login, including
+    a jump host in the master's SSH configuration.
 
     nodes
         Names of declared nodes and globs, a list or comma separated. All declared nodes by default.

@@ -7,16 +7,20 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from metalk8s_expand.clients.ssh import host_keys as ssh_host_keys
+from metalk8s_expand.clients.ssh import key_scan
 from metalk8s_expand.clients.ssh.process import on_all
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.commands.arguments import ExpandRequest, Names
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.errors import ExpandError, UnreachableError, command_line
+from metalk8s_expand.errors import ExpandError, UnreachableError, command_line, foreign
 from metalk8s_expand.preflight import ssh as ssh_preflight
 from metalk8s_expand.preflight.hosts import run_host_preflight
 from metalk8s_expand.reports.plan import render_host_keys, render_preflight, render_ssh
+
+# How much of the output of ssh and its proxy an error shows.
+OUTPUT_LINES = 5
 
 
 def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
@@ -56,7 +60,7 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
     unreachable: dict[str, Any] = {}
     answers = on_all(
         settings.chosen(names),
-        lambda node: _shown(node, settings.ssh_timeout),
+        lambda node: _fetch_keys(node, settings.ssh_timeout),
         settings.ssh_parallel,
     )
     for name, answer in answers.items():
@@ -86,13 +90,17 @@ def _line(name: str, entry: Mapping[str, Any], key: str) -> str:
     return f"{yaml.safe_dump(name).splitlines()[0]}: {flow.strip()}"
 
 
-def _shown(node: Node, timeout: float) -> Result:
-    host = node.ssh.host.strip("[]")
-    keys = ssh_host_keys.shown_keys(host, node.ssh.port, timeout)
+def _fetch_keys(node: Node, timeout: float) -> Result:
+    # The user is needed because ssh_config may select a route by it.
+    target = Target(node.name, node.ssh.host.strip("[]"), node.ssh.port, node.ssh.user)
+    scan = key_scan.scan(target, timeout)
+    keys = scan.keys
     if not keys:
+        route = f" through {scan.proxy}" if scan.proxy else ""
         raise UnreachableError(
-            f"no SSH server shows a host key at {host} port {node.ssh.port}",
+            f"no SSH server shows a host key at {scan.host} port {scan.port}{route}",
             node=node.name,
+            problems=[foreign(line) for line in scan.output.splitlines()[-OUTPUT_LINES:]],
             hint=f"check the address and the port: {command_line('check_ssh', node.name)}",
         )
     lines = [key.line for key in keys]
@@ -100,4 +108,4 @@ def _shown(node: Node, timeout: float) -> Result:
     if node.ssh.host_key:
         declared = "same" if node.ssh.host_key in lines else "other"
     rows = [{"type": key.kind, "key": key.line, "fingerprint": key.fingerprint} for key in keys]
-    return {"host": host, "port": node.ssh.port, "declared": declared, "keys": rows}
+    return {"host": target.host, "port": scan.port, "declared": declared, "keys": rows}

@@ -13,6 +13,7 @@ import socket
 import stat
 import threading
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -44,6 +45,23 @@ LOGGED_IN = "logged in"
 # OpenSSH logs these messages of the protocol.
 KEYS_SENT, HAS_KEYS = "SSH2_MSG_KEXINIT sent", "SSH2_MSG_NEWKEYS received"
 LOG = "journalctl --unit ssh --unit sshd on the host"
+
+
+def parse_config(output: str) -> dict[str, str]:
+    """Return the options that ``ssh -G`` has printed."""
+    return dict(line.split(" ", 1) for line in output.splitlines() if " " in line)
+
+
+def describe_proxy(config: Mapping[str, str]) -> str:
+    """Return the proxy that OpenSSH's own configuration names, empty without one.
+
+    OpenSSH uses no other proxy: it does not read HTTP_PROXY and the like.
+    """
+    for option, title in (("proxyjump", "ProxyJump"), ("proxycommand", "ProxyCommand")):
+        value = config.get(option, "none")
+        if value != "none":
+            return f"{title} {value}"
+    return ""
 
 
 def probe_port(host: str, port: int, family: str, timeout: float) -> SSHFailure | None:
@@ -255,7 +273,7 @@ class DiagnosedFailure:
         ended = run([*self.target.openssh(), "-G", "--", self.target.host], self.allowance)
         if ended.returncode == FAILED:
             return SSHFailure("options-refused", "OpenSSH does not accept its options")
-        self.config = dict(line.split(" ", 1) for line in ended.stdout.splitlines() if " " in line)
+        self.config = parse_config(ended.stdout)
         if self.proxy:
             return None
         host = self.config.get("hostname", self.target.host)
@@ -286,15 +304,7 @@ class DiagnosedFailure:
 
     @property
     def proxy(self) -> str:
-        """Return the proxy that OpenSSH's own configuration names, empty without one.
-
-        OpenSSH uses no other proxy: it does not read HTTP_PROXY and the like.
-        """
-        for option, title in (("proxyjump", "ProxyJump"), ("proxycommand", "ProxyCommand")):
-            value = self.config.get(option, "none")
-            if value != "none":
-                return f"{title} {value}"
-        return ""
+        return describe_proxy(self.config)
 
     def diagnose_key_file(self) -> SSHFailure | None:
         """Return what is wrong with the master's private key file, or None."""

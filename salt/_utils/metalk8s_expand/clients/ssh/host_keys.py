@@ -44,15 +44,20 @@ class HostKey:
         return _fingerprint(self.key)
 
 
-def shown_keys(host: str, port: int, timeout: float) -> list[HostKey]:
+def shown_keys(host: str, port: int, timeout: float, family: str = "any") -> list[HostKey]:
     """Return the keys that the host shows within ``timeout`` seconds, ed25519 first.
 
     Nothing proves that they are the host's keys. The list is empty if no SSH server answers.
     """
-    config = {"hostname": host, "port": str(port)}
+    config = {"hostname": host, "port": str(port), "addressfamily": family}
+    return valid_keys(_scan(config, [], Allowance(timeout)))
+
+
+def valid_keys(offered: Keys) -> list[HostKey]:
+    """Return the well-formed keys, ed25519 first."""
     shown = [
         HostKey(kind, key)
-        for kind, keys in _scan(config, [], Allowance(timeout)).items()
+        for kind, keys in offered.items()
         for key in keys
         # The text comes from the network.
         if KIND.fullmatch(kind) and KEY.fullmatch(key)
@@ -186,8 +191,13 @@ def _scan(config: Mapping[str, str], kinds: list[str], allowance: Allowance) -> 
         ["ssh-keyscan", *family, *kinds, "-T", seconds, "-p", config["port"], config["hostname"]],
         allowance,
     )
+    return parse_keys(ended.stdout)
+
+
+def parse_keys(text: str) -> Keys:
+    """Return the keys in the output of ``ssh-keyscan`` or a known_hosts file without markers."""
     offered: Keys = {}
-    for line in ended.stdout.splitlines():
+    for line in text.splitlines():
         words = line.split()
         if len(words) >= 3 and not words[0].startswith("#"):
             offered.setdefault(words[1], set()).add(words[2])
