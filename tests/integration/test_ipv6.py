@@ -6,14 +6,14 @@ families.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from metalk8s_expand.clients.clock import Clock, Wait, retry_until
-from metalk8s_expand.clients.etcd import snapshots
+from metalk8s_expand.clients.etcd import snapshot_grpc, snapshots
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.clients.kubernetes.readiness import api_problems, api_server_problems
 from metalk8s_expand.cluster import health, node_registration
@@ -97,10 +97,13 @@ def test_etcd_client_asks_the_address_that_the_node_reports(first: Host, reporte
     assert (member.name, member.client_url) == ("host-1", "https://[::1]:2379")
 
 
-def test_snapshot_is_read_from_ipv6_address(first: Host) -> None:
+@pytest.mark.parametrize("download", [snapshot_grpc.download, snapshots.snapshot_pieces])
+def test_snapshot_is_read_from_ipv6_address(
+    first: Host, download: Callable[..., Iterator[bytes]]
+) -> None:
     etcd = first.etcd([], own=True)
     assert snapshots.is_local(etcd.urls[0])
-    data = b"".join(snapshots.snapshot_pieces(etcd, etcd.urls[0], 30.0, Clock()))
+    data = b"".join(download(etcd, etcd.urls[0], 30.0, Clock()))
     assert len(data) > 1000
 
 

@@ -9,7 +9,7 @@ import stat
 import subprocess
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -20,13 +20,14 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.etcd import snapshots
+from metalk8s_expand.clients.etcd import grpc_stream, snapshot_grpc, snapshots
 from metalk8s_expand.clients.etcd.api import Etcd
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.domain import snapshot_policy as rules
 from metalk8s_expand.domain.snapshot_policy import SnapshotSettings
 from metalk8s_expand.errors import ConflictError, ExpandError, PreflightError, UnreachableError
 from tests.documented import steps
+from tests.fakes.clock import FakeClock
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, is_up, voters
 from tests.timing import GENEROUS_S, eventually
@@ -171,6 +172,50 @@ def test_snapshot_of_empty_and_small_store_has_current_revision(
     assert take(client(a), settings, "3").revision == a.revision()
 
 
+def test_snapshot_larger_than_the_flow_control_window_needs_no_gateway(
+    single: list[Host], settings: SnapshotSettings
+) -> None:
+    for number in range(20):
+        single[0].put(f"large-{number}", "x" * 100_000)
+    threads = set(threading.enumerate())
+    with (
+        mock.patch.object(grpc_stream, "WINDOW_BYTES", 128 * 1024),
+        mock.patch.object(snapshots, "snapshot_pieces", side_effect=AssertionError),
+    ):
+        taken = take(client(single[0]), settings, RUN)
+    assert taken.bytes > 2_000_000
+    assert taken.revision == single[0].revision()
+    assert set(threading.enumerate()) <= threads
+
+
+def test_rejected_grpc_call_falls_back_to_the_gateway(
+    single: list[Host], settings: SnapshotSettings
+) -> None:
+    with mock.patch.object(snapshot_grpc, "METHOD", "/etcdserverpb.Maintenance/Unknown"):
+        taken = take(client(single[0]), settings, RUN)
+    assert taken.revision == single[0].revision()
+    assert etcdutl(single[0], "snapshot", "status", taken.path).returncode == 0
+
+
+def test_gateway_gets_no_time_beyond_the_timeout(
+    single: list[Host], settings: SnapshotSettings
+) -> None:
+    clock = FakeClock()
+
+    def time_out(*arguments: Any) -> Iterator[bytes]:
+        yield b"half of it"
+        clock.sleep(settings.timeout_s)
+        raise UnreachableError("too slow")
+
+    with (
+        mock.patch.object(snapshot_grpc, "download", time_out),
+        mock.patch.object(snapshots, "snapshot_pieces", side_effect=AssertionError),
+        pytest.raises(UnreachableError),
+    ):
+        etcd_snapshot.take(client(single[0]), settings, RUN, clock)
+    assert os.listdir(settings.directory) == []
+
+
 def test_second_call_of_run_returns_existing_snapshot(
     single: list[Host], settings: SnapshotSettings
 ) -> None:
@@ -301,20 +346,42 @@ def test_altered_and_missing_bytes_are_detected(
             snapshots.verify_snapshot(path)
 
 
-@pytest.mark.parametrize("kind", ["altered", "cut off", "without its hash"])
+Download = Callable[..., Iterator[bytes]]
+DAMAGES = ["altered", "cut off", "without its hash"]
+
+
+def damage(download: Download, kind: str) -> Download:
+    """Return a download that delivers a damaged stream without reporting an error."""
+
+    def download_damaged(*arguments: Any) -> Iterator[bytes]:
+        pieces = list(download(*arguments))
+        if kind == "altered":
+            pieces[0] = pieces[0][:6000] + bytes([pieces[0][6000] ^ 1]) + pieces[0][6001:]
+        kept = {"without its hash": pieces[:-1], "cut off": pieces[:1]}
+        yield from kept.get(kind, pieces)
+
+    return download_damaged
+
+
+@pytest.mark.parametrize("kind", DAMAGES)
+def test_damaged_grpc_stream_is_replaced_through_the_gateway(
+    kind: str, single: list[Host], settings: SnapshotSettings
+) -> None:
+    with mock.patch.object(snapshot_grpc, "download", damage(snapshot_grpc.download, kind)):
+        taken = take(client(single[0]), settings, RUN)
+    assert taken.revision == single[0].revision()
+    assert snapshots.verify_snapshot(Path(taken.path)).sha256 == taken.sha256
+    assert os.listdir(settings.directory) == [Path(taken.path).name]
+
+
+@pytest.mark.parametrize("kind", DAMAGES)
 def test_damaged_stream_leaves_no_file(
     kind: str, single: list[Host], settings: SnapshotSettings
 ) -> None:
-    plain = snapshots.snapshot_pieces
-
-    def bad(*words: Any) -> Iterator[bytes]:
-        found = list(plain(*words))
-        if kind == "altered":
-            found[0] = found[0][:6000] + bytes([found[0][6000] ^ 1]) + found[0][6001:]
-        kept = {"without its hash": found[:-1], "cut off": found[:1]}
-        yield from kept.get(kind, found)
-
-    with mock.patch.object(snapshots, "snapshot_pieces", bad):
+    with (
+        mock.patch.object(snapshot_grpc, "download", damage(snapshot_grpc.download, kind)),
+        mock.patch.object(snapshots, "snapshot_pieces", damage(snapshots.snapshot_pieces, kind)),
+    ):
         with pytest.raises(
             UnreachableError, match="no etcd member delivers a valid snapshot"
         ) as caught:
@@ -326,16 +393,19 @@ def test_damaged_stream_leaves_no_file(
 def test_snapshot_is_taken_from_next_voter_after_failure(
     trio: list[Host], settings: SnapshotSettings
 ) -> None:
-    plain, asked = snapshots.snapshot_pieces, []
+    plain, asked = snapshot_grpc.download, []
 
-    def once_bad(etcd: Etcd, url: str, *words: Any) -> Iterator[bytes]:
+    def fail_on_first_member(etcd: Etcd, url: str, *words: Any) -> Iterator[bytes]:
         asked.append(url)
-        if len(asked) == 1:
+        if url == asked[0]:
             yield b"half of it"
             raise UnreachableError("it breaks off")
         yield from plain(etcd, url, *words)
 
-    with mock.patch.object(snapshots, "snapshot_pieces", once_bad):
+    with (
+        mock.patch.object(snapshot_grpc, "download", fail_on_first_member),
+        mock.patch.object(snapshots, "snapshot_pieces", fail_on_first_member),
+    ):
         taken = take(client(*trio[:3]), settings, RUN)
         assert len(set(asked)) == 2
         assert os.listdir(settings.directory) == [Path(taken.path).name]

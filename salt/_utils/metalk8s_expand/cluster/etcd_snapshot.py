@@ -2,6 +2,9 @@
 
 The operator restores the cluster from it if everything else fails. A snapshot that cannot be
 restored is worthless, so the run stops before the change if none can be taken and verified.
+
+The functions here may run in a forked child process: they open their own connections, keep no
+global state, and leave no thread running.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.etcd import snapshots
+from metalk8s_expand.clients.etcd import snapshot_grpc, snapshots
 from metalk8s_expand.clients.etcd.api import Etcd
 from metalk8s_expand.clients.etcd.snapshots import SnapshotFiles, VerifiedSnapshot, contents
 from metalk8s_expand.cluster.context import ClusterContext
@@ -175,10 +178,8 @@ def _first_sound(
             continue
         tell("", STEP, f"saving a snapshot of etcd member {member.name} to {files.path(name)}")
         try:
-            etcd.catch_up(member.client_url)
-            left = deadline - clock.monotonic()
-            pieces = snapshots.snapshot_pieces(etcd, member.client_url, left, clock)
-            return files.save(name, pieces, snapshots.verify_snapshot), member.name
+            snapshot = _download(etcd, member.client_url, files, name, deadline, clock, tell)
+            return snapshot, member.name
         except (UnreachableError, ConflictError) as exc:
             problems.append(f"{member.title}: {exc.message}")
     raise UnreachableError(
@@ -187,6 +188,33 @@ def _first_sound(
         hint=f"fix these problems; to continue without a snapshot, set {SWITCH}:enabled: false",
         log=LOG,
     )
+
+
+def _download(
+    etcd: Etcd,
+    url: str,
+    files: SnapshotFiles,
+    name: str,
+    deadline: float,
+    clock: Clock,
+    tell: Progress,
+) -> VerifiedSnapshot:
+    """Save and verify the snapshot of one member: through gRPC, or else through the JSON gateway.
+
+    The gateway is slower, but it needs only HTTP/1.1 and reports etcd's errors as text.
+    """
+    etcd.catch_up(url)
+    try:
+        pieces = snapshot_grpc.download(etcd, url, deadline - clock.monotonic(), clock)
+        return files.save(name, pieces, snapshots.verify_snapshot)
+    except (UnreachableError, ConflictError) as exc:
+        if clock.monotonic() >= deadline:
+            raise
+        tell("", STEP, f"retrying through etcd's slower JSON gateway: {exc.message}")
+    # A member that has hung fails this within seconds, which leaves time for the other members.
+    etcd.catch_up(url)
+    pieces = snapshots.snapshot_pieces(etcd, url, deadline - clock.monotonic(), clock)
+    return files.save(name, pieces, snapshots.verify_snapshot)
 
 
 def _copied(

@@ -233,10 +233,14 @@ class Etcd:
 
     def tls(self) -> ssl.SSLContext:
         if self._context is None:
-            context = ssl.create_default_context(cafile=self._paths.ca)
-            context.load_cert_chain(self._paths.cert, self._paths.key)
-            self._context = context
+            self._context = self.create_tls_context()
         return self._context
+
+    def create_tls_context(self) -> ssl.SSLContext:
+        """Return a new context with the client certificate, which the caller may modify."""
+        context = ssl.create_default_context(cafile=self._paths.ca)
+        context.load_cert_chain(self._paths.cert, self._paths.key)
+        return context
 
 
 def _member_list(answer: Object) -> MemberList:
