@@ -103,11 +103,11 @@ metalk8s_expand:
       # Seconds between the host's clock and the master's, and the median of all hosts.
       clock_skew_s: 5
       # Processors, by role.
-      cpus: {master: 2, etcd: 2, infra: 1, node: 1}
+      cpus: {master: 2, etcd: 2, infra: 1, node: 1, registry: 1}
       # Megabytes of memory, by role.
-      memory_mb: {master: 1700, etcd: 900, infra: 900, node: 900}
+      memory_mb: {master: 1700, etcd: 900, infra: 900, node: 900, registry: 900}
       # Free megabytes where images, Pods and etcd's data will be, by role.
-      disk_mb: {master: 5000, etcd: 5000, infra: 5000, node: 5000}
+      disk_mb: {master: 5000, etcd: 5000, infra: 5000, node: 5000, registry: 5000}
       # Free inodes, where the file system counts them.
       disk_inodes: 50000
       # Milliseconds within which 99 of 100 writes are on the disk. A slower disk is a warning. etcd advises 10.
@@ -142,5 +142,6 @@ metalk8s_expand:
     error_days: 7
     warning_days: 30
 
-  # The image of the Pods of probe=True. It needs a shell, httpd and wget. The default:
-  probe_image: docker.io/library/busybox:1.37
+  # The image of the Pods of probe=True. It needs a shell, wget, and busybox's httpd, nginx or socat.
+  # The default is already on the nodes: MetalK8s's nginx, or the busybox of the standalone deployment.
+  # probe_image: registry.example.com/busybox:1.37

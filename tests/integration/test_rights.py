@@ -18,7 +18,7 @@ import yaml
 from saltfactories.manager import FactoriesManager
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes import evictions
+from metalk8s_expand.clients.kubernetes import evictions, registry_archives
 from metalk8s_expand.clients.kubernetes.leases import claim
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.cluster import health, node_registration, roster
@@ -171,7 +171,7 @@ def events(
     ask_for_nodes(master)
     worker = ClusterContext.from_opts(master.opts).node("plan-w")
     assert "plan-w" in smoke_test.probe(
-        kube, [worker], "RUN1", image=None, timeout=1, clock=Clock()
+        kube, [worker], "RUN1", image=lambda *_: "busybox", timeout=1, clock=Clock()
     ), "no kubelet runs it"
     assert admin.pods(PROBE) == []
     take_back(master)
@@ -291,6 +291,7 @@ def empty(admin: Kube, kube: Kube) -> None:
     assert evictions.evict(kube, pod).accepted
     assert evictions.attachments(kube, "leaving") == []
     assert evictions.volumes_on(kube, "leaving") == []
+    assert registry_archives.list_on_node(kube, "leaving") == ()
     assert kube.delete_node("leaving", uid)
 
 

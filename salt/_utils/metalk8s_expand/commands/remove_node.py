@@ -20,7 +20,7 @@ from metalk8s_expand.domain.node.drain_rules import Allowed
 from metalk8s_expand.domain.node.spec import first_names, labels_of
 from metalk8s_expand.domain.removal_credentials import credential_advice
 from metalk8s_expand.domain.removal_plan import RemovalOptions, RemovalPlan
-from metalk8s_expand.domain.steps import GUARD, NODE, change_of
+from metalk8s_expand.domain.steps import GUARD, LEAVE_REGISTRY, NODE, change_of
 from metalk8s_expand.errors import ExpandError, SettingsError, command_line, refuse
 from metalk8s_expand.removal import discovery, metalk8s_references, planner, steps
 from metalk8s_expand.removal.operation import Removal
@@ -66,7 +66,9 @@ def final_notes(removal: Removal, result: NodeReport) -> list[str]:
     if not result.ok and all(step.name == GUARD for step in result.steps):
         return [f"this run has not changed {name}: run the same command again"]
     if not result.ok:
-        note = f"{name} is partly removed and stays cordoned: run the same command again"
+        reached_cordon = any(step.name not in (GUARD, LEAVE_REGISTRY) for step in result.steps)
+        state = "is partly removed and stays cordoned" if reached_cordon else "is partly removed"
+        note = f"{name} {state}: run the same command again"
         # A Node that is being deleted cannot be kept.
         was_terminating = termination.is_terminating(removal.inventory.node)
         may_be_deleted = was_terminating or any(step.name == NODE for step in result.steps)
@@ -214,7 +216,7 @@ def remove_node(
             run.progress(node, "warning", warning)
         removal.notes += plan.warnings
 
-        # Change: guard, cordon, drain, leadership, API server, member, reset, key, Node.
+        # Change: guard, registry, cordon, drain, leadership, API server, member, reset, key, Node.
         result = run_steps(removal)
 
         # Report. From here an error is a note, because the report lists the changes.

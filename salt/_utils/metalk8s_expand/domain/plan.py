@@ -429,7 +429,8 @@ def _refusal(node: Node, node_obj: Object, found: Condition) -> str | None:
             f" {node.address}: correct the address, or choose another name for a new node; if its"
             " kubelet has just stopped there, wait a minute until the Node is not Ready"
         )
-    if set(observed_roles) == set(node.roles) or manifest.is_self_registered(node_obj):
+    keeps_roles = roles.core_roles(observed_roles) == roles.core_roles(node.roles)
+    if keeps_roles or manifest.is_self_registered(node_obj):
         return None
     return (
         f"{node.name} is deployed with the roles {', '.join(observed_roles) or 'none'}, but"

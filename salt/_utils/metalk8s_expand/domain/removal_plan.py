@@ -18,6 +18,7 @@ from metalk8s_expand.domain.removal_blockers import (
     find_blockers,
     guard_blockers,
 )
+from metalk8s_expand.domain.removal_registry import registry_warnings
 from metalk8s_expand.domain.steps import (
     REMOVAL,
     RETIRE,
@@ -199,6 +200,7 @@ def _warnings(inventory: NodeInventory) -> Iterator[str]:
     """Yield what the removal leaves behind, or may have to wait for."""
     name = inventory.name
     yield from inventory.warnings
+    yield from registry_warnings(inventory)
     if not inventory.exists:
         if inventory.mistaken:
             yield (

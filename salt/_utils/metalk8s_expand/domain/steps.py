@@ -22,6 +22,7 @@ from metalk8s_expand.errors import ConflictError, ExpandError
 CHECK_SSH, PREFLIGHT, PREPARE, HEALTH = "check_ssh", "preflight", "prepare", "health"
 DEPLOY, VERIFY, DRAIN, RETIRE = "deploy", "verify", "drain", "retire"
 GUARD, MEMBER, KEY, NODE = "guard", "member", "key", "node"
+LEAVE_REGISTRY = "leave_registry"
 # One SSH call serves both steps.
 HOST_CHECKS = f"{CHECK_SSH}, {PREFLIGHT}"
 # The reasons of the steps of a node that is new to the cluster.
@@ -202,6 +203,13 @@ def _guard(node: NodeInventory) -> str | None:
     return "the cluster must keep working without the node" if needed else None
 
 
+def _reason_to_leave_registry(node: NodeInventory) -> str | None:
+    if node.has_registry_label:
+        return "it has the role registry"
+    # An interrupted removal has already taken the label off.
+    return "the registry still has archives on it" if node.node and node.archives else None
+
+
 def _cordon(node: NodeInventory) -> str | None:
     free = node.node and not health.cordon_problems(node.node)
     return "the scheduler may still place Pods on it" if free else None
@@ -231,6 +239,12 @@ def _node(node: NodeInventory) -> str | None:
 # a second copy of a Pod.
 REMOVAL = (
     Step(GUARD, "etcd keeps its quorum, and an API server remains", _guard, changes=False),
+    Step(
+        LEAVE_REGISTRY,
+        "its registry agent has released its archives, before the drain evicts that agent",
+        _reason_to_leave_registry,
+        waits="waits for the registry agent to release its archives",
+    ),
     Step("cordon", "the scheduler places no new Pods on the node", _cordon),
     Step(
         DRAIN,

@@ -28,6 +28,7 @@ from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.preflight import cluster as cluster_preflight
 from metalk8s_expand.preflight.cluster import foreign_deployments, saltenv_refusals
 from metalk8s_expand.preflight.hosts import absent_files
+from metalk8s_expand.preflight.optional_roles import role_refusals
 from metalk8s_expand.runs import journal
 
 # Skipping this preflight check also lets the plan accept the address of an existing Node.
@@ -82,6 +83,7 @@ def current_plan(
     built = built.refusing(cluster_preflight.version_refusals(cluster, declared, changing))
     deploying = [item.node for item in built.nodes if item.has(DEPLOY)]
     built = built.refusing(saltenv_refusals(files, deploying), misdeclared=True)
+    built = built.refusing(role_refusals(files, changing), misdeclared=True)
     wanted, room = built.only(built.deploying).at_once, ""
     if limit := master_room.deployments(cluster.opts, wanted):
         built = built.at_most(limit.most)

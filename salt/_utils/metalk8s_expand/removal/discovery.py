@@ -8,7 +8,7 @@ from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.etcd.api import Etcd
-from metalk8s_expand.clients.kubernetes import evictions
+from metalk8s_expand.clients.kubernetes import evictions, registry_archives
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube
 from metalk8s_expand.clients.salt import cache
@@ -75,6 +75,7 @@ def discover_node(
     if not inventory.is_known:
         return replace(inventory, removed=_was_removed(cluster, name))
     inventory = _add_pinned_volumes(kube, inventory, nodes)
+    inventory = _add_registry(kube, inventory, nodes)
     warnings = metalk8s_references.warn_about_ingress_address(cluster, inventory)
     inventory = replace(inventory, warnings=(*inventory.warnings, *warnings))
     if inventory.member and (
@@ -151,6 +152,19 @@ def _add_pinned_volumes(
         warning = f"only volumes in use by its Pods were checked: {error.message}; {error.hint}"
         return replace(inventory, warnings=(warning,))
     return replace(inventory, pinned_volumes=tuple(_find_pinned(volumes, inventory.name, nodes)))
+
+
+def _add_registry(
+    kube: Kube, inventory: NodeInventory, nodes: Sequence[JsonObject]
+) -> NodeInventory:
+    """Add the node's part in MetalK8s's registry. Its archives may outlive its label."""
+    label = roles.label_key(roles.REGISTRY)
+    registry_nodes = [name_of(item) for item in nodes if label in labels_of(item)]
+    return replace(
+        inventory,
+        archives=registry_archives.list_on_node(kube, inventory.name),
+        is_last_registry=registry_nodes == [inventory.name],
+    )
 
 
 def _find_pinned(

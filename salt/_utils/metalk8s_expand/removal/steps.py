@@ -1,4 +1,4 @@
-"""The steps of a removal, apart from the drain.
+"""The steps of a removal, apart from the drain and leaving the registry.
 
 A drain may take minutes, so the plan is out of date by the time the destructive steps run. Each
 step therefore reads the current state, checks its preconditions again, and returns what it has
@@ -29,6 +29,7 @@ from metalk8s_expand.errors import (
 from metalk8s_expand.removal import discovery, host_reset
 from metalk8s_expand.removal.drain import cordon, drain
 from metalk8s_expand.removal.operation import NOTHING, Removal
+from metalk8s_expand.removal.registry import leave_registry
 
 # The longest time that a blocking call to the host may hold the lock.
 CALL_S = 400.0
@@ -202,7 +203,18 @@ def node(removal: Removal) -> str:
 
 STEPS: Mapping[str, Callable[[Removal], str]] = {
     step.__name__: step
-    for step in (guard, cordon, drain, leadership, api_server, member, retire, key, node)
+    for step in (
+        guard,
+        leave_registry,
+        cordon,
+        drain,
+        leadership,
+        api_server,
+        member,
+        retire,
+        key,
+        node,
+    )
 }
 
 

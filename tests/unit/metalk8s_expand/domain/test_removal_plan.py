@@ -16,7 +16,7 @@ from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.removal_blockers import Code
 from metalk8s_expand.domain.removal_credentials import credential_advice, credentials
 from metalk8s_expand.domain.removal_plan import RemovalOptions, RemovalPlan
-from metalk8s_expand.domain.steps import REMOVAL
+from metalk8s_expand.domain.steps import LEAVE_REGISTRY, REMOVAL
 from metalk8s_expand.reports.plan import render_removal_plan
 from metalk8s_expand.reports.text import text_of
 from tests.fakes.inventories import BLANK, LIVES
@@ -88,9 +88,12 @@ def built(state: NodeInventory, options: RemovalOptions | None = None) -> Remova
     return removal.build_removal_plan(state, options or RemovalOptions())
 
 
+CONTROL_PLANE_STEPS = [step.name for step in REMOVAL if step.name != LEAVE_REGISTRY]
+
+
 def test_plan_of_etcd_leader_has_every_step_in_order() -> None:
     plan = built(found(leader=2))
-    assert names(plan) == [step.name for step in REMOVAL]
+    assert names(plan) == CONTROL_PLANE_STEPS
     assert names(plan)[0] == "guard"
     assert names(plan)[-1] == "node"
     assert all(step.reason for step in plan.steps)
@@ -115,7 +118,7 @@ def test_plan_of_worker_has_no_etcd_steps() -> None:
 def test_plan_leaves_out_finished_steps(changes: dict[str, Any], missing: set[str]) -> None:
     plan = built(found(**{"leader": 2, **changes}))
     assert not plan.refused
-    assert {step.name for step in REMOVAL} - set(names(plan)) == missing | (
+    assert set(CONTROL_PLANE_STEPS) - set(names(plan)) == missing | (
         {"leadership"} if "leader" in changes else set()
     )
 

@@ -13,7 +13,7 @@ from metalk8s_expand.domain.node import manifest
 from metalk8s_expand.domain.node.ownership_record import serialize
 from metalk8s_expand.domain.quorum import Alarm
 from metalk8s_expand.domain.salt import saltenv
-from metalk8s_expand.domain.steps import REMOVAL
+from metalk8s_expand.domain.steps import LEAVE_REGISTRY, REMOVAL
 from metalk8s_expand.removal import steps
 from metalk8s_expand.reports.plan import render_removal_plan
 from metalk8s_expand.reports.text import text_of
@@ -23,14 +23,15 @@ from tests.fakes.operator import FakeOperator
 from tests.fakes.pods import pod
 from tests.fakes.removal_cluster import MASTER_KEY, FakeHost, error_of, ready_node, step_names
 
-ALL_STEPS = [step.name for step in REMOVAL]
+ALL_STEPS = [step.name for step in REMOVAL if step.name != LEAVE_REGISTRY]
 
 
 def test_control_plane_node_is_removed_in_order(cluster):
     report = cluster.remove("cp-1")
 
     assert report["retcode"] == 0
-    assert step_names(report) == ALL_STEPS == list(steps.STEPS)
+    assert step_names(report) == ALL_STEPS
+    assert list(steps.STEPS) == [step.name for step in REMOVAL]
     assert cluster.is_removed("cp-1")
     assert cluster.etcd.changed == ["move 2", "remove 1"]
     assert cluster.host("cp-1").modes == ["withdraw", "retire"]

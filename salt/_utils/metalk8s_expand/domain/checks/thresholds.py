@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-from metalk8s_expand.domain.node.roles import DECLARABLE, ETCD, INFRA, MASTER, NODE
+from metalk8s_expand.domain.node.roles import DECLARABLE, ETCD, INFRA, MASTER, NODE, REGISTRY
 from metalk8s_expand.domain.parsing import scalars
 from metalk8s_expand.domain.parsing.reader import Reader
 
@@ -40,10 +40,13 @@ class Thresholds:
         "Seconds between the host's clock and the master's, and the median of all hosts.",
     )
     cpus: Mapping[str, int] = _by_role(
-        {MASTER: 2, ETCD: 2, INFRA: 1, NODE: 1}, 1, 4_096, "Processors, by role."
+        {MASTER: 2, ETCD: 2, INFRA: 1, NODE: 1, REGISTRY: 1}, 1, 4_096, "Processors, by role."
     )
     memory_mb: Mapping[str, int] = _by_role(
-        {MASTER: 1_700, ETCD: 900, INFRA: 900, NODE: 900}, 0, LARGE, "Megabytes of memory, by role."
+        {MASTER: 1_700, ETCD: 900, INFRA: 900, NODE: 900, REGISTRY: 900},
+        0,
+        LARGE,
+        "Megabytes of memory, by role.",
     )
     disk_mb: Mapping[str, int] = _by_role(
         dict.fromkeys(DECLARABLE, 5_000),

@@ -177,12 +177,12 @@ def _address(node_obj: Object, ssh: Ssh) -> str:
 
 
 def _labels(labels: Mapping[str, Any], owned: Owned) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Return the labels of the operator, and those that no declaration can state."""
+    """Return the labels of the operator, and the role labels that others have set."""
     free, odd = {}, []
     for key, value in labels.items():
-        if roles.is_role_key(key) or key in RESERVED_LABELS:
+        if key in roles.label_keys(roles.KNOWN) or key in RESERVED_LABELS:
             continue
-        if key.startswith(roles.LABEL_PREFIX):
+        if key.startswith(roles.LABEL_PREFIX) and key not in owned.labels:
             odd.append(f"label {key}")
         elif key in owned.labels or not (
             key.startswith(KUBELET_LABELS) or LABELS_OF_METALK8S.get(key) == value

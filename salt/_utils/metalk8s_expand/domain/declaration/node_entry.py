@@ -76,7 +76,11 @@ def read_taint(value: object) -> Taint:
 def free_label_key(value: object) -> str:
     """Parse the key of a label that the operator may set."""
     key = scalars.label_key(value)
-    if key.startswith(roles.LABEL_PREFIX):
+    if key in roles.label_keys((roles.BOOTSTRAP, *roles.INTERNAL)):
+        raise scalars.Invalid("is the label of a role that MetalK8s assigns itself", "remove it")
+    if key == roles.label_key(roles.MASTER):
+        raise scalars.Invalid("is a role label", "add master and etcd to roles, or use a profile")
+    if roles.is_role_key(key):
         raise scalars.Invalid("is a role label", "add the role to roles, or use a profile")
     if key in RESERVED_LABELS:
         raise scalars.Invalid(
@@ -180,7 +184,8 @@ def _role_set(reader: Reader, terms: Terms) -> Profile:
 def _roles(reader: Reader, required: bool) -> tuple[str, ...]:
     node_roles = reader.take_list("roles", read_role)
     if required and reader["roles"] in (None, [], ()):
-        reader.refuse("roles", "is empty", f"write at least one of {', '.join(roles.DECLARABLE)}")
+        in_every_version = [role for role in roles.DECLARABLE if role in roles.CORE]
+        reader.refuse("roles", "is empty", f"write at least one of {', '.join(in_every_version)}")
     if roles.MASTER in node_roles and roles.ETCD not in node_roles:
         reader.refuse(
             "roles",

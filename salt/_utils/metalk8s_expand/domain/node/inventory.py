@@ -60,6 +60,10 @@ class NodeInventory:
     pinned_volumes: tuple[PinnedVolume, ...] = ()
     # The names of the storage operator's Volumes on its disks.
     volumes: tuple[str, ...] = ()
+    # The names of its copies of the registry's archives; None if the master may not list them.
+    archives: tuple[str, ...] | None = ()
+    # Whether no other Node has the role registry.
+    is_last_registry: bool = False
     # The other Ready Nodes with an API server.
     masters: tuple[str, ...] = ()
     # Whether the node has an ownership record.
@@ -101,6 +105,10 @@ class NodeInventory:
         if self.member:
             known.add(roles.ETCD)
         return tuple(role for role in roles.KNOWN if role in known)
+
+    @property
+    def has_registry_label(self) -> bool:
+        return roles.label_key(roles.REGISTRY) in labels_of(self.node or {})
 
     @property
     def said(self) -> Mapping[str, Any]:

@@ -1,7 +1,7 @@
 """Build the Node object of a declaration, and the smallest patch for an existing Node.
 
 This project owns these fields by their keys: the SSH annotations, the version label, and the
-labels and NoSchedule taints of the known roles. It owns every other label or taint while it is
+labels and NoSchedule taints of the core roles. It owns every other label or taint while it is
 declared, and later if a registration set it (``Owned``). A registration adds and removes only the
 fields that this project owns and never changes the other fields of a Node.
 
@@ -39,8 +39,8 @@ Object = Mapping[str, Any]
 Identity = tuple[str, str]
 
 _SSH_ANNOTATIONS = frozenset(ssh_annotations.KEYS)
-_ROLE_LABELS = frozenset(roles.label_keys(roles.KNOWN))
-_ROLE_TAINTS = frozenset((taint.key, taint.effect) for taint in roles.taints(roles.KNOWN))
+_ROLE_LABELS = frozenset(roles.label_keys(roles.CORE))
+_ROLE_TAINTS = frozenset((taint.key, taint.effect) for taint in roles.taints(roles.CORE))
 
 
 @dataclass(frozen=True)

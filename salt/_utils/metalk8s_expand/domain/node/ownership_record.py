@@ -47,7 +47,7 @@ def after(node: Node, observed: Object, recorded: Owned) -> Owned:
     taints = []
     for taint in node.taints:
         identity = (taint.key, taint.effect)
-        # The NoSchedule taints of the known roles are ours by their keys.
+        # The NoSchedule taints of the core roles are ours by their keys.
         is_free = taint.effect != roles.NO_SCHEDULE or not roles.is_role_key(taint.key)
         if is_free and (identity in ours_again or current_taints.get(identity) != taint.value):
             taints.append(identity)

@@ -7,9 +7,18 @@ from dataclasses import dataclass, field
 
 LABEL_PREFIX = "node-role.kubernetes.io/"
 BOOTSTRAP, MASTER, ETCD, INFRA, NODE = "bootstrap", "master", "etcd", "infra", "node"
-KNOWN = (BOOTSTRAP, MASTER, ETCD, INFRA, NODE)
+REGISTRY = "registry"
+# Every deployment has these roles. Their labels and taints belong to the declaration.
+CORE = (BOOTSTRAP, MASTER, ETCD, INFRA, NODE)
+# Only some versions of MetalK8s have these. They install nothing on the host beyond the role node:
+# an operator in the cluster acts on the label. A deployed node can therefore gain one, and a label
+# that was set by hand stays.
+OPTIONAL = (REGISTRY,)
+KNOWN = (*CORE, *OPTIONAL)
+# MetalK8s assigns these itself. With such a label, a node would install a second CA, for example.
+INTERNAL = ("ca", "minion")
 # The bootstrap node exists before any expansion and is unique, so a pillar cannot declare it.
-DECLARABLE = (MASTER, ETCD, INFRA, NODE)
+DECLARABLE = (MASTER, ETCD, INFRA, NODE, *OPTIONAL)
 NO_SCHEDULE = "NoSchedule"
 EFFECTS = (NO_SCHEDULE, "PreferNoSchedule", "NoExecute")
 
@@ -55,15 +64,20 @@ def observed_roles(labels: Mapping[str, object]) -> tuple[str, ...]:
     return tuple(role for role in KNOWN if label_key(role) in labels)
 
 
+def core_roles(roles: Iterable[str]) -> frozenset[str]:
+    """Return those of the roles that cannot change once a node is deployed."""
+    return frozenset(roles).intersection(CORE)
+
+
 def is_role_key(key: object) -> bool:
-    """Return whether the label or taint key is of a known role.
+    """Return whether the label or taint key is of a core role.
 
     ``node-role.kubernetes.io/gpu``, for example, is not: it belongs to the user.
     """
-    return key in _KNOWN_KEYS
+    return key in _CORE_KEYS
 
 
-_KNOWN_KEYS = frozenset(label_keys(KNOWN))
+_CORE_KEYS = frozenset(label_keys(CORE))
 
 # A Pod must tolerate every taint of a node, so a profile with several planes has only the taint
 # of its most permissive plane.

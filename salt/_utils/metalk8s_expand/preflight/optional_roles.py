@@ -1,0 +1,31 @@
+"""Check that a node's version has its optional roles. MetalK8s ignores a role that it lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from metalk8s_expand.clients.salt.file_server import FileServer
+from metalk8s_expand.domain.node import roles
+from metalk8s_expand.domain.node.spec import Node
+from metalk8s_expand.domain.salt import saltenv
+
+
+def role_refusals(files: FileServer, nodes: Sequence[Node]) -> dict[str, str]:
+    """Return by node why it cannot have its declared roles."""
+    reasons = {}
+    for node in nodes:
+        name = saltenv.of_version(node.version)
+        missing = [
+            role
+            for role in node.roles
+            if role in roles.OPTIONAL and not files.has(f"metalk8s.roles.{role}", name)
+        ]
+        # A saltenv that cannot deploy at all has its own refusal, which is the better advice.
+        if missing and files.has(saltenv.ORCHESTRATION, name):
+            remedy = "remove it from" if len(missing) < len(node.roles) else "write node as"
+            reasons[node.name] = (
+                f"{node.name} is declared with the role {', '.join(missing)}, which the saltenv"
+                f" {name} does not have: {remedy} the node's roles, or first upgrade the cluster"
+                " to a version of MetalK8s that has it"
+            )
+    return reasons
