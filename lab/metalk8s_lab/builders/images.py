@@ -114,9 +114,14 @@ def _kube(name: str, programs: dict[str, Path], system_files: list[Entry]) -> Im
 
 
 def _nginx(debian: Path) -> Image:
-    """Return the image of MetalK8s's API proxy."""
+    """Return the image of MetalK8s's API proxy. Like Alpine, it has busybox without ``httpd``."""
     places = [Entry(name) for name in ("var/log/nginx", "var/lib/nginx")]
-    entries = (*_BASE, *places, *_merged_usr(debian / "nginx"))
+    applets = ("sh", "cat", "mkdir", "seq", "sleep", "wget")
+    tools = [
+        _program("usr/bin/busybox", debian / "busybox"),
+        *(Entry(f"usr/bin/{name}", link="busybox") for name in applets),
+    ]
+    entries = (*_BASE, *places, *_merged_usr(debian / "nginx"), *tools)
     return Image("nginx", "docker.io/library/nginx:1.26", _NGINX, entries)
 
 

@@ -8,7 +8,7 @@ future ones.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
@@ -25,16 +25,34 @@ MANIFEST = {
 PODS = f"/api/v1/namespaces/{NAMESPACE}/pods"
 SERVICES = f"/api/v1/namespaces/{NAMESPACE}/services"
 EVENTS = f"/api/v1/namespaces/{NAMESPACE}/events"
-DEFAULT_IMAGE = "docker.io/library/busybox:1.37"
 PORT = 8080
 TIMEOUT_S = 120.0
 ANSWER = "metalk8s-expand-probe"
 # The last characters of an event that an error shows; the kubelet puts the cause last.
 SHOWN = 400
+# The server runs what its image has: MetalK8s's nginx, busybox, or the toolbox's socat.
+SERVER_SCRIPT = f"""\
+set -e
+mkdir /tmp/www
+cd /tmp/www
+echo {ANSWER} > index.html
+if command -v nginx; then
+  echo 'user root; events {{}} http {{ server {{ listen {PORT}; root /tmp/www; }} }}' > nginx.conf
+  exec nginx -c /tmp/www/nginx.conf -g 'daemon off; pid /tmp/nginx.pid;'
+elif command -v httpd; then
+  exec httpd -f -p {PORT} -h /tmp/www
+else
+  printf 'HTTP/1.0 200 OK\\r\\n\\r\\n' | cat - index.html > response
+  exec socat TCP-LISTEN:{PORT},fork,reuseaddr SYSTEM:'read request; cat response'
+fi
+"""
+
+# Returns the image for the name of a Pod's node and the version of the probed node.
+SelectImage = Callable[[str, str], str]
 
 
 def probe(
-    kube: Kube, workers: Sequence[Node], run: str, image: str | None, timeout: float, clock: Clock
+    kube: Kube, workers: Sequence[Node], run: str, image: SelectImage, timeout: float, clock: Clock
 ) -> dict[str, DeployError]:
     """Probe every worker and return the failures by node name.
 
@@ -47,7 +65,7 @@ def probe(
         # The names are RFC 1035 labels: no dots, a letter first.
         names = [f"{run.lower()}-{number}" for number in range(len(workers))]
         for name, node, client in zip(names, workers, clients, strict=True):
-            _create(kube, name, node, client, image or DEFAULT_IMAGE)
+            _create(kube, name, node, client, image)
         deadline, failures = clock.monotonic() + timeout, {}
         for name, node in zip(names, workers, strict=True):
             left = max(1.0, deadline - clock.monotonic())
@@ -138,16 +156,12 @@ def _takes_client(node_obj: Mapping[str, Any]) -> bool:
     )
 
 
-def _create(kube: Kube, name: str, node: Node, client: str, image: str) -> None:
+def _create(kube: Kube, name: str, node: Node, client: str, image: SelectImage) -> None:
     """Create a server Pod on the probed node, its Service, and a client Pod on a second node."""
-    serve = (
-        f"mkdir /tmp/www && echo {ANSWER} > /tmp/www/index.html && exec httpd -f -p {PORT} -h"
-        " /tmp/www"
-    )
     url = f"http://probe-{name}.{NAMESPACE}:{PORT}/"
     ask = f"for i in $(seq 100); do wget -q -T 3 -O - {url} && exit 0; sleep 1; done; exit 1"
     where = {"nodeSelector": {"kubernetes.io/hostname": node.name}}
-    server = _pod(f"server-{name}", image, serve, where)
+    server = _pod(f"server-{name}", image(node.name, node.version), SERVER_SCRIPT, where)
     server["metadata"]["labels"] = {"probe": name}
     server["spec"]["tolerations"] = [
         {"key": taint.key, "operator": "Exists", "effect": taint.effect} for taint in node.taints
@@ -160,7 +174,9 @@ def _create(kube: Kube, name: str, node: Node, client: str, image: str) -> None:
         "spec": {"selector": {"probe": name}, "ports": [{"port": PORT, "targetPort": PORT}]},
     }
     kube.create(SERVICES, service)
-    kube.create(PODS, _pod(f"client-{name}", image, ask, {"nodeName": client}))
+    kube.create(
+        PODS, _pod(f"client-{name}", image(client, node.version), ask, {"nodeName": client})
+    )
 
 
 def _pod(name: str, image: str, script: str, where: Mapping[str, Any]) -> dict[str, Any]:

@@ -29,6 +29,7 @@ from metalk8s_expand.errors import (
     command_line,
 )
 from metalk8s_expand.expansion import planner, smoke_test
+from metalk8s_expand.expansion.probe_image import ProbeImages
 from metalk8s_expand.expansion.scheduler import skip_if_stopped
 from metalk8s_expand.expansion.steps import VERIFY_TIMEOUT_S, Expansion
 from metalk8s_expand.preflight import hosts as host_preflight
@@ -352,7 +353,7 @@ def run_smoke_test(expansion: Expansion, plan: Plan, names: Sequence[str] | None
         run.cluster.kube,
         free,
         run.progress.run,
-        image=expansion.settings.probe_image,
+        image=ProbeImages(run.cluster, expansion.settings.probe_image).select,
         timeout=smoke_test.TIMEOUT_S,
         clock=run.patient_clock,
     )

@@ -56,7 +56,9 @@ def worker(name: str, *roles: str) -> Node:
 
 
 def probed(kube: ProbedKube, *workers: Node) -> dict[str, DeployError]:
-    return smoke_test.probe(kube, workers, "RUN1", image=None, timeout=10, clock=FakeClock())
+    return smoke_test.probe(
+        kube, workers, "RUN1", image=lambda *_: "busybox", timeout=10, clock=FakeClock()
+    )
 
 
 def test_server_on_the_worker_and_client_on_another() -> None:

@@ -20,7 +20,6 @@ from metalk8s_expand.domain.declaration import settings
 from metalk8s_expand.domain.node.roles import PROFILES, taints
 from metalk8s_expand.domain.node.spec import Node, Ssh, Taint
 from metalk8s_expand.errors import SettingsError
-from metalk8s_expand.expansion import smoke_test
 
 ROOT = Path(__file__).resolve().parents[5]
 EXAMPLE = yaml.safe_load((ROOT / "pillar/metalk8s_expand.sls").read_text(encoding="utf-8"))[
@@ -85,8 +84,7 @@ def test_defaults_of_schema_and_example_are_those_of_the_code() -> None:
     certificates = stated["certificates"]["properties"]
     assert certificates["error_days"]["default"] == code.certificates.error
     assert certificates["warning_days"]["default"] == code.certificates.warning
-    assert stated["probe_image"]["default"] == smoke_test.DEFAULT_IMAGE
-    assert EXAMPLE["probe_image"] == smoke_test.DEFAULT_IMAGE
+    assert "probe_image" not in EXAMPLE, "a copy of the example must keep the cluster's own image"
 
 
 def test_example_contains_every_key_of_schema() -> None:
