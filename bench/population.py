@@ -39,6 +39,7 @@ from metalk8s_expand.clients.kubernetes.readiness import KUBELET_PORT
 from metalk8s_expand.domain.declaration import settings
 from metalk8s_expand.domain.node import roles
 from metalk8s_expand.domain.node.spec import Node, Ssh
+from tests.integration.apiserver import ADVERTISED
 
 ROOT = Path(__file__).resolve().parents[1]
 # Workers: a cluster has few control-plane nodes, however large it is.
@@ -82,7 +83,8 @@ class Fleet:
         self._nodes = list(declared.nodes.values())
         known = (roles.BOOTSTRAP, roles.MASTER, roles.ETCD, roles.INFRA)
         ssh = Ssh(self._address, CLOSED_PORT)
-        self._there = [Node("bootstrap", VERSION, known, (), ssh=ssh, address=self._address)]
+        # health looks for one of its addresses among the endpoints of the API server.
+        self._there = [Node("bootstrap", VERSION, known, (), ssh=ssh, address=ADVERTISED["IPv4"])]
         self._renewals = 0
         self._create(self._there)
         self._run_dns()

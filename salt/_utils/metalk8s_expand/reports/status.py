@@ -150,7 +150,7 @@ def api_servers_part(
         return {**part, "unknown": endpoints.cause}
     ready = set(health.ready_addresses({"items": endpoints}))
     for item in masters:
-        answers = health.internal_ip(item) in ready
+        answers = not ready.isdisjoint(health.internal_ips(item))
         part["answering" if answers else "missing"].append(name_of(item))
     return part
 

@@ -73,6 +73,16 @@ def test_undeclared_api_server_that_serves_no_clients_is_a_problem(make: Make) -
     assert ["boot" in problem for problem in result["error"]["problems"]] == [True]
 
 
+def test_api_server_may_serve_at_any_address_of_its_node(make: Make) -> None:
+    boot = ready_node("boot", "bootstrap", "master")
+    boot["status"]["addresses"].append({"type": "InternalIP", "address": "2001:db8::2"})
+    runner = make(*declared_nodes(), boot)
+    endpoints = {"endpoints": [{"addresses": ["2001:db8::2"]}]}
+    runner.cluster.kube.put_slice("default", "kubernetes", endpoints)
+
+    assert runner.status()["overview"]["api_servers"]["answering"] == ["boot"]
+
+
 def test_unknown_api_servers_do_not_pass(make: Make) -> None:
     def reject_endpoints(request: str) -> None:
         if "endpointslices" in request:
