@@ -172,14 +172,14 @@ def test_snapshot_of_empty_and_small_store_has_current_revision(
     assert take(client(a), settings, "3").revision == a.revision()
 
 
-def test_snapshot_larger_than_the_flow_control_window_needs_no_gateway(
-    single: list[Host], settings: SnapshotSettings
-) -> None:
+def test_large_snapshot_needs_no_gateway(single: list[Host], settings: SnapshotSettings) -> None:
+    """The snapshot spans many flow-control windows and many steps of writeback."""
     for number in range(20):
         single[0].put(f"large-{number}", "x" * 100_000)
     threads = set(threading.enumerate())
     with (
         mock.patch.object(grpc_stream, "WINDOW_BYTES", 128 * 1024),
+        mock.patch.object(snapshots, "_WRITEBACK_BYTES", 128 * 1024),
         mock.patch.object(snapshots, "snapshot_pieces", side_effect=AssertionError),
     ):
         taken = take(client(single[0]), settings, RUN)

@@ -41,6 +41,9 @@ _BRANCH, _LEAF = struct.Struct("<IIQ"), struct.Struct("<IIII")
 _BRANCH_FLAG, _LEAF_FLAG, _META_FLAG = 0x01, 0x02, 0x04
 _BUCKET_BYTES, _MAX_DEPTH, _MAX_PAGE_BYTES = 16, 32, 64 * 1024 * 1024
 _PIECE = 1024 * 1024
+# A file goes to disk in steps of this size. One large flush at its end would stall the writes of
+# an etcd member on the same disk.
+_WRITEBACK_BYTES = 8 * 1024 * 1024
 # The root of a container is its own. MetalK8s mounts this directory of its host into the master's.
 ROOT = ("/", "/etc/salt")
 T = TypeVar("T")
@@ -303,8 +306,13 @@ class SnapshotFiles:
             path.unlink(missing_ok=True)
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
         with self._refusing("be written to"), os.fdopen(descriptor, "wb") as stream:
+            pending_bytes = 0
             for piece in pieces:
-                stream.write(piece)
+                pending_bytes += stream.write(piece)
+                if pending_bytes >= _WRITEBACK_BYTES:
+                    # On Linux this starts writing the data to disk, without waiting for it.
+                    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+                    pending_bytes = 0
             stream.flush()
             os.fsync(descriptor)
             # The check then reads from the disk, not from the page cache.
