@@ -16,16 +16,27 @@ from metalk8s_expand.errors import SettingsError, foreign
 
 CONTROL_PLANE = "networks.control_plane"
 WORKLOAD_PLANE = "networks.workload_plane"
+WORKLOAD_MTU = "networks.workload_mtu"
 POD, SERVICE = "networks.pod", "networks.service"
 PROXIES = {"http": "proxies.http", "https": "proxies.https", "no_proxy": "proxies.no_proxy"}
 CA_MINION = "ca.minion"
 VERSION = "version"
-KEYS = (CONTROL_PLANE, WORKLOAD_PLANE, POD, SERVICE, *PROXIES.values(), CA_MINION, VERSION)
+KEYS = (
+    CONTROL_PLANE,
+    WORKLOAD_PLANE,
+    WORKLOAD_MTU,
+    POD,
+    SERVICE,
+    *PROXIES.values(),
+    CA_MINION,
+    VERSION,
+)
 
 KIND = "BootstrapConfiguration"
 API_VERSIONS = ("metalk8s.scality.com/v1alpha2", "metalk8s.scality.com/v1alpha3")
 # The networks of a cluster whose BootstrapConfiguration names none.
 DEFAULTS = {POD: "10.233.0.0/16", SERVICE: "10.96.0.0/12"}
+DEFAULT_MTU = "1460"
 # User and password of a proxy's URL.
 _CREDENTIALS = re.compile(r"//[^/@\s]*@")
 
@@ -92,6 +103,8 @@ def from_bootstrap_file(document: object, path: str) -> ClusterConfiguration:
     default = f"{path}, where MetalK8s's default applies"
     for key, cidr in DEFAULTS.items():
         reader.values.setdefault(key, Value((cidr,), default))
+    if not reader.read_mtu(document, "workloadPlane"):
+        reader.values[WORKLOAD_MTU] = Value((DEFAULT_MTU,), default)
     reader.proxies(document)
     reader.text(CA_MINION, reader.mapping(document, "ca").get("minion"))
     return reader.result()
@@ -102,6 +115,7 @@ def from_pillar(pillar: Mapping[str, Any], minion: str) -> ClusterConfiguration:
     reader = _Reader(f"the pillar of {minion}")
     planes = {"control_plane": CONTROL_PLANE, "workload_plane": WORKLOAD_PLANE}
     reader.networks(pillar, {**planes, "pod": POD, "service": SERVICE})
+    reader.read_mtu(pillar, "workload_plane")
     reader.proxies(pillar)
     metalk8s = reader.mapping(pillar, "metalk8s")
     reader.text(CA_MINION, reader.mapping(metalk8s, "ca").get("minion"))
@@ -146,6 +160,14 @@ class _Reader:
                 found = found.get("cidr")
             self._take(key, f"networks:{name}", found, _cidr)
 
+    def read_mtu(self, document: Mapping[str, Any], name: str) -> bool:
+        """Read the MTU of the workload plane. Return whether the document sets one."""
+        networks = document.get("networks")
+        plane = networks.get(name) if isinstance(networks, Mapping) else None
+        mtu = plane.get("mtu") if isinstance(plane, Mapping) else None
+        self._take(WORKLOAD_MTU, f"networks:{name}:mtu", mtu, _mtu)
+        return mtu is not None
+
     def proxies(self, document: Mapping[str, Any]) -> None:
         proxies = self.mapping(document, "proxies")
         for name, key in PROXIES.items():
@@ -176,6 +198,12 @@ def _cidr(value: object) -> str:
         return str(ipaddress.ip_network(_text(value), strict=False))
     except ValueError:
         raise ValueError("a network such as 10.0.0.0/24") from None
+
+
+def _mtu(value: object) -> str:
+    if not isinstance(value, int) or not 68 <= value <= 65_536:
+        raise ValueError("a number of bytes such as 1500")
+    return str(value)
 
 
 def _text(value: object) -> str:

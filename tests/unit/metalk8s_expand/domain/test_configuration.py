@@ -62,6 +62,22 @@ def test_networks_of_file_precede_defaults() -> None:
     assert found.items(configuration.SERVICE) == ("10.97.0.0/16",)
 
 
+@pytest.mark.parametrize(
+    ("plane", "expected"),
+    [({}, "1460"), ({"mtu": 9000}, "9000"), ({"mtu": "jumbo"}, ""), ({"mtu": True}, "")],
+)
+def test_workload_mtu_has_default_unless_it_is_set(plane: dict[str, Any], expected: str) -> None:
+    networks = {**PLANES, "workloadPlane": {"cidr": "10.2.0.0/24", **plane}}
+    result = configuration.from_bootstrap_file(bootstrap(networks=networks), PATH)
+    assert result.single(configuration.WORKLOAD_MTU) == expected
+    assert bool(result.problems) == (not expected)
+
+
+def test_workload_mtu_is_read_from_the_pillar() -> None:
+    pillar = {"networks": {"workload_plane": {"cidr": ["10.2.0.0/24"], "mtu": 1500}}}
+    assert configuration.from_pillar(pillar, "m").single(configuration.WORKLOAD_MTU) == "1500"
+
+
 def test_cidr_with_host_bits_is_shown_as_network() -> None:
     planes = {**PLANES, "controlPlane": {"cidr": ["10.1.0.7/24", "10.1.0.0/24"]}}
     assert configuration.from_bootstrap_file(bootstrap(networks=planes), PATH).items(
