@@ -162,7 +162,7 @@ def collect_cluster_facts(
     key = master.master_key(world.opts)
     names = list(settings.nodes if names is None else names)
     minion_keys = minions.Keys(world.opts).public_keys(names)
-    lists = _lists(world, settings, names)
+    lists, unreadable_versions = _lists(world, settings, names)
     # The host of a terminating Node may be reset already, which is no problem of a new host.
     remaining = [item for item in items if not termination.is_terminating(item)]
     return ClusterFacts(
@@ -180,34 +180,53 @@ def collect_cluster_facts(
         workload_plane=known.items(configuration.WORKLOAD_PLANE),
         lists=lists,
         accepts_swap=(described.get("kubelet") or {}).get("failSwapOn") is False,
+        unreadable_versions=unreadable_versions,
+        architecture=_get_architecture(items),
+        workload_mtu=int(known.single(configuration.WORKLOAD_MTU) or 0) or None,
+        has_proxy=any(known.items(configuration.PROXIES[key]) for key in ("http", "https")),
     )
+
+
+def _get_architecture(nodes: Iterable[JsonObject]) -> str:
+    """Return the architecture that the bootstrap node's kubelet reports, or an empty string."""
+    for item in nodes:
+        if roles.label_key(roles.BOOTSTRAP) in labels_of(item):
+            info = (item.get("status") or {}).get("nodeInfo") or {}
+            return str(info.get("architecture") or "")
+    return ""
 
 
 def _lists(
     world: ClusterContext, settings: Settings, names: Sequence[str]
-) -> dict[str, SaltenvLists]:
-    """Return what MetalK8s refuses on these nodes, by version, for versions with its saltenv."""
+) -> tuple[dict[str, SaltenvLists], frozenset[str]]:
+    """Return what MetalK8s refuses on these nodes, by version, and the unreadable versions."""
     by_version = {}
+    unreadable = set()
     versions = {settings.nodes[name].version for name in names if name in settings.nodes}
     for version in sorted(versions):
         try:
             document = world.files.document(LISTS_FILE, of_version(version))
         except UnreachableError as error:
             log.warning("the lists of MetalK8s %s are unknown: %s", version, error.message)
+            unreadable.add(version)
             continue
         if document is not None:
             by_version[version] = parse_lists(document)
-    return by_version
+    return by_version, frozenset(unreadable)
 
 
 def _neighbours(
     world: ClusterContext, items: Sequence[JsonObject], declared: Collection[str]
 ) -> dict[str, ExistingNode]:
     macs = {}
+    workload_addresses = {}
     for name, grains in Minions(world.opts).grains(map(name_of, items)):
         interfaces = grains.get("hwaddr_interfaces")
         if isinstance(interfaces, Mapping):
             macs[name] = tuple(str(mac).lower() for mac in interfaces.values())
+        own_grains = grains.get("metalk8s")
+        if isinstance(own_grains, Mapping):
+            workload_addresses[name] = str(own_grains.get("workload_plane_ip") or "")
     neighbours = {}
     for item in items:
         name, status = name_of(item), item.get("status") or {}
@@ -226,6 +245,7 @@ def _neighbours(
             version=labels_of(item).get(VERSION_LABEL, ""),
             deployed=health.is_deployed(item),
             state=Owner.from_node(item, declared),
+            workload_address=workload_addresses.get(name, ""),
         )
     return neighbours
 

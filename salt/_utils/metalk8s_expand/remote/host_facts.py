@@ -16,6 +16,7 @@ if __name__ == "__main__":
 
 import errno
 import fcntl
+import functools
 import json
 import os
 import re
@@ -56,6 +57,8 @@ HEADERS = {socket.AF_INET: 28, socket.AF_INET6: 48}
 UNIT_DIRECTORIES = (
     "/etc/systemd/system",
     "/run/systemd/system",
+    "/run/systemd/generator.late",
+    "/usr/local/lib/systemd/system",
     "/usr/lib/systemd/system",
     "/lib/systemd/system",
 )
@@ -82,6 +85,26 @@ NETWORK_FILESYSTEMS = (
     "fuse.glusterfs",
     "fuse.sshfs",
 )
+# A larger rule set is reported as unknown.
+MAX_RULES_LENGTH = 1 << 20
+SIOCGIFFLAGS, SIOCGIFMTU = 0x8913, 0x8921
+IFF_UP, IFF_RUNNING = 0x1, 0x40
+NLMSG_DONE, RTM_NEWADDR = 3, 20
+# Calico listens on this port of every node.
+BGP_PORT = 179
+REPOSITORY_DIRECTORIES = "/etc/yum.repos.d /etc/yum/repos.d /etc/distro.repos.d"
+# These plugins of dnf neither add repositories nor change requests.
+PASSIVE_DNF_PLUGINS = (
+    "copr",
+    "debuginfo-install",
+    "kpatch",
+    "post-transaction-actions",
+    "product-id",
+    "subscription-manager",
+    "upload-profile",
+    "versionlock",
+)
+MAX_REPOSITORIES, MAX_MIRRORS = 100, 3
 REASONS = {
     errno.ECONNREFUSED: "connection refused",
     errno.ETIMEDOUT: "no answer",
@@ -108,15 +131,23 @@ class InspectedHost:
         return str(self.sources[nearest]) + path[len(nearest) :]
 
     def read(self, path):
-        """Return the text of a file, or None."""
+        """Return the text of a file, or None if it does not exist.
+
+        Any other error is raised, so that an unreadable file makes its fact unknown.
+        """
         try:
             with open(self.path(path), encoding="utf-8-sig", errors="replace") as stream:
                 return stream.read().strip()
-        except OSError:
+        except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
             return None
 
     def exists(self, path):
-        return os.path.exists(self.path(path))
+        """Return whether a path exists. Unlike os.path.exists, raise if that cannot be told."""
+        try:
+            os.stat(self.path(path))
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
 
     def names(self, path):
         """Return the names in a directory, an empty list if it does not exist."""
@@ -220,7 +251,8 @@ def memory(host):
 
 
 def swap(host):
-    return len(host.read("/proc/swaps").splitlines()) > 1
+    lines = host.read("/proc/swaps").splitlines()
+    return len(lines) > 1 if lines else None
 
 
 def swap_at_boot(host):
@@ -245,9 +277,7 @@ def cgroups(host):
 def selinux(host):
     """Return the current mode of SELinux and the configured one for the next boot."""
     enforcing = host.read("/sys/fs/selinux/enforce")
-    now = "enforcing" if enforcing == "1" else "permissive"
-    if enforcing is None:
-        now = "disabled"
+    now = {"1": "enforcing", "0": "permissive", None: "disabled"}[enforcing]
     configured = re.search(r"^\s*SELINUX=(\w+)", host.read("/etc/selinux/config") or "", re.M)
     return {"mode": now, "configured": configured.group(1) if configured else ""}
 
@@ -325,14 +355,24 @@ def sysctl_files(host):
 
 
 def interfaces(host):
-    """Return MAC and addresses of each network interface."""
+    """Return the MAC, the addresses and the link state of each interface that has an address."""
     own: dict[str, list[str]] = {}
     for index, address in netlink_addresses():
         own.setdefault(socket.if_indextoname(index), []).append(address)
-    return {
-        name: {"mac": host.read(f"/sys/class/net/{name}/address") or "", "addresses": own[name]}
-        for name in own
-    }
+    result = {}
+    for name, assigned in own.items():
+        mac = host.read(f"/sys/class/net/{name}/address")
+        result[name] = dict(attempt(read_link, name) or {}, mac=mac, addresses=assigned)
+    return result
+
+
+def read_link(name):
+    """Return whether an interface is administratively up and has a carrier, and its MTU."""
+    ifreq = struct.pack("16s24x", os.fsencode(name))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as handle:
+        flags = struct.unpack_from("=H", fcntl.ioctl(handle, SIOCGIFFLAGS, ifreq), 16)[0]
+        mtu = struct.unpack_from("=i", fcntl.ioctl(handle, SIOCGIFMTU, ifreq), 16)[0]
+    return {"up": bool(flags & IFF_UP), "carrier": bool(flags & IFF_RUNNING), "mtu": mtu}
 
 
 def netlink_addresses():
@@ -348,8 +388,10 @@ def netlink_addresses():
             data = kernel.recv(1 << 16)
             while data:
                 length, kind = struct.unpack_from("=LH", data)
-                if kind != 20:  # RTM_NEWADDR; else the end, or an error
+                if kind == NLMSG_DONE:
                     return pairs
+                if kind != RTM_NEWADDR:
+                    raise OSError(errno.EIO, "the list of addresses is incomplete")
                 pairs.extend(netlink_address(data[16:length]))
                 data = data[(length + 3) & ~3 :]
 
@@ -378,15 +420,21 @@ def addresses(host):
     return sorted({address for _, address in netlink_addresses()})
 
 
+def read_socket_tables(host):
+    """Return the kernel's tables of TCP sockets. The one of IPv6 is absent if IPv6 is disabled."""
+    ipv4 = host.read("/proc/net/tcp")
+    if not ipv4:
+        raise OSError(errno.ENOENT, "the kernel does not list its sockets")
+    return [ipv4, host.read("/proc/net/tcp6") or ""]
+
+
 def listening(host):
     """Return the TCP ports that a process listens on."""
     ports: set[int] = set()
-    for path in ("/proc/net/tcp", "/proc/net/tcp6"):
+    for table in read_socket_tables(host):
         # Select the few sockets in the state LISTEN among possibly thousands of connections: "sl:
         # ADDRESS:PORT REMOTE 0A".
-        hexadecimal = re.findall(
-            r"^ *\d+: [0-9A-F]+:([0-9A-F]{4}) [0-9A-F]+:0000 0A ", host.read(path) or "", re.M
-        )
+        hexadecimal = re.findall(r"^ *\d+: [0-9A-F]+:([0-9A-F]{4}) [0-9A-F]+:0000 0A ", table, re.M)
         ports.update(int(port, 16) for port in hexadecimal)
     return sorted(ports)
 
@@ -397,8 +445,8 @@ def listeners(host):
     """
     wanted = set(host.asked("ports"))
     sockets = []
-    for path in ("/proc/net/tcp", "/proc/net/tcp6"):
-        for line in (host.read(path) or "").splitlines() if wanted else ():
+    for table in read_socket_tables(host) if wanted else ():
+        for line in table.splitlines():
             fields = line.split()
             address, _, port = fields[1].partition(":")
             if fields[3] == "0A" and int(port, 16) in wanted:
@@ -425,7 +473,7 @@ def processes_of(host, inodes):
             target = attempt(os.readlink, directory + "/" + link) or ""
             inode = target[len("socket:[") : -1] if target.startswith("socket:[") else ""
             if inode in inodes:
-                names[inode] = process_name(host, number)
+                names[inode] = attempt(process_name, host, number) or ""
     return names
 
 
@@ -454,21 +502,42 @@ def route(host):
 
 def paths(host):
     """Return for each address of the request the gateway of its route (empty without one), the MTU
-    of the interface, and whether packets of that size arrive (None if no packet does).
+    of the interface, and whether packets of that size arrive (None if no packet does). An address
+    without a route, or without a result in time, has None.
     """
 
     def look(address):
         index, gateway = netlink_route(address)
-        mtu = int(host.read(f"/sys/class/net/{socket.if_indextoname(index)}/mtu"))
-        passes = None
-        if attempt(echo, address, 0):
-            # A router may answer the first large packet with the size that it takes.
-            passes = bool(attempt(echo, address, mtu) or attempt(echo, address, mtu))
-        return {"gateway": gateway, "mtu": mtu, "passes": passes}
+        mtu = read_link(socket.if_indextoname(index))["mtu"]
+        return {"gateway": gateway, "mtu": mtu, "passes": probe_packet_size(address, mtu)}
 
     works = {address: lambda address=address: look(address) for address in host.asked("paths")}
-    found = parallel(works, min(host.started + 6, host.deadline - 0.2))
-    return {address: path for address, path in found.items() if path}
+    return parallel(works, min(host.started + 6, host.deadline - 0.2))
+
+
+def probe_workload_plane(host):
+    """Return for each peer whether packets of the workload plane's MTU arrive.
+
+    If the peer does not respond to ping, ``problem`` is the result of a TCP connection.
+    """
+    request = host.request.get("workload_paths") or {"peers": []}
+
+    def probe(address):
+        passes = probe_packet_size(address, request["mtu"])
+        # The kernel gives up on a neighbor after three seconds.
+        problem = knock(address, BGP_PORT, 4) if passes is None else ""
+        return {"passes": passes, "problem": problem}
+
+    works = {address: lambda address=address: probe(address) for address in request["peers"]}
+    return parallel(works, min(host.started + 8, host.deadline - 0.2))
+
+
+def probe_packet_size(address, size):
+    """Return whether packets of this size arrive, or None if small ones get no response either."""
+    if not attempt(echo, address, 0):
+        return None
+    # A router may answer the first large packet with the size that it takes.
+    return bool(attempt(echo, address, size) or attempt(echo, address, size))
 
 
 def netlink_route(address):
@@ -535,75 +604,45 @@ def checksum(data):
 
 
 def filters(host):
-    """Return the chains of nftables that drop or reject what no rule accepts.
+    """Return the rules of each packet filter as its program prints them, None for unreadable ones.
 
-    Each has its name, its hook, and the ports of the request that a rule may accept. A forwarding
-    chain has the port 0 if a rule may accept the packets of Pods. iptables writes its rules there,
-    too.
+    nft also lists the rules of iptables-nft, but without the options of their extensions.
     """
-    if not host.asked("inbound"):
+    version = host.request.get("filters")
+    if not version:
         return None
-    try:
-        output = command(["nft", "--stateless", "list", "ruleset"])
-    except FileNotFoundError:
-        return None
-    found = []
-    for title, body in re.findall(r"^table (\S+ \S+) \{\n(.*?)^\}", output, re.M | re.S):
-        chains = dict(re.findall(r"^\tchain (\S+) \{[^\n]*\n(.*?)^\t\}", body, re.M | re.S))
-        for name, text in chains.items():
-            base = re.search(
-                r"type filter hook (input|forward) .*?(?:policy (\w+))?;\s*$", text, re.M
-            )
-            if not base or not (base.group(2) == "drop" or re.search(LAST_RULE, text, re.M)):
-                continue
-            hook = base.group(1)
-            rules = reachable_rules(chains, name)
-            wanted = host.asked("inbound") if hook == "input" else [0]
-            accepted = [port for port in wanted if any(may_accept(rule, port) for rule in rules)]
-            found.append({"chain": f"{title} {name}", "hook": hook, "accepts": accepted})
-    return found
+    prefix = "ip" if version == 4 else "ip6"
+    nftables = attempt(read_rules, ["nft", "--json", "--stateless", "list", "ruleset"])
+    needs_iptables = nftables is None or '"xt"' in nftables
+    return {
+        "nftables": nftables,
+        "iptables": attempt(save_iptables, prefix, "nft") if needs_iptables else "",
+        "iptables_legacy": attempt(save_legacy_iptables, host, prefix),
+    }
 
 
-# A rule without any condition that lets no packet pass.
-LAST_RULE = r"^\s*(?:counter (?:packets \d+ bytes \d+ )?)?(?:drop|reject\b.*)\s*$"
-# Rules with these words accept no new TCP connection from another host.
-OTHER_TRAFFIC = re.compile(
-    r"\bicmp|\budp\b|\bigmp\b|\bvrrp\b|\besp\b|\biif(?:name)? \"?lo\b"
-    r"|ct state (?!.*\bnew\b)|ct status|ct state invalid"
-)
-# Interfaces of other container runtimes and of virtual machines.
-OTHER_INTERFACES = re.compile(r"[io]if(?:name)? \"?(?:docker|br-|podman|cni-podman|virbr|lxdbr)")
+def save_legacy_iptables(host, prefix):
+    """Return the rules of iptables-legacy. The kernel lists the tables that are in use."""
+    if not host.read(f"/proc/net/{prefix}_tables_names"):
+        return ""
+    return save_iptables(prefix, "legacy") or None
 
 
-def reachable_rules(chains, name):
-    """Return the lines of a chain and of all chains that it jumps to."""
-    lines, seen, waiting = [], set(), [name]
-    while waiting:
-        chain = waiting.pop()
-        if chain in seen or chain not in chains:
-            continue
-        seen.add(chain)
-        text = chains[chain]
-        lines += text.splitlines()
-        waiting += re.findall(r"(?:jump|goto) ([^\s,}]+)", text)
-    return lines
+def save_iptables(prefix, backend):
+    """Return the rules of one backend, or None if its program is not installed."""
+    program = find_program(f"{prefix}tables-{backend}-save")
+    if program:
+        return read_rules([program])
+    # Some systems have only one backend, under the plain name.
+    program = find_program(f"{prefix}tables-save")
+    if program and ("nft" in os.path.basename(os.path.realpath(program))) == (backend == "nft"):
+        return read_rules([program])
+    return None
 
 
-def may_accept(rule, port):
-    """Return whether a rule may accept new TCP connections to a port; 0 is the traffic of Pods.
-
-    It may if it has conditions that only the kernel can judge, such as a set or an address.
-    """
-    if "accept" not in rule or "policy" in rule or OTHER_TRAFFIC.search(rule):
-        return False
-    if not port:
-        return not OTHER_INTERFACES.search(rule)
-    ports = re.search(r"dport (?:vmap )?(!= )?(\{[^}]*\}|\S+)", rule)
-    if not ports or "@" in ports.group(2):
-        return True
-    ranges = re.findall(r"(\d+)(?:-(\d+))?", ports.group(2))
-    is_named = any(int(low) <= port <= int(high or low) for low, high in ranges)
-    return is_named != bool(ports.group(1))
+def read_rules(arguments):
+    output = command(arguments)
+    return output if len(output) <= MAX_RULES_LENGTH else None
 
 
 # Connectivity in both directions.
@@ -914,8 +953,8 @@ def find_missing_directories(host):
     for package, directory in PACKAGE_DIRECTORIES.items():
         if not host.exists(directory):
             missing[package] = directory
-    installed = find_installed(host, list(missing)) if missing else None
-    return [missing[package] for package in installed or ()]
+    installed = find_installed(host, list(missing)) if missing else []
+    return None if installed is None else [missing[package] for package in installed]
 
 
 def find_installed(host, names):
@@ -929,12 +968,18 @@ def find_installed(host, names):
         name = paragraph.partition("\n")[0].replace("Package: ", "").strip()
         if name in names and re.search(r"^Status: \w+ \w+ installed$", paragraph, re.M):
             installed.add(name)
-    if has_rpm:
-        output = command(["rpm", "--query", "--queryformat", "%{NAME}\\n", *names])
-        for name in output.splitlines():
-            if name in names:
-                installed.add(name)
+    if has_rpm and names:
+        installed.update(query_rpm(names))
     return sorted(installed)
+
+
+def query_rpm(names):
+    """Return which packages rpm lists as installed."""
+    status, output, errors = run_program(["rpm", "--query", "--queryformat", "%{NAME}\\n", *names])
+    # The exit code is the number of missing packages. With a broken database, all are "missing".
+    if status < 0 or not output or "error:" in errors:
+        raise OSError(errno.EIO, "rpm cannot read its database")
+    return [name for name in output.splitlines() if name in names]
 
 
 def services(host):
@@ -973,20 +1018,40 @@ def is_in_use(host, name):
 
 
 def command(arguments, seconds=5):
-    """Return the output of a command. It costs more than reading a file, so use it only without
-    such a file.
+    """Return the output of a command, and raise OSError if it fails.
+
+    It costs more than reading a file, so use it only without such a file.
     """
+    status, output, _ = run_program(arguments, seconds)
+    if status:
+        raise OSError(errno.EIO, f"{arguments[0]} exited with {status}")
+    return output
+
+
+def run_program(arguments, seconds=5):
+    """Return the exit code, the output and the error output of a program."""
     import subprocess
 
-    nothing, environment = subprocess.DEVNULL, dict(os.environ, LC_ALL="C")
-    with subprocess.Popen(
-        arguments, stdin=nothing, stdout=subprocess.PIPE, stderr=nothing, env=environment
-    ) as process:
-        try:
-            return process.communicate(timeout=seconds)[0].decode("utf-8", "replace")
-        except subprocess.TimeoutExpired:
-            process.kill()
-            raise
+    result = subprocess.run(  # noqa: UP022 (Python 3.6 has no capture_output)
+        arguments,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        env=dict(os.environ, LC_ALL="C"),
+        timeout=seconds,
+        check=False,
+    )
+    output = result.stdout.decode("utf-8", "replace")
+    return result.returncode, output, result.stderr.decode("utf-8", "replace")
+
+
+def find_program(name):
+    """Return the path of a program on PATH, or None."""
+    for directory in os.get_exec_path():
+        path = os.path.join(directory, name)
+        if os.access(path, os.X_OK):
+            return path
+    return None
 
 
 def leftovers(host):
@@ -1001,6 +1066,252 @@ def leftovers(host):
         elif host.names(path) or os.path.isfile(host.path(path)):
             paths.append(path)
     return paths
+
+
+# OS repositories. dnf itself would write its cache and logs and download tens of megabytes, so the
+# script reads dnf's configuration and requests only the index of each repository.
+
+
+class RepositoryUnavailable(Exception):
+    """A repository cannot be read. ``is_certain`` is false if dnf might succeed anyway."""
+
+    def __init__(self, problem, is_certain):
+        super().__init__(problem)
+        self.problem = problem
+        self.is_certain = is_certain
+
+
+def probe_repositories(host):
+    """Return the state of each enabled OS repository. URLs may hold secrets and are left out."""
+    request = host.request.get("repositories")
+    if not request:
+        return {"has_dnf": False, "enabled": [], "plugins": [], "is_prepared": False}
+    configured = read_repositories(host)
+    if len(configured) > MAX_REPOSITORIES:
+        return None
+    if configured:
+        # Threads that import it at the same time could see half-initialized modules.
+        import urllib.request  # noqa: F401
+    timeout = 2 * host.request["timeout"]
+    works = {"packages": lambda: find_installed(host, request["packages"])}
+    for name, options in configured.items():
+        works["repository " + name] = functools.partial(probe_repository, options, timeout)
+    results = parallel(works, min(host.started + 2 * timeout, host.deadline - 0.5))
+    enabled = []
+    for name, options in configured.items():
+        problem, is_certain = results["repository " + name] or ("no answer", False)
+        labels = [options.get(key, "") for key in ("name", "baseurl", "mirrorlist", "metalink")]
+        description = " ".join([name, *labels]).lower()
+        enabled.append(
+            {
+                "id": name[:100],
+                "problem": problem,
+                "is_certain": is_certain,
+                "is_optional": is_true(options.get("skip_if_unavailable", "0")),
+                "channels": [word for word in request["channels"] if word in description],
+            }
+        )
+    return {
+        "has_dnf": bool(find_program("dnf") or find_program("yum")),
+        "enabled": enabled,
+        "plugins": list_active_dnf_plugins(host, configured),
+        "is_prepared": results["packages"] == sorted(request["packages"]),
+    }
+
+
+def read_repositories(host):
+    """Return the options of each enabled repository that is not MetalK8s's own, by ID."""
+    main = read_ini(host, "/etc/dnf/dnf.conf").get("main", {})
+    variables = read_dnf_variables(host)
+
+    def expand(match):
+        return variables.get(match.group(1) or match.group(2), match.group(0))
+
+    paths = ["/etc/dnf/dnf.conf"]
+    for directory in split_list(main.get("reposdir", REPOSITORY_DIRECTORIES)):
+        paths += [f"{directory}/{name}" for name in host.names(directory) if name.endswith(".repo")]
+    inherited = {key: value for key, value in main.items() if key != "enabled"}
+    repositories: dict[str, dict[str, str]] = {}
+    for path in paths:
+        for name, own in read_ini(host, path).items():
+            options = dict(inherited, **own)
+            if name == "main" or name.startswith("metalk8s-") or name in repositories:
+                continue
+            if is_true(options.get("enabled", "1")):
+                repositories[name] = {
+                    key: re.sub(r"\$(?:\{(\w+)\}|(\w+))", expand, value.strip("\"'"))
+                    for key, value in options.items()
+                }
+    return repositories
+
+
+def read_ini(host, path):
+    """Return the options of each section of a file; a missing file has none."""
+    text = host.read(path)
+    if not text:
+        return {}
+    import configparser
+
+    parser = configparser.ConfigParser(interpolation=None, strict=False)
+    parser.read_string(text)
+    return {name: dict(parser[name]) for name in parser.sections()}
+
+
+def read_dnf_variables(host):
+    variables = {"arch": architecture(host), "basearch": architecture(host)}
+    release = system(host)
+    if release and release["version"]:
+        variables["releasever"] = release["version"].partition(".")[0]
+    for directory in ("/etc/yum/vars", "/etc/dnf/vars"):
+        for name in host.names(directory):
+            variables[name] = (host.read(f"{directory}/{name}") or "").partition("\n")[0]
+    return variables
+
+
+def list_active_dnf_plugins(host, repositories):
+    """Return the enabled plugins that may add repositories or change requests, as in a cloud."""
+    plugins = []
+    for file_name in host.names("/etc/dnf/plugins"):
+        name, extension = os.path.splitext(file_name)
+        if extension == ".conf" and name not in PASSIVE_DNF_PLUGINS:
+            options = read_ini(host, "/etc/dnf/plugins/" + file_name).get("main", {})
+            if is_true(options.get("enabled", "1")):
+                plugins.append(name)
+    # On a registered host, this plugin writes redhat.repo when dnf starts.
+    if not repositories and host.exists("/etc/pki/consumer/cert.pem"):
+        plugins.append("subscription-manager")
+    return plugins
+
+
+def is_true(text):
+    return text.lower() in ("1", "yes", "true", "on")
+
+
+def split_list(text):
+    return text.replace(",", " ").split()
+
+
+def probe_repository(options, timeout):
+    """Return why no mirror serves the repository's index (or ""), and whether that is certain."""
+    errors = []
+    urls = split_list(options.get("baseurl", ""))
+    if not all("://" in url for url in urls):
+        return "its baseurl is not a list of URLs", False
+    listing = options.get("metalink") or options.get("mirrorlist")
+    if listing:
+        try:
+            urls += parse_mirrors(download(listing, options, timeout))
+        except RepositoryUnavailable as error:
+            errors.append(error)
+    for url in urls[:MAX_MIRRORS]:
+        base, separator, query = url.partition("?")
+        index = f"{base.rstrip('/')}/repodata/repomd.xml{separator}{query}"
+        try:
+            if "<repomd" in download(index, options, timeout):
+                return "", True
+            errors.append(RepositoryUnavailable("the response is not a repository index", True))
+        except RepositoryUnavailable as error:
+            errors.append(error)
+    if not errors:
+        return "it has no URL", False
+    is_certain = len(urls) <= MAX_MIRRORS and all(error.is_certain for error in errors)
+    return errors[0].problem, is_certain
+
+
+def parse_mirrors(text):
+    """Return the base URLs in a metalink or a list of mirrors."""
+    if "<metalink" in text:
+        return re.findall(r">\s*(https?://[^<\s]+)/repodata/repomd\.xml\s*<", text)
+    return re.findall(r"^\s*(\w+://\S+)", text, re.M)
+
+
+def download(url, options, timeout):
+    """Return the beginning of a document, requested as dnf would. Raises RepositoryUnavailable."""
+    import ssl
+    import urllib.error
+
+    if "$" in url:
+        raise RepositoryUnavailable("its URL has an unknown variable", False)
+    try:
+        with open_url(url, options, timeout) as response:
+            return response.read(1 << 16).decode("utf-8", "replace")
+    except urllib.error.HTTPError as error:
+        error.close()
+        # Other errors may be temporary, or dnf may renew its credentials first.
+        raise RepositoryUnavailable(f"HTTP {error.code}", error.code in (404, 410)) from None
+    except urllib.error.URLError as error:
+        cause = error.reason
+    except Exception as error:
+        cause = error
+    if isinstance(cause, (ssl.SSLError, ssl.CertificateError)):
+        raise RepositoryUnavailable("TLS failed", False)
+    if isinstance(cause, socket.timeout):
+        raise RepositoryUnavailable("no answer", False)
+    if isinstance(cause, FileNotFoundError):
+        raise RepositoryUnavailable("a file does not exist", url.startswith("file:"))
+    if isinstance(cause, OSError) and cause.errno is not None:
+        is_offline = cause.errno in (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH)
+        raise RepositoryUnavailable(reason(cause), is_offline or isinstance(cause, socket.gaierror))
+    raise RepositoryUnavailable("the request failed", False)
+
+
+def open_url(url, options, timeout):
+    """Open a URL with the proxy, the credentials and the TLS options of a repository."""
+    import base64
+    import urllib.parse
+    import urllib.request
+
+    parts = urllib.parse.urlsplit(url)
+    credentials, _, location = parts.netloc.rpartition("@")
+    credentials = urllib.parse.unquote(credentials)
+    if options.get("username"):
+        credentials = f"{options['username']}:{options.get('password', '')}"
+    request = urllib.request.Request(parts._replace(netloc=location).geturl())
+    if credentials:
+        token = base64.b64encode(credentials.encode()).decode()
+        request.add_unredirected_header("Authorization", "Basic " + token)
+    opener = urllib.request.build_opener(
+        urllib.request.ProxyHandler(select_proxies(options)),
+        urllib.request.HTTPSHandler(context=create_tls_context(options)),
+    )
+    return opener.open(request, timeout=timeout)
+
+
+def select_proxies(options):
+    """Return the proxy by URL scheme: that of dnf's configuration, else of the environment."""
+    import urllib.parse
+    import urllib.request
+
+    proxy = options.get("proxy", "")
+    if proxy in ("", "_none_"):
+        proxies = urllib.request.getproxies()
+    else:
+        if options.get("proxy_username"):
+            user = urllib.parse.quote(options["proxy_username"], safe="")
+            password = urllib.parse.quote(options.get("proxy_password", ""), safe="")
+            proxy = proxy.replace("://", f"://{user}:{password}@", 1)
+        proxies = {"all": proxy}
+    selected = {}
+    for scheme in ("http", "https", "ftp"):
+        proxy = proxies.get(scheme) or proxies.get("all") or ""
+        if proxy.startswith("socks"):
+            raise ValueError("urllib cannot use a SOCKS proxy")
+        if proxy:
+            selected[scheme] = proxy
+    return selected
+
+
+def create_tls_context(options):
+    import ssl
+
+    context = ssl.create_default_context(cafile=options.get("sslcacert") or None)
+    if not is_true(options.get("sslverify", "1")):
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    if options.get("sslclientcert"):
+        # With an empty password, an encrypted key fails instead of prompting.
+        context.load_cert_chain(options["sslclientcert"], options.get("sslclientkey") or None, "")
+    return context
 
 
 # These run one after another and take milliseconds.
@@ -1043,7 +1354,9 @@ SLOW = {
     "missing_directories": find_missing_directories,
     "services": services,
     "paths": paths,
+    "workload_paths": probe_workload_plane,
     "filters": filters,
+    "repositories": probe_repositories,
 }
 
 
@@ -1057,7 +1370,9 @@ ANSWER = {
     "uid": int,
     "machine_id": str,
     "product_uuid": str,
-    "interfaces": {None: {"mac": str, "addresses": [str]}},
+    "interfaces": {
+        None: {"mac": str, "addresses": [str], "up?": bool, "carrier?": bool, "mtu?": int}
+    },
     "addresses": [str],
     "route": str,
     "cpus": int,
@@ -1096,7 +1411,16 @@ ANSWER = {
     "missing_directories": [str],
     "services": {None: {"active": bool, "enabled": bool}},
     "paths": {None: {"gateway": str, "mtu": int, "passes": bool}},
-    "filters": [{"chain": str, "hook": str, "accepts": [int]}],
+    "workload_paths": {None: {"passes": bool, "problem": str}},
+    "filters": {"nftables": str, "iptables": str, "iptables_legacy": str},
+    "repositories": {
+        "has_dnf": bool,
+        "enabled": [
+            {"id": str, "problem": str, "is_certain": bool, "is_optional": bool, "channels": [str]}
+        ],
+        "plugins": [str],
+        "is_prepared": bool,
+    },
     "elapsed": float,
     "time": float,
 }

@@ -391,7 +391,7 @@ def preflight(make: Make, place: Path, changes: dict[str, Any]) -> dict[str, Any
         ({"directories|/var/lib/etcd": {**hosts.EXT4, "type": "tmpfs"}}, "filesystem", "tmpfs"),
         ({"directories|/var/lib/etcd": {**hosts.EXT4, "type": "nfs4"}}, "filesystem", "nfs4"),
         ({"swap": True}, "swap", "swapoff"),
-        ({"filters": [hosts.INPUT]}, "firewall", "the chain inet filter input drops TCP 10250"),
+        ({"filters": hosts.FILTERS["nft: input, verdict map"]}, "firewall", "drops TCP 10250"),
         (
             {"minion_options": [["/etc/salt/minion.d/vm.conf", "id", "template"]]},
             "minion-options",

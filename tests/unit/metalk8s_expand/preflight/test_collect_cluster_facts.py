@@ -110,6 +110,21 @@ def test_malformed_grains_are_tolerated(world: Make, grains: Any) -> None:
     assert cluster_facts.collect_cluster_facts(made, SETTINGS).nodes["boot"].macs == ()
 
 
+def test_workload_address_comes_from_grain_of_metalk8s(world: Make) -> None:
+    cluster = world(FakeKube(BOOT))
+    grains = {"metalk8s": {"workload_plane_ip": "192.0.2.129"}}
+    salt.cache.factory(cluster.opts).store("grains", "boot", grains)
+    facts = cluster_facts.collect_cluster_facts(cluster, SETTINGS)
+    assert facts.nodes["boot"].workload_address == "192.0.2.129"
+
+
+def test_architecture_is_that_of_the_bootstrap_node(world: Make) -> None:
+    worker = node("a-worker", "192.0.2.2", "node", architecture="amd64")
+    bootstrap = node("boot", "192.0.2.1", "bootstrap", architecture="arm64")
+    facts = cluster_facts.collect_cluster_facts(world(FakeKube(worker, bootstrap)), SETTINGS)
+    assert facts.architecture == "arm64"
+
+
 def test_missing_grains_cache_is_tolerated(world: Make) -> None:
     assert (
         cluster_facts.collect_cluster_facts(
@@ -291,6 +306,7 @@ def test_lists_come_from_the_saltenvs_of_the_nodes(world: Make, tmp_path: Path) 
     made = world(FakeKube(BOOT), **roots)
     found = cluster_facts.collect_cluster_facts(made, declared, ["a", "b", "c", "d"])
     assert set(found.lists) == {"a"}
+    assert found.unreadable_versions == {"c"}
     assert found.lists["a"].packages == {"docker": ()}
 
 

@@ -58,7 +58,7 @@ def good(number: int) -> Node:
 
 def echo_facts(facts: Mapping[str, Any]) -> str:
     """Return a shell command that prints these facts with the time at which it runs."""
-    line = f"echo '{host_facts.MARK}{json.dumps({**facts, 'time': None})}'"
+    line = f"printf '%s\\n' '{host_facts.MARK}{json.dumps({**facts, 'time': None})}'"
     return line.replace('"time": null', "\"time\": '$(date +%s.%N)'")
 
 

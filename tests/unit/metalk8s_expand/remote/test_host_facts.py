@@ -6,7 +6,6 @@ import ast
 import errno
 import json
 import os
-import shutil
 import socket
 import subprocess
 import sys
@@ -113,8 +112,6 @@ def test_script_runs_on_every_python(python: str) -> None:
         "services",
         "swap",
     }
-    if not shutil.which("nft", path=f"{os.environ['PATH']}:/usr/sbin:/sbin"):
-        unknown.remove("filters")
     assert not unknown, f"return an empty value where there is nothing to report: {unknown}"
     assert found["python"][0] == 3
     assert LOCAL in found["addresses"]
@@ -753,67 +750,114 @@ print(answers("fe80::9%lo", 2), answers("fe80::9%nothing", 0.2))
 
 def test_paths_have_gateway_and_packets_of_the_whole_mtu() -> None:
     assert in_own_network('print(paths(InspectedHost({"paths": ["127.0.0.1", "192.0.2.1"]})))') == (
-        "{'127.0.0.1': {'gateway': '', 'mtu': 65536, 'passes': True}}"
+        "{'127.0.0.1': {'gateway': '', 'mtu': 65536, 'passes': True}, '192.0.2.1': None}"
     )
 
 
-RULESET = """table ip nat {
-\tchain PREROUTING {
-\t\ttype nat hook prerouting priority dstnat; policy accept;
-\t}
-}
-table inet filter {
-\tset ok {
-\t\ttype inet_service
-\t}
-
-\tchain TCP {
-\t\ttcp dport { 22, 10000-11000 } accept
-\t}
-
-\tchain input {
-\t\ttype filter hook input priority filter; policy accept;
-\t\tct state vmap { invalid : drop, established : accept, related : accept }
-\t\tiif "lo" accept
-\t\tmeta l4proto ipv6-icmp accept
-\t\tct state new jump TCP
-\t\tcounter packets 7 bytes 9 reject with icmpx admin-prohibited
-\t}
-
-\tchain forward {
-\t\ttype filter hook forward priority filter; policy drop;
-\t\tiifname "docker0" accept
-\t}
-
-\tchain output {
-\t\ttype filter hook output priority filter; policy drop;
-\t}
-}
+VETH = """
+import subprocess
+def ip(arguments):
+    subprocess.run(["ip", *arguments.split()], check=True)
+ip("link add work0 mtu 1400 type veth peer name peer0")
+ip("address add 192.0.2.5/24 dev work0")
 """
 
 
-def test_chains_that_drop_what_no_rule_accepts(place: Any, script: Any) -> None:
-    script("nft", f"echo '# Warning: do not touch' >&2; cat <<'END'\n{RULESET}\nEND")
-    assert host_facts.filters(place({}, inbound=[6443, 10250])) == [
-        {"chain": "inet filter input", "hook": "input", "accepts": [10250]},
-        {"chain": "inet filter forward", "hook": "forward", "accepts": []},
-    ]
+@pytest.mark.parametrize(
+    ("started", "up", "carrier"),
+    [([], False, False), (["work0"], True, False), (["work0", "peer0"], True, True)],
+)
+def test_link_state_of_real_interface(started: list[str], up: bool, carrier: bool) -> None:
+    script = f"""{VETH}
+for name in {started}:
+    ip("link set " + name + " up")
+# The kernel updates the operational state asynchronously.
+until = time.monotonic() + {GENEROUS_S / 2}
+while read_link("work0")["carrier"] != {carrier} and time.monotonic() < until:
+    time.sleep(0.05)
+print(json.dumps(interfaces(InspectedHost({{}}))["work0"]))
+"""
+    link = json.loads(in_own_network(script))
+    assert (link["up"], link["carrier"], link["mtu"]) == (up, carrier, 1400)
+
+
+def test_workload_plane_is_probed_for_each_peer() -> None:
+    request = {"workload_paths": {"peers": ["127.0.0.1", "192.0.2.1"], "mtu": 1460}}
+    output = in_own_network(f"print(json.dumps(probe_workload_plane(InspectedHost({request}))))")
+    assert json.loads(output) == {
+        "127.0.0.1": {"passes": True, "problem": ""},
+        "192.0.2.1": {"passes": None, "problem": "no route to the network"},
+    }
 
 
 @pytest.mark.parametrize(
-    ("rule", "accepts"),
+    "body", ["exit 1", "echo '{'; exit 1", "kill -9 $$", "yes | head -c 2000000"]
+)
+def test_rules_of_failing_programs_are_unknown(place: Any, script: Any, body: str) -> None:
+    for name in ("nft", "iptables-nft-save", "iptables-legacy-save"):
+        script(name, body)
+    host = place({"/proc/net/ip_tables_names": "filter"}, filters=4)
+    assert run(host.request)["filters"] == dict.fromkeys(
+        ["nftables", "iptables", "iptables_legacy"]
+    )
+
+
+def test_plain_iptables_save_is_used_for_its_own_backend_only(
+    place: Any, script: Any, tmp_path: Path
+) -> None:
+    script("xtables-nft-multi", "echo rules")
+    (tmp_path / "bin" / "iptables-save").symlink_to("xtables-nft-multi")
+    host = place({"/proc/net/ip_tables_names": "filter"}, filters=4)
+    with mock.patch.dict(os.environ, PATH=str(tmp_path / "bin")):
+        filters = run(host.request)["filters"]
+    assert filters == {"nftables": None, "iptables": "rules\n", "iptables_legacy": None}
+
+
+@pytest.mark.parametrize(
+    ("fact", "path"),
     [
-        ("tcp dport 10250 accept", True),
-        ("tcp dport != 10250 accept", False),
-        ("tcp dport @ok accept", True),
-        ("tcp dport vmap { 22 : accept, 10250 : accept }", True),
-        ("ip saddr 192.0.2.0/24 accept", True),
-        ("udp dport 10250 accept", False),
-        ("tcp dport 10250 drop", False),
+        ("swap_at_boot", "/etc/fstab"),
+        ("selinux", "/sys/fs/selinux/enforce"),
+        ("selinux", "/etc/selinux/config"),
+        ("sysctl_files", "/etc/sysctl.d/99-site.conf"),
+        ("minion_options", "/etc/salt/minion.d/site.conf"),
+        ("machine_id", "/etc/machine-id"),
+        ("name_servers", "/etc/resolv.conf"),
+        ("ports", "/proc/net/tcp6"),
+        ("systemd", "/run/systemd/system"),
+        ("services", "/etc/systemd/system/firewalld.service"),
+        ("missing_directories", "/etc/kubernetes/manifests"),
     ],
 )
-def test_rule_may_accept_the_port(rule: str, accepts: bool) -> None:
-    assert host_facts.may_accept(rule, 10250) is accepts
+def test_unreadable_file_makes_its_fact_unknown(
+    place: Any, tmp_path: Path, fact: str, path: str
+) -> None:
+    host = place({"/proc/net/tcp": TCP, "/var/lib/dpkg/status": STATUS}, services=["firewalld"])
+    assert run(host.request)[fact] is not None
+    # Unlike missing permissions, a loop of links also stops root.
+    loop = tmp_path / path.lstrip("/")
+    loop.parent.mkdir(parents=True, exist_ok=True)
+    loop.symlink_to(loop)
+
+    assert run(host.request)[fact] is None
+
+
+@pytest.mark.parametrize("fact", ["ports", "listeners", "missing_directories"])
+def test_fact_without_its_source_is_unknown(place: Any, fact: str) -> None:
+    assert run(place({}, ports=[22]).request)[fact] is None
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "echo 'error: cannot open Packages database' >&2; echo package a is not installed; exit 1",
+        "exit 1",
+        "echo kubelet; kill -9 $$",
+    ],
+)
+def test_packages_of_failing_rpm_are_unknown(place: Any, script: Any, body: str) -> None:
+    script("rpm", body)
+    assert run(place({"/var/lib/rpm/Packages": ""}, packages=NAMES).request)["packages"] is None
 
 
 def test_options_of_a_minion_from_a_template(place: Any) -> None:
@@ -858,20 +902,6 @@ def test_facts_of_any_files_have_their_shape(place: Any, files: dict[str, str]) 
     for name, look in host_facts.QUICK.items():
         found = json.loads(json.dumps(host_facts.attempt(look, host)))
         assert misfit(found, host_facts.ANSWER[name]) == "", name
-
-
-NFT = st.sampled_from(
-    ["table inet a {", "}", "\tchain b {", "\t}", "\t\ttype filter hook input priority filter; policy drop;",
-     "\t\tjump b", "\t\tgoto c", "\t\taccept", "\t\ttcp dport { 1-2, ssh, 9999999 } accept", "\t\tdrop", "\t\treject"]
-)  # fmt: skip
-
-
-@hypothesis.given(st.lists(NFT | st.text(max_size=9), max_size=14).map("\n".join))
-def test_filters_of_any_output_have_their_shape(output: str) -> None:
-    host = host_facts.InspectedHost({"inbound": [10250]})
-    with mock.patch.object(host_facts, "command", return_value=output):
-        found = host_facts.filters(host)
-    assert misfit(found, host_facts.ANSWER["filters"]) == ""
 
 
 @hypothesis.given(st.text(alphabet='{}[]"\\:,0e-n \n', max_size=60))
@@ -956,11 +986,6 @@ def test_a_file_without_a_name_where_the_file_system_has_none(tmp_path: Path, nu
 
 def test_fsync_is_not_measured_unless_asked() -> None:
     assert host_facts.fsync(host_facts.InspectedHost({})) is None
-
-
-def test_script_without_nft_knows_no_filters(place: Any, tmp_path: Path) -> None:
-    with mock.patch.dict(os.environ, PATH=str(tmp_path)):
-        assert run({"sources": place({}).sources, "inbound": [10250]})["filters"] is None
 
 
 def test_script_finds_master_finger(place: Any) -> None:

@@ -6,6 +6,7 @@ and clocks of all hosts and Nodes.
 
 from __future__ import annotations
 
+import ipaddress
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -50,6 +51,8 @@ class ExistingNode:
     deployed: bool = False
     # Whether it is Ready, declared or terminating; None if that is unknown.
     state: Owner | None = None
+    # The address that MetalK8s has chosen for the node in the workload plane.
+    workload_address: str = ""
 
     @property
     def owner(self) -> Owner:
@@ -85,6 +88,13 @@ class ClusterFacts:
     workload_plane: tuple[str, ...] = ()
     lists: Mapping[str, SaltenvLists] = field(default_factory=dict)
     accepts_swap: bool = False
+    # The versions whose saltenv could not be read, so it is unknown whether they are MetalK8s's.
+    unreadable_versions: frozenset[str] = frozenset()
+    # The bootstrap node's architecture in Go's notation, such as amd64; empty if it is unknown.
+    architecture: str = ""
+    workload_mtu: int | None = None
+    # Whether bootstrap.yaml configures an HTTP or HTTPS proxy.
+    has_proxy: bool = False
 
 
 @dataclass(frozen=True)
@@ -119,13 +129,14 @@ def is_mac(mac: str) -> bool:
 class FactUnknown(Exception):
     """A fact that a check needs is unknown: the check neither passes nor fails.
 
-    ``remedy`` tells the operator how to find the fact.
+    ``remedy`` tells the operator how to find the fact. ``explained_by`` is as in CheckFailure.
     """
 
-    def __init__(self, what: str, remedy: str = "") -> None:
+    def __init__(self, what: str, remedy: str = "", explained_by: tuple[str, ...] = ()) -> None:
         super().__init__(what)
         self.what = what
         self.remedy = remedy
+        self.explained_by = explained_by
 
 
 @dataclass(frozen=True)
@@ -170,6 +181,16 @@ class CheckContext:
             raise FactUnknown(f"the host does not report its {name}")
         return value
 
+    def find_plane_addresses(self, cidrs: Iterable[str]) -> list[str]:
+        """Return the host's addresses in these networks, in MetalK8s's order of preference."""
+        own: set[ipaddress.IPv4Address | ipaddress.IPv6Address] = set()
+        for interface in (self.facts.get("interfaces") or {}).values():
+            own.update(map(ipaddress.ip_address, interface["addresses"]))
+        addresses: list[str] = []
+        for network in map(ipaddress.ip_network, cidrs):
+            addresses += map(str, sorted((item for item in own if item in network), key=int))
+        return list(dict.fromkeys(addresses))
+
     @property
     def lists(self) -> SaltenvLists | None:
         """What MetalK8s refuses on the host, or None if the saltenv is not MetalK8s's."""
@@ -199,7 +220,7 @@ class CheckContext:
         """
         interfaces = self.fact("interfaces").values()
         own = [one["mac"] for one in interfaces if self.node.address in one["addresses"]]
-        return [mac for mac in own if is_mac(mac)]
+        return [mac for mac in own if mac and is_mac(mac)]
 
 
 def index_duplicates(hosts: Sequence[CheckContext]) -> DuplicateIndex:
@@ -257,6 +278,9 @@ class CheckFailure:
     wanted: str
     remedy: str
     severity: str = ERROR
+    # Checks that may report the cause. If one does, this result is left out; if they pass or are
+    # skipped, it is shown.
+    explained_by: tuple[str, ...] = ()
 
 
 Check = Callable[[CheckContext], "CheckFailure | None"]

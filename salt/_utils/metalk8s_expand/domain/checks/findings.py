@@ -18,8 +18,11 @@ from typing import Any
 from metalk8s_expand.domain.checks import (
     context,
     existing_nodes,
+    firewall,
     leftovers,
+    links,
     network,
+    repositories,
     resources,
     software,
     system,
@@ -59,7 +62,10 @@ __all__ = [
 ]  # fmt: skip
 
 # The checks run and the findings are reported in this order.
-SUBJECTS = [module.__name__ for module in (system, resources, software, network, leftovers)]
+SUBJECTS = [
+    module.__name__
+    for module in (system, resources, software, repositories, network, links, firewall, leftovers)
+]
 CHECKS: Mapping[str, Check] = dict(
     sorted(context.CHECKS.items(), key=lambda item: SUBJECTS.index(item[1].__module__))
 )
@@ -100,11 +106,18 @@ def request(
         "timeout": thresholds.connect_timeout_s,
         "connect": places,
         "paths": [*dict.fromkeys(api_servers)],
-        "inbound": network.inbound_ports(node.roles),
+        "filters": firewall.get_ip_version(node.address),
         "resolve": sorted({host for host, _ in places if parsed(host) is None}),
         "route": route,
         "sources": dict(sources),
     }
+    if lists is not None:
+        asked["repositories"] = {
+            "channels": repositories.CHANNELS,
+            "packages": repositories.OS_PACKAGES,
+        }
+    if surroundings.workload_mtu and (peers := links.select_peers(node, surroundings)):
+        asked["workload_paths"] = {"peers": peers, "mtu": surroundings.workload_mtu}
     if node.is_etcd:
         asked.update(_etcd_request(node, surroundings, thresholds, joining, places))
     return json.loads(json.dumps(asked))  # type: ignore[no-any-return]
@@ -173,13 +186,28 @@ def findings(
         # Malformed facts are reported by the checks that read them.
         with suppress(AttributeError, TypeError):
             if renamed := existing_nodes.check_renamed(known):
-                all_findings.append(Finding(host.name, STALE_NODE, **renamed.__dict__))
+                all_findings.append(_make_finding(host.name, STALE_NODE, renamed))
                 continue
             known = dataclasses.replace(known, replaces=existing_nodes.find_replaced_node(known))
+        failures = {}
         for name, check in CHECKS.items():
             if name not in left_out and (failure := _failure(known, name, check)):
-                all_findings.append(Finding(host.name, name, **failure.__dict__))
+                failures[name] = failure
+        for name, failure in failures.items():
+            if not _is_explained(failure, failures):
+                all_findings.append(_make_finding(host.name, name, failure))
     return all_findings
+
+
+def _make_finding(node: str, name: str, failure: CheckFailure) -> Finding:
+    return Finding(node, name, failure.found, failure.wanted, failure.remedy, failure.severity)
+
+
+def _is_explained(failure: CheckFailure, failures: Mapping[str, CheckFailure]) -> bool:
+    """Return whether another check reports the cause. A warning never hides an error."""
+    sufficient = (ERROR,) if failure.severity == ERROR else (ERROR, WARNING)
+    causes = [failures[name] for name in failure.explained_by if name in failures]
+    return any(cause.severity in sufficient for cause in causes)
 
 
 def find_terminating(nodes: Iterable[Node], cluster: ClusterFacts) -> dict[str, Finding]:
@@ -212,7 +240,7 @@ def _failure(host: CheckContext, name: str, check: Check) -> CheckFailure | None
         return check(host)
     except FactUnknown as untold:
         remedy = untold.remedy or f"check it by hand, or skip this check (preflight:skip: {name})"
-        return CheckFailure(untold.what, "a known value", remedy, UNKNOWN)
+        return CheckFailure(untold.what, "a known value", remedy, UNKNOWN, untold.explained_by)
     except Exception as exc:
         return CheckFailure(
             f"the check itself failed: {exc!r}",

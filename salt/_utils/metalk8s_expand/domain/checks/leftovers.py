@@ -11,6 +11,7 @@ from metalk8s_expand.domain.checks.context import (
     FactUnknown,
     check,
 )
+from metalk8s_expand.domain.salt import saltenv
 from metalk8s_expand.domain.salt.fingerprint import fingerprint
 from metalk8s_expand.errors import command_line
 
@@ -81,6 +82,7 @@ def minion_options(host: CheckContext) -> CheckFailure | None:
         if not _is_harmless(host, path, option, value):
             files.setdefault(path, []).append(f"{option}: {value}")
     if not files:
+        _require_master_finger(host)
         return None
     named = "; ".join(f"{path} sets {', '.join(options)}" for path, options in files.items())
     return CheckFailure(
@@ -88,6 +90,16 @@ def minion_options(host: CheckContext) -> CheckFailure | None:
         "a minion that the deployment configures",
         f"remove these lines, or the files: rm {shlex.join(files)}",
     )
+
+
+def _require_master_finger(host: CheckContext) -> None:
+    """Raise FactUnknown if a file pins a master key that cannot be compared with this master's."""
+    for path, option, value in host.fact("minion_options"):
+        if option == "master_finger" and value and not host.surroundings.master_finger:
+            raise FactUnknown(
+                f"{path} sets master_finger, and the fingerprint of this master is unknown",
+                "compare it with master.pub in the output of: salt-key --finger-all",
+            )
 
 
 def _is_harmless(host: CheckContext, path: str, option: str, value: str) -> bool:
@@ -155,6 +167,13 @@ def version(host: CheckContext) -> CheckFailure | None:
             "kubectl get nodes --label-columns metalk8s.scality.com/version",
         )
     if host.node.version == cluster:
+        if cluster in host.surroundings.unreadable_versions:
+            name = saltenv.of_version(cluster)
+            raise FactUnknown(
+                f"{saltenv.LISTS_FILE} of {name} cannot be read, so MetalK8s's own requirements"
+                " were not checked",
+                f"salt-run fileserver.file_list saltenv={name}",
+            )
         return None
     return CheckFailure(
         host.node.version,

@@ -28,12 +28,10 @@ VIRTUAL = (
     "cilium", "lo",
 )  # fmt: skip
 
-KUBELET_PORT, API_PORT = 10250, 6443
-FIREWALLS = ("firewalld", "ufw")
-IPTABLES_FORWARD = "ip filter FORWARD"
 ETCD_PORTS = (CLIENT_PORT, PEER_PORT)
-# Other checks report these: ``ports`` a port in use, ``address`` an address of another host.
-TOLD_ELSEWHERE = ("EADDRINUSE", "EADDRNOTAVAIL")
+# The checks that report why the host cannot listen on a port.
+LISTEN_CAUSES = {"EADDRINUSE": "ports", "EADDRNOTAVAIL": "address"}
+READ_PLANES = "read networks in /etc/metalk8s/bootstrap.yaml on the bootstrap node"
 
 Answer = tuple[str, "str | None"]
 
@@ -69,6 +67,11 @@ def network(host: CheckContext) -> CheckFailure | None:
                     remedy,
                     severity,
                 )
+    unknown = networks.keys() - declared.keys()
+    if unknown:
+        raise FactUnknown(
+            f"the {unknown.pop()} network is unknown", "declare metalk8s_expand:networks"
+        )
     return None
 
 
@@ -87,7 +90,7 @@ def planes(host: CheckContext) -> CheckFailure | None:
     if not known:
         raise FactUnknown(
             "the networks of the control plane and of the workload plane are unknown",
-            "read networks in /etc/metalk8s/bootstrap.yaml on the bootstrap node",
+            READ_PLANES,
         )
     own = list(_own_addresses(host))
     problems = [
@@ -116,6 +119,9 @@ def planes(host: CheckContext) -> CheckFailure | None:
             " others from the host, or narrow networks:controlPlane in bootstrap.yaml",
             WARNING,
         )
+    unknown = networks.keys() - known.keys()
+    if unknown and host.lists is not None:
+        raise FactUnknown(f"the network of the {unknown.pop()} is unknown", READ_PLANES)
     return None
 
 
@@ -152,9 +158,10 @@ def subnet(host: CheckContext) -> CheckFailure | None:
     routed = [
         f"{address} is behind the gateway {path['gateway']}"
         for address, path in host.fact("paths").items()
-        if path["gateway"]
+        if path and path["gateway"]
     ]
     if not routed:
+        _require_paths(host)
         return None
     return CheckFailure(
         "; ".join(routed),
@@ -172,9 +179,17 @@ def mtu(host: CheckContext) -> CheckFailure | None:
     lost = [
         f"packets of {path['mtu']} bytes do not arrive at {address}"
         for address, path in host.fact("paths").items()
-        if path["passes"] is False
+        if path and path["passes"] is False
     ]
     if not lost:
+        _require_paths(host)
+        silent = [address for address, path in host.fact("paths").items() if not path["passes"]]
+        if silent:
+            raise FactUnknown(
+                f"no response to ping from {', '.join(silent)}, so large packets were not tested",
+                f"allow ICMP echo, or on the host: tracepath -n {silent[0]}",
+                ("privilege", "api"),
+            )
         return None
     return CheckFailure(
         f"{'; '.join(lost)}, but small ones do",
@@ -183,47 +198,18 @@ def mtu(host: CheckContext) -> CheckFailure | None:
     )
 
 
-@check
-def firewall(host: CheckContext) -> CheckFailure | None:
-    """Check that no packet filter blocks the kubelet, the API server or the Pods.
-
-    The check ``services`` reports a firewall service, and ``privilege`` a user who may not read
-    the filters.
-    """
-    services = host.facts.get("services") or {}
-    if any((services.get(name) or {}).get("active") for name in FIREWALLS):
-        return None
-    if host.facts.get("filters") is None:
-        if host.facts.get("uid"):
-            return None
+def _require_paths(host: CheckContext) -> None:
+    """Raise FactUnknown unless the host has examined its path to every API server."""
+    paths = host.fact("paths")
+    if not paths:
+        raise FactUnknown("the address of no API server is known", "kubectl get nodes -o wide")
+    missing = [address for address, path in paths.items() if not path]
+    if missing:
         raise FactUnknown(
-            "the host does not report its filters", "install nftables, or read them: iptables-save"
+            f"the host does not report its route to {', '.join(missing)}",
+            f"on the host: ip route get {missing[0]}",
+            ("api",),
         )
-    blocked, rules = [], []
-    for chain in host.fact("filters"):
-        name = chain["chain"]
-        if chain["hook"] == "forward":
-            # Calico puts its own rules in front of those of this chain.
-            if not chain["accepts"] and (host.lists is None or name != IPTABLES_FORWARD):
-                blocked.append(f"the chain {name} drops the traffic of Pods")
-                rules.append(name)
-            continue
-        closed = [port for port in inbound_ports(host.node.roles) if port not in chain["accepts"]]
-        if closed:
-            blocked.append(f"the chain {name} drops TCP {', '.join(map(str, closed))}")
-            rules.append(name)
-    if not blocked:
-        return None
-    return CheckFailure(
-        "; ".join(blocked),
-        "accepted",
-        f"accept them there, or delete the chain: nft list chain {rules[0]}",
-    )
-
-
-def inbound_ports(node_roles: Sequence[str]) -> tuple[int, ...]:
-    """Return the ports that other nodes connect to. ``etcd-inbound`` tests those of etcd."""
-    return (KUBELET_PORT, API_PORT) if roles.MASTER in node_roles else (KUBELET_PORT,)
 
 
 @check
@@ -306,9 +292,10 @@ def _failed(host: CheckContext, check_name: str) -> tuple[list[str], int]:
     if not endpoints:
         raise FactUnknown("no endpoint is known")
     resolved = host.facts.get("resolve") or {}
-    failed, silent = [], []
+    failed, silent, unresolved = [], [], []
     for endpoint in endpoints:
         if resolved.get(endpoint.host, "") != "":
+            unresolved.append(endpoint.host)
             continue
         place = host_port(endpoint.host, endpoint.port)
         reason = host.fact("connections").get(place)
@@ -320,6 +307,12 @@ def _failed(host: CheckContext, check_name: str) -> tuple[list[str], int]:
         raise FactUnknown(
             f"the host does not report whether it reaches {', '.join(silent)}",
             "nc -zv HOST PORT on the host",
+        )
+    if unresolved and not failed:
+        raise FactUnknown(
+            f"{unresolved[0]} does not resolve, so the connection was not tested",
+            f"on the host: getent hosts {unresolved[0]}",
+            ("dns",),
         )
     return failed, len(endpoints)
 
@@ -365,15 +358,13 @@ def etcd_inbound(host: CheckContext) -> CheckFailure | None:
     if not host.node.is_etcd or host.is_resumed:
         return None
     listening = host.fact("listen")
-    problems = {port: one["problem"] for port, one in listening.items()}
-    strange = [
-        f"{port}: {problem}"
-        for port, problem in problems.items()
-        if problem and problem not in TOLD_ELSEWHERE
-    ]
-    if strange:
-        raise FactUnknown(f"the host cannot listen on {', '.join(strange)}")
-    ports = [int(port) for port, problem in problems.items() if not problem]
+    if not listening:
+        raise FactUnknown(
+            "the host has a minion of this name, so its ports were not tested",
+            explained_by=("leftovers",),
+        )
+    problems = {port: one["problem"] for port, one in listening.items() if one["problem"]}
+    ports = [int(port) for port in listening if port not in problems]
     answers = []
     for (name, address), port in product(_current_members(host).items(), ports):
         # A connection that the host has received works. Otherwise the member's own report decides;
@@ -381,11 +372,16 @@ def etcd_inbound(host: CheckContext) -> CheckFailure | None:
         heard = address in listening[str(port)]["heard"]
         reason = "" if heard else host.inbound.get(name, {}).get(port)
         answers.append((f"from {name} to {port}", reason))
-    return _remark(
+    failure = _remark(
         [*answers, *_from_newcomers(host, ports)],
         "allow TCP 2379 and 2380 from the etcd members to this host",
         "nc -zv from the members, with nc -l here",
     )
+    if problems and not failure:
+        described = ", ".join(f"{port}: {problem}" for port, problem in problems.items())
+        causes = tuple(LISTEN_CAUSES[item] for item in problems.values() if item in LISTEN_CAUSES)
+        raise FactUnknown(f"the host cannot listen on {described}", explained_by=causes)
+    return failure
 
 
 def _current_members(host: CheckContext) -> dict[str, str]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import shlex
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.domain.checks.context import (
@@ -16,7 +17,34 @@ from metalk8s_expand.domain.checks.context import (
 from metalk8s_expand.domain.checks.thresholds import largest
 
 CONTAINERD, KUBELET, ETCD = "/var/lib/containerd", "/var/lib/kubelet", "/var/lib/etcd"
-DIRECTORIES = (CONTAINERD, KUBELET, ETCD)
+DATA_DIRECTORIES = (CONTAINERD, KUBELET, ETCD)
+# The megabytes and inodes that the standalone deployment writes below other directories.
+STANDALONE_FOOTPRINT = {
+    "/etc": (10, 200),
+    # Salt and the CNI plugins.
+    "/opt": (250, 12_000),
+    # containerd, the kubelet and the clients.
+    "/usr/local": (350, 200),
+    # Archives are unpacked here before they are moved, and images wait here for their import.
+    "/var/cache": (300, 12_000),
+    "/var/log": (100, 200),
+    # salt-ssh unpacks itself here.
+    "/var/tmp": (50, 3_000),
+}
+# The same for MetalK8s. These are low estimates, since its packages change with every release.
+METALK8S_FOOTPRINT = {
+    "/etc": (10, 200),
+    # Calico's CNI plugins, and Salt since MetalK8s 134.
+    "/opt": (250, 12_000),
+    "/usr": (400, 5_000),
+    # The metadata and the downloads of dnf.
+    "/var/cache": (300, 1_000),
+    # The RPM database, backups and the image cache.
+    "/var/lib": (200, 200),
+    "/var/log": (100, 200),
+    "/var/tmp": (50, 3_000),
+}
+DIRECTORIES = tuple(dict.fromkeys((*DATA_DIRECTORIES, *STANDALONE_FOOTPRINT, *METALK8S_FOOTPRINT)))
 GOOD_FILESYSTEMS = ("ext4", "xfs", "btrfs", "zfs", "f2fs", "ext3")
 # The runtime unpacks images into overlays, which work neither on another overlay nor on a network
 # file system. A reboot clears what is in memory.
@@ -24,8 +52,13 @@ BAD_FILESYSTEMS = (
     "overlay", "aufs", "ecryptfs", "tmpfs", "ramfs", "vfat", "exfat", "ntfs", "squashfs", "iso9660",
     "nfs", "nfs4", "cifs", "smb3", "ceph", "9p", "afs", "virtiofs", "gfs2", "ocfs2",
 )  # fmt: skip
-# Other checks report these: a full disk, a read-only file system, a user that is not root.
-TOLD_ELSEWHERE = ("ENOSPC", "EROFS", "EACCES", "EPERM")
+# The checks that report why no file can be written.
+WRITE_CAUSES = {
+    "ENOSPC": ("disk",),
+    "EROFS": ("filesystem",),
+    "EACCES": ("privilege",),
+    "EPERM": ("privilege",),
+}
 
 
 @check
@@ -52,20 +85,70 @@ def memory(host: CheckContext) -> CheckFailure | None:
 
 @check
 def disk(host: CheckContext) -> CheckFailure | None:
-    """Check that the file systems of images, Pods and etcd have enough free space and inodes."""
-    wanted = largest(host.thresholds.disk_mb, host.node.roles)
-    inodes = host.thresholds.disk_inodes
-    short: dict[str, str] = {}
-    for path, directory in _directories(host).items():
-        free, left = directory.get("free_mb"), directory.get("free_inodes")
-        if free is not None and free < wanted:
-            short[directory["mount"]] = f"{free} MB free at {directory['mount']} for {path}"
-        elif left is not None and left < inodes:
-            short[directory["mount"]] = f"{left} inodes free at {directory['mount']} for {path}"
-    if not short:
-        return None
-    remedy = "free disk space, or lower preflight:thresholds:disk_mb and disk_inodes"
-    return CheckFailure("; ".join(short.values()), f"{wanted} MB and {inodes} inodes", remedy)
+    """Check that every file system that the deployment writes to has enough free space and inodes.
+
+    The thresholds apply to the file systems of images, Pods and etcd. The others need room for
+    the software that the deployment installs.
+    """
+    directories = _get_reported_directories(host)
+    paths_by_mount: dict[str, list[str]] = {}
+    for path, directory in directories.items():
+        paths_by_mount.setdefault(directory["mount"], []).append(path)
+    shortages, needs, unmeasured = [], [], []
+    severity = WARNING
+    for mount, paths in paths_by_mount.items():
+        megabytes, inodes = _compute_need(host, paths)
+        shortage = _find_shortage({path: directories[path] for path in paths}, megabytes, inodes)
+        if shortage:
+            shortages.append(shortage)
+            needs.append(f"{megabytes} MB and {inodes} inodes at {mount}")
+            # An earlier run may have used the space for the very software that needs it.
+            if paths[0] in DATA_DIRECTORIES or not host.is_resumed:
+                severity = ERROR
+        elif any(directories[path].get("free_mb") is None for path in paths):
+            unmeasured.append(mount)
+    if shortages:
+        remedy = (
+            "free disk space; for images, Pods and etcd you can also lower"
+            " preflight:thresholds:disk_mb and disk_inodes"
+        )
+        return CheckFailure("; ".join(shortages), "; ".join(needs), remedy, severity)
+    _require_directories(host)
+    if unmeasured:
+        raise FactUnknown(
+            f"the free space at {', '.join(unmeasured)} was not measured",
+            f"df {shlex.join(unmeasured)}",
+            ("filesystem",),
+        )
+    return None
+
+
+def _find_shortage(
+    directories: Mapping[str, Mapping[str, Any]], megabytes: int, inodes: int
+) -> str | None:
+    """Describe the first directory of one file system that lacks space or inodes."""
+    for path, directory in directories.items():
+        free = directory.get("free_mb")
+        if free is not None and free < megabytes:
+            return f"{free} MB free at {directory['mount']} for {path}"
+        free_inodes = directory.get("free_inodes")
+        if free_inodes is not None and free_inodes < inodes:
+            return f"{free_inodes} inodes free at {directory['mount']} for {path}"
+    return None
+
+
+def _compute_need(host: CheckContext, paths: Sequence[str]) -> tuple[int, int]:
+    """Return the megabytes and inodes that a file system with these directories needs."""
+    footprint = _get_footprint(host)
+    megabytes = sum(footprint[path][0] for path in paths if path in footprint)
+    inodes = sum(footprint[path][1] for path in paths if path in footprint)
+    if any(path in DATA_DIRECTORIES for path in paths):
+        # The thresholds include the software, and an operator may lower them on a deployed host.
+        if host.is_resumed:
+            megabytes = inodes = 0
+        megabytes = max(megabytes, largest(host.thresholds.disk_mb, host.node.roles))
+        inodes = max(inodes, host.thresholds.disk_inodes)
+    return megabytes, inodes
 
 
 @check
@@ -73,8 +156,7 @@ def filesystem(host: CheckContext) -> CheckFailure | None:
     """Check that the container runtime can unpack images, that etcd keeps what it has acknowledged,
     and that the directories are writable.
     """
-    directories = _directories(host)
-    runtime = directories[CONTAINERD]
+    directories = _get_reported_directories(host)
     read_only = [item["mount"] for item in directories.values() if item["read_only"]]
     if read_only:
         return CheckFailure(
@@ -82,6 +164,8 @@ def filesystem(host: CheckContext) -> CheckFailure | None:
             "writable",
             "check dmesg and /etc/fstab",
         )
+    _require_directories(host)
+    runtime = directories[CONTAINERD]
     if host.node.is_etcd and _is_unfit(directories[ETCD]["type"]):
         # This file system forgets or delays what etcd has acknowledged. An overlay is as good as
         # the disk below it, which the host does not report.
@@ -110,10 +194,11 @@ def fsync(host: CheckContext) -> CheckFailure | None:
     if not host.node.is_etcd:
         return None
     result = host.fact("fsync")
-    if result["problem"] in TOLD_ELSEWHERE:
-        return None
     if result["problem"]:
-        raise FactUnknown(f"no file can be written at {result['path']} ({result['problem']})")
+        raise FactUnknown(
+            f"no file can be written at {result['path']} ({result['problem']})",
+            explained_by=WRITE_CAUSES.get(result["problem"], ()),
+        )
     limits, p99 = host.thresholds, result["p99_ms"]
     if p99 <= limits.fsync_warning_ms:
         return None
@@ -125,20 +210,30 @@ def fsync(host: CheckContext) -> CheckFailure | None:
     )
 
 
-def _directories(host: CheckContext) -> dict[str, Mapping[str, Any]]:
-    """Return the facts of the directories that the node uses.
+def _get_footprint(host: CheckContext) -> Mapping[str, tuple[int, int]]:
+    return STANDALONE_FOOTPRINT if host.lists is None else METALK8S_FOOTPRINT
 
-    FactUnknown if the host does not report the file system of one of them.
-    """
-    directories = host.fact("directories")
-    used = [path for path in DIRECTORIES if path != ETCD or host.node.is_etcd]
-    unknown = [path for path in used if not directories.get(path)]
+
+def _list_used_directories(host: CheckContext) -> list[str]:
+    data = [path for path in DATA_DIRECTORIES if path != ETCD or host.node.is_etcd]
+    return [*data, *_get_footprint(host)]
+
+
+def _get_reported_directories(host: CheckContext) -> dict[str, Mapping[str, Any]]:
+    """Return the facts of the directories that the node uses, as far as the host reports them."""
+    facts = host.fact("directories")
+    return {path: facts[path] for path in _list_used_directories(host) if facts.get(path)}
+
+
+def _require_directories(host: CheckContext) -> None:
+    """Raise FactUnknown unless the host reports every directory that the node uses."""
+    reported = _get_reported_directories(host)
+    unknown = [path for path in _list_used_directories(host) if path not in reported]
     if unknown:
         raise FactUnknown(
             f"the host does not report the file system of {', '.join(unknown)}",
             "findmnt --target DIRECTORY; df",
         )
-    return {path: directories[path] for path in used}
 
 
 def _is_unfit(kind: str) -> bool:

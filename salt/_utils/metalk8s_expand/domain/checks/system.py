@@ -31,7 +31,9 @@ SYSTEMS: Mapping[str, int] = {
 }
 # The same of MetalK8s's own deployment, whose packages are those of these systems.
 SYSTEMS_OF_METALK8S: Mapping[str, int] = {"rhel": 8, "rocky": 8}
-ARCHITECTURES = ("x86_64", "aarch64")
+# The kernel's name of each architecture that Kubernetes has another name for.
+MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
+MACHINE_OF_METALK8S = "x86_64"
 # Salt's minion includes its own Python; the host's Python only has to run salt-ssh's thin.
 MINIMUM_PYTHON = (3, 9)
 # The deployment loads these modules, so they must be loadable.
@@ -80,11 +82,23 @@ def os(host: CheckContext) -> CheckFailure | None:
 
 @check
 def architecture(host: CheckContext) -> CheckFailure | None:
-    """Check that binaries for the host's architecture exist."""
+    """Check that the host can run the deployment's binaries: x86_64 for MetalK8s, and the
+    architecture of the bootstrap node for the standalone deployment.
+
+    The standalone deployment installs the same artifacts on every node.
+    """
     machine = host.fact("architecture")
-    if machine in ARCHITECTURES:
+    expected = MACHINE_OF_METALK8S
+    if host.lists is None:
+        expected = MACHINES.get(host.surroundings.architecture, host.surroundings.architecture)
+    if machine == expected:
         return None
-    return CheckFailure(machine, " or ".join(ARCHITECTURES), "use another machine")
+    if not expected and machine in MACHINES.values():
+        raise FactUnknown(
+            f"the host is {machine}, and the architecture of the artifacts is unknown",
+            "kubectl get nodes --label-columns kubernetes.io/arch",
+        )
+    return CheckFailure(machine, expected or " or ".join(MACHINES.values()), "use another machine")
 
 
 @check
@@ -205,6 +219,9 @@ def mac(host: CheckContext) -> CheckFailure | None:
     listed = any(own in interface["addresses"] for interface in host.fact("interfaces").values())
     if not listed and own in host.fact("addresses"):
         raise FactUnknown("the host does not report the interface with the node's address")
+    for name, interface in host.fact("interfaces").items():
+        if own in interface["addresses"] and interface["mac"] is None:
+            raise FactUnknown(f"the host does not report the MAC of {name}")
     return None
 
 
@@ -241,7 +258,7 @@ def swap(host: CheckContext) -> CheckFailure | None:
     """
     if not host.fact("swap"):
         matters = host.lists is None and not host.surroundings.accepts_swap
-        if matters and host.facts.get("swap_at_boot"):
+        if matters and host.fact("swap_at_boot"):
             turn_off = "run swapoff --all, and remove swap from /etc/fstab"
             return CheckFailure("on after the next boot", "off", turn_off, WARNING)
         return None
@@ -316,5 +333,10 @@ def sysctls(host: CheckContext) -> CheckFailure | None:
         wanted = ", ".join(f"{key} >= {value}" for key, value in MINIMUM.items())
         return CheckFailure(
             "; ".join(low), wanted, "raise them with a file in /etc/sysctl.d", WARNING
+        )
+    unknown = [key for key, value in current.items() if not value.isdigit()]
+    if unknown:
+        raise FactUnknown(
+            f"the host does not report {', '.join(unknown)}", f"sysctl {' '.join(unknown)}"
         )
     return None

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import json
 from collections.abc import Mapping
 from typing import Any
 
-from metalk8s_expand.domain.checks import findings
+from metalk8s_expand.domain.checks import findings, resources
 from metalk8s_expand.domain.checks.context import ClusterFacts, Endpoint, ExistingNode
 from metalk8s_expand.domain.checks.findings import CheckContext, Finding
 from metalk8s_expand.domain.checks.thresholds import Thresholds
@@ -18,6 +19,7 @@ from metalk8s_expand.domain.node import roles
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.salt import saltenv
 from metalk8s_expand.domain.salt.fingerprint import fingerprint
+from tests.unit.metalk8s_expand.domain.checks import firewalls
 
 E, W = findings.ERROR, findings.WARNING
 NAME, ADDRESS, MAC = "cp-1", "10.200.0.11", "52:54:00:00:00:11"
@@ -33,6 +35,15 @@ EXT4 = {
 }
 MASTER_KEY = "-----BEGIN PUBLIC KEY-----\nbWFzdGVy\n-----END PUBLIC KEY-----"
 MINION_KEY = "-----BEGIN PUBLIC KEY-----\nbWluaW9u\n-----END PUBLIC KEY-----"
+FILTERS = json.loads(firewalls.RECORDING.read_text(encoding="utf-8"))
+REPOSITORY = {"id": "os", "problem": "", "is_certain": True, "is_optional": False, "channels": ["baseos", "appstream"]}  # fmt: skip
+
+
+def interface(*addresses: str, **changes: Any) -> dict[str, Any]:
+    """Return the facts of a working interface."""
+    state = {"up": True, "carrier": True, "mtu": 1500}
+    return {"mac": "", "addresses": list(addresses), **state, **changes}
+
 
 FACTS: dict[str, Any] = {
     "python": [3, 13, 5],
@@ -44,7 +55,7 @@ FACTS: dict[str, Any] = {
     "product_uuid": UUID,
     "interfaces": {
         "lo": {"mac": "00:00:00:00:00:00", "addresses": ["127.0.0.1", "::1"]},
-        "host0": {"mac": MAC, "addresses": [ADDRESS, "fe80::1"]},
+        "host0": interface(ADDRESS, "fe80::1", mac=MAC),
     },
     "addresses": [ADDRESS, "127.0.0.1", "::1", "fe80::1"],
     "route": "",
@@ -64,7 +75,7 @@ FACTS: dict[str, Any] = {
     },
     "sysctl_files": [["/usr/lib/sysctl.d/50-pid-max.conf", "kernel.pid_max", "4194304"]],
     "selinux": {"mode": "disabled", "configured": ""},
-    "directories": {"/var/lib/containerd": EXT4, "/var/lib/kubelet": EXT4, "/var/lib/etcd": EXT4},
+    "directories": dict.fromkeys(resources.DIRECTORIES, EXT4),
     "leftovers": [],
     "minion_id": None,
     "minion_options": [],
@@ -88,7 +99,9 @@ FACTS: dict[str, Any] = {
     "missing_directories": [],
     "services": {},
     "paths": {"10.200.0.10": {"gateway": "", "mtu": 1500, "passes": True}},
-    "filters": [],
+    "workload_paths": {},
+    "filters": FILTERS["no rules"],
+    "repositories": {"has_dnf": True, "enabled": [REPOSITORY], "plugins": [], "is_prepared": False},
     "elapsed": 0.1,
     "time": NOW,
 }
@@ -109,6 +122,8 @@ SURROUNDINGS = ClusterFacts(
     version="2.0",
     pod_cidr="10.233.0.0/16",
     service_cidr="10.96.0.0/12",
+    architecture="amd64",
+    workload_mtu=1460,
 )
 INBOUND: Mapping[str, Mapping[int, str]] = {"bootstrap": {2379: "", 2380: ""}}
 
@@ -163,7 +178,7 @@ def other(number: int, changes: Mapping[str, Any] | None = None) -> dict[str, An
         "hostname": f"host-{number}",
         "machine_id": f"{number}" * 16,
         "product_uuid": f"uuid-{number}",
-        "interfaces": {"host0": {"mac": mac, "addresses": [address]}},
+        "interfaces": {"host0": interface(address, mac=mac)},
         "addresses": [address, "127.0.0.1"],
     }
     return facts({**own, **(changes or {})})
@@ -200,9 +215,6 @@ NAMED = around(
         *SURROUNDINGS.endpoints[:3],
     )
 )
-
-INPUT: dict[str, Any] = {"chain": "inet filter input", "hook": "input", "accepts": []}
-FORWARD: dict[str, Any] = {"chain": "ip filter FORWARD", "hook": "forward", "accepts": []}
 
 # The lists of MetalK8s's saltenv for version 2.0, in the form of 134.
 LISTS = saltenv.parse_lists(
@@ -253,6 +265,9 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("os", W, "an unknown system", host({"system": {"id": "", "version": "1"}})),
     ("os", W, "debian 13", metalk8s({"system": {"id": "debian", "version": "13"}})),
     ("architecture", E, "riscv64", host({"architecture": "riscv64"})),
+    ("architecture", E, "aarch64", host({"architecture": "aarch64"})),
+    ("architecture", E, "x86_64", host(surroundings=around(architecture="arm64"))),
+    ("architecture", E, "aarch64", metalk8s({"architecture": "aarch64"})),
     ("python", E, "3.8.10", host({"python": [3, 8, 10]})),
     ("python", W, "3.6.8", host({"python": [3, 6, 8]}, surroundings=around(pre_flight="/etc/salt/ssh-preflight.sh"))),
     ("privilege", E, "uid 1000", host({"uid": 1000})),
@@ -288,6 +303,14 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("memory", E, "1699 MB", host({"memory_mb": 1699})),
     ("disk", E, "4999 MB free at /data for /var/lib/containerd", host(place(CONTAINERD, mount="/data", free_mb=4999))),
     ("disk", E, "/var/lib/etcd", host(place(ETCD, mount="/etcd", free_mb=10))),
+    *(("disk", E, f"5 MB free at {path}", host(place(path, mount=path, free_mb=5)))
+      for path in ("/opt", "/usr/local", "/var/cache", "/var/log", "/var/tmp")),
+    *(("disk", E, f"5 MB free at {path}", metalk8s(place(path, mount=path, free_mb=5))) for path in ("/opt", "/usr", "/var/lib")),
+    ("disk", E, "900 inodes free at /opt", host(place("/opt", mount="/opt", free_inodes=900))),
+    # Each directory would fit alone.
+    ("disk", E, "400 MB free at /sw", host({**place("/opt", mount="/sw", free_mb=400), **place("/usr/local", mount="/sw", free_mb=400)})),
+    ("disk", W, "5 MB free at /opt", host({**place("/opt", mount="/opt", free_mb=5), "minion_id": NAME})),
+    ("filesystem", E, "read-only: /usr", metalk8s(place("/usr", mount="/usr", read_only=True))),
     ("disk", E, "7 inodes", host(place(KUBELET, free_inodes=7))),
     ("filesystem", E, "nfs4 at /mnt", host(place(CONTAINERD, type="nfs4", mount="/mnt", free_mb=None))),
     ("filesystem", E, "overlay at /", host(place(CONTAINERD, type="overlay"))),
@@ -331,21 +354,22 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("network", E, f"{ADDRESS} inside the Pod network", host(surroundings=around(pod_cidr="10.200.0.0/16"))),
     ("network", E, f"{ADDRESS} is IPv4, but the Pod network fd00:233::/48 is IPv6",
      host(surroundings=around(pod_cidr="fd00:233::/48"))),
-    ("network", W, "10.96.7.7 inside the Service", host({"interfaces|eth1": {"mac": "", "addresses": ["10.96.7.7"]}})),
+    ("network", W, "10.96.7.7 inside the Service", host({"interfaces|eth1": interface("10.96.7.7")})),
     ("planes", E, "no address in the workload plane (10.150.0.0/24)", host(surroundings=around(**PLANES))),
     ("planes", E, "no address in the control plane (192.0.2.0/24)",
      host(surroundings=around(control_plane=("192.0.2.0/24",), workload_plane=("10.200.0.0/24",)))),
     ("planes", E, f"{ADDRESS} is declared and is not in the control plane (10.7.0.0/24)",
-     host({"interfaces|eth1": {"mac": "", "addresses": ["10.7.0.5"]}}, surroundings=around(control_plane=("10.7.0.0/24",)))),
+     host({"interfaces|eth1": interface("10.7.0.5")}, surroundings=around(control_plane=("10.7.0.0/24",)))),
     ("planes", W, f"{ADDRESS}, 10.200.0.99 are all in the control plane",
-     metalk8s({"interfaces|eth1": {"mac": "", "addresses": ["10.200.0.99"]}})),
+     metalk8s({"interfaces|eth1": interface("10.200.0.99")})),
     ("route", E, "none to 10.96.0.0/12: no route to the network", host({"route": "no route to the network"})),
     ("subnet", E, "10.200.0.10 is behind the gateway 10.7.0.1", host({"paths|10.200.0.10|gateway": "10.7.0.1"})),
     ("mtu", E, "packets of 9000 bytes do not arrive at 10.200.0.10", host({"paths|10.200.0.10": {"gateway": "", "mtu": 9000, "passes": False}})),
-    ("firewall", E, "the chain inet filter input drops TCP 10250, 6443", host({"filters": [INPUT]})),
-    ("firewall", E, "input drops TCP 6443", host({"filters": [{**INPUT, "accepts": [10250]}]})),
-    ("firewall", E, "the chain ip filter FORWARD drops the traffic of Pods", host({"filters": [FORWARD]})),
-    ("firewall", E, "the chain inet x forward drops", metalk8s({"filters": [{**FORWARD, "chain": "inet x forward"}]})),
+    ("links", E, "host0 (10.200.0.11, control plane) has no carrier", host({"interfaces|host0|carrier": False})),
+    ("firewall", E, "the chain inet site base drops TCP 10250, TCP 6443", host({"filters": FILTERS["nft: input, reject"]})),
+    ("firewall", E, "the chain ip filter FORWARD drops the traffic of Pods", host({"filters": FILTERS["iptables-nft: forward policy"]})),
+    ("repositories", E, "no OS repository", metalk8s({"repositories|enabled": []})),
+    ("repositories", W, "no OS repository", metalk8s({"repositories|enabled": [], "repositories|is_prepared": True})),
     ("dns", E, "store.example.com: the name does not resolve",
      host({"resolve": {"store.example.com": "the name does not resolve"}, "connections|store.example.com:80": None},
           surroundings=NAMED)),

@@ -26,8 +26,6 @@ from tests.unit.metalk8s_expand.domain.checks.hosts import (
     CONTAINERD,
     ETCD,
     FAULTS,
-    FORWARD,
-    INPUT,
     KUBELET,
     LISTS,
     MASTER_KEY,
@@ -43,6 +41,7 @@ from tests.unit.metalk8s_expand.domain.checks.hosts import (
     existing,
     found,
     host,
+    interface,
     metalk8s,
     other,
     place,
@@ -88,7 +87,8 @@ GOOD: list[Any] = [
     pytest.param(host(node=hosts.node(node_roles=(roles.NODE,)), changes={"fsync": None, "listen": None}), id="a worker"),
     pytest.param(host(node=hosts.node(node_roles=hosts.ALL_ROLES)), id="all roles"),
     pytest.param(host({"python": [3, 9, 0]}), id="the oldest python"),
-    pytest.param(host({"architecture": "aarch64"}), id="arm"),
+    pytest.param(host({"architecture": "aarch64"}, surroundings=around(architecture="arm64")), id="arm"),
+    pytest.param(host(place("/opt", mount="/opt", free_mb=1000)), id="a small /opt that is large enough"),
     pytest.param(host({"interfaces|host0|mac": ""}), id="an interface without a MAC"),
     pytest.param(host({"name_servers": {}}, hosts.node(node_roles=(roles.NODE,))), id="no name server, and no CoreDNS"),
     pytest.param(host({"product_uuid": None}, others={"cp-2": other(12, {"product_uuid": None})},
@@ -96,8 +96,8 @@ GOOD: list[Any] = [
                  id="a firmware without a UUID, as those of all hosts"),
     pytest.param(host({"system": {"id": "ubuntu", "version": "22.04"}}), id="ubuntu"),
     pytest.param(host({"system": {"id": "rocky", "version": "8.10"}}), id="rocky"),
-    pytest.param(host({"interfaces|eth1": {"mac": "", "addresses": ["10.150.0.5"]}}, surroundings=around(**PLANES)), id="an address in each plane"),
-    pytest.param(host({"interfaces|eth1": {"mac": "", "addresses": ["10.200.0.99"]}}, surroundings=around(control_plane=("10.200.0.0/24",))),
+    pytest.param(host({"interfaces|eth1": interface("10.150.0.5")}, surroundings=around(**PLANES)), id="an address in each plane"),
+    pytest.param(host({"interfaces|eth1": interface("10.200.0.99")}, surroundings=around(control_plane=("10.200.0.0/24",))),
                  id="two control-plane addresses without MetalK8s"),
     pytest.param(metalk8s({"packages": ["containerd.io", "kubelet"], "services": {"containerd": {"active": True, "enabled": True}}}),
                  id="packages of MetalK8s"),
@@ -124,7 +124,7 @@ GOOD: list[Any] = [
     pytest.param(host({"ports": [22, 10257]}, node=hosts.node(node_roles=(roles.NODE,))), id="ports of other roles"),
     pytest.param(host({"sysctl_files": [["/usr/lib/sysctl.d/50-x.conf", "net.ipv4.ip_forward", "0"]]}), id="undone by ours"),
     pytest.param(host({"sysctl_files": [["/etc/sysctl.d/99-x.conf", "net.ipv4.ip_forward", "1"]]}), id="set twice"),
-    pytest.param(host({"interfaces|cni0": {"mac": "", "addresses": ["10.233.1.1"]}}), id="a Pod network's own interface"),
+    pytest.param(host({"interfaces|cni0": interface("10.233.1.1")}), id="a Pod network's own interface"),
     pytest.param(host({"leftovers": ["/etc/cni/net.d/87-podman-bridge.conflist"]}), id="podman's network"),
     pytest.param(host({"leftovers": ["/sys/class/net/cni0"]}), id="an interface that the deployment removes"),
     pytest.param(host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "12:34"]]}, surroundings=around(master_finger="12:34")),
@@ -133,9 +133,6 @@ GOOD: list[Any] = [
                  id="a minion of this master"),
     pytest.param(metalk8s({"minion_options": [["/etc/salt/minion.d/99-metalk8s.conf", "id", NAME], ["/etc/salt/minion.d/10.conf", "master", "x"]]}),
                  id="options that MetalK8s overrides"),
-    pytest.param(host({"filters": [{**INPUT, "accepts": [10250, 6443]}, {**FORWARD, "accepts": [0]}]}), id="a firewall with the node's ports"),
-    pytest.param(metalk8s({"filters": [FORWARD]}),
-                 id="a chain in which Calico has its rules"),
     pytest.param(metalk8s({"paths|10.200.0.10|gateway": "10.7.0.1"}), id="another subnet with the tunnels of MetalK8s"),
     pytest.param(host({"services": {"firewalld": {"active": False, "enabled": False}}}), id="a firewall that is off"),
     pytest.param(host({"selinux": {"mode": "permissive", "configured": "permissive"}}), id="permissive"),
@@ -212,7 +209,33 @@ def test_missing_fact_is_unknown(check: str, fact: str) -> None:
 
 
 UNKNOWN: list[tuple[list[str], CheckContext]] = [
-    (["mac", "network"], host({"interfaces": None})),
+    (["mac", "network", "links"], host({"interfaces": None})),
+    (["mac"], host({"interfaces|host0|mac": None})),
+    (["architecture"], host(surroundings=around(architecture=""))),
+    (["swap"], host({"swap_at_boot": None})),
+    (["sysctls"], host({"sysctls|kernel.pid_max": None})),
+    (["disk"], host(place(KUBELET, type="nfs4", mount=KUBELET, free_mb=None))),
+    (["disk", "filesystem"], host({"directories|/opt": None})),
+    (["subnet", "mtu"], host({"paths": {}})),
+    (["subnet", "mtu"], host({"paths|10.200.0.10": None})),
+    (["mtu"], host({"paths|10.200.0.10|passes": None})),
+    (["firewall"], host({"filters": None})),
+    (["packages"], metalk8s({"missing_directories": None})),
+    (["repositories"], metalk8s({"repositories": None})),
+    (["network"], host(surroundings=around(pod_cidr=None))),
+    (
+        ["planes"],
+        host(
+            {"system": ROCKY["system"]},
+            surroundings=dataclasses.replace(METALK8S, control_plane=()),
+        ),
+    ),
+    (["etcd-inbound"], host({"listen": {}})),
+    (
+        ["minion-options"],
+        host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "12:34"]]}),
+    ),
+    (["version"], host(surroundings=around(unreadable_versions={"2.0"}))),
     (["mac"], host({"interfaces|host0|addresses": []})),
     (["mac", "address"], host({"addresses": None, "interfaces|host0|addresses": []})),
     (["sysctls"], host({"sysctl_files": None})),
@@ -249,9 +272,27 @@ def test_minion_key_that_only_root_can_read_is_unknown() -> None:
     assert checks(faulty) == [("privilege", E), ("stale-node", U)]
 
 
-@pytest.mark.parametrize("problem", ["ENOSPC", "EROFS", "EACCES"])
-def test_fsync_problem_of_other_check_is_not_reported(problem: str) -> None:
-    assert found(host({"fsync": {"path": "/", "problem": problem}})) == []
+@pytest.mark.parametrize(
+    ("cause", "untested", "changes"),
+    [
+        ("disk", "fsync", {"fsync|problem": "ENOSPC", **place(ETCD, mount=ETCD, free_mb=0)}),
+        ("filesystem", "fsync", {"fsync|problem": "EROFS", **place(ETCD, read_only=True)}),
+        ("privilege", "fsync", {"fsync|problem": "EACCES", "uid": 1000}),
+        ("privilege", "firewall", {"filters|nftables": None, "uid": 1000}),
+        ("privilege", "mtu", {"paths|10.200.0.10|passes": None, "uid": 1000}),
+        ("ports", "etcd-inbound", {"listen|2379|problem": "EADDRINUSE", "ports": [2379]}),
+        ("dns", "artifacts", {"resolve": {"store.example.com": "the name does not resolve"}}),
+    ],
+)
+def test_untested_check_is_unknown_unless_its_cause_is_reported(
+    cause: str, untested: str, changes: dict[str, Any]
+) -> None:
+    context = host(changes, surroundings=hosts.NAMED if cause == "dns" else hosts.SURROUNDINGS)
+    assert checks(context) == [(cause, E)]
+
+    [finding] = findings.findings([context], lambda name: {cause})
+
+    assert (finding.check, finding.severity) == (untested, U)
 
 
 def test_address_of_other_host_is_reported_once() -> None:
@@ -386,7 +427,7 @@ def test_checks_of_other_roles_are_not_run() -> None:
 
 
 def test_full_mount_is_reported_once() -> None:
-    small = {path: {**hosts.EXT4, "free_mb": 1} for path in (CONTAINERD, KUBELET, ETCD)}
+    small = {path: {**hosts.EXT4, "free_mb": 1} for path in hosts.FACTS["directories"]}
     [finding] = found(host({"directories": small}))
     assert finding.found.count("1 MB free at /") == 1
 
@@ -410,7 +451,7 @@ def test_host_without_facts_has_only_unknown_findings() -> None:
     told = findings.findings([CheckContext(hosts.node(), {}, {}, 0.0)])
     assert {item.severity for item in told} == {U}
     # Some checks do not apply without facts of the cluster.
-    assert len(told) >= len(findings.NAMES) - 3
+    assert len(told) >= len(findings.NAMES) - 4
 
 
 def test_check_is_skipped_on_named_node_only() -> None:

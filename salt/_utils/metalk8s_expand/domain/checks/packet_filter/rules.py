@@ -1,0 +1,210 @@
+"""One model for the rules of nftables and iptables, and their evaluation.
+
+A condition is true, false or undecidable (None). The evaluation follows both branches of an
+undecidable rule, so its result is the set of all possible verdicts.
+"""
+
+from __future__ import annotations
+
+import enum
+import ipaddress
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+# The lowest and the highest value of an address, a port or a protocol number.
+Range = tuple[int, int]
+
+PROTOCOLS = {
+    "icmp": 1, "igmp": 2, "ipencap": 4, "ipv4": 4, "tcp": 6, "udp": 17, "dccp": 33, "ipv6": 41,
+    "gre": 47, "esp": 50, "ah": 51, "icmpv6": 58, "ipv6-icmp": 58, "ospf": 89, "ipip": 94,
+    "pim": 103, "vrrp": 112, "sctp": 132, "udplite": 136,
+}  # fmt: skip
+TCP_FLAGS = frozenset({"fin", "syn", "rst", "psh", "ack", "urg"})
+# Kubernetes and its network plugins manage these chains. They exist on a host that is deployed
+# again, and they are not the operator's firewall.
+CLUSTER_CHAINS = ("KUBE-", "cali-", "CNI-", "FLANNEL-")
+
+
+class Field(enum.Enum):
+    """A property of a packet that rules can match."""
+
+    VERSION = enum.auto()
+    PROTOCOL = enum.auto()
+    STATE = enum.auto()
+    SOURCE = enum.auto()
+    DESTINATION = enum.auto()
+    SOURCE_PORT = enum.auto()
+    DESTINATION_PORT = enum.auto()
+    INPUT_INTERFACE = enum.auto()
+    OUTPUT_INTERFACE = enum.auto()
+
+
+class Verdict(enum.Enum):
+    """What a rule does with a packet that matches it."""
+
+    ACCEPT = enum.auto()
+    DROP = enum.auto()
+    RETURN = enum.auto()
+    CONTINUE = enum.auto()
+    JUMP = enum.auto()
+    GOTO = enum.auto()
+    # A program decides, or an extension that the parser does not know.
+    UNKNOWN = enum.auto()
+
+
+@dataclass(frozen=True)
+class Packet:
+    """A class of packets."""
+
+    # The netfilter hooks that the packets pass.
+    hooks: tuple[str, ...]
+    # None or a missing field is unknown. An empty interface name means that there is none.
+    fields: Mapping[Field, Range | str | None]
+    tcp_flags: frozenset[str] = frozenset()
+
+
+class Condition(Protocol):
+    def test(self, packet: Packet) -> bool | None:
+        """Return whether the packet matches, or None if that cannot be decided."""
+
+
+@dataclass(frozen=True)
+class Undecidable:
+    """A condition that only the kernel can evaluate, such as a rate limit or a mark."""
+
+    def test(self, packet: Packet) -> bool | None:
+        return None
+
+
+@dataclass(frozen=True)
+class Match:
+    """A field has one of these values. A name may end with the wildcard ``*``."""
+
+    field: Field
+    # None stands for a value that could not be parsed.
+    values: Sequence[Range | str | None]
+    negated: bool = False
+
+    def test(self, packet: Packet) -> bool | None:
+        actual = packet.fields.get(self.field)
+        results = {_compare(actual, value) for value in self.values}
+        if True in results:
+            return not self.negated
+        return None if None in results else self.negated
+
+
+@dataclass(frozen=True)
+class FlagsMatch:
+    """Of the TCP flags in ``mask``, exactly those in ``expected`` are set."""
+
+    mask: frozenset[str]
+    expected: frozenset[str]
+    negated: bool = False
+
+    def test(self, packet: Packet) -> bool | None:
+        return (packet.tcp_flags & self.mask == self.expected) != self.negated
+
+
+@dataclass(frozen=True)
+class Rule:
+    conditions: Sequence[Condition]
+    verdict: Verdict
+    # The chain of a jump or goto.
+    target: str = ""
+
+
+@dataclass(frozen=True)
+class Chain:
+    rules: Sequence[Rule]
+    # Empty unless this is a base chain.
+    hook: str = ""
+    policy: Verdict = Verdict.ACCEPT
+
+
+@dataclass(frozen=True)
+class Table:
+    # The family and the name as nft prints them, such as "ip filter".
+    name: str
+    chains: Mapping[str, Chain]
+    is_legacy: bool = False
+    # False if it is unknown whether packets pass this table, as for the table of a bridge.
+    always_applies: bool = True
+
+
+def trace(table: Table, name: str, packet: Packet) -> set[Verdict]:
+    """Return the possible verdicts of a base chain for a packet: ACCEPT, DROP or both."""
+    verdicts = set(_Tracer(table, packet).run(name))
+    if Verdict.RETURN in verdicts:
+        verdicts.remove(Verdict.RETURN)
+        verdicts.add(table.chains[name].policy)
+    if Verdict.UNKNOWN in verdicts:
+        return {Verdict.ACCEPT, Verdict.DROP}
+    if not table.always_applies:
+        verdicts.add(Verdict.ACCEPT)
+    return verdicts
+
+
+class _Tracer:
+    """Follow one packet through the chains of one table, evaluating each chain once."""
+
+    def __init__(self, table: Table, packet: Packet) -> None:
+        self._table = table
+        self._packet = packet
+        self._results: dict[str, set[Verdict]] = {}
+
+    def run(self, name: str) -> set[Verdict]:
+        if name.startswith(CLUSTER_CHAINS):
+            return {Verdict.RETURN}
+        if name not in self._results:
+            # This remains the result for a missing chain, and it ends a loop of jumps.
+            self._results[name] = {Verdict.UNKNOWN}
+            if name in self._table.chains:
+                self._results[name] = self._run_rules(self._table.chains[name].rules)
+        return self._results[name]
+
+    def _run_rules(self, rules: Iterable[Rule]) -> set[Verdict]:
+        verdicts: set[Verdict] = set()
+        for rule in rules:
+            results = {condition.test(self._packet) for condition in rule.conditions}
+            if False in results:
+                continue
+            effects = self._apply(rule)
+            verdicts |= effects - {Verdict.CONTINUE}
+            if None not in results and Verdict.CONTINUE not in effects:
+                return verdicts
+        return verdicts | {Verdict.RETURN}
+
+    def _apply(self, rule: Rule) -> set[Verdict]:
+        if rule.verdict is Verdict.GOTO:
+            return self.run(rule.target)
+        if rule.verdict is Verdict.JUMP:
+            verdicts = self.run(rule.target)
+            return {Verdict.CONTINUE if item is Verdict.RETURN else item for item in verdicts}
+        return {rule.verdict}
+
+
+def _compare(actual: Range | str | None, value: Range | str | None) -> bool | None:
+    if isinstance(actual, str) and isinstance(value, str):
+        return actual.startswith(value[:-1]) if value.endswith("*") else actual == value
+    if not isinstance(actual, tuple) or not isinstance(value, tuple):
+        return None
+    if value[0] <= actual[0] and actual[1] <= value[1]:
+        return True
+    is_disjoint = actual[1] < value[0] or value[1] < actual[0]
+    return False if is_disjoint else None
+
+
+def parse_network(text: str) -> Range | None:
+    """Return the range of an address or a CIDR, or None if the text is neither."""
+    try:
+        network = ipaddress.ip_network(text, strict=False)
+    except ValueError:
+        return None
+    return int(network.network_address), int(network.broadcast_address)
+
+
+def parse_protocol(text: str) -> Range | None:
+    """Return the number of a protocol, given by name or number. None if the name is unknown."""
+    number = int(text) if text.isdecimal() else PROTOCOLS.get(text)
+    return None if number is None else (number, number)
