@@ -165,6 +165,12 @@ def firewall(host: str, hook: str, rule: str) -> Make:
     return shell(host, f"nft '{table}'", "nft delete table inet fault")
 
 
+def iptables(host: str, *rules: str) -> Make:
+    """Run iptables-nft with each of these arguments; they change the table ``filter``."""
+    commands = "; ".join(f"iptables-nft {arguments}" for arguments in rules)
+    return shell(host, commands, "nft delete table ip filter")
+
+
 def address(host: str, cidr: str) -> Make:
     return shell(host, f"ip address add {cidr} dev host0", f"ip address delete {cidr} dev host0")
 

@@ -102,12 +102,21 @@ def workload_plane(cidr: str) -> faults.Make:
     return faults.changed_file("bootstrap", "/etc/metalk8s/bootstrap.yaml", change)
 
 
+def separate_workload_plane(configure: str) -> faults.Make:
+    """Move the workload plane of worker-1 to one end of a new veth pair, which starts down."""
+    create = "ip link add work0 type veth peer name work1; ip address add 192.0.2.14/24 dev work0"
+    link = faults.shell("worker-1", f"{create}; {configure}", "ip link delete work0")
+    return faults.all_of(workload_plane("192.0.2.0/24"), link)
+
+
 SWAP = faults.source(
     {"/proc/swaps": "Filename Type Size Used Priority\n/dev/vdb partition 1000 0 -2\n"}
 )
 FAULTS = [
     Fault("os", "debian 11", faults.changed_file("worker-1", "/usr/lib/os-release", lambda text: text.replace('"13"', '"11"')), "warning"),
     Fault("architecture", "riscv64", faults.source({"architecture": "riscv64"})),
+    # The artifacts are those of the bootstrap node.
+    Fault("architecture", "aarch64", faults.source({"architecture": "aarch64"})),
     Fault("python", "3.8.20", faults.new_file("worker-1", "/usr/local/bin/python3", faults.OLD_PYTHON, "755")),
     # MetalK8s's master has this script, so an old Python does not stop the expansion.
     Fault("python", "3.8.20", faults.all_of(faults.new_file("bootstrap", "/etc/salt/ssh-preflight.sh", "#!/bin/sh\n", "755"),
@@ -142,6 +151,7 @@ FAULTS = [
     Fault("cpu", "1", faults.source({"/sys/devices/system/cpu/online": "0"}, "cp-1"), nodes=("cp-1",)),
     Fault("memory", "512 MB", faults.source({"/proc/meminfo": "MemTotal:  524288 kB\n"})),
     Fault("disk", "free at /var/lib/kubelet", faults.mounted("worker-1", "/var/lib/kubelet", "size=64m")),
+    Fault("disk", "MB free at /opt", faults.mounted("worker-1", "/opt", "size=64m")),
     Fault("disk", "inodes free at /var/lib/kubelet", faults.mounted("worker-1", "/var/lib/kubelet", "size=8g,nr_inodes=1000")),
     Fault("disk", "0 MB free at /var/lib/etcd",
           faults.all_of(faults.mounted("cp-1", "/var/lib/etcd", "size=1m"),
@@ -169,6 +179,16 @@ FAULTS = [
           faults.shell("worker-1", f"ip route add {BOOTSTRAP}/32 via {BOOTSTRAP}", f"ip route delete {BOOTSTRAP}/32")),
     Fault("mtu", f"packets of 9000 bytes do not arrive at {BOOTSTRAP}",
           faults.shell("worker-1", "ip link set host0 mtu 9000", "ip link set host0 mtu 1500"), always=True),
+    Fault("mtu", "no response to ping", faults.firewall("worker-1", "output", "icmp type echo-request drop"), "unknown"),
+    Fault("links", "work0 (192.0.2.14, workload plane) is down", separate_workload_plane(":")),
+    Fault("links", "work0 (192.0.2.14, workload plane) has no carrier", separate_workload_plane("ip link set work0 up"), always=True),
+    # Flannel adapts to the interface, so this is an error only on MetalK8s.
+    Fault("links", "has the MTU 1300", separate_workload_plane("ip link set work0 mtu 1300 up; ip link set work1 up; sleep 2"), "warning"),
+    Fault("firewall", "the chain ip filter FORWARD drops the traffic of Pods",
+          faults.iptables("worker-1", "-P FORWARD DROP", "-A FORWARD -i tun0 -j ACCEPT"), always=True),
+    Fault("firewall", "the chain ip filter INPUT drops TCP 10250",
+          faults.iptables("worker-1", "-A INPUT -s 192.0.2.0/24 -j ACCEPT", "-A INPUT -p tcp -m multiport --dports 10250 -j REJECT")),
+    Fault("firewall", "may drop the traffic of Pods", faults.firewall("worker-1", "forward", "policy drop; meta mark 1 accept"), "unknown"),
     Fault("firewall", "the chain inet fault fault drops TCP 10250", faults.firewall("worker-1", "input", CLOSED)),
     Fault("firewall", "the chain inet fault fault drops the traffic of Pods", faults.firewall("worker-1", "forward", "policy drop")),
     Fault("dns", BOOTSTRAP, faults.changed_file("worker-1", "/etc/resolv.conf", lambda _: f"nameserver {BOOTSTRAP}\n")),
@@ -243,6 +263,24 @@ def test_conflicts_come_from_the_lists_of_the_saltenv() -> None:
     debian, finding = told(found)
     assert (debian["check"], debian["severity"]) == ("os", "warning")
     assert (code, finding["check"], finding["found"]) == (3, "services", "cron-of-metalk8s runs")
+
+
+@pytest.mark.parametrize(
+    ("check", "fault"),
+    [
+        ("repositories", faults.new_file("worker-1", "/etc/yum.repos.d/os.repo", "[baseos]\nbaseurl=http://127.0.0.1:1/\n")),
+        ("repositories", faults.new_file("worker-1", "/usr/local/bin/dnf", "#!/bin/sh\nexit 1\n", "755")),
+        ("architecture", faults.source({"architecture": "aarch64"})),
+        ("links", separate_workload_plane("ip link set work0 mtu 1300 up; ip link set work1 up; sleep 2")),
+    ],
+    ids=["offline", "no repository", "aarch64", "small MTU"],
+)  # fmt: skip
+@pytest.mark.full
+def test_requirement_of_metalk8s_is_an_error(check: str, fault: faults.Make) -> None:
+    with faults.all_of(fault, lists_of_metalk8s({"conflicting_services": []}))():
+        code, result = preflight(["worker-1"])
+    results = [(item["check"], item["severity"]) for item in told(result)]
+    assert (code, results) == (3, [("os", "warning"), (check, "error")])
 
 
 @pytest.mark.full
@@ -358,7 +396,8 @@ def test_odd_answer_is_the_failure_of_its_host_alone(odd: str) -> None:
 def test_every_check_has_a_fault() -> None:
     from metalk8s_expand.domain.checks import findings as preflight
 
-    missing = set(preflight.NAMES) ^ {fault.check for fault in FAULTS}
+    # test_requirement_of_metalk8s_is_an_error has the faults of ``repositories``.
+    missing = set(preflight.NAMES) ^ {"repositories", *(fault.check for fault in FAULTS)}
     assert not missing, f"add a fault of a real host to FAULTS for {missing}"
 
 
