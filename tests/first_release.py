@@ -13,13 +13,14 @@ from tests.extension import ROOT
 COMMIT = "211ce0a"
 
 
-def lay_out(directory: Path) -> Path:
+def lay_out(directory: Path, commit: str = COMMIT) -> Path:
     """Write the tree of the release, and return the archive that its own program builds."""
-    found = subprocess.run(["git", "archive", COMMIT], cwd=ROOT, capture_output=True, check=False)
+    found = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
     if found.returncode:
         pytest.skip("this clone has not the commit of the first release")
     subprocess.run(["tar", "x", "-C", str(directory)], input=found.stdout, check=True)
-    build = [sys.executable, "bundle/build.py", str(directory / "dist")]
+    [program] = [*directory.glob("bundle/build.py"), *directory.glob("packaging/bundle/build.py")]
+    build = [sys.executable, str(program), str(directory / "dist")]
     subprocess.run(build, cwd=directory, check=True)
     [archive] = (directory / "dist").glob("*.tar.gz")
     return archive

@@ -42,6 +42,7 @@ def files(root: Path) -> dict[str, bytes]:
     """Return the content of each file of the archive by its path in it, without the checksums."""
     content = {
         "install": (root / "packaging/bundle/install.py").read_bytes(),
+        "api/metalk8s_expand.py": (root / "packaging/bundle/api_runner.py").read_bytes(),
         "LICENSE": (root / "LICENSE").read_bytes(),
         "VERSION": f"{version(root)}\n".encode(),
         "pillar/metalk8s_expand.sls": (root / "pillar/metalk8s_expand.sls").read_bytes(),

@@ -48,6 +48,10 @@ PILLAR, HIDDEN_PILLAR = "/etc/metalk8s/metalk8s-expand", "/etc/metalk8s/.metalk8
 PILLAR_LINK = BASE + "/pillar"
 LINK_TARGET = "../../metalk8s/metalk8s-expand"
 TOP, DECLARATION = "top.sls", "metalk8s_expand.sls"
+# Directories of the archive. The guard precedes the declaration in pillar_roots, so that a mistake
+# there cannot break the master's pillar. The placeholders let salt-api find the runner's functions.
+PILLAR_GUARD = "salt/_utils/metalk8s_expand/pillar_guard"
+API_RUNNERS = "api"
 SALT, CONFIGURATIONS = "/etc/salt", "/etc/salt/master.d"
 # Salt reads the coming configuration here before anything is changed.
 PREVIEW = SALT + "/.metalk8s-expand-preview"
@@ -72,6 +76,7 @@ CONTAINER = (
     "--label", "io.kubernetes.pod.namespace=kube-system",
     "--label", "io.kubernetes.container.name=salt-master",
 )  # fmt: skip
+API_CONTAINER = (*CONTAINER[:-1], "io.kubernetes.container.name=salt-api")
 # crictl ends with 1, and names the exit code of the command in the container.
 KILLED, KILLED_TEXT = (-9, -15, 137, 143), re.compile(r"exit code 1(37|43)\b")
 TREE = re.compile(r"\d[0-9A-Za-z.+-]*-[0-9a-f]{12}")
@@ -123,7 +128,8 @@ class Record(NamedTuple):
     """What is installed. It outlives a run that was killed.
 
     ``files`` has the digests that this command has written, by path. ``restart`` is the container
-    that has not read the configuration, ``minions`` says whether they have not been synced.
+    that has not read the configuration, ``minions`` says whether they have not been synced. Until
+    they are, salt-api may not have been restarted either.
     """
 
     tree: str
@@ -338,6 +344,7 @@ def change(
     if work.sync:
         sync_master(host, bundle, master)
     if record.minions:
+        restart_api(host, options)
         record = sync_minions(host, record, master)
     remove_files(host, record, work.remove)
     write_record(host, final_record(host, record, bundle, configuration))
@@ -382,6 +389,7 @@ def uninstall(host: Host, options: Options) -> int:
     if is_synced:
         sync_master(host, None, master)
     if record.minions:
+        restart_api(host, options)
         record = sync_minions(host, record, master)
     remove_installed(host, record)
     return 0
@@ -580,6 +588,10 @@ def other_settings(host: Host, master: Master) -> bytes:
             lines += _yaml_list(name, *added) if added else []
         if lines:
             keys[option] = "\n".join([option + ":", *lines]) + "\n"
+    keys.pop("runner_dirs", None)
+    added = added_runner_dirs(host)
+    if added:
+        keys["runner_dirs"] = "runner_dirs: %s\n" % json.dumps(added)
     kept = keys_of(host, SETTINGS)
     twice = [key for key in sorted(keys) if kept.get(key, keys[key]) != keys[key]]
     if twice:
@@ -589,6 +601,17 @@ def other_settings(host: Host, master: Master) -> bytes:
             % (SETTINGS, CONFIGURATION, some(twice)),
         )
     return "".join({**kept, **keys}.values()).encode("latin-1") if keys else b""
+
+
+def added_runner_dirs(host: Host) -> List[str]:
+    """Return the runner directories that an operator has added to this command's file."""
+    with preview(host, {}) as place:
+        others = configured(host, "runner_dirs", place) or []
+    return [
+        path
+        for path in configured(host, "runner_dirs") or []
+        if path not in others and not path.startswith(BASE + "/")
+    ]
 
 
 def keys_of(host: Host, path: str) -> Dict[str, str]:
@@ -682,7 +705,7 @@ def show_removal(host: Host, record: Record, has_restart: bool) -> None:
     if not changed_pillar(host):
         lines.append("would remove %s" % (PILLAR if host.names(PILLAR) else PILLAR_LINK))
     if has_restart:
-        lines.append("would restart the Salt master")
+        lines.append("would restart the Salt master and salt-api")
     lines.append("would sync master and minions, so that they have MetalK8s's modules only")
     say("\n".join(lines))
 
@@ -704,6 +727,7 @@ def show_work(bundle: Bundle, work: Work) -> None:
     if work.sync:
         lines.append("would sync the master")
     if work.minions:
+        lines.append("would restart salt-api")
         lines.append("would sync the minions")
     if work.remove:
         lines.append("would remove %d files of an earlier version" % len(work.remove))
@@ -744,7 +768,9 @@ def configuration_text(bundle: Bundle, master: Master) -> str:
     ]
     for name in environments:
         lines += _yaml_list(name, tree_path(bundle.name, "salt"))
-    lines += ["pillar_roots:", *_yaml_list("base", PILLAR, PILLAR_LINK)]
+    guard = tree_path(bundle.name, PILLAR_GUARD)
+    lines += ["pillar_roots:", *_yaml_list("base", guard, PILLAR, PILLAR_LINK)]
+    lines += ["runner_dirs:", "  - %s" % json.dumps(tree_path(bundle.name, API_RUNNERS))]
     return "\n".join(lines) + "\n"
 
 
@@ -1022,12 +1048,16 @@ def remove_files(host: Host, record: Record, paths: Sequence[str]) -> None:
     directories: Set[str] = set()
     for path in removable(host, record, paths):
         host.remove(path)
+    # A killed run may have removed the files of a directory already.
+    for path in paths:
         parent = os.path.dirname(path)
         while len(parent) > len(BASE) and parent.startswith(BASE) and parent != PILLAR_LINK:
             directories.add(parent)
             parent = os.path.dirname(parent)
     shutil.rmtree(host.path(INCOMING), ignore_errors=True)
     for directory in sorted(directories, key=len, reverse=True):
+        # Salt runs the guard and the placeholders in place, and Python caches them there.
+        shutil.rmtree(host.path(directory + "/__pycache__"), ignore_errors=True)
         with contextlib.suppress(OSError):
             os.rmdir(host.path(directory))
 
@@ -1257,6 +1287,30 @@ def restart(host: Host, options: Options, record: Record) -> Record:
     return record
 
 
+def restart_api(host: Host, options: Options) -> None:
+    """Restart salt-api, which reads the configuration only when it starts."""
+    running = list_api_containers(host)
+    if not running:
+        return
+    say("restarting salt-api")
+    _, _, err = host.run(["crictl", "stop", "--timeout=30", *running], SHORT_S + 60)
+    deadline = time.monotonic() + options.timeout_s
+    while not list_api_containers(host) - running:
+        if time.monotonic() > deadline:
+            raise InstallError(
+                DEADLINE,
+                "salt-api has not started again within %d s%s: see crictl ps --all and crictl "
+                "logs, then run the same command again" % (options.timeout_s, err and ": " + err),
+            )
+        pause(host)
+
+
+def list_api_containers(host: Host) -> Set[str]:
+    """Return the IDs of the running salt-api containers, which never include the master's."""
+    containers = set(host.run(API_CONTAINER, SHORT_S)[1].split())
+    return containers - set(host.run(CONTAINER, SHORT_S)[1].split())
+
+
 def await_master(host: Host, options: Options, ended: str, reason: str = "") -> None:
     """Wait until a container, other than the one that was ended, answers a request."""
     deadline = time.monotonic() + options.timeout_s
@@ -1331,7 +1385,7 @@ def sync_problems(host: Host, bundle: Bundle, master: Master) -> List[str]:
     """Return the plugins and library files that the master lacks or has in another version."""
     wrong = []
     for name, digest in sorted(bundle.files.items()):
-        match = re.match(r"salt/_(.*)", name)
+        match = re.match(r"salt/_(.*\.py)$", name)
         if match and host.digest("%s/%s" % (master.plugins, match.group(1))) != digest:
             wrong.append("%s/%s" % (master.plugins, match.group(1)))
     return wrong
@@ -1416,7 +1470,7 @@ def declaration_problem(host: Host, master: Master) -> str:
     tops = [
         "%s/%s" % (place, TOP)
         for place in directories(configured(host, "pillar_roots")).get("base", [])
-        if host.read("%s/%s" % (place, TOP)) is not None
+        if host.read("%s/%s" % (place, TOP)) is not None and not place.endswith(PILLAR_GUARD)
     ]
     return (
         "the pillar of %s has no key metalk8s_expand: Salt reads one top file of the saltenv base, "

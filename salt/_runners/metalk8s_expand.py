@@ -9,9 +9,26 @@ conflict, 6 the quorum of etcd, 7 a deadline, 8 a deployment, 9 another run hold
 stopped on request, 1 any other error.
 """
 
+import os
+import sys
+
 import salt.version
 
-from metalk8s_expand import supported
+
+def _prefer_own_library():
+    """Put the master's synced library ahead of the local minion's copy in ``sys.path``.
+
+    When the master itself starts a runner, as for salt-api, Salt has added both directories.
+    """
+    own = os.path.join(os.path.dirname(os.path.dirname(__file__)), "utils")
+    synced = [path for path in sys.path if str(path).endswith("/extmods/utils")]
+    if synced and synced[0] != own and os.path.isdir(os.path.join(own, "metalk8s_expand")):
+        sys.path.insert(sys.path.index(synced[0]), own)
+
+
+_prefer_own_library()
+
+from metalk8s_expand import supported  # noqa: E402
 
 # A newer Python than that of an old master is necessary to import the library.
 _REFUSAL = supported.refusal(salt.version.__saltstack_version__.major)
@@ -608,7 +625,8 @@ def trees():
 
     ``packaged`` is for a master without MetalK8s. ``packaged_beside`` overrides no file of
     MetalK8s's own tree. ``declared`` says whether the master's pillar has the key
-    ``metalk8s_expand``.
+    ``metalk8s_expand``. ``pillar_guard`` is the directory that goes before the declaration's in
+    ``pillar_roots``, or None if the library was synced.
 
     CLI Example:
 

@@ -44,6 +44,9 @@ class FakeSaltContainer:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.number = self.started = 1
+        # The number of the salt-api container, and the runner directories that it has read.
+        self.api_number = 1
+        self.api_runner_dirs: list[str] = []
         self.calls: list[str] = []
         self.effect: Callable[[], None] = lambda: None
         self.versions = "Salt Version:\n          Salt: 3006.25\n\n  Python: 3.10.14 (main)\n"
@@ -104,7 +107,8 @@ class FakeSaltContainer:
         """Run a program. A test may end the installer before and after it."""
         assert timeout_s > 0
         self.effect()
-        result = self._run(list(argv))
+        is_api = argv[-1].endswith("=salt-api") or argv[-1] == f"api{self.api_number}"
+        result = self._control_api(argv[1]) if is_api else self._run(list(argv))
         self.effect()
         return result
 
@@ -124,6 +128,12 @@ class FakeSaltContainer:
         if argv[:2] == ["crictl", "inspect"]:
             return 0, json.dumps({"info": {"pid": MASTER}}), ""
         return self._exec(argv)
+
+    def _control_api(self, command: str) -> tuple[int, str, str]:
+        if command == "stop":
+            self.api_number += 1
+            self.api_runner_dirs = self.configuration().get("runner_dirs", [])
+        return 0, f"api{self.api_number}\n", ""
 
     def _exec(self, argv: list[str]) -> tuple[int, str, str]:
         assert argv[:2] == ["crictl", "exec"]

@@ -3,7 +3,7 @@
 The host has its own namespaces of mounts, processes and network, and an overlay over the machine's
 files. This file is also the program that runs in it: by the names ``crictl`` and ``kubectl`` it
 answers as MetalK8s's ``crictl`` and ``kubectl`` do, and without one it is the kubelet, which starts
-the master again when it ends.
+the master and salt-api again when they end.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 VERSION, NEXT = "134.0.0", "134.1.0"
 STATE = Path("/run/kubelet-of-test")
@@ -29,6 +30,22 @@ timeout: 20
 worker_threads: 3
 no_host_keys: true
 log_level: error
+rest_cherrypy: {host: 127.0.0.1, port: 4507, disable_ssl: true}
+netapi_enable_clients: [runner, runner_async]
+sharedsecret: password-of-the-test
+external_auth: {sharedsecret: {admin: ['@runner', '@jobs']}}
+"""
+# The container of salt-api has a read-only /etc/salt and /var/run/salt, and no other mount.
+API_CONTAINER = """
+for path in /var/cache/salt /etc/metalk8s /srv/scality; do mount -t tmpfs none $path; done
+mount --bind -o ro /etc/salt /etc/salt
+exec salt-api
+"""
+API_CLIENT = """
+import sys, urllib.request
+headers = {"Content-Type": "application/json", "Accept": "application/json"}
+request = urllib.request.Request("http://127.0.0.1:4507/run", sys.argv[1].encode(), headers)
+print(urllib.request.urlopen(request, timeout=120).read().decode())
 """
 LIMIT_S = 300
 ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
@@ -65,6 +82,18 @@ class BootstrapHost:
         """Run a runner function in the master's container."""
         container = self.run("crictl", "ps", "--quiet").stdout.strip()
         return self.run("crictl", "exec", container, "salt-run", "--log-level=quiet", *arguments)
+
+    def call_api(self, **low: object) -> Any:
+        """Send one command to salt-api and return its result. Wait while salt-api starts."""
+        login = {"eauth": "sharedsecret", "username": "admin", "password": "password-of-the-test"}
+        deadline = time.monotonic() + LIMIT_S
+        while True:
+            done = self.run(sys.executable, "-c", API_CLIENT, json.dumps({**login, **low}))
+            if "Connection refused" not in done.stderr or time.monotonic() > deadline:
+                break
+            time.sleep(0.5)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)["return"][0]
 
     def _enter(self) -> list[str]:
         target = f"--target={self._pid}"
@@ -152,6 +181,7 @@ def roots(*versions: str) -> str:
 def _kubelet() -> None:
     """Start the master, and a new one whenever it has ended; also a minion."""
     threading.Thread(target=lambda: (sys.stdin.read(), os._exit(0)), daemon=True).start()
+    threading.Thread(target=_keep_api_running, daemon=True).start()
     number = 0
     minion = None
     print("ready", flush=True)
@@ -168,6 +198,24 @@ def _kubelet() -> None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(int(path.name.removeprefix("exec-")), signal.SIGKILL)
             path.unlink()
+
+
+def _keep_api_running() -> None:
+    command = ["unshare", "--mount", "sh", "-ec", API_CONTAINER]
+    while True:
+        api = subprocess.Popen(
+            command, env=_environment(), stdin=subprocess.DEVNULL, start_new_session=True
+        )
+        (STATE / "api").write_text(f"api-{api.pid}")
+        api.wait()
+
+
+def _control_api(argv: list[str]) -> int:
+    if argv[0] == "stop":
+        os.killpg(int(argv[-1].removeprefix("api-")), signal.SIGKILL)
+    else:
+        print((STATE / "api").read_text())
+    return 0
 
 
 def _salt(name: str) -> subprocess.Popen[bytes]:
@@ -213,7 +261,8 @@ def _call(*argv: str) -> None:
 def _main() -> int:
     name = Path(sys.argv[0]).name
     if name == "crictl":
-        return _crictl(sys.argv[1:])
+        is_api = sys.argv[-1].endswith("=salt-api") or sys.argv[-1].startswith("api-")
+        return (_control_api if is_api else _crictl)(sys.argv[1:])
     if name == "kubectl":
         print("node/boot" if f"={VERSION}" in " ".join(sys.argv) else "")
         return 0

@@ -12,6 +12,7 @@ import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -85,6 +86,55 @@ def test_second_run_changes_nothing(host: BootstrapHost) -> None:
     assert host.run("crictl", "ps").stdout == before
 
 
+NODE = "    w-1: {profile: worker, address: 192.0.2.7, version: '134.0.0'}\n"
+VALID = f"metalk8s_expand:\n  nodes:\n{NODE}"
+
+
+def read_master_pillar(host: BootstrapHost) -> Any:
+    master = str(option(host, "id"))
+    return json.loads(host.salt_run("--out=json", "pillar.show_pillar", master).stdout)
+
+
+def test_typo_in_declaration_breaks_only_our_commands(host: BootstrapHost) -> None:
+    declaration = host.path(f"{PILLAR}/metalk8s_expand.sls")
+    declaration.write_text(VALID + NODE)
+    try:
+        pillar = read_master_pillar(host)
+        ours = json.loads(host.salt_run("--out=json", "metalk8s_expand.check_ssh").stdout)
+    finally:
+        declaration.write_text(VALID)
+
+    assert pillar == {}
+    assert ours["retcode"] == 2
+    assert str(ours["error"]["problems"][0]).startswith(f"{PILLAR}/metalk8s_expand.sls")
+    assert list(read_master_pillar(host)["metalk8s_expand"]["nodes"]) == ["w-1"]
+
+
+def test_salt_api_returns_results_and_structured_errors(host: BootstrapHost) -> None:
+    trees = host.call_api(client="runner", fun="metalk8s_expand.trees")
+    wrong_flag = host.call_api(client="runner", fun="metalk8s_expand.expand", dry_run="maybe")
+    wrong_name = host.call_api(client="runner", fun="metalk8s_expand.check_ssh", arg=["w-9"])
+    no_api = host.call_api(client="runner", fun="metalk8s_expand.plan", nodes=None)
+
+    assert trees["library"] == "/var/cache/salt/master/extmods/utils/metalk8s_expand"
+    assert wrong_flag["error"]["type"] == "SettingsError"
+    assert (wrong_name["retcode"], wrong_name["error"]["node"]) == (2, "w-9")
+    assert no_api["error"]["type"] == "UnreachableError"
+
+
+def test_salt_api_starts_a_job_whose_result_can_be_read(host: BootstrapHost) -> None:
+    job = host.call_api(client="runner_async", fun="metalk8s_expand.check_ssh", nodes="w-9")
+
+    deadline = time.monotonic() + 120
+    results: Any = {}
+    while not results and time.monotonic() < deadline:
+        results = host.call_api(client="runner", fun="jobs.lookup_jid", jid=job["jid"])
+
+    [result] = results.values()
+    assert result["success"] is False
+    assert result["return"]["error"]["node"] == "w-9"
+
+
 @pytest.mark.full
 def test_restart_is_refused_while_salt_run_works(host: BootstrapHost) -> None:
     added = host.path("/etc/salt/master.d/99-metalk8s-roots.conf")
@@ -125,6 +175,10 @@ def test_sync_of_base_is_repaired(host: BootstrapHost) -> None:
     """The mistake that the documentation warns of removes all that base does not have."""
     host.salt_run("saltutil.sync_all")
     assert not host.path(RUNNER).exists()
+    assert "metalk8s_expand" in read_master_pillar(host)
+    missing = host.call_api(client="runner", fun="metalk8s_expand.plan")
+    assert missing["retcode"] == 1
+    assert host.path(missing["error"]["hint"].split()[-1]).is_file()
     assert "restarting" not in install(host)
     assert host.path(RUNNER).exists()
 
@@ -164,13 +218,31 @@ def option(host: BootstrapHost, key: str) -> object:
     return json.loads(host.salt_run("--out=json", "config.get", key).stdout)
 
 
-def lay_out_first_release(host: BootstrapHost, directory: Path) -> str:
-    """Build the archive of the first release by its own program; return its installer."""
-    archive = first_release.lay_out(directory)
-    shutil.copy(archive, host.path("/root/first.tar.gz"))
-    host.path("/root/first").mkdir()
-    host.run("tar", "xf", "/root/first.tar.gz", "-C", "/root/first")
-    return f"/root/first/{archive.name.removesuffix('.tar.gz')}/install"
+def lay_out_release(host: BootstrapHost, directory: Path, commit: str) -> str:
+    """Build the archive of an earlier commit by its own program; return its installer."""
+    archive = first_release.lay_out(directory, commit)
+    shutil.copy(archive, host.path("/root/earlier.tar.gz"))
+    host.path(f"/root/{commit}").mkdir()
+    host.run("tar", "xf", "/root/earlier.tar.gz", "-C", f"/root/{commit}")
+    return f"/root/{commit}/{archive.name.removesuffix('.tar.gz')}/install"
+
+
+@pytest.mark.full
+def test_upgrade_repairs_a_pillar_that_the_declaration_has_broken(
+    host: BootstrapHost, tmp_path: Path
+) -> None:
+    unguarded = lay_out_release(host, tmp_path, "b8444001")
+    assert "is installed" in host.run(unguarded, timeout=900).stdout
+    host.path(f"{PILLAR}/metalk8s_expand.sls").write_text(VALID + NODE)
+    assert "_errors" in read_master_pillar(host)
+
+    install(host)
+
+    assert read_master_pillar(host) == {}
+    assert host.call_api(client="runner", fun="metalk8s_expand.check_ssh")["retcode"] == 2
+    install(host, "--uninstall")
+    assert read_master_pillar(host) == {}
+    assert [path.name for path in host.path(BASE).iterdir()] == ["pillar"]
 
 
 @pytest.mark.full
@@ -179,7 +251,7 @@ def test_upgrade_of_first_release_keeps_what_an_operator_wrote(
 ) -> None:
     shutil.rmtree(host.path(PILLAR), ignore_errors=True)
     shutil.rmtree(host.path(BASE), ignore_errors=True)
-    first = lay_out_first_release(host, tmp_path)
+    first = lay_out_release(host, tmp_path, first_release.COMMIT)
     assert "is installed" in host.run(first, timeout=900).stdout
     node = {"profile": "worker", "address": "192.0.2.7"}
     declared = host.path(f"{BASE}/pillar/metalk8s_expand.sls")
@@ -217,5 +289,8 @@ def test_upgrade_of_first_release_keeps_what_an_operator_wrote(
     assert "w-1" in declared.read_text()
     trees = json.loads(host.salt_run("--out=json", "metalk8s_expand.trees").stdout)
     assert trees["declared"] is True
+    assert "metalk8s_expand" in read_master_pillar(host)
+    declared.write_text(VALID + NODE)
+    assert read_master_pillar(host) == {}
     assert "nothing to do" in install(host)
     assert "settings of an operator" in install(host, "--uninstall")

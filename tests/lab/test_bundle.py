@@ -114,6 +114,22 @@ def test_every_command_of_the_installation_works() -> None:
     assert json.loads(inside("salt-run", "--out=json", "metalk8s_expand.trees").stdout)["served"]
 
 
+def test_typo_in_the_declaration_leaves_the_pillar_of_the_master_usable() -> None:
+    def read_pillar() -> dict[str, object]:
+        shown = inside("salt-run", "--out=json", "pillar.show_pillar", "bootstrap_master")
+        return dict(json.loads(shown.stdout))
+
+    path = f"{PILLAR}/metalk8s_expand.sls"
+    valid = on("bootstrap", "cat", path).stdout
+    assert "metalk8s_expand" in read_pillar()
+    on("bootstrap", "tee", "--append", path, stdin="\n\ttypo: [\n")
+    try:
+        assert "_errors" not in read_pillar()
+        assert inside("salt-run", "metalk8s_expand.plan", check=False).returncode == 2
+    finally:
+        on("bootstrap", "tee", path, stdin=valid)
+
+
 def test_overwrite_keeps_the_reactor_of_an_operator_and_it_stores_requests() -> None:
     tag = "metalk8s/expand/add"
     reaction = f"salt://metalk8s/reactor/metalk8s_expand_add.sls?saltenv={SALTENV}"

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import io
 import re
 import tarfile
 from pathlib import Path
 
+import mock
 import pytest
 
-from bundle import build
+from bundle import api_runner, build
+from metalk8s_expand.errors import ExpandError
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -70,8 +73,23 @@ def test_archive_has_what_documentation_and_messages_name(archive: bytes) -> Non
 
 def test_archive_has_whole_library(archive: bytes) -> None:
     library = ROOT / "salt/_utils"
-    wanted = {f"salt/_utils/{path.relative_to(library)}" for path in library.rglob("*.py")}
+    paths = [*library.rglob("*.py"), *library.rglob("*.sls")]
+    wanted = {f"salt/_utils/{path.relative_to(library)}" for path in paths}
     assert {name for name in members(archive) if name.startswith("salt/_utils/")} == wanted
+
+
+def test_salt_api_has_a_placeholder_for_every_runner_function(archive: bytes) -> None:
+    runner = ast.parse(members(archive)["salt/_runners/metalk8s_expand.py"])
+    functions = [node.name for node in runner.body if isinstance(node, ast.FunctionDef)]
+    assert sorted(api_runner.FUNCTIONS) == sorted(name for name in functions if name[0] != "_")
+
+
+def test_placeholder_fails_like_the_library() -> None:
+    context: dict[str, int] = {}
+    with mock.patch.object(api_runner, "__context__", context, create=True):
+        result = vars(api_runner)["plan"]("w-1", preflight=True)
+    assert result["retcode"] == context["retcode"] == ExpandError.retcode
+    assert result["error"].keys() == ExpandError("").as_dict().keys()
 
 
 def test_command_writes_archive_and_checksum(

@@ -140,10 +140,43 @@ def test_install_adds_tree_after_that_of_metalk8s(host: FakeSaltContainer, archi
 
 def test_install_assigns_declaration_to_master_alone(host: FakeSaltContainer, archive: Any) -> None:
     run(archive, host)
-    assert host.started_with["pillar_roots"] == {"base": [PILLAR, f"{BASE}/pillar"]}
+    guard = f"{roots(host)[1]}/_utils/metalk8s_expand/pillar_guard"
+    assert host.started_with["pillar_roots"] == {"base": [guard, PILLAR, f"{BASE}/pillar"]}
     top = host.path(f"{PILLAR}/top.sls").read_text()
     assert top == TOP
     assert host.path(DECLARATION).stat().st_mode & 0o077 == 0
+
+
+def test_salt_api_restarts_with_each_new_configuration(
+    host: FakeSaltContainer, archive: Any, newer: Any
+) -> None:
+    run(archive, host)
+    run(archive, host)
+    assert host.api_number == 2
+    run(newer, host)
+    assert host.api_runner_dirs == [str(Path(roots(host)[1]).parent / "api")]
+    run(newer, host, "--uninstall")
+    assert host.api_runner_dirs == []
+
+
+def test_overwrite_keeps_only_the_runner_dirs_of_the_operator(
+    host: FakeSaltContainer, archive: Any, newer: Any
+) -> None:
+    run(archive, host)
+    host.write(CONFIGURATION, host.path(CONFIGURATION).read_text() + "  - /etc/salt/mine\n")
+    assert run(newer, host, "--overwrite") == 0
+    ours = str(Path(roots(host)[1]).parent / "api")
+    assert host.started_with["runner_dirs"] == ["/etc/salt/mine", ours]
+
+
+def test_bytecode_does_not_keep_an_old_tree(
+    host: FakeSaltContainer, archive: Any, newer: Any
+) -> None:
+    run(archive, host)
+    old = roots(host)[1]
+    host.write(f"{old}/_utils/metalk8s_expand/__pycache__/top.cpython-310.pyc", "")
+    assert run(newer, host) == 0
+    assert not host.path(old).parent.exists()
 
 
 def test_second_run_changes_nothing(
@@ -783,6 +816,7 @@ def test_run_killed_at_any_point_is_completed_by_next(
         shutil.rmtree(host.root)
         shutil.copytree(start, host.root, symlinks=True)
         host.started_with, host.number = loaded, number
+        host.api_runner_dirs = loaded.get("runner_dirs", [])
         points += 1
         kill.at(points)
         try:
@@ -796,6 +830,7 @@ def test_run_killed_at_any_point_is_completed_by_next(
         assert run(program, host, *arguments) == 0, points
         assert state(host) == wanted, points
         assert host.started_with["file_roots"] == wanted_roots, points
+        assert host.api_runner_dirs == host.started_with.get("runner_dirs", []), points
         # The installer depends on the host alone, so one repetition on each final host is enough.
         final = host.files("/"), host.started_with, bool(host.number)
         if final not in repeated:

@@ -162,6 +162,8 @@ def trees(ctx: CommandContext) -> Result:
     """Return where the library is, and the roots that serve the deployment, by saltenv."""
     library = Path(sys.modules["metalk8s_expand"].__file__ or "").resolve().parent
     packaged, beside = library / "srv" / "salt", library / "srv" / "beside"
+    # A sync copies only the Python files of the library.
+    guard = library / "pillar_guard"
     served = {}
     for saltenv, roots in (ctx.opts.get("file_roots") or {}).items():
         with_deployment = [str(root) for root in roots if (Path(root) / DEPLOYMENT).is_file()]
@@ -171,6 +173,7 @@ def trees(ctx: CommandContext) -> Result:
         "library": str(library),
         "packaged": str(packaged) if packaged.is_dir() else None,
         "packaged_beside": str(beside) if beside.is_dir() else None,
+        "pillar_guard": str(guard) if (guard / "top.sls").is_file() else None,
         "served": served,
         "declared": PILLAR_KEY in master_pillar(ctx.opts),
     }

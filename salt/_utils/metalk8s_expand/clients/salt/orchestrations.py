@@ -22,6 +22,7 @@ from metalk8s_expand.clients.salt import cache, running_jobs
 from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, compile_pillar
 from metalk8s_expand.domain.salt.orchestration_result import begun_state
 from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.pillar_guard.isolation import remove_guard
 
 # The option with the text of each file, by its number: the files themselves never change, so that
 # orchestrations of different nodes can use them at the same time.
@@ -113,8 +114,10 @@ def _only_declares(content: Any) -> bool:
 
 def _with_first(opts: Mapping[str, Any], files: Sequence[Path]) -> dict[str, list[str]]:
     """Return the pillar roots, with a first one that has a file in place of each of these."""
+    # The guard would hide the files to replace. They are known to render, so it is not needed.
+    pillar_roots = remove_guard(opts["pillar_roots"])
     places = []
-    for env, roots in opts["pillar_roots"].items():
+    for env, roots in pillar_roots.items():
         for number, file in enumerate(files):
             names = [file.relative_to(root) for root in roots if file.is_relative_to(root)]
             # In this environment another file may have the name.
@@ -124,7 +127,7 @@ def _with_first(opts: Mapping[str, Any], files: Sequence[Path]) -> dict[str, lis
     for env, name, number in places:
         file = first / env / name
         cache.keep(str(file.parent), file.name, FILE.format(option=OPTION, number=number))
-    return {env: [str(first / env), *roots] for env, roots in opts["pillar_roots"].items()}
+    return {env: [str(first / env), *roots] for env, roots in pillar_roots.items()}
 
 
 def _found(roots: Iterable[str], name: Path) -> Path | None:

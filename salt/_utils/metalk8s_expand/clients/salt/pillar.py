@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import copy
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.clients import terminal
 from metalk8s_expand.errors import Problem, SettingsError
+from metalk8s_expand.pillar_guard import isolation
 
 PILLAR_KEY = "metalk8s_expand"
 MASTER_SUFFIX = "_master"
 FIX_FILE = "fix the pillar file that the message names"
+# Salt's own words for a top file that is not a mapping of saltenvs to targets to lists.
+TOP_SHAPE_ERROR = "Error encountered while rendering pillar top file."
 
 # Blanks that look like a space and are none to YAML, by their names.
 ODD_BLANKS = {
@@ -31,6 +34,11 @@ ODD_BLANKS = {
 }
 # The beginning of Salt's message about a file.
 _SLS = re.compile(r"Rendering SLS '([^']*)' failed, render error:\s*")
+_MISSING_SLS = re.compile(r"Specified SLS '([^']*)' in environment '([^']*)' is not available")
+_NO_MAPPING = re.compile(
+    r"(?:Include Declaration in )?SLS '([^']*)' (?:does not render|is not formed)"
+)
+_FENCE = re.compile(r"\s*(```|~~~)[\w ]*\r?$")
 _ODD_BLANK = re.compile(f"[{''.join(ODD_BLANKS)}]")
 
 
@@ -95,6 +103,8 @@ def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> Com
             "id": name,
             "pillar": {},
             "pillarenv": None,
+            # The guard would hide the mistakes that our commands have to report.
+            "pillar_roots": isolation.remove_guard(opts["pillar_roots"]),
             "pillar_safe_render_error": False,
         }
     )
@@ -108,28 +118,41 @@ def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> Com
 
         def render_pstate(self, sls: str, saltenv: str, mods: Any, *more: Any) -> Any:
             grains.is_with_files = True
-            result = super().render_pstate(sls, saltenv, mods, *more)
+            if not isinstance(self.rend, isolation.BoundedRenderers):  # type: ignore[has-type]
+                self.rend = isolation.BoundedRenderers(self.rend)  # type: ignore[has-type]
+            try:
+                result = super().render_pstate(sls, saltenv, mods, *more)
+            except (AttributeError, StopIteration):
+                # Salt raises these when an item of include is not the name of an SLS.
+                error = f"Include Declaration in SLS '{sls}' is not formed as a list of names"
+                result = (None, mods, [error])
             path = self.client.get_state(sls, saltenv).get("dest")
             if path:
                 files[Path(path)] = _File(sls, result[1].get(sls), result[0])
             return result
 
+        def get_top(self) -> Any:
+            try:
+                top, errors = super().get_top()
+            except (AttributeError, TypeError):
+                # Salt raises these when a top file is valid YAML of another shape.
+                return {}, [TOP_SHAPE_ERROR]
+            return top, errors
+
     # Those that state.orchestrate has.
     grains = MasterGrains(
         name, lambda: salt.config.mminion_config(str(own.get("conf_file")), dict(own))["grains"]
     )
-    with terminal.without_result(opts):
+    with terminal.without_result(opts), isolation.suppress_quoted_source():
         data = dict(RecordedPillar(own, grains, name, None).compile_pillar())
     problems: list[Problem | str] = []
     for error in data.pop("_errors", ()):
-        problems += _top_problems(str(error), own) or _reasons(str(error), files)
+        problems += _top_problems(str(error), own) or _reasons(str(error), files, own)
+    if not problems and PILLAR_KEY not in data:
+        problems += _explain_missing_key(files, opts)
     problems += _contradictions(files)
     problems += _losses(files, data)
-    for path, file in files.items():
-        # A line that is indented with such blanks is a key beside the declaration.
-        beside = [] if file.declaration is None else list(file.content)
-        if any(_ODD_BLANK.search(text) for text in _texts([file.declaration, beside])):
-            problems += file_problems(path)
+    problems += _find_odd_blanks(files)
     said = {path: file.merged for path, file in files.items()}
     return CompiledPillar(data, name, tuple(dict.fromkeys(problems)), said)
 
@@ -152,6 +175,15 @@ class _File:
         if PILLAR_KEY not in declared:
             return None
         return declared[PILLAR_KEY] or list(declared)
+
+
+def _find_odd_blanks(files: Mapping[Path, _File]) -> Iterator[str]:
+    """Yield the lines with look-alikes of a space, in files that render nevertheless."""
+    for path, file in files.items():
+        # A line that is indented with such blanks is a key beside the declaration.
+        beside = [] if file.declaration is None else list(file.content)
+        if any(_ODD_BLANK.search(text) for text in _texts([file.declaration, beside])):
+            yield from file_problems(path)
 
 
 def _texts(value: Any) -> Iterator[str]:
@@ -302,10 +334,46 @@ def _is_lost(stated: Any, merged: Any) -> bool:
 
 def _top_problems(error: str, opts: Mapping[str, Any]) -> list[str]:
     """Return why a top file does not render, if that is the error. Salt names no file."""
-    if not error.startswith("Rendering Primary Top file"):
+    if error == TOP_SHAPE_ERROR or error.startswith("No matching pillar environment"):
+        cause = f"is not a valid top file: write base: {{{opts['id']}: [{PILLAR_KEY}]}}"
+    elif error.startswith("Rendering Primary Top file"):
+        cause = _one_line(error.partition("render error:")[2])
+    else:
         return []
-    tops = [Path(root) / "top.sls" for roots in opts["pillar_roots"].values() for root in roots]
-    return [problem for top in tops if top.is_file() for problem in file_problems(top)]
+    tops = _find_tops(opts["pillar_roots"])
+    problems = [problem for top in tops for problem in file_problems(top)]
+    # Salt does not say which saltenv's top file failed. The operator writes that of base.
+    suspects = _find_tops({"base": opts["pillar_roots"].get("base", ())}) or tops
+    return problems or [f"{' or '.join(map(str, suspects))}: {cause}"]
+
+
+def _find_tops(pillar_roots: Mapping[str, Sequence[str]]) -> list[Path]:
+    """Return the top file that Salt reads in each saltenv: that of the first root that has one."""
+    tops = []
+    for roots in pillar_roots.values():
+        candidates = [Path(root) / "top.sls" for root in roots]
+        tops += [path for path in candidates if path.is_file()][:1]
+    return tops
+
+
+def _explain_missing_key(files: Mapping[Path, _File], opts: Mapping[str, Any]) -> list[str]:
+    """Return why a pillar without errors has no declaration, if one file is the cause."""
+    for path, file in files.items():
+        if file.sls == PILLAR_KEY and file.content:
+            keys = ", ".join(map(str, list(file.content)[:3]))
+            return file_problems(path) or [f"{path} has no key {PILLAR_KEY}; it begins with {keys}"]
+    configured = list(opts["pillar_roots"].get("base", ()))
+    roots = [root for root in configured if not isolation.is_guard(root)]
+    if roots and roots != configured and not _find_tops({"base": roots}):
+        content = f"base: {{{pillar_id(opts)}: [{PILLAR_KEY}]}}"
+        return [f"there is no {_join_paths(roots, 'top.sls')}: create it with the line {content}"]
+    return []
+
+
+def _join_paths(roots: Sequence[str], name: str) -> str:
+    """Return the paths at which Salt looks for a file. Roots may be links to each other."""
+    paths = dict.fromkeys(str(Path(root).resolve() / name) for root in roots)
+    return " or ".join(paths)
 
 
 def file_problems(path: Path) -> list[str]:
@@ -327,6 +395,8 @@ def file_problems(path: Path) -> list[str]:
     problems = []
     for number, content in enumerate(text.split("\n"), 1):
         place = f"{path}, line {number}"
+        if _FENCE.match(content):
+            problems.append(f"{place}: is a Markdown code fence: delete the line")
         code = content.partition(" #")[0]
         odd = _ODD_BLANK.search(code)
         if odd and not code.lstrip().startswith("#"):
@@ -347,6 +417,9 @@ def _syntax_problems(path: Path, text: str) -> list[str]:
     except yaml.YAMLError as error:
         if isinstance(error, yaml.MarkedYAMLError) and error.problem_mark is not None:
             return [f"{path}, line {error.problem_mark.line + 1}: {error.problem}"]
+        if isinstance(error, yaml.reader.ReaderError):
+            line = text.count("\n", 0, error.position) + 1
+            return [f"{path}, line {line}: has a control character: delete it"]
     return []
 
 
@@ -368,16 +441,23 @@ def master_finger(opts: Mapping[str, Any]) -> str:
         return ""
 
 
-def _reasons(error: str, files: Mapping[Path, _File]) -> list[str]:
+def _reasons(error: str, files: Mapping[Path, _File], opts: Mapping[str, Any]) -> list[str]:
     """Return why a pillar file does not render, with its path.
 
     The lines of the file that Salt appends are left out: they may contain secrets.
     """
-    named = _SLS.match(error)
+    missing = _MISSING_SLS.match(error)
+    if missing:
+        name = missing[1].replace(".", "/")
+        paths = _join_paths(opts["pillar_roots"][missing[2]], f"{name}.sls")
+        return [f"there is no {paths}: restore it, or remove {missing[1]} where it is listed"]
+    rendering = _SLS.match(error)
+    named = rendering or _NO_MAPPING.match(error)
     path = next((path for path, file in files.items() if named and file.sls == named[1]), None)
     if path is None:
         return [_one_line(error)]
-    return file_problems(path) or [f"{path}: {_one_line(error[named.end() :] if named else error)}"]
+    cause = error[rendering.end() :] if rendering else error
+    return file_problems(path) or [f"{path}: {_one_line(cause)}"]
 
 
 def _one_line(text: str) -> str:

@@ -1,0 +1,1 @@
+"""A pillar root that keeps mistakes in the declaration out of the master's pillar."""

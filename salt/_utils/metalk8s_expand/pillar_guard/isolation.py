@@ -1,0 +1,232 @@
+"""Render the operator's pillar files so that their mistakes stay out of the master's pillar.
+
+One file that does not render puts ``_errors`` into the pillar, and Salt then refuses to run any
+orchestration, including MetalK8s's upgrades and certificate renewal.
+
+This directory precedes the operator's in ``pillar_roots``, so Salt finds its ``top.sls`` and
+``metalk8s_expand.sls`` first. They render the operator's files and pass on what is safe. Our own
+commands leave this directory out, and so see every mistake.
+
+The SLS files load this module by its path, and it imports nothing else of the library: a sync may
+remove the library at any time, for example during an upgrade of MetalK8s.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+log = logging.getLogger("metalk8s_expand.pillar_guard")
+
+PILLAR_KEY = "metalk8s_expand"
+MASTER_SUFFIX = "_master"
+BASE = "base"
+# MetalK8s and Salt read these keys. A slip in the indentation or in the first line of a declaration
+# produces them, and would override the cluster's own configuration.
+RESERVED_KEYS = ("_errors", "certificates", "metalk8s", "networks")
+# These loggers quote the lines around a mistake, which may hold a pasted secret.
+QUOTING_LOGGERS = ("salt.pillar", "salt.utils.templates")
+# Aliases may expand a document to this many values, or by this factor if that is more.
+MAX_VALUES, MAX_EXPANSION = 100_000, 50
+CHARACTERS_PER_VALUE = 100
+_ANCHOR = re.compile(r"&[\w-]")
+
+
+def is_guard(root: str) -> bool:
+    """Return whether a pillar root is this directory, of any installation."""
+    return Path(root).parts[-2:] == (PILLAR_KEY, "pillar_guard")
+
+
+def remove_guard(pillar_roots: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:
+    """Return the pillar roots as they would be without the guard."""
+    return {
+        saltenv: [root for root in roots if not is_guard(root)]
+        for saltenv, roots in pillar_roots.items()
+    }
+
+
+def render_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
+    """Return the valid part of the operator's top file. The master gets the guard's SLS instead."""
+    try:
+        top = _read_top(opts, functions)
+    except Exception as error:
+        log.warning("the pillar's top file is ignored: it raised %s", type(error).__name__)
+        top = {}
+    if str(opts["id"]).endswith(MASTER_SUFFIX):
+        top[BASE] = {opts["id"]: [PILLAR_KEY]}
+    return top
+
+
+def render_pillar(opts: Mapping[str, Any], grains: Any, functions: Any) -> dict[str, Any]:
+    """Return the data of the operator's files. After any error, the declaration is left out."""
+    try:
+        data, errors = _compile(opts, grains, functions)
+    except Exception as error:
+        data, errors = {}, [type(error).__name__]
+    if errors:
+        log.warning(
+            "the pillar of %s lacks the files that do not render, and the key %s; to see why, run"
+            " salt-run metalk8s_expand.status",
+            opts["id"],
+            PILLAR_KEY,
+        )
+        data.pop(PILLAR_KEY, None)
+    # Salt leaves a malformed include in the data, and would reject it again in our SLS.
+    data.pop("include", None)
+    return data
+
+
+def _list_guarded_roots(opts: Mapping[str, Any]) -> list[str]:
+    """Return the roots that follow the guard, whose files it hides from Salt."""
+    roots = list(opts["pillar_roots"][BASE])
+    last_guard = max(index for index, root in enumerate(roots) if is_guard(root))
+    return roots[last_guard + 1 :]
+
+
+def _read_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
+    import salt.loader
+    import salt.template
+
+    candidates = [Path(root) / "top.sls" for root in _list_guarded_roots(opts)]
+    path = next((path for path in candidates if path.is_file()), None)
+    if path is None:
+        return {}
+    with suppress_quoted_source():
+        top = salt.template.compile_template(
+            str(path),
+            BoundedRenderers(salt.loader.render(opts, functions)),
+            opts["renderer"],
+            opts["renderer_blacklist"],
+            opts["renderer_whitelist"],
+            saltenv=BASE,
+            _pillar_rend=True,
+        )
+    valid: dict[str, Any] = {}
+    for saltenv, targets in top.items():
+        if saltenv in opts["pillar_roots"] and isinstance(targets, Mapping):
+            valid[saltenv] = {
+                target: items for target, items in targets.items() if isinstance(items, list)
+            }
+    # Salt would render included top files without protection, so the master's stay with _compile.
+    if isinstance(top.get("include"), list) and not str(opts["id"]).endswith(MASTER_SUFFIX):
+        valid["include"] = top["include"]
+    return valid
+
+
+def _compile(
+    opts: Mapping[str, Any], grains: Any, functions: Any
+) -> tuple[dict[str, Any], list[str]]:
+    import salt.pillar
+
+    class IsolatedPillar(salt.pillar.Pillar):  # type: ignore[misc]
+        def render_pstate(self, sls: str, *args: Any) -> Any:
+            content, rendered, errors = super().render_pstate(sls, *args)
+            if isinstance(content, dict) and (sls == PILLAR_KEY or PILLAR_KEY in content):
+                _drop_reserved_keys(content)
+            return content, rendered, errors
+
+    isolated_opts = {**opts, "pillar_roots": {BASE: _list_guarded_roots(opts)}, "ext_pillar": []}
+    with suppress_quoted_source():
+        compiler = IsolatedPillar(
+            isolated_opts, dict(grains), opts["id"], BASE, functions=functions, pillarenv=BASE
+        )
+        compiler.rend = BoundedRenderers(compiler.rend)
+        top, errors = compiler.get_top()
+        data, errors = compiler.render_pillar(compiler.top_matches(top), errors)
+    return dict(data), errors
+
+
+def _drop_reserved_keys(content: dict[str, Any]) -> None:
+    for key in RESERVED_KEYS:
+        value = content.get(key)
+        # A master without MetalK8s describes its cluster in metalk8s:cluster.
+        is_description = key == "metalk8s" and isinstance(value, Mapping) and "cluster" in value
+        if not is_description:
+            content.pop(key, None)
+
+
+@contextmanager
+def suppress_quoted_source() -> Iterator[None]:
+    """Drop Salt's own log records about files that this thread fails to render."""
+    thread = threading.get_ident()
+
+    def is_kept(record: logging.LogRecord) -> bool:
+        return record.thread != thread or record.levelno < logging.ERROR
+
+    loggers = [logging.getLogger(name) for name in QUOTING_LOGGERS]
+    for logger in loggers:
+        logger.addFilter(is_kept)
+    try:
+        yield
+    finally:
+        for logger in loggers:
+            logger.removeFilter(is_kept)
+
+
+class BoundedRenderers:
+    """Salt's renderers, with a YAML renderer that rejects aliases that expand without bounds."""
+
+    def __init__(self, renderers: Any) -> None:
+        self._renderers = renderers
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._renderers
+
+    def __getitem__(self, name: str) -> Any:
+        render = self._renderers[name]
+        if name != "yaml":
+            return render
+
+        def render_yaml(source: Any, *args: Any, **kwargs: Any) -> Any:
+            text = source if isinstance(source, str) else source.read()
+            check_aliases(text)
+            return render(text, *args, **kwargs)
+
+        return render_yaml
+
+
+def check_aliases(text: str) -> None:
+    """Raise ValueError if the aliases of a YAML document are recursive or expand too far.
+
+    A few hundred bytes can stand for billions of values, which every reader would then visit.
+    """
+    import yaml
+
+    if "*" not in text or not _ANCHOR.search(text):
+        return
+    try:
+        root = yaml.compose(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader))
+    except yaml.YAMLError:
+        return  # The renderer reports this error itself.
+    # The expanded size of each node. None marks a node that is still being measured.
+    sizes: dict[Any, int | None] = {}
+
+    def measure(node: Any) -> int:
+        if node in sizes:
+            known = sizes[node]
+            if known is None:
+                raise ValueError(f"line {node.start_mark.line + 1}: a YAML alias contains itself")
+            return known
+        sizes[node] = None
+        if isinstance(node, yaml.MappingNode):
+            size = 1 + sum(measure(key) + measure(value) for key, value in node.value)
+        elif isinstance(node, yaml.SequenceNode):
+            size = 1 + sum(map(measure, node.value))
+        else:
+            size = 1 + len(node.value) // CHARACTERS_PER_VALUE
+        limit = max(MAX_VALUES, MAX_EXPANSION * len(sizes))
+        if size > limit:
+            raise ValueError(
+                f"line {node.start_mark.line + 1}: YAML aliases expand to more than {limit} values:"
+                " use defaults and profiles instead of nested aliases"
+            )
+        sizes[node] = size
+        return size
+
+    if root is not None:
+        measure(root)

@@ -1,0 +1,224 @@
+"""A mistake in the declaration fails our commands, and leaves the master's pillar usable."""
+
+from __future__ import annotations
+
+import json
+import logging
+import shutil
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+import salt.pillar
+from saltfactories.daemons.master import SaltMaster
+from saltfactories.manager import FactoriesManager
+
+from metalk8s_expand.clients.salt.orchestrations import WORTHWHILE, OwnDeclaration
+from metalk8s_expand.clients.salt.pillar import declared_pillar
+from metalk8s_expand.errors import SettingsError
+from tests import extension, masters
+
+MASTER = "lab_master"
+SALTENV = "metalk8s-134.0.0"
+TOP, DECLARATION = "top.sls", "metalk8s_expand.sls"
+TOP_TEXT = f"base:\n  {MASTER}:\n    - metalk8s_expand\n"
+NODE = "    w-1: {profile: worker, address: 192.0.2.1}\n"
+VALID = f"metalk8s_expand:\n  nodes:\n{NODE}"
+DECLARED = {"nodes": {"w-1": {"profile": "worker", "address": "192.0.2.1"}}}
+# What MetalK8s's own external pillar provides.
+METALK8S = {"networks": {"pod": "10.233.0.0/16"}, "metalk8s": {"nodes": {"boot": {}}}}
+
+
+def nest_aliases(template: str) -> str:
+    """Return a declaration in which each of 30 anchors repeats the previous one nine times."""
+    lines = ["metalk8s_expand:", "  a0: &a0 {x: 1}"]
+    for level in range(1, 30):
+        aliases = ", ".join([f"*a{level - 1}"] * 9)
+        lines.append(f"  a{level}: &a{level} {template % aliases}")
+    return "\n".join(lines) + "\n"
+
+
+@dataclass
+class Site:
+    master: SaltMaster
+    opts: dict[str, Any]
+    directory: Path
+
+    def write(self, files: dict[str, str | bytes | None]) -> None:
+        for name, content in files.items():
+            path = self.directory / name
+            if content is None:
+                path.unlink()
+            else:
+                path.write_bytes(content.encode() if isinstance(content, str) else content)
+
+    def compile(self, minion: str = MASTER, **options: Any) -> Any:
+        opts = {**self.opts, "pillar": {}, **options}
+        return salt.pillar.Pillar(opts, {"id": minion}, minion, SALTENV).compile_pillar()
+
+
+@pytest.fixture
+def site(salt_factories: FactoriesManager, tmp_path: Path) -> Site:
+    """Return a master with the pillar roots that the installer writes, and a valid declaration."""
+    guard = tmp_path / "metalk8s_expand" / "pillar_guard"
+    shutil.copytree(extension.PACKAGE / "pillar_guard", guard)
+    for name in ("declaration", "states", "theirs"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "states/upgrade.sls").write_text("upgrade: test.succeed_without_changes\n")
+    (tmp_path / "theirs.json").write_text(json.dumps(METALK8S))
+    master = masters.master(
+        salt_factories,
+        tmp_path / "master",
+        file_roots={SALTENV: [str(tmp_path / "states")]},
+        pillar_roots={
+            SALTENV: [str(tmp_path / "theirs")],
+            "base": [str(guard), str(tmp_path / "declaration")],
+        },
+        ext_pillar_first=True,
+        ext_pillar=[{"cmd_json": f"cat {tmp_path}/theirs.json"}],
+    )
+    site = Site(master, masters.opts(master), tmp_path / "declaration")
+    site.write({TOP: TOP_TEXT, DECLARATION: VALID})
+    return site
+
+
+def test_valid_declaration_is_in_the_pillar_of_the_master_alone(site: Site) -> None:
+    library = sys.modules["metalk8s_expand"]
+
+    assert site.compile() == {**METALK8S, "metalk8s_expand": DECLARED}
+    assert site.compile("w-1") == METALK8S
+    assert site.compile("other_master") == METALK8S
+    assert declared_pillar(site.opts) == DECLARED
+    assert sys.modules["metalk8s_expand"] is library
+
+
+# The files of each mistake, the file that the error names, and its line where there is one.
+MISTAKES: dict[str, tuple[dict[str, Any], str, int | None]] = {
+    "duplicate node": ({DECLARATION: VALID + NODE}, DECLARATION, 4),
+    "unclosed brace": ({DECLARATION: VALID + "    w-2: {a: b]\n"}, DECLARATION, 4),
+    "tab": ({DECLARATION: VALID + "\tw-2: {}\n"}, DECLARATION, 4),
+    "unknown alias": ({DECLARATION: VALID + "    w-2: *nothing\n"}, DECLARATION, 4),
+    "unknown tag": ({DECLARATION: VALID + "    w-2: !vault x\n"}, DECLARATION, 4),
+    "control character": ({DECLARATION: VALID + "    w-2: \x1b[0m\n"}, DECLARATION, 4),
+    "two documents": ({DECLARATION: f"{VALID}---\n{VALID}"}, DECLARATION, 4),
+    "jinja syntax": ({DECLARATION: VALID + "{% endfor %}\n"}, DECLARATION, 4),
+    "jinja variable": ({DECLARATION: VALID + "x: {{ nope.nope }}\n"}, DECLARATION, 4),
+    "jinja import": ({DECLARATION: "{% import 'nope' as x %}\n" + VALID}, DECLARATION, None),
+    "utf-16": ({DECLARATION: VALID.encode("utf-16")}, DECLARATION, None),
+    "latin-1": ({DECLARATION: f"{VALID}# caf\u00e9\n".encode("latin-1")}, DECLARATION, 4),
+    "markdown fence": ({DECLARATION: f"```yaml\n{VALID}```\n"}, DECLARATION, 1),
+    "tilde fence": ({DECLARATION: f"~~~\n{VALID}"}, DECLARATION, 1),
+    "list": ({DECLARATION: "- w-1\n"}, DECLARATION, None),
+    "wrong first key": ({DECLARATION: VALID.replace("_expand", "")}, DECLARATION, None),
+    "missing file": ({DECLARATION: None}, DECLARATION, None),
+    "missing include": ({DECLARATION: VALID + "include: [rack]\n"}, "rack.sls", None),
+    "broken include": ({DECLARATION: VALID + "include: [rack]\n", "rack.sls": "a: b: c"}, "rack.sls", 1),
+    "include is no list": ({DECLARATION: VALID + "include: rack\n"}, DECLARATION, None),
+    "include of a number": ({DECLARATION: VALID + "include: [12]\n"}, DECLARATION, None),
+    "broken second file": ({TOP: TOP_TEXT + "    - rack\n", "rack.sls": "a: b: c"}, "rack.sls", 1),
+    "alias bomb": ({DECLARATION: nest_aliases("[%s]")}, DECLARATION, 7),
+    "merge key bomb": ({DECLARATION: nest_aliases("{<<: [%s]}")}, DECLARATION, 7),
+    "recursive alias": ({DECLARATION: "metalk8s_expand: &a\n  nodes: *a\n"}, DECLARATION, 1),
+    "top is no YAML": ({TOP: TOP_TEXT + "  a: b: c\n"}, TOP, 4),
+    "top has a Jinja error": ({TOP: TOP_TEXT + "{% endfor %}\n"}, TOP, 4),
+    "top is a string": ({TOP: "base\n"}, TOP, None),
+    "top has an empty target": ({TOP: f"base:\n  {MASTER}:\n"}, TOP, None),
+    "top has an unknown saltenv": ({TOP: TOP_TEXT.replace("base", "bsae")}, TOP, None),
+    "top is missing": ({TOP: None}, TOP, None),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_mistake_fails_only_our_commands(site: Site, mistake: str) -> None:
+    files, culprit, line = MISTAKES[mistake]
+    site.write(files)
+
+    assert site.compile() == METALK8S
+    assert site.compile("w-1") == METALK8S
+    with pytest.raises(SettingsError) as error:
+        declared_pillar(site.opts)
+    problem = str(error.value.problems[0])
+    assert str(site.directory / culprit) in problem
+    assert line is None or f"line {line}" in problem
+
+
+@pytest.mark.parametrize(
+    "stray", ["networks:", "networks: {pod: x}", "certificates:", "_errors: [x]"]
+)
+def test_unindented_section_does_not_override_metalk8s(site: Site, stray: str) -> None:
+    site.write({DECLARATION: f"{VALID}{stray}\nsite: paris\n"})
+
+    assert site.compile() == {**METALK8S, "metalk8s_expand": DECLARED, "site": "paris"}
+
+
+def test_other_files_of_the_operator_are_served_despite_a_mistake(site: Site) -> None:
+    site.write({TOP: TOP_TEXT + "  '*': [ntp]\n", "ntp.sls": "ntp: {{ grains.id }}\n"})
+    assert site.compile() == {**METALK8S, "metalk8s_expand": DECLARED, "ntp": MASTER}
+
+    site.write({DECLARATION: VALID + NODE})
+
+    assert site.compile() == {**METALK8S, "ntp": MASTER}
+    assert site.compile("w-1") == {**METALK8S, "ntp": "w-1"}
+
+
+def test_declaration_may_use_jinja_includes_and_aliases(site: Site) -> None:
+    site.write({
+        DECLARATION: "{% import_yaml 'hosts.yaml' as hosts %}\ninclude: [rack]\n"
+        "metalk8s_expand: {nodes: {{ hosts | json }}}\n",
+        "hosts.yaml": NODE,
+        "rack.sls": "metalk8s_expand: {nodes: {w-2: &w {profile: worker}, w-3: {<<: *w}}}\n",
+    })  # fmt: skip
+
+    declared = site.compile()["metalk8s_expand"]
+
+    assert declared["nodes"].keys() == {"w-1", "w-2", "w-3"}
+    assert declared == declared_pillar(site.opts)
+
+
+def test_earlier_top_file_of_the_operator_gets_the_guarded_declaration(site: Site) -> None:
+    own = site.directory.parent / "own"
+    own.mkdir()
+    (own / TOP).write_text(TOP_TEXT)
+    roots = {"base": [str(own), *site.opts["pillar_roots"]["base"]]}
+    assert site.compile(pillar_roots=roots)["metalk8s_expand"] == DECLARED
+
+    site.write({DECLARATION: VALID + NODE})
+
+    assert site.compile(pillar_roots=roots) == METALK8S
+
+
+def test_deployment_of_a_large_fleet_still_sees_only_its_own_node(site: Site) -> None:
+    site.write({DECLARATION: VALID + NODE.replace("1", "2")})
+
+    options = OwnDeclaration(site.opts, WORTHWHILE).options("w-1")
+
+    assert site.compile(**options)["metalk8s_expand"] == DECLARED
+
+
+@pytest.mark.parametrize("mistake", ["    a: b: c", "{{ nope.nope }}", "{% endfor %}"])
+def test_lines_around_a_mistake_are_not_logged(
+    site: Site, caplog: pytest.LogCaptureFixture, mistake: str
+) -> None:
+    site.write({DECLARATION: f"{VALID}    password: hunter2\n{mistake}\n"})
+
+    with caplog.at_level(logging.INFO):
+        site.compile()
+        with pytest.raises(SettingsError) as error:
+            declared_pillar(site.opts)
+
+    assert "metalk8s_expand.status" in caplog.text
+    assert "hunter2" not in caplog.text + str(error.value)
+
+
+def test_orchestration_runs_while_our_command_fails(site: Site) -> None:
+    site.write({DECLARATION: VALID + NODE})
+    salt_run = site.master.salt_run_cli(timeout=masters.LIMIT_S)
+
+    upgrade = salt_run.run("state.orchestrate", "upgrade", f"saltenv={SALTENV}")
+    manifest = salt_run.run("metalk8s_expand.manifest", "w-1")
+
+    assert upgrade.returncode == 0, upgrade
+    assert manifest.returncode == 2, manifest
+    assert manifest.data["error"]["type"] == "SettingsError"
