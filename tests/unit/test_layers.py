@@ -124,7 +124,7 @@ def test_probe_disables_bytecode_caching_only_as_a_script(
     "path", sorted((LIBRARY / "domain").rglob("*.py")), ids=lambda path: path.name
 )
 def test_the_domain_imports_the_standard_library_and_itself(path: Path) -> None:
-    ours = ("metalk8s_expand.domain", "metalk8s_expand.errors")
+    ours = ("metalk8s_expand.domain", "metalk8s_expand.errors", "metalk8s_expand.redaction")
     foreign = {
         name for name in imports(path) if name.partition(".")[0] not in sys.stdlib_module_names
     }

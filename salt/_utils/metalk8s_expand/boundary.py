@@ -18,7 +18,7 @@ from typing import Any, ParamSpec, TypeVar
 from salt.exceptions import SaltClientError, SaltException
 
 from metalk8s_expand.clients import terminal
-from metalk8s_expand.domain.parsing.reader import suggestion
+from metalk8s_expand.domain.parsing.suggestions import suggestion
 from metalk8s_expand.errors import INTERNAL_HINT, ExpandError, Problem, SettingsError
 from metalk8s_expand.reports.text import render_error
 
@@ -140,6 +140,29 @@ def failure(error: ExpandError) -> dict[str, Any]:
     return {"retcode": error.retcode, "error": error.as_dict()}
 
 
+def _reject_typed_nulls(opts: Mapping[str, Any], name: str, signature: inspect.Signature) -> None:
+    """Raise SettingsError for each argument that is null on the command line of ``salt-run``.
+
+    ``jq`` prints ``null`` for a missing key. Salt turns it into None, which selects the default:
+    ``plan=null`` would skip the digest check, and ``nodes=null`` would select every node. Programs
+    pass None deliberately, so only the command line is checked.
+    """
+    if not terminal.is_salt_run(opts) or opts.get("fun") != OURS + name:
+        return
+    from salt.utils.args import parse_input
+
+    positional, named = parse_input(opts.get("arg") or [], condition=False)
+    typed = {**dict(zip(signature.parameters, positional, strict=False)), **named}
+    remedy = "give it a value, or omit it to use the default"
+    problems = [
+        Problem(key, None, "is null", remedy) for key, value in typed.items() if value is None
+    ]
+    if problems:
+        hint = "if a script supplies the value, check that the command before this one succeeded"
+        message = f"{name}: invalid arguments; nothing was changed"
+        raise SettingsError(message, problems=problems, hint=hint)
+
+
 def _outcome(
     opts: Mapping[str, Any], function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
 ) -> R | dict[str, Any]:
@@ -158,6 +181,7 @@ def _outcome(
             SettingsError(f"{name}: invalid arguments: {error}", problems=problems, hint=hint)
         )
     try:
+        _reject_typed_nulls(opts, name, signature)
         return function(*args, **kwargs)
     except ExpandError as error:
         with terminal.without_result(opts):

@@ -12,6 +12,8 @@ from decimal import Decimal
 from glob import glob
 from typing import Any, ClassVar
 
+from metalk8s_expand.redaction import redact_keys, redact_value
+
 # The remedy of an error that no code expects.
 INTERNAL_HINT = "read the traceback in the master's log; this is a bug, please report it"
 # Characters of one text of another machine, program or file, and of the whole message of an error.
@@ -19,6 +21,8 @@ LONGEST, LONGEST_MESSAGE = 2_000, 8_000
 # No size, time or count is larger. Python refuses to print a number of thousands of digits.
 LARGEST = 2**63
 DEEPEST = 50
+# One slip can repeat in each of a thousand nodes. An error lists this many and counts the rest.
+MAX_PROBLEMS = 100
 # Where the installer lays out the archives of this project.
 ARCHIVES = "/etc/salt/metalk8s-expand"
 # Salt reads each argument as YAML. It reads these texts as a number, a truth value or nothing.
@@ -114,13 +118,16 @@ class Problem:
     def __post_init__(self) -> None:
         # A path and a remedy may name a key or a value of a file or of an API object.
         for name in ("path", "message", "remedy"):
-            text = foreign(getattr(self, name), LONGEST_MESSAGE)
+            text = foreign(redact_keys(str(getattr(self, name))), LONGEST_MESSAGE)
             object.__setattr__(self, name, text)
         value = foreign_tree(self.value) if isinstance(self.value, int) else self.value
         # A value of a file may have megabytes.
         shown = value if isinstance(value, str) else repr(value)
-        if len(shown) > LONGEST:
-            value = shown[:LONGEST] + "…"
+        redacted = redact_value(shown)
+        if len(redacted) > LONGEST:
+            value = redacted[:LONGEST] + "…"
+        elif redacted != shown:
+            value = redacted
         object.__setattr__(self, "value", value)
 
     def __str__(self) -> str:
@@ -219,6 +226,30 @@ class SettingsError(ExpandError):
     """The declaration or an argument is wrong; nothing was changed."""
 
     retcode = 2
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        node: str | None = None,
+        hint: str | None = None,
+        problems: Sequence[Problem | str] = (),
+        **more: Any,
+    ) -> None:
+        # These texts quote the operator's input, which may be a secret in the wrong place.
+        listed = [
+            redact_keys(problem) if isinstance(problem, str) else problem
+            for problem in problems[:MAX_PROBLEMS]
+        ]
+        if len(problems) > MAX_PROBLEMS:
+            listed.append(f"and {len(problems) - MAX_PROBLEMS} more problems")
+        super().__init__(
+            redact_keys(message),
+            node=node and foreign(redact_keys(str(node)), LONGEST_MESSAGE),
+            hint=hint and redact_keys(hint),
+            problems=listed,
+            **more,
+        )
 
 
 class PreflightError(ExpandError):

@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.context import from_observed
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.domain.declaration.settings import WRONG_ARGUMENTS
-from metalk8s_expand.domain.parsing.reader import suggestion
+from metalk8s_expand.domain.parsing.suggestions import suggestion
 from metalk8s_expand.domain.salt import orchestration_result
 from metalk8s_expand.errors import (
     ExpandError,

@@ -10,6 +10,7 @@ from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.domain.declaration.settings import WRONG_ARGUMENTS
+from metalk8s_expand.domain.parsing import scalars
 from metalk8s_expand.errors import (
     ExpandError,
     SettingsError,
@@ -31,7 +32,7 @@ def report(
     report, or if an argument is wrong.
     """
     arguments.flags(content=content)
-    wanted = form or TEXT
+    wanted = scalars.find_word(form or TEXT, FORMATS)
     if wanted not in FORMATS or (content and wanted != HTML):
         problem = "content=True needs format=html"
         if wanted not in FORMATS:

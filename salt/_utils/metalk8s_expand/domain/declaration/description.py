@@ -28,7 +28,7 @@ from metalk8s_expand.domain.node.spec import (
     name_of,
 )
 from metalk8s_expand.domain.parsing import scalars
-from metalk8s_expand.domain.parsing.reader import suggestion
+from metalk8s_expand.domain.parsing.suggestions import join_names, suggest_names
 from metalk8s_expand.errors import Problem, SettingsError, foreign
 
 Entry = dict[str, Any]
@@ -100,12 +100,12 @@ def chosen(selection: Selection, names: Collection[str]) -> list[str]:
     Raises SettingsError with each name and glob that matches no Node.
     """
     patterns = selection.nodes or ()
+    unknown = [name for name in patterns if not is_glob(name) and name not in names]
     problems = [
-        Problem("nodes", name, "is not a Node of the cluster", suggestion(name, names))
-        for name in patterns
-        if not is_glob(name) and name not in names
+        Problem("nodes", name, "is not a Node of the cluster", remedy)
+        for name, remedy in suggest_names(unknown, names).items()
     ]
-    remedy = f"the Nodes are: {', '.join(names) or 'none'}"
+    remedy = f"the Nodes are: {join_names(names)}"
     problems += [
         Problem("nodes", pattern, "matches no Node", remedy)
         for pattern in patterns

@@ -11,7 +11,8 @@ from metalk8s_expand.domain.node.manifest import EXCLUDE_DISRUPTION, PROXY_BEHIN
 from metalk8s_expand.domain.node.roles import PROFILES, Profile, Taint
 from metalk8s_expand.domain.node.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, Node, Ssh
 from metalk8s_expand.domain.parsing import scalars
-from metalk8s_expand.domain.parsing.reader import Reader, suggestion
+from metalk8s_expand.domain.parsing.reader import Reader
+from metalk8s_expand.domain.parsing.suggestions import suggestion
 
 # The kubelet or this project sets these labels and would overwrite a declared value.
 RESERVED_LABELS = (
@@ -31,13 +32,14 @@ def known(what: str, names: Iterable[str]) -> scalars.Parser:
     choices = list(names)
 
     def parse(value: object) -> str:
-        if value == roles.BOOTSTRAP:
+        if scalars.find_word(value, [roles.BOOTSTRAP]):
             raise scalars.Invalid(
                 f"is the bootstrap node's {what}", "remove it: the bootstrap node already exists"
             )
-        if not isinstance(value, str) or value not in choices:
+        name = scalars.find_word(value, choices)
+        if name is None:
             raise scalars.Invalid(f"is an unknown {what}", suggestion(value, choices))
-        return value
+        return name
 
     return parse
 
@@ -46,9 +48,10 @@ read_role = known("role", roles.DECLARABLE)
 
 
 def read_check(value: object) -> str:
-    if not isinstance(value, str) or value not in findings.NAMES:
+    name = scalars.find_word(value, findings.NAMES)
+    if name is None:
         raise scalars.Invalid("is an unknown check", suggestion(value, findings.NAMES))
-    return value
+    return name
 
 
 def read_taint(value: object) -> Taint:
@@ -65,10 +68,11 @@ def read_taint(value: object) -> Taint:
         raise scalars.Invalid(
             "is not a taint", "write a role's name, or a mapping of key, effect and value"
         )
-    key, effect = scalars.label_key(value["key"]), value.get("effect", roles.NO_SCHEDULE)
+    key = scalars.label_key(value["key"])
+    effect = scalars.find_word(value.get("effect", roles.NO_SCHEDULE), roles.EFFECTS)
     if key.startswith(RESERVED_TAINTS) or key == roles.label_key(roles.BOOTSTRAP):
         raise scalars.Invalid("is reserved for Kubernetes or the bootstrap node", "use another key")
-    if effect not in roles.EFFECTS:
+    if effect is None:
         raise scalars.Invalid("has an unknown effect", f"write one of {', '.join(roles.EFFECTS)}")
     return Taint(key, effect, scalars.label_value(value.get("value", "")))
 

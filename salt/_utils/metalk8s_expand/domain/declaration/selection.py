@@ -11,8 +11,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from metalk8s_expand.domain.declaration.settings import PILLAR, WRONG_ARGUMENTS, Settings
-from metalk8s_expand.domain.parsing.reader import suggestion
+from metalk8s_expand.domain.parsing.suggestions import join_names, suggest_names, suggestion
 from metalk8s_expand.errors import Problem, SettingsError, command_line
+from metalk8s_expand.redaction import redact_keys
 
 NODES, PROFILES, NODE = "nodes", "profiles", "node"
 # No name contains any of these. A list of names is often the content of a file, one in each line.
@@ -72,7 +73,7 @@ class Selection:
             message = "is not the profile of any selected node"
             raise SettingsError(
                 "the profiles select no node",
-                problems=[Problem(PROFILES, wanted, message, "; ".join(actual))],
+                problems=[Problem(PROFILES, wanted, message, join_names(actual, "; "))],
             )
         return chosen
 
@@ -96,12 +97,14 @@ def parse(nodes: object = None, profiles: object = None) -> Selection:
     Raise SettingsError that names each wrong argument.
     """
     problems: list[Problem] = []
-    selection = Selection(
-        _items(NODES, nodes, HOW, problems), _items(PROFILES, profiles, PROFILES_HOW, problems)
-    )
+    node_names = _items(NODES, nodes, HOW, problems)
+    profile_names = _items(PROFILES, profiles, PROFILES_HOW, problems)
     if problems:
         raise SettingsError(WRONG_ARGUMENTS, problems=problems)
-    return selection
+    if profile_names:
+        # Every profile has a name in lower case.
+        profile_names = tuple(dict.fromkeys(name.lower() for name in profile_names))
+    return Selection(node_names, profile_names)
 
 
 def one(node: object) -> Selection:
@@ -129,7 +132,10 @@ def _items(key: str, given: object, how: str, problems: list[Problem]) -> tuple[
         return None
     words: list[str] = []
     for item in given if isinstance(given, (list, tuple, set)) else [given]:
-        if isinstance(item, str):
+        if isinstance(item, str) and redact_keys(item) != item:
+            # Split into words, the key could no longer be recognized and left out.
+            problems.append(Problem(key, item, "is not a name", f"write {how}"))
+        elif isinstance(item, str):
             words += [word for word in _BETWEEN.split(item) if word]
         elif isinstance(item, (bool, int, float)):
             # Salt reads ``0012`` as 12, which may be the name of another node.
@@ -160,14 +166,15 @@ def matching(patterns: Sequence[str] | None, names: Iterable[str]) -> list[str]:
 
 def _unmatched(patterns: Sequence[str], declared: Settings) -> list[Problem]:
     path = f"{PILLAR}:nodes"
+    unknown = [name for name in patterns if not is_glob(name) and name not in declared.nodes]
+    remedies = suggest_names(unknown, declared.nodes)
+    glob_remedy = f"declared: {join_names(declared.nodes)}"
     problems = []
     for pattern in patterns:
-        if is_glob(pattern) and not fnmatch.filter(declared.nodes, pattern):
-            remedy = f"declared: {', '.join(declared.nodes) or 'none'}"
-            problems.append(Problem(path, pattern, "matches no declared node", remedy))
-        elif not is_glob(pattern) and pattern not in declared.nodes:
-            remedy = suggestion(pattern, declared.nodes)
-            problems.append(Problem(path, pattern, "is not declared", remedy))
+        if pattern in remedies:
+            problems.append(Problem(path, pattern, "is not declared", remedies[pattern]))
+        elif is_glob(pattern) and not fnmatch.filter(declared.nodes, pattern):
+            problems.append(Problem(path, pattern, "matches no declared node", glob_remedy))
     return problems
 
 
@@ -202,4 +209,5 @@ def _refusal(problems: Sequence[Problem]) -> SettingsError:
         hint = f"if the name is right, declare the node in the pillar, or by arguments: {command}"
     if any(str(problem.value).endswith((".yaml", ".yml")) for problem in problems):
         hint = "put the glob into quotes, otherwise the shell expands it to file names"
-    return SettingsError(what, node=", ".join(unknown) or None, problems=problems, hint=hint)
+    node = join_names(unknown) if unknown else None
+    return SettingsError(what, node=node, problems=problems, hint=hint)

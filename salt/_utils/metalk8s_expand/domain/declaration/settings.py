@@ -20,7 +20,8 @@ from metalk8s_expand.domain.declaration.node_entry import Terms, read_node, read
 from metalk8s_expand.domain.expiry import Limits
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.parsing import addresses, scalars
-from metalk8s_expand.domain.parsing.reader import Problems, Reader, suggestion
+from metalk8s_expand.domain.parsing.reader import Problems, Reader
+from metalk8s_expand.domain.parsing.suggestions import suggestion
 from metalk8s_expand.domain.snapshot_policy import SnapshotSettings
 from metalk8s_expand.errors import Problem, SettingsError
 

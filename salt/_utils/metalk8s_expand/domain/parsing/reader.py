@@ -5,17 +5,16 @@ The data is a mapping of the declaration, or the answer of another machine.
 
 from __future__ import annotations
 
-import difflib
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from metalk8s_expand.domain.parsing.scalars import Invalid
+from metalk8s_expand.domain.parsing.suggestions import suggestion
 from metalk8s_expand.errors import LARGEST, Problem
+from metalk8s_expand.redaction import redact_value
 
 Problems = list[Problem]
-# The comparison with similar words takes long for long texts.
-MAX_WORD = 100
 T = TypeVar("T")
 D = TypeVar("D")
 # A shape is a type, ``[shape]`` for a list, ``(shape, ...)`` for a list of fixed length,
@@ -92,7 +91,9 @@ class Reader:
             for index, item in enumerate(items)
         ]
         for index, item in enumerate(items):
-            if item in items[:index]:
+            # Two spellings of one word are the same item.
+            is_same_word = isinstance(parsed[index], str) and parsed[index] in parsed[:index]
+            if is_same_word or item in items[:index]:
                 self.note(self.at(key), item, "appears twice", "keep one of them")
         return tuple(value for value in parsed if value is not None)
 
@@ -100,21 +101,10 @@ class Reader:
         """Note a problem for each key that the caller did not take."""
         for key in self._items:
             if key not in self._known:
-                self.note(
-                    self.at(key), key, "is an unknown key", suggestion(key, sorted(self._known))
-                )
-
-
-def suggestion(word: object, known: Iterable[str]) -> str:
-    """Return a remedy: the closest known word, if any, and all known words."""
-    choices = list(known)
-    name, colon, value = str(word).partition(":")
-    if colon and value and name in choices:
-        return f"write a space after the colon: {name}: {value[:MAX_WORD]}"
-    # People write names and keys in capital letters that have none.
-    close = difflib.get_close_matches(str(word).lower()[:MAX_WORD], choices, 1)
-    meant = f"did you mean {close[0]}? " if close else ""
-    return f"{meant}known: {', '.join(choices) or 'none'}"
+                # Without a space after its colon, YAML makes a password a part of the key.
+                shown = redact_value(key) if isinstance(key, str) else key
+                remedy = suggestion(shown, sorted(self._known))
+                self.note(self.at(shown), shown, "is an unknown key", remedy)
 
 
 def misfit(value: object, shape: Shape, where: str = "the answer") -> str:

@@ -6,7 +6,7 @@ import base64
 import ipaddress
 import posixpath
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from metalk8s_expand.domain.parsing import addresses
 
@@ -91,13 +91,21 @@ def integer(low: int, high: int) -> Callable[[object], int]:
     return parse
 
 
+def find_word(value: object, words: Iterable[str]) -> str | None:
+    """Return the word of a closed set that the value spells, in any case, or None."""
+    if not isinstance(value, str):
+        return None
+    return next((word for word in words if word.lower() == value.lower()), None)
+
+
 def one_of(*words: str) -> Parser:
-    """Return a parser that accepts only these words."""
+    """Return a parser that accepts only these words, in any case."""
 
     def parse(value: object) -> str:
-        if not isinstance(value, str) or value not in words:
+        word = find_word(value, words)
+        if word is None:
             raise Invalid("is an unknown value", f"write one of {', '.join(words)}")
-        return value
+        return word
 
     return parse
 

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.domain.parsing import scalars
-from metalk8s_expand.domain.parsing.reader import Problems, Reader, suggestion
+from metalk8s_expand.domain.parsing.reader import Problems, Reader
+from metalk8s_expand.domain.parsing.suggestions import suggestion
 
 
 def paths(problems: Problems) -> list[str]:

@@ -1,0 +1,54 @@
+"""Remove secrets that an operator has pasted into the wrong place from the text of errors."""
+
+from __future__ import annotations
+
+import re
+
+LEFT_OUT = "[left out]"
+KEY_LEFT_OUT = f"private key {LEFT_OUT}"
+
+# A key may be cut off, and YAML or a shell may have replaced its line breaks.
+_PRIVATE_KEY = re.compile(
+    r"-{0,5} ?BEGIN [A-Z0-9 ]{0,30}PRIVATE KEY.*?(?:END [A-Z0-9 ]{0,30}PRIVATE KEY[A-Z ]{0,6}-*|\Z)"
+    r"|PuTTY-User-Key-File-.*",
+    re.DOTALL,
+)
+# The lines of a key without its markers have at least 64 characters, except for the last one.
+_BASE64, _LINE_BREAK = "[A-Za-z0-9+/=]", r"(?:\s|\\[rn])+"
+_ENCODED_LINES = re.compile(
+    rf"(?<!{_BASE64}){_BASE64}{{64,}}(?:{_LINE_BREAK}{_BASE64}{{64,}})*"
+    rf"(?:{_LINE_BREAK}[a-z]*[A-Z0-9+/=]{_BASE64}*)?"
+)
+# The encoded type of an SSH public key: ssh-rsa, ssh-ed25519 or ecdsa-sha2.
+_PUBLIC_KEY_STARTS = ("AAAAB3NzaC1", "AAAAC3NzaC1", "AAAAE2VjZHNh")
+# The repr of Salt's ordered mappings has a comma between a key and its value.
+_NAMED_SECRET = re.compile(
+    r"(?i)((?:password|passwd|passphrase|secret|token)(?:['\"]?\s*[:=]|',)\s*)\S.*", re.DOTALL
+)
+_LOGIN = re.compile(r"(?<![\w.-])([\w.-]+:)(?!//)[^\s@]{1,200}(?=@)")
+
+
+def redact_keys(text: str) -> str:
+    """Return the text without private keys, with or without their PEM markers."""
+    text = _PRIVATE_KEY.sub(KEY_LEFT_OUT, text)
+    return _ENCODED_LINES.sub(_redact_encoded_lines, text)
+
+
+def redact_value(text: str) -> str:
+    """Return a rejected value without keys and passwords.
+
+    Not for whole messages: a node may be named ``token``, and a colon follows its name there.
+    """
+    text = _NAMED_SECRET.sub(rf"\1{LEFT_OUT}", redact_keys(text))
+    return _LOGIN.sub(rf"\1{LEFT_OUT}", text)
+
+
+def _redact_encoded_lines(match: re.Match[str]) -> str:
+    text = match[0]
+    first_line = text[:64]
+    # Hexadecimal digests have one case only, and paths have many slashes.
+    is_mixed_case = first_line not in (first_line.lower(), first_line.upper())
+    is_path = first_line.startswith("/") and first_line.count("/") > 4
+    if not is_mixed_case or is_path or text.startswith(_PUBLIC_KEY_STARTS):
+        return text
+    return LEFT_OUT
