@@ -75,6 +75,7 @@ WITHOUT_PROMOTION = (
 )
 # MetalK8s's own API proxy stands in another place.
 PROXY = "node/apiserver_proxy.sls"
+PROBLEM_DETECTOR = "metalk8s.addons.node-problem-detector.deployed.chart"
 PILLARS_OF_134 = """  - metalk8s: /etc/metalk8s/bootstrap.yaml
   - metalk8s_nodes: /etc/salt/master-kubeconfig.conf
   - metalk8s_etcd: {}
@@ -425,6 +426,7 @@ exit 1
     if lab.settings.tree == "134":
         # The API proxies of all nodes read the address of each master from the mine.
         jobs += [["state.apply", "metalk8s.node.grains", f"saltenv={SALTENV}"], ["mine.update"]]
+        jobs += [["state.apply", PROBLEM_DETECTOR, f"saltenv={SALTENV}"]]
     for job in jobs:
         lab.exec(NAME, ["salt", "bootstrap", *job], timeout=LIMIT)
 

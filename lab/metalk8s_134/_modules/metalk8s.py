@@ -3,9 +3,10 @@
 from salt.exceptions import CommandExecutionError
 
 
-def minions_by_role(role):
-    """Return the names of all Nodes with this role."""
-    nodes = __pillar__["metalk8s"]["nodes"]
+def minions_by_role(role, nodes=None):
+    """Return the names of all Nodes with this role, in the order in which the API lists them."""
+    if nodes is None:
+        nodes = __pillar__["metalk8s"]["nodes"]
     return sorted(name for name, node in nodes.items() if role in node["roles"])
 
 

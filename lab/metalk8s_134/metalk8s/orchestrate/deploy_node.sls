@@ -223,6 +223,4 @@ Mark the deployment as ended:
   metalk8s_kubernetes.annotated:
     - name: {{ node }}
     - annotations: {{ {in_progress: none, applied: about.version} | json }}
-    - require:
-      - metalk8s_cordon: Uncordon the node
-      - salt: Kill kube-controller-manager on all master nodes
+    - require: [{metalk8s_cordon: Uncordon the node}]

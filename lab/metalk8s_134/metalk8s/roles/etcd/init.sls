@@ -16,8 +16,9 @@ Create etcd database directory:
     - name: /var/lib/etcd
     - mode: '0750'
 
-{#- The flags of a member that exists stay as they are: the list of members has grown since. #}
-{%- if not salt["file.file_exists"]("/etc/kubernetes/manifests/etcd.yaml") %}
+{#- The flags list the current members, so a member restarts if they have changed since its last deployment.
+    Only the lab's repeated installation of the bootstrap node keeps the existing Pod. #}
+{%- if not (pillar.metalk8s.get("new_etcd_cluster") and salt["file.file_exists"]("/etc/kubernetes/manifests/etcd.yaml")) %}
 {{ static_pod("etcd", "salt://metalk8s/roles/etcd/files/manifest.yaml.j2",
               {"image": cluster.images.etcd, "name": node.name, "address": node.address, "pki": pki ~ "/etcd",
                "state": "existing" if known else "new", "initial": members.items() | map("join", "=") | sort | join(",")},
