@@ -15,6 +15,8 @@ from typing import Any
 
 from metalk8s_expand.clients.clock import Clock, Pending, Wait, retry_until, wait_until
 from metalk8s_expand.clients.etcd.api import PKI, Etcd
+from metalk8s_expand.cluster import etcd_learner
+from metalk8s_expand.cluster.etcd_learner import LOG
 from metalk8s_expand.deployment.etcd_files import METRICS, LearnerStart, LocalServer, MemberFiles
 from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.parsing import addresses
@@ -29,7 +31,6 @@ from metalk8s_expand.errors import (
 
 # Every host has it, also one of an IPv6 network.
 LOOPBACK = "127.0.0.1"
-LOG = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the node"
 
 
 @dataclass(frozen=True)
@@ -302,7 +303,9 @@ def _add(etcd: Etcd, files: MemberFiles, wanted: DesiredMember, clock: Clock) ->
     _stop_local(files, wanted, clock)
     stale = _set_aside(files, wanted)
     retry_until(
-        _acceptance(wanted, wanted.timeout - elapsed), lambda: _try_add(etcd, wanted), clock
+        _acceptance(wanted, wanted.timeout - elapsed),
+        lambda: etcd_learner.try_add(etcd, wanted.name, wanted.peer_url, wanted.admit),
+        clock,
     )
     _configure(etcd.members(), files, wanted)
     changes = {"added": f"{wanted.name} as a learner at {wanted.peer_url}"}
@@ -324,43 +327,17 @@ def _guard_problems(members: Sequence[Member], wanted: DesiredMember) -> list[st
     return quorum.add_problems(members, wanted.name, wanted.peer_url)
 
 
-def _try_add(etcd: Etcd, wanted: DesiredMember) -> bool | Pending:
-    """Add the learner unless it is a member already or the guard refuses."""
-    members = etcd.members()
-    if _own(members, wanted) is not None:
-        return True
-    problems = _guard_problems(members, wanted)
-    if problems:
-        return Pending(problems)
-    wanted.admit()
-    try:
-        etcd.add_learner(wanted.peer_url)
-    except ConflictError as exc:
-        return Pending((exc.args[0],))
-    return True
-
-
 def _try_promote(etcd: Etcd, files: MemberFiles, wanted: DesiredMember) -> bool | Pending:
-    """Promote the learner unless the guard refuses. Return True when etcd lists it as a voter."""
-    members = etcd.members()
-    member = _own(members, wanted)
-    if member is None:
-        return Pending(("it is not a member of the cluster",))
-    _ensure_its_data(wanted, members, member, files)
-    if not member.learner and member.name:
-        return True
-    problems = quorum.promote_problems(members, member.id, max_lag=wanted.max_lag)
-    if problems:
-        return Pending(problems)
-    # Seal it before it votes: a run killed in between must not leave a voter that etcd could start
-    # on a wiped disk.
-    _seal(files, wanted)
-    wanted.admit()
-    try:
-        etcd.promote(member.id)
-    except (ConflictError, UnreachableError) as exc:
-        return Pending((exc.args[0],))
-    return Pending(("the promotion was requested and is not visible yet",))
+    def seal_and_admit() -> None:
+        # Seal it before it votes: a run killed in between must not leave a voter that etcd could
+        # start on a wiped disk.
+        _seal(files, wanted)
+        wanted.admit()
+
+    def validate(members: Sequence[Member], member: Member) -> None:
+        _ensure_its_data(wanted, members, member, files)
+
+    return etcd_learner.try_promote(etcd, wanted.peer_url, seal_and_admit, wanted.max_lag, validate)
 
 
 def _withdraw_unstarted(etcd: Etcd, wanted: DesiredMember) -> None:
