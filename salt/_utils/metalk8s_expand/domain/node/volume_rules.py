@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from metalk8s_expand.domain.node.spec import labels_of, name_of
+from metalk8s_expand.domain.node.selectors import matches_any_term
+from metalk8s_expand.domain.node.spec import name_of
 from metalk8s_expand.domain.node.termination import is_terminating
 
 Object = Mapping[str, Any]
-
-_COMPARISONS = {"Gt": operator.gt, "Lt": operator.lt}
 
 
 @dataclass(frozen=True)
@@ -46,9 +44,9 @@ def find_pinned(
     pinned = []
     for volume in volumes:
         terms = _affinity_terms(volume)
-        if not _is_bound(volume) or not _matches_any_term(node, terms):
+        if not _is_bound(volume) or not matches_any_term(node, terms):
             continue
-        if not any(_matches_any_term(other, terms) for other in staying):
+        if not any(matches_any_term(other, terms) for other in staying):
             claim = volume["spec"]["claimRef"]
             namespace = claim.get("namespace", "")
             pinned.append(PinnedVolume(name_of(volume), namespace, claim.get("name", "")))
@@ -80,32 +78,3 @@ def _is_bound(volume: Object) -> bool:
     is_released = (volume.get("status") or {}).get("phase") in ("Released", "Failed")
     claim = (volume.get("spec") or {}).get("claimRef")
     return bool(claim) and not is_released
-
-
-def _matches_any_term(node: Object, terms: Iterable[Object]) -> bool:
-    return any(_matches_term(node, term) for term in terms)
-
-
-def _matches_term(node: Object, term: Object) -> bool:
-    """Evaluate a NodeSelectorTerm as the scheduler does; an empty term matches no Node."""
-    fields = {"metadata.name": name_of(node)}
-    results = [_satisfies(labels_of(node), item) for item in term.get("matchExpressions") or ()]
-    results += [_satisfies(fields, item) for item in term.get("matchFields") or ()]
-    return bool(results) and all(results)
-
-
-def _satisfies(labels: Mapping[str, str], requirement: Object) -> bool:
-    actual = labels.get(requirement["key"])
-    values = list(requirement.get("values") or ())
-    name = requirement["operator"]
-    if name in _COMPARISONS:
-        try:
-            return bool(_COMPARISONS[name](int(actual or ""), int(values[0])))
-        except (ValueError, IndexError):
-            return False
-    return {
-        "In": actual in values,
-        "NotIn": actual not in values,  # codespell:ignore notin
-        "Exists": actual is not None,
-        "DoesNotExist": actual is None,
-    }.get(name, False)
