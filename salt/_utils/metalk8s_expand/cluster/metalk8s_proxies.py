@@ -11,7 +11,7 @@ proxy after another, for a limited time. This is best effort: the next run compa
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
@@ -23,7 +23,7 @@ from metalk8s_expand.cluster import apiserver_proxies
 from metalk8s_expand.cluster.apiserver_proxies import ProxyUpdate
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.domain.node import health, roles, termination
-from metalk8s_expand.domain.node.manifest import PROXY_BEHIND, VERSION_LABEL
+from metalk8s_expand.domain.node.manifest import IN_PROGRESS, PROXY_BEHIND, VERSION_LABEL
 from metalk8s_expand.domain.node.spec import first_names, labels_of, name_of
 from metalk8s_expand.domain.parsing.addresses import host_port
 from metalk8s_expand.domain.salt import orchestration_result, saltenv
@@ -50,10 +50,12 @@ Nodes = Mapping[str, JsonObject]
 MayRestart = Callable[[str], bool]
 
 
-def catch_up(cluster: ClusterContext, clock: Clock, may_restart: MayRestart) -> list[str]:
+def catch_up(
+    cluster: ClusterContext, clock: Clock, may_restart: MayRestart, failed: Collection[str] = ()
+) -> list[str]:
     """Update the proxies that are behind, and return notes for the report; an error is a note."""
     try:
-        result = update(cluster, clock, may_restart)
+        result = update(cluster, clock, may_restart, failed)
     except ExpandError as error:
         return [f"MetalK8s's API proxies may lack the list of API servers: {error.as_problem}"]
     notes = []
@@ -69,22 +71,26 @@ def catch_up(cluster: ClusterContext, clock: Clock, may_restart: MayRestart) -> 
     return notes
 
 
-def update(cluster: ClusterContext, clock: Clock, may_restart: MayRestart) -> ProxyUpdate:
+def update(
+    cluster: ClusterContext, clock: Clock, may_restart: MayRestart, failed: Collection[str] = ()
+) -> ProxyUpdate:
     """Restart the proxies whose list differs from the API servers that exist.
 
     ``may_restart`` is called with the name of each node before. If it returns False, the other
-    nodes stay behind; its errors end the update. Raises UnreachableError without a Salt master or
-    the API.
+    nodes stay behind; its errors end the update. A proxy may list an API server that does not
+    serve, or that of a ``failed`` node, but is not restarted to get it. Raises UnreachableError
+    without a Salt master or the API.
     """
     nodes = _nodes(cluster)
     if not nodes:
         return ProxyUpdate()
-    servers, complete = _api_servers(nodes)
+    known, complete = _api_servers(nodes)
+    servers = _serving_api_servers(cluster, nodes, failed)
     # MetalK8s still lists the API server of a terminating Node, but its own proxy is left alone.
     nodes = {name: item for name, item in nodes.items() if not termination.is_terminating(item)}
 
     def is_right(found: frozenset[str]) -> bool:
-        return servers <= found and (found <= servers or not complete)
+        return servers <= found and (found <= known or not complete)
 
     def rank(name: str) -> tuple[bool, int, int, str]:
         # The run reaches the API through the proxy of the master's node: others prove the state.
@@ -136,6 +142,22 @@ def _api_servers(nodes: Nodes) -> tuple[frozenset[str], bool]:
     addresses = [address for item in masters if (address := health.internal_ip(item))]
     servers = frozenset(host_port(address, PORT) for address in addresses)
     return servers, len(addresses) == len(masters)
+
+
+def _serving_api_servers(
+    cluster: ClusterContext, nodes: Nodes, failed: Collection[str]
+) -> frozenset[str]:
+    """Return address and port of each ready API server on a fully deployed node."""
+    ready = set(health.ready_addresses({"items": cluster.kube.kubernetes_endpoints()}))
+    usable = {
+        name: node_obj
+        for name, node_obj in nodes.items()
+        if name not in failed
+        and IN_PROGRESS not in (node_obj["metadata"].get("annotations") or {})
+        and health.internal_ip(node_obj) in ready
+    }
+    servers, _ = _api_servers(usable)
+    return servers
 
 
 def _listed(master: Minions, names: Sequence[str]) -> Iterator[tuple[str, frozenset[str]]]:

@@ -119,13 +119,15 @@ class RunContext:
                 self.cluster, settings, self.progress.run, self.clock, self.progress
             )
 
-    def update_proxies_of_metalk8s(self) -> list[str]:
+    def update_proxies_of_metalk8s(self, failed: Collection[str] = ()) -> list[str]:
         """Let MetalK8s's API proxies list every API server, while a thread renews the lock.
 
-        Return notes for the report.
+        No proxy restarts for the sake of a ``failed`` node. Return notes for the report.
         """
         with self.lock.renewing(metalk8s_proxies.LIMIT_S):
-            return metalk8s_proxies.catch_up(self.cluster, self.clock, self._may_restart_proxy)
+            return metalk8s_proxies.catch_up(
+                self.cluster, self.clock, self._may_restart_proxy, failed
+            )
 
     def _may_restart_proxy(self, node: str) -> bool:
         self.lock.check()

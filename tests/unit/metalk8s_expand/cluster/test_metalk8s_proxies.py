@@ -12,7 +12,7 @@ import pytest
 from metalk8s_expand.cluster import context, metalk8s_proxies
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.domain.node import roles
-from metalk8s_expand.domain.node.manifest import PROXY_BEHIND, VERSION_LABEL
+from metalk8s_expand.domain.node.manifest import IN_PROGRESS, PROXY_BEHIND, VERSION_LABEL
 from metalk8s_expand.domain.runs.lease_rules import LockLostError
 from metalk8s_expand.domain.salt import saltenv
 from metalk8s_expand.errors import UnreachableError
@@ -45,6 +45,12 @@ class Site(FakeMinions):
     def __init__(self, clock: FakeClock, *nodes: dict[str, Any]) -> None:
         super().__init__()
         self.kube = FakeKube(*nodes)
+        self.serving = [
+            entry["address"]
+            for item in self.kube.nodes(roles.label_key(roles.MASTER))
+            for entry in item["status"].get("addresses", ())
+        ]
+        self.kube.put_slice("default", "kubernetes", {"endpoints": [{"addresses": self.serving}]})
         self.clock = clock
         self.broken: dict[str, Any] = {}
         self.restarted: list[str] = []
@@ -88,8 +94,9 @@ class Site(FakeMinions):
         lines = [line for line in self.files[name].splitlines() if pattern in line]
         return {"pid": 7, "retcode": 0, "stdout": "\\n".join(lines), "stderr": ""}
 
-    def catch_up(self, may_restart: Callable[[str], bool] = lambda name: True) -> list[str]:
-        return metalk8s_proxies.catch_up(ClusterContext({}, self.kube), self.clock, may_restart)  # type: ignore[arg-type]
+    def catch_up(self, may_restart=lambda name: True, failed=()) -> list[str]:
+        cluster = ClusterContext({}, self.kube)
+        return metalk8s_proxies.catch_up(cluster, self.clock, may_restart, failed)
 
     @property
     def marked(self) -> list[str]:
@@ -120,6 +127,22 @@ def site(clock: FakeClock, patches: ExitStack) -> Callable[..., Site]:
 
 BOOT = node("boot", 1, "bootstrap", "master", "etcd")
 CP_1, CP_2 = node("cp-1", 2, "master", "etcd"), node("cp-2", 3, "master", "etcd")
+
+
+@pytest.mark.parametrize("failure", ["no API server", "failed in this run", "unfinished"])
+def test_no_proxy_restarts_for_a_master_that_failed(site, failure):
+    failed_master = node("cp-1", 2, "master", "etcd")
+    cluster = site(BOOT, failed_master, node("w-1", 4, "node"))
+    if failure == "no API server":
+        cluster.serving.remove("192.0.2.2")
+    if failure == "unfinished":
+        failed_master["metadata"]["annotations"] = {IN_PROGRESS: VERSION}
+    # MetalK8s lists every registered master in the proxy of a node that it deploys.
+    cluster.files["w-1"] = cluster.conf("192.0.2.1", "192.0.2.2")
+
+    cluster.catch_up(failed=["cp-1"] if failure == "failed in this run" else [])
+
+    assert cluster.restarted == []
 
 
 def test_every_proxy_learns_new_api_server_and_right_ones_are_left_alone(site: Any) -> None:

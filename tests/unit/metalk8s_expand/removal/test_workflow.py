@@ -481,6 +481,8 @@ class TestApiProxies:
         cluster.sls = {saltenv.ORCHESTRATION}
         for node in cluster.kube.nodes_by_name.values():
             node["metadata"]["labels"][manifest.VERSION_LABEL] = "2.0"
+        endpoints = [{"addresses": ["192.0.2.2", "192.0.2.3"]}]
+        cluster.kube.put_slice("default", "kubernetes", {"endpoints": endpoints})
         if not declared:
             del cluster.pillar["nodes"]["cp-1"]
 
