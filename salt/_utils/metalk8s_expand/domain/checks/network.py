@@ -112,16 +112,30 @@ def planes(host: CheckContext) -> CheckFailure | None:
             "configure the missing address on the host, or correct the address in the pillar",
         )
     if len(control) > 1 and host.lists is not None:
+        # A member at another address than its learner could never start.
+        is_fatal = (
+            host.node.is_etcd
+            and not host.is_resumed
+            and _predict_address(own, around.control_plane) != host.node.address
+        )
         return CheckFailure(
             f"{', '.join(control)} are all in the control plane",
             f"{host.node.address} alone",
             "MetalK8s may deploy the node at another address than the declared one: remove the"
             " others from the host, or narrow networks:controlPlane in bootstrap.yaml",
-            WARNING,
+            ERROR if is_fatal else WARNING,
         )
     unknown = networks.keys() - known.keys()
     if unknown and host.lists is not None:
         raise FactUnknown(f"the network of the {unknown.pop()} is unknown", READ_PLANES)
+    return None
+
+
+def _predict_address(addresses: Sequence[str], cidrs: Sequence[str]) -> str | None:
+    """Return the address that MetalK8s gives a new node: the lowest one in the first network."""
+    for cidr in cidrs:
+        if inside := _inside(addresses, [cidr]):
+            return min(inside, key=ipaddress.ip_address)
     return None
 
 

@@ -362,6 +362,8 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
      host({"interfaces|eth1": interface("10.7.0.5")}, surroundings=around(control_plane=("10.7.0.0/24",)))),
     ("planes", W, f"{ADDRESS}, 10.200.0.99 are all in the control plane",
      metalk8s({"interfaces|eth1": interface("10.200.0.99")})),
+    ("planes", E, f"{ADDRESS}, 10.200.0.9 are all in the control plane",
+     metalk8s({"interfaces|eth1": interface("10.200.0.9")})),
     ("route", E, "none to 10.96.0.0/12: no route to the network", host({"route": "no route to the network"})),
     ("subnet", E, "10.200.0.10 is behind the gateway 10.7.0.1", host({"paths|10.200.0.10|gateway": "10.7.0.1"})),
     ("mtu", E, "packets of 9000 bytes do not arrive at 10.200.0.10", host({"paths|10.200.0.10": {"gateway": "", "mtu": 9000, "passes": False}})),

@@ -78,7 +78,9 @@ def test_faults_cover_every_check() -> None:
 def test_check_is_skipped_by_name(
     check: str, severity: str, words: str, faulty: CheckContext
 ) -> None:
-    assert findings.findings([faulty], lambda name: {check}) == []
+    # Another check that relied on the skipped one may now be unknown.
+    for finding in findings.findings([faulty], lambda name: {check}):
+        assert (finding.severity, finding.check != check) == (U, True)
     assert findings.findings([faulty], lambda name: set(findings.NAMES) - {check}) != []
 
 
