@@ -328,6 +328,8 @@ def _errors() -> str:
             )
             if not isinstance(item, ast.ClassDef) or item.name.startswith("_") or base not in codes:
                 continue
+            if base == "Exception" and item.name != "ExpandError":
+                continue  # Such a class never leaves its module.
             values = dict(_assigned(item))
             codes[item.name] = values.get("retcode", codes[base])
             retries[item.name] = {"True": "yes", "False": "no"}.get(

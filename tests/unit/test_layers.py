@@ -21,7 +21,10 @@ PLUGINS = sorted(
 # The scripts are sent to bare hosts, where the library is not installed.
 PROBES = (
     LIBRARY / "deployment" / "minion_script.py",
-    *(LIBRARY / "remote" / f"{name}.py" for name in ("host_facts", "read_logs", "reset_host")),
+    *(
+        LIBRARY / "remote" / f"{name}.py"
+        for name in ("clear_etcd", "host_facts", "read_logs", "reset_host")
+    ),
 )
 # Plugins only translate: other clients, processes and threads belong in the library.
 LOGIC = {
