@@ -153,11 +153,11 @@ def node(name: str, deployed: bool = True) -> dict[str, Any]:
 
 
 def drifted(name: str) -> dict[str, Any]:
-    """Return a deployed Node of another version.
+    """Return a deployed Node that has lost its version label.
 
     ``expand`` registers the Node and does not change its host.
     """
     found = node(name)
-    found["metadata"]["labels"]["metalk8s.scality.com/version"] = "1.0"
+    del found["metadata"]["labels"][manifest.VERSION_LABEL]
     found["metadata"]["uid"] = f"uid-{name}"
     return found

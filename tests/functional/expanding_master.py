@@ -65,7 +65,7 @@ class ExpandingMaster:
             environ={**found, **environment},
         )
 
-    def label(self, name: str) -> str:
+    def label(self, name: str) -> str | None:
         """Return the version of the Node."""
         nodes = {item["metadata"]["name"]: item for item in json.loads(self._nodes.read_text())}
-        return str(nodes[name]["metadata"]["labels"]["metalk8s.scality.com/version"])
+        return nodes[name]["metadata"]["labels"].get("metalk8s.scality.com/version")

@@ -85,7 +85,7 @@ def test_question_without_colors_says_the_same(master: ExpandingMaster) -> None:
 def test_answer_that_is_not_yes_changes_nothing(master: ExpandingMaster, answer: bytes) -> None:
     asked = Asked(master, answer)
     assert (asked.code, asked.result["error"]["type"]) == (10, "StoppedError")
-    assert master.label("w-1") == "1.0"
+    assert master.label("w-1") is None
 
 
 def test_command_in_a_pipe_is_refused(master: ExpandingMaster) -> None:
@@ -97,4 +97,4 @@ def test_command_in_a_pipe_is_refused(master: ExpandingMaster) -> None:
     error = json.loads(done.stdout)["error"]
     assert (done.returncode, error["type"]) == (2, "SettingsError")
     assert "plan=DIGEST" in error["hint"]
-    assert master.label("w-1") == "1.0"
+    assert master.label("w-1") is None

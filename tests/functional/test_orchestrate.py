@@ -90,7 +90,7 @@ class TestOurs:
         ), state
         assert "The run itself would start" in state["comment"]
         assert "1 unchanged" in state["comment"]
-        assert version == "1.0"
+        assert version is None
 
     def test_run_reports_changes(self, outcomes: Any) -> None:
         found, version = outcomes("done")
@@ -109,12 +109,12 @@ class TestOurs:
         [state] = found.ran
         assert (found.code, state["result"], state["changes"]) == (1, False, {})
         assert "not every host can be reached" in state["comment"] and "far-1" in state["comment"]
-        assert version == "1.0"
+        assert version is None
 
     def test_unknown_argument_fails_with_suggestion(self, outcomes: Any) -> None:
         found, version = outcomes("mistyped")
         [state] = found.ran
-        assert (found.code, state["result"], version) == (1, False, "1.0")
+        assert (found.code, state["result"], version) == (1, False, None)
         assert (
             "profile: is an unknown argument (found 'profile'); did you mean profiles?"
             in state["comment"]
@@ -144,5 +144,5 @@ class TestDocumented:
         assert (found.code, [state["result"] for state in found.ran], version) == (
             0,
             [None, True, None],
-            "1.0",
+            None,
         )

@@ -752,7 +752,7 @@ def test_signal_ends_the_last_wait_of_a_run() -> None:
     kubectl("patch", *dns, "--type=json", f"--patch={image}")
     try:
         kubectl("delete", "pods", "--namespace=kube-system", "--selector=k8s-app=kube-dns")
-        kubectl("label", "node", "worker-1", "metalk8s.scality.com/version=1", "--overwrite")
+        kubectl("label", "node", "worker-1", "metalk8s.scality.com/version-")
         command = ("salt-run", "metalk8s_expand.expand", "worker-1")
         with ThreadPoolExecutor(1) as pool:
             first = pool.submit(on, "bootstrap", *command, timeout=900, check=False)

@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 from metalk8s_expand.clients.kubernetes.api import CONNECTIONS
 from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube, allowed, store_config_map
 from metalk8s_expand.domain import plan
-from metalk8s_expand.domain.node import manifest, ownership_record, roles, termination
+from metalk8s_expand.domain.node import manifest, ownership_record, roles, termination, versions
 from metalk8s_expand.domain.node.manifest import NOTHING, Owned
 from metalk8s_expand.domain.node.ownership_record import EMPTY, KEY, NAMESPACE, SHARED
 from metalk8s_expand.domain.node.spec import Node, name_of
@@ -190,8 +190,8 @@ def register(kube: Kube, node: Node, test: bool = False) -> Changes:
     """Create or patch the Node; return the changes made (with ``test``, the changes to make).
 
     The changes are empty when the Node is right already. Raises ConflictError when the Node is
-    terminating, when the roles of a deployed Node differ, or when other clients write it all the
-    time.
+    terminating, when the version or the roles of a deployed Node differ, or when other clients
+    write it all the time.
     """
 
     def attempt() -> tuple[Changes, str | None]:
@@ -211,6 +211,7 @@ def register(kube: Kube, node: Node, test: bool = False) -> Changes:
             if changes and set(found) != set(node.roles):
                 # Components that run there depend on its roles. The plan has the same words.
                 refused = plan.node_plan(node, node_obj).refused
+            refused = refused or versions.explain_relabeling(node, node_obj)
         if (changes or outdated) and refused is None and not test:
             _write(kube, node, node_obj, owned, shared)
         return changes, refused

@@ -14,10 +14,11 @@ from typing import Any
 
 from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import health, manifest, roles, termination
+from metalk8s_expand.domain.node import health, manifest, roles, termination, versions
 from metalk8s_expand.domain.node.health import is_deployed
 from metalk8s_expand.domain.node.manifest import Change, Object, Owned
-from metalk8s_expand.domain.node.spec import Node
+from metalk8s_expand.domain.node.pod_network import PodNetwork
+from metalk8s_expand.domain.node.spec import Node, labels_of
 from metalk8s_expand.domain.parsing.addresses import canonical
 from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.runs.journal_record import UNDONE
@@ -410,16 +411,21 @@ def _names(plans: Iterable[NodePlan]) -> list[str]:
 def _refusal(node: Node, node_obj: Object, found: Condition) -> str | None:
     """Return why the expansion must not change this Node, or None.
 
-    The bootstrap node and a terminating Node are refused. So is a deployed node whose roles would
-    change, or which lives at another address: its name is that of another host.
+    The bootstrap node and a terminating Node are refused. So is a deployed node whose version or
+    roles would change, or which lives at another address: its name is that of another host.
     """
-    observed_roles = roles.observed_roles((node_obj.get("metadata") or {}).get("labels") or {})
-    if roles.BOOTSTRAP in observed_roles:
+    if roles.BOOTSTRAP in roles.observed_roles(labels_of(node_obj)):
         return f"{node.name} is the bootstrap node: remove it from the declaration"
     if termination.is_terminating(node_obj):
         return termination.explain(node_obj, node)
     if not is_deployed(node_obj):
         return None
+    return versions.explain_relabeling(node, node_obj) or _explain_mismatch(node, node_obj, found)
+
+
+def _explain_mismatch(node: Node, node_obj: Object, found: Condition) -> str | None:
+    """Return why a deployed Node is refused for its address or its roles, or None."""
+    observed_roles = roles.observed_roles(labels_of(node_obj))
     lives_at = health.internal_ips(node_obj)
     moved = bool(lives_at and node.address) and canonical(node.address) not in lives_at
     if moved and not health.ready_problems(node_obj):

@@ -63,6 +63,9 @@ def current_plan(
     if redeploy:
         conditions = {name: replace(each, redeploy=True) for name, each in conditions.items()}
     refused = verify.broken_members(access, active, declared.nodes, members)
+    refused |= cluster_preflight.find_interrupted_upgrades(
+        cluster, deployed, seen.nodes, conditions
+    )
     if new := [node for node in active if node.name not in there]:
         # For a single node, only its own Node was read.
         existing = cluster.kube.nodes() if len(chosen) == 1 and names else seen.nodes.values()
@@ -135,7 +138,8 @@ def warnings(world: ClusterContext, declared: Settings, current: Plan) -> list[s
     found = [settings.even_members_warning(len(others), declared)]
     # An operator cordoned the Node on purpose, or a deployment that this project did not start
     # failed half-way.
-    kept = declared.nodes.keys() - current.deploying
+    refused = {item.node.name for item in current.refused}
+    kept = declared.nodes.keys() - current.deploying - refused
     for item in world.kube.cordoned_nodes():
         if termination.is_terminating(item):
             continue

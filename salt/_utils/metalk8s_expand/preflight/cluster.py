@@ -12,7 +12,7 @@ Salt itself reports a missing saltenv only in the return of the job, after the N
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from metalk8s_expand.clients.kubernetes.objects import JsonObject
 from metalk8s_expand.clients.kubernetes.readiness import api_problems
@@ -23,13 +23,15 @@ from metalk8s_expand.cluster import running_operations
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.domain import quorum
 from metalk8s_expand.domain.declaration.settings import PILLAR, Settings
-from metalk8s_expand.domain.node import health, roles, termination
-from metalk8s_expand.domain.node.manifest import VERSION_LABEL
+from metalk8s_expand.domain.node import health, roles, termination, versions
+from metalk8s_expand.domain.node.manifest import VERSION_LABEL, is_cordoned_by_deployment
 from metalk8s_expand.domain.node.spec import Node, first_names, labels_of, name_of
 from metalk8s_expand.domain.parsing.addresses import IPV6, family, is_ipv6
 from metalk8s_expand.domain.plan import Plan
 from metalk8s_expand.domain.quorum import Member
+from metalk8s_expand.domain.runs import journal_record
 from metalk8s_expand.domain.salt.saltenv import ORCHESTRATION, of_version
+from metalk8s_expand.domain.steps import Condition
 from metalk8s_expand.errors import (
     ConflictError,
     ExpandError,
@@ -58,8 +60,8 @@ def cluster_error(
     """
     unhealthy = health_problems(world, settings, nodes)
     busy = running_operations.operations(world, known)
-    versions = version_problems(world, nodes)
-    problems = [*unhealthy, *busy, *versions]
+    mixed_versions = version_problems(world, nodes)
+    problems = [*unhealthy, *busy, *mixed_versions]
     if unhealthy:
         return QuorumError(
             "the cluster is not healthy, so nothing was started",
@@ -69,7 +71,7 @@ def cluster_error(
         )
     if busy:
         return running_operations.refusal_of(problems)
-    if versions:
+    if mixed_versions:
         return ConflictError(
             "the versions do not match, so nothing was started",
             problems=problems,
@@ -131,20 +133,51 @@ def _control_plane(world: ClusterContext) -> list[JsonObject]:
     ]
 
 
+def find_interrupted_upgrades(
+    cluster: ClusterContext,
+    nodes: Sequence[Node],
+    observed: Mapping[str, JsonObject],
+    conditions: Mapping[str, Condition],
+) -> dict[str, str]:
+    """Return the refusal of each of these deployed nodes at which an upgrade has stopped.
+
+    Only nodes that the run would deploy, or that MetalK8s has left cordoned, are examined.
+    """
+    refusals = {}
+    for node in nodes:
+        node_obj, condition = observed[node.name], conditions[node.name]
+        would_deploy = condition.deploy or condition.redeploy
+        is_suspect = would_deploy or is_cordoned_by_deployment(node_obj)
+        if not is_suspect or not cluster.is_of_metalk8s(node.version):
+            continue
+        refusal = versions.explain_interrupted_upgrade(node, node_obj, _control_plane(cluster))
+        if refusal:
+            refusals[node.name] = refusal
+    return refusals
+
+
 def version_problems(world: ClusterContext, nodes: Sequence[Node]) -> list[str]:
-    """Return the problem of a control plane that is upgraded in part, without these nodes."""
+    """Return the problem of a control plane that is only partly upgraded.
+
+    Those of ``nodes`` that are registered but not deployed do not count: the run corrects them.
+    """
     items = _control_plane(world)
     known = world.version(items)
     if known is None:
         return []
-    cluster = known.items[0]
-    versions = {name_of(item): labels_of(item).get(VERSION_LABEL) or cluster for item in items}
-    for node in nodes:
-        versions.pop(node.name, None)
-    mixed = [f"{name}: {version}" for name, version in versions.items() if version != cluster]
+    cluster, selected = known.items[0], {node.name for node in nodes}
+    labels = {
+        name_of(item): labels_of(item).get(VERSION_LABEL) or cluster
+        for item in items
+        if health.is_deployed(item) or name_of(item) not in selected
+    }
+    mixed = [f"{name}: {version}" for name, version in labels.items() if version != cluster]
     if not mixed:
         return []
-    return [f"the control plane has several versions, {cluster} and {', '.join(mixed)}"]
+    return [
+        f"the control plane has several versions, {cluster} and {', '.join(mixed)}; to resume an"
+        f" upgrade, run {versions.upgrade_command(cluster)} on the bootstrap node"
+    ]
 
 
 def _addresses(world: ClusterContext, settings: Settings) -> dict[str, list[str]]:

@@ -69,7 +69,7 @@ from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import voter
 from tests.fakes.inventories import LIVES
-from tests.fakes.kube import FakeKube
+from tests.fakes.kube import FakeKube, merge
 from tests.fakes.leases import outlast_lease, who
 from tests.fakes.nodes import infra
 from tests.fakes.operator import FakeOperator
@@ -102,7 +102,7 @@ Steps, with their reasons:
 
 Differences:
   w-1:
-    ~ metadata.labels[metalk8s.scality.com/version]: '1.0' -> '2.0'
+    + metadata.labels[metalk8s.scality.com/version] = '2.0'
 
 Plan: 0 to add, 1 worker to change, 2 unchanged"""
 
@@ -326,7 +326,7 @@ class TestPlan:
     def test_only_deployments_need_room_on_the_master(self, make: Make) -> None:
         drifted = [node(name) for name in PILLAR["nodes"]]
         for item in drifted:
-            item["metadata"]["labels"]["metalk8s.scality.com/version"] = "1.0"
+            del item["metadata"]["labels"][manifest.VERSION_LABEL]
         found = make(*drifted, worker_threads=2).plan()
         assert (found["waves"][0]["at_once"], found["warnings"]) == (10, [])
 
@@ -352,7 +352,7 @@ class TestPlan:
 
     def test_drift_of_node_object_alone_deploys_nothing(self, make: Make) -> None:
         drifted = node("w-1")
-        drifted["metadata"]["labels"]["metalk8s.scality.com/version"] = "1.0"
+        del drifted["metadata"]["labels"][manifest.VERSION_LABEL]
         [found] = make(drifted, node("w-2"), node("i-1")).plan(None)["workers"]
         assert [step["name"] for step in found["steps"]] == ["register", "verify"]
 
@@ -574,7 +574,7 @@ class TestRecovery:
     def test_remedy_is_told_although_the_node_is_changed(self, make: Make) -> None:
         call = self.ill(make)
         labels = call.cluster.kube.nodes_by_name["w-1"]["metadata"]["labels"]
-        labels[manifest.VERSION_LABEL] = "1.0"
+        del labels[manifest.VERSION_LABEL]
         call.cluster.kube.nodes_by_name["w-1"]["metadata"]["uid"] = "uid-w-1"
         [found] = call.expand()["nodes"]
         assert found["error"]["retcode"] == 8
@@ -678,7 +678,7 @@ class TestRecovery:
     def test_plan_stays_the_same_while_pods_restart(self, make: Make) -> None:
         """An operator approves the plan while a node is well, and runs it while it recovers."""
         drifted = node("w-2")
-        drifted["metadata"]["labels"]["metalk8s.scality.com/version"] = "1.0"
+        del drifted["metadata"]["labels"][manifest.VERSION_LABEL]
         well, ill = make(node("w-1"), drifted, node("i-1")), self.ill(make)
         ill.cluster.kube.put("/api/v1/nodes", drifted)
         digest = well.plan()["digest"]
@@ -827,8 +827,9 @@ class TestSavedPlan:
 
     SAVED = Path(__file__).with_name("saved") / "first_release_plan.json"
 
-    def call(self, make: Make, **metadata: Any) -> tuple[RunnerCalls, str]:
-        saved = json.loads(self.SAVED.read_text())
+    def call(self, make: Make, label: str | None = None) -> tuple[RunnerCalls, str]:
+        """Return a runner and the digest of a plan that replaces this version label of w-2."""
+        saved = json.loads(self.SAVED.read_text().replace('"1.0"', json.dumps(label)))
         nodes = {
             name: {
                 "profile": "infra" if name == "i-1" else "worker",
@@ -842,7 +843,7 @@ class TestSavedPlan:
         for name in ("w-2", "i-1"):
             body = manifest.manifest(settings.parse(pillar).node(name))
             found[name] = {**body, "status": node("w-1")["status"]}
-        found["w-2"]["metadata"]["labels"]["metalk8s.scality.com/version"] = "1.0"
+        merge(found["w-2"]["metadata"]["labels"], {manifest.VERSION_LABEL: label})
         call = make(*found.values(), pillar=pillar)
         cache.save_plan(call.opts, saved)
         return call, saved["digest"]
@@ -851,6 +852,10 @@ class TestSavedPlan:
     def test_plan_of_the_first_release_is_accepted(self, make: Make, length: int) -> None:
         call, digest = self.call(make)
         assert call.expand(plan=digest[:length], skip_failed=True, dry_run=True)["refusal"] is None
+
+    def test_plan_of_the_first_release_does_not_relabel_a_node(self, make: Make) -> None:
+        call, digest = self.call(make, label="1.0")
+        assert call.expand(plan=digest, skip_failed=True, dry_run=True)["retcode"] == 5
 
     def test_plan_of_the_first_release_is_refused_after_a_change(self, make: Make) -> None:
         call, digest = self.call(make)
@@ -1166,7 +1171,7 @@ class TestConfirmation:
     def test_plan_that_changes_after_it_was_shown_is_refused(self, make: Make) -> None:
         call = self.drifted(make)
         labels = call.cluster.kube.nodes_by_name["w-2"]["metadata"]["labels"]
-        drifts = FakeOperator(meddle=lambda: labels.update({"metalk8s.scality.com/version": "1.0"}))
+        drifts = FakeOperator(meddle=lambda: labels.pop(manifest.VERSION_LABEL))
         with pytest.raises(ConflictError, match="plan has changed") as error:
             call.asking(drifts).expand(confirm=True)
         assert error.value.problems == ("node w-2: was not in the plan, and now needs steps",)
@@ -2401,7 +2406,7 @@ class TestErrorAfterTheChanges:
     def drifted(self, make: Make) -> RunnerCalls:
         """Return calls on a cluster in which only the label of one Node is to be changed."""
         nodes = everyone()
-        nodes[0]["metadata"]["labels"][manifest.VERSION_LABEL] = "1.0"
+        del nodes[0]["metadata"]["labels"][manifest.VERSION_LABEL]
         nodes[0]["metadata"]["uid"] = "uid-w-1"
         return make(*nodes, __cli="salt-run", output="json")
 

@@ -258,7 +258,8 @@ class TestVersions:
         ]
         error = refusal(cluster(nodes=nodes), WORKER)
         assert isinstance(error, ConflictError)
-        assert error.problems == ("the control plane has several versions, 2.0 and m-1: 1.9",)
+        [problem] = error.problems
+        assert "m-1: 1.9" in problem
 
     def test_label_that_this_run_corrects_is_accepted(self) -> None:
         nodes = [control_plane("boot", "2.0", "bootstrap"), control_plane("m-1", "1.9")]
