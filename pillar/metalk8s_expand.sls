@@ -83,6 +83,11 @@ metalk8s_expand:
   max_parallel: 10
   # Seconds for the deployment of one node.
   deploy_timeout: 1800
+  # false runs MetalK8s's deploy_node unchanged: it then kills the controller managers after each node, restarts
+  # CoreDNS after each infra node, and adds each etcd member as a voter.
+  adjust_deployment: true
+  # Whether one node joins first, and has to reach the existing Pods, if the new nodes outnumber the existing ones.
+  canary: true
   # Seconds for one SSH connection.
   ssh_timeout: 10
   # How many hosts are asked over SSH at a time.

@@ -49,6 +49,12 @@ class FakeEtcd:
             raise UnreachableError("no etcd member answers")
         return list(self.listed.values())
 
+    def list_members(self) -> list[Member]:
+        return self.members()
+
+    def without(self, peer_url: str) -> FakeEtcd:
+        return self
+
     def add_learner(self, peer_url: str) -> int:
         if self.clock.monotonic() < self.refuse_until:
             raise ConflictError("etcdserver: unhealthy cluster")

@@ -32,6 +32,9 @@ class FakeJournal:
     def job_started(self, node: str, job: str) -> None:
         self.written.append(("job_started", node, job))
 
+    def work_deferred(self, node: str, kinds) -> None:
+        assert not kinds, "these tests deploy without adjustments"
+
     def node_created(self, node: str) -> None:
         self.written.append(("node_created", node))
 

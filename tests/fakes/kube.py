@@ -192,9 +192,8 @@ class FakeKube(Kube):
         self._renewals += 1
         renewed = stamp(self.clock.now() + self._renewals / 1_000_000)
         for name, node in self.nodes_by_name.items():
-            if (node.get("status") or {}).get("conditions") == READY["conditions"] and (
-                name not in self.dead_kubelets
-            ):
+            conditions = (node.get("status") or {}).get("conditions") or ()
+            if READY["conditions"][0] in conditions and name not in self.dead_kubelets:
                 self.put_lease(name, renewed)
 
     def put_lease(self, name: str, renewed: str) -> None:

@@ -169,12 +169,14 @@ def exclusive_run(
     jobs_timeout_s: float,
     gives_up: bool = False,
     changes_members: bool = False,
+    while_waiting: Callable[[RunContext], None] = lambda run: None,
 ) -> Iterator[RunContext]:
     """Hold the lock for one run, and yield after jobs of earlier runs on its nodes have ended.
 
     No other run changes the cluster while this one holds the lock. ``wait_s`` limits the wait for
     the lock, ``jobs_timeout_s`` that for the jobs. With ``gives_up`` the run then begins without
     the busy nodes. A run that ``changes_members`` of etcd also waits for jobs on other etcd nodes.
+    ``while_waiting`` is called twice a second during the wait for jobs.
 
     Raises LockedError if a wait expires, StoppedError if a signal ends it, and QuorumError if etcd
     has an alarm: the run could not even write its Lease.
@@ -211,7 +213,8 @@ def exclusive_run(
             if changes_members:
                 unfinished = orphaned_jobs.etcd_nodes_among(ctx.cluster.kube, journal.now.nodes)
                 nodes = {*nodes, *unfinished}
-            busy = _wait_for_earlier_jobs(run, nodes, jobs_timeout_s, gives_up)
+            waiting = replace(run, clock=TickingClock(run.clock, lambda: while_waiting(run)))
+            busy = _wait_for_earlier_jobs(waiting, nodes, jobs_timeout_s, gives_up)
             lock.check()
             waited = ctx.clock.monotonic() - began > FRESH_S
             jobs = frozenset(journal.now.jobs)

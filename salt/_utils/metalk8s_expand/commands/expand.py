@@ -20,11 +20,12 @@ from metalk8s_expand.domain.node.health import UNTESTED
 from metalk8s_expand.domain.plan import Plan, SelectPlan
 from metalk8s_expand.domain.steps import change_of
 from metalk8s_expand.errors import ExpandError, refuse
-from metalk8s_expand.expansion import planner, workflow
+from metalk8s_expand.expansion import canary, planner, workflow
+from metalk8s_expand.expansion.learners import InheritedLearners
 from metalk8s_expand.expansion.scheduler import schedule
 from metalk8s_expand.expansion.steps import Expansion
 from metalk8s_expand.preflight import cluster as cluster_preflight
-from metalk8s_expand.preflight import hosts
+from metalk8s_expand.preflight import hosts, voter_restarts
 from metalk8s_expand.reports.plan import (
     render_plan,
     render_question,
@@ -105,6 +106,7 @@ def decide(
     current = select_plan(current)
     free = current.without(busy)
     judge(free.refusal)
+    judge(voter_restarts.find_error(world, free.nodes))
     judge(cluster_preflight.silent_minions_error(world, settings, free))
     warnings = planner.warnings(world, settings, current)
     return current, warnings + cluster_preflight.minion_notes(world, settings, current)
@@ -163,6 +165,7 @@ def expand(
         chosen,
         settings.deploy_timeout,
         changes_members=has_etcd_nodes,
+        while_waiting=InheritedLearners().promote_if_ready,
     ) as run:
         # Decide, as plan does: the cluster, the steps, the hosts. Nothing is changed yet.
         with run.interruptible(workflow.DECISION_S), run.cluster.one_look():
@@ -180,6 +183,8 @@ def expand(
             expansion = Expansion.begin(run, settings)
             expansion.notes += [f"{name}: nothing to change" for name in plan.unchanged]
             expansion.notes += warnings
+            for warning in plan.warnings:
+                run.progress("", "warning", warning)
             free = workflow.without_busy(expansion, plan)
             hosts = workflow.check_hosts(expansion, free)
             usable = workflow.usable_part(free, hosts, options.skip_failed)
@@ -191,12 +196,14 @@ def expand(
         run.ensure_not_stopped()
         changing = workflow.changing_part(expansion, usable)
         workflow.ensure_still_alone(run, changing)
-        expansion.snapshot = workflow.save_etcd(run, settings, changing)
-        workflow.prepare_salt_ssh(run, changing)
-        run.progress.expect(len(changing.nodes))
-        down = workflow.pods_down(run, changing)
-        schedule(expansion, changing.without(changing.deploying))
-        schedule(expansion, changing.only(changing.deploying))
+        workflow.clean_up_learners(expansion)
+        expansion.monitors_pod_network = plan.pod_network is not None
+        with workflow.saving_etcd(expansion, changing):
+            workflow.prepare_salt_ssh(run, changing)
+            run.progress.expect(len(changing.nodes))
+            down = workflow.pods_down(run, changing)
+            schedule(expansion, changing.without(changing.deploying))
+            canary.deploy_nodes(expansion, changing.only(changing.deploying))
 
         # Report. From here an error is a note, because the report lists the changes.
         check = partial(workflow.final_checks, expansion, plan, names, options.probe)

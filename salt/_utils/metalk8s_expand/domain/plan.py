@@ -22,6 +22,7 @@ from metalk8s_expand.domain.node.spec import Node, labels_of
 from metalk8s_expand.domain.parsing.addresses import canonical
 from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.runs.journal_record import UNDONE
+from metalk8s_expand.domain.salt.adjustments import LEARNER, Adjustments
 from metalk8s_expand.domain.steps import (
     CHECK_SSH,
     DEPLOY,
@@ -39,6 +40,8 @@ from metalk8s_expand.errors import ConflictError, ExpandError, SettingsError, co
 
 # The keys of a node's plan that say in words what was found.
 SENTENCES = ("problems", "remedy", "refused")
+# The titles of the wave of workers.
+WORKERS, WORKERS_LATER = "workers", "then workers"
 SSH_ANNOTATIONS = "metadata.annotations[metalk8s.scality.com/ssh-"
 # This project's deployment and MetalK8s's write these files.
 KUBELET = "/etc/kubernetes/kubelet.conf"
@@ -66,6 +69,9 @@ class NodePlan:
     deployed: bool = False
     remedy: str = ""
     misdeclared: bool = False
+    # Whether the node is deployed only because of ``redeploy=True``.
+    is_requested_redeploy: bool = False
+    adjustments: Adjustments = field(default_factory=Adjustments)
 
     def has(self, step: str) -> bool:
         return any(planned.name == step for planned in self.steps)
@@ -102,6 +108,7 @@ class NodePlan:
             "remedy": self.remedy,
             "changes": [change.as_dict() for change in self.changes],
             "refused": self.refused,
+            "adjustments": self.adjustments.as_dict(),
         }
 
 
@@ -110,7 +117,7 @@ class Plan:
     """Two parallel waves: control-plane nodes one by one, and up to ``max_parallel`` workers.
 
     ``nodes`` has the control-plane nodes first. Up to ``max_parallel`` hosts are prepared in
-    parallel before, of both kinds. If ``adds_voters``, the workers follow the first control-plane
+    parallel before, of both kinds. If ``workers_wait``, the workers follow the first control-plane
     node. ``wanted_parallel`` is the declared number, if the master has no room for it; ``room``
     says why. ``late_failures`` are jobs of unchanged nodes, by node: deployments that have failed
     after the node worked. ``outlived`` are nodes whose deployment has succeeded after the end of
@@ -124,6 +131,12 @@ class Plan:
     late_failures: Mapping[str, str] = field(default_factory=dict)
     outlived: tuple[str, ...] = ()
     room: str = ""
+    # The state of the Pod network, if MetalK8s monitors it and the plan deploys nodes.
+    pod_network: PodNetwork | None = None
+    allows_canary: bool = True
+    # The nodes that earlier runs still owe deferred work, by the kind of work.
+    pending_work: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    warnings: tuple[str, ...] = ()
     shown_by = "salt-run metalk8s_expand.plan, with the same nodes"
 
     @property
@@ -141,7 +154,7 @@ class Plan:
         Each further node starts when an earlier one has ended. ``wanted`` is the declared number,
         if the master has no room for it.
         """
-        title = "then workers" if self.adds_voters else "workers"
+        title = WORKERS_LATER if self.workers_wait else WORKERS
         waves: list[dict[str, Any]] = [
             {"title": "control plane", "at_once": 1, "nodes": _names(self.control_plane)},
             {"title": title, "at_once": self.max_parallel, "nodes": _names(self.workers)},
@@ -151,13 +164,38 @@ class Plan:
         return [wave for wave in waves if wave["nodes"]]
 
     @property
-    def adds_voters(self) -> bool:
-        """Whether MetalK8s's own deployment, which has no preparation, deploys a member of etcd.
+    def workers_wait(self) -> bool:
+        """Whether the workers wait for a control-plane node that MetalK8s deploys.
 
-        It adds a voter before its etcd runs. Two voters have no quorum until then, the API servers
-        fail, and so would each deployment that runs beside it. A third voter endangers no quorum.
+        Unless the member joins as a learner, MetalK8s adds a voter before its etcd runs. Two voters
+        have no quorum until then, the API servers fail, and so would each deployment that runs at
+        the same time. A third voter endangers no quorum.
         """
-        return any(item.has(DEPLOY) and not item.has(PREPARE) for item in self.control_plane)
+        for item in self.control_plane:
+            is_deployed_by_metalk8s = item.has(DEPLOY) and not item.has(PREPARE)
+            allows_workers = item.adjustments.etcd_join == LEARNER and self.workers_join_beside
+            if is_deployed_by_metalk8s and not allows_workers:
+                return True
+        return False
+
+    @property
+    def new_nodes(self) -> list[str]:
+        """The names of the nodes that join the monitored Pod network, control-plane nodes first.
+
+        That includes a node whose deployment has failed before it became Ready.
+        """
+        network = self.pod_network
+        deploying = [item.node.name for item in self.nodes if item.has(DEPLOY)]
+        return [name for name in deploying if network and not network.includes(name)]
+
+    @property
+    def canary(self) -> str | None:
+        """The node that joins alone, and has to reach the existing Pods before others follow."""
+        if self.pod_network is None or not self.allows_canary or not self.new_nodes:
+            return None
+        return (
+            self.new_nodes[0] if self.pod_network.is_outnumbered_by(len(self.new_nodes)) else None
+        )
 
     @property
     def workers_join_beside(self) -> bool:
@@ -170,7 +208,7 @@ class Plan:
     @property
     def at_once(self) -> int:
         """The maximum number of nodes on which ``expand`` works in parallel."""
-        if self.adds_voters and not any(item.has(PREPARE) for item in self.control_plane):
+        if self.workers_wait and not any(item.has(PREPARE) for item in self.control_plane):
             workers = min(self.max_parallel, len(_names(self.workers)))
             return max(
                 1, workers + (self.workers_join_beside and len(_names(self.control_plane)) > 1)
@@ -217,7 +255,8 @@ class Plan:
     @property
     def empty(self) -> bool:
         """Whether there is nothing to change."""
-        return not any(plan.needed and not plan.waits for plan in self.nodes)
+        changes_nodes = any(plan.needed and not plan.waits for plan in self.nodes)
+        return not changes_nodes and not self.pending_work
 
     @property
     def digest(self) -> str:
@@ -301,6 +340,8 @@ class Plan:
             "control_plane": [plan.as_dict() for plan in self.control_plane],
             "workers": [plan.as_dict() for plan in self.workers],
             "unchanged": list(self.unchanged),
+            "canary": self.canary,
+            "pending_work": {kind: list(names) for kind, names in self.pending_work.items()},
         }
 
 
@@ -351,6 +392,9 @@ def identity(plan: Mapping[str, Any]) -> dict[str, Any]:
     waves = [dict(wave) for wave in plan.get("waves", ())]
     for wave in waves:
         wave["at_once"] = wave.pop("wanted", wave["at_once"])
+        # Whether the workers wait depends on the room of the master too.
+        if wave["title"] == WORKERS_LATER:
+            wave["title"] = WORKERS
     return {
         "nodes": sorted({*names, *plan.get("unchanged", ())}),
         "waves": waves,
@@ -400,7 +444,13 @@ def node_plan(
     declared = DeclaredNode(node_obj, len(changes), condition, lambda: can_prepare(node))
     steps = planned_steps(EXPANSION, declared)
     return NodePlan(
-        node, steps, changes, problems=found.problems, deployed=deployed, remedy=found.remedy
+        node,
+        steps,
+        changes,
+        problems=found.problems,
+        deployed=deployed,
+        remedy=found.remedy,
+        is_requested_redeploy=found.redeploy and not found.deploy,
     )
 
 

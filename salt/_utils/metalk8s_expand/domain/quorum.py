@@ -229,6 +229,18 @@ def remove_problems(members: Sequence[Member], member_id: int) -> list[str]:
     ]
 
 
+def restart_problems(members: Sequence[Member], member: Member) -> list[str]:
+    """Return why this member may not be restarted: the quorum needs its vote."""
+    healthy = healthy_voters(members)
+    count = len(voters(members))
+    if member not in healthy or len(healthy) - 1 >= quorum(count):
+        return []
+    return [
+        f"etcd needs {quorum(count)} of its {count} voters, and only {len(healthy) - 1} would be"
+        f" left while {member.title} restarts ({_blame(members)})"
+    ]
+
+
 def cluster_problems(members: Sequence[Member]) -> list[str]:
     """Return why no member may be added, promoted or removed: an alarm, no voter, two clusters."""
     return alarm_problems(members) + identity_problems(members)

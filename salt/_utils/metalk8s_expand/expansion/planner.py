@@ -25,6 +25,7 @@ from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.domain.salt import orchestration_result, saltenv
 from metalk8s_expand.domain.steps import DEPLOY, Condition
 from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.expansion import adjustment_planner, deferred_work
 from metalk8s_expand.preflight import cluster as cluster_preflight
 from metalk8s_expand.preflight.cluster import foreign_deployments, saltenv_refusals
 from metalk8s_expand.preflight.hosts import absent_files
@@ -87,6 +88,11 @@ def current_plan(
     deploying = [item.node for item in built.nodes if item.has(DEPLOY)]
     built = built.refusing(saltenv_refusals(files, deploying), misdeclared=True)
     built = built.refusing(role_refusals(files, changing), misdeclared=True)
+    built = adjustment_planner.add_adjustments(cluster, declared, built)
+    built = _add_pod_network(cluster, declared, built)
+    if any(cluster.is_of_metalk8s(version) for version in {node.version for node in chosen}):
+        pending_work = deferred_work.find_pending(cluster.kube, journal.read(cluster.kube))
+        built = replace(built, pending_work=pending_work)
     wanted, room = built.only(built.deploying).at_once, ""
     if limit := master_room.deployments(cluster.opts, wanted):
         built = built.at_most(limit.most)
@@ -98,6 +104,26 @@ def current_plan(
     late = {name: job for name, job in failed.items() if name in built.unchanged}
     outlived = tuple(name for name, each in last.items() if each.succeeded)
     return replace(built, late_failures=late, outlived=outlived, room=room)
+
+
+def _add_pod_network(cluster: ClusterContext, settings: Settings, current: Plan) -> Plan:
+    """Return the plan with the state of the Pod network, from which it chooses its canary."""
+    versions = {settings.nodes[name].version for name in current.deploying}
+    if not any(map(cluster.is_of_metalk8s, versions)):
+        return current
+    network = health.observe_pod_network(cluster.kube.nodes())
+    current = replace(current, pod_network=network, allows_canary=settings.canary)
+    has_monitor = any(
+        cluster.files.has(saltenv.PROBLEM_DETECTOR_PEERS, saltenv.of_version(version))
+        for version in versions
+    )
+    if network is None and has_monitor:
+        warning = (
+            "whether the new nodes reach the existing Pods will be unknown: no Node reports"
+            " PodNetworkUnavailable; check node-problem-detector in metalk8s-monitoring"
+        )
+        return replace(current, warnings=(*current.warnings, warning))
+    return current
 
 
 def _find_address_conflicts(
@@ -161,10 +187,11 @@ def warnings(world: ClusterContext, declared: Settings, current: Plan) -> list[s
     if names := ", ".join(name for name in foreign if name in masters and name not in drained):
         found.append(
             "MetalK8s's API proxy restarts on each other node at the end, one after another, to"
-            f" list {names}: a node has no API for some seconds"
+            f" list {names}: a node has no API for some seconds, so the controllers of a master"
+            " may restart and elect another leader"
         )
     found += roster.host_key_warnings(world.opts, declared.nodes.values())
-    found.append(current.room)
+    found += [*current.warnings, current.room]
     if current.deploying:
         found += master_room.file_problems(world.opts, len(declared.nodes))
     return [text for text in found if text]

@@ -8,8 +8,9 @@ Roll back a failed node where removal is safer, and describe the final state of 
 rollback removes a Node on which no kubelet has ever reported: nothing else would delete it, and it
 blocks the controllers. It also removes an etcd learner that does not answer, because it prevents
 the addition of every other member, and a voter that never started, because it counts for the
-quorum: MetalK8s adds its members as voters. The next run resumes with all other changes: installed
-software, an accepted key, a learner that follows, this project's cordon.
+quorum. The next run resumes with all other changes: installed software, an accepted key, this
+project's cordon, and in the standalone deployment a learner that follows. On MetalK8s such a
+learner is promoted, because MetalK8s's own requests to etcd can fail while it exists.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from metalk8s_expand.domain.node import health, manifest, termination
 from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.domain.plan import NodePlan, Plan
 from metalk8s_expand.domain.runs.lease_rules import LockLostError
-from metalk8s_expand.domain.steps import HEALTH, PREPARE
+from metalk8s_expand.domain.steps import DEPLOY, HEALTH, PREPARE
 from metalk8s_expand.errors import (
     INTERNAL_HINT,
     ConflictError,
@@ -35,6 +36,7 @@ from metalk8s_expand.errors import (
     visible,
 )
 from metalk8s_expand.expansion import steps
+from metalk8s_expand.expansion.failure_streak import FailureStreak
 from metalk8s_expand.expansion.steps import Expansion
 from metalk8s_expand.runs.context import Advance, RunContext, failure_of
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
@@ -143,17 +145,25 @@ class ControlPlane:
     joined: bool = False
 
 
-def schedule(expansion: Expansion, plan: Plan) -> None:
+def schedule(
+    expansion: Expansion,
+    plan: Plan,
+    progress: ControlPlane | None = None,
+    streak: FailureStreak | None = None,
+) -> None:
     """Execute the plan: prepare all hosts in parallel, and deploy workers beside them.
 
     Control-plane nodes are deployed one after another, each as soon as its host is prepared. At
     most ``max_parallel`` hosts are prepared, or workers deployed, at a time. The hosts of
     control-plane nodes come first, because the others wait for nobody. If a deployment adds voters,
     all workers wait for the first control-plane node: from then on two voters run.
+
+    ``progress`` and ``streak`` continue those of an earlier part of the same plan.
     """
-    expansion.remedies = {item.node.name: item.remedy for item in plan.nodes if item.remedy}
-    progress = ControlPlane()
-    workers = [run_worker(expansion, item) for item in reversed(plan.workers)]
+    expansion.plans.update({item.node.name: item for item in plan.nodes})
+    progress = progress or ControlPlane()
+    streak = streak or FailureStreak()
+    workers = [run_worker(expansion, item, streak) for item in reversed(plan.workers)]
     waiting: list[Advance] = []
     for item in reversed(plan.control_plane):
         if item.has(PREPARE):
@@ -162,17 +172,21 @@ def schedule(expansion: Expansion, plan: Plan) -> None:
             progress.ready.add(item.node.name)
     serial = [run_control_plane(expansion, plan, progress)] if plan.control_plane else []
     parallel: list[Advance] = []
-    adds_voters = plan.adds_voters
+    workers_wait = plan.workers_wait
     with expansion.run.journal.gathered():
         while serial or parallel or waiting or workers:
             beside = progress.joined and plan.workers_join_beside
-            if workers and (beside or not (serial and adds_voters)):
+            if workers and (beside or not (serial and workers_wait)):
                 waiting, workers = workers + waiting, []
             while waiting and len(parallel) < plan.max_parallel:
                 parallel.append(waiting.pop())
             serial, parallel = advance_all(expansion, serial), advance_all(expansion, parallel)
+            # A learner may outlive its step: a deployment goes on after its timeout.
+            for learner in expansion.learners.values():
+                learner.promote_if_ready()
             expansion.run.journal.catch_up()
-            expansion.run.clock.sleep(TICK_S)
+            if not streak.has_stopped_batch or not waiting:
+                expansion.run.clock.sleep(TICK_S)
     ended = expansion.finished | expansion.errors.keys() | expansion.skipped.keys()
     for item in plan.nodes:
         name = item.node.name
@@ -252,9 +266,19 @@ def prepare_member(expansion: Expansion, item: NodePlan, progress: ControlPlane)
         progress.ready.add(name)
 
 
-def run_worker(expansion: Expansion, item: NodePlan) -> Advance:
-    if not skip_if_stopped(expansion, item.node.name):
-        yield from run_node(expansion, item.node, [each.name for each in item.own_steps])
+def run_worker(expansion: Expansion, item: NodePlan, streak: FailureStreak) -> Advance:
+    name = item.node.name
+    if item.has(DEPLOY) and (reason := (yield from streak.admit(name))):
+        if reason not in expansion.skipped.values():
+            expansion.run.progress("", DEPLOY, f"starting no more deployments: {reason}")
+        expansion.skipped[name] = reason
+        return
+    try:
+        if not skip_if_stopped(expansion, name):
+            yield from run_node(expansion, item.node, [each.name for each in item.own_steps])
+    finally:
+        if item.has(DEPLOY):
+            streak.record(item.node, expansion.errors.get(name))
 
 
 def skip_if_stopped(expansion: Expansion, name: str) -> bool:
@@ -343,6 +367,9 @@ def _roll_back(expansion: Expansion, node: Node, keeps_node: bool = False) -> Ad
     """
     run, done = expansion.run, expansion.rolled_back.setdefault(node.name, [])
     try:
+        learner = expansion.learners.get(node.name)
+        if learner and (outcome := (yield from learner.promote_or_remove())):
+            done.append(outcome)
         if node.is_etcd:
             yield from remove_unstarted_member(run, node, done)
         if node.name in expansion.created and not keeps_node:

@@ -10,19 +10,23 @@ from __future__ import annotations
 import re
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from metalk8s_expand.clients.clock import Wait, poll_problems
 from metalk8s_expand.clients.kubernetes.leases import HeartbeatWatch, watch_heartbeats
 from metalk8s_expand.clients.salt.orchestrations import Orchestrations
 from metalk8s_expand.cluster import apiserver_proxies, minion_key, node_registration, roster
 from metalk8s_expand.cluster import health as node_health
+from metalk8s_expand.domain import quorum
+from metalk8s_expand.domain.checks.context import Facts
 from metalk8s_expand.domain.checks.findings import PreflightResult
 from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import termination
+from metalk8s_expand.domain.node import pod_network, termination
 from metalk8s_expand.domain.node.spec import Node, name_of
-from metalk8s_expand.domain.plan import Plan
+from metalk8s_expand.domain.plan import NodePlan, Plan
 from metalk8s_expand.domain.runs import events
 from metalk8s_expand.domain.salt import orchestration_result
+from metalk8s_expand.domain.salt.adjustments import LEARNER, REGISTER_ETCD, VERIFY_DAEMON_SETS
 from metalk8s_expand.domain.salt.saltenv import ORCHESTRATION, PREPARATION, of_version
 from metalk8s_expand.domain.steps import CHECK_SSH, DEPLOY, HOST_CHECKS, PREFLIGHT, PREPARE
 from metalk8s_expand.errors import (
@@ -36,7 +40,12 @@ from metalk8s_expand.errors import (
     UnreachableError,
     foreign,
 )
+from metalk8s_expand.expansion import stale_etcd
+from metalk8s_expand.expansion.background_snapshot import BackgroundSnapshot
+from metalk8s_expand.expansion.deferred_work import DeferredWork
+from metalk8s_expand.expansion.learners import REGISTRATION_TIMEOUT_S, Learner
 from metalk8s_expand.preflight import cluster as cluster_preflight
+from metalk8s_expand.preflight import voter_restarts
 from metalk8s_expand.reports.run import NodeReport, StepResult
 from metalk8s_expand.runs.context import Advance, Operation, RunContext, failure_of
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
@@ -49,11 +58,14 @@ OTHERS_JOB = re.compile(
     r" started at .*? with jid (?P<job>\d+)"
 )
 # Seconds to wait for a node to be as declared: a kubelet starts a Pod that has ended several times
-# again after up to five minutes. MetalK8s's deployment ends controllers of each control-plane node.
+# again after up to five minutes.
+# MetalK8s's unadjusted deployment kills the ENDED ones on all masters.
 VERIFY_TIMEOUT_S = 420.0
 ENDED = ("kube-controller-manager",)
 # Seconds to wait for the control plane to be healthy.
 HEALTH_TIMEOUT_S = 120.0
+# node-problem-detector checks the Pod network every 30 seconds.
+POD_NETWORK_TIMEOUT_S = 120.0
 # Seconds until a state that still runs is shown again.
 SHOWN_AGAIN_S = 60.0
 # The longest time of one look at a host over SSH.
@@ -68,7 +80,7 @@ class Expansion(Operation):
     ``created`` are Nodes of this run, or of the run that it resumes, on which no kubelet has
     reported yet. ``prepared`` are nodes whose hosts this run has prepared, ``finished`` those whose
     last step has succeeded, and ``behind`` those whose API proxy this run could not update.
-    ``remedies`` help nodes that were not healthy before the run.
+    ``plans`` are those of the nodes that the scheduler has been given.
     """
 
     orchestrations: Orchestrations = field(kw_only=True)
@@ -78,7 +90,16 @@ class Expansion(Operation):
     prepared: set[str] = field(default_factory=set)
     finished: set[str] = field(default_factory=set)
     behind: set[str] = field(default_factory=set)
-    remedies: dict[str, str] = field(default_factory=dict)
+    plans: dict[str, NodePlan] = field(default_factory=dict)
+    learners: dict[str, Learner] = field(default_factory=dict)
+    # The preflight's facts of the etcd nodes, by name.
+    etcd_host_facts: dict[str, Facts] = field(default_factory=dict)
+    background_snapshot: BackgroundSnapshot | None = None
+    monitors_pod_network: bool = False
+
+    @cached_property
+    def deferred_work(self) -> DeferredWork:
+        return DeferredWork(self.run, self.notes)
 
     @classmethod
     def begin(cls, run: RunContext, settings: Settings) -> Expansion:
@@ -137,6 +158,8 @@ class Expansion(Operation):
                 state = events.FAILED if error else events.DONE
                 progress.step(name, step, state, elapsed, None, error)
         self.skipped = dict(hosts.reasons)
+        etcd_nodes = {node.name for node in current.touched if node.is_etcd}
+        self.etcd_host_facts = {name: hosts.facts[name] for name in etcd_nodes & hosts.facts.keys()}
 
 
 def _ensure_not_terminating(expansion: Expansion, node: Node, operation: str) -> None:
@@ -148,14 +171,17 @@ def _ensure_not_terminating(expansion: Expansion, node: Node, operation: str) ->
 def health(expansion: Expansion, node: Node) -> Advance:
     """Wait until the control plane is healthy and etcd can take this member."""
     _ensure_not_terminating(expansion, node, "add")
-    cluster, settings = expansion.run.cluster, expansion.settings
+    cluster, item = expansion.run.cluster, expansion.plans[node.name]
+    if expansion.background_snapshot and expansion.snapshot is None and item.has(DEPLOY):
+        expansion.snapshot = yield from expansion.background_snapshot.wait()
+
+    def find_problems() -> list[str]:
+        problems = cluster_preflight.health_problems(cluster, expansion.settings, [node])
+        return problems or voter_restarts.find_problems(cluster, [item])
+
     what = "the control plane to be healthy"
     wait = Wait(what, HEALTH_TIMEOUT_S, hint=AGAIN, log=node_health.LOG, error=QuorumError)
-    yield from poll_problems(
-        wait,
-        lambda: cluster_preflight.health_problems(cluster, settings, [node]),
-        expansion.run.clock,
-    )
+    yield from poll_problems(wait, find_problems, expansion.run.clock)
 
 
 def register(expansion: Expansion, node: Node) -> None:
@@ -191,10 +217,52 @@ def prepare(expansion: Expansion, node: Node) -> Advance:
 def deploy(expansion: Expansion, node: Node) -> Advance:
     """Run the deployment orchestration by its name, and judge it by the job's return."""
     prepared = {"prepared": True} if node.name in expansion.prepared else {}
+    adjustments = expansion.plans[node.name].adjustments
+    if adjustments.etcd_join:
+        yield from _prepare_member(expansion, node, adjustments.etcd_join)
+    expansion.run.journal.work_deferred(node.name, adjustments.follow_up)
     yield from _orchestrate(expansion, node, DEPLOY, ORCHESTRATION, prepared)
+    if learner := expansion.learners.get(node.name):
+        # Normally the deployment has waited for the promotion, and this returns at once.
+        yield from learner.wait_for_promotion()
     expansion.created.discard(node.name)
     expansion.run.journal.node_claimed(node.name)
     expansion.run.journal.deployment_settled(node.name)
+
+
+def _prepare_member(expansion: Expansion, node: Node, etcd_join: str) -> Advance:
+    """Make etcd and the host ready for the member that MetalK8s's deployment is about to start."""
+    run = expansion.run
+    facts = expansion.etcd_host_facts.get(node.name, {"leftovers": []})
+    other_addresses = set(facts.get("addresses") or ()) - {node.address}
+    learner = Learner(run, node.name, quorum.peer_url(node.address), other_addresses)
+    if outcome := (yield from learner.promote_or_remove()):
+        run.progress(node.name, DEPLOY, f"{outcome}; an earlier run had added it")
+    if learner.find_member() is not None:
+        return
+    yield from learner.wait_for_guard()
+    if stale_etcd.may_have_leftovers(facts):
+        stale_etcd.clear(run, expansion.settings, node)
+    if etcd_join == LEARNER:
+        yield from learner.add()
+        expansion.learners[node.name] = learner
+
+
+def _lost_race_with_learner(
+    expansion: Expansion, node: Node, answer: object
+) -> Generator[object, None, bool]:
+    """Return whether the deployment has failed only because the member was still a learner.
+
+    MetalK8s asks the first etcd node that responds for the member list, without a retry. If that
+    is the new node, the request fails between the learner's start and its promotion.
+    """
+    learner = expansion.learners.get(node.name)
+    states = orchestration_result.states(answer)
+    failed = [state for state in states if state.ran and not state.ok]
+    if learner is None or [state.name for state in failed] != [REGISTER_ETCD]:
+        return False
+    # The learner gets the rest of the time that MetalK8s would have waited.
+    return (yield from learner.wait_for_promotion(REGISTRATION_TIMEOUT_S - failed[0].elapsed))
 
 
 def _orchestrate(
@@ -207,11 +275,17 @@ def _orchestrate(
     """
     run = expansion.run
     deadline = run.clock.monotonic() + expansion.settings.deploy_timeout
+    has_lost_race = False
     while True:
         _ensure_not_terminating(expansion, node, step)
         started = run.clock.now()
         job = _start(expansion, node, step, sls, options)
         answer = yield from _result(expansion, node, step, sls, deadline)
+        if not has_lost_race and (yield from _lost_race_with_learner(expansion, node, answer)):
+            has_lost_race = True
+            run.ensure_may_begin(step)
+            run.progress(node.name, step, "MetalK8s ran into the etcd learner, so it runs again")
+            continue
         problems = orchestration_result.problems(answer)
         other = OTHERS_JOB.search("\n".join(problems))
         if other is None:
@@ -267,7 +341,8 @@ def _start(
     # An error of the start does not say that nothing has started.
     expansion.jobs[node.name, step] = job
     pillar = {"orchestrate": {"node_name": node.name, "epoch": run.lock.epoch, **options}}
-    expansion.orchestrations.start(job, sls, of_version(node.version), pillar)
+    excluded = expansion.plans[node.name].adjustments.excluded
+    expansion.orchestrations.start(job, sls, of_version(node.version), pillar, excluded)
     run.progress.step(node.name, step, events.STARTED, run.clock.monotonic() - began, job)
     return job
 
@@ -332,18 +407,53 @@ def _until_ended(
 def verify(expansion: Expansion, node: Node) -> Advance:
     """Wait until the node is as declared, and its kubelet renews its Lease during the run.
 
-    The next node need not wait for a controller that the deployment has ended: the run waits for
-    all of them at its end.
+    The next node need not wait for a controller that an unadjusted deployment has killed: the run
+    waits for all of them at its end.
     """
+    item = expansion.plans[node.name]
+    if VERIFY_DAEMON_SETS in item.adjustments.follow_up:
+        yield from expansion.deferred_work.verify_daemon_sets(node.name)
+    checks_pod_network = expansion.monitors_pod_network and item.has(DEPLOY)
+    if checks_pod_network:
+        yield from _wait_for_pod_network(expansion, node)
 
     def problems() -> list[str]:
         access = expansion.run.cluster.access()
         found = node_health.node_health_problems(access, node, later=ENDED)
         return [*found, *expansion.heartbeats.problems(node.name)]
 
-    what, hint = "the node to be as declared", expansion.remedies.get(node.name, AGAIN)
+    what, hint = "the node to be as declared", item.remedy or AGAIN
     wait = Wait(what, VERIFY_TIMEOUT_S, hint=hint, log=node_health.LOG, error=DeployError)
     yield from poll_problems(wait, problems, expansion.run.clock)
+    if checks_pod_network and not _has_pod_network_report(expansion, node):
+        expansion.notes.append(
+            f"{node.name}: whether it reaches the Pods of the other nodes is unknown, because"
+            f" node-problem-detector has not reported {pod_network.CONDITION} for it"
+        )
+
+
+def _wait_for_pod_network(expansion: Expansion, node: Node) -> Advance:
+    """Wait for the first checks of the node's Pod network. Raise DeployError if they all fail."""
+
+    def find_problems() -> list[str]:
+        node_obj = expansion.run.cluster.kube.node(node.name)
+        termination.ensure_not_terminating(node_obj, "verify", node)
+        if node_obj is None or not pod_network.has_report(node_obj):
+            return [f"Node {node.name} has not reported {pod_network.CONDITION} yet"]
+        return pod_network.find_problems(node_obj)
+
+    what = "the node to reach the Pods of the other nodes"
+    wait = Wait(what, POD_NETWORK_TIMEOUT_S, hint=AGAIN, log=node_health.LOG, error=DeployError)
+    try:
+        yield from poll_problems(wait, find_problems, expansion.run.clock)
+    except DeployError:
+        # Without a report, the rest of the verification may find out why.
+        if _has_pod_network_report(expansion, node):
+            raise
+
+
+def _has_pod_network_report(expansion: Expansion, node: Node) -> bool:
+    return pod_network.has_report(expansion.run.cluster.kube.node(node.name) or {})
 
 
 def uncordon(expansion: Expansion, node: Node) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from metalk8s_expand.clients.clock import Wait, wait_until
@@ -12,12 +13,12 @@ from metalk8s_expand.clients.salt import orchestrations
 from metalk8s_expand.cluster import apiserver_proxies, etcd_snapshot, health, running_operations
 from metalk8s_expand.domain.checks import findings
 from metalk8s_expand.domain.checks.findings import PreflightResult
-from metalk8s_expand.domain.declaration.settings import Settings
 from metalk8s_expand.domain.node import termination
 from metalk8s_expand.domain.node.health import silent_longer
 from metalk8s_expand.domain.node.spec import name_of
 from metalk8s_expand.domain.plan import NodePlan, Plan
 from metalk8s_expand.domain.runs import events
+from metalk8s_expand.domain.salt.adjustments import VERIFY_DAEMON_SETS
 from metalk8s_expand.domain.steps import CHECK_SSH, DEPLOY, PREPARE, VERIFY
 from metalk8s_expand.errors import (
     ConflictError,
@@ -28,15 +29,16 @@ from metalk8s_expand.errors import (
     StoppedError,
     command_line,
 )
-from metalk8s_expand.expansion import planner, smoke_test
+from metalk8s_expand.expansion import background_snapshot, deferred_work, planner, smoke_test
+from metalk8s_expand.expansion.learners import Learner
 from metalk8s_expand.expansion.probe_image import ProbeImages
-from metalk8s_expand.expansion.scheduler import skip_if_stopped
+from metalk8s_expand.expansion.scheduler import TICK_S, skip_if_stopped
 from metalk8s_expand.expansion.steps import VERIFY_TIMEOUT_S, Expansion
 from metalk8s_expand.preflight import hosts as host_preflight
 from metalk8s_expand.reports.plan import unknown_lines
 from metalk8s_expand.reports.run import StepResult
 from metalk8s_expand.runs import orphaned_jobs
-from metalk8s_expand.runs.context import RunContext, failure_of
+from metalk8s_expand.runs.context import Advance, RunContext, failure_of
 from metalk8s_expand.runs.report import read_state
 
 log = logging.getLogger(__name__)
@@ -115,14 +117,24 @@ def ensure_still_alone(run: RunContext, plan: Plan) -> None:
         running_operations.ensure_none(run.cluster, run.earlier_jobs)
 
 
-def save_etcd(run: RunContext, settings: Settings, plan: Plan) -> dict[str, Any] | None:
-    """Take an etcd snapshot if the plan adds a member; return its data for the report."""
-    if not etcd_snapshot.adds_member(plan):
-        return None
-    run.lock.check()
-    snapshot = run.save_etcd(settings)
-    run.lock.check()
-    return snapshot
+@contextmanager
+def saving_etcd(expansion: Expansion, plan: Plan) -> Iterator[None]:
+    """Take an etcd snapshot if the plan adds a member.
+
+    A large one is taken during the block if the block has other work; see ``background_snapshot``.
+    """
+    run = expansion.run
+    if etcd_snapshot.adds_member(plan):
+        run.lock.check()
+        expansion.background_snapshot = background_snapshot.start(run, expansion.settings, plan)
+        if expansion.background_snapshot is None:
+            expansion.snapshot = run.save_etcd(expansion.settings)
+            run.lock.check()
+    try:
+        yield
+    finally:
+        if expansion.background_snapshot:
+            expansion.background_snapshot.cancel()
 
 
 def ensure_results_are_kept(run: RunContext, plan: Plan) -> None:
@@ -158,8 +170,8 @@ def await_recovery(
 ) -> list[str]:
     """Wait until the plan's unhealthy nodes recover, and the Pods that its deployments restarted.
 
-    MetalK8s's deployment ends a controller on all control-plane nodes. ``down`` are the static Pods
-    that were not Ready before. Records the nodes that do not recover as failed, and returns the
+    An unadjusted deployment kills a controller on all masters. ``down`` are the static Pods that
+    were not Ready before. Records the nodes that do not recover as failed, and returns the
     problems of the Pods.
     """
     run = expansion.run
@@ -245,6 +257,15 @@ def complete(
     an error is a note of the report.
     """
     run, notes = expansion.run, expansion.notes
+    clean_up_learners(expansion)
+    notes += [
+        f"{name}: its etcd member may still be a learner. Run the same command again before"
+        " anything else, such as MetalK8s's UI, adds a member"
+        for name in run.journal.now.learners
+    ]
+    what = "the deferred work"
+    left_undone = [f"{what} is not done; run the same command again"]
+    deferred = run.after_changes(what, lambda: do_deferred_work(expansion), left_undone, notes)
     what = "the update of API proxies"
     notes += run.after_changes(what, lambda: update_proxies_behind(expansion), [], notes)
     what = "the wait for the recovery of nodes"
@@ -263,7 +284,64 @@ def complete(
     cluster_problems = run.after_changes(what, check, None, notes)
     what = "the check for deleted Nodes"
     run.after_changes(what, lambda: expansion.fail_deleted_nodes(usable), None, notes)
-    return [*(problems or ()), *(cluster_problems or ())]
+    return [*deferred, *(problems or ()), *(cluster_problems or ())]
+
+
+def clean_up_learners(expansion: Expansion) -> None:
+    """Promote or remove the learners that this run or an earlier one has left without a job.
+
+    etcd accepts no other member while it has one. An error becomes a note of the report.
+    """
+    run = expansion.run
+
+    def settle(name: str, peer_url: str) -> None:
+        job = run.journal.now.unfinished.get(name)
+        if job and expansion.orchestrations.is_running(job):
+            return
+        if outcome := _run_to_end(run, Learner(run, name, peer_url).promote_or_remove()):
+            expansion.notes.append(f"{name}: {outcome}")
+
+    for name, peer_url in run.journal.now.learners.items():
+        what = f"the cleanup of the etcd learner of {name}"
+        run.after_changes(what, partial(settle, name, peer_url), None, expansion.notes)
+
+
+def do_deferred_work(expansion: Expansion) -> list[str]:
+    """Do the deferred work of this run and of earlier ones. Return the problems that it finds."""
+    run, work = expansion.run, expansion.deferred_work
+    if not run.journal.now.deferred:
+        return []
+    run.ensure_not_stopped()
+    problems: list[str] = []
+
+    def attempt(what: str, action: Callable[[], object]) -> None:
+        try:
+            action()
+        except (StoppedError, LockedError):
+            raise
+        except ExpandError as error:
+            problems.append(f"{what} failed: {error.as_problem}")
+
+    def verify(name: str) -> None:
+        _run_to_end(run, work.verify_daemon_sets(name))
+
+    pending = deferred_work.find_pending(run.cluster.kube, run.journal.now)
+    for name in pending.get(VERIFY_DAEMON_SETS, ()):
+        if name not in expansion.errors:
+            attempt(f"the verification of {name}", partial(verify, name))
+    attempt("the restart of CoreDNS", lambda: work.restart_dns(failed=expansion.errors))
+    attempt("the update of the journal", work.forget_deleted_nodes)
+    return problems
+
+
+def _run_to_end(run: RunContext, task: Advance) -> object:
+    """Run a task that yields while it waits, outside the scheduler, and return its result."""
+    while True:
+        try:
+            next(task)
+        except StopIteration as stop:
+            return stop.value
+        run.clock.sleep(TICK_S)
 
 
 def state_afterwards(expansion: Expansion) -> dict[str, Any] | None:
@@ -284,7 +362,7 @@ def update_proxies_behind(expansion: Expansion) -> list[str]:
     run.lock.check()
     with run.lock.renewing(FINAL_CHECKS_S):
         notes = apiserver_proxies.catch_up(run.cluster, expansion.behind)
-    return notes + run.update_proxies_of_metalk8s()
+    return notes + run.update_proxies_of_metalk8s(failed=expansion.errors)
 
 
 def final_checks(

@@ -87,7 +87,7 @@ def health_problems(world: ClusterContext, settings: Settings, nodes: Sequence[N
     if access.etcd is None:
         return [*problems, "no Node has the etcd role"]
     try:
-        members = _steady_members(access.etcd.members(), settings, nodes)
+        members = _steady_members(world, access.etcd.members(), settings, nodes)
     except ExpandError as exc:
         return [*problems, exc.message]
     etcd_nodes = world.kube.nodes(roles.label_key(roles.ETCD))
@@ -202,11 +202,14 @@ def _remedy(world: ClusterContext, settings: Settings) -> str:
 
 
 def _steady_members(
-    listed: Sequence[Member], settings: Settings, nodes: Sequence[Node]
+    cluster: ClusterContext, listed: Sequence[Member], settings: Settings, nodes: Sequence[Node]
 ) -> list[Member]:
     """Return the members without those whose addition this run finishes or rolls back."""
     # The next run promotes or removes the members that an interrupted run added.
     declared = {quorum.peer_url(node.address) for node in settings.nodes.values()}
+    if any(member.learner for member in listed):
+        # The declaration may have changed since, or never had the node.
+        declared.update(_read_recorded_learners(cluster))
     # MetalK8s adds voters. This run finishes the addition of one that never started.
     pending = {quorum.peer_url(node.address) for node in nodes if node.is_etcd}
     return [
@@ -215,6 +218,13 @@ def _steady_members(
         if not (member.learner and declared.intersection(member.peer_urls))
         and (member.name or pending.isdisjoint(member.peer_urls))
     ]
+
+
+def _read_recorded_learners(cluster: ClusterContext) -> Collection[str]:
+    """Return the peer URLs of the learners that earlier runs have added."""
+    stored = cluster.kube.config_map(journal_record.NAMESPACE, journal_record.NAME)
+    record = journal_record.from_config_map(stored)
+    return record.learners.values() if record else ()
 
 
 def silent_minions_error(

@@ -12,6 +12,7 @@ from metalk8s_expand.domain.node.name_ranges import listed
 from metalk8s_expand.domain.node.spec import Ssh
 from metalk8s_expand.domain.steps import NEVER_DEPLOYED, NO_NODE, VERIFY
 from metalk8s_expand.errors import command_line
+from metalk8s_expand.reports.adjustments import render_adjustments
 from metalk8s_expand.reports.text import (
     SHORT,
     Block,
@@ -95,10 +96,14 @@ def render_question(data: Object) -> list[Block]:
     nodes.sort(key=lambda node: ORDER.index(action_of(node)))
     if nodes:
         blocks = [Block(header=HEADER, rows=_rows(nodes, data["unchanged"]), noun="rows")]
+    elif data.get("pending_work"):
+        blocks = [text_block("Every declared node matches its declaration.")]
     else:
         blocks = [text_block("Nothing to do: every declared node matches its declaration.")]
     if data["waves"]:
         order = []
+        if data.get("canary"):
+            order.append(f"first {data['canary']} alone, until it reaches the existing Pods")
         for wave in data["waves"]:
             pace = "one after another" if wave["at_once"] == 1 else f"{wave['at_once']} at a time"
             order.append(f"{wave['title']} {pace}: {listed(wave['nodes'])}")
@@ -117,6 +122,7 @@ def render_question(data: Object) -> list[Block]:
         if entries:
             title = paragraph(Segment(name, "title"))
             blocks.append(Block(title, entries=entries, noun="groups of nodes"))
+    blocks += render_adjustments(nodes, data.get("pending_work") or {})
     if "preflight" in data:
         blocks += render_preflight(data["preflight"])
     blocks += warning_blocks(data.get("warnings") or ())

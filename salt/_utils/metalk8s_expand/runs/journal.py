@@ -48,7 +48,7 @@ ANSWER_S = 120.0
 
 def read(kube: Kube) -> JournalRecord | None:
     """Return the journal of the active run or, if no run is active, of the last one."""
-    return _parsed(kube.config_map(NAMESPACE, NAME))
+    return rules.from_config_map(kube.config_map(NAMESPACE, NAME))
 
 
 class JournalWriter:
@@ -60,7 +60,7 @@ class JournalWriter:
         self._written = -math.inf
         self._gathers = self._is_behind = False
         self._stored = self._repeated(lambda: kube.config_map(NAMESPACE, NAME))
-        self.now = rules.next_record(_parsed(self._stored), new)
+        self.now = rules.next_record(rules.from_config_map(self._stored), new)
 
     @contextmanager
     def gathered(self) -> Iterator[None]:
@@ -109,6 +109,24 @@ class JournalWriter:
         """Record that the run creates a Node; the run calls this before it creates the Node."""
         self.now = self.now.node_created(node)
         self.keep()
+
+    def record_learner(self, node: str, peer_url: str) -> None:
+        """Record an etcd learner; the run calls this before it adds the learner."""
+        self.now = self.now.record_learner(node, peer_url)
+        self.keep()
+
+    def forget_learner(self, node: str) -> None:
+        """Record that the learner of a node was promoted or removed, with the next write."""
+        self.now = self.now.forget_learner(node)
+
+    def work_deferred(self, node: str, kinds: Collection[str]) -> None:
+        """Record work that the run owes a node, with the next write: that of the node's job."""
+        self.now = self.now.work_deferred(node, kinds)
+
+    def work_done(self, kind: str, nodes: Collection[str]) -> None:
+        """Record that one kind of deferred work is done for these nodes."""
+        self.now = self.now.work_done(kind, nodes)
+        self._when_due(self.try_to_keep)
 
     def node_claimed(self, node: str) -> None:
         """Record that a kubelet claimed the Node or that it is deleted, with the next write."""
@@ -170,7 +188,7 @@ class JournalWriter:
             self._is_behind = False
         except (ConflictError, UnreachableError) as error:
             config_map = self._kube.config_map(NAMESPACE, NAME)
-            record = _parsed(config_map)
+            record = rules.from_config_map(config_map)
             if record is not None and record.epoch > self.now.epoch:
                 raise LockLostError(
                     f"{record.title} is newer than this run, which stops before its next change",
@@ -181,10 +199,6 @@ class JournalWriter:
 
     def _repeated(self, attempt: Callable[[], Result]) -> Result:
         return retry_on_conflict(attempt, PATIENCE_S, lambda: PAUSE_S, self._clock)
-
-
-def _parsed(config_map: Any) -> JournalRecord | None:
-    return rules.parse(((config_map or {}).get("data") or {}).get(KEY, ""))
 
 
 def current(kube: Kube, leases: Leases, now: float) -> dict[str, Any] | None:

@@ -2945,7 +2945,9 @@ def test_decision_asks_etcd_once_and_the_guard_asks_again(make: Make, jobs_of: A
         assert listed.call_count == 1
         # The member fails between the decision and the turn of the node.
         with mock.patch.object(
-            workflow, "save_etcd", lambda *_: etcd.put(voter(1, name="boot", healthy=None))
+            etcd_snapshot,
+            "take_etcd_snapshot",
+            lambda *_: etcd.put(voter(1, name="boot", healthy=None)),
         ):
             [refused] = call.expand()["nodes"]
     assert refused["error"]["type"] == "QuorumError"
@@ -3001,7 +3003,7 @@ def test_run_waits_for_no_pod_of_a_failed_deployment(
     jobs, begun = jobs_of(call), clock.now()
     jobs.returns["cp-1"] = FAILURE
     jobs.also_deployed.add("cp-1")
-    with mock.patch.object(workflow, "save_etcd", return_value=None):
+    with mock.patch.object(etcd_snapshot, "take_etcd_snapshot", return_value=None):
         [failed] = call.expand()["nodes"]
     assert "it broke" in failed["error"]["text"]
     assert clock.now() - begun < 60

@@ -260,7 +260,7 @@ class TestTerminatingDuringTheRun:
         site.declare(WITH_ETCD_NODES)
         self.after_deployment(site, "e-1", lambda: terminate(site, "e-1"))
 
-        with mock.patch.object(workflow, "save_etcd", return_value=None):
+        with mock.patch.object(workflow.etcd_snapshot, "take_etcd_snapshot", return_value=None):
             results = by_name(site.runner.expand(["e-1", "e-2"]))
 
         assert (results["e-1"]["error"]["cause"], results["e-2"]["ok"]) == (CAUSE, True)

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from metalk8s_expand.domain.parsing.addresses import canonical_url
-from metalk8s_expand.domain.quorum import CLIENT_PORT, Alarm, Member
+from metalk8s_expand.domain.quorum import CLIENT_PORT, Alarm, Member, client_url
 from metalk8s_expand.errors import ConflictError, ExpandError, UnreachableError, foreign
 
 PKI = "/etc/kubernetes/pki/etcd"
@@ -91,6 +91,19 @@ class Etcd:
         if self.shared is not None:
             self.shared[:] = members
         return members
+
+    def list_members(self) -> list[Member]:
+        """Return the members without their health. This takes one request."""
+        return list(self._listed().members)
+
+    def without(self, peer_url: str) -> Etcd:
+        """Return a client that does not use the member at this peer URL as an endpoint.
+
+        A member that is still copying the database accepts connections and does not respond.
+        """
+        host = urlsplit(peer_url).hostname
+        urls = [url for url in self.urls if url != client_url(host or "")]
+        return Etcd(urls, self._paths, self.timeout)
 
     def add_learner(self, peer_url: str) -> int:
         """Add a learner and return its ID. Raises ConflictError when etcd refuses."""

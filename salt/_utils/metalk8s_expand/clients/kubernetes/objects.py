@@ -99,6 +99,13 @@ class Kube(KubeApi):
         """Return the Pods of kube-system that are bound to one Node."""
         return self.pods("kube-system", {"fieldSelector": f"spec.nodeName={node}"})
 
+    def pod(self, namespace: str, name: str) -> JsonObject | None:
+        return self.get(f"/api/v1/namespaces/{namespace}/pods/{name}")
+
+    def daemon_sets(self, namespace: str) -> list[JsonObject]:
+        path = f"/apis/apps/v1/namespaces/{namespace}/daemonsets"
+        return self.listed(path, None, drop_managed_fields)
+
     def config_map(self, namespace: str, name: str) -> JsonObject | None:
         return self.get(f"{_config_maps(namespace)}/{name}")
 

@@ -65,6 +65,12 @@ class FileServer:
         with _reading():
             return Path(self._server.find_file(path, saltenv)["path"]).read_text(encoding="utf-8")
 
+    def sls_text(self, sls: str, saltenv: str) -> str:
+        """Return the source of an SLS (``a.b``). Raises UnreachableError, also without it."""
+        path = sls.replace(".", "/")
+        name = f"{path}.sls" if self.has_file(f"{path}.sls", saltenv) else f"{path}/init.sls"
+        return self.text(name, saltenv)
+
     def saltenvs(self) -> list[str]:
         """Return the names of all saltenvs, sorted. Raises UnreachableError."""
         with _reading():

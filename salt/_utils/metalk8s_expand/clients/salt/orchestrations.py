@@ -303,8 +303,18 @@ class Orchestrations:
 
         return str(salt.utils.jid.gen_jid(self._opts))
 
-    def start(self, jid: str, sls: str, saltenv: str, pillar: Mapping[str, Any]) -> None:
-        """Start an orchestration, which continues to run when this process ends."""
+    def start(
+        self,
+        jid: str,
+        sls: str,
+        saltenv: str,
+        pillar: Mapping[str, Any],
+        exclude: Sequence[str] = (),
+    ) -> None:
+        """Start an orchestration, which continues to run when this process ends.
+
+        ``exclude`` are the IDs of states to leave out.
+        """
         import salt.runner
 
         for name, mode in SHARED.items():
@@ -316,10 +326,14 @@ class Orchestrations:
         node = str((pillar.get("orchestrate") or {}).get("node_name", ""))
         options = {**self._opts, **self._own.options(node)}
         client = salt.runner.RunnerClient(copy.deepcopy(options))
-        low = {
-            "arg": [sls],
-            "kwarg": {"saltenv": saltenv, "pillar": dict(pillar), "orchestration_jid": jid},
+        keywords: dict[str, Any] = {
+            "saltenv": saltenv,
+            "pillar": dict(pillar),
+            "orchestration_jid": jid,
         }
+        if exclude:
+            keywords["exclude"] = [{"id": state_id} for state_id in exclude]
+        low = {"arg": [sls], "kwarg": keywords}
         pub = {"jid": jid, "tag": f"salt/run/{jid}"}
         # The forked process inherits one end of the pipe, which closes when that process ends.
         ours, theirs = Pipe(duplex=False)

@@ -53,6 +53,8 @@ class Settings:
     terms: Terms = field(default_factory=Terms)
     max_parallel: int = 10
     deploy_timeout: int = 1800
+    adjust_deployment: bool = True
+    canary: bool = True
     ssh_timeout: int = 10
     ssh_parallel: int = 32
     host_keys: str = KNOWN
@@ -152,6 +154,10 @@ def read(pillar: object) -> tuple[Settings, Problems]:
         deploy_timeout=reader.take(
             "deploy_timeout", scalars.integer(1, 86400), Settings.deploy_timeout
         ),
+        adjust_deployment=reader.take(
+            "adjust_deployment", scalars.boolean, Settings.adjust_deployment
+        ),
+        canary=reader.take("canary", scalars.boolean, Settings.canary),
         ssh_timeout=reader.take("ssh_timeout", scalars.integer(1, 600), Settings.ssh_timeout),
         ssh_parallel=reader.take("ssh_parallel", scalars.integer(1, 256), Settings.ssh_parallel),
         host_keys=reader.take("host_keys", scalars.one_of(KNOWN, ACCEPT_NEW), KNOWN),

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.node import manifest
+from metalk8s_expand.domain.node import manifest, pod_network
 from metalk8s_expand.domain.node.roles import ETCD, MASTER
 from metalk8s_expand.domain.node.spec import Node, name_of
 from metalk8s_expand.domain.parsing.addresses import canonical
@@ -71,13 +71,18 @@ def ready_problems(observed: Object) -> list[str]:
 
 
 def admission_problems(observed: Object) -> list[str]:
-    """Return a problem for each condition of the Node that keeps new Pods away."""
-    return [
+    """Return a problem for each condition of the Node that keeps new Pods away or cuts them off."""
+    return pod_network.find_problems(observed) + [
         f"Node {name_of(observed)} has {condition['type']} and takes no Pods:"
         f" {foreign(condition.get('message') or 'no reason given')}"
         for condition in (observed.get("status") or {}).get("conditions") or ()
         if condition.get("type") in NO_PODS and condition.get("status") == "True"
     ]
+
+
+def observe_pod_network(nodes: Iterable[Object]) -> pod_network.PodNetwork | None:
+    """Return the state of the Pod network between the Ready ones of these Nodes, if monitored."""
+    return pod_network.observe(node for node in nodes if not ready_problems(node))
 
 
 def internal_ips(observed: Object) -> list[str]:

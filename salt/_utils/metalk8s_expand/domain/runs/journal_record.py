@@ -73,6 +73,10 @@ class JournalRecord:
     lines: tuple[str, ...] = ()
     told: int = 0
     unfinished: Mapping[str, str] = field(default_factory=dict)
+    # The peer URL of each etcd learner that a run has added and not promoted or removed, by node.
+    learners: Mapping[str, str] = field(default_factory=dict)
+    # The work that replaces excluded states of a node's deployment and is not done yet, by node.
+    deferred: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     @property
     def jobs(self) -> set[str]:
@@ -102,6 +106,30 @@ class JournalRecord:
         """Record that the deployment of a node has succeeded, or that the node is removed."""
         left = {name: job for name, job in self.unfinished.items() if name != node}
         return replace(self, unfinished=left)
+
+    def record_learner(self, node: str, peer_url: str) -> JournalRecord:
+        return replace(self, learners={**self.learners, node: peer_url})
+
+    def forget_learner(self, node: str) -> JournalRecord:
+        """Record that the learner of a node was promoted or removed."""
+        left = {name: url for name, url in self.learners.items() if name != node}
+        return replace(self, learners=left)
+
+    def work_deferred(self, node: str, kinds: Collection[str]) -> JournalRecord:
+        """Replace the deferred work of a node with that of its new deployment."""
+        deferred = {name: work for name, work in self.deferred.items() if name != node}
+        if kinds:
+            deferred[node] = tuple(kinds)
+        return replace(self, deferred=deferred)
+
+    def work_done(self, kind: str, nodes: Collection[str]) -> JournalRecord:
+        """Record that one kind of deferred work is done for these nodes."""
+        deferred = dict(self.deferred)
+        for node in nodes:
+            left = tuple(other for other in deferred.pop(node, ()) if other != kind)
+            if left:
+                deferred[node] = left
+        return replace(self, deferred=deferred)
 
     def node_created(self, node: str) -> JournalRecord:
         return replace(self, created=tuple(sorted({*self.created, node})))
@@ -188,6 +216,11 @@ def parse(stored: str) -> JournalRecord | None:
             lines=tuple(map(str, fields["lines"])),
             told=_count(fields.get("told", 0)),
             unfinished=_texts(fields.get("unfinished", {})),
+            learners=_texts(fields.get("learners", {})),
+            deferred={
+                str(name): tuple(map(str, kinds))
+                for name, kinds in fields.get("deferred", {}).items()
+            },
         )
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
         return None
@@ -201,6 +234,11 @@ def parse(stored: str) -> JournalRecord | None:
         if doing.step in UNDOING:
             begun[node] = UNDONE
     return replace(record, unfinished=begun)
+
+
+def from_config_map(config_map: Object | None) -> JournalRecord | None:
+    """Return the record in the journal's ConfigMap, or None if there is no valid one."""
+    return parse(((config_map or {}).get("data") or {}).get(KEY, ""))
 
 
 def _texts(stored: Object) -> dict[str, str]:
@@ -223,9 +261,16 @@ def _count(value: Any) -> int:
 def next_record(before: JournalRecord | None, new: JournalRecord) -> JournalRecord:
     """Return the record of a new run.
 
-    It keeps the steps, Nodes and deployments that an earlier run left behind, so that they are not
-    lost.
+    It keeps the steps, Nodes, deployments, learners and deferred work that an earlier run left
+    behind, so that they are not lost.
     """
     if before is None:
         return new
-    return replace(new, nodes=before.nodes, created=before.created, unfinished=before.unfinished)
+    return replace(
+        new,
+        nodes=before.nodes,
+        created=before.created,
+        unfinished=before.unfinished,
+        learners=before.learners,
+        deferred=before.deferred,
+    )

@@ -1,0 +1,81 @@
+"""Call a function in a child process.
+
+A thread would not do: Salt forks to start a job, and a fork is unsafe while another thread runs.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection, Pipe
+from typing import Generic, NoReturn, TypeVar
+
+from metalk8s_expand.errors import INTERNAL_HINT, ExpandError
+
+Result = TypeVar("Result")
+
+PARENT_POLL_S = 0.5
+
+
+class ChildCall(Generic[Result]):
+    """A running call. The function must not use connections that this process has opened."""
+
+    def __init__(self, function: Callable[[], Result]) -> None:
+        self._receiver, sender = Pipe(duplex=False)
+        parent = os.getpid()
+        self._pid: int | None = os.fork()
+        if self._pid == 0:
+            _run_child(function, sender, parent)
+        sender.close()
+
+    def is_done(self) -> bool:
+        return self._receiver.poll()
+
+    def result(self) -> Result:
+        """Wait for the result, and return it once. Raises the ExpandError of the function."""
+        try:
+            outcome: Result | ExpandError = self._receiver.recv()
+        except EOFError:
+            hint = "check the master for a lack of memory, and run the same command again"
+            outcome = ExpandError("a child process was killed before it had finished", hint=hint)
+        self.cancel()
+        if isinstance(outcome, ExpandError):
+            raise outcome
+        return outcome
+
+    def cancel(self) -> None:
+        """Stop the child if it is still running."""
+        pid, self._pid = self._pid, None
+        if pid is not None:
+            with suppress(ProcessLookupError, ChildProcessError):
+                os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, 0)
+            self._receiver.close()
+
+
+def _run_child(function: Callable[[], object], sender: Connection, parent: int) -> NoReturn:
+    try:
+        # Ctrl-C reaches the whole process group, and the parent decides what it means.
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        threading.Thread(target=_exit_with_parent, args=(parent,), daemon=True).start()
+        try:
+            outcome = function()
+        except ExpandError as error:
+            outcome = error
+        except Exception as error:
+            outcome = ExpandError(f"unexpected {type(error).__name__}: {error}", hint=INTERNAL_HINT)
+        sender.send(outcome)
+    finally:
+        # The child must not run the parent's cleanup, such as the release of its lock.
+        os._exit(0)
+
+
+def _exit_with_parent(parent: int) -> None:
+    while os.getppid() == parent:
+        time.sleep(PARENT_POLL_S)
+    os._exit(1)

@@ -1,0 +1,82 @@
+"""Render an orchestration without running it."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from metalk8s_expand.clients import terminal
+from metalk8s_expand.domain.salt.orchestration_result import reason
+from metalk8s_expand.errors import DeployError, UnreachableError
+
+RUNNER = "saltutil.runner"
+
+
+class SlsRenderer:
+    """Renders the orchestrations of one saltenv with the pillar that ``state.orchestrate`` has.
+
+    The result stays in this process: it may contain the pillar, and so must not reach the job
+    cache, as it would with ``state.orchestrate_show_sls``.
+    """
+
+    def __init__(self, high_state: Any, saltenv: str) -> None:
+        self._high_state = high_state
+        self._saltenv = saltenv
+        self._runner_results: Mapping[str, object] = {}
+        functions = high_state.state.functions
+        # The lookup loads Salt's module, which must happen before its function is replaced.
+        if RUNNER in functions:
+            functions[RUNNER] = self._call_runner
+
+    def render(self, sls: str, runner_results: Mapping[str, object]) -> dict[str, Any]:
+        """Return the states of an orchestration, by ID. Raises DeployError.
+
+        The template gets ``runner_results`` instead of calling these runner functions. They would
+        wait for every minion, and know nothing of a node that is not deployed yet.
+        """
+        self._runner_results = runner_results
+        matches = {self._saltenv: [sls]}
+        states, errors = self._high_state.render_state(sls, self._saltenv, set(), matches)
+        if errors:
+            raise DeployError(f"{sls} does not render: {reason(errors[0])}")
+        return dict(states or {})
+
+    def _call_runner(self, name: str, *arguments: object, **keywords: object) -> object:
+        if name not in self._runner_results:
+            raise DeployError(f"it calls the unexpected runner function {name}")
+        return self._runner_results[name]
+
+
+@contextmanager
+def open_renderer(
+    opts: Mapping[str, Any], saltenv: str, pillar: Mapping[str, Any]
+) -> Iterator[SlsRenderer]:
+    """Compile the master's pillar, merge ``pillar`` into it, and yield a renderer.
+
+    Raises UnreachableError if Salt or the pillar fails, which says nothing about the SLS.
+    """
+    import salt.config
+    import salt.state
+
+    overrides = {**copy.deepcopy(dict(opts)), "file_client": "local", "pillar_cache": False}
+    try:
+        with terminal.without_result(opts):
+            minion_opts = salt.config.mminion_config(str(opts.get("conf_file")), overrides)
+            minion_opts["saltenv"] = saltenv
+            with salt.state.HighState(minion_opts, dict(pillar)) as high_state:
+                _ensure_pillar_is_complete(high_state.state.opts["pillar"])
+                yield SlsRenderer(high_state, saltenv)
+    except (DeployError, UnreachableError):
+        raise
+    # Salt passes on whatever a template, a module or an external pillar raises.
+    except Exception as error:
+        message = f"Salt cannot render in {saltenv}: {type(error).__name__}: {reason(error)}"
+        raise UnreachableError(message) from error
+
+
+def _ensure_pillar_is_complete(pillar: Mapping[str, Any]) -> None:
+    nodes = (pillar.get("metalk8s") or {}).get("nodes") or {}
+    if errors := pillar.get("_errors") or nodes.get("_errors"):
+        raise UnreachableError(f"the master's pillar is incomplete: {reason(errors[0])}")

@@ -1,0 +1,174 @@
+"""Decide from the rendered SLS how MetalK8s's deployment can run without disturbing the cluster.
+
+The deployment ends by killing every controller manager, restarts CoreDNS for each infra node, and
+adds an etcd member as a voter before that member runs. Each of these is changed only if the
+rendered states are the ones that this module knows. Anything else runs as MetalK8s wrote it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Any
+
+# Salt's "high data": the states of an SLS by their IDs.
+States = Mapping[str, Any]
+
+KILL_CONTROLLER_MANAGER = "Kill kube-controller-manager on all master nodes"
+RESTART_COREDNS = "Restart CoreDNS pods"
+REGISTER_ETCD = "Register the node into etcd cluster"
+REGISTER_ETCD_SLS = "metalk8s.orchestrate.register_etcd"
+CONTROLLER_MANAGER = "kube-controller-manager"
+# An SLS that contains none of these has nothing to adjust, so it need not be rendered.
+KEYWORDS = (CONTROLLER_MANAGER, RESTART_COREDNS, REGISTER_ETCD_SLS)
+
+# The work that replaces the two excluded states. The journal stores these values.
+VERIFY_DAEMON_SETS = "verify-daemon-sets"
+RESTART_DNS = "restart-coredns"
+# A plan lists this with that work if an earlier run has left a learner.
+CLEAN_UP_LEARNER = "promote-or-remove-learner"
+
+LEARNER = "learner"
+VOTER = "voter"
+
+# Every requisite of Salt is one of these, or one of these with the suffix _in or _any.
+_REQUISITES = ("require", "watch", "prereq", "onchanges", "onfail", "listen", "use")
+
+
+@dataclass(frozen=True)
+class Adjustments:
+    """How one node's deployment differs from running ``deploy_node`` by hand."""
+
+    # IDs of the states that do not run at all.
+    skipped: tuple[str, ...] = ()
+    # IDs of the states whose work is done once, at the end of the run.
+    deferred: tuple[str, ...] = ()
+    # LEARNER or VOTER if MetalK8s's deployment gives the node a new etcd member.
+    etcd_join: str | None = None
+
+    @property
+    def excluded(self) -> tuple[str, ...]:
+        return (*self.skipped, *self.deferred)
+
+    @property
+    def follow_up(self) -> tuple[str, ...]:
+        """The work that the run owes the node in place of the excluded states."""
+        replacements = {KILL_CONTROLLER_MANAGER: VERIFY_DAEMON_SETS, RESTART_COREDNS: RESTART_DNS}
+        return tuple(replacements[state] for state in self.excluded)
+
+    def as_dict(self) -> dict[str, Any]:
+        return {
+            "skipped": list(self.skipped),
+            "deferred": list(self.deferred),
+            "etcd_join": self.etcd_join,
+        }
+
+
+def mentions_controller_manager(states: States) -> bool:
+    """Return whether the deployment does anything to the controller manager, under any ID."""
+    # A state may pass on the whole pillar, and the pillar may mention it for other reasons.
+    return any(
+        CONTROLLER_MANAGER in repr(argument) and "pillar" not in argument
+        for state in states.values()
+        for argument in _list_arguments(state)
+    )
+
+
+def can_skip_kill(states: States) -> bool:
+    """Return whether the state that kills the controller managers does only that, for no other."""
+    arguments = _read_call(states.get(KILL_CONTROLLER_MANAGER), "salt.function")
+    if arguments is None or arguments.get("name") != "ps.pkill":
+        return False
+    if arguments.get("kwarg") != {"pattern": CONTROLLER_MANAGER}:
+        return False
+    return not _is_requisite(states, KILL_CONTROLLER_MANAGER, "ps.pkill")
+
+
+def can_defer_dns_restart(states: States) -> bool:
+    """Return whether the state that restarts CoreDNS does only that, for no other state."""
+    arguments = _read_call(states.get(RESTART_COREDNS), "module.run")
+    if arguments is None:
+        return False
+    function = "metalk8s_kubernetes.rollout_restart"
+    if [key for key in arguments if "." in key] != [function]:
+        return False
+    target = _merge(arguments[function])
+    if (target.get("namespace"), target.get("name")) != ("kube-system", "coredns"):
+        return False
+    return not _is_requisite(states, RESTART_COREDNS, RESTART_COREDNS)
+
+
+def accepts_learner(states: States, registration: States, peer_url: str) -> bool:
+    """Return whether the deployment leaves a learner at this peer URL alone.
+
+    ``registration`` is the rendered ``REGISTER_ETCD_SLS``. It must ensure that the URL is in the
+    member list, which a learner satisfies, and then wait for the member to become healthy.
+    """
+    call = _read_call(states.get(REGISTER_ETCD), "salt.runner")
+    if call is None or call.get("mods") != [REGISTER_ETCD_SLS] or len(registration) != 2:
+        return False
+    add_state, check_state = registration.values()
+    addition = _read_call(add_state, "metalk8s_etcd.member_present") or {}
+    check = _read_call(check_state, "metalk8s.module_run") or {}
+    return addition.get("peer_urls") == [peer_url] and "metalk8s_etcd.check_etcd_health" in check
+
+
+def _read_call(state: object, function: str) -> dict[str, Any] | None:
+    """Return the arguments of a state, or None unless it calls this function and no other."""
+    module, _, name = function.partition(".")
+    calls = _list_calls(state)
+    if calls.keys() != {module} or name not in calls[module]:
+        return None
+    return _merge(calls[module])
+
+
+def _list_calls(state: object) -> dict[str, Sequence[Any]]:
+    """Return the function name and arguments of a state, by state module."""
+    if not isinstance(state, Mapping):
+        return {}
+    return {module: call for module, call in state.items() if isinstance(call, list)}
+
+
+def _list_arguments(state: object) -> Iterator[Mapping[str, Any]]:
+    for call in _list_calls(state).values():
+        yield from (argument for argument in call if isinstance(argument, Mapping))
+
+
+def _merge(arguments: object) -> dict[str, Any]:
+    """Convert Salt's list of one-key mappings to one mapping."""
+    merged: dict[str, Any] = {}
+    for argument in arguments if isinstance(arguments, list) else ():
+        if isinstance(argument, Mapping):
+            merged.update(argument)
+    return merged
+
+
+def _is_requisite(states: States, state_id: str, name: str) -> bool:
+    """Return whether any state may depend on this one. Salt fails it if this one is excluded.
+
+    A requisite refers to a state by its ID or its name, and may be a glob.
+    """
+    if states.get("__extend__"):
+        return True
+    for other_id, state in states.items():
+        for argument in _list_arguments(state):
+            for key, targets in argument.items():
+                if not str(key).startswith(_REQUISITES):
+                    continue
+                if other_id == state_id and str(key).endswith("_in"):
+                    return True
+                for pattern in _list_targets(targets):
+                    if fnmatchcase(state_id, pattern) or fnmatchcase(name, pattern):
+                        return True
+    return False
+
+
+def _list_targets(targets: object) -> Iterator[str]:
+    if isinstance(targets, Mapping):
+        targets = list(targets.values())
+    if isinstance(targets, list):
+        for target in targets:
+            yield from _list_targets(target)
+    else:
+        yield str(targets)

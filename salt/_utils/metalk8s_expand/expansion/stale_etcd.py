@@ -1,0 +1,62 @@
+"""Clear what a failed deployment has left of a node's etcd, before the node gets a new member.
+
+Such a Pod has been crashing for want of a member, so the kubelet waits up to five minutes before
+it starts it again. The data of a removed member would keep the new one from starting at all.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from metalk8s_expand.clients.ssh.command import no_answer, run_script
+from metalk8s_expand.cluster import etcd_learner, roster
+from metalk8s_expand.domain import quorum
+from metalk8s_expand.domain.declaration.settings import Settings
+from metalk8s_expand.domain.node.spec import Node
+from metalk8s_expand.errors import DeployError, QuorumError, command_line, foreign
+from metalk8s_expand.remote import clear_etcd
+from metalk8s_expand.runs.context import RunContext
+
+TIMEOUT_S = clear_etcd.STOP_TIMEOUT_S + clear_etcd.COMMAND_TIMEOUT_S + 15.0
+PATHS = ("/etc/kubernetes/manifests", clear_etcd.DATA_DIRECTORY)
+
+
+def may_have_leftovers(facts: Mapping[str, Any]) -> bool:
+    """Return whether the preflight's facts of a host leave room for an etcd Pod or its data."""
+    leftovers = facts.get("leftovers")
+    return leftovers is None or any(path.startswith(PATHS) for path in leftovers)
+
+
+def clear(run: RunContext, settings: Settings, node: Node) -> None:
+    """Stop the host's etcd and move its data aside, unless the node has an etcd member.
+
+    Raises QuorumError if the guard would refuse the new member, DeployError if the host cannot be
+    cleared, and UnreachableError.
+    """
+    etcd, peer_url = run.cluster.access().etcd, quorum.peer_url(node.address)
+    members = etcd.members() if etcd else []
+    if quorum.member_at(members, peer_url) is not None:
+        return
+    if problems := quorum.add_problems(members, node.name, peer_url):
+        hint = "make every etcd member healthy, then run the same command again"
+        raise QuorumError("etcd cannot take a new member", problems=problems, hint=hint)
+    [target] = roster.ssh_targets([node], roster.access_from(run.cluster.opts, settings))
+    run.lock.check()
+    with run.lock.renewing(2 * TIMEOUT_S):
+        result = run_script(target, inspect.getsource(clear_etcd), peer_url, TIMEOUT_S)
+    try:
+        response = json.loads(result.stdout.rpartition(clear_etcd.MARK)[2])
+        error, changes = response["error"], ", ".join(response["changes"])
+    except (ValueError, KeyError, TypeError):
+        raise no_answer(node.name, "the script that clears its stale etcd Pod", result) from None
+    if error:
+        raise DeployError(
+            f"cannot clear the etcd Pod of an earlier deployment, so no member was added: {error}",
+            hint=f"fix that, or reset the host first: {command_line('remove_node', node.name)}",
+            log=etcd_learner.LOG,
+        )
+    if changes:
+        run.progress(node.name, "etcd", f"cleared the stale Pod: {foreign(changes)}")

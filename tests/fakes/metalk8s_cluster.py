@@ -1,0 +1,470 @@
+"""A MetalK8s cluster in memory that the real runner plugin expands.
+
+Salt really renders the lab's imitation of ``deploy_node``. What that deployment does to the
+cluster is simulated on a fake clock.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import shutil
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+
+import mock
+import salt.config
+
+from metalk8s_expand.clients.kubernetes.objects import NODES
+from metalk8s_expand.clients.salt import cache, minions, orchestrations, running_jobs, sls_renderer
+from metalk8s_expand.clients.ssh.command import CommandResult
+from metalk8s_expand.cluster import etcd_snapshot, health, metalk8s_proxies
+from metalk8s_expand.commands.context import CommandContext
+from metalk8s_expand.domain import quorum
+from metalk8s_expand.domain.checks.findings import PreflightResult
+from metalk8s_expand.domain.declaration import settings
+from metalk8s_expand.domain.node import manifest, pod_network, roles
+from metalk8s_expand.domain.runs import journal_record
+from metalk8s_expand.domain.runs.lease_rules import STOP
+from metalk8s_expand.domain.salt.adjustments import (
+    KILL_CONTROLLER_MANAGER,
+    REGISTER_ETCD,
+    RESTART_COREDNS,
+)
+from metalk8s_expand.expansion import adjustment_planner, planner, stale_etcd, steps
+from metalk8s_expand.preflight import hosts
+from metalk8s_expand.remote import clear_etcd
+from metalk8s_expand.runs.progress import Progress
+from tests.extension import ROOT
+from tests.fakes.clock import FakeClock
+from tests.fakes.cluster import FakeCluster
+from tests.fakes.etcd_members import FakeEtcd, voter
+from tests.fakes.kube import CONFIG_MAPS, PODS, FakeKube
+from tests.fakes.minions import FakeMinions
+from tests.fakes.removal_cluster import COMPILED_TEMPLATES, load_runner, ready_node
+from tests.fakes.runner import Heard
+
+IMITATION = ROOT / "lab" / "metalk8s_134"
+MASTER_OPTIONS = salt.config.master_config(None)
+VERSION = "134.0.0"
+DAEMON_SETS = "/apis/apps/v1/namespaces/kube-system/daemonsets"
+SYSTEM_PODS = PODS.format("kube-system")
+PROFILES = {"cp": "control-plane", "infra": "infra", "w": "worker"}
+# Rendering takes seconds, so each result is shared by all tests.
+RENDERED = {}
+
+
+class Killed(BaseException):
+    """The runner's process is gone."""
+
+
+def read_deployment(result, name):
+    """Return the entry of one node in a report or a plan."""
+    entries = result.get("nodes") or [*result["control_plane"], *result["workers"]]
+    [entry] = [item for item in entries if name in (item.get("name"), item.get("node"))]
+    return entry
+
+
+@dataclass
+class Host:
+    """How the deployment of one host goes."""
+
+    # The comment with which its first state or its highstate fails.
+    fails_early: str = ""
+    fails_in_highstate: str = ""
+    install_s: float = 20.0
+    etcd_starts: bool = True
+    # Whether MetalK8s asks this node's learner for the members right after it has started.
+    hits_race: bool = False
+    has_stale_etcd: bool = False
+    pod_network: str | None = "False"
+    # A second address, which MetalK8s chooses instead of the declared one.
+    preferred_address: str = ""
+
+
+@dataclass
+class Job:
+    node: str
+    excluded: tuple[str, ...]
+    started: float
+    ended: float | None = None
+    result: dict | None = None
+    progress: object = field(default=None, repr=False)
+
+
+class TickingClock(FakeClock):
+    def __init__(self, tick):
+        super().__init__()
+        self._tick = tick
+
+    def sleep(self, seconds):
+        super().sleep(seconds)
+        self._tick()
+
+
+class MetalK8sCluster:
+    """The bootstrap node ``boot``, which is the only master and etcd member."""
+
+    def __init__(self, directory, patches):
+        self.clock = TickingClock(self._tick)
+        self.kube = FakeKube(clock=self.clock)
+        self.kube.coredns = {"metadata": {"name": "coredns"}, "status": {"availableReplicas": 1}}
+        self.etcd = FakeEtcd(clock=self.clock)
+        self.minions = FakeMinions(every=lambda name: True)
+        self.minions.grains = lambda names: [(name, self.grains.get(name, {})) for name in names]
+        self.pillar = {"defaults": {"version": VERSION}, "nodes": {}}
+        self.hosts = {}
+        self.jobs = {}
+        self.grains = {}
+        # What happened to the cluster, in order: pairs of an event and a node.
+        self.events = []
+        self.monitors_pod_network = False
+        self.daemon_set_controller_works = True
+        self.restart_helps = True
+        self.kill_runner_when = None
+        self.on_tick = lambda: None
+        self._addresses = {"boot": "192.0.2.1"}
+        self._restarts_at = {}
+        self.tree = directory / "tree"
+        self.opts = self._create_master(directory)
+        self.context = FakeCluster(self.opts, self.kube, self.etcd, salt=self.minions)
+        self._runner = load_runner(self.opts, self._create_context)
+        self._replace_outside_world(patches)
+        template = {"spec": {"tolerations": [{"operator": "Exists"}]}}
+        self.kube.put(DAEMON_SETS, {
+            "metadata": {"name": "kube-proxy"},
+            "spec": {"template": template},
+            "status": {"currentNumberScheduled": 1},
+        })  # fmt: skip
+        boot = ready_node("boot", "bootstrap", "master", "etcd", address=self._addresses["boot"])
+        boot["metadata"]["labels"][manifest.VERSION_LABEL] = VERSION
+        self.kube.put(NODES, boot)
+        self.etcd.put(voter(1, name="boot", db_size=1000))
+        self._start_node("boot")
+
+    # What a test does.
+
+    def declare(self, *names, **behavior):
+        """Declare nodes whose profile follows from the name: cp-1, infra-1 or w-1."""
+        for name in names:
+            address = self._addresses.setdefault(name, f"192.0.2.{len(self._addresses) + 1}")
+            profile = PROFILES[name.partition("-")[0]]
+            self.pillar["nodes"][name] = {"profile": profile, "address": address}
+            self.hosts[name] = Host(**behavior)
+
+    def add(self, *names):
+        """Declare and deploy nodes, and forget the events of that."""
+        self.declare(*names)
+        assert self.expand()["retcode"] == 0
+        self.events.clear()
+        self.jobs.clear()
+
+    def monitor_pod_network(self):
+        self.monitors_pod_network = True
+        for name in self.kube.nodes_by_name:
+            self.report_pod_network(name, "False")
+
+    def report_pod_network(self, name, status):
+        conditions = self.node(name)["status"]["conditions"]
+        conditions[1:] = [{"type": pod_network.CONDITION, "status": status}] if status else []
+
+    def edit_sls(self, name, old, new):
+        path = self.tree / "metalk8s" / "orchestrate" / f"{name}.sls"
+        assert old in path.read_text()
+        path.write_text(path.read_text().replace(old, new))
+
+    def call(self, function, *arguments, **keywords):
+        # The ID of a run is its start time.
+        self.clock.time += 1
+        return copy.deepcopy(getattr(self._runner, function)(*arguments, **keywords))
+
+    def plan(self, *arguments, **keywords):
+        return self.call("plan", *arguments, **keywords)
+
+    def expand(self, *arguments, **keywords):
+        return self.call("expand", *arguments, **keywords)
+
+    def expand_until_killed(self, condition, with_jobs=False):
+        """Start ``expand``, and kill it, perhaps with its deployments, once a condition holds."""
+        self.kill_runner_when = condition
+        try:
+            self.expand()
+        except Killed as killed:
+            # A killed process does not write its journal again.
+            self.kube.put(CONFIG_MAPS.format(journal_record.NAMESPACE), killed.args[0])
+        else:
+            raise AssertionError("the run has ended before the condition held")
+        for job in self.jobs.values() if with_jobs else ():
+            job.ended = job.ended or self.clock.time
+
+    def request_stop(self):
+        """Do what the runner function ``stop`` does."""
+        leases = self.context.shared
+        annotations = leases.stored["metadata"].setdefault("annotations", {})
+        if STOP not in annotations:
+            annotations[STOP] = "a test"
+            leases.kube.changed(leases.stored)
+
+    def wait(self, seconds):
+        for _ in range(seconds):
+            self.clock.sleep(1)
+
+    # What a test sees.
+
+    def node(self, name):
+        return self.kube.nodes_by_name[name]
+
+    def member(self, name):
+        return quorum.member_at(self.etcd.listed.values(), quorum.peer_url(self._addresses[name]))
+
+    def nodes_with(self, event):
+        return [name for kind, name in self.events if kind == event]
+
+    def jobs_of(self, name):
+        return [job for job in self.jobs.values() if job.node == name]
+
+    @property
+    def dns_restarts(self):
+        patches = [write for write in self.kube.writes if write.endswith("/deployments/coredns")]
+        return len(patches) + len(self.nodes_with("dns restarted"))
+
+    # The master's orchestrations.
+
+    def new(self):
+        return str(round(self.clock.time * 1000) * 1000 + len(self.jobs))
+
+    def start(self, jid, sls, saltenv, pillar, exclude=()):
+        job = Job(pillar["orchestrate"]["node_name"], tuple(exclude), self.clock.time)
+        job.progress = self._deploy(job)
+        self.jobs[jid] = job
+
+    def result(self, jid):
+        return self.jobs[jid].result
+
+    def is_running(self, jid):
+        return jid in self.jobs and self.jobs[jid].ended is None
+
+    def is_dead(self, jid):
+        return not self.is_running(jid) and self.result(jid) is None
+
+    def begun_states(self, jid):
+        return []
+
+    def forget_states(self, jid):
+        """No events are kept."""
+
+    # The simulation.
+
+    def _tick(self):
+        for job in self.jobs.values():
+            if job.ended is None:
+                next(job.progress, None)
+        for name, due in list(self._restarts_at.items()):
+            if self.clock.time >= due:
+                del self._restarts_at[name]
+                self._finish_restart(name)
+        self.on_tick()
+        if self.kill_runner_when and self.kill_runner_when():
+            self.kill_runner_when = None
+            raise Killed(self.kube.config_map(journal_record.NAMESPACE, journal_record.NAME))
+
+    def _pause(self, seconds):
+        until = self.clock.time + seconds
+        while self.clock.time < until:
+            yield
+
+    def _deploy(self, job):
+        failure = yield from self._run_states(job)
+        state, comment = failure or ("Run the highstate", "")
+        outcome = {"result": not failure, "__id__": state, "comment": comment}
+        job.result = {"data": {"boot_master": {f"salt_|-{state}_|-x_|-state": outcome}}}
+        job.ended = self.clock.time
+
+    def _run_states(self, job):
+        """Do what MetalK8s's states do. Return the failed state and its comment, or None."""
+        name, host = job.node, self.hosts[job.node]
+        annotations = self.node(name)["metadata"]["annotations"]
+        annotations[manifest.IN_PROGRESS] = VERSION
+        self.grains[name] = {"metalk8s": {"control_plane_ip": host.preferred_address}}
+        yield from self._pause(2 if host.fails_early else host.install_s)
+        if host.fails_early:
+            return "Check node", f"{host.fails_early} on {name} ({self._addresses[name]})"
+        if self._has_role(name, roles.ETCD):
+            self._report_kubelet(name)
+            if not (yield from self._register_etcd(name)):
+                return REGISTER_ETCD, "rpc not supported for learner"
+        yield from self._pause(10)
+        if host.fails_in_highstate:
+            return "Run the highstate", host.fails_in_highstate
+        self._start_node(name)
+        self.node(name)["spec"].pop("unschedulable", None)
+        if KILL_CONTROLLER_MANAGER not in job.excluded:
+            self.events.append(("controller managers killed", name))
+        if self._has_role(name, roles.INFRA) and RESTART_COREDNS not in job.excluded:
+            self.events.append(("dns restarted", name))
+        del self.node(name)["metadata"]["annotations"][manifest.IN_PROGRESS]
+        return None
+
+    def _register_etcd(self, name):
+        host = self.hosts[name]
+        if self.member(name) is None:
+            self.events.append(("voter added", name))
+            self.etcd.add_learner(quorum.peer_url(self._addresses[name]))
+            self.etcd.put(replace(self.member(name), learner=False))
+        yield from self._pause(300 if host.has_stale_etcd else 2)
+        if host.etcd_starts:
+            self.etcd.start(self.member(name).id, name=name, db_size=1000)
+            self._put_etcd_pod(name)
+        if host.hits_race and self.member(name).learner:
+            return False
+        deadline = self.clock.time + 300
+        while self.member(name).learner or not self.member(name).name:
+            if self.clock.time > deadline:
+                host.has_stale_etcd = True
+                return False
+            yield
+        return True
+
+    def _put_etcd_pod(self, name):
+        self.kube.put_static_pods(name, "etcd")
+        listed = [f"{each.name}={each.peer_urls[0]}" for each in self.etcd.listed.values()]
+        command = ["etcd", f"--initial-cluster={','.join(listed)}"]
+        self.kube.objects[SYSTEM_PODS][f"etcd-{name}"]["spec"]["containers"] = [
+            {"command": command}
+        ]
+
+    def _report_kubelet(self, name):
+        self.node(name)["status"] = ready_node(name, address=self._addresses[name])["status"]
+        if self.monitors_pod_network:
+            self.report_pod_network(name, self.hosts[name].pod_network)
+
+    def _start_node(self, name):
+        self._report_kubelet(name)
+        self._create_daemon_set_pods()
+        if self._has_role(name, roles.MASTER):
+            self.kube.put_static_pods(name, "kube-apiserver", "kube-scheduler")
+            self._put_controller_manager(name, "True")
+            endpoints = [{"addresses": [self._addresses[name]]}]
+            self.kube.put_slice("default", "kubernetes", {"endpoints": endpoints})
+
+    def _create_daemon_set_pods(self):
+        for name in self.kube.nodes_by_name if self.daemon_set_controller_works else ():
+            owner = {"kind": "DaemonSet", "name": "kube-proxy"}
+            metadata = {"name": f"kube-proxy-{name}", "namespace": "kube-system"}
+            self.kube.put_pod({"metadata": {**metadata, "ownerReferences": [owner]}}, name)
+
+    def _put_controller_manager(self, name, ready):
+        restarts = self.nodes_with("controller manager back").count(name)
+        status = {
+            "conditions": [{"type": "Ready", "status": ready}],
+            "containerStatuses": [{"restartCount": restarts}],
+        }
+        metadata = {"name": f"kube-controller-manager-{name}", "namespace": "kube-system"}
+        self.kube.put_pod({"metadata": metadata, "status": status}, name)
+
+    def _finish_restart(self, name):
+        self.events.append(("controller manager back", name))
+        self._put_controller_manager(name, "True")
+        self.daemon_set_controller_works = self.restart_helps
+        self._create_daemon_set_pods()
+
+    def _has_role(self, name, role):
+        return roles.label_key(role) in self.node(name)["metadata"]["labels"]
+
+    def _ask_minions(self, names, function, arguments, limit_s=60.0):
+        if function == "ps.pkill":
+            [name] = names
+            self.events.append(("controller manager stopped", name))
+            self._put_controller_manager(name, "False")
+            self._restarts_at[name] = self.clock.time + 20
+            return {name: {"killed": [7]}}
+        return dict.fromkeys(names, [] if function == "saltutil.running" else True)
+
+    def _clear_etcd(self, target, source, argument, timeout):
+        assert self.member(target.name) is None, "the Pod of a member was removed"
+        self.events.append(("etcd cleared", target.name))
+        self.hosts[target.name].has_stale_etcd = False
+        response = {"changes": ["removed"], "error": ""}
+        return CommandResult(0, clear_etcd.MARK + json.dumps(response), "", 0.1)
+
+    def _check_hosts(self, cluster, nodes, *arguments):
+        facts = {}
+        for node in nodes:
+            host = self.hosts[node.name]
+            facts[node.name] = {
+                "leftovers": [clear_etcd.MANIFEST] if host.has_stale_etcd else [],
+                "addresses": [node.address, host.preferred_address or node.address],
+            }
+        return PreflightResult(facts)
+
+    def _take_snapshot(self, *arguments):
+        self.events.append(("snapshot", str(len(self.etcd.listed))))
+        return {"path": "/snapshot.db", "bytes": 1000}
+
+    def _list_running_jobs(self, opts):
+        running = [jid for jid in self.jobs if self.is_running(jid)]
+        return [running_jobs.Runner(("fun=state.orchestrate",), 7, jid) for jid in running]
+
+    # The master.
+
+    def _create_master(self, directory):
+        shutil.copytree(IMITATION / "metalk8s" / "orchestrate", self.tree / "metalk8s/orchestrate")
+        (directory / "ext" / "modules").mkdir(parents=True)
+        shutil.copy(IMITATION / "_modules" / "metalk8s.py", directory / "ext" / "modules")
+        pillar = directory / "pillar"
+        pillar.mkdir()
+        (pillar / "top.sls").write_text(json.dumps({"base": {"*": ["cluster"]}}))
+        cluster = {"networks": {"service": "10.96.0.0/12"}, "metalk8s": {"ca": {"minion": "boot"}}}
+        (pillar / "cluster.sls").write_text(json.dumps(cluster))
+        (directory / "cache").mkdir()
+        self.pillar["etcd_snapshot"] = {"directory": str(directory / "snapshots")}
+        return {
+            **copy.deepcopy(MASTER_OPTIONS),
+            "id": "boot_master",
+            "conf_file": str(directory / "master"),
+            "cachedir": str(directory / "cache"),
+            "extension_modules": str(directory / "ext"),
+            "file_roots": {f"metalk8s-{VERSION}": [str(self.tree)]},
+            "pillar_roots": {"base": [str(pillar)]},
+        }
+
+    @contextmanager
+    def _open_renderer(self, opts, saltenv, pillar):
+        def render(sls, runner_results):
+            sources = [path.read_text() for path in sorted(self.tree.rglob("*.sls"))]
+            key = json.dumps([sources, pillar, sls, runner_results])
+            if key not in RENDERED:
+                with sls_renderer.open_renderer(opts, saltenv, pillar) as renderer:
+                    RENDERED[key] = renderer.render(sls, runner_results)
+            return RENDERED[key]
+
+        yield mock.Mock(render=render)
+
+    def _create_context(self):
+        progress = Progress(self.opts, self.clock)
+        return CommandContext(
+            self.opts, self.clock, progress, Heard(), self.minions, lambda opts: self.context
+        )
+
+    def _replace_outside_world(self, patches):
+        replacements = (
+            (CommandContext, "settings", lambda ctx: settings.parse(self.pillar)),
+            (adjustment_planner, "open_renderer", self._open_renderer),
+            (steps, "Orchestrations", lambda *arguments, **keywords: self),
+            (planner, "Orchestrations", lambda opts: self),
+            (planner, "absent_files", lambda cluster, declared, files: dict.fromkeys(files, ())),
+            (planner.master_room, "deployments", lambda opts, wanted: None),
+            (orchestrations, "prepare_ssh", lambda opts: None),
+            (running_jobs, "running", self._list_running_jobs),
+            (hosts, "run_host_preflight", self._check_hosts),
+            (stale_etcd, "run_script", self._clear_etcd),
+            (etcd_snapshot, "take_etcd_snapshot", self._take_snapshot),
+            (metalk8s_proxies, "catch_up", lambda *arguments: []),
+            (health, "unreached_kubelets", lambda addresses: {}),
+            (health, "api_server_problems", lambda address, authority: []),
+            (cache, "CompiledTemplates", lambda opts: COMPILED_TEMPLATES),
+            (minions, "Minions", lambda opts: self.minions),
+            (self.minions, "ask", self._ask_minions),
+        )
+        for owner, name, replacement in replacements:
+            patches.enter_context(mock.patch.object(owner, name, replacement))

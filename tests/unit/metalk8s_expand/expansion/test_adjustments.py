@@ -1,0 +1,273 @@
+"""MetalK8s's deployment runs without the states that disturb the cluster, if they are known."""
+
+from __future__ import annotations
+
+import mock
+import pytest
+
+from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
+from metalk8s_expand.cluster import coredns
+from metalk8s_expand.domain.salt.adjustments import KILL_CONTROLLER_MANAGER, RESTART_COREDNS
+from metalk8s_expand.errors import UnreachableError
+from tests.fakes.metalk8s_cluster import DAEMON_SETS, read_deployment
+
+KILLED = "controller managers killed"
+STOPPED, BACK = "controller manager stopped", "controller manager back"
+LAST_STATE = "Mark the deployment as ended:\n"
+KILL_PATTERN = "    - kwarg: {pattern: kube-controller-manager}\n"
+
+
+def add_state(requisite):
+    return f"Extra:\n  test.nop:\n    - {requisite}\n{LAST_STATE}"
+
+
+def forbid(metalk8s, request):
+    def fail(actual):
+        if actual.startswith(request):
+            raise UnreachableError("403", cause=FORBIDDEN)
+
+    metalk8s.kube.fail = fail
+
+
+def test_batch_kills_no_controller_manager_and_restarts_dns_once(metalk8s):
+    metalk8s.declare("infra-1", "infra-2", "infra-3", "w-1")
+
+    assert metalk8s.expand()["retcode"] == 0
+
+    assert metalk8s.events == []
+    assert metalk8s.dns_restarts == 1
+    assert metalk8s.expand()["unchanged"]
+    assert metalk8s.dns_restarts == 1
+
+
+def test_workers_do_not_restart_dns(metalk8s):
+    metalk8s.add("w-1")
+
+    assert metalk8s.dns_restarts == 0
+
+
+def test_plan_shows_what_is_skipped_and_deferred(metalk8s):
+    metalk8s.declare("infra-1", "w-1")
+
+    plan = metalk8s.plan()
+
+    assert read_deployment(plan, "infra-1")["adjustments"] == {
+        "skipped": [KILL_CONTROLLER_MANAGER],
+        "deferred": [RESTART_COREDNS],
+        "etcd_join": None,
+    }
+    assert read_deployment(plan, "w-1")["adjustments"]["deferred"] == []
+    assert metalk8s.kube.writes == []
+    metalk8s.opts["__cli"] = "salt-run"
+    text = metalk8s.plan()["text"]
+    assert KILL_CONTROLLER_MANAGER in text
+    assert RESTART_COREDNS in text
+
+
+def test_setting_runs_the_deployment_unchanged(metalk8s):
+    metalk8s.declare("cp-1", "infra-1")
+    digest = metalk8s.plan()["digest"]
+    metalk8s.pillar["adjust_deployment"] = False
+
+    assert metalk8s.expand(plan=digest)["retcode"] == 5
+    assert metalk8s.expand()["retcode"] == 0
+
+    assert metalk8s.nodes_with(KILLED) == ["cp-1", "infra-1"]
+    assert metalk8s.nodes_with("voter added") == ["cp-1"]
+    assert metalk8s.nodes_with("dns restarted") == ["infra-1"]
+    assert metalk8s.dns_restarts == 1
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (LAST_STATE, add_state(f"require: [{{salt: {KILL_CONTROLLER_MANAGER}}}]")),
+        (LAST_STATE, add_state("onchanges_any: [{salt: ps.pkill}]")),
+        (LAST_STATE, add_state("onfail: [Kill kube-*]")),
+        (KILL_PATTERN, f"{KILL_PATTERN}    - require_in: [Mark the deployment as ended]\n"),
+        (KILL_PATTERN, "    - kwarg: {pattern: kube-controller-manager, signal: 1}\n"),
+        (KILL_CONTROLLER_MANAGER, "Restart the controllers"),
+        (LAST_STATE, f"{{{{ salt.saltutil.runner('jobs.active') }}}}\n{LAST_STATE}"),
+        (LAST_STATE, f"{{{{ pillar.missing.key }}}}\n{LAST_STATE}"),
+    ],
+    ids=["by ID", "by name", "glob", "require_in", "signal", "renamed", "runner", "no render"],
+)
+def test_unfamiliar_deployment_runs_unchanged_with_a_warning(metalk8s, old, new):
+    metalk8s.declare("w-1")
+    familiar_warnings = metalk8s.plan()["warnings"]
+    metalk8s.edit_sls("deploy_node", old, new)
+
+    plan = metalk8s.plan()
+    report = metalk8s.expand()
+
+    assert read_deployment(plan, "w-1")["adjustments"]["skipped"] == []
+    assert len(plan["warnings"]) == len(familiar_warnings) + 1
+    assert report["retcode"] == 0
+    assert metalk8s.nodes_with(KILLED) == ["w-1"]
+
+
+def test_dns_restart_that_another_state_requires_stays_in_the_deployment(metalk8s):
+    metalk8s.declare("infra-1")
+    metalk8s.edit_sls("deploy_node", LAST_STATE, add_state(f"watch: [{RESTART_COREDNS}]"))
+
+    assert metalk8s.expand()["retcode"] == 0
+
+    assert metalk8s.events == [("dns restarted", "infra-1")]
+    assert metalk8s.dns_restarts == 1
+
+
+def test_restricted_role_leaves_the_dns_restart_to_metalk8s(metalk8s):
+    metalk8s.declare("infra-1")
+    forbid(metalk8s, "PATCH /apis/apps/v1/namespaces/kube-system/deployments")
+
+    assert metalk8s.expand()["retcode"] == 0
+
+    assert metalk8s.events == [("dns restarted", "infra-1")]
+
+
+def test_failed_infra_node_does_not_restart_dns_until_it_is_deployed(metalk8s):
+    metalk8s.declare("infra-1", fails_in_highstate="no package")
+
+    assert metalk8s.expand()["retcode"] == 8
+    assert metalk8s.dns_restarts == 0
+
+    metalk8s.declare("infra-1")
+    assert metalk8s.expand()["retcode"] == 0
+    assert metalk8s.dns_restarts == 1
+
+
+def test_next_run_does_the_work_that_a_killed_run_deferred(metalk8s):
+    metalk8s.declare("infra-1", "infra-2")
+    metalk8s.expand_until_killed(lambda: len(metalk8s.jobs) == 2)
+    metalk8s.wait(60)
+
+    assert metalk8s.plan()["pending_work"] == {
+        "verify-daemon-sets": ["infra-1", "infra-2"],
+        "restart-coredns": ["infra-1", "infra-2"],
+    }
+    assert metalk8s.dns_restarts == 0
+    report = metalk8s.expand()
+
+    assert (report["retcode"], report["unchanged"]) == (0, False)
+    assert metalk8s.dns_restarts == 1
+    assert len(metalk8s.jobs) == 2
+    assert metalk8s.plan()["pending_work"] == {}
+
+
+def test_failed_dns_restart_fails_the_run_and_stays_pending(metalk8s):
+    metalk8s.declare("infra-1")
+
+    with mock.patch.object(coredns, "restart", side_effect=UnreachableError("the API is down")):
+        assert metalk8s.expand()["retcode"] == 8
+
+    assert metalk8s.plan()["pending_work"] == {"restart-coredns": ["infra-1"]}
+
+
+def test_unadjusted_retry_replaces_the_deferred_dns_restart(metalk8s):
+    metalk8s.declare("infra-1")
+    metalk8s.expand_until_killed(lambda: metalk8s.jobs, with_jobs=True)
+    metalk8s.pillar["adjust_deployment"] = False
+
+    assert metalk8s.expand()["retcode"] == 0
+
+    assert metalk8s.dns_restarts == 1
+
+
+def test_render_error_does_not_show_the_pillar(metalk8s):
+    metalk8s.declare("w-1")
+    broken = "Extra:\n  test.nop:\n    - pillar: {{ pillar | json }}\n   - broken: [\n"
+    metalk8s.edit_sls("deploy_node", LAST_STATE, broken + LAST_STATE)
+
+    plan = metalk8s.plan()
+
+    assert read_deployment(plan, "w-1")["adjustments"]["skipped"] == []
+    assert "10.96.0.0/12" not in str(plan)
+
+
+class TestDaemonSetPods:
+    def test_restart_that_fails_half_way_is_not_repeated_by_later_runs(self, metalk8s):
+        metalk8s.add("cp-1")
+        metalk8s.declare("w-1")
+        metalk8s.daemon_set_controller_works = metalk8s.restart_helps = False
+        ask = metalk8s.minions.ask
+        metalk8s.minions.ask = lambda names, *more, **options: (
+            {} if names == ["cp-1"] else ask(names, *more, **options)
+        )
+
+        assert metalk8s.expand("w-1")["retcode"] == 8
+        metalk8s.expand("w-1")
+
+        assert metalk8s.nodes_with(STOPPED) == ["boot"]
+
+    def test_missing_pods_restart_each_controller_manager_once_in_turn(self, metalk8s):
+        metalk8s.add("cp-1", "cp-2")
+        metalk8s.declare("w-1", "w-2")
+        metalk8s.daemon_set_controller_works = False
+
+        assert metalk8s.expand()["retcode"] == 0
+
+        masters = ("boot", "cp-1", "cp-2")
+        assert metalk8s.events == [(event, name) for name in masters for event in (STOPPED, BACK)]
+
+    def test_node_fails_if_the_restart_does_not_help(self, metalk8s):
+        metalk8s.declare("w-1")
+        metalk8s.declare("w-2", install_s=400)
+        metalk8s.daemon_set_controller_works = metalk8s.restart_helps = False
+
+        report = metalk8s.expand()
+
+        assert [node["error"]["type"] for node in report["nodes"]] == ["DeployError"] * 2
+        metalk8s.expand()
+        assert metalk8s.nodes_with(STOPPED) == ["boot"]
+
+    def test_next_run_verifies_the_node_of_a_killed_run(self, metalk8s):
+        metalk8s.declare("w-1")
+        metalk8s.daemon_set_controller_works = False
+        metalk8s.expand_until_killed(lambda: metalk8s.jobs)
+        metalk8s.wait(60)
+
+        assert metalk8s.expand()["retcode"] == 0
+
+        assert metalk8s.nodes_with(STOPPED) == ["boot"]
+
+    @pytest.mark.parametrize(
+        ("pod_spec", "is_expected"),
+        [
+            ({}, False),
+            ({"tolerations": [{"key": "other", "operator": "Exists"}]}, False),
+            ({"tolerations": [{"operator": "Exists", "effect": "NoExecute"}]}, False),
+            ({"tolerations": [{"key": "node-role.kubernetes.io/infra"}]}, True),
+            ({"tolerations": [{"operator": "Exists"}], "nodeSelector": {"gpu": "yes"}}, False),
+            ({"tolerations": [{"operator": "Exists"}], "nodeName": "boot"}, False),
+            (
+                {
+                    "tolerations": [{"operator": "Exists"}],
+                    "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {
+                        "nodeSelectorTerms": [{"matchExpressions": [{"key": "gpu", "operator": "Exists"}]}]
+                    }}},
+                },
+                False,
+            ),
+        ],
+    )  # fmt: skip
+    def test_only_daemon_sets_that_select_the_node_count(self, metalk8s, pod_spec, is_expected):
+        metalk8s.declare("infra-1")
+        metalk8s.kube.put(DAEMON_SETS, {
+            "metadata": {"name": "agent"},
+            "spec": {"template": {"spec": pod_spec}},
+            "status": {"currentNumberScheduled": 1},
+        })  # fmt: skip
+
+        report = metalk8s.expand()
+
+        assert report["retcode"] == (8 if is_expected else 0)
+        assert bool(metalk8s.nodes_with(STOPPED)) == is_expected
+
+    def test_role_without_access_to_daemon_sets_reports_unknown(self, metalk8s):
+        metalk8s.declare("w-1", "w-2")
+        forbid(metalk8s, f"GET {DAEMON_SETS}")
+
+        report = metalk8s.expand()
+
+        assert report["retcode"] == 0
+        assert len([note for note in report["notes"] if "DaemonSet" in note]) == 1
