@@ -240,6 +240,7 @@ def extension(lab: Lab) -> str:
     """
     # Salt joins the lists of both files, MetalK8s's first.
     trees = [f"{EXTENSION}/salt"]
+    package = f"{EXTENSION}/salt/_utils/metalk8s_expand"
     if lab.settings.install == "wheel":
         python = salt_python.library(lab.settings.salt_version)
         package = f"/opt/salt/lib/{python}/site-packages/metalk8s_expand"
@@ -247,7 +248,7 @@ def extension(lab: Lab) -> str:
     return json.dumps(
         {
             "file_roots": {SALTENV: trees},
-            "pillar_roots": {"base": [f"{EXTENSION}/pillar"]},
+            "pillar_roots": {"base": [f"{package}/pillar_guard", f"{EXTENSION}/pillar"]},
             # Our role states request all certificates of a node at once. MetalK8s's own request
             # each by the function that its configuration permits.
             "peer": {".*": ["metalk8s_expand_ca.sign"]},

@@ -12,7 +12,10 @@ def ext_pillar(minion_id, pillar, path):
     return {
         "networks": {
             "control_plane": {"cidr": _list(networks["controlPlane"]["cidr"])},
-            "workload_plane": {"cidr": _list(networks["workloadPlane"]["cidr"])},
+            "workload_plane": {
+                "cidr": _list(networks["workloadPlane"]["cidr"]),
+                "mtu": networks["workloadPlane"].get("mtu", 1460),
+            },
             "pod": networks.get("pods", "10.233.0.0/16"),
             "service": networks.get("services", "10.96.0.0/12"),
         },
