@@ -191,10 +191,14 @@ def boundaries(node: str) -> dict[str, Trigger]:
 def boundaries_of_metalk8s(node: str) -> dict[str, Trigger]:
     """Return the boundaries within MetalK8s's deployment, and the one after it, in time order.
 
-    It has no preparation and no learner: it starts etcd, adds a voter, and applies a highstate.
+    It has no preparation. The runner adds the learner first, and promotes it while the deployment
+    waits for the member; then the highstate follows.
     """
     own = boundaries(node)
-    early = ("deploy", "key-accepted", "ca-told", "role-etcd", "role-etcd-done", "promoted")
+    early = (
+        *("learner-added", "deploy", "key-accepted", "ca-told"),
+        *("role-etcd", "role-etcd-done", "learner-started", "promoted"),
+    )
     return {
         **{name: own[name] for name in early},
         "highstate": moments.published("state.highstate", node),

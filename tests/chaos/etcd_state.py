@@ -251,7 +251,7 @@ def gathered(clients: Mapping[str, Client], start: int) -> dict[str, Any]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos.etcd_state")
-    parser.add_argument("what", choices=("watch", "collect", "revision"))
+    parser.add_argument("what", choices=("watch", "collect", "revision", "members"))
     parser.add_argument("--keys", type=Path, required=True)
     parser.add_argument("--log", type=Path)
     parser.add_argument("--start", type=int, default=1)
@@ -265,6 +265,10 @@ def main() -> int:
 
     if arguments.what == "revision":
         print(current(next(iter(clients(5).values()))))
+    elif arguments.what == "members":
+        [client] = clients(5).values()
+        listed = _asked(client, "/v3/cluster/member/list", {"linearizable": False})
+        print(json.dumps(states(listed)))
     elif arguments.what == "collect":
         print(json.dumps(gathered(clients(10), arguments.start)))
     else:

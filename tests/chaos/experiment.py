@@ -26,7 +26,7 @@ from tests.chaos.event_log import Board
 from tests.chaos.faults import Scene
 from tests.chaos.lab_hosts import ChaosError
 from tests.chaos.linearizability import Operation
-from tests.chaos.paths import Place
+from tests.chaos.paths import Place, tree
 from tests.chaos.processes import Events, Process, beside
 from tests.chaos.results import BAD, GOOD, MISSED
 from tests.chaos.trigger import EVENT, RUNNER
@@ -37,6 +37,7 @@ SETTLE_S = 240.0
 ATTEMPTS = 3
 BETWEEN_S = 15.0
 LOOK_S = 90.0
+DEPLOYMENT_FAILED = 8
 # The exit codes other than 0 that the last expand may have, by the kind of the fault: none today.
 REFUSALS: dict[str, frozenset[int]] = {}
 
@@ -113,6 +114,7 @@ def _run(cases: Sequence[Case], scene: Scene, place: Place, result: dict[str, An
             while waiting:
                 _expanded(scene, waiting)
                 _settled(scene)
+                _check_for_stray_learner(scene, place)
                 if scene.main.process.code == 0:
                     break
             _finished(scene)
@@ -184,6 +186,16 @@ def _settled(scene: Scene) -> None:
         lambda: "" if lab_hosts.kubectl("get", "--raw", "/readyz").strip() == "ok" else "not ready",
         SETTLE_S,
     )
+
+
+def _check_for_stray_learner(scene: Scene, place: Place) -> None:
+    """Record a problem if a run that reported a failed deployment on MetalK8s left a learner."""
+    if tree() != "134" or scene.main.process.code != DEPLOYMENT_FAILED:
+        return
+    members = json.loads(_in_network(place, "members", scene.case.members[:1]))
+    scene.note(f"members after the failed deployment: {members}")
+    if set(members.values()) != {"voter"}:
+        scene.problems.append(f"a failed deployment left a learner: {members}")
 
 
 def _finished(scene: Scene) -> None:

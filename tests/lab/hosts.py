@@ -106,12 +106,12 @@ def kill_master() -> None:
     on("bootstrap", "sh", "-ec", 'kill -9 "$(salt-master-container pid)"')
 
 
-def until(what: str, holds: Callable[[], Any], timeout: float = 300) -> None:
+def until(what: str, holds: Callable[[], Any], timeout: float = 300, pause: float = 1) -> None:
     """Wait until the condition holds; fail after ``timeout`` seconds."""
     deadline = time.monotonic() + timeout
     while not holds():
         assert time.monotonic() < deadline, f"waited {timeout:.0f} s for {what}"
-        time.sleep(1)
+        time.sleep(pause)
 
 
 def restart_master(*minions: str) -> None:

@@ -1,34 +1,30 @@
 """Expand a cluster whose nodes MetalK8s's deployment deploys, in a separate lab.
 
-The tree behaves as MetalK8s 134: its ``deploy_node`` cordons, drains, adds a voting etcd member
-through an inner orchestration, applies the highstate, uncordons, and kills every controller manager.
+The tree behaves as MetalK8s 134: its ``deploy_node`` cordons, drains, registers an etcd member
+through an inner orchestration, applies the highstate, uncordons, and kills every controller manager
+unless that state is excluded.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
 from tests.lab.hosts import (
-    ENVIRONMENT,
-    ETCDCTL,
     SALTENV,
     get,
     is_true,
     kubectl,
-    lab,
     names,
     on,
     runner,
     until,
 )
+from tests.lab.imitation import count_dns_rollouts, imitation_lab, members, run_successfully
 
-NAME = "metalk8s-134"
 ADDED = ["cp-1", "infra-1"]
 IN_PROGRESS = "metalk8s.scality.com/version-in-progress"
 PROXY_BEHIND = "metalk8s-expand.scality.com/api-proxy-behind"
@@ -61,29 +57,14 @@ STEPS = (
     "Register the node into etcd cluster",
     "Run the highstate",
     "Uncordon the node",
-    "Kill kube-controller-manager on all master nodes",
 )
 
 
 @pytest.fixture(scope="module", autouse=True)
 def theirs() -> Iterator[None]:
     """Create a lab with that tree: a bootstrap node and three declared hosts."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(ENVIRONMENT, "METALK8S_LAB_NAME", NAME)
-        patch.setitem(ENVIRONMENT, "LAB_TREE", "134")
-        as_it_is = os.environ.get("LAB_AS_IT_IS")
-        if not as_it_is:
-            lab("destroy")
-            lab("up", "--nodes", "3", timeout=3600)
+    with imitation_lab(nodes=3):
         yield
-        if not (as_it_is or os.environ.get("KEEP_LAB")):
-            lab("destroy")
-
-
-def members() -> list[dict[str, Any]]:
-    """Return the members of etcd."""
-    asked = on("bootstrap", *ETCDCTL.split(), "member", "list", "--write-out=json").stdout
-    return list(json.loads(asked)["members"])
 
 
 def deploy_through_api(name: str) -> str:
@@ -118,13 +99,6 @@ def read_peers() -> list[str]:
     return [line.split()[0] for line in lines if not line.startswith("#")]
 
 
-def run_successfully(function: str, *arguments: str) -> Any:
-    """Call a runner function, require exit code 0, and return its result."""
-    code, result, done = runner(function, *arguments, timeout=1800)
-    assert code == 0, json.dumps(result, indent=1)[-5000:] + done.stderr[-3000:]
-    return result
-
-
 def assert_host_is_reset(name: str) -> None:
     """Check that a host has the directories of its packages, and nothing else of MetalK8s."""
     script = f"""
@@ -138,8 +112,13 @@ def assert_host_is_reset(name: str) -> None:
 
 def test_expand_calls_their_deployment_and_verifies_nodes() -> None:
     """Add a control-plane node and an infra node."""
-    code, report, done = runner("expand", f"nodes={','.join(ADDED)}", timeout=1800)
+    until("the check of the Pod network", lambda: runner("plan", "cp-1,infra-1")[1]["canary"])
+    rollouts = count_dns_rollouts()
+    code, report, done = runner("expand", f"nodes={','.join(ADDED)}", "probe=True", timeout=1800)
     assert code == 0, json.dumps(report, indent=1)[-6000:] + done.stderr[-3000:]
+    assert "etcd: promoted to a voter" in done.stderr
+    assert "Kill kube-controller-manager" not in json.dumps(report["nodes"])
+    assert count_dns_rollouts() == rollouts + 1
     nodes = get("nodes")["items"]
     assert names(nodes) == ["bootstrap", *ADDED]
     assert all(is_true(node, "Ready") for node in nodes)
@@ -184,6 +163,11 @@ def test_health_of_healthy_cluster_ends_with_0() -> None:
     assert code == 0, found
 
 
+def test_voter_that_the_quorum_needs_is_not_redeployed() -> None:
+    code, result, _ = runner("expand", "cp-1", "redeploy=True")
+    assert (code, result["error"]["type"]) == (6, "QuorumError")
+
+
 def planned(name: str) -> list[str]:
     """Return the steps of a node, as ``plan`` shows them."""
     code, found, done = runner("plan", f"nodes={name}")
@@ -194,7 +178,7 @@ def planned(name: str) -> list[str]:
 
 @pytest.mark.full
 def test_restarting_controller_drains_no_node() -> None:
-    """Their deployments end the controller managers, and each kubelet starts its own later."""
+    """A deployment by hand ends the controller managers, and each kubelet starts its own later."""
     pod = ("pod", "kube-controller-manager-cp-1", "--namespace=kube-system")
     for _ in range(2):
         on("bootstrap", "salt", "cp-1", "ps.pkill", "kube-controller-manager")

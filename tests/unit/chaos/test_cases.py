@@ -110,5 +110,6 @@ def test_imitation_has_its_own_boundaries_and_results(capsys: pytest.CaptureFixt
         assert paths.fingerprint(("pillar",)) != own
     listed = capsys.readouterr().out
     assert "highstate+master-killed" in listed
-    assert "learner" not in listed
+    assert "learner-started+runner-killed" in listed
+    assert "prepared" not in listed
     assert len(listed.splitlines()) * 3 >= len(schedule.enumerated())

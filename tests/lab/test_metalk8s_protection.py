@@ -1,0 +1,171 @@
+"""Failures of new nodes do not disturb the running cluster, on the imitation of MetalK8s.
+
+The tests share one lab and run in this order. It starts with the bootstrap node alone.
+"""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.lab.hosts import ETCDCTL, get, kubectl, names, on, runner, until
+from tests.lab.imitation import imitation_lab, members, run_successfully
+
+pytestmark = pytest.mark.full
+
+ETCD_MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
+TAINT = "node.scality.com/workload-plane-unreachable"
+# The runner's orchestrations are forks of it, so only their titles tell them apart.
+ORCHESTRATIONS = "[f]un=state.orchestrate"
+RUNNER = "[s]alt-run .*metalk8s_expand"
+# This name sorts before "bootstrap", so MetalK8s asks this node's etcd first.
+FIRST = ("a-cp", "profile=control-plane", "address=10.200.0.11")
+ISOLATION = """table inet isolation {
+    chain forward { type filter hook forward priority 0; tcp dport 20257 drop; }
+}
+"""
+# The API server rejects the Pods that this DaemonSet should have on worker-1.
+BLOCKED_DAEMON_SET = """
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: blocked}
+spec:
+  matchConstraints:
+    objectSelector: {matchLabels: {app: blocked}}
+    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]
+  validations:
+    - expression: >-
+        object.spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution
+        .nodeSelectorTerms[0].matchFields[0].values[0] != 'worker-1'
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: blocked}
+spec: {policyName: blocked, validationActions: [Deny]}
+"""
+DAEMON_SET = """
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: blocked, namespace: kube-system}
+spec:
+  selector: {matchLabels: {app: blocked}}
+  template:
+    metadata: {labels: {app: blocked}}
+    spec:
+      tolerations: [{operator: Exists}]
+      terminationGracePeriodSeconds: 1
+      containers: [{name: sleep, image: "docker.io/library/busybox:1.37", command: [sleep, "9999"]}]
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _lab():
+    with imitation_lab(nodes=4):
+        yield
+
+
+def send_signal(name, pattern):
+    on("bootstrap", "pkill", f"-{name}", "--full", pattern, check=False)
+
+
+def has_process(pattern):
+    return on("bootstrap", "pgrep", "--full", pattern, check=False).returncode == 0
+
+
+def count_restarts(pod):
+    [container] = get("pod", pod, "--namespace=kube-system")["status"]["containerStatuses"]
+    return container["restartCount"]
+
+
+def read_proxy_id():
+    return get("pod", "apiserver-proxy-bootstrap", "--namespace=kube-system")["metadata"]["uid"]
+
+
+def list_learners():
+    return [member for member in members() if member.get("isLearner")]
+
+
+def test_isolated_canary_keeps_the_rest_of_the_batch_out():
+    until("the check of the Pod network", lambda: runner("plan", "infra-1,worker-1")[1]["canary"])
+    on("bootstrap", "nft", "-f", "-", stdin=ISOLATION)
+    try:
+        code, report, _ = runner("expand", "infra-1,worker-1", timeout=1800)
+
+        assert code == 8, report
+        assert names(get("nodes")) == ["bootstrap", "infra-1"]
+        assert TAINT not in json.dumps(get("node", "bootstrap")["spec"])
+        assert "PodNetworkUnavailable" in runner("health", "infra-1")[1]["error"]["text"]
+    finally:
+        on("bootstrap", "nft", "delete", "table", "inet", "isolation")
+    run_successfully("expand", "infra-1")
+    assert count_restarts("kube-controller-manager-bootstrap") == 0
+
+
+def test_missing_daemon_set_pod_restarts_the_controller_manager_once():
+    kubectl("apply", "--filename=-", stdin=f"{BLOCKED_DAEMON_SET}---{DAEMON_SET}")
+    with ThreadPoolExecutor(1) as pool:
+        expansion = pool.submit(run_successfully, "expand", "worker-1")
+        until(
+            "the restart of the controller manager",
+            lambda: expansion.done() or count_restarts("kube-controller-manager-bootstrap"),
+            timeout=900,
+        )
+        kubectl("delete", "--filename=-", stdin=BLOCKED_DAEMON_SET)
+        expansion.result()
+
+    assert count_restarts("kube-controller-manager-bootstrap") == 1
+    kubectl("delete", "--filename=-", stdin=DAEMON_SET)
+
+
+def test_failed_deployment_leaves_no_learner_and_restarts_no_proxy():
+    """MetalK8s's own check refuses a host on which postfix runs."""
+    unit = "[Service]\nExecStart=/bin/sleep infinity\n"
+    on("cp-2", "tee", "/etc/systemd/system/postfix.service", stdin=unit)
+    on("cp-2", "systemctl", "start", "postfix")
+    proxy = read_proxy_id()
+
+    code, _, done = runner("expand", "cp-2")
+
+    assert code == 8
+    assert "added as a learner" in done.stderr
+    assert [member["name"] for member in members()] == ["bootstrap"]
+    assert read_proxy_id() == proxy
+
+
+def test_retry_clears_the_stale_pod_and_survives_the_race_with_the_learner():
+    def has_manifest():
+        return on("cp-1", "test", "-e", ETCD_MANIFEST, check=False).returncode == 0
+
+    def has_started():
+        return any(learner.get("name") for learner in list_learners())
+
+    with ThreadPoolExecutor(1) as pool:
+        # A first attempt leaves the Pod and the data of a member that no longer exists.
+        attempt = pool.submit(on, "bootstrap", "salt-run", "metalk8s_expand.add_node", *FIRST, timeout=900, check=False)  # fmt: skip
+        until("the etcd Pod", lambda: attempt.done() or has_manifest(), timeout=900, pause=0.1)
+        send_signal("KILL", RUNNER)
+        until("the start of the learner", has_started)
+        [learner] = list_learners()
+        on("bootstrap", *ETCDCTL.split(), "member", "remove", f"{learner['ID']:x}")
+        until("the back-off", lambda: count_restarts("etcd-a-cp") >= 2)
+
+        retry = pool.submit(runner, "add_node", *FIRST, "wait_s=90", timeout=1800)
+        until("the Pod to be cleared", lambda: retry.done() or not has_manifest())
+        until("the new Pod", lambda: retry.done() or has_manifest(), pause=0.1)
+        # The learner starts while nothing promotes it, and MetalK8s asks it for the members.
+        send_signal("STOP", RUNNER)
+        try:
+            until("the start of the learner", has_started, timeout=30)
+            send_signal("CONT", ORCHESTRATIONS)
+            until("the failure", lambda: not has_process(ORCHESTRATIONS), timeout=30)
+        finally:
+            send_signal("CONT", RUNNER)
+        code, report, done = retry.result()
+
+    assert code == 0, json.dumps(report, indent=1)[-5000:] + done.stderr[-3000:]
+    assert done.stderr.count("deploy: job ") == 2, done.stderr
+    assert sorted(member["name"] for member in members()) == ["a-cp", "bootstrap"]
+    assert list_learners() == []
+    assert on("cp-1", "sh", "-c", "ls -d /var/lib/etcd/stale-*/member").stdout
