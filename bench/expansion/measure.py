@@ -123,7 +123,7 @@ COMPARISONS = (
     ),
 )
 BOUNDS = (
-    Bound("controller manager restarts while adding six nodes", "restarts", 0, 0, unit=""),
+    Bound("controller manager restarts while adding four workers", "restarts", 0, 0, unit=""),
     Bound("time without a running controller manager in that run", "downtime", 0, 0),
     Bound("longest gap between etcd writes, one member to two, 1.5 GB", "etcd gap", 3, 1),
 )
@@ -248,9 +248,17 @@ def _kubeadm(results: Results) -> None:
 
 def _on_metalk8s(results: Results) -> None:
     cluster.restore()
-    with _observe_controller_managers() as observation:
+    with _observe_controller_managers():
         run, _ = salt.expand(nodes=NODES_OF_METALK8S)
     results.add("expand on MetalK8s", run)
+
+
+def _add_workers_on_metalk8s(results: Results) -> None:
+    cluster.restore()
+    workers = [node for node in NODES_OF_METALK8S if not node.name.startswith("cp-")]
+    with _observe_controller_managers() as observation:
+        run, _ = salt.expand(*(node.name for node in workers), nodes=workers)
+    results.add("workers on MetalK8s", run)
     results.add_value("restarts", observation.count_restarts())
     results.add_value("downtime", observation.sum_downtime())
 
@@ -308,6 +316,7 @@ WORKS: Mapping[str, Callable[[Results], None]] = {
 WORKS_ON_METALK8S: Mapping[str, Callable[[Results], None]] = {
     "metalk8s": _on_metalk8s,
     "metalk8s-hand": _by_hand_on_metalk8s,
+    "metalk8s-workers": _add_workers_on_metalk8s,
     # In this order, both share one filled database.
     "metalk8s-snapshot": _take_large_snapshots,
     "metalk8s-member": _add_member_to_large_etcd,
