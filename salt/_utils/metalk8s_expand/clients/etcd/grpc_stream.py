@@ -96,7 +96,7 @@ class _Call:
             ":authority": authority,
             ":path": method,
             "content-type": "application/grpc",
-            "te": "trailers",
+            "te": "trailers",  # codespell:ignore te
         }
         self._tls.sendall(_PREFACE)
         self._send(_Frame.SETTINGS, 0, _CONNECTION, settings)

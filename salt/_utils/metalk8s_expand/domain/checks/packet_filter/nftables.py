@@ -42,7 +42,7 @@ NEUTRAL = frozenset({"counter", "log", "mangle", "notrack", "flow", "ct helper",
 # These statements end a rule early, depending on earlier traffic.
 STATEFUL = frozenset({"limit", "quota", "meter", "ct count", "set"})
 FIELDS = {
-    "meta iif": Field.INPUT_INTERFACE,
+    "meta iif": Field.INPUT_INTERFACE,  # codespell:ignore iif
     "meta iifname": Field.INPUT_INTERFACE,
     "meta oif": Field.OUTPUT_INTERFACE,
     "meta oifname": Field.OUTPUT_INTERFACE,
