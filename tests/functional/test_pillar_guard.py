@@ -126,6 +126,7 @@ MISTAKES: dict[str, tuple[dict[str, Any], str, int | None]] = {
     "top is a string": ({TOP: "base\n"}, TOP, None),
     "top has an empty target": ({TOP: f"base:\n  {MASTER}:\n"}, TOP, None),
     "top has an unknown saltenv": ({TOP: TOP_TEXT.replace("base", "bsae")}, TOP, None),
+    "top has MetalK8s's saltenv": ({TOP: TOP_TEXT.replace("base", SALTENV)}, TOP, None),
     "top is missing": ({TOP: None}, TOP, None),
 }  # fmt: skip
 
@@ -222,3 +223,53 @@ def test_orchestration_runs_while_our_command_fails(site: Site) -> None:
     assert upgrade.returncode == 0, upgrade
     assert manifest.returncode == 2, manifest
     assert manifest.data["error"]["type"] == "SettingsError"
+
+
+def add_earlier_root(site: Site, files: dict[str, str]) -> None:
+    """Put a pillar root of the operator before the installer's."""
+    root = site.directory.parent / "earlier"
+    root.mkdir()
+    for name, content in files.items():
+        (root / name).write_text(content)
+    site.opts["pillar_roots"]["base"].insert(0, str(root))
+
+
+def test_top_file_may_name_a_file_of_an_earlier_root(site: Site) -> None:
+    add_earlier_root(site, {"ntp.sls": "ntp: pool\n"})
+    site.write({TOP: TOP_TEXT + "  '*': [ntp]\n"})
+
+    assert site.compile() == {**METALK8S, "metalk8s_expand": DECLARED, "ntp": "pool"}
+
+
+def test_declaration_in_an_earlier_root_keeps_the_other_files(site: Site) -> None:
+    add_earlier_root(site, {DECLARATION: VALID})
+    site.write({DECLARATION: None, TOP: TOP_TEXT + "    - ntp\n", "ntp.sls": "ntp: pool\n"})
+
+    assert site.compile() == {**METALK8S, "metalk8s_expand": DECLARED, "ntp": "pool"}
+
+
+@pytest.mark.parametrize("hidden_top", [None, "a: b: c"])
+def test_top_file_that_an_earlier_one_hides_is_not_read(site: Site, hidden_top: str | None) -> None:
+    add_earlier_root(site, {TOP: TOP_TEXT})
+    site.write({TOP: hidden_top})
+
+    assert site.compile() == {**METALK8S, "metalk8s_expand": DECLARED}
+
+
+def test_files_of_the_operator_see_the_external_pillar(site: Site) -> None:
+    site.write({
+        TOP: TOP_TEXT + "  'I@networks:pod:10*': [{match: compound}, pods]\n",
+        "pods.sls": "a: {{ pillar.networks.pod }}\nb: {{ salt['pillar.get']('networks:pod') }}\n",
+    })  # fmt: skip
+    pods = METALK8S["networks"]["pod"]
+
+    assert site.compile() == {**METALK8S, "metalk8s_expand": DECLARED, "a": pods, "b": pods}
+
+
+def test_files_of_metalk8s_still_see_the_external_pillar(site: Site) -> None:
+    theirs = site.directory.parent / "theirs"
+    (theirs / TOP).write_text(f"{SALTENV}: {{'I@networks:pod:10*': [{{match: compound}}, role]}}")
+    (theirs / "role.sls").write_text("a: {{ salt['pillar.get']('networks:pod') }}\n")
+
+    assert site.compile()["a"] == METALK8S["networks"]["pod"]
+    assert site.compile("w-1")["a"] == METALK8S["networks"]["pod"]

@@ -24,6 +24,7 @@ from typing import Any
 log = logging.getLogger("metalk8s_expand.pillar_guard")
 
 PILLAR_KEY = "metalk8s_expand"
+ISOLATED_SLS = "metalk8s_expand_isolated"
 MASTER_SUFFIX = "_master"
 BASE = "base"
 # MetalK8s and Salt read these keys. A slip in the indentation or in the first line of a declaration
@@ -58,14 +59,24 @@ def render_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
         log.warning("the pillar's top file is ignored: it raised %s", type(error).__name__)
         top = {}
     if str(opts["id"]).endswith(MASTER_SUFFIX):
-        top[BASE] = {opts["id"]: [PILLAR_KEY]}
+        # The declaration may have been listed under one of MetalK8s's saltenvs, which lacks it.
+        for targets in top.values():
+            for target, items in targets.items():
+                targets[target] = [*items, {"ignore_missing": True}]
+        top[BASE] = {opts["id"]: [ISOLATED_SLS]}
     return top
 
 
-def render_pillar(opts: Mapping[str, Any], grains: Any, functions: Any) -> dict[str, Any]:
-    """Return the data of the operator's files. After any error, the declaration is left out."""
+def render_pillar(
+    opts: Mapping[str, Any], grains: Any, pillar: Any, functions: Any
+) -> dict[str, Any]:
+    """Return the data of the operator's files. After any error, the declaration is left out.
+
+    ``pillar`` is what Salt has compiled so far: with ``ext_pillar_first``, the external pillar.
+    """
     try:
-        data, errors = _compile(opts, grains, functions)
+        # Salt binds this option to the shared functions, so MetalK8s's own files read it too.
+        data, errors = _compile({**opts, "pillar": dict(pillar)}, grains, functions)
     except Exception as error:
         data, errors = {}, [type(error).__name__]
     if errors:
@@ -81,18 +92,21 @@ def render_pillar(opts: Mapping[str, Any], grains: Any, functions: Any) -> dict[
     return data
 
 
-def _list_guarded_roots(opts: Mapping[str, Any]) -> list[str]:
-    """Return the roots that follow the guard, whose files it hides from Salt."""
-    roots = list(opts["pillar_roots"][BASE])
-    last_guard = max(index for index, root in enumerate(roots) if is_guard(root))
-    return roots[last_guard + 1 :]
+def _list_operator_roots(opts: Mapping[str, Any]) -> list[str]:
+    return remove_guard(opts["pillar_roots"])[BASE]
+
+
+def _is_top_guarded(opts: Mapping[str, Any]) -> bool:
+    """Return whether Salt reads the guard's top file, and not that of an earlier root."""
+    roots = opts["pillar_roots"][BASE]
+    return is_guard(next(root for root in roots if (Path(root) / "top.sls").is_file()))
 
 
 def _read_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
     import salt.loader
     import salt.template
 
-    candidates = [Path(root) / "top.sls" for root in _list_guarded_roots(opts)]
+    candidates = [Path(root) / "top.sls" for root in _list_operator_roots(opts)]
     path = next((path for path in candidates if path.is_file()), None)
     if path is None:
         return {}
@@ -130,14 +144,20 @@ def _compile(
                 _drop_reserved_keys(content)
             return content, rendered, errors
 
-    isolated_opts = {**opts, "pillar_roots": {BASE: _list_guarded_roots(opts)}, "ext_pillar": []}
+    isolated_opts = {**opts, "pillar_roots": {BASE: _list_operator_roots(opts)}, "ext_pillar": []}
     with suppress_quoted_source():
         compiler = IsolatedPillar(
             isolated_opts, dict(grains), opts["id"], BASE, functions=functions, pillarenv=BASE
         )
         compiler.rend = BoundedRenderers(compiler.rend)
-        top, errors = compiler.get_top()
-        data, errors = compiler.render_pillar(compiler.top_matches(top), errors)
+        if _is_top_guarded(opts):
+            top, errors = compiler.get_top()
+            matches = compiler.top_matches(top)
+        else:
+            # Salt renders the other entries of that top file itself.
+            errors = []
+            matches = {BASE: [PILLAR_KEY]}
+        data, errors = compiler.render_pillar(matches, errors)
     return dict(data), errors
 
 

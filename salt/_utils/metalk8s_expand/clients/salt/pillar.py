@@ -447,6 +447,10 @@ def _reasons(error: str, files: Mapping[Path, _File], opts: Mapping[str, Any]) -
     The lines of the file that Salt appends are left out: they may contain secrets.
     """
     missing = _MISSING_SLS.match(error)
+    if missing and missing[1] == PILLAR_KEY and missing[2] != "base":
+        tops = _find_tops({"base": opts["pillar_roots"].get("base", ())})
+        if tops:
+            return [f"{tops[0]}: list {PILLAR_KEY} under base, not under {missing[2]}"]
     if missing:
         name = missing[1].replace(".", "/")
         paths = _join_paths(opts["pillar_roots"][missing[2]], f"{name}.sls")
