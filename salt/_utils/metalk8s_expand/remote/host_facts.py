@@ -1137,9 +1137,11 @@ def read_repositories(host):
             options = dict(inherited, **own)
             if name == "main" or name.startswith("metalk8s-") or name in repositories:
                 continue
-            if is_true(options.get("enabled", "1")):
+            options = {key: value.strip("\"'") for key, value in options.items()}
+            # dnf ignores an invalid value, which leaves the repository enabled.
+            if not is_false(options.get("enabled", "1")):
                 repositories[name] = {
-                    key: re.sub(r"\$(?:\{(\w+)\}|(\w+))", expand, value.strip("\"'"))
+                    key: re.sub(r"\$(?:\{(\w+)\}|(\w+))", expand, value)
                     for key, value in options.items()
                 }
     return repositories
@@ -1187,6 +1189,10 @@ def is_true(text):
     return text.lower() in ("1", "yes", "true", "on")
 
 
+def is_false(text):
+    return text.lower() in ("0", "no", "false", "off")
+
+
 def split_list(text):
     return text.replace(",", " ").split()
 
@@ -1194,7 +1200,8 @@ def split_list(text):
 def probe_repository(options, timeout):
     """Return why no mirror serves the repository's index (or ""), and whether that is certain."""
     errors = []
-    urls = split_list(options.get("baseurl", ""))
+    locations = split_list(options.get("baseurl", ""))
+    urls = ["file://" + item if item.startswith("/") else item for item in locations]
     if not all("://" in url for url in urls):
         return "its baseurl is not a list of URLs", False
     listing = options.get("metalink") or options.get("mirrorlist")
@@ -1230,7 +1237,9 @@ def download(url, options, timeout):
     import ssl
     import urllib.error
 
-    if "$" in url:
+    # dnf sends undefined variables unchanged. Mirror lists ignore those in their query.
+    location, _, query = url.partition("?")
+    if "$" in location:
         raise RepositoryUnavailable("its URL has an unknown variable", False)
     try:
         with open_url(url, options, timeout) as response:
@@ -1238,7 +1247,8 @@ def download(url, options, timeout):
     except urllib.error.HTTPError as error:
         error.close()
         # Other errors may be temporary, or dnf may renew its credentials first.
-        raise RepositoryUnavailable(f"HTTP {error.code}", error.code in (404, 410)) from None
+        is_certain = error.code in (404, 410) and "$" not in query
+        raise RepositoryUnavailable(f"HTTP {error.code}", is_certain) from None
     except urllib.error.URLError as error:
         cause = error.reason
     except Exception as error:

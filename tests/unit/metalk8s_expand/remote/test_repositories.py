@@ -45,7 +45,8 @@ class Mirror(http.server.BaseHTTPRequestHandler):
             "/private/repodata/repomd.xml": (200, INDEX) if is_authorized else (401, ""),
         }
         is_proxied = self.path.startswith("http://")
-        status, body = (200, INDEX) if is_proxied else responses.get(self.path, (404, ""))
+        path = self.path.partition("?")[0]
+        status, body = (200, INDEX) if is_proxied else responses.get(path, (404, ""))
         self.send_response(status)
         self.end_headers()
         self.wfile.write(body.encode())
@@ -119,6 +120,13 @@ def baseos(options: str) -> dict[str, str]:
         ({**baseos("baseurl=file://{root}/dvd"), "/dvd/repodata/repomd.xml": INDEX}, None),
         ({**baseos("baseurl={closed}"), DNF_CONF: "[main]\nproxy={url}"}, None),
         (baseos("baseurl={url}/8/x86_64\n[devel]\nbaseurl={closed}\nenabled=0"), None),
+        ({**baseos("baseurl={root}/dvd"), "/dvd/repodata/repomd.xml": INDEX}, None),
+        (baseos('baseurl={url}/8/x86_64\nenabled="1"'), None),
+        (baseos('baseurl={url}/8/x86_64\n[devel]\nbaseurl={closed}\nenabled="0"'), None),
+        # dnf ignores an invalid value, and a repository is enabled by default.
+        (baseos("baseurl={url}/8/x86_64\nenabled=1 # site mirror"), None),
+        # EPEL's URL has variables that only some distributions define.
+        (baseos("metalink={url}/metalink?arch=$basearch&infra=$infra"), None),
         # An unregistered RHEL has this file without any repository.
         ({"/etc/yum.repos.d/redhat.repo": "# Certificate-Based Repositories\n"}, ERROR),
         ({REPO_FILE: "[metalk8s-scality]\nbaseurl={url}/8/x86_64"}, ERROR),
@@ -135,6 +143,7 @@ def baseos(options: str) -> dict[str, str]:
         (baseos("baseurl={url}/8/x86_64 # no comment for dnf"), WARNING),
         (baseos("baseurl={url}/private"), WARNING),
         (baseos("baseurl={url}/$region"), WARNING),
+        (baseos("mirrorlist={url}/gone?repo=$channel"), WARNING),
         (baseos("mirrorlist={url}/dead-mirrors"), WARNING),
         (baseos("baseurl={url}/8/x86_64\nproxy=socks5://127.0.0.1:1"), WARNING),
         (baseos("baseurl={url}/8/x86_64\nsslclientcert={root}/missing.pem"), WARNING),
