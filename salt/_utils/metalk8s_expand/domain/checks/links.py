@@ -82,8 +82,13 @@ def _is_in_workload_plane(address: str, cluster: ClusterFacts) -> bool:
 
 
 def _find_interfaces(host: CheckContext, address: str) -> list[str]:
+    """Return the connected interfaces that have an address, or all of them if none is connected.
+
+    An idle interface may have a copy of the address, as kube-ipvs0 does on a deployed node.
+    """
     interfaces = host.fact("interfaces")
-    return [name for name, interface in interfaces.items() if address in interface["addresses"]]
+    names = [name for name, interface in interfaces.items() if address in interface["addresses"]]
+    return [name for name in names if interfaces[name].get("carrier")] or names
 
 
 def _get_property(host: CheckContext, name: str, key: str) -> int:

@@ -54,6 +54,12 @@ def test_state_and_mtu_of_interfaces(changes: dict[str, Any], severity: str | No
     assert checks(make_host(changes)) == ([("links", severity)] if severity else [])
 
 
+def test_copy_of_an_address_on_an_idle_interface_is_ignored() -> None:
+    # In IPVS mode, kube-proxy keeps the external addresses of Services on an interface that is down.
+    idle = interface(hosts.node().address, "10.150.0.5", up=False, carrier=False, mtu=1280)
+    assert checks(make_host({"interfaces|kube-ipvs0": idle})) == []
+
+
 @pytest.mark.parametrize(
     ("peers", "severity"),
     [
