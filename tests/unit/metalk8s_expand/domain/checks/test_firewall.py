@@ -49,6 +49,20 @@ def test_calico_overrides_only_the_policy_of_its_own_chain(name: str, expected: 
     assert run_check(metalk8s({"filters": FILTERS[name]})) == expected
 
 
+@pytest.mark.parametrize(("pods", "expected"), [("10.233.0.0/16", OPEN), ("10.9.0.0/16", BLOCKED)])
+def test_rules_of_a_running_flannel_count(pods: str, expected: str) -> None:
+    lines = [
+        "*filter",
+        ":FORWARD DROP [0:0]",
+        ":FLANNEL-FWD - [0:0]",
+        "-A FORWARD -j FLANNEL-FWD",
+        f"-A FLANNEL-FWD -s {pods} -j ACCEPT",
+        f"-A FLANNEL-FWD -d {pods} -j ACCEPT",
+        "COMMIT",
+    ]
+    assert run_check(host({"filters|iptables": "\n".join(lines)})) == expected
+
+
 def test_worker_needs_no_api_server_port() -> None:
     worker = hosts.node(node_roles=(roles.NODE,))
     assert run_check(host({"filters": FILTERS["iptables-nft: input, one port"]}, worker)) == OPEN

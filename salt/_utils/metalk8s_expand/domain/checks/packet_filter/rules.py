@@ -22,8 +22,9 @@ PROTOCOLS = {
 }  # fmt: skip
 TCP_FLAGS = frozenset({"fin", "syn", "rst", "psh", "ack", "urg"})
 # Kubernetes and its network plugins manage these chains. They exist on a host that is deployed
-# again, and they are not the operator's firewall.
-CLUSTER_CHAINS = ("KUBE-", "cali-", "CNI-", "FLANNEL-")
+# again, and they are not the operator's firewall. Flannel's chain is traced like any other,
+# because its few rules accept the traffic of Pods.
+CLUSTER_CHAINS = ("KUBE-", "cali-", "CNI-")
 
 
 class Field(enum.Enum):
