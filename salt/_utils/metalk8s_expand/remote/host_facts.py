@@ -606,17 +606,18 @@ def checksum(data):
 def filters(host):
     """Return the rules of each packet filter as its program prints them, None for unreadable ones.
 
-    nft also lists the rules of iptables-nft, but without the options of their extensions.
+    nft also lists the rules of iptables-nft, but without the options of their extensions. The
+    cluster's own rules are left out: on a deployed node, their number grows with the cluster.
     """
     version = host.request.get("filters")
     if not version:
         return None
     prefix = "ip" if version == 4 else "ip6"
-    nftables = attempt(read_rules, ["nft", "--json", "--stateless", "list", "ruleset"])
+    nftables = attempt(read_nftables, host)
     needs_iptables = nftables is None or '"xt"' in nftables
     return {
         "nftables": nftables,
-        "iptables": attempt(save_iptables, prefix, "nft") if needs_iptables else "",
+        "iptables": attempt(save_iptables, host, prefix, "nft") if needs_iptables else "",
         "iptables_legacy": attempt(save_legacy_iptables, host, prefix),
     }
 
@@ -625,24 +626,55 @@ def save_legacy_iptables(host, prefix):
     """Return the rules of iptables-legacy. The kernel lists the tables that are in use."""
     if not host.read(f"/proc/net/{prefix}_tables_names"):
         return ""
-    return save_iptables(prefix, "legacy") or None
+    return save_iptables(host, prefix, "legacy") or None
 
 
-def save_iptables(prefix, backend):
+def save_iptables(host, prefix, backend):
     """Return the rules of one backend, or None if its program is not installed."""
     program = find_program(f"{prefix}tables-{backend}-save")
     if program:
-        return read_rules([program])
+        return read_iptables(host, program)
     # Some systems have only one backend, under the plain name.
     program = find_program(f"{prefix}tables-save")
     if program and ("nft" in os.path.basename(os.path.realpath(program))) == (backend == "nft"):
-        return read_rules([program])
+        return read_iptables(host, program)
     return None
 
 
-def read_rules(arguments):
-    output = command(arguments)
-    return output if len(output) <= MAX_RULES_LENGTH else None
+def read_iptables(host, program):
+    """Return the output of iptables-save without the table nat and the cluster's own rules."""
+    prefixes = tuple("-A " + chain for chain in get_cluster_rules(host)["chains"])
+    lines = []
+    is_nat = False
+    for line in command([program]).splitlines(keepends=True):
+        if line.startswith("*"):
+            is_nat = line.strip() == "*nat"
+        if not is_nat and not line.startswith(prefixes):
+            lines.append(line)
+    return limit_rules("".join(lines))
+
+
+def read_nftables(host):
+    """Return the JSON output of nft without the cluster's own rules."""
+    cluster_rules = get_cluster_rules(host)
+    ruleset = json.loads(command(["nft", "--json", "--stateless", "list", "ruleset"]))
+    entries = []
+    for entry in ruleset["nftables"]:
+        [(kind, body)] = entry.items()
+        chain = body["name"] if kind == "chain" else body.get("chain", "")
+        is_cluster_chain = chain.startswith(tuple(cluster_rules["chains"])) and "hook" not in body
+        if not is_cluster_chain and body.get("table") not in cluster_rules["tables"]:
+            entries.append(entry)
+    return limit_rules(json.dumps({"nftables": entries}))
+
+
+def get_cluster_rules(host):
+    """Return the tables and the prefixes of the chains that Kubernetes manages."""
+    return host.request.get("cluster_rules") or {"tables": [], "chains": []}
+
+
+def limit_rules(text):
+    return text if len(text) <= MAX_RULES_LENGTH else None
 
 
 # Connectivity in both directions.

@@ -33,6 +33,7 @@ from metalk8s_expand.remote import host_facts
 from tests.fakes.clock import FakeClock
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import free_port
+from tests.unit.metalk8s_expand.domain.checks import hosts
 
 SOURCE = Path(host_facts.__file__).read_text(encoding="utf-8")
 LOCAL = "127.0.0.1"
@@ -800,6 +801,33 @@ def test_rules_of_failing_programs_are_unknown(place: Any, script: Any, body: st
     assert run(host.request)["filters"] == dict.fromkeys(
         ["nftables", "iptables", "iptables_legacy"]
     )
+
+
+def test_rules_of_a_large_cluster_are_left_out(place: Any, script: Any, tmp_path: Path) -> None:
+    def make_rule(table: str, chain: str) -> dict[str, Any]:
+        return {"rule": {"family": "ip", "table": table, "chain": chain, "expr": [{"xt": None}]}}
+
+    site_objects = [{"table": {"family": "ip", "name": "filter"}}, make_rule("filter", "INPUT")]
+    cluster_objects = [
+        {"chain": {"family": "ip", "table": "nat", "name": "KUBE-SVC-A"}},
+        make_rule("nat", "KUBE-SVC-A"),
+        make_rule("kube-proxy", "services"),
+    ]
+    ruleset = {"nftables": site_objects + cluster_objects * 10_000}
+    (tmp_path / "nft.txt").write_text(json.dumps(ruleset))
+    site_lines = "*filter\n:INPUT DROP [0:0]\n:cali-INPUT - [0:0]\n-A INPUT -j cali-INPUT\n"
+    calico_lines = "-A cali-INPUT -m mark --mark 0x10000 -j ACCEPT\n" * 30_000
+    nat_table = "*nat\n" + ":KUBE-SEP-ABCDEFGHIJKLMNOP - [0:0]\n" * 40_000 + "COMMIT\n"
+    (tmp_path / "iptables.txt").write_text(f"{nat_table}{site_lines}{calico_lines}COMMIT\n")
+    script("nft", f"cat {tmp_path}/nft.txt")
+    script("iptables-nft-save", f"cat {tmp_path}/iptables.txt")
+    request = findings.request(hosts.node(), hosts.METALK8S, Thresholds())
+    host = place({}, **{key: request[key] for key in ("filters", "cluster_rules")})
+
+    filters = run(host.request)["filters"]
+
+    assert json.loads(filters["nftables"]) == {"nftables": site_objects}
+    assert filters["iptables"] == f"{site_lines}COMMIT\n"
 
 
 def test_plain_iptables_save_is_used_for_its_own_backend_only(

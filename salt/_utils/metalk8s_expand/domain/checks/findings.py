@@ -39,6 +39,8 @@ from metalk8s_expand.domain.checks.context import (
     FactUnknown,
     index_duplicates,
 )
+from metalk8s_expand.domain.checks.packet_filter.nftables import CLUSTER_TABLES
+from metalk8s_expand.domain.checks.packet_filter.rules import CLUSTER_CHAINS
 from metalk8s_expand.domain.checks.thresholds import Thresholds
 from metalk8s_expand.domain.node.name_ranges import listed
 from metalk8s_expand.domain.node.spec import Node
@@ -107,6 +109,7 @@ def request(
         "connect": places,
         "paths": [*dict.fromkeys(api_servers)],
         "filters": firewall.get_ip_version(node.address),
+        "cluster_rules": {"tables": CLUSTER_TABLES, "chains": CLUSTER_CHAINS},
         "resolve": sorted({host for host, _ in places if parsed(host) is None}),
         "route": route,
         "sources": dict(sources),
