@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.lab.hosts import ETCDCTL, get, kubectl, names, on, runner, until
+from tests.lab.hosts import ETCDCTL, PILLAR, get, kubectl, names, on, runner, until
 from tests.lab.imitation import imitation_lab, members, run_successfully
 
 pytestmark = pytest.mark.full
@@ -20,8 +20,6 @@ TAINT = "node.scality.com/workload-plane-unreachable"
 # The runner's orchestrations are forks of it, so only their titles tell them apart.
 ORCHESTRATIONS = "[f]un=state.orchestrate"
 RUNNER = "[s]alt-run .*metalk8s_expand"
-# This name sorts before "bootstrap", so MetalK8s asks this node's etcd first.
-FIRST = ("a-cp", "profile=control-plane", "address=10.200.0.11")
 ISOLATION = """table inet isolation {
     chain forward { type filter hook forward priority 0; tcp dport 20257 drop; }
 }
@@ -141,17 +139,21 @@ def test_retry_clears_the_stale_pod_and_survives_the_race_with_the_learner():
     def has_started():
         return any(learner.get("name") for learner in list_learners())
 
+    # This name sorts before "bootstrap", so MetalK8s asks this node's etcd first.
+    on("bootstrap", "sed", "--in-place", "s/ cp-1:/ a-cp:/", PILLAR)
     with ThreadPoolExecutor(1) as pool:
         # A first attempt leaves the Pod and the data of a member that no longer exists.
-        attempt = pool.submit(on, "bootstrap", "salt-run", "metalk8s_expand.add_node", *FIRST, timeout=900, check=False)  # fmt: skip
+        command = ("salt-run", "metalk8s_expand.expand", "a-cp")
+        attempt = pool.submit(on, "bootstrap", *command, timeout=900, check=False)
         until("the etcd Pod", lambda: attempt.done() or has_manifest(), timeout=900, pause=0.1)
+        assert not attempt.done(), attempt.result()
         send_signal("KILL", RUNNER)
         until("the start of the learner", has_started)
         [learner] = list_learners()
         on("bootstrap", *ETCDCTL.split(), "member", "remove", f"{learner['ID']:x}")
         until("the back-off", lambda: count_restarts("etcd-a-cp") >= 2)
 
-        retry = pool.submit(runner, "add_node", *FIRST, "wait_s=90", timeout=1800)
+        retry = pool.submit(runner, "expand", "a-cp", "wait_s=90", timeout=1800)
         until("the Pod to be cleared", lambda: retry.done() or not has_manifest())
         until("the new Pod", lambda: retry.done() or has_manifest(), pause=0.1)
         # The learner starts while nothing promotes it, and MetalK8s asks it for the members.
