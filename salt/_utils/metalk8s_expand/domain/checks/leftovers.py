@@ -48,6 +48,8 @@ LEFTOVERS = (
 def leftovers(host: CheckContext) -> CheckFailure | None:
     """Check that no files or interfaces of an earlier cluster are on the host."""
     found = host.fact("leftovers")
+    if host.is_resumed:
+        return None
     interfaces = [path.removeprefix(SYSFS) for path in found if path.startswith(SYSFS)]
     # This project's deployment removes them.
     if interfaces and host.lists is not None:
@@ -55,8 +57,6 @@ def leftovers(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"the interfaces {', '.join(interfaces)} of another Pod network", "none", remove
         )
-    if host.is_resumed:
-        return None
     # The system ships Podman's network, and its file sorts after the one of the cluster.
     paths = [path for path in found if "podman" not in path and not path.startswith(SYSFS)]
     # A run that failed has left the minion, and its key on this master.

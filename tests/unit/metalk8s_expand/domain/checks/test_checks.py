@@ -128,6 +128,7 @@ GOOD: list[Any] = [
     pytest.param(host({"sysctl_files": [["/etc/sysctl.d/99-x.conf", "net.ipv4.ip_forward", "1"]]}), id="set twice"),
     pytest.param(host({"interfaces|cni0": interface("10.233.1.1")}), id="a Pod network's own interface"),
     pytest.param(host({"leftovers": ["/etc/cni/net.d/87-podman-bridge.conflist"]}), id="podman's network"),
+    pytest.param(hosts.metalk8s({"leftovers": ["/sys/class/net/kube-ipvs0"], "minion_id": NAME}), id="an interface of a resumed node"),
     pytest.param(host({"leftovers": ["/sys/class/net/cni0"]}), id="an interface that the deployment removes"),
     pytest.param(host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "12:34"]]}, surroundings=around(master_finger="12:34")),
                  id="finger of this master"),
