@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from metalk8s_expand.domain.checks.context import (
     ERROR,
@@ -32,14 +32,16 @@ def links(host: CheckContext) -> CheckFailure | None:
     """
     workload = host.find_plane_addresses(host.surroundings.workload_plane)
     failures = list(_check_state(host, host.node.address, "control plane", ERROR))
-    for address in workload:
-        # MetalK8s uses the first address. Calico may detect any of them.
-        severity = ERROR if address == workload[0] else WARNING
+    # MetalK8s uses the first address. Calico may detect any of them.
+    severities = {address: ERROR if address == workload[0] else WARNING for address in workload}
+    for address, severity in severities.items():
         failures += _check_state(host, address, "workload plane", severity)
-        failures += _check_mtu(host, address, severity)
-    for failure in failures:
-        if failure.severity == ERROR:
-            return failure
+    # An unknown MTU must not hide a link that is down.
+    if _find_error(failures) is None:
+        for address, severity in severities.items():
+            failures += _check_mtu(host, address, severity)
+    if error := _find_error(failures):
+        return error
     if workload and _needs_own_probe(host.node, host.surroundings):
         try:
             failure_on_path = _check_peers(host)
@@ -50,6 +52,10 @@ def links(host: CheckContext) -> CheckFailure | None:
             if failure_on_path:
                 return failure_on_path
     return next(iter(failures), None)
+
+
+def _find_error(failures: Iterable[CheckFailure]) -> CheckFailure | None:
+    return next((failure for failure in failures if failure.severity == ERROR), None)
 
 
 def select_peers(node: Node, cluster: ClusterFacts) -> list[str]:

@@ -9,6 +9,7 @@ import copy
 import dataclasses
 import json
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from metalk8s_expand.domain.checks import findings, resources
@@ -368,6 +369,7 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("subnet", E, "10.200.0.10 is behind the gateway 10.7.0.1", host({"paths|10.200.0.10|gateway": "10.7.0.1"})),
     ("mtu", E, "packets of 9000 bytes do not arrive at 10.200.0.10", host({"paths|10.200.0.10": {"gateway": "", "mtu": 9000, "passes": False}})),
     ("links", E, "host0 (10.200.0.11, control plane) has no carrier", host({"interfaces|host0|carrier": False})),
+    ("links", E, "has no carrier", host({"system": ROCKY["system"], "interfaces|host0|carrier": False}, surroundings=replace(METALK8S, workload_mtu=None))),
     ("firewall", E, "the chain inet site base drops TCP 10250, TCP 6443", host({"filters": FILTERS["nft: input, reject"]})),
     ("firewall", E, "the chain ip filter FORWARD drops the traffic of Pods", host({"filters": FILTERS["iptables-nft: forward policy"]})),
     ("repositories", E, "no OS repository", metalk8s({"repositories|enabled": []})),
