@@ -76,7 +76,7 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
     answers = certificates_of(ctx, there)
     renewal = _renewal(ctx)
     problems += expiry.problems(answers, settings.certificates, renewal)
-    problems += expiry.unknown_problems(answers)
+    problems += expiry.unknown_problems(answers, renewal)
     # The wait comes last: meanwhile most kubelets have renewed their Leases.
     # The API also shows a dead host as Ready for a while.
     ready = [name for name in there if not node_health.ready_problems(observed[name])]

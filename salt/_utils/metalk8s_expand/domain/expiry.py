@@ -158,14 +158,16 @@ def describe_unread(node: str, answer: Answer) -> list[str]:
     return reasons + _describe_missing_kubelet(node, answer)
 
 
-def _describe_missing_kubelet(node: str, answer: Answer) -> list[str]:
+def _describe_missing_kubelet(
+    node: str, answer: Answer, saltenv: str = Renewal.saltenv
+) -> list[str]:
     if node == MASTER or any(purpose in answer for purpose in KUBELET_CLIENT):
         return []
     # An earlier release of the minion's library does not read kubeconfigs.
     return [
         "its minion reports no client certificate of the kubelet; if /etc/kubernetes/kubelet.conf"
         f" exists, update the minion's library: salt {node} saltutil.sync_all"
-        " saltenv=metalk8s-VERSION"
+        f" saltenv={saltenv}"
     ]
 
 
@@ -205,13 +207,13 @@ def warnings(answers: Answers, limits: Limits, renewal: Renewal = Renewal()) -> 
     ]
 
 
-def unknown_problems(answers: Answers) -> list[str]:
+def unknown_problems(answers: Answers, renewal: Renewal) -> list[str]:
     """Return a problem for each node whose answer lacks a certificate that it must have."""
     return [
         f"some certificates of {node} are unknown: {reason}"
         for node, answer in answers.items()
         if not isinstance(answer, str)
-        for reason in _describe_missing_kubelet(node, answer)
+        for reason in _describe_missing_kubelet(node, answer, renewal.saltenv)
     ]
 
 
