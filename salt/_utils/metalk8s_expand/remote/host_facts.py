@@ -1331,7 +1331,8 @@ def select_proxies(options):
         if options.get("proxy_username"):
             user = urllib.parse.quote(options["proxy_username"], safe="")
             password = urllib.parse.quote(options.get("proxy_password", ""), safe="")
-            proxy = proxy.replace("://", f"://{user}:{password}@", 1)
+            credentials = f"{user}:{password}@"
+            proxy = proxy.replace("://", "://" + credentials, 1)
         proxies = {"all": proxy}
     selected = {}
     for scheme in ("http", "https", "ftp"):

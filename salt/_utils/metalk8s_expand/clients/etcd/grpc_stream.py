@@ -16,6 +16,8 @@ import struct
 from collections.abc import Callable, Generator, Iterable, Iterator
 from enum import IntEnum
 
+from metalk8s_expand.domain.parsing.addresses import host_port
+
 # The default limit of gRPC clients.
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 MAX_FRAME_BYTES = 1024 * 1024
@@ -63,7 +65,7 @@ def read_messages(
     the call. Raises ProtocolError or OSError.
     """
     host, port = address
-    authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    authority = host_port(host, port)
     context.set_alpn_protocols(["h2"])
     with (
         socket.create_connection(address, timeout) as tcp,
