@@ -292,6 +292,7 @@ def empty(admin: Kube, kube: Kube) -> None:
     assert evictions.attachments(kube, "leaving") == []
     assert evictions.volumes_on(kube, "leaving") == []
     assert registry_archives.list_on_node(kube, "leaving") == ()
+    assert kube.daemon_sets("kube-system") == []
     assert kube.delete_node("leaving", uid)
 
 

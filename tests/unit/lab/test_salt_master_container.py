@@ -120,7 +120,12 @@ def test_extension_is_served_after_the_tree_of_metalk8s():
         "file_roots": {
             bootstrap.SALTENV: ["/etc/salt/metalk8s-expand/salt"],
         },
-        "pillar_roots": {"base": ["/etc/salt/metalk8s-expand/pillar"]},
+        "pillar_roots": {
+            "base": [
+                "/etc/salt/metalk8s-expand/salt/_utils/metalk8s_expand/pillar_guard",
+                "/etc/salt/metalk8s-expand/pillar",
+            ]
+        },
         "peer": {".*": ["metalk8s_expand_ca.sign"]},
     }
 
