@@ -19,7 +19,9 @@ ETCD_MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
 TAINT = "node.scality.com/workload-plane-unreachable"
 # The runner's orchestrations are forks of it, so only their titles tell them apart.
 ORCHESTRATIONS = "[f]un=state.orchestrate"
-RUNNER = "[s]alt-run .*metalk8s_expand"
+# Only the processes in the master's container: stopping the lab's wrapper would also stop its
+# parent outside the host, which no signal from inside continues.
+RUNNER = "/opt/salt/bin/[s]alt-run .*metalk8s_expand"
 ISOLATION = """table inet isolation {
     chain forward { type filter hook forward priority 0; tcp dport 20257 drop; }
 }
