@@ -16,6 +16,7 @@ from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.errors import ConflictError, UnreachableError
 
 LOG = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the node"
+GUARD_HINT = "make every etcd member healthy, then run the same command again"
 
 
 def try_add(

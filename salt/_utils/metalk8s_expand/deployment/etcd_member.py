@@ -317,7 +317,7 @@ def _acceptance(wanted: DesiredMember, timeout: float) -> Wait:
         f"the etcd cluster to accept {wanted.name} as a learner",
         timeout,
         node=wanted.name,
-        hint="make every etcd member healthy, then run the same command again",
+        hint=etcd_learner.GUARD_HINT,
         log=LOG,
         error=QuorumError,
     )

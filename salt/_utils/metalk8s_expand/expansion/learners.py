@@ -105,11 +105,16 @@ class Learner:
         self._run.progress(self._name, STEP, "promoted to a voter")
 
     def wait_for_promotion(self, timeout_s: float = 0.0) -> Generator[object, None, bool]:
-        """Try to promote the learner, at least for a short while. Return whether it is a voter."""
+        """Keep trying to promote the learner, and return whether it has become a voter.
+
+        The wait lasts ``timeout_s``, but at least ``PROMOTION_TIMEOUT_S``.
+        """
 
         def attempt() -> bool | Pending:
             self.promote_if_ready()
-            return self.is_voter if self.is_voter or self._is_removed else Pending(self._reasons)
+            if self._is_removed:
+                return False
+            return self.is_voter or Pending(self._reasons)
 
         wait = Wait("the promotion", max(timeout_s, PROMOTION_TIMEOUT_S), POLL_S)
         try:
@@ -144,7 +149,7 @@ class Learner:
                 f"cannot remove the etcd learner {member.title}",
                 node=self._name,
                 problems=problems,
-                hint="make every etcd member healthy, then run the same command again",
+                hint=etcd_learner.GUARD_HINT,
             )
         self._run.lock.check()
         self._etcd.remove(member.id)
@@ -189,7 +194,7 @@ class Learner:
         return Wait(
             f"the etcd cluster to accept {self._name}",
             ADD_TIMEOUT_S,
-            hint="make every etcd member healthy, then run the same command again",
+            hint=etcd_learner.GUARD_HINT,
             log=etcd_learner.LOG,
             error=QuorumError,
         )

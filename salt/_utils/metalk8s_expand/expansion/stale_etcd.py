@@ -25,7 +25,7 @@ PATHS = ("/etc/kubernetes/manifests", clear_etcd.DATA_DIRECTORY)
 
 
 def may_have_leftovers(facts: Mapping[str, Any]) -> bool:
-    """Return whether the preflight's facts of a host leave room for an etcd Pod or its data."""
+    """Return whether the host may have an etcd Pod or its data, according to the preflight."""
     leftovers = facts.get("leftovers")
     return leftovers is None or any(path.startswith(PATHS) for path in leftovers)
 
@@ -41,8 +41,9 @@ def clear(run: RunContext, settings: Settings, node: Node) -> None:
     if quorum.member_at(members, peer_url) is not None:
         return
     if problems := quorum.add_problems(members, node.name, peer_url):
-        hint = "make every etcd member healthy, then run the same command again"
-        raise QuorumError("etcd cannot take a new member", problems=problems, hint=hint)
+        raise QuorumError(
+            "etcd cannot take a new member", problems=problems, hint=etcd_learner.GUARD_HINT
+        )
     [target] = roster.ssh_targets([node], roster.access_from(run.cluster.opts, settings))
     run.lock.check()
     with run.lock.renewing(2 * TIMEOUT_S):

@@ -59,8 +59,8 @@ OTHERS_JOB = re.compile(
 )
 # Seconds to wait for a node to be as declared: a kubelet starts a Pod that has ended several times
 # again after up to five minutes.
-# MetalK8s's unadjusted deployment kills the ENDED ones on all masters.
 VERIFY_TIMEOUT_S = 420.0
+# The components that MetalK8s's deployment kills on all masters, unless that state is skipped.
 ENDED = ("kube-controller-manager",)
 # Seconds to wait for the control plane to be healthy.
 HEALTH_TIMEOUT_S = 120.0

@@ -294,7 +294,7 @@ def clean_up_learners(expansion: Expansion) -> None:
     """
     run = expansion.run
 
-    def settle(name: str, peer_url: str) -> None:
+    def clean_up(name: str, peer_url: str) -> None:
         job = run.journal.now.unfinished.get(name)
         if job and expansion.orchestrations.is_running(job):
             return
@@ -303,7 +303,7 @@ def clean_up_learners(expansion: Expansion) -> None:
 
     for name, peer_url in run.journal.now.learners.items():
         what = f"the cleanup of the etcd learner of {name}"
-        run.after_changes(what, partial(settle, name, peer_url), None, expansion.notes)
+        run.after_changes(what, partial(clean_up, name, peer_url), None, expansion.notes)
 
 
 def do_deferred_work(expansion: Expansion) -> list[str]:
