@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import math
 
-from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
+from metalk8s_expand.clients.clock import Clock, Pending, Wait, retry_until
 from metalk8s_expand.clients.kubernetes import leases
 from metalk8s_expand.clients.kubernetes.objects import Kube
 from metalk8s_expand.domain.node import health
+from metalk8s_expand.errors import UnreachableError
 
 POLL_INTERVAL_S = 1.0
 
@@ -30,8 +31,13 @@ class KubeletMonitor:
 
     def is_dead(self) -> bool:
         """Read the Lease, and return whether it has gone unrenewed for long enough."""
-        renewal = leases.read_renewal(self._kube, self._name)
-        node = self._kube.node(self._name)
+        try:
+            renewal = leases.read_renewal(self._kube, self._name)
+            node = self._kube.node(self._name)
+        except UnreachableError:
+            # The kubelet may not have reached the API either, so its silence starts over.
+            self._last_poll = -math.inf
+            raise
         is_ready = node is not None and not health.ready_problems(node)
         now = self._clock.monotonic()
         # A long gap may have been an outage of the API server, in which no kubelet could renew.
@@ -46,7 +52,10 @@ class KubeletMonitor:
         return now - self._silent_since >= timeout
 
     def wait_for_renewal(self) -> bool:
-        """Return True as soon as the kubelet renews its Lease, or False once it counts as dead."""
+        """Return True as soon as the kubelet renews its Lease, or False once it counts as dead.
+
+        An API outage that begins during the wait prolongs it.
+        """
         if self.is_dead():
             return False
         first_renewal = self.last_renewal
@@ -61,4 +70,4 @@ class KubeletMonitor:
 
         timeout = 5 * leases.DURATION_S
         wait = Wait("the Lease of its kubelet", timeout, POLL_INTERVAL_S, node=self._name)
-        return poll_until(wait, attempt, self._clock)
+        return retry_until(wait, attempt, self._clock)

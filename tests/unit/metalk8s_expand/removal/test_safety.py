@@ -208,6 +208,17 @@ class TestLiveNodeElsewhere:
 
         assert cluster.remove("w-1", force=True)["retcode"] == 5
 
+    @pytest.mark.parametrize("outage_s", [8, 30])
+    def test_api_outage_does_not_count_as_silence_of_the_kubelet(self, cluster, outage_s):
+        cluster.host("w-1").ssh_failure = "time-out"
+        cluster.stop_kubelet("w-1", ready="False")
+        cluster.after(1, lambda: setattr(cluster.kube, "down_until", cluster.clock.time + outage_s))
+        cluster.after(outage_s + 6, lambda: cluster.kube.unready_kubelets.add("w-1"))
+
+        plan = cluster.remove("w-1", force=True, dry_run=True)
+
+        assert plan["refusal_codes"] == ["node-is-alive"]
+
     def test_node_that_never_had_a_kubelet_is_not_watched(self, cluster):
         cluster.node("w-1")["status"] = {}
         cluster.hosts["192.0.2.4"] = FakeHost()
