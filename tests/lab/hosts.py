@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import subprocess
 import sys
@@ -11,6 +12,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+log = logging.getLogger(__name__)
+
+# How many characters of each output stream of a failed command are logged.
+MAX_LOGGED = 4000
 REPOSITORY = Path(__file__).resolve().parents[2]
 # What the lab configures, as MetalK8s and an operator would.
 SALTENV = "metalk8s-134.0.0"
@@ -89,6 +94,10 @@ def runner(function: str, *arguments: str, timeout: float = 900) -> tuple[int, A
         timeout=timeout,
         check=False,
     )
+    if done.returncode:
+        # pytest shortens a result in an assertion message, but shows the log of a failed test.
+        output = f"{done.stdout[:MAX_LOGGED]}\n{done.stderr[-MAX_LOGGED:]}"
+        log.warning("%s exited with %d:\n%s", function, done.returncode, output)
     return done.returncode, json.loads(done.stdout), done
 
 
