@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -72,14 +73,17 @@ def writing() -> Iterator[Written]:
     written = Written()
     on("bootstrap", "tee", "/root/writer.py", stdin=SCRIPT)
     command = [LAB, "exec", "bootstrap", "--", "python3", "/root/writer.py"]
-    with subprocess.Popen(
-        command, env=ENVIRONMENT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as process:
+    # A pipe would fill up after three minutes and block the writer for the rest of the block.
+    with (
+        tempfile.TemporaryFile() as output,
+        subprocess.Popen(command, env=ENVIRONMENT, stdin=subprocess.PIPE, stdout=output) as process,
+    ):
         try:
             yield written
         finally:
-            out, _ = process.communicate(input="stop\n", timeout=60)
-            written.moments += [float(line) for line in out.split()]
+            process.communicate(input=b"stop\n", timeout=60)
+            output.seek(0)
+            written.moments += [float(line) for line in output]
 
 
 def credentials() -> Elsewhere:
