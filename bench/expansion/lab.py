@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.lab.writer import SCRIPT, Written
+from tests.lab.writer import Written, writing
 
 ROOT = Path(__file__).resolve().parents[2]
 LAB = str(ROOT / "lab" / "lab")
@@ -124,32 +123,14 @@ def measured(*hosts: str, port: int = 0) -> Iterator[Run]:
     With ``port`` a client on the bootstrap node writes continuously through that port.
     """
     run = Run()
-    with _write_through(port, run) if port else nullcontext():
+    client = writing(port, ENVIRONMENT) if port else nullcontext(Written())
+    with client as written:
         before = {host: cpu_seconds(host) for host in hosts}
         started = time.perf_counter()
         yield run
         run.seconds = time.perf_counter() - started
         run.cpu = {host: cpu_seconds(host) - before[host] for host in hosts}
-
-
-@contextmanager
-def _write_through(port: int, run: Run) -> Iterator[None]:
-    """Write to the API while the block runs, then record the longest gap in ``run``."""
-    on(BOOTSTRAP, "tee", "/root/writer.py", data=SCRIPT.replace("7443", str(port)))
-    # A pipe would fill up after three minutes and block the writer for the rest of the run.
-    with tempfile.TemporaryFile() as output:
-        writer = subprocess.Popen(
-            [LAB, "exec", BOOTSTRAP, "--", "python3", "/root/writer.py"],
-            env=ENVIRONMENT,
-            stdin=subprocess.PIPE,
-            stdout=output,
-        )
-        try:
-            yield
-        finally:
-            writer.communicate(input=b"stop\n", timeout=60)
-        output.seek(0)
-        run.gap = Written([float(line) for line in output]).longest_pause
+    run.gap = written.longest_pause
 
 
 def cpu_seconds(host: str) -> float:

@@ -9,7 +9,7 @@ import json
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -68,15 +68,18 @@ class Written:
 
 
 @contextmanager
-def writing() -> Iterator[Written]:
-    """Write to the API while the block runs; the result is complete when the block has ended."""
+def writing(port: int = 7443, environment: Mapping[str, str] = ENVIRONMENT) -> Iterator[Written]:
+    """Write to the API while the block runs; the result is complete when the block has ended.
+
+    The client connects to ``port`` on the bootstrap node of the lab that ``environment`` selects.
+    """
     written = Written()
-    on("bootstrap", "tee", "/root/writer.py", stdin=SCRIPT)
-    command = [LAB, "exec", "bootstrap", "--", "python3", "/root/writer.py"]
-    # A pipe would fill up after three minutes and block the writer for the rest of the block.
+    script = SCRIPT.replace("7443", str(port))
+    command = [LAB, "exec", "bootstrap", "--", "python3", "-c", script]
+    # Nothing reads the output until the end, and a full pipe would stall the client.
     with (
         tempfile.TemporaryFile() as output,
-        subprocess.Popen(command, env=ENVIRONMENT, stdin=subprocess.PIPE, stdout=output) as process,
+        subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=output) as process,
     ):
         try:
             yield written
