@@ -14,8 +14,8 @@ from typing import Any
 
 log = logging.getLogger(__name__)
 
-# How many characters of each output stream of a failed command are logged.
-MAX_LOGGED = 4000
+# The limit for each output stream of a failed command.
+MAX_LOGGED_CHARACTERS = 4000
 REPOSITORY = Path(__file__).resolve().parents[2]
 # What the lab configures, as MetalK8s and an operator would.
 SALTENV = "metalk8s-134.0.0"
@@ -96,8 +96,9 @@ def runner(function: str, *arguments: str, timeout: float = 900) -> tuple[int, A
     )
     if done.returncode:
         # pytest shortens a result in an assertion message, but shows the log of a failed test.
-        output = f"{done.stdout[:MAX_LOGGED]}\n{done.stderr[-MAX_LOGGED:]}"
-        log.warning("%s exited with %d:\n%s", function, done.returncode, output)
+        stdout = done.stdout[:MAX_LOGGED_CHARACTERS]
+        stderr = done.stderr[-MAX_LOGGED_CHARACTERS:]
+        log.warning("%s exited with %d:\n%s\n%s", function, done.returncode, stdout, stderr)
     return done.returncode, json.loads(done.stdout), done
 
 

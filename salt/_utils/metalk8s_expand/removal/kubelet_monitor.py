@@ -35,7 +35,7 @@ class KubeletMonitor:
             renewal = leases.read_renewal(self._kube, self._name)
             node = self._kube.node(self._name)
         except UnreachableError:
-            # The kubelet may not have reached the API either, so its silence starts over.
+            # The kubelet may not have reached the API either, so restart the timeout.
             self._last_poll = -math.inf
             raise
         is_ready = node is not None and not health.ready_problems(node)
@@ -54,7 +54,7 @@ class KubeletMonitor:
     def wait_for_renewal(self) -> bool:
         """Return True as soon as the kubelet renews its Lease, or False once it counts as dead.
 
-        An API outage that begins during the wait prolongs it.
+        After the first poll, requests that fail with a temporary error are retried.
         """
         if self.is_dead():
             return False
