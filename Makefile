@@ -110,7 +110,7 @@ unit: $(VENV)/.done
 	-$(PYTEST) --collect-only $(UNIT_TESTS) >/dev/null
 	$(ALONE) $(PYTEST) -m "not full" $(PARALLEL) $(COVERAGE) $(UNIT_TESTS)
 	$(BIN)/coverage report --format=total --fail-under=90
-	$(BIN)/coverage report --format=total --fail-under=98 --include='*/domain/*,*/reports/*'
+	$(BIN)/coverage report --format=total --fail-under=98 --include="$$($(BIN)/python -m tests.rule_modules)"
 
 # These tests run `make release`, which reads the package registry.
 release-tests: $(VENV)/.done $(VENV_RELEASE)/.done

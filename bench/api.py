@@ -19,10 +19,11 @@ from bench.master import Master
 from bench.nodes import NODES, RECORDS, joined, pillar, reads, registration, renewed, reported
 from bench.population import open_kubelet_ports
 from bench.rows import Figure, Line, Row, in_turns, timed
-from metalk8s_expand.cluster import node_registration, roster
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.node.spec import Node
+from metalk8s_expand.cluster import roster
+from metalk8s_expand.config import settings
 from metalk8s_expand.errors import QuorumError
+from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.registration import node_registration
 from tests.integration import metrics
 
 NEW, DECLARED, THERE = 100, 5000, 4990
@@ -52,7 +53,7 @@ def rows() -> Iterator[Line]:
         yield _compiled(master)
 
 
-def _nodes(count: int, **node: Any) -> list[Node]:
+def _nodes(count: int, **node: Any) -> list[NodeSpec]:
     return list(settings.parse(pillar(count, **node)).nodes.values())
 
 
@@ -76,7 +77,9 @@ def _start(master: Master) -> Iterator[Line]:
     yield Figure("salt-run test.arg", bare)
 
 
-def _registration(cluster: Cluster, bare: Bare, what: str, nodes: Sequence[Node]) -> Iterator[Line]:
+def _registration(
+    cluster: Cluster, bare: Bare, what: str, nodes: Sequence[NodeSpec]
+) -> Iterator[Line]:
     """Measure the registration of new Nodes, then of the same Nodes, one after another.
 
     The peer sends the same requests.
@@ -115,7 +118,7 @@ def _from_nothing(cluster: Cluster, work: Callable[[], object]) -> float:
     return timed(work)
 
 
-def _register(cluster: Cluster, nodes: Sequence[Node], changes: bool) -> None:
+def _register(cluster: Cluster, nodes: Sequence[NodeSpec], changes: bool) -> None:
     for node in nodes:
         assert bool(node_registration.register(cluster.kube, node)) == changes, node.name
 
@@ -137,7 +140,9 @@ def _large(cluster: Cluster, bare: Bare) -> Iterator[Line]:
     declaration = pillar(DECLARED, ("worker", "infra", "worker-infra"))
     declared = settings.parse(declaration)
     nodes = list(declared.nodes.values())
-    strangers = [Node(f"stranger-{number}", *_like(nodes[0])) for number in range(DECLARED - THERE)]
+    strangers = [
+        NodeSpec(f"stranger-{number}", *_like(nodes[0])) for number in range(DECLARED - THERE)
+    ]
     there = [*nodes[:THERE], *strangers]
     bare.connect()
     bare.send([joined(node) for node in there])
@@ -149,7 +154,7 @@ def _large(cluster: Cluster, bare: Bare) -> Iterator[Line]:
     yield _roster(cluster, bare, declared, strangers[0].name)
 
 
-def _like(node: Node) -> tuple[Any, ...]:
+def _like(node: NodeSpec) -> tuple[Any, ...]:
     return node.version, node.roles, node.taints, node.labels, node.ssh, "198.19.255.254"
 
 
@@ -189,7 +194,9 @@ def _roster(cluster: Cluster, bare: Bare, declared: settings.Settings, name: str
     access = roster.RosterAccess(declared.key_directory, str(cluster.root / "known_hosts"))
 
     def ours() -> None:
-        assert list(roster.entries(lambda: cluster.kube, declared, name, "glob", access)) == [name]
+        assert list(roster.build_entries(lambda: cluster.kube, declared, name, "glob", access)) == [
+            name
+        ]
 
     bare.connect()
     taken, peer = in_turns(10 * REPEATS, ours, lambda: bare.get(f"{NODES}/{name}"))
@@ -201,11 +208,11 @@ def _compiled(master: Master) -> Line:
     """Return the time of Salt's part of a large plan, which has no peer."""
     import salt.config
 
-    from metalk8s_expand.clients.salt.pillar import declared_pillar
+    from metalk8s_expand.clients.salt.pillar import read_declared_pillar
 
     master.declare(pillar(DECLARED))
     opts = salt.config.master_config(str(master.base / "master"))
     return Figure(
         f"compiling and parsing the pillar of {DECLARED} nodes",
-        timed(lambda: settings.parse(declared_pillar(opts))),
+        timed(lambda: settings.parse(read_declared_pillar(opts))),
     )

@@ -27,20 +27,20 @@ import urllib3
 from bench.master import EMPTY_SLS, SALTENV
 from bench.planning import MeasuredCluster
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.etcd.api import Credentials
-from metalk8s_expand.clients.kubernetes.leases import Leases
+from metalk8s_expand.clients.kubernetes.lease import LeaseClient
 from metalk8s_expand.clients.salt import cache, running_jobs
-from metalk8s_expand.clients.salt.minions import ANSWER_S, RUNNING_S
-from metalk8s_expand.clients.salt.orchestrations import OwnDeclaration
-from metalk8s_expand.clients.salt.pillar import declared_pillar
+from metalk8s_expand.clients.salt.minions import RESPONSE_TIMEOUT_S, RUNNING_S
+from metalk8s_expand.clients.salt.pillar import read_declared_pillar
+from metalk8s_expand.clients.salt.pillar_overlay import PillarOverlay
+from metalk8s_expand.clients.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.cluster.access import ClusterAccess, build_access
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.health import ClusterAccess, cluster_access
-from metalk8s_expand.domain.checks.findings import PreflightResult
-from metalk8s_expand.domain.node import roles
-from metalk8s_expand.domain.salt.saltenv import ORCHESTRATION
 from metalk8s_expand.errors import StoppedError
-from metalk8s_expand.expansion import planner, steps
+from metalk8s_expand.etcd.client import Credentials
+from metalk8s_expand.expansion import node_conditions, operation, planner
+from metalk8s_expand.nodes import roles
 from metalk8s_expand.preflight import hosts
+from metalk8s_expand.preflight.findings import PreflightResult
 from tests.fakes.minions import live_minions
 from tests.fakes.orchestrations import SUCCESS
 from tests.fakes.runner import RunnerCalls
@@ -61,7 +61,9 @@ class MeasuredFleet(MeasuredCluster):
         pki = Path(self.opts["root_dir"]).parent / "pki"
         client = pki / "apiserver-etcd-client"
         credentials = Credentials(f"{pki}/etcd/ca.crt", f"{client}.crt", f"{client}.key")
-        return cluster_access(self.kube, self.kube.nodes(roles.label_key(roles.ETCD)), credentials)
+        return build_access(
+            self.kube, self.kube.nodes(roles.format_label_key(roles.ETCD)), credentials
+        )
 
 
 class ShortPauses(Clock):
@@ -138,8 +140,8 @@ class Observer:
         with ExitStack() as stack:
             stack.enter_context(mock.patch.object(pool, "urlopen", urlopen))
             for name in ("create", "update"):
-                write = self._timed(getattr(Leases, name))
-                stack.enter_context(mock.patch.object(Leases, name, write))
+                write = self._timed(getattr(LeaseClient, name))
+                stack.enter_context(mock.patch.object(LeaseClient, name, write))
             yield
 
     def _timed(self, write: Callable[..., Any]) -> Callable[..., Any]:
@@ -189,12 +191,12 @@ def main(directory: str, function: str) -> None:
 
 def _decide(calls: RunnerCalls) -> dict[str, Any]:
     """Return how long a run lived on one renewal of its lock, and the nodes that it waited for."""
-    minions, silent = live_minions(), next(iter(declared_pillar(calls.opts)["nodes"]))
+    minions, silent = live_minions(), next(iter(read_declared_pillar(calls.opts)["nodes"]))
     observer, suspects = Observer(), list[str]()
 
     def ask(names: Sequence[str], *_: object) -> dict[str, bool]:
         if silent in names:
-            time.sleep(ANSWER_S + RUNNING_S)
+            time.sleep(RESPONSE_TIMEOUT_S + RUNNING_S)
         return {name: True for name in names if name != silent}
 
     def absent_files(world: object, declared: object, files: Sequence[str]) -> dict[str, list[str]]:
@@ -205,7 +207,8 @@ def _decide(calls: RunnerCalls) -> dict[str, Any]:
         _without_hosts(),
         mock.patch.object(minions, "ask", ask),
         mock.patch.object(MeasuredFleet, "minions", return_value=minions),
-        mock.patch.object(planner, "absent_files", absent_files),
+        mock.patch.object(planner, "find_missing_files", absent_files),
+        mock.patch.object(node_conditions, "find_missing_files", absent_files),
         mock.patch.object(hosts, "run_host_preflight", side_effect=StoppedError("it has decided")),
         observer.observing(),
         suppress(StoppedError),
@@ -216,9 +219,9 @@ def _decide(calls: RunnerCalls) -> dict[str, Any]:
 
 def _orchestrate(opts: Mapping[str, Any]) -> float:
     """Return the CPU seconds of an orchestration for a declared node that has no state."""
-    declared = declared_pillar(opts)["nodes"]
+    declared = read_declared_pillar(opts)["nodes"]
     name = next(iter(declared))
-    own = OwnDeclaration(opts, len(declared)).options(name)
+    own = PillarOverlay(opts, len(declared)).options(name)
     client = salt.runner.RunnerClient({**opts, **own})
     before = time.process_time()
     answer = client.functions["state.orchestrate"](
@@ -233,7 +236,7 @@ def _orchestrate(opts: Mapping[str, Any]) -> float:
 
 def _newest(opts: Mapping[str, Any], pattern: str) -> float:
     """Return the size in MB of the newest of these files of the master, or 0."""
-    files = sorted(cache.directory(opts).glob(pattern))
+    files = sorted(cache.ensure_directory(opts).glob(pattern))
     return files[-1].stat().st_size / 1e6 if files else 0.0
 
 
@@ -242,10 +245,11 @@ def _without_hosts() -> Iterator[None]:
     """Replace what reaches hosts, and what other programs on this machine do."""
     with ExitStack() as stack:
         for place, name, value in (
-            (running_jobs, "running", lambda opts: []),
+            (running_jobs, "list_runners", lambda opts: []),
             (hosts, "run_host_preflight", lambda *_: PreflightResult()),
-            (planner, "absent_files", _refuse),
-            (steps, "Orchestrations", Deployments),
+            (planner, "find_missing_files", _refuse),
+            (node_conditions, "find_missing_files", _refuse),
+            (operation, "Orchestrations", Deployments),
         ):
             stack.enter_context(mock.patch.object(place, name, value))
         yield

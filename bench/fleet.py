@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from bench.cluster import running
 from bench.population import Fleet, populated
 from bench.rows import Figure, Line, Row
-from metalk8s_expand.domain.runs.lease_rules import DURATION_S, SAFE_SHARE
+from metalk8s_expand.runs.lock_rules import DURATION_S, SAFE_SHARE
 
 NODES = 5000
 ROUNDS = 3

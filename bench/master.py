@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from bench.nodes import VERSION
-from metalk8s_expand.domain.salt import saltenv
+from metalk8s_expand.clients.salt import saltenv
 
 ROOT = Path(__file__).resolve().parents[1]
 KINDS = ("modules", "output", "pillar", "roster", "runners", "states", "utils")
 ID = "bench_master"
-SALTENV = saltenv.of_version(VERSION)
+SALTENV = saltenv.format_saltenv(VERSION)
 EMPTY_SLS = "metalk8s.empty"
 
 

@@ -8,14 +8,12 @@ from typing import Any
 
 from bench.bare import Request
 from metalk8s_expand.clients.kubernetes.api import MERGE_PATCH
-from metalk8s_expand.clients.kubernetes.leases import LEASES, stamp
-from metalk8s_expand.domain.node import manifest, ownership_record
-from metalk8s_expand.domain.node.health import (
-    AGENT_LABEL,
-    AGENTS_OF_METALK8S,
-    static_pod_components,
-)
-from metalk8s_expand.domain.node.spec import Node
+from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
+from metalk8s_expand.nodes import manifest
+from metalk8s_expand.nodes.health import AGENT_LABEL, METALK8S_AGENTS, list_static_pod_components
+from metalk8s_expand.nodes.heartbeats import LEASES
+from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.registration import ownership_record
 
 NODES = "/api/v1/nodes"
 PROFILES = ("control-plane", "infra", "worker", "worker-infra")
@@ -52,22 +50,22 @@ def pillar(count: int, profiles: tuple[str, ...] = PROFILES, **node: Any) -> dic
     return {"defaults": {"version": VERSION}, "nodes": nodes}
 
 
-def reads(node: Node) -> list[Request]:
+def reads(node: NodeSpec) -> list[Request]:
     """Return the requests that read the records of the node, the old one first, and its Node."""
     paths = (SHARED_RECORD, f"{RECORDS}/{node.name}", f"{NODES}/{node.name}")
     return [Request("GET", path) for path in paths]
 
 
-def registration(node: Node) -> list[Request]:
+def registration(node: NodeSpec) -> list[Request]:
     """Return all requests of the registration of a new node.
 
     The labels of the operator's are recorded before and after the Node is created.
     """
     shared, record, _ = reads(node)
-    creation = Request("POST", NODES, json.dumps(manifest.registration(node)).encode())
+    creation = Request("POST", NODES, json.dumps(manifest.build_registration(node)).encode())
     if not node.labels:
         return [*reads(node), shared, creation, shared]
-    line = ownership_record.serialize(manifest.Owned(frozenset(node.labels)))
+    line = ownership_record.serialize(manifest.OwnedFields(frozenset(node.labels)))
     data = {ownership_record.KEY: line}
     body = json.dumps({"metadata": {"name": node.name}, "data": data}).encode()
     before = Request("POST", RECORDS, body)
@@ -75,9 +73,9 @@ def registration(node: Node) -> list[Request]:
     return [*reads(node), shared, record, before, creation, shared, record, after]
 
 
-def joined(node: Node) -> Request:
+def joined(node: NodeSpec) -> Request:
     """Return the request that creates the node as a Node in service."""
-    body = manifest.manifest(node)
+    body = manifest.build_manifest(node)
     body["metadata"]["labels"] |= {
         "beta.kubernetes.io/arch": "amd64",
         "beta.kubernetes.io/os": "linux",
@@ -92,7 +90,7 @@ def joined(node: Node) -> Request:
     return Request("POST", NODES, json.dumps(body).encode())
 
 
-def reported(node: Node) -> Request:
+def reported(node: NodeSpec) -> Request:
     """Return the request with which the kubelet of the node first reports its status."""
     path = f"{NODES}/{node.name}/status?fieldManager=kubelet"
     return Request(
@@ -103,14 +101,14 @@ def reported(node: Node) -> Request:
     )
 
 
-def renewed(node: Node) -> Request:
+def renewed(node: NodeSpec) -> Request:
     """Return the request with which the kubelet of the node first renews its Lease."""
     body = {
         "metadata": {"name": node.name},
         "spec": {
             "holderIdentity": node.name,
             "leaseDurationSeconds": 40,
-            "renewTime": stamp(FIRST_RENEWAL),
+            "renewTime": format_micro_time(FIRST_RENEWAL),
         },
     }
     return Request("POST", LEASES, json.dumps(body).encode())
@@ -118,21 +116,21 @@ def renewed(node: Node) -> Request:
 
 def renewed_again(name: str, seconds: int) -> Request:
     """Return the request that renews the Lease of a node this long after its first renewal."""
-    body = {"spec": {"renewTime": stamp(FIRST_RENEWAL + seconds)}}
+    body = {"spec": {"renewTime": format_micro_time(FIRST_RENEWAL + seconds)}}
     return Request("PATCH", f"{LEASES}/{name}", json.dumps(body).encode(), MERGE_PATCH)
 
 
-def components(node: Node) -> tuple[str, ...]:
+def components(node: NodeSpec) -> tuple[str, ...]:
     """Return MetalK8s's agents, which each node has, and the static Pods of the node's roles."""
-    return (*AGENTS_OF_METALK8S, *static_pod_components(node))
+    return (*METALK8S_AGENTS, *list_static_pod_components(node))
 
 
-def pods(node: Node) -> list[Request]:
+def pods(node: NodeSpec) -> list[Request]:
     """Return the requests that create the Pods of the components of the node."""
     return [_pod(f"{component}-{node.name}", component, node) for component in components(node)]
 
 
-def pods_reported(node: Node) -> list[Request]:
+def pods_reported(node: NodeSpec) -> list[Request]:
     """Return the requests with which the kubelet of the node reports these Pods as Ready."""
     ready = {"type": "Ready", "status": "True", "lastTransitionTime": "2025-01-01T00:00:00Z"}
     status = {"status": {"phase": "Running", "conditions": [ready]}}
@@ -140,7 +138,7 @@ def pods_reported(node: Node) -> list[Request]:
     return [Request("PATCH", path, json.dumps(status).encode(), MERGE_PATCH) for path in paths]
 
 
-def _pod(name: str, component: str, node: Node) -> Request:
+def _pod(name: str, component: str, node: NodeSpec) -> Request:
     """Return the request that creates a Pod as a kubelet mirrors it: it needs no account."""
     variables = [{"name": f"SETTING_{number}", "value": "value"} for number in range(30)]
     container = {
@@ -161,7 +159,7 @@ def _pod(name: str, component: str, node: Node) -> Request:
     return Request("POST", PODS, json.dumps(body).encode())
 
 
-def _status(node: Node) -> dict[str, Any]:
+def _status(node: NodeSpec) -> dict[str, Any]:
     resources = {
         "cpu": "32",
         "ephemeral-storage": "1919758376Ki",

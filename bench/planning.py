@@ -15,9 +15,9 @@ from pathlib import Path
 import salt.config
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.objects import Kube
+from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.declaration import settings
+from metalk8s_expand.config import settings
 from metalk8s_expand.expansion import planner
 from tests.fakes.minions import FakeMinions, live_minions
 
@@ -40,7 +40,7 @@ def main(kubeconfig: str, pillar: str) -> None:
     for _ in sys.stdin:
         declared = json.loads(text)
         started = time.perf_counter()
-        found = planner.current_plan(world, settings.parse(declared), None, Clock())
+        found = planner.compute_plan(world, settings.parse(declared), None, Clock())
         shown = found.as_dict()
         taken = time.perf_counter() - started
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024

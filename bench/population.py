@@ -36,9 +36,9 @@ from bench.nodes import (
 )
 from metalk8s_expand.clients.kubernetes.api import MERGE_PATCH
 from metalk8s_expand.clients.kubernetes.readiness import KUBELET_PORT
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.node import roles
-from metalk8s_expand.domain.node.spec import Node, Ssh
+from metalk8s_expand.config import settings
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
 from tests.integration.apiserver import ADVERTISED
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -82,9 +82,11 @@ class Fleet:
         declared = settings.parse(pillar(most, PROFILES))
         self._nodes = list(declared.nodes.values())
         known = (roles.BOOTSTRAP, roles.MASTER, roles.ETCD, roles.INFRA)
-        ssh = Ssh(self._address, CLOSED_PORT)
+        ssh = SshSpec(self._address, CLOSED_PORT)
         # health looks for one of its addresses among the endpoints of the API server.
-        self._there = [Node("bootstrap", VERSION, known, (), ssh=ssh, address=ADVERTISED["IPv4"])]
+        self._there = [
+            NodeSpec("bootstrap", VERSION, known, (), ssh=ssh, address=ADVERTISED["IPv4"])
+        ]
         self._renewals = 0
         self._create(self._there)
         self._run_dns()
@@ -175,7 +177,7 @@ class Fleet:
             raise RuntimeError(f"kubectl {' '.join(arguments)} ended with {process.returncode}")
         return taken
 
-    def _create(self, nodes: Sequence[Node]) -> float:
+    def _create(self, nodes: Sequence[NodeSpec]) -> float:
         """Create Nodes in service; return the bytes that etcd stored for each of their kubelets."""
         self._bare.connect()
         self._bare.send([joined(node) for node in nodes])

@@ -10,13 +10,13 @@ from collections.abc import Iterator, Sequence
 from bench.rows import Row, in_turns
 from bench.sshd import Hosts, running
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.ssh.command import Target
-from metalk8s_expand.domain.checks.context import ClusterFacts, Endpoint
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node.roles import PROFILES
-from metalk8s_expand.domain.node.spec import Node, Ssh
-from metalk8s_expand.preflight import hosts as reach
-from metalk8s_expand.preflight.ssh import Checked, check_ssh
+from metalk8s_expand.clients.ssh.target import Target
+from metalk8s_expand.config.settings import Settings
+from metalk8s_expand.nodes.roles import PROFILES
+from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.preflight.checks.context import ClusterFacts, Endpoint
+from metalk8s_expand.preflight.hosts import collect_host_facts
+from metalk8s_expand.preflight.ssh import ReachableHost, check_ssh
 
 COUNT, AT_A_TIME, ROUNDS = 100, 32, 3
 DEADLINE_S = 60.0
@@ -35,7 +35,9 @@ def rows() -> Iterator[Row]:
 def _preflight(hosts: Hosts, targets: Sequence[Target]) -> None:
     worker = PROFILES["worker"]
     nodes = [
-        Node(target.name, "1", worker.roles, ssh=Ssh(target.host), address=target.host, taints=())
+        NodeSpec(
+            target.name, "1", worker.roles, ssh=SshSpec(target.host), address=target.host, taints=()
+        )
         for target in targets
     ]
     # Every cluster has an API server, an artifact store and a master to connect to.
@@ -46,7 +48,7 @@ def _preflight(hosts: Hosts, targets: Sequence[Target]) -> None:
     settings = Settings(
         {node.name: node for node in nodes}, ssh_timeout=int(DEADLINE_S), ssh_parallel=AT_A_TIME
     )
-    found = reach.ask_hosts(
+    found = collect_host_facts(
         nodes,
         settings,
         ClusterFacts(endpoints=endpoints),
@@ -62,6 +64,6 @@ def _preflight(hosts: Hosts, targets: Sequence[Target]) -> None:
 
 def _check_ssh(targets: Sequence[Target]) -> None:
     found = check_ssh(targets, DEADLINE_S, AT_A_TIME)
-    bad = [answer for answer in found.values() if not isinstance(answer, Checked)]
+    bad = [answer for answer in found.values() if not isinstance(answer, ReachableHost)]
     if bad:
         raise RuntimeError(f"{len(bad)} hosts are not well: {bad[0]}")

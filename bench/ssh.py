@@ -17,9 +17,9 @@ import yaml
 from bench import ansible
 from bench.rows import Row, in_turns, timed
 from bench.sshd import Hosts, running
-from metalk8s_expand.clients.ssh.command import Target
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.preflight.ssh import Checked, check_ssh, script
+from metalk8s_expand.preflight.ssh import ReachableHost, build_script, check_ssh
 
 COUNT, SILENT, FEW = 500, 50, 100
 AT_A_TIME = 32
@@ -72,7 +72,7 @@ def rows() -> Iterator[Row]:
 
 def _all_well(targets: Sequence[Target]) -> None:
     found = check_ssh(targets, DEADLINE_S, AT_A_TIME)
-    bad = [answer for answer in found.values() if not isinstance(answer, Checked)]
+    bad = [answer for answer in found.values() if not isinstance(answer, ReachableHost)]
     if bad:
         raise RuntimeError(f"{len(bad)} hosts are not well: {bad[0]}")
 
@@ -84,13 +84,13 @@ def _some_silent(targets: Sequence[Target]) -> None:
         for answer in found
         if isinstance(answer, UnreachableError) and answer.cause == "banner-time-out"
     ]
-    well = [answer for answer in found if isinstance(answer, Checked)]
+    well = [answer for answer in found if isinstance(answer, ReachableHost)]
     if (len(well), len(silent)) != (COUNT - SILENT, SILENT):
         raise RuntimeError(f"{len(well)} hosts are well and {len(silent)} silent")
 
 
 def _command() -> str:
-    return shlex.join(["/bin/sh", "-c", script(False, "0123456789abcdef")])
+    return shlex.join(["/bin/sh", "-c", build_script(False, "0123456789abcdef")])
 
 
 def _xargs(targets: Sequence[Target]) -> None:

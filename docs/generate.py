@@ -21,13 +21,22 @@ SALT = ROOT / "salt"
 LIBRARY = SALT / "_utils" / "metalk8s_expand"
 sys.path.insert(0, str(SALT / "_utils"))
 
-from metalk8s_expand.domain.checks import findings  # noqa: E402
-from metalk8s_expand.domain.checks.thresholds import MEANINGS, RANGES, Thresholds  # noqa: E402
-from metalk8s_expand.domain.node.roles import PROFILES, label_key  # noqa: E402
-from metalk8s_expand.domain.runs import events  # noqa: E402
-from metalk8s_expand.domain.ssh_failures import REMEDIES  # noqa: E402
-from metalk8s_expand.domain.steps import EXPANSION, REMOVAL  # noqa: E402
-from metalk8s_expand.remote import reset_host  # noqa: E402
+from metalk8s_expand.clients.ssh.failures import HINTS
+from metalk8s_expand.config.check_names import CHECK_NAMES
+from metalk8s_expand.config.thresholds import (
+    DESCRIPTIONS,
+    RANGES,
+    Thresholds,
+)
+from metalk8s_expand.expansion.step_table import EXPANSION_STEPS
+from metalk8s_expand.nodes.roles import (
+    PROFILES,
+    format_label_key,
+)
+from metalk8s_expand.preflight import findings
+from metalk8s_expand.remote import reset_host
+from metalk8s_expand.removal.step_table import REMOVAL_STEPS
+from metalk8s_expand.runs import events
 
 PAGE = ROOT / "docs" / "reference.md"
 SCHEMA = ROOT / "pillar" / "metalk8s_expand.schema.json"
@@ -54,13 +63,13 @@ def written() -> dict[Path, str]:
 def schema() -> dict[str, Any]:
     """Return the schema of the pillar with the checks and thresholds of the code."""
     found: dict[str, Any] = json.loads(SCHEMA.read_text(encoding="utf-8"))
-    found["$defs"]["skip"]["items"]["enum"] = list(findings.NAMES)
+    found["$defs"]["skip"]["items"]["enum"] = list(CHECK_NAMES)
     found["$defs"]["thresholds"]["properties"] = {name: _threshold(name) for name in RANGES}
     return found
 
 
 def _threshold(name: str) -> dict[str, Any]:
-    default, meaning = getattr(Thresholds(), name), {"description": MEANINGS[name]}
+    default, meaning = getattr(Thresholds(), name), {"description": DESCRIPTIONS[name]}
     number = dict(zip(("minimum", "maximum"), RANGES[name], strict=True))
     if not isinstance(default, Mapping):
         return {"type": "integer", **number, "default": default, **meaning}
@@ -89,7 +98,7 @@ def _example() -> str:
     """Return the example of the pillar with the default of each threshold."""
     lines, margin = [], " " * 6
     for name in RANGES:
-        comment = f"# {MEANINGS[name]}"
+        comment = f"# {DESCRIPTIONS[name]}"
         lines += textwrap.wrap(
             comment, WIDTH, initial_indent=margin, subsequent_indent=f"{margin}# "
         )
@@ -196,7 +205,7 @@ def _kind(entry: Schema) -> str:
 def _profiles() -> str:
     rows = []
     for profile in PROFILES.values():
-        keys = {label_key(role): role for role in profile.roles}
+        keys = {format_label_key(role): role for role in profile.roles}
         taints = ", ".join(keys.get(taint.key, taint.key) for taint in profile.taints)
         rows.append((f"`{profile.name}`", ", ".join(profile.roles), taints or "none"))
     return f"## Profiles\n\n{_table(('Profile', 'Roles', 'Taints (NoSchedule)'), rows)}"
@@ -204,15 +213,14 @@ def _profiles() -> str:
 
 def _checks() -> str:
     functions: dict[str, list[ast.FunctionDef]] = {}
-    for module in findings.SUBJECTS:
-        path = LIBRARY.parent / f"{module.replace('.', '/')}.py"
+    for name, check in findings.CHECKS.items():
+        path = LIBRARY.parent / f"{check.__module__.replace('.', '/')}.py"
         local = {
             function.name: function
             for function in _tree(path).body
             if isinstance(function, ast.FunctionDef)
         }
-        for name, function in local.items():
-            functions[name.replace("_", "-")] = _called(function, local)
+        functions[name] = _called(local[check.__name__], local)
     rows = []
     for name, check in findings.CHECKS.items():
         text = " ".join((check.__doc__ or "").split("\n\n")[0].split()).removeprefix("Check that ")
@@ -223,7 +231,7 @@ def _checks() -> str:
             for item in ast.walk(function)
             if isinstance(item, ast.Attribute)
         }
-        limits = [f"`{key}`" for key in RANGES if key in read or f"`{name}`" in MEANINGS[key]]
+        limits = [f"`{key}`" for key in RANGES if key in read or f"`{name}`" in DESCRIPTIONS[key]]
         rows.append(
             (
                 f"`{name}`",
@@ -248,7 +256,7 @@ def _checks() -> str:
             if isinstance(value, Mapping)
             else str(value)
         )
-        limited.append((f"`{key}`", shown, f"{least} to {most}", MEANINGS[key]))
+        limited.append((f"`{key}`", shown, f"{least} to {most}", DESCRIPTIONS[key]))
     lines += [
         "Thresholds are keys of `preflight:thresholds`.",
         "",
@@ -313,7 +321,7 @@ def _text(value: ast.expr) -> str:
 def _ssh() -> str:
     rows = [
         (f"`{cause}`", re.sub(r"\{(\w+)\}", lambda name: name[1].upper(), remedy))
-        for cause, remedy in REMEDIES.items()
+        for cause, remedy in HINTS.items()
     ]
     text = "The key `cause` of an error has the name."
     return f"## SSH failures\n\n{text}\n\n{_table(('Cause', 'Remedy'), rows)}"
@@ -359,7 +367,7 @@ def _steps() -> str:
         " all hosts before the first change to any."
     )
     parts = [f"## Steps\n\n{text}\n"]
-    for command, steps in (("expand", EXPANSION), ("remove_node", REMOVAL)):
+    for command, steps in (("expand", EXPANSION_STEPS), ("remove_node", REMOVAL_STEPS)):
         rows = [(f"`{step.name}`", step.purpose) for step in steps]
         parts.append(_table((f"Step of `{command}`", "After it"), rows))
     return "\n".join(parts)
@@ -367,9 +375,11 @@ def _steps() -> str:
 
 def _events() -> str:
     made = {
-        "a run holds the lock": events.started("RUN", "", ""),
-        "a step begins, is done or has failed": events.step("RUN", "NODE", "STEP", events.STARTED),
-        "a run releases the lock": events.ended("RUN", "", "", 0.0, 0, None),
+        "a run holds the lock": events.build_start_event("RUN", "", ""),
+        "a step begins, is done or has failed": events.build_step_event(
+            "RUN", "NODE", "STEP", events.STARTED
+        ),
+        "a run releases the lock": events.build_end_event("RUN", "", "", 0.0, 0, None),
     }
     rows = [
         (f"`{tag}`", when, ", ".join(f"`{key}`" for key in data))

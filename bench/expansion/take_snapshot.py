@@ -10,15 +10,15 @@ import json
 import sys
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.etcd.api import Credentials, Etcd
-from metalk8s_expand.cluster import etcd_snapshot
-from metalk8s_expand.domain.snapshot_policy import SnapshotSettings
+from metalk8s_expand.etcd.client import Credentials, Etcd
+from metalk8s_expand.etcd.snapshots import backup as snapshots_backup
+from metalk8s_expand.etcd.snapshots.snapshot_policy import SnapshotSettings
 
 
 def main(url: str, directory: str, ca: str, cert: str, key: str) -> None:
     etcd = Etcd([url], Credentials(ca, cert, key))
     settings = SnapshotSettings(directory=directory)
-    print(json.dumps(etcd_snapshot.take(etcd, settings, "1", Clock())))
+    print(json.dumps(snapshots_backup.take_snapshot(etcd, settings, "1", Clock())))
 
 
 if __name__ == "__main__":

@@ -2,14 +2,14 @@
 Sign the certificates of nodes, on the minion that holds the CAs.
 """
 
-from metalk8s_expand.deployment import signed_certificates
-from metalk8s_expand.loader import mixed_installation
+from metalk8s_expand.certificates import signing
+from metalk8s_expand.loader import detect_mixed_installation
 
 __virtualname__ = "metalk8s_expand_ca"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 
@@ -38,4 +38,4 @@ def sign(public_keys, **kwargs):
             policy, {"public_key": public_key}, **({"__pub_id": requester} if requester else {})
         )
 
-    return signed_certificates.sign_all(requester, public_keys, sign_one)
+    return signing.sign_all(requester, public_keys, sign_one)

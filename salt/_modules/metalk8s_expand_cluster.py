@@ -3,14 +3,14 @@ Data about the cluster that the rendering of an orchestration needs.
 """
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.deployment import node_pillar
-from metalk8s_expand.loader import mixed_installation
+from metalk8s_expand.loader import detect_mixed_installation
+from metalk8s_expand.standalone import node_pillar
 
 __virtualname__ = "metalk8s_expand_cluster"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 
@@ -34,7 +34,7 @@ def node(name):
         salt-run salt.cmd metalk8s_expand_cluster.node worker-1
     """
     described = (__pillar__.get("metalk8s") or {}).get("cluster") or {}
-    return node_pillar.deployment_data(ClusterContext.from_opts(__opts__), name, described)
+    return node_pillar.build_deployment_data(ClusterContext.from_opts(__opts__), name, described)
 
 
 def renewal(name=None):
@@ -54,4 +54,4 @@ def renewal(name=None):
 
         salt-run salt.cmd metalk8s_expand_cluster.renewal
     """
-    return node_pillar.renewal_data(ClusterContext.from_opts(__opts__), name)
+    return node_pillar.build_renewal_data(ClusterContext.from_opts(__opts__), name)

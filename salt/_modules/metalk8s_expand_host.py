@@ -6,20 +6,19 @@ The module needs the library on the minion (synced, or installed by pip), so it 
 over salt-ssh.
 """
 
+from metalk8s_expand.certificates import inspection as certificates_inspection
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.deployment import apiserver_proxy as host_apiserver_proxy
-from metalk8s_expand.domain.checks import findings
-from metalk8s_expand.loader import mixed_installation
-from metalk8s_expand.minion import certificates as host_certificates
-from metalk8s_expand.remote import host_facts as host_probe
-from metalk8s_expand.remote import read_logs
-from metalk8s_expand.reports import node_logs
+from metalk8s_expand.loader import detect_mixed_installation
+from metalk8s_expand.preflight.facts_request import DEFAULT_REQUEST
+from metalk8s_expand.remote import host_facts, read_logs
+from metalk8s_expand.standalone.apiserver_proxy import read_servers
+from metalk8s_expand.status import node_logs
 
 __virtualname__ = "metalk8s_expand_host"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 
@@ -28,7 +27,7 @@ def probe(request=None):
     Gather facts about the host. Nothing is changed.
 
     request
-        Facts to gather, as ``metalk8s_expand.domain.checks.findings.request`` returns them. By
+        Facts to gather, as ``build_request`` in ``preflight/facts_request.py`` returns them. By
         default the facts of every host: all except connections, names, routes, the disk's speed and
         listening for etcd members.
 
@@ -41,7 +40,7 @@ def probe(request=None):
 
         salt 'worker-*' metalk8s_expand_host.probe
     """
-    return host_probe.facts({**findings.QUESTIONS, **(request or {})})
+    return host_facts.facts({**DEFAULT_REQUEST, **(request or {})})
 
 
 def connect(targets, window=10):
@@ -63,7 +62,7 @@ def connect(targets, window=10):
 
         salt bootstrap metalk8s_expand_host.connect '[["10.200.0.11", 2379]]' window=5
     """
-    return host_probe.connect_all(targets, window)
+    return host_facts.connect_all(targets, window)
 
 
 def logs(lines=50, node=""):
@@ -90,7 +89,7 @@ def logs(lines=50, node=""):
     """
     most = max(1, min(int(lines), 1000))
     parts = read_logs.logs({"lines": most, "node": node or __opts__.get("id", "")})
-    return node_logs.readable_parts(parts, most)
+    return node_logs.sanitize_logs(parts, most)
 
 
 def certificates():
@@ -115,7 +114,7 @@ def certificates():
         salt cp-1 metalk8s_expand_host.certificates
     """
     known = __pillar__.get("metalk8s") or {}
-    return host_certificates.observed(
+    return certificates_inspection.inspect_certificates(
         known.get("certificates") or {}, (known.get("node") or {}).get("address", ""), clock=Clock()
     )
 
@@ -132,4 +131,4 @@ def apiserver_proxy():
 
         salt worker-1 metalk8s_expand_host.apiserver_proxy
     """
-    return host_apiserver_proxy.servers()
+    return read_servers()

@@ -13,14 +13,14 @@ the pillar of ``master_id`` alone, and the registered Nodes from the API. A mini
 own pillar, so that is not read.
 """
 
-from metalk8s_expand.deployment.node_pillar import compile_pillar
-from metalk8s_expand.loader import mixed_installation
+from metalk8s_expand.loader import detect_mixed_installation
+from metalk8s_expand.standalone.node_pillar import compile_pillar
 
 __virtualname__ = "metalk8s_expand"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 

@@ -8,13 +8,13 @@ MetalK8s's documentation uses.
 
 from metalk8s_expand.boundary import roster_boundary
 from metalk8s_expand.cluster import roster
-from metalk8s_expand.loader import mixed_installation
+from metalk8s_expand.loader import detect_mixed_installation
 
 __virtualname__ = "metalk8s_expand"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 
@@ -38,4 +38,4 @@ def targets(tgt, tgt_type="glob", **kwargs):
 
         salt-ssh --roster metalk8s_expand 'worker-*' test.ping
     """
-    return roster.from_cluster(__opts__, tgt, tgt_type)
+    return roster.resolve_entries(__opts__, tgt, tgt_type)

@@ -31,7 +31,7 @@ _prefer_own_library()
 from metalk8s_expand import supported  # noqa: E402
 
 # A newer Python than that of an old master is necessary to import the library.
-_REFUSAL = supported.refusal(salt.version.__saltstack_version__.major)
+_REFUSAL = supported.describe_unsupported(salt.version.__saltstack_version__.major)
 if _REFUSAL:
 
     def runner_boundary(context, options):
@@ -39,16 +39,23 @@ if _REFUSAL:
         return lambda function: function
 
 else:
-    from metalk8s_expand.boundary import runner_boundary
-    from metalk8s_expand.commands import arguments, hosts, node_object, queue, reports
-    from metalk8s_expand.commands import expand as expand_command
-    from metalk8s_expand.commands import health as health_command
-    from metalk8s_expand.commands import logs as logs_command
-    from metalk8s_expand.commands import remove_node as remove_node_command
-    from metalk8s_expand.commands import status as status_command
-    from metalk8s_expand.commands.arguments import ExpandOptions, ExpandRequest
+    from metalk8s_expand import boundary
+    from metalk8s_expand.commands import arguments
     from metalk8s_expand.commands.context import CommandContext
-    from metalk8s_expand.loader import mixed_installation
+    from metalk8s_expand.commands.request import (
+        ExpandRequest,
+        build_single_node_request,
+        parse_node_name,
+    )
+    from metalk8s_expand.expansion import commands as expansion_commands
+    from metalk8s_expand.expansion.commands import expand_or_preview
+    from metalk8s_expand.expansion.options import ExpandOptions
+    from metalk8s_expand.expansion.queue import commands as queue_commands
+    from metalk8s_expand.loader import detect_mixed_installation
+    from metalk8s_expand.preflight import commands as preflight_commands
+    from metalk8s_expand.registration import commands as registration_commands
+    from metalk8s_expand.removal.commands import remove_or_preview
+    from metalk8s_expand.status import health_command, logs_command, report_command, status_command
 
 __virtualname__ = "metalk8s_expand"
 
@@ -56,7 +63,7 @@ __virtualname__ = "metalk8s_expand"
 def __virtual__():
     if _REFUSAL:
         return (False, _REFUSAL)
-    reason = mixed_installation(__file__, __opts__.get("extension_modules", ""))
+    reason = detect_mixed_installation(__file__, __opts__.get("extension_modules", ""))
     return (False, reason) if reason else __virtualname__
 
 
@@ -64,7 +71,7 @@ def _context():
     return CommandContext.from_opts(__opts__)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def plan(nodes=None, preflight=False, profiles=None, max_parallel=None, redeploy=False, **kwargs):
     """
     Show what ``expand`` would do and why. Nothing is changed.
@@ -99,10 +106,10 @@ def plan(nodes=None, preflight=False, profiles=None, max_parallel=None, redeploy
         salt-run metalk8s_expand.plan worker-9 profile=worker address=10.200.0.19
     """
     request = ExpandRequest.parse(nodes, profiles, kwargs, max_parallel)
-    return expand_command.plan(_context(), request.with_redeploy(redeploy), preflight)
+    return expansion_commands.plan(_context(), request.with_redeploy(redeploy), preflight)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def manifest(node, **kwargs):
     """
     Return the manifest of a node as YAML, ready for ``kubectl apply --filename``.
@@ -120,10 +127,10 @@ def manifest(node, **kwargs):
         salt-run metalk8s_expand.manifest worker-1 > worker-1.yaml
         salt-run metalk8s_expand.manifest worker-9 profile=worker address=10.200.0.19 > node.yaml
     """
-    return node_object.manifest(_context(), arguments.node_name(node), kwargs)
+    return registration_commands.manifest(_context(), parse_node_name(node), kwargs)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def register(node, dry_run=False, **kwargs):
     """
     Create the Node object of a node, cordoned, or patch the fields that differ. Return the changes.
@@ -142,10 +149,10 @@ def register(node, dry_run=False, **kwargs):
 
         salt-run metalk8s_expand.register worker-1
     """
-    return node_object.register(_context(), arguments.node_name(node), kwargs, dry_run)
+    return registration_commands.register(_context(), parse_node_name(node), kwargs, dry_run)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def declare(nodes=None):
     """
     Print the declaration that describes the Nodes of the cluster as they are, for the pillar.
@@ -169,10 +176,10 @@ def declare(nodes=None):
         salt-run metalk8s_expand.declare > /srv/pillar/metalk8s_expand.sls
         salt-run metalk8s_expand.declare 'worker-*' --out=json
     """
-    return node_object.declare(_context(), nodes)
+    return registration_commands.declare(_context(), nodes)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def check_ssh(nodes=None, profiles=None):
     """
     Check in parallel that salt-ssh can work on the hosts of declared nodes. Exit code 4 if it
@@ -192,10 +199,10 @@ def check_ssh(nodes=None, profiles=None):
 
         salt-run metalk8s_expand.check_ssh worker-1
     """
-    return hosts.check_ssh(_context(), nodes, profiles)
+    return preflight_commands.check_ssh(_context(), nodes, profiles)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def host_keys(nodes=None, profiles=None):
     """
     Show the SSH host keys of the hosts, as lines for the pillar. Nothing is changed.
@@ -220,10 +227,10 @@ def host_keys(nodes=None, profiles=None):
         salt-run metalk8s_expand.host_keys
         salt-run metalk8s_expand.host_keys 'worker-*' --out=json
     """
-    return hosts.host_keys(_context(), nodes, profiles)
+    return preflight_commands.host_keys(_context(), nodes, profiles)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def preflight(nodes=None, profiles=None):
     """
     Check that the hosts of declared nodes meet the requirements. Report all problems of all hosts
@@ -245,10 +252,10 @@ def preflight(nodes=None, profiles=None):
         salt-run metalk8s_expand.preflight
         salt-run metalk8s_expand.preflight 'worker-*'
     """
-    return hosts.preflight(_context(), nodes, profiles)
+    return preflight_commands.preflight(_context(), nodes, profiles)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def add_node(
     node,
     probe=False,
@@ -287,14 +294,14 @@ def add_node(
         salt-run metalk8s_expand.add_node worker-1
         salt-run metalk8s_expand.add_node worker-9 profile=worker address=10.200.0.19
     """
-    asked = arguments.together(
-        lambda: arguments.one(node, kwargs).with_redeploy(redeploy),
+    asked = arguments.parse_all(
+        lambda: build_single_node_request(node, kwargs).with_redeploy(redeploy),
         lambda: ExpandOptions.parse(False, probe, plan, wait_s, dry_run).with_confirm(confirm),
     )
-    return expand_command.expand_or_preview(_context(), *asked)
+    return expand_or_preview(_context(), *asked)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def expand(
     nodes=None,
     skip_failed=False,
@@ -352,16 +359,16 @@ def expand(
         salt-run metalk8s_expand.expand plan=2c26b46b68ff
         salt-run metalk8s_expand.expand worker-1 redeploy=True
     """
-    asked = arguments.together(
+    asked = arguments.parse_all(
         lambda: ExpandRequest.parse(nodes, profiles, None, max_parallel).with_redeploy(redeploy),
         lambda: ExpandOptions.parse(skip_failed, probe, plan, wait_s, dry_run).with_confirm(
             confirm
         ),
     )
-    return expand_command.expand_or_preview(_context(), *asked)
+    return expand_or_preview(_context(), *asked)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def remove_node(
     node,
     force=False,
@@ -418,7 +425,7 @@ def remove_node(
         salt-run metalk8s_expand.remove_node worker-1 delete_emptydir_data=True
         salt-run metalk8s_expand.remove_node cp-1 force=True
     """
-    return remove_node_command.remove_or_preview(
+    return remove_or_preview(
         _context(),
         node,
         wait_s,
@@ -433,7 +440,7 @@ def remove_node(
     )
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def request(node=None, retry=False):
     """
     Record that a declared node is to be added, so that ``work`` adds it. The reactor calls this
@@ -454,10 +461,10 @@ def request(node=None, retry=False):
         salt-run metalk8s_expand.request worker-1
         salt-run metalk8s_expand.request worker-1 retry=True
     """
-    return queue.request(_context(), node, retry)
+    return queue_commands.request(_context(), node, retry)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def work():
     """
     Add the nodes of the requests that ``request`` stored. The master's schedule calls this
@@ -474,10 +481,10 @@ def work():
 
         salt-run metalk8s_expand.work
     """
-    return queue.work(_context())
+    return queue_commands.work(_context())
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def status(follow=False, certificates=True):
     """
     Return an overview of the cluster, each declared node with its state in the cluster, the
@@ -509,7 +516,7 @@ def status(follow=False, certificates=True):
     return status_command.status(_context(), follow, certificates)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def stop(wait_s=0):
     """
     Stop the active run after its current steps. The same command resumes it.
@@ -529,7 +536,7 @@ def stop(wait_s=0):
     return status_command.stop(_context(), wait_s)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def health(nodes=None, profiles=None):
     """
     Check the cluster and its declared nodes: API, etcd, Nodes, static Pods, CoreDNS, certificates.
@@ -553,7 +560,7 @@ def health(nodes=None, profiles=None):
     return health_command.health(_context(), nodes, profiles)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def report(run=None, format="text", content=False):
     """
     Show the report of a run again, or return it as a page or as a trace.
@@ -576,10 +583,10 @@ def report(run=None, format="text", content=False):
         salt-run metalk8s_expand.report format=html content=True > report.html
         salt-run metalk8s_expand.report 20261129090824 format=trace > trace.json
     """
-    return reports.report(_context(), run, format, content)
+    return report_command.report(_context(), run, format, content)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def logs(node, lines=50):
     """
     Show the last lines of the logs of a node: its minion, kubelet, containerd and static Pods.
@@ -617,7 +624,7 @@ def logs(node, lines=50):
     return logs_command.logs(_context(), node, lines)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def trees():
     """
     Return the path of the library, the trees that a pip installation provides for ``file_roots``,

@@ -6,14 +6,14 @@ Because they call the runner, they run on the master. With test=True they reques
 ``salt.runner`` does not.
 """
 
-from metalk8s_expand.loader import mixed_installation
-from metalk8s_expand.reports import run
+from metalk8s_expand.expansion.state_result import build_state_result
+from metalk8s_expand.loader import detect_mixed_installation
 
 __virtualname__ = "metalk8s_expand"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 
@@ -70,4 +70,4 @@ def _run(name, function, dry_run, kwargs):
     answer = __salt__["saltutil.runner"](
         f"metalk8s_expand.{function}", kwarg=asked, full_return=True
     )
-    return run.state_result(name, answer.get("return") if isinstance(answer, dict) else answer)
+    return build_state_result(name, answer.get("return") if isinstance(answer, dict) else answer)

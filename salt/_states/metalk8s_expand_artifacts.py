@@ -3,14 +3,14 @@ States of what a node gets from the cluster's artifact store: archives and conta
 """
 
 from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.deployment import artifacts
-from metalk8s_expand.loader import mixed_installation
+from metalk8s_expand.loader import detect_mixed_installation
+from metalk8s_expand.standalone import artifacts
 
 __virtualname__ = "metalk8s_expand_artifacts"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 
@@ -30,7 +30,7 @@ def unpacked(name, url, sha256):
     Raises DeployError if the checksum differs. Nothing is in its place then.
     """
     if __opts__["test"]:
-        return artifacts.pending(name, sha256)
+        return artifacts.predict_unpack(name, sha256)
     return f"{name} was unpacked" if artifacts.unpack(url, sha256, name) else None
 
 
@@ -48,7 +48,7 @@ def imported(name, images):
 
     Raises DeployError with all images that cannot be imported.
     """
-    wanted = artifacts.missing(images)
+    wanted = artifacts.find_missing_images(images)
     if __opts__["test"] or not wanted:
         return [image["reference"] for image in wanted]
-    return artifacts.import_all(wanted)
+    return artifacts.import_images(wanted)

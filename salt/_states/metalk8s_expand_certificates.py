@@ -3,16 +3,17 @@ States of the certificates of a node: the CA has signed them, and its ports serv
 """
 
 from metalk8s_expand.boundary import state_boundary
+from metalk8s_expand.certificates import inspection as certificates_inspection
+from metalk8s_expand.certificates import signing
+from metalk8s_expand.certificates.inspection import reload_certificates
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.deployment import signed_certificates
-from metalk8s_expand.loader import mixed_installation
-from metalk8s_expand.minion import certificates as host_certificates
+from metalk8s_expand.loader import detect_mixed_installation
 
 __virtualname__ = "metalk8s_expand_certificates"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 
@@ -39,7 +40,7 @@ def signed(name, certificates, contents, ca_server=None, days_remaining=30):
     minion does not answer, DeployError with the reasons if it refuses a certificate. Nothing is
     written then.
     """
-    reasons = signed_certificates.needed(certificates, contents, Clock().now(), days_remaining)
+    reasons = signing.find_due_certificates(certificates, contents, Clock().now(), days_remaining)
     if not reasons or __opts__["test"]:
         return reasons
 
@@ -48,13 +49,13 @@ def signed(name, certificates, contents, ca_server=None, days_remaining=30):
     def sign(public_keys):
         if ca_server:
             answers = __salt__["publish.publish"](
-                signer, signed_certificates.SIGN, arg=[dict(public_keys)], timeout=60
+                signer, signing.SIGN, arg=[dict(public_keys)], timeout=60
             )
         else:
-            answers = {signer: __salt__[signed_certificates.SIGN](public_keys, __pub_id=signer)}
-        return signed_certificates.answer_of(signer, answers)
+            answers = {signer: __salt__[signing.SIGN](public_keys, __pub_id=signer)}
+        return signing.extract_signed_certificates(signer, answers)
 
-    return signed_certificates.renew(certificates, reasons, sign)
+    return signing.renew(certificates, reasons, sign)
 
 
 @state_boundary
@@ -77,8 +78,8 @@ def served(name, certificates, address, timeout=120):
     clock = Clock()
 
     def look():
-        return host_certificates.observed(certificates, address, clock=clock)
+        return certificates_inspection.inspect_certificates(certificates, address, clock=clock)
 
-    return host_certificates.serve(
+    return reload_certificates(
         look, __salt__["service.restart"], timeout, test=__opts__["test"], clock=clock
     )

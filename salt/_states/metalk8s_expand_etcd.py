@@ -6,18 +6,18 @@ minutes may pass between the start of a job and a change.
 
 from metalk8s_expand.boundary import state_boundary
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.etcd.api import Etcd
-from metalk8s_expand.deployment import etcd_member, fence
-from metalk8s_expand.deployment.etcd_files import LocalServer, MemberFiles
-from metalk8s_expand.domain.quorum import client_url
-from metalk8s_expand.loader import mixed_installation
+from metalk8s_expand.etcd.client import Etcd
+from metalk8s_expand.etcd.members import format_client_url
+from metalk8s_expand.loader import detect_mixed_installation
+from metalk8s_expand.standalone import etcd_member, fence
+from metalk8s_expand.standalone.etcd_files import LocalServer, MemberFiles
 
 __virtualname__ = "metalk8s_expand_etcd"
 CONFIG = "/etc/kubernetes/etcd/etcd.yaml"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 
@@ -48,7 +48,7 @@ def member_added(name, address, endpoints, new_cluster=False, timeout=60, epoch=
     admitted = _admitted(epoch)
     files = _files(address)
     etcd = _etcd(address, endpoints, own=files.has_data())
-    wanted = etcd_member.desired_member(
+    wanted = etcd_member.build_desired_member(
         name, address, new_cluster=new_cluster, timeout=timeout, admit=lambda: _admitted(epoch)
     )
     if __opts__["test"]:
@@ -70,7 +70,7 @@ def member_promoted(name, address, endpoints, timeout=120, epoch=None):
     admitted = _admitted(epoch)
     files = _files(address)
     etcd = _etcd(address, endpoints, own=files.has_data() or not endpoints)
-    wanted = etcd_member.desired_member(
+    wanted = etcd_member.build_desired_member(
         name, address, start_timeout=timeout, admit=lambda: _admitted(epoch)
     )
     if __opts__["test"]:
@@ -86,7 +86,7 @@ def _admitted(epoch):
 
 
 def _pending(etcd, files, wanted):
-    found = etcd_member.pending_changes(etcd, files, wanted)
+    found = etcd_member.predict_changes(etcd, files, wanted)
     return {"changes": found} if found else {}
 
 
@@ -94,7 +94,7 @@ def _etcd(address, endpoints, own):
     # The host's own member serves requests too: other members may be registered and not deployed
     # yet. It comes last, since its data may be that of an earlier cluster.
     addresses = [*endpoints, *([address] if own else [])]
-    return Etcd(list(map(client_url, addresses)))
+    return Etcd(list(map(format_client_url, addresses)))
 
 
 def _files(address):

@@ -3,14 +3,14 @@ State that permits only jobs of the newest run to change this host.
 """
 
 from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.deployment import fence
-from metalk8s_expand.loader import mixed_installation
+from metalk8s_expand.loader import detect_mixed_installation
+from metalk8s_expand.standalone import fence
 
 __virtualname__ = "metalk8s_expand_fence"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 

@@ -4,14 +4,14 @@ States of a host that Salt's own states make slow or cannot express.
 
 from metalk8s_expand.boundary import state_boundary
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.deployment import kubelet, secret_files, shell
-from metalk8s_expand.loader import mixed_installation
+from metalk8s_expand.loader import detect_mixed_installation
+from metalk8s_expand.standalone import kubelet, secret_files, shell
 
 __virtualname__ = "metalk8s_expand_host"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 

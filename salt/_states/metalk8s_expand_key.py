@@ -4,16 +4,17 @@ State of a minion's key, applied on the master by an orchestration.
 
 from metalk8s_expand.boundary import state_boundary
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.salt.minions import Keys, Minions
-from metalk8s_expand.clients.ssh.command import Target
+from metalk8s_expand.clients.salt.keys import Keys
+from metalk8s_expand.clients.salt.minions import Minions
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.cluster import minion_key, roster
-from metalk8s_expand.loader import mixed_installation
+from metalk8s_expand.loader import detect_mixed_installation
 
 __virtualname__ = "metalk8s_expand_key"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 
@@ -32,6 +33,6 @@ def accepted(name, timeout=60):
     """
     keys = Keys(__opts__)
     if __opts__["test"]:
-        return minion_key.pending_change(keys, name)
-    target = Target.from_roster(name, roster.from_cluster(__opts__, name)[name])
+        return minion_key.predict_change(keys, name)
+    target = Target.from_roster(name, roster.resolve_entries(__opts__, name)[name])
     return minion_key.accept(keys, Minions(__opts__), target, timeout, Clock())

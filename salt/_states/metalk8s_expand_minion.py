@@ -4,16 +4,16 @@ State of the minion of a host, applied on the master by an orchestration.
 
 from metalk8s_expand.boundary import state_boundary
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.ssh.command import Target
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.cluster import roster
-from metalk8s_expand.deployment import minion_install
-from metalk8s_expand.loader import mixed_installation
+from metalk8s_expand.loader import detect_mixed_installation
+from metalk8s_expand.standalone import minion_install
 
 __virtualname__ = "metalk8s_expand_minion"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 
@@ -41,6 +41,6 @@ def running(name, archive, configuration, unit, saltenv):
     """
     if __opts__["test"]:
         return "the minion would be installed where it differs, and its key accepted"
-    target = Target.from_roster(name, roster.from_cluster(__opts__, name)[name])
-    request = minion_install.request_of(__opts__, saltenv, archive, configuration, unit)
-    return minion_install.run_minion(__opts__, target, request, Clock())
+    target = Target.from_roster(name, roster.resolve_entries(__opts__, name)[name])
+    request = minion_install.build_request(__opts__, saltenv, archive, configuration, unit)
+    return minion_install.ensure_minion_running(__opts__, target, request, Clock())

@@ -4,15 +4,16 @@ States of a Node object, applied on the master by an orchestration.
 
 from metalk8s_expand.boundary import state_boundary
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.cluster import apiserver_proxies, context, health, node_registration
+from metalk8s_expand.cluster import context, standalone_proxies, verification
 from metalk8s_expand.errors import ExpandError
-from metalk8s_expand.loader import mixed_installation
+from metalk8s_expand.loader import detect_mixed_installation
+from metalk8s_expand.registration import node_registration
 
 __virtualname__ = "metalk8s_expand_node"
 
 
 def __virtual__():
-    reason = mixed_installation(__file__)
+    reason = detect_mixed_installation(__file__)
     return (False, reason) if reason else __virtualname__
 
 
@@ -49,7 +50,7 @@ def verified(name, timeout=300, heartbeat=None):
     if __opts__["test"]:
         return {}
     seen = context.ClusterContext.from_opts(__opts__)
-    health.wait_until_healthy(seen.access(), seen.node(name), timeout, Clock(), heartbeat)
+    verification.wait_until_healthy(seen.access(), seen.node(name), timeout, Clock(), heartbeat)
     return {}
 
 
@@ -67,7 +68,7 @@ def well(name, timeout=180):
     if __opts__["test"]:
         return {}
     seen = context.ClusterContext.from_opts(__opts__)
-    health.wait_until_running(seen.access(), name, timeout, Clock())
+    verification.wait_until_running(seen.access(), name, timeout, Clock())
     return {}
 
 
@@ -88,7 +89,7 @@ def known_to_proxies(name):
         return {}
     seen = context.ClusterContext.from_opts(__opts__)
     try:
-        told = apiserver_proxies.tell_others(seen, seen.node(name))
+        told = standalone_proxies.announce_api_server(seen, seen.node(name))
     except ExpandError as error:
         return {"ret": {"*": error.message}}
     changes = {"updated": list(told.updated)} if told.updated else {}

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.reports.page import render_page
+from metalk8s_expand.runs.reports.html_report import render_html
 from tests.browser import axe, chromium
 from tests.browser.chromium import Tab
 from tests.fakes import run_reports
@@ -68,7 +68,7 @@ def pages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     paths = {}
     for name, made in REPORTS.items():
         paths[name] = folder / f"{name}.html"
-        paths[name].write_text(render_page(made()), encoding="utf-8")
+        paths[name].write_text(render_html(made()), encoding="utf-8")
     return paths
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.health import ClusterAccess
-from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.node import roles, ssh_annotations
+from metalk8s_expand.etcd import members as etcd_members
+from metalk8s_expand.nodes import roles, ssh_annotations
 from tests.fakes.etcd_members import FakeEtcd, voter
 from tests.fakes.keys import FakeKeys
 from tests.fakes.kube import FakeKube
@@ -44,8 +44,11 @@ class FakeCluster(ClusterContext):
         """Make a Node Ready, and a node with the etcd role a member."""
         found = self.kube.nodes_by_name[name]
         found["status"] = {**READY, "nodeInfo": {"kubeletVersion": "v1"}}
-        if self.etcd is not None and roles.label_key(roles.ETCD) in found["metadata"]["labels"]:
+        if (
+            self.etcd is not None
+            and roles.format_label_key(roles.ETCD) in found["metadata"]["labels"]
+        ):
             self.kube.put_static_pods(name, "etcd")
             address = found["metadata"]["annotations"][ssh_annotations.HOST]
-            urls = (quorum.peer_url(address),)
+            urls = (etcd_members.format_peer_url(address),)
             self.etcd.put(voter(len(self.etcd.listed) + 1, name=name, peer_urls=urls))

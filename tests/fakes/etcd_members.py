@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.errors import ConflictError, UnreachableError
+from metalk8s_expand.etcd.members import Member
 from tests.fakes.clock import FakeClock
 
 NAME, ADDRESS, URL = "cp-1", "192.0.2.9", "https://192.0.2.9:2380"

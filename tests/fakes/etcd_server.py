@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.deployment.etcd_files import MemberStart
+from metalk8s_expand.standalone.etcd_files import MemberStart
 
 LOST = MemberStart(starting=True, lost=True)
 

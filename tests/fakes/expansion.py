@@ -11,14 +11,15 @@ from typing import Any
 import mock
 import salt.config
 
-from metalk8s_expand.clients.salt import orchestrations, running_jobs
-from metalk8s_expand.clients.ssh.command import CommandResult, Target
-from metalk8s_expand.cluster import health
-from metalk8s_expand.commands.status import DEPLOYMENT
+from metalk8s_expand.clients.salt import running_jobs, salt_ssh
+from metalk8s_expand.clients.ssh.command import CommandResult
+from metalk8s_expand.clients.ssh.target import Target
+from metalk8s_expand.cluster import verification
 from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.expansion import steps
+from metalk8s_expand.expansion import operation
 from metalk8s_expand.preflight import hosts
 from metalk8s_expand.remote import host_facts
+from metalk8s_expand.status.status_command import DEPLOYMENT
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube
@@ -68,10 +69,10 @@ class FakeSite:
         self.facts: dict[str, dict[str, Any]] = {}
         patch_host_facts(patches, self.facts)
         for patch in (
-            mock.patch.object(running_jobs, "running", return_value=[]),
-            mock.patch.object(steps, "Orchestrations", return_value=self.jobs),
-            mock.patch.object(orchestrations, "prepare_ssh"),
-            mock.patch.object(health, "unreached_kubelets", return_value={}),
+            mock.patch.object(running_jobs, "list_runners", return_value=[]),
+            mock.patch.object(operation, "Orchestrations", return_value=self.jobs),
+            mock.patch.object(salt_ssh, "prepare_salt_ssh"),
+            mock.patch.object(verification, "find_unreachable_kubelets", return_value={}),
         ):
             patches.enter_context(patch)
 

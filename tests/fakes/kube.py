@@ -10,11 +10,12 @@ from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.api import MERGE_PATCH
-from metalk8s_expand.clients.kubernetes.evictions import PODS as ALL_PODS
-from metalk8s_expand.clients.kubernetes.leases import LEASES, stamp
-from metalk8s_expand.clients.kubernetes.objects import NODES, Kube
-from metalk8s_expand.domain.node.ownership_record import EMPTY, KEY, NAMESPACE, SHARED
+from metalk8s_expand.clients.kubernetes.client import NODES, Kube
+from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
 from metalk8s_expand.errors import ConflictError, UnreachableError
+from metalk8s_expand.nodes.heartbeats import LEASES
+from metalk8s_expand.registration.ownership_record import EMPTY, KEY, NAMESPACE, SHARED
+from metalk8s_expand.removal.drain.api import PODS as ALL_PODS
 from tests.fakes.clock import FakeClock
 from tests.fakes.nodes import READY
 
@@ -190,7 +191,7 @@ class FakeKube(Kube):
     def _renew_leases(self) -> None:
         """Do what the kubelets of Ready Nodes do."""
         self._renewals += 1
-        renewed = stamp(self.clock.now() + self._renewals / 1_000_000)
+        renewed = format_micro_time(self.clock.now() + self._renewals / 1_000_000)
         for name, node in self.nodes_by_name.items():
             conditions = (node.get("status") or {}).get("conditions") or ()
             if READY["conditions"][0] in conditions and name not in self.dead_kubelets:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.clients.kubernetes.leases import LEASES, stamp
-from metalk8s_expand.clients.kubernetes.objects import NODES
+from metalk8s_expand.clients.kubernetes.client import NODES
+from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
+from metalk8s_expand.nodes.heartbeats import LEASES
 from tests.fakes.kube import PODS, FakeKube
 
 NAMESPACE = "ns"
@@ -54,7 +55,7 @@ class KubeWithKubelets(FakeKube):
         """Start the graceful deletion of a Pod."""
         metadata = pod["metadata"]
         grace_s = pod["spec"].get("terminationGracePeriodSeconds", 30)
-        metadata["deletionTimestamp"] = stamp(self.clock.now() + grace_s)
+        metadata["deletionTimestamp"] = format_micro_time(self.clock.now() + grace_s)
         metadata["deletionGracePeriodSeconds"] = grace_s
         self._stops_at[metadata["uid"]] = self.clock.now() + self.shutdown_s.get(
             metadata["name"], 0
@@ -63,7 +64,7 @@ class KubeWithKubelets(FakeKube):
     def _renew_leases(self):
         super()._renew_leases()
         for name in self.unready_kubelets:
-            self.put_lease(name, stamp(self.clock.now()))
+            self.put_lease(name, format_micro_time(self.clock.now()))
 
     def _delete(self, path, options):
         collection, _, name = path.rpartition("/")
@@ -73,7 +74,7 @@ class KubeWithKubelets(FakeKube):
             self._finish_terminations()
             return stored
         if stored is not None and stored["metadata"].get("finalizers"):
-            stored["metadata"]["deletionTimestamp"] = stamp(self.clock.now())
+            stored["metadata"]["deletionTimestamp"] = format_micro_time(self.clock.now())
             return stored
         if collection == NODES:
             self.objects[LEASES].pop(name, None)

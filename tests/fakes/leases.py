@@ -6,15 +6,16 @@ from collections.abc import Callable
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.leases import Leases
-from metalk8s_expand.domain.runs.lease_rules import NAME, LeaseHolder
+from metalk8s_expand.clients.kubernetes.lease import LeaseClient
+from metalk8s_expand.clients.kubernetes.metadata import LEASE_NAME
 from metalk8s_expand.runs.lock import Lock, acquire
+from metalk8s_expand.runs.lock_rules import LeaseHolder
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import DOWN, FakeKube
 from tests.timing import eventually
 
 
-class FakeLeases(Leases):
+class FakeLeases(LeaseClient):
     """The Lease of a run on a fake API server of its own.
 
     ``before`` and ``after`` run around each write and may raise. While ``down`` is set, every
@@ -34,11 +35,11 @@ class FakeLeases(Leases):
     @property
     def stored(self) -> dict[str, Any] | None:
         """The stored Lease itself."""
-        return self.kube.objects[self._all].get(NAME)
+        return self.kube.objects[self._all].get(LEASE_NAME)
 
     def delete(self) -> None:
         """Delete the Lease, as an operator may do."""
-        del self.kube.objects[self._all][NAME]
+        del self.kube.objects[self._all][LEASE_NAME]
 
     @property
     def writes(self) -> int:

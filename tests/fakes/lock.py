@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.domain.runs.lease_rules import LockLostError
+from metalk8s_expand.runs.lock_rules import LockLostError
 
 
 @dataclass

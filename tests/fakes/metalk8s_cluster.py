@@ -15,25 +15,35 @@ from dataclasses import dataclass, field, replace
 import mock
 import salt.config
 
-from metalk8s_expand.clients.kubernetes.objects import NODES
-from metalk8s_expand.clients.salt import cache, minions, orchestrations, running_jobs, sls_renderer
+from metalk8s_expand.clients.kubernetes.client import NODES
+from metalk8s_expand.clients.salt import (
+    cache,
+    capacity,
+    minions,
+    running_jobs,
+    salt_ssh,
+    sls_renderer,
+)
 from metalk8s_expand.clients.ssh.command import CommandResult
-from metalk8s_expand.cluster import etcd_snapshot, health, metalk8s_proxies
+from metalk8s_expand.cluster import etcd_snapshot, metalk8s_proxies, verification
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.checks.findings import PreflightResult
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.node import manifest, pod_network, roles
-from metalk8s_expand.domain.runs import journal_record
-from metalk8s_expand.domain.runs.lease_rules import STOP
-from metalk8s_expand.domain.salt.adjustments import (
+from metalk8s_expand.config import settings
+from metalk8s_expand.etcd import members as etcd_members
+from metalk8s_expand.etcd.members import find_by_peer_url
+from metalk8s_expand.expansion import node_conditions, operation, planner
+from metalk8s_expand.expansion.adjustments import inspection as adjustments_inspection
+from metalk8s_expand.expansion.adjustments import stale_etcd
+from metalk8s_expand.expansion.adjustments.rules import (
     KILL_CONTROLLER_MANAGER,
     REGISTER_ETCD,
     RESTART_COREDNS,
 )
-from metalk8s_expand.expansion import adjustment_planner, planner, stale_etcd, steps
+from metalk8s_expand.nodes import manifest, pod_network, roles
 from metalk8s_expand.preflight import hosts
+from metalk8s_expand.preflight.findings import PreflightResult
 from metalk8s_expand.remote import clear_etcd
+from metalk8s_expand.runs import journal_record
+from metalk8s_expand.runs.lock_rules import STOP
 from metalk8s_expand.runs.progress import Progress
 from tests.extension import ROOT
 from tests.fakes.clock import FakeClock
@@ -215,7 +225,9 @@ class MetalK8sCluster:
         return self.kube.nodes_by_name[name]
 
     def member(self, name):
-        return quorum.member_at(self.etcd.listed.values(), quorum.peer_url(self._addresses[name]))
+        return find_by_peer_url(
+            self.etcd.listed.values(), etcd_members.format_peer_url(self._addresses[name])
+        )
 
     def nodes_with(self, event):
         return [name for kind, name in self.events if kind == event]
@@ -284,7 +296,7 @@ class MetalK8sCluster:
         """Do what MetalK8s's states do. Return the failed state and its comment, or None."""
         name, host = job.node, self.hosts[job.node]
         annotations = self.node(name)["metadata"]["annotations"]
-        annotations[manifest.IN_PROGRESS] = VERSION
+        annotations[manifest.IN_PROGRESS_ANNOTATION] = VERSION
         self.grains[name] = {"metalk8s": {"control_plane_ip": host.preferred_address}}
         yield from self._pause(2 if host.fails_early else host.install_s)
         if host.fails_early:
@@ -302,14 +314,14 @@ class MetalK8sCluster:
             self.events.append(("controller managers killed", name))
         if self._has_role(name, roles.INFRA) and RESTART_COREDNS not in job.excluded:
             self.events.append(("dns restarted", name))
-        del self.node(name)["metadata"]["annotations"][manifest.IN_PROGRESS]
+        del self.node(name)["metadata"]["annotations"][manifest.IN_PROGRESS_ANNOTATION]
         return None
 
     def _register_etcd(self, name):
         host = self.hosts[name]
         if self.member(name) is None:
             self.events.append(("voter added", name))
-            self.etcd.add_learner(quorum.peer_url(self._addresses[name]))
+            self.etcd.add_learner(etcd_members.format_peer_url(self._addresses[name]))
             self.etcd.put(replace(self.member(name), learner=False))
         yield from self._pause(300 if host.has_stale_etcd else 2)
         if host.etcd_starts:
@@ -369,7 +381,7 @@ class MetalK8sCluster:
         self._create_daemon_set_pods()
 
     def _has_role(self, name, role):
-        return roles.label_key(role) in self.node(name)["metadata"]["labels"]
+        return roles.format_label_key(role) in self.node(name)["metadata"]["labels"]
 
     def _ask_minions(self, names, function, arguments, limit_s=60.0):
         if function == "ps.pkill":
@@ -449,19 +461,28 @@ class MetalK8sCluster:
     def _replace_outside_world(self, patches):
         replacements = (
             (CommandContext, "settings", lambda ctx: settings.parse(self.pillar)),
-            (adjustment_planner, "open_renderer", self._open_renderer),
-            (steps, "Orchestrations", lambda *arguments, **keywords: self),
-            (planner, "Orchestrations", lambda opts: self),
-            (planner, "absent_files", lambda cluster, declared, files: dict.fromkeys(files, ())),
-            (planner.master_room, "deployments", lambda opts, wanted: None),
-            (orchestrations, "prepare_ssh", lambda opts: None),
-            (running_jobs, "running", self._list_running_jobs),
+            (adjustments_inspection, "open_renderer", self._open_renderer),
+            (operation, "Orchestrations", lambda *arguments, **keywords: self),
+            (node_conditions, "Orchestrations", lambda opts: self),
+            (
+                planner,
+                "find_missing_files",
+                lambda cluster, declared, files: dict.fromkeys(files, ()),
+            ),
+            (
+                node_conditions,
+                "find_missing_files",
+                lambda cluster, declared, files: dict.fromkeys(files, ()),
+            ),
+            (capacity, "find_deployment_limit", lambda opts, wanted: None),
+            (salt_ssh, "prepare_salt_ssh", lambda opts: None),
+            (running_jobs, "list_runners", self._list_running_jobs),
             (hosts, "run_host_preflight", self._check_hosts),
             (stale_etcd, "run_script", self._clear_etcd),
             (etcd_snapshot, "take_etcd_snapshot", self._take_snapshot),
-            (metalk8s_proxies, "catch_up", lambda *arguments: []),
-            (health, "unreached_kubelets", lambda addresses: {}),
-            (health, "api_server_problems", lambda address, authority: []),
+            (metalk8s_proxies, "update_stale", lambda *arguments: []),
+            (verification, "find_unreachable_kubelets", lambda addresses: {}),
+            (verification, "find_api_server_problems", lambda address, authority: []),
             (cache, "CompiledTemplates", lambda opts: COMPILED_TEMPLATES),
             (minions, "Minions", lambda opts: self.minions),
             (self.minions, "ask", self._ask_minions),

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from metalk8s_expand.cluster.minion_key import ACCEPTED, PENDING
-from metalk8s_expand.errors import UnreachableError, foreign_tree
+from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.sanitize import sanitize_json
 from tests.fakes.keys import FakeKeys
 
 
@@ -49,7 +50,7 @@ class FakeMinions:
         said = {name: self.every(name) for name in names} if self.every else {}
         said |= {name: self.answers[name] for name in names if name in self.answers}
         # As the real client: newlines of an answer are escapes.
-        return dict(foreign_tree(said))
+        return dict(sanitize_json(said))
 
     def ping(self, minion: str) -> bool:
         if self.flips:

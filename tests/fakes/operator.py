@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from metalk8s_expand.clients.terminal import OperatorTerminal
+from metalk8s_expand.console.terminal import OperatorTerminal
 
 
 class FakeOperator(OperatorTerminal):

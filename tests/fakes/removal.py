@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.domain.quorum import Member
+from metalk8s_expand.etcd.members import Member
 
 
 def nothing() -> None:

@@ -6,29 +6,28 @@ The runner plugin, the lock, the journal and the request to the host are the rea
 from __future__ import annotations
 
 import copy
-import importlib.util
 import json
 import shlex
 from dataclasses import replace
+from functools import partial
 
 import jinja2
 import mock
 import salt.utils.args
 
-from metalk8s_expand.clients.salt import cache, minions, running_jobs
+from metalk8s_expand.clients.salt import cache, minions, running_jobs, saltenv
 from metalk8s_expand.clients.ssh.command import CommandResult
-from metalk8s_expand.cluster import context as cluster_context
-from metalk8s_expand.cluster import etcd_snapshot, health
+from metalk8s_expand.cluster import context, etcd_snapshot
+from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.node import manifest, roles, ssh_annotations
-from metalk8s_expand.domain.runs.lease_rules import STOP
-from metalk8s_expand.domain.salt import saltenv
+from metalk8s_expand.config import settings
 from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.nodes import manifest, roles, ssh_annotations
 from metalk8s_expand.remote import reset_host
-from metalk8s_expand.removal import host_reset, steps
+from metalk8s_expand.removal import commands as removal_commands
+from metalk8s_expand.removal import discovery, host_reset
+from metalk8s_expand.runs.lock_rules import STOP
 from metalk8s_expand.runs.progress import Progress
-from tests.extension import ROOT
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import FakeEtcd, voter
 from tests.fakes.inventories import BLANK, LIVES
@@ -37,7 +36,7 @@ from tests.fakes.kubelets import KubeWithKubelets
 from tests.fakes.minions import FakeMinions
 from tests.fakes.operator import FakeOperator
 from tests.fakes.pods import pod
-from tests.fakes.runner import Heard
+from tests.fakes.runner import Heard, load_runner
 
 ADDRESSES = {"cp-1": "192.0.2.1", "boot": "192.0.2.2", "cp-2": "192.0.2.3", "w-1": "192.0.2.4"}
 MASTER_KEY = "the master's public key"
@@ -59,20 +58,10 @@ class TemplatesInMemory(jinja2.BytecodeCache):
 COMPILED_TEMPLATES = TemplatesInMemory()
 
 
-def load_runner(opts, create_context):
-    """Load the runner plugin as Salt does, with another source of its context."""
-    path = ROOT / "salt" / "_runners" / "metalk8s_expand.py"
-    spec = importlib.util.spec_from_file_location("runner_under_test", path)
-    plugin = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(plugin)
-    vars(plugin).update(__opts__=opts, __context__={}, _context=create_context)
-    return plugin
-
-
 def ready_node(name, *node_roles, address=None):
     """Return a deployed, Ready Node."""
     address = address or ADDRESSES[name]
-    labels = {**dict.fromkeys(roles.label_keys(node_roles), ""), manifest.HOSTNAME: name}
+    labels = {**dict.fromkeys(roles.format_label_keys(node_roles), ""), manifest.HOSTNAME: name}
     annotations = {ssh_annotations.HOST: address}
     return {
         "metadata": {"name": name, "uid": f"uid-{name}", "labels": labels, "annotations": annotations},
@@ -228,13 +217,12 @@ class RemovalCluster:
 
     def before_step(self, name, action):
         """Run an action each time just before a step, after the run has checked its lock."""
-        step = steps.STEPS[name]
 
-        def run_both(removal):
+        def run_both(run_step, removal):
             action()
-            return step(removal)
+            return run_step(removal)
 
-        self._patches.enter_context(mock.patch.dict(steps.STEPS, {name: run_both}))
+        self._patches.enter_context(wrap_step(name, run_both))
 
     def after(self, seconds, action):
         """Run an action once, this many seconds after the start of the next removal."""
@@ -292,12 +280,13 @@ class RemovalCluster:
             (CommandContext, "settings", lambda ctx: self._settings()),
             (host_reset, "run_script", self._run_script),
             (cache, "CompiledTemplates", lambda opts: COMPILED_TEMPLATES),
-            (health, "cluster_access", self._connect),
-            (FakeCluster, "access", cluster_context.ClusterContext.access),
+            (context, "build_access", self._connect),
+            (discovery, "build_access", self._connect),
+            (FakeCluster, "access", context.ClusterContext.access),
             (minions, "Minions", lambda opts: self.minions),
-            (cluster_context, "FileServer", lambda opts: self),
+            (context, "FileServer", lambda opts: self),
             (etcd_snapshot, "take_etcd_snapshot", self._take_snapshot),
-            (running_jobs, "running", lambda opts: list(self.orchestrations)),
+            (running_jobs, "list_runners", lambda opts: list(self.orchestrations)),
             (running_jobs, "kill", self.orchestrations.remove),
         )
         for owner, name, replacement in replacements:
@@ -317,15 +306,24 @@ class RemovalCluster:
         return CommandResult(0, reset_host.MARK + json.dumps(response), "", 0.1)
 
     def _connect(self, kube, nodes):
-        etcd_role = roles.label_key(roles.ETCD)
+        etcd_role = roles.format_label_key(roles.ETCD)
         names = [
             node["metadata"]["name"] for node in nodes if etcd_role in node["metadata"]["labels"]
         ]
         if not names:
-            return health.ClusterAccess(kube, None)
+            return ClusterAccess(kube, None)
         stale = [etcd for name, etcd in self.stale_etcd.items() if name in names]
-        return health.ClusterAccess(kube, stale[0] if stale else self.etcd)
+        return ClusterAccess(kube, stale[0] if stale else self.etcd)
 
     def _take_snapshot(self, *arguments):
         self.snapshots.append((len(self.etcd.listed), self.host("cp-1").facts["api_server"]))
         return {"path": "/snapshot.db", "bytes": 1000}
+
+
+def wrap_step(name, wrapper):
+    """Return a patch that replaces a removal step with ``wrapper(run_step, removal)``."""
+    steps = [
+        replace(step, run=partial(wrapper, step.run)) if step.name == name else step
+        for step in removal_commands.REMOVAL_STEPS
+    ]
+    return mock.patch.object(removal_commands, "REMOVAL_STEPS", steps)

@@ -2,32 +2,24 @@
 
 from __future__ import annotations
 
+import importlib.util
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
-from metalk8s_expand.commands import (
-    arguments,
-    expand,
-    health,
-    hosts,
-    logs,
-    node_object,
-    queue,
-    remove_node,
-    reports,
-    status,
-)
-from metalk8s_expand.commands.arguments import ExpandOptions, ExpandRequest
+import mock
+
+from metalk8s_expand import boundary
 from metalk8s_expand.commands.context import CommandContext, Connect
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.node import manifest
+from metalk8s_expand.config import settings
+from metalk8s_expand.nodes import manifest
 from metalk8s_expand.runs.progress import Progress
+from tests.extension import ROOT
 from tests.fakes.minions import FakeMinions
 from tests.fakes.nodes import READY
 from tests.fakes.operator import FakeOperator
 
+PLAIN_TYPES = (dict, list, tuple, str, int, float, bool, type(None))
 PILLAR: dict[str, Any] = {
     "defaults": {"version": "2.0"},
     "nodes": {
@@ -38,11 +30,27 @@ PILLAR: dict[str, Any] = {
 }
 
 
+def load_runner(opts, create_context):
+    """Load the runner plugin as Salt does, with another source of its context."""
+    path = ROOT / "salt" / "_runners" / "metalk8s_expand.py"
+    spec = importlib.util.spec_from_file_location("runner_under_test", path)
+    plugin = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(plugin)
+    vars(plugin).update(__opts__=opts, __context__={}, _context=create_context)
+    return plugin
+
+
 class RunnerCalls:
-    """The runner's functions, bound to one context, with the arguments of the runner plugin."""
+    """Calls the functions of the real runner plugin with a fake context.
+
+    Errors are raised instead of being returned as Salt would see them. Attributes that the plugin
+    does not have come from the context.
+    """
 
     def __init__(self, ctx: CommandContext) -> None:
         self.ctx = ctx
+        with mock.patch.object(boundary, "runner_boundary", lambda *_: lambda function: function):
+            self._plugin = load_runner(ctx.opts, lambda: self.ctx)
 
     @classmethod
     def on(cls, opts: Mapping[str, Any], clock: Any, connect: Connect) -> RunnerCalls:
@@ -61,64 +69,28 @@ class RunnerCalls:
         return RunnerCalls(replace(self.ctx, opts=opts, operator=operator))
 
     def __getattr__(self, name: str) -> Any:
-        """Return the attribute of the context, or the function of this name for this context."""
-        if name in FUNCTIONS:
-            return partial(FUNCTIONS[name], self.ctx)
-        return getattr(self.ctx, name)
+        function = getattr(self._plugin, name, None)
+        if getattr(function, "__module__", None) != self._plugin.__name__:
+            return getattr(self.ctx, name)
 
-    def plan(
-        self,
-        nodes: Any = None,
-        overrides: Any = None,
-        preflight: Any = False,
-        profiles: Any = None,
-        max_parallel: Any = None,
-        redeploy: Any = False,
-    ) -> dict[str, Any]:
-        request = ExpandRequest.parse(nodes, profiles, overrides, max_parallel)
-        return expand.plan(self.ctx, request.with_redeploy(redeploy), preflight)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            result = function(*args, **kwargs)
+            assert_serializable(result)
+            return result
 
-    def expand(
-        self,
-        nodes: Any = None,
-        profiles: Any = None,
-        max_parallel: Any = None,
-        redeploy: Any = False,
-        confirm: Any = False,
-        **options: Any,
-    ) -> dict[str, Any]:
-        request = ExpandRequest.parse(nodes, profiles, None, max_parallel).with_redeploy(redeploy)
-        chosen = ExpandOptions.parse(**options).with_confirm(confirm)
-        return expand.expand_or_preview(self.ctx, request, chosen)
-
-    def add_node(
-        self, name: Any, overrides: Any = None, confirm: Any = False, **options: Any
-    ) -> dict[str, Any]:
-        request = arguments.one(name, overrides)
-        chosen = ExpandOptions.parse(**options).with_confirm(confirm)
-        return expand.expand_or_preview(self.ctx, request, chosen)
-
-    def remove_node(
-        self, name: Any, wait_s: Any = 0, dry_run: Any = False, **options: Any
-    ) -> dict[str, Any]:
-        return remove_node.remove_or_preview(self.ctx, name, wait_s, dry_run, **options)
+        return call
 
 
-FUNCTIONS: dict[str, Callable[..., Any]] = {
-    "manifest": node_object.manifest,
-    "declare": node_object.declare,
-    "register": node_object.register,
-    "check_ssh": hosts.check_ssh,
-    "preflight": hosts.preflight,
-    "request": queue.request,
-    "work": queue.work,
-    "status": status.status,
-    "health": health.health,
-    "stop": status.stop,
-    "report": reports.report,
-    "logs": logs.logs,
-    "trees": status.trees,
-}
+def assert_serializable(value: Any, path: str = "result") -> None:
+    """Fail unless all of Salt's outputters can print the value. YAML rejects enums, for example."""
+    assert type(value) in PLAIN_TYPES, f"{path} is a {type(value).__name__}"
+    if isinstance(value, dict):
+        for key, item in value.items():
+            assert_serializable(key, f"a key of {path}")
+            assert_serializable(item, f"{path}.{key}")
+    elif isinstance(value, (list, tuple)):
+        for item in value:
+            assert_serializable(item, f"{path}[]")
 
 
 class Heard:
@@ -148,7 +120,7 @@ def minions() -> FakeMinions:
 
 def node(name: str, deployed: bool = True) -> dict[str, Any]:
     """Return a declared Node as the API returns it."""
-    body = manifest.manifest(settings.parse(PILLAR).node(name))
+    body = manifest.build_manifest(settings.parse(PILLAR).node(name))
     return {**body, "status": {**READY, "nodeInfo": {"kubeletVersion": "v1"}} if deployed else {}}
 
 

@@ -12,9 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from metalk8s_expand.certificates import inspection as certificates_inspection
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.minion import certificates
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube
 from tests.fakes.runner import minions
@@ -54,7 +54,7 @@ def install() -> None:
         return replace(context_on(opts), minions=minions())  # type: ignore[arg-type]
 
     CommandContext.from_opts = with_fake_minions  # type: ignore[assignment,method-assign]
-    certificates.of_master = lambda kubeconfig, context, clock: {}  # type: ignore[assignment]
+    certificates_inspection.inspect_master_certificate = lambda kubeconfig, context, clock: {}  # type: ignore[assignment]
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from saltfactories.manager import FactoriesManager
 from saltfactories.utils.functional import Loaders
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.deployment import fence, node_pillar, secret_files
+from metalk8s_expand.standalone import fence, node_pillar, secret_files
 from tests import extension, masters
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -189,7 +189,7 @@ def documented(
         # The epoch file of this machine must not change.
         mock.patch.object(fence, "PATH", str(site.epoch)),
         mock.patch.object(ClusterContext, "from_opts"),
-        mock.patch.object(node_pillar, "deployment_data", deployment),
-        mock.patch.object(node_pillar, "renewal_data", renewal),
+        mock.patch.object(node_pillar, "build_deployment_data", deployment),
+        mock.patch.object(node_pillar, "build_renewal_data", renewal),
     ):
         yield site

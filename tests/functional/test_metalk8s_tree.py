@@ -19,7 +19,7 @@ import pytest
 import salt.config
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.salt.pillar import declared_pillar
+from metalk8s_expand.clients.salt.pillar import read_declared_pillar
 from tests import extension, masters
 from tests.functional import metalk8s_tree
 
@@ -69,10 +69,10 @@ import time
 import salt.client
 from metalk8s_expand.clients.salt import orchestrations
 from metalk8s_expand.clients.salt.file_server import FileServer
-from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.domain.salt import orchestration_result
-from metalk8s_expand.domain.salt.saltenv import ORCHESTRATION
-from metalk8s_expand.preflight.cluster import saltenv_refusals
+from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.clients.salt import orchestration_result
+from metalk8s_expand.clients.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.preflight.cluster_checks import find_saltenv_blockers
 
 class Wire:
     '''Instead of the master and its minions; what they return is what those return.'''
@@ -102,12 +102,12 @@ while len(found) < len(started) and time.monotonic() < end:
         assert jobs.begun_states(job) == [], "the event bus is silent"
         answer = jobs.result(job)
         if answer is not None and title not in found:
-            found[title] = {"problems": orchestration_result.problems(answer), "answer": answer,
-                            "states": [(state.name, state.ok) for state in orchestration_result.states(answer)]}
+            found[title] = {"problems": orchestration_result.find_problems(answer), "answer": answer,
+                            "states": [(state.name, state.ok) for state in orchestration_result.parse_states(answer)]}
     time.sleep(0.3)
 files = FileServer(opts)
-nodes = [Node("w-1", "2.0", (), ()), Node("w-2", "9", (), ()), Node("w-3", "empty", (), ())]
-found["environments"] = saltenv_refusals(files, nodes)
+nodes = [NodeSpec("w-1", "2.0", (), ()), NodeSpec("w-2", "9", (), ()), NodeSpec("w-3", "empty", (), ())]
+found["environments"] = find_saltenv_blockers(files, nodes)
 print(json.dumps(found, default=str))
 """
 )
@@ -290,7 +290,7 @@ def test_declaration_is_found_beside_metalk8s_pillar(
         ext_pillar=[{"metalk8s_nodes": "/absent"}],
     )
     opts = {**masters.opts(master), "id": "boot_master"}
-    assert declared_pillar(opts) == {"nodes": {"w-1": {"profile": "worker"}}}
+    assert read_declared_pillar(opts) == {"nodes": {"w-1": {"profile": "worker"}}}
 
 
 FAILED_STATES = {

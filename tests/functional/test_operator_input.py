@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 from saltfactories.daemons.master import SaltMaster
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.domain.declaration import settings
+from metalk8s_expand.config import settings
 from metalk8s_expand.errors import MAX_PROBLEMS
 from tests import masters
 

@@ -19,13 +19,13 @@ from tests import extension, masters
 KINDS = ("runners", "utils")
 RUNNER = """
 from metalk8s_expand.boundary import runner_boundary
-from metalk8s_expand.clients import terminal
-from metalk8s_expand.reports.text import Block, Segment, paragraph
+from metalk8s_expand.console.salt_output import build_printable_result
+from metalk8s_expand.console.text import Block, Segment, build_paragraph
 from metalk8s_expand.errors import UnreachableError
 
 def failed():
-    document = [Block(paragraph("run 1 ", Segment("FAILED", "bad"), ": " + "word " * 20))]
-    return {"retcode": 8, **terminal.printed(__opts__, "text", document)}
+    document = [Block(build_paragraph("run 1 ", Segment("FAILED", "bad"), ": " + "word " * 20))]
+    return {"retcode": 8, **build_printable_result(__opts__, "text", document)}
 
 @runner_boundary(lambda: __context__, lambda: {**__opts__, "fun": "metalk8s_expand.x"})
 def refused():

@@ -19,11 +19,12 @@ import salt.pillar
 from salt.utils import x509
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, declared_pillar, master_pillar
-from metalk8s_expand.deployment import node_pillar, secret_files
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.node import roles
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, read_declared_pillar, read_master_pillar
+from metalk8s_expand.config import settings
 from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.standalone import secret_files
 from tests import masters
 from tests.fakes.kube import FakeKube
 
@@ -41,7 +42,7 @@ def opts(salt_factories: FactoriesManager, tmp_path: Path) -> Any:
 
 
 def test_declaration_is_read_by_runner(opts: Any) -> None:
-    assert list(settings.parse(declared_pillar(opts)).nodes) == [
+    assert list(settings.parse(read_declared_pillar(opts)).nodes) == [
         "cp-1",
         "cp-2",
         "infra-1",
@@ -68,7 +69,7 @@ def test_duplicate_node_name_is_refused(opts: Any, tmp_path: Path) -> None:
         "metalk8s_expand:\n  nodes:\n" + node % 1 + node % 2
     )
     with pytest.raises(SettingsError, match=r"conflicting ID 'w-1'.*line 4") as error:
-        declared_pillar(opts)
+        read_declared_pillar(opts)
     assert error.value.retcode == 2
 
 
@@ -76,7 +77,7 @@ def test_unrendered_file_is_reported_without_its_text(opts: Any, tmp_path: Path)
     (tmp_path / "metalk8s_expand.sls").unlink()
     (tmp_path / "metalk8s_expand.sls").write_text("password: hunter2\nother: {{ nope.nope }}\n")
     with pytest.raises(SettingsError, match="'nope' is undefined") as error:
-        declared_pillar(opts)
+        read_declared_pillar(opts)
     assert "hunter2" not in str(error.value)
 
 
@@ -86,7 +87,7 @@ def observed(name: str, address: str, *node_roles: str, uid: str = "") -> dict[s
         "metadata": {
             "name": name,
             "uid": uid or name,
-            "labels": dict.fromkeys(roles.label_keys(node_roles), ""),
+            "labels": dict.fromkeys(roles.format_label_keys(node_roles), ""),
         },
         "status": {"addresses": [{"type": "InternalIP", "address": address}]},
     }
@@ -138,9 +139,7 @@ class TestPillarsOfMinions:
                     json.dumps({"metalk8s": {"cluster": cluster}})
                 )
                 kube = FakeKube(*nodes)
-                patches.enter_context(
-                    mock.patch.object(node_pillar.Kube, "from_kubeconfig", return_value=kube)
-                )
+                patches.enter_context(mock.patch.object(Kube, "from_kubeconfig", return_value=kube))
                 compiler = salt.pillar.Pillar(
                     {**opts, "pillar": {}}, {"id": minion}, minion, "base", pillar_override=override
                 )
@@ -234,7 +233,7 @@ class TestFilesAsPeopleSaveThem:
     def read(self, opts: Any, tmp_path: Path, data: bytes) -> Any:
         (tmp_path / "metalk8s_expand.sls").unlink()
         (tmp_path / "metalk8s_expand.sls").write_bytes(data)
-        return declared_pillar(opts)
+        return read_declared_pillar(opts)
 
     @pytest.mark.parametrize(
         "data",
@@ -284,7 +283,7 @@ class TestFilesAsPeopleSaveThem:
         (tmp_path / "second.sls").write_text(
             "metalk8s_expand: {nodes: {w-1: {labels: {rack: 'a'}}}}"
         )
-        assert declared_pillar(opts)["nodes"]["w-1"]["labels"] == {"rack": "a"}
+        assert read_declared_pillar(opts)["nodes"]["w-1"]["labels"] == {"rack": "a"}
 
     def test_grains_of_master_serve_another_file(self, opts: Any, tmp_path: Path) -> None:
         (tmp_path / "top.sls").write_text(
@@ -293,6 +292,6 @@ class TestFilesAsPeopleSaveThem:
         (tmp_path / "common.sls").write_text(
             "kernel: {{ grains['kernel'] }}\nid: {{ grains.id }}\nnone: {{ grains.get('x', 1) }}\n"
         )
-        found = master_pillar(opts)
+        found = read_master_pillar(opts)
         assert (found["kernel"], found["id"]) == (platform.system(), "bootstrap_master")
         assert found["none"] == 1

@@ -15,8 +15,8 @@ import salt.pillar
 from saltfactories.daemons.master import SaltMaster
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.salt.orchestrations import WORTHWHILE, OwnDeclaration
-from metalk8s_expand.clients.salt.pillar import declared_pillar
+from metalk8s_expand.clients.salt.pillar import read_declared_pillar
+from metalk8s_expand.clients.salt.pillar_overlay import MIN_NODES, PillarOverlay
 from metalk8s_expand.errors import SettingsError
 from tests import extension, masters
 
@@ -90,7 +90,7 @@ def test_valid_declaration_is_in_the_pillar_of_the_master_alone(site: Site) -> N
     assert site.compile() == {**METALK8S, "metalk8s_expand": DECLARED}
     assert site.compile("w-1") == METALK8S
     assert site.compile("other_master") == METALK8S
-    assert declared_pillar(site.opts) == DECLARED
+    assert read_declared_pillar(site.opts) == DECLARED
     assert sys.modules["metalk8s_expand"] is library
 
 
@@ -139,7 +139,7 @@ def test_mistake_fails_only_our_commands(site: Site, mistake: str) -> None:
     assert site.compile() == METALK8S
     assert site.compile("w-1") == METALK8S
     with pytest.raises(SettingsError) as error:
-        declared_pillar(site.opts)
+        read_declared_pillar(site.opts)
     problem = str(error.value.problems[0])
     assert str(site.directory / culprit) in problem
     assert line is None or f"line {line}" in problem
@@ -175,7 +175,7 @@ def test_declaration_may_use_jinja_includes_and_aliases(site: Site) -> None:
     declared = site.compile()["metalk8s_expand"]
 
     assert declared["nodes"].keys() == {"w-1", "w-2", "w-3"}
-    assert declared == declared_pillar(site.opts)
+    assert declared == read_declared_pillar(site.opts)
 
 
 def test_earlier_top_file_of_the_operator_gets_the_guarded_declaration(site: Site) -> None:
@@ -193,7 +193,7 @@ def test_earlier_top_file_of_the_operator_gets_the_guarded_declaration(site: Sit
 def test_deployment_of_a_large_fleet_still_sees_only_its_own_node(site: Site) -> None:
     site.write({DECLARATION: VALID + NODE.replace("1", "2")})
 
-    options = OwnDeclaration(site.opts, WORTHWHILE).options("w-1")
+    options = PillarOverlay(site.opts, MIN_NODES).options("w-1")
 
     assert site.compile(**options)["metalk8s_expand"] == DECLARED
 
@@ -207,7 +207,7 @@ def test_lines_around_a_mistake_are_not_logged(
     with caplog.at_level(logging.INFO):
         site.compile()
         with pytest.raises(SettingsError) as error:
-            declared_pillar(site.opts)
+            read_declared_pillar(site.opts)
 
     assert "metalk8s_expand.status" in caplog.text
     assert "hunter2" not in caplog.text + str(error.value)

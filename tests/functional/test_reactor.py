@@ -22,8 +22,8 @@ from hypothesis import strategies as st
 from saltfactories.daemons.master import SaltMaster
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.salt.orchestrations import Bus
-from metalk8s_expand.domain.runs import events
+from metalk8s_expand.clients.salt.event_bus import EventBus
+from metalk8s_expand.runs import events
 from tests import extension, masters
 from tests.timing import GENEROUS_S, does_not_hang
 
@@ -239,10 +239,10 @@ def test_runner_gets_unchanged_value(running: dict[str, Any], called: Path) -> N
 def test_step_event_is_received_on_bus(running: dict[str, Any]) -> None:
     with salt.utils.event.get_master_event(running, running["sock_dir"]) as listener:
         listener.get_event(wait=0.1)
-        tag, payload = events.step(
+        tag, payload = events.build_step_event(
             "20260101000000", "w-1", "deploy", events.DONE, 12.3456, "20260101000001"
         )
-        assert Bus(running).fire(tag, payload) is True
+        assert EventBus(running).fire(tag, payload) is True
         heard = listener.get_event(
             wait=GENEROUS_S, tag="metalk8s_expand/20260101000000/w-1", full=True
         )
@@ -252,7 +252,7 @@ def test_step_event_is_received_on_bus(running: dict[str, Any]) -> None:
 
 
 def test_missing_bus_causes_no_error_and_no_long_delay(master: SaltMaster, tmp_path: Path) -> None:
-    nowhere = Bus({**masters.opts(master), "sock_dir": str(tmp_path)})
+    nowhere = EventBus({**masters.opts(master), "sock_dir": str(tmp_path)})
     connect = mock.Mock(wraps=salt.utils.event.get_master_event)
     with mock.patch.object(salt.utils.event, "get_master_event", connect), does_not_hang():
         assert [nowhere.fire("metalk8s_expand/1/started", {}) for _ in range(20)] == [False] * 20

@@ -13,9 +13,8 @@ from pathlib import Path
 import pytest
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients import certificates
-from metalk8s_expand.deployment import fence
-from metalk8s_expand.domain import signing_policies
+from metalk8s_expand.certificates import signing_policies, x509
+from metalk8s_expand.standalone import fence
 from tests import extension, masters
 from tests.functional.sls_site import CLUSTER, Chunk, Site, documented
 
@@ -49,17 +48,17 @@ class Node:
         for path in (
             roles / "map.jinja",
             roles / "ca" / "init.sls",
-            library / "domain" / "signing_policies.py",
+            library / "certificates" / "signing_policies.py",
         ):
             path.write_text(path.read_text().replace(signing_policies.PKI, str(self.pki)))
-        epoch = library / "deployment" / "fence.py"
+        epoch = library / "standalone" / "fence.py"
         epoch.write_text(epoch.read_text().replace(fence.PATH, str(site.epoch)))
         # The salt-api of this machine, and its files, are not the test's.
         api = roles / "bootstrap" / "salt_api.sls"
         text = api.read_text().replace("/etc/salt/pki/api", str(site.base / "api"))
         assert text.count("ctr --namespace k8s.io") == 2
         api.write_text(text.replace("ctr --namespace k8s.io", "true"))
-        steps = library / "minion" / "certificates.py"
+        steps = library / "certificates" / "inspection.py"
         steps.write_text(
             steps.read_text().replace(
                 "ports: Mapping[str, int] = signing_policies.PORTS", "ports: Mapping[str, int] = {}"
@@ -84,14 +83,14 @@ class Node:
 
     def serials(self) -> dict[str, str]:
         return {
-            purpose: certificates.read(f"{self._path(path)}.crt").serial
-            for purpose, path in signing_policies.paths(ROLES).items()
+            purpose: x509.read_certificate(f"{self._path(path)}.crt").serial
+            for purpose, path in signing_policies.list_paths(ROLES).items()
         }
 
     def keys(self) -> dict[str, bytes]:
         return {
             purpose: self._path(f"{path}.key").read_bytes()
-            for purpose, path in signing_policies.paths(ROLES).items()
+            for purpose, path in signing_policies.list_paths(ROLES).items()
         }
 
     def _path(self, path: str) -> Path:
@@ -123,7 +122,7 @@ def node(
 @pytest.mark.full
 def test_certificate_is_created_kept_and_renewed(node: Node) -> None:
     """A certificate is created, kept while enough time is left, then renewed with the same key."""
-    purposes = set(signing_policies.paths(ROLES))
+    purposes = set(signing_policies.list_paths(ROLES))
     days = {"certificate_days": 10 * MINUTE, "certificate_renew_days": 2 * MINUTE}
     node.site.describe({**CLUSTER, **days})
     node.apply("metalk8s.roles.ca")
@@ -131,7 +130,7 @@ def test_certificate_is_created_kept_and_renewed(node: Node) -> None:
     made, again = node.apply(), node.apply()
     assert signed(made) == dict.fromkeys(purposes, "it does not exist")
     assert changed(again) == set()
-    found = certificates.read(node.pki / "admin.crt")
+    found = x509.read_certificate(node.pki / "admin.crt")
     assert started - 60 <= found.not_after - 600 <= time.time() + 60
     serials, keys = node.serials(), node.keys()
 
@@ -142,5 +141,5 @@ def test_certificate_is_created_kept_and_renewed(node: Node) -> None:
     assert "Sign the certificate of salt-api" in changed(renewed)
     assert node.keys() == keys
     assert not set(node.serials().values()) & set(serials.values())
-    found = certificates.read(node.pki / "admin.crt")
+    found = x509.read_certificate(node.pki / "admin.crt")
     assert started - 60 <= found.not_after - 365 * 86_400 <= time.time() + 60

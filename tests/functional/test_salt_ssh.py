@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.salt import orchestrations
+from metalk8s_expand.clients.salt import salt_ssh
 from tests import masters
 
 
@@ -17,11 +17,11 @@ def test_key_roster_and_archives_are_ready_before_deployments(
 ) -> None:
     roster = tmp_path / "roster"
     opts = masters.opts(masters.master(salt_factories, tmp_path, roster_file=str(roster)))
-    orchestrations.prepare_ssh(opts)
+    salt_ssh.prepare_salt_ssh(opts)
     key = tmp_path / "pki" / "ssh" / "salt-ssh.rsa"
     thin = tmp_path / "cache" / "thin" / "thin.tgz"
     assert [path.is_file() for path in (key, thin)] == [True, True]
     assert roster.read_text() == "{}\n"
     times = [path.stat().st_mtime_ns for path in (key, thin)]
-    orchestrations.prepare_ssh(opts)
+    salt_ssh.prepare_salt_ssh(opts)
     assert [path.stat().st_mtime_ns for path in (key, thin)] == times

@@ -19,7 +19,7 @@ import yaml
 from saltfactories.manager import FactoriesManager
 from saltfactories.utils.functional import MultiStateResult
 
-from metalk8s_expand.domain import signing_policies
+from metalk8s_expand.certificates import signing_policies
 from tests import extension
 from tests.functional.sls_site import Chunk, Site, documented
 from tests.timing import GENEROUS_S
@@ -396,11 +396,11 @@ class TestCertificates:
     ) -> None:
         """The roles request the certificates that the library lists, renews and reports."""
         [sls] = [sls for name, sls in ROLES.values() if name == minion]
-        assert places(low(minion, sls, HAND)) == signing_policies.paths(roles)
+        assert places(low(minion, sls, HAND)) == signing_policies.list_paths(roles)
         if minion != "infra-1":
             assert places(
                 low(minion, "metalk8s.roles.certificates", HAND)
-            ) == signing_policies.paths(roles)
+            ) == signing_policies.list_paths(roles)
 
     def test_renewal_changes_only_served_certificates(self, low: Low) -> None:
         chunks = low("cp-1", "metalk8s.roles.certificates", HAND)
@@ -410,7 +410,7 @@ class TestCertificates:
         }  # fmt: skip
         last = chunks[-1]
         assert (last["certificates"], last["address"]) == (
-            signing_policies.paths(["master", "etcd"]),
+            signing_policies.list_paths(["master", "etcd"]),
             "10.200.0.11",
         )
         assert list(requisites(last)) == [
@@ -500,7 +500,7 @@ class TestUnavailableApi:
     ) -> None:
         pillar, renewal, etcd = without_api["cp-1"]
         assert "127.0.0.1" in pillar[0]["pillar"]["metalk8s"]["api_error"]
-        assert places(renewal) == signing_policies.paths(["master", "etcd"])
+        assert places(renewal) == signing_policies.list_paths(["master", "etcd"])
         assert all(isinstance(line, str) for line in etcd), "it needs to know the other members"
 
     def test_ca_keeps_signing_policies_of_declared_nodes(

@@ -13,9 +13,9 @@ from typing import Any
 import jinja2
 import yaml
 
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.parsing import addresses
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.etcd.members import format_client_url
+from metalk8s_expand.parsing import addresses
 from tests.integration.daemons import Daemon
 from tests.integration.etcd_host import Host
 from tests.integration.pki import Authority, write_rsa_key
@@ -42,7 +42,7 @@ class ApiServer:
         self.root = root
         self._audited = audited
         self.programs = host.site.programs
-        self.url = addresses.url("https", host.address, 6443)
+        self.url = addresses.format_url("https", host.address, 6443)
         self._certificates(host)
         self._argv = [self.programs["kube-apiserver"], *self._flags(host.address)]
         self.start()
@@ -141,15 +141,15 @@ class ApiServer:
     def _flags(self, address: str) -> list[str]:
         context: dict[str, Any] = {
             "image": "none",
-            "address": ADVERTISED[addresses.family(address)],
-            "networks": {"service": SERVICES[addresses.family(address)]},
+            "address": ADVERTISED[addresses.get_family(address)],
+            "networks": {"service": SERVICES[addresses.get_family(address)]},
         }
         text = jinja2.Template(TEMPLATE.read_text()).render(context)
         command = yaml.safe_load(text)["spec"]["containers"][0]["command"]
         assert command[0] == "kube-apiserver"
         here = {
             "/etc/kubernetes": str(self.root),
-            "https://127.0.0.1:2379": quorum.client_url(address),
+            "https://127.0.0.1:2379": format_client_url(address),
         }
         flags = [*command[1:], f"--bind-address={address}"]
         for old, new in here.items():

@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.etcd.api import Credentials, Etcd
-from metalk8s_expand.deployment import etcd_member
-from metalk8s_expand.deployment.etcd_files import MemberFiles
-from metalk8s_expand.deployment.etcd_member import DesiredMember
-from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.parsing import addresses
-from metalk8s_expand.domain.quorum import Member
+from metalk8s_expand.etcd import members as etcd_members
+from metalk8s_expand.etcd.client import Credentials, Etcd
+from metalk8s_expand.etcd.members import Member, format_client_url
+from metalk8s_expand.parsing import addresses
+from metalk8s_expand.standalone import etcd_member
+from metalk8s_expand.standalone.etcd_files import MemberFiles
+from metalk8s_expand.standalone.etcd_member import DesiredMember
 from tests.integration.daemons import Daemon
 from tests.timing import GENEROUS_S, eventually
 
@@ -65,7 +65,7 @@ class Host:
 
     def wanted(self, **limits: Any) -> DesiredMember:
         """Return the desired member as the state module does, with the paths of this host."""
-        peer, client = quorum.peer_url(self.address), quorum.client_url(self.address)
+        peer, client = etcd_members.format_peer_url(self.address), format_client_url(self.address)
         certificates = {
             f"{key}-file": str(self.site.pki / f"server.{end}")
             for key, end in (("cert", "crt"), ("key", "key"))
@@ -79,7 +79,7 @@ class Host:
             "data-dir": str(self.files.data),
             "listen-peer-urls": peer,
             "listen-client-urls": client,
-            "listen-metrics-urls": addresses.url("http", self.address, 2381),
+            "listen-metrics-urls": addresses.format_url("http", self.address, 2381),
             "advertise-client-urls": client,
             "initial-advertise-peer-urls": peer,
             "client-transport-security": security,
@@ -96,7 +96,7 @@ class Host:
     def etcd(self, others: Sequence[Host], own: bool, kind: type[Etcd] = Etcd) -> Etcd:
         """Return a client as the state module does; with ``own``, the own member comes last."""
         hosts = [*(host for host in others if host is not self), *([self] if own else [])]
-        urls = [quorum.client_url(host.address) for host in hosts]
+        urls = [format_client_url(host.address) for host in hosts]
         return kind(urls, self.site.credentials(), timeout=3.0)
 
     def add(self, others: Sequence[Host], kind: type[Etcd] = Etcd, **limits: Any) -> dict[str, Any]:
@@ -113,7 +113,7 @@ class Host:
 
     def pending(self, others: Sequence[Host]) -> list[str]:
         """Run the state ``member_added`` under test=True."""
-        return etcd_member.pending_changes(
+        return etcd_member.predict_changes(
             self.etcd(others, self.files.has_data()), self.files, self.wanted()
         )
 
@@ -184,7 +184,7 @@ class Host:
         tls = [f"--cacert={paths.ca}", f"--cert={paths.cert}", f"--key={paths.key}"]
         argv = [
             str(self.site.programs["etcdctl"]),
-            f"--endpoints={quorum.client_url(self.address)}",
+            f"--endpoints={format_client_url(self.address)}",
             *tls,
             "--command-timeout=30s",
         ]

@@ -19,11 +19,12 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.leases import Leases, claim
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.deployment import fence
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.lease import LeaseClient
 from metalk8s_expand.errors import ExpandError
 from metalk8s_expand.runs.lock import Lock, acquire
+from metalk8s_expand.runs.lock_holder import describe_this_process
+from metalk8s_expand.standalone import fence
 
 Options = dict[str, Any]
 
@@ -78,8 +79,8 @@ def turn(options: Options, kube: Kube) -> Options:
     path, pid = options["log"], os.getpid()
     try:
         held = acquire(
-            Leases(kube),
-            claim("crowd", f"turn of {pid}"),
+            LeaseClient(kube),
+            describe_this_process("crowd", f"turn of {pid}"),
             options["wait_s"],
             clock=Clock(),
             duration=options["duration"],
@@ -107,10 +108,10 @@ def turn(options: Options, kube: Kube) -> Options:
 def run(options: Options) -> int:
     """Hold the lock, and renew it until the next command arrives."""
     kube = Kube.from_kubeconfig(options["kubeconfig"])
-    wanted = claim("run-1", "a worker")
+    wanted = describe_this_process("run-1", "a worker")
     # The lock cannot check a process of another host, so such a claim names none.
     wanted = replace(wanted, process="") if options.get("elsewhere") else wanted
-    held = acquire(Leases(kube), wanted, clock=Clock(), duration=options["duration"])
+    held = acquire(LeaseClient(kube), wanted, clock=Clock(), duration=options["duration"])
     attempt(lambda: {"epoch": held.epoch})
     commands: dict[str, Callable[[], Options]] = {
         "change": lambda: change(held, options),

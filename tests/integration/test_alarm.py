@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.quorum import Alarm
 from metalk8s_expand.errors import QuorumError
+from metalk8s_expand.etcd import quorum
+from metalk8s_expand.etcd.members import Alarm
 from tests.integration.etcd_host import Host, is_up, voters
 from tests.timing import eventually
 
@@ -41,7 +41,7 @@ def test_alarm_of_a_full_store_is_reported_once_and_its_remedy_works(trio: list[
         lambda: all(member.alarms == (Alarm(own, "NOSPACE"),) for member in a.members()),
     )
     assert voters(a) == sorted(host.name for host in (a, b, c))
-    [problem] = quorum.health_problems(a.members())
+    [problem] = quorum.find_health_problems(a.members())
     assert problem.startswith(f"etcd has the alarm NOSPACE of member {c.name} ({own:x}): ")
 
     with pytest.raises(QuorumError) as refused:
@@ -57,5 +57,5 @@ def test_alarm_of_a_full_store_is_reported_once_and_its_remedy_works(trio: list[
     ):
         done = c.ctl(*command)
         assert done.returncode == 0, done.stderr
-    assert quorum.health_problems(a.members()) == []
+    assert quorum.find_health_problems(a.members()) == []
     c.put("key", "value")

@@ -9,9 +9,9 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from metalk8s_expand.clients import certificates
+from metalk8s_expand.certificates import inspection as certificates_inspection
+from metalk8s_expand.certificates import x509
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.minion import certificates as host_certificates
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Site
 from tests.integration.pki import Authority
@@ -34,7 +34,7 @@ class Renewal:
             target = path.with_suffix(suffix)
             self.before.setdefault(target, target.read_bytes())
             os.replace(self.place / f"new{suffix}", target)
-        return certificates.read(path.with_suffix(".crt")).serial
+        return x509.read_certificate(path.with_suffix(".crt")).serial
 
     def undo(self) -> None:
         for target, content in self.before.items():
@@ -59,8 +59,8 @@ def test_etcd_serves_renewed_certificate_on_next_connection(
     client = (site.pki / "client.crt", site.pki / "client.key")
     for _ in range(2):
         serial = renew(site.pki / "server", address_of(server))
-        assert certificates.served(address_of(server), port, client).serial == serial
-    assert certificates.served(address_of(server), port).serial == serial, (
+        assert x509.fetch_served_certificate(address_of(server), port, client).serial == serial
+    assert x509.fetch_served_certificate(address_of(server), port).serial == serial, (
         "also to those who show no certificate"
     )
 
@@ -72,7 +72,9 @@ def test_api_server_serves_renewed_certificate_after_file_change(
         serial = renew(server.root / "pki" / "apiserver", address_of(server))
         eventually(
             "the new certificate is served",
-            lambda serial=serial: certificates.served(address_of(server), 6443).serial == serial,
+            lambda serial=serial: (
+                x509.fetch_served_certificate(address_of(server), 6443).serial == serial
+            ),
         )
     assert server._daemon.exit_code() is None
 
@@ -80,7 +82,7 @@ def test_api_server_serves_renewed_certificate_after_file_change(
 def test_node_reports_served_certificates(server: ApiServer, site: Site) -> None:
     """Use the directory and ports of a node; the probe connects to the peer port at its address."""
     place = server.root / "pki"
-    found = host_certificates.observed(
+    found = certificates_inspection.inspect_certificates(
         {"etcd-peer": str(site.pki / "server")},
         address_of(server),
         str(place),

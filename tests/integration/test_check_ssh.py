@@ -15,10 +15,10 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.ssh import command, process
-from metalk8s_expand.clients.ssh.command import Target
-from metalk8s_expand.domain.ssh_failures import REMEDIES
+from metalk8s_expand.clients.ssh.failures import HINTS
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.preflight.ssh import Checked, check_ssh
+from metalk8s_expand.preflight.ssh import ReachableHost, check_ssh
 from tests.integration.sshd import Server, free_port, in_namespace, keygen, trusting
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 
@@ -38,7 +38,7 @@ def refused(target: Target, timeout: float = TIMEOUT) -> UnreachableError:
     found = check_ssh([target], timeout)[target.name]
     assert isinstance(found, UnreachableError), found
     assert found.node == target.name
-    assert found.cause in REMEDIES
+    assert found.cause in HINTS
     assert found.hint
     assert "{" not in found.hint
     assert f"SSH to {target.place}" in found.message
@@ -48,7 +48,7 @@ def refused(target: Target, timeout: float = TIMEOUT) -> UnreachableError:
 
 def test_healthy_host_passes(server: Server) -> None:
     found = check_ssh([server.target()], TIMEOUT)["w-1"]
-    assert isinstance(found, Checked), found
+    assert isinstance(found, ReachableHost), found
     assert 0 < found.elapsed < TIMEOUT
     assert found.python >= (3, 10)
     assert found.interpreter == f"{server.base}/bin/python3"
@@ -56,18 +56,20 @@ def test_healthy_host_passes(server: Server) -> None:
 
 @pytest.mark.parametrize("user", ["mk-bash", "mk-good"])
 def test_shell_output_on_stderr_is_ignored(server: Server, user: str) -> None:
-    assert isinstance(check_ssh([server.target(user)], TIMEOUT)["w-1"], Checked)
+    assert isinstance(check_ssh([server.target(user)], TIMEOUT)["w-1"], ReachableHost)
 
 
 def test_host_with_sudo_passes(server: Server) -> None:
-    assert isinstance(check_ssh([server.target("mk-sudo", sudo=True)], TIMEOUT)["w-1"], Checked)
+    assert isinstance(
+        check_ssh([server.target("mk-sudo", sudo=True)], TIMEOUT)["w-1"], ReachableHost
+    )
 
 
 @pytest.mark.parametrize("host", ["::1", "[::1]"])
 def test_host_with_ipv6_address_passes(server: Server, host: str) -> None:
     entry = {"host": host, "port": server.port, "user": "mk-good", "priv": str(server.key)}
     target = Target.from_roster("w-1", {**entry, "ssh_options": trusting(server.known_hosts)})
-    assert isinstance(check_ssh([target], TIMEOUT)["w-1"], Checked)
+    assert isinstance(check_ssh([target], TIMEOUT)["w-1"], ReachableHost)
 
 
 @pytest.mark.parametrize(
@@ -222,7 +224,7 @@ def test_hashed_names_and_aliases_of_known_hosts_match(server: Server, tmp_path:
         check=True,
         timeout=GENEROUS_S,
     )
-    assert isinstance(check_ssh([hashed], TIMEOUT)["w-1"], Checked)
+    assert isinstance(check_ssh([hashed], TIMEOUT)["w-1"], ReachableHost)
     alias, declared = "metalk8s-expand.w-1", tmp_path / "declared"
     options = (
         "StrictHostKeyChecking=yes",
@@ -231,7 +233,7 @@ def test_hashed_names_and_aliases_of_known_hosts_match(server: Server, tmp_path:
         f"HostKeyAlias={alias}",
     )
     declared.write_text(server.known(server.host_key, alias))
-    assert isinstance(check_ssh([server.target(options=options)], TIMEOUT)["w-1"], Checked)
+    assert isinstance(check_ssh([server.target(options=options)], TIMEOUT)["w-1"], ReachableHost)
     declared.write_text(server.known(keygen(tmp_path / "other"), alias))
     error = refused(server.target(options=options))
     assert error.cause == "host-key-changed"
@@ -245,7 +247,7 @@ def test_accept_new_stores_host_key_on_first_contact(server: Server, tmp_path: P
         f"UserKnownHostsFile={known}",
         "GlobalKnownHostsFile=/dev/null",
     )
-    assert isinstance(check_ssh([server.target(options=options)], TIMEOUT)["w-1"], Checked)
+    assert isinstance(check_ssh([server.target(options=options)], TIMEOUT)["w-1"], ReachableHost)
     kept = subprocess.run(
         ["ssh-keygen", "-F", f"[127.0.0.1]:{server.port}", "-f", known],
         capture_output=True,
@@ -265,7 +267,7 @@ def test_unknown_openssh_option_is_reported(server: Server) -> None:
 def test_host_behind_jump_host_passes(server: Server) -> None:
     jump = [*server.target().openssh(), "-W", "%h:%p", "127.0.0.1"]
     through = (*trusting(server.known_hosts), f"ProxyCommand={' '.join(jump)}")
-    assert isinstance(check_ssh([server.target(options=through)], TIMEOUT)["w-1"], Checked)
+    assert isinstance(check_ssh([server.target(options=through)], TIMEOUT)["w-1"], ReachableHost)
     broken = (*trusting(server.known_hosts), "ProxyCommand=/bin/false")
     error = refused(server.target(options=broken))
     assert error.cause == "ssh-failed"
@@ -419,10 +421,10 @@ def relayed(port: int, delay: float) -> Serve:
 
 @pytest.mark.full
 def test_host_with_late_banner_passes(server: Server, listener: Callable[[Serve], int]) -> None:
-    with mock.patch.object(command, "PATIENCE_S", 1.0):
+    with mock.patch.object(command, "RETRY_WINDOW_S", 1.0):
         options = (*trusting(server.known_hosts), f"HostKeyAlias=[127.0.0.1]:{server.port}")
         target = server.target(port=listener(relayed(server.port, 1.5)), options=options)
-        assert isinstance(check_ssh([target], TIMEOUT)["w-1"], Checked)
+        assert isinstance(check_ssh([target], TIMEOUT)["w-1"], ReachableHost)
 
 
 @pytest.mark.full
@@ -430,7 +432,7 @@ def test_silent_hosts_do_not_delay_other_hosts(
     server: Server, listener: Callable[[Serve], int]
 ) -> None:
     """Check hosts with four connections at a time; silent and hanging hosts come first."""
-    with mock.patch.object(command, "PATIENCE_S", 1.0):
+    with mock.patch.object(command, "RETRY_WINDOW_S", 1.0):
         port = listener(lambda connection: None)
         silent = [server.target(name=f"silent-{number}", port=port) for number in range(12)]
         stuck = [server.target("mk-stuck", name=f"stuck-{number}") for number in range(3)]
@@ -449,6 +451,6 @@ def test_silent_hosts_do_not_delay_other_hosts(
         assert list(found) == [target.name for target in (*silent, *stuck, *good)]
         assert {found[target.name].cause for target in silent} == {"banner-time-out"}
         assert {found[target.name].cause for target in stuck} == {"login-time-out"}
-        assert all(isinstance(found[target.name], Checked) for target in good)
+        assert all(isinstance(found[target.name], ReachableHost) for target in good)
         # Each ssh gave up by itself. One that held its slot until the deadline would have None.
         assert exit_codes_of_silent == [255] * len(silent)

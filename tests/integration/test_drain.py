@@ -8,10 +8,12 @@ from dataclasses import replace
 
 import pytest
 
-from metalk8s_expand.clients.kubernetes import evictions
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.domain.node import manifest
+from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.errors import ConflictError
+from metalk8s_expand.nodes import manifest
+from metalk8s_expand.nodes.cordon import is_cordoned, is_cordoned_by_us
+from metalk8s_expand.removal.drain import api as drain_api
+from metalk8s_expand.removal.drain.api import PERSISTENT_VOLUMES
 from tests import manifests
 from tests.fakes.clock import FakeClock
 from tests.fakes.removal_cluster import RemovalCluster, error_of, ready_node
@@ -122,7 +124,7 @@ def test_blocking_budget_is_named(cluster, kube):
     assert "budget strict " in plan["blocked_pods"][0]["detail"]
     assert "budget strict " in error_of(report)["problems"][0]
     assert (report["retcode"], pod_names(kube)) == (7, ["agent", "web"])
-    assert manifest.is_cordoned_by_us(kube.node("w-1"))
+    assert is_cordoned_by_us(kube.node("w-1"))
 
     allow_disruptions(kube, "strict", 1)
     assert cluster.remove("w-1")["retcode"] == 0
@@ -144,13 +146,13 @@ def test_overlapping_budgets_are_named(cluster, kube):
 def test_webhook_that_is_down_is_named(cluster, kube):
     pod = create_pod(kube, "web")
     kube.create(WEBHOOKS, manifests.eviction_webhook("down", "https://127.0.0.1:1/"))
-    eventually("the webhook", lambda: not evictions.evict(kube, pod, dry_run=True).accepted)
+    eventually("the webhook", lambda: not drain_api.evict(kube, pod, dry_run=True).accepted)
 
     report = cluster.remove("w-1", drain_timeout_s=6)
 
     assert (report["retcode"], causes(report)) == (7, {"web": "webhook-unavailable"})
     kube.request("DELETE", WEBHOOKS)
-    eventually("no webhook", lambda: evictions.evict(kube, pod, dry_run=True).accepted)
+    eventually("no webhook", lambda: drain_api.evict(kube, pod, dry_run=True).accepted)
 
 
 def test_pod_with_a_finalizer_leaves_after_the_suggested_command(cluster, kube, server):
@@ -186,10 +188,10 @@ def test_volume_is_deleted_after_the_removal_by_the_suggested_commands(cluster, 
     finalizers = ["storage.metalk8s.scality.com/volume-protection"]
     definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
     kube.create(definitions, manifests.VOLUME_DEFINITION)
-    eventually("the Volume resource", lambda: kube.get(evictions.VOLUMES))
+    eventually("the Volume resource", lambda: kube.get(drain_api.VOLUMES))
     volume = manifests.operator_volume("logs", "w-1")
     volume["metadata"]["finalizers"] = finalizers
-    kube.create(evictions.VOLUMES, volume)
+    kube.create(drain_api.VOLUMES, volume)
     on_node = {"key": manifest.HOSTNAME, "operator": "In", "values": ["w-1"]}
     spec = {
         "capacity": {"storage": "1Gi"},
@@ -199,24 +201,24 @@ def test_volume_is_deleted_after_the_removal_by_the_suggested_commands(cluster, 
         "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
     }
     metadata = {"name": "logs", "finalizers": finalizers}
-    kube.create(evictions.PERSISTENT_VOLUMES, {"metadata": metadata, "spec": spec})
+    kube.create(PERSISTENT_VOLUMES, {"metadata": metadata, "spec": spec})
 
     plan = cluster.remove("w-1", dry_run=True)
     report = cluster.run(plan["next_command"])
 
     assert (plan["refusal_codes"], report["retcode"]) == (["operator-volumes"], 0)
     run_kubectl_commands(server, ";".join(report["notes"]), "delete|patch")
-    assert kube.listed(evictions.VOLUMES) == kube.listed(evictions.PERSISTENT_VOLUMES) == []
+    assert kube.listed(drain_api.VOLUMES) == kube.listed(PERSISTENT_VOLUMES) == []
 
 
 def test_objects_with_another_uid_are_left_alone(cluster, kube):
     pod = create_pod(kube, "web")
     successor = json.loads(json.dumps(pod).replace(pod["metadata"]["uid"], OTHER_UID))
 
-    assert evictions.evict(kube, successor).status == 409
+    assert drain_api.evict(kube, successor).status == 409
     with pytest.raises(ConflictError):
-        evictions.cordon(kube, "w-1", OTHER_UID, {})
+        drain_api.cordon(kube, "w-1", OTHER_UID, {})
     with pytest.raises(ConflictError):
         kube.delete_node("w-1", OTHER_UID)
     assert pod_names(kube) == ["web"]
-    assert not manifest.is_cordoned(kube.node("w-1"))
+    assert not is_cordoned(kube.node("w-1"))

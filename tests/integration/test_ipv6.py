@@ -13,14 +13,18 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.clients.clock import Clock, Wait, retry_until
-from metalk8s_expand.clients.etcd import snapshot_grpc, snapshots
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.clients.kubernetes.readiness import api_problems, api_server_problems
-from metalk8s_expand.cluster import health, node_registration
-from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.node import health as node_health
-from metalk8s_expand.domain.node import roles
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.readiness import find_api_problems, find_api_server_problems
+from metalk8s_expand.cluster import verification
+from metalk8s_expand.cluster.access import build_access
+from metalk8s_expand.config import settings
+from metalk8s_expand.etcd import members as etcd_members
+from metalk8s_expand.etcd.members import find_by_peer_url
+from metalk8s_expand.etcd.snapshots import gateway_download, grpc_download
+from metalk8s_expand.etcd.snapshots.gateway_download import is_local
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.registration import node_registration
 from tests.integration.apiserver import ApiServer
 from tests.integration.daemons import wait_for_ports
 from tests.integration.etcd_host import PORTS, Host, Site, is_up, voters
@@ -55,19 +59,19 @@ def server(first: Host, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ap
 def etcd_node(address: str) -> dict[str, Any]:
     """Return a Node of the etcd role as a kubelet reports it."""
     status = {"addresses": [{"type": "InternalIP", "address": address}]}
-    labels = {roles.label_key(roles.ETCD): ""}
+    labels = {roles.format_label_key(roles.ETCD): ""}
     return {"metadata": {"name": "host-1", "labels": labels}, "status": status}
 
 
 def test_api_server_answers_at_ipv6_address(server: ApiServer) -> None:
     kube = Kube.from_kubeconfig(str(server.admin))
     assert kube.url == "https://[::1]:6443"
-    assert api_problems(kube) == []
-    assert api_server_problems(LOOPBACK, str(server.root / "pki/ca.crt")) == []
+    assert find_api_problems(kube) == []
+    assert find_api_server_problems(LOOPBACK, str(server.root / "pki/ca.crt")) == []
 
 
 def test_failure_of_api_server_names_address_with_brackets(server: ApiServer) -> None:
-    [problem] = api_server_problems("::2", str(server.root / "pki/ca.crt"))
+    [problem] = find_api_server_problems("::2", str(server.root / "pki/ca.crt"))
     assert problem.startswith("the API server at [::2]:6443 does not answer")
 
 
@@ -81,28 +85,28 @@ def test_registered_node_is_found_at_the_canonical_address(server: ApiServer) ->
     kube.merge_patch(path, {"status": {"addresses": reported}})
     observed = kube.node("w-1")
     assert observed is not None
-    assert node_health.internal_ip(observed) == node.address == node.ssh.host == "fd00::11"
+    assert get_internal_ip(observed) == node.address == node.ssh.host == "fd00::11"
 
 
 @pytest.mark.parametrize("reported", ["::1", "0:0:0:0:0:0:0:1"])
 def test_etcd_client_asks_the_address_that_the_node_reports(first: Host, reported: str) -> None:
-    access = health.cluster_access(
+    access = build_access(
         Kube("https://[::1]:6443", None, {}, 1.0), [etcd_node(reported)], first.site.credentials()
     )
     assert access.etcd is not None
     assert access.etcd.urls == ("https://[::1]:2379",)
-    assert health.etcd_problems(access.etcd) == []
-    member = quorum.member_at(access.etcd.members(), quorum.peer_url(reported))
+    assert verification.find_etcd_problems(access.etcd) == []
+    member = find_by_peer_url(access.etcd.members(), etcd_members.format_peer_url(reported))
     assert member is not None
     assert (member.name, member.client_url) == ("host-1", "https://[::1]:2379")
 
 
-@pytest.mark.parametrize("download", [snapshot_grpc.download, snapshots.snapshot_pieces])
+@pytest.mark.parametrize("download", [grpc_download.download, gateway_download.download])
 def test_snapshot_is_read_from_ipv6_address(
     first: Host, download: Callable[..., Iterator[bytes]]
 ) -> None:
     etcd = first.etcd([], own=True)
-    assert snapshots.is_local(etcd.urls[0])
+    assert is_local(etcd.urls[0])
     data = b"".join(download(etcd, etcd.urls[0], 30.0, Clock()))
     assert len(data) > 1000
 
@@ -117,7 +121,7 @@ def test_members_of_both_families_form_one_cluster(first: Host, site: Site, tmp_
         assert voters(second) == ["host-1", "host-2"]
         assert second.deploy([first]) == {}, "a second deployment changes nothing"
         # The cluster of the first host must remain usable after the second is off.
-        member = quorum.member_at(first.members(), quorum.peer_url(second.address))
+        member = find_by_peer_url(first.members(), etcd_members.format_peer_url(second.address))
         assert member is not None
         # etcd refuses a removal until its members have been connected for some seconds.
         etcd, wait = first.etcd([], own=True), Wait("the removal", 30.0)

@@ -20,13 +20,15 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.leases import Leases, claim
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.deployment import fence
-from metalk8s_expand.domain.runs.lease_rules import DURATION_S, NAME, NAMESPACE, PREFIX
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.lease import LeaseClient
+from metalk8s_expand.clients.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
 from metalk8s_expand.errors import LockedError
 from metalk8s_expand.runs import lock
 from metalk8s_expand.runs.lock import Lock, acquire
+from metalk8s_expand.runs.lock_holder import describe_this_process
+from metalk8s_expand.runs.lock_rules import DURATION_S, PREFIX
+from metalk8s_expand.standalone import fence
 from tests.fakes.clock import FakeClock
 from tests.integration.apiserver import ApiServer
 from tests.timing import GENEROUS_S, eventually
@@ -50,8 +52,8 @@ class SkippingClock(FakeClock):
 def kube(server: ApiServer) -> Iterator[Kube]:
     """Return an administrator's client; the Lease does not exist before the test."""
     found = Kube.from_kubeconfig(str(server.admin))
-    path = f"/apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases/{NAME}"
-    eventually("the namespace is there", lambda: found.get(f"/api/v1/namespaces/{NAMESPACE}"))
+    path = f"/apis/coordination.k8s.io/v1/namespaces/{LEASE_NAMESPACE}/leases/{LEASE_NAME}"
+    eventually("the namespace is there", lambda: found.get(f"/api/v1/namespaces/{LEASE_NAMESPACE}"))
     found.request("DELETE", path)
     yield found
     found.request("DELETE", path)
@@ -127,7 +129,12 @@ def worker(server: ApiServer, kube: Kube, log: Path) -> Iterator[Worker]:
 
 def take(kube: Kube, wait_s: float = 0.0, clock: Clock | None = None) -> Lock:
     """Acquire the lock as another run."""
-    return acquire(Leases(kube), claim("run-2", "the test"), wait_s, clock=clock or Clock())
+    return acquire(
+        LeaseClient(kube),
+        describe_this_process("run-2", "the test"),
+        wait_s,
+        clock=clock or Clock(),
+    )
 
 
 def take_after_expiry(kube: Kube) -> Lock:
@@ -177,7 +184,7 @@ def test_lock_of_live_holder_is_not_taken_over(worker: Worker, kube: Kube) -> No
 
         def sleep(self, seconds: float) -> None:
             # The check before a change renews the Lease once the last renewal is this old.
-            time.sleep(lock.FRESH_S)
+            time.sleep(lock.FRESH_LEASE_S)
             worker.tell("change")
             assert worker.answer()["changed"]
             super().sleep(DURATION_S / 2)
@@ -249,7 +256,7 @@ def test_frozen_holder_detects_lost_lock_before_next_change(
         assert held.epoch == worker.epoch + 1
         before = log.read_text()
         # The holder trusts its last renewal for this long.
-        time.sleep(lock.FRESH_S)
+        time.sleep(lock.FRESH_LEASE_S)
         worker.signal(signal.SIGCONT)
         worker.tell("change")
         answer = worker.answer()
@@ -293,7 +300,7 @@ def test_holder_tolerates_frozen_api_until_lease_expires(server: ApiServer, kube
             clock.sleep(DURATION_S / 12)
             held.tick()
             held.check()
-        with Frozen(server), mock.patch.object(Leases, "update") as update:
+        with Frozen(server), mock.patch.object(LeaseClient, "update") as update:
             clock.sleep(DURATION_S)
             with pytest.raises(LockedError, match="it was not renewed for"):
                 held.check()
@@ -314,7 +321,7 @@ class Frozen:
 
 
 def test_lease_shown_by_kubectl_keeps_foreign_annotation(server: ApiServer, kube: Kube) -> None:
-    lease = ["--namespace", NAMESPACE, "lease", NAME]
+    lease = ["--namespace", LEASE_NAMESPACE, "lease", LEASE_NAME]
     with take(kube) as held:
         shown = server.kubectl("get", *lease, "--output=json")
         found = json.loads(shown.stdout)
@@ -330,7 +337,7 @@ def test_lease_shown_by_kubectl_keeps_foreign_annotation(server: ApiServer, kube
         assert held.epoch == found["spec"]["leaseTransitions"]
         noted = server.kubectl("annotate", *lease, "example.com/note=kept")
         assert noted.returncode == 0, noted.stderr
-        time.sleep(lock.FRESH_S)
+        time.sleep(lock.FRESH_LEASE_S)
         held.check()
     after = json.loads(server.kubectl("get", *lease, "--output=json").stdout)
     assert "holderIdentity" not in after["spec"]
@@ -343,12 +350,12 @@ def test_deleted_lease_is_lost_and_next_holder_gets_higher_epoch(
     server: ApiServer, kube: Kube
 ) -> None:
     with take(kube) as held:
-        time.sleep(lock.FRESH_S)
-        deleted = server.kubectl("delete", "--namespace", NAMESPACE, "lease", NAME)
+        time.sleep(lock.FRESH_LEASE_S)
+        deleted = server.kubectl("delete", "--namespace", LEASE_NAMESPACE, "lease", LEASE_NAME)
         assert deleted.returncode == 0, deleted.stderr
         with pytest.raises(LockedError, match="another client deleted the Lease"):
             held.check()
-        assert Leases(kube).get() is None, "it is not made again behind the operator's back"
+        assert LeaseClient(kube).get() is None, "it is not made again behind the operator's back"
         with take(kube) as second:
             assert second.epoch > held.epoch
             held.release()
@@ -357,28 +364,30 @@ def test_deleted_lease_is_lost_and_next_holder_gets_higher_epoch(
 
 def test_lock_works_with_documented_rights_alone(server: ApiServer, kube: Kube) -> None:
     """Acquire and renew the lock with the documented role alone."""
-    kube.create(f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts", {"metadata": {"name": "lock"}})
-    roles = f"/apis/rbac.authorization.k8s.io/v1/namespaces/{NAMESPACE}"
+    kube.create(
+        f"/api/v1/namespaces/{LEASE_NAMESPACE}/serviceaccounts", {"metadata": {"name": "lock"}}
+    )
+    roles = f"/apis/rbac.authorization.k8s.io/v1/namespaces/{LEASE_NAMESPACE}"
     group = {"apiGroups": ["coordination.k8s.io"], "resources": ["leases"]}
     rules = [
         {**group, "verbs": ["create"]},
-        {**group, "resourceNames": [NAME], "verbs": ["get", "update"]},
+        {**group, "resourceNames": [LEASE_NAME], "verbs": ["get", "update"]},
     ]
     kube.create(f"{roles}/roles", {"metadata": {"name": "lock"}, "rules": rules})
     binding = {
         "metadata": {"name": "lock"},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "lock"},
-        "subjects": [{"kind": "ServiceAccount", "name": "lock", "namespace": NAMESPACE}],
+        "subjects": [{"kind": "ServiceAccount", "name": "lock", "namespace": LEASE_NAMESPACE}],
     }
     kube.create(f"{roles}/rolebindings", binding)
     token = kube.create(
-        f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts/lock/token",
+        f"/api/v1/namespaces/{LEASE_NAMESPACE}/serviceaccounts/lock/token",
         {"spec": {"expirationSeconds": 600}},
     )
     narrow = Kube.from_kubeconfig(
         str(server.kubeconfig("lock", {"token": token["status"]["token"]}))
     )
     with take(narrow) as held:
-        time.sleep(lock.FRESH_S)
+        time.sleep(lock.FRESH_LEASE_S)
         held.check()
     take(narrow).release()

@@ -13,15 +13,15 @@ from pathlib import Path
 import pytest
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.kubernetes.objects import NODES, Kube
-from metalk8s_expand.cluster import node_registration
+from metalk8s_expand.clients.kubernetes.client import NODES, Kube
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.errors import ConflictError
+from metalk8s_expand.registration import node_registration
 from tests.fakes.expansion import patch_host_facts
 from tests.integration.apiserver import ApiServer
 from tests.integration.master import Master
 from tests.timing import GENEROUS_S
-from tests.unit.metalk8s_expand.domain.checks import hosts
+from tests.unit.metalk8s_expand.preflight.checks import hosts
 
 pytestmark = pytest.mark.full
 
@@ -67,7 +67,7 @@ def test_terminating_node_is_left_alone_until_the_advice_is_followed(
 
     refusal = runner.plan()["workers"][0]["refused"]
     assert FINALIZER in refusal
-    assert runner.status(with_certificates=False)["nodes"]["old"]["state"] == "terminating"
+    assert runner.status(certificates=False)["nodes"]["old"]["state"] == "terminating"
     assert refusal in runner.health()["error"]["problems"]
     assert FINALIZER in runner.declare()["undescribed"]["old"]
     assert FINALIZER in runner.preflight()["findings"][0]["found"]

@@ -17,11 +17,12 @@ import pytest
 import yaml
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.cluster import health
+from metalk8s_expand.cluster import verification
+from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.node import manifest
-from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.errors import ConflictError, UnreachableError
+from metalk8s_expand.etcd.members import Member
+from metalk8s_expand.nodes import manifest
 from tests.fakes.etcd_members import FakeEtcd
 from tests.integration.apiserver import ApiServer
 from tests.integration.master import DECLARED, ROOT, Master
@@ -162,10 +163,8 @@ def test_plan_of_changed_cluster_is_refused(master: Master) -> None:
     # The etcd of the API server belongs to no Node.
     etcd: Any = FakeEtcd(member)
     with (
-        mock.patch.object(health, "etcd_problems", return_value=[]),
-        mock.patch.object(
-            ClusterContext, "access", lambda self: health.ClusterAccess(self.kube, etcd)
-        ),
+        mock.patch.object(verification, "find_etcd_problems", return_value=[]),
+        mock.patch.object(ClusterContext, "access", lambda self: ClusterAccess(self.kube, etcd)),
     ):
         digest = master.commands.plan("plan-w")["digest"]
         assert master.commands.plan("plan-w")["digest"] == digest

@@ -9,9 +9,9 @@ from threading import Barrier
 import pytest
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.domain.runs.queue_rules import NAME, NAMESPACE
-from metalk8s_expand.runs import queue
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.expansion.queue.rules import NAME, NAMESPACE
+from metalk8s_expand.expansion.queue.store import change_requests, read_requests, store_request
 from tests.integration.apiserver import ApiServer
 from tests.timing import eventually
 
@@ -36,7 +36,7 @@ def at_once(server: ApiServer, names: list[str]) -> list[bool]:
     def ask(name: str) -> bool:
         kube = Kube.from_kubeconfig(str(server.admin))
         moment.wait(60)
-        return queue.store_request(kube, name, clock=Clock())
+        return store_request(kube, name, clock=Clock())
 
     with ThreadPoolExecutor(len(names)) as pool:
         return list(pool.map(ask, names))
@@ -45,7 +45,7 @@ def at_once(server: ApiServer, names: list[str]) -> list[bool]:
 def test_concurrent_requests_for_different_nodes_are_kept(server: ApiServer, kube: Kube) -> None:
     names = [f"worker-{number}" for number in range(CROWD)]
     assert at_once(server, names) == [True] * CROWD
-    assert set(queue.read_requests(kube)) == set(names)
+    assert set(read_requests(kube)) == set(names)
 
 
 def test_concurrent_requests_for_same_node_are_stored_once(server: ApiServer, kube: Kube) -> None:
@@ -57,10 +57,10 @@ def test_concurrent_requests_for_same_node_are_stored_once(server: ApiServer, ku
 def test_request_added_during_removals_is_kept(server: ApiServer, kube: Kube) -> None:
     old = [f"old-{number}" for number in range(CROWD)]
     for name in old:
-        queue.store_request(kube, name, clock=Clock())
+        store_request(kube, name, clock=Clock())
 
     def remove(name: str) -> None:
-        queue.change_requests(
+        change_requests(
             Kube.from_kubeconfig(str(server.admin)),
             lambda requests: {key: requests[key] for key in requests if key != name},
             Clock(),
@@ -72,11 +72,11 @@ def test_request_added_during_removals_is_kept(server: ApiServer, kube: Kube) ->
         for removal in removals:
             removal.result(60)
     assert asked == [True] * (CROWD // 2)
-    assert set(queue.read_requests(kube)) == {f"new-{number}" for number in range(CROWD // 2)}
+    assert set(read_requests(kube)) == {f"new-{number}" for number in range(CROWD // 2)}
 
 
 def test_emptied_queue_accepts_request(kube: Kube) -> None:
-    queue.store_request(kube, "worker-1", clock=Clock())
-    queue.change_requests(kube, lambda requests: {}, Clock())
-    assert queue.read_requests(kube) == {}
-    assert queue.store_request(kube, "worker-1", clock=Clock()) is True
+    store_request(kube, "worker-1", clock=Clock())
+    change_requests(kube, lambda requests: {}, Clock())
+    assert read_requests(kube) == {}
+    assert store_request(kube, "worker-1", clock=Clock()) is True

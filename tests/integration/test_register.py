@@ -18,19 +18,28 @@ import pytest
 import yaml
 from kubernetes import client, config
 
-from metalk8s_expand.clients.kubernetes.api import PAGE
-from metalk8s_expand.clients.kubernetes.objects import NODES, Kube
-from metalk8s_expand.cluster import node_registration
-from metalk8s_expand.domain.node import manifest, ownership_record, roles
-from metalk8s_expand.domain.node.manifest import Owned
-from metalk8s_expand.domain.node.spec import Node, Ssh, Taint
+from metalk8s_expand.clients.kubernetes.api import PAGE_SIZE
+from metalk8s_expand.clients.kubernetes.client import NODES, Kube
 from metalk8s_expand.errors import ConflictError, UnreachableError
+from metalk8s_expand.nodes import manifest, roles
+from metalk8s_expand.nodes.cordon import (
+    CORDON_ANNOTATION,
+    describe_external_cordon,
+    has_our_cordon_mark,
+    is_cordoned_by_deployment,
+    is_cordoned_by_us,
+)
+from metalk8s_expand.nodes.manifest import OwnedFields
+from metalk8s_expand.nodes.roles import Taint
+from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.registration import node_registration, ownership_record
+from metalk8s_expand.registration.conflicts import ATTEMPTS
 from tests.integration import metrics
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, Site
 from tests.timing import GENEROUS_S
 
-GOLDEN = Path(__file__).resolve().parents[1] / "unit/metalk8s_expand/domain/node/golden"
+GOLDEN = Path(__file__).resolve().parents[1] / "unit/metalk8s_expand/nodes/golden"
 MANY = 1200
 NOT_READY = {"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}
 FOREIGN = {"key": "example.com/gpu", "value": "a100", "effect": "NoExecute"}
@@ -64,24 +73,29 @@ def kube(server: ApiServer) -> Kube:
 
 
 @pytest.fixture
-def node(kube: Kube, request: pytest.FixtureRequest) -> Iterator[Node]:
+def node(kube: Kube, request: pytest.FixtureRequest) -> Iterator[NodeSpec]:
     """Yield a declared control-plane node named like its test, and delete its Node."""
     name = request.node.name.removeprefix("test_").replace("_", "-")[:60].rstrip("-")
     profile = roles.PROFILES["control-plane"]
-    yield Node(
-        name, "132.0.1", profile.roles, profile.taints, ssh=Ssh("192.0.2.1"), address="192.0.2.1"
+    yield NodeSpec(
+        name,
+        "132.0.1",
+        profile.roles,
+        profile.taints,
+        ssh=SshSpec("192.0.2.1"),
+        address="192.0.2.1",
     )
     kube.request("DELETE", f"/api/v1/nodes/{name}")
 
 
-def found(kube: Kube, node: Node) -> dict[str, Any]:
+def found(kube: Kube, node: NodeSpec) -> dict[str, Any]:
     """Return the stored Node, which must exist."""
     stored = kube.node(node.name)
     assert stored is not None
     return stored
 
 
-def version(kube: Kube, node: Node) -> str:
+def version(kube: Kube, node: NodeSpec) -> str:
     return str(found(kube, node)["metadata"]["resourceVersion"])
 
 
@@ -180,7 +194,7 @@ def many(kube: Kube) -> list[str]:
                 names,
             )
         )
-    assert MANY > 2 * PAGE
+    assert MANY > 2 * PAGE_SIZE
     return names
 
 
@@ -219,25 +233,25 @@ def test_list_of_compacted_revision_restarts(kube: Kube, member: Host, many: lis
 # Registration
 
 
-def test_node_is_created_cordoned(kube: Kube, node: Node) -> None:
+def test_node_is_created_cordoned(kube: Kube, node: NodeSpec) -> None:
     assert node_registration.register(kube, node, test=True) == node_registration.register(
         kube, node
     )
     stored = found(kube, node)
     assert stored["spec"]["unschedulable"] is True
     assert manifest.is_created_by_us(stored)
-    assert manifest.is_cordoned_by_us(stored)
+    assert is_cordoned_by_us(stored)
     assert stored["metadata"]["labels"].keys() >= {
         manifest.EXCLUDE_DISRUPTION,
-        *roles.label_keys(node.roles),
+        *roles.format_label_keys(node.roles),
     }
     assert [taint for taint in stored["spec"]["taints"] if roles.is_role_key(taint["key"])] == [
         t.as_dict() for t in node.taints
     ]
-    assert manifest.drift(node, stored) == ()
+    assert manifest.find_drift(node, stored) == ()
 
 
-def test_second_registration_writes_nothing(kube: Kube, node: Node) -> None:
+def test_second_registration_writes_nothing(kube: Kube, node: NodeSpec) -> None:
     node_registration.register(kube, node)
     before = metrics.requests(kube, "nodes", "configmaps")
     assert node_registration.register(kube, node) == []
@@ -246,7 +260,7 @@ def test_second_registration_writes_nothing(kube: Kube, node: Node) -> None:
     assert (asked["GET", "nodes"], asked["LIST", "nodes"]) == (1, 0)
 
 
-def test_registration_under_test_writes_nothing(kube: Kube, node: Node) -> None:
+def test_registration_under_test_writes_nothing(kube: Kube, node: NodeSpec) -> None:
     node_registration.register(kube, node, test=True)
     assert kube.node(node.name) is None
     kube.create_node({"metadata": {"name": node.name}})
@@ -256,7 +270,7 @@ def test_registration_under_test_writes_nothing(kube: Kube, node: Node) -> None:
     assert planned == node_registration.register(kube, node) != []
 
 
-def test_fields_of_other_owners_are_kept(kube: Kube, node: Node) -> None:
+def test_fields_of_other_owners_are_kept(kube: Kube, node: NodeSpec) -> None:
     node_registration.register(kube, node)
     others = {
         "metadata": {
@@ -281,8 +295,8 @@ def test_fields_of_other_owners_are_kept(kube: Kube, node: Node) -> None:
         node,
         version="132.0.2",
         roles=(roles.INFRA,),
-        taints=roles.taints((roles.INFRA,)),
-        ssh=Ssh("192.0.2.2"),
+        taints=roles.build_taints((roles.INFRA,)),
+        ssh=SshSpec("192.0.2.2"),
     )
     changes = {
         change["path"]: change["wanted"] for change in node_registration.register(kube, changed)
@@ -322,7 +336,7 @@ def foreign(stored: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def test_taints_of_node_without_taints_are_added_and_removed(kube: Kube, node: Node) -> None:
+def test_taints_of_node_without_taints_are_added_and_removed(kube: Kube, node: NodeSpec) -> None:
     bare = dataclasses.replace(node, taints=())
     kube.create_node({"metadata": {"name": node.name}})
     kube.json_patch_node(node.name, [{"op": "remove", "path": "/spec/taints"}])
@@ -334,7 +348,7 @@ def test_taints_of_node_without_taints_are_added_and_removed(kube: Kube, node: N
     assert "taints" not in found(kube, node)["spec"]
 
 
-def test_value_of_declared_taint_is_changed_in_place(kube: Kube, node: Node) -> None:
+def test_value_of_declared_taint_is_changed_in_place(kube: Kube, node: NodeSpec) -> None:
     node_registration.register(
         kube, dataclasses.replace(node, taints=(Taint("example.com/disk", "NoSchedule", "slow"),))
     )
@@ -347,7 +361,7 @@ def test_value_of_declared_taint_is_changed_in_place(kube: Kube, node: Node) -> 
     assert disks == [{"key": "example.com/disk", "value": "fast", "effect": "NoSchedule"}]
 
 
-def test_stale_taint_patch_is_repeated(kube: Kube, node: Node) -> None:
+def test_stale_taint_patch_is_repeated(kube: Kube, node: NodeSpec) -> None:
     kube.create_node({"metadata": {"name": node.name}})
     taint = [{"op": "add", "path": "/spec/taints/-", "value": FOREIGN}]
     meddling = Meddling(kube, lambda: kube.json_patch_node(node.name, taint))
@@ -356,10 +370,10 @@ def test_stale_taint_patch_is_repeated(kube: Kube, node: Node) -> None:
     taints = found(kube, node)["spec"]["taints"]
     assert FOREIGN in taints
     assert NOT_READY in taints
-    assert manifest.drift(node, found(kube, node)) == ()
+    assert manifest.find_drift(node, found(kube, node)) == ()
 
 
-def test_taint_patch_that_stays_stale_gives_up(kube: Kube, node: Node) -> None:
+def test_taint_patch_that_stays_stale_gives_up(kube: Kube, node: NodeSpec) -> None:
     kube.create_node({"metadata": {"name": node.name}})
     writes = iter(range(100))
 
@@ -373,14 +387,12 @@ def test_taint_patch_that_stays_stale_gives_up(kube: Kube, node: Node) -> None:
             kube.json_patch_node(name, [{"op": "add", "path": "/spec/taints/-", "value": taint}])
             return stored
 
-    with pytest.raises(
-        ConflictError, match=f"could not be changed in {node_registration.ATTEMPTS} attempts"
-    ):
+    with pytest.raises(ConflictError, match=f"could not be changed in {ATTEMPTS} attempts"):
         node_registration.register(Restless(), node)
-    assert next(writes) == node_registration.ATTEMPTS
+    assert next(writes) == ATTEMPTS
 
 
-def test_node_created_concurrently_is_patched(kube: Kube, node: Node) -> None:
+def test_node_created_concurrently_is_patched(kube: Kube, node: NodeSpec) -> None:
     meddling = Meddling(
         kube,
         lambda: kube.create_node(
@@ -390,16 +402,16 @@ def test_node_created_concurrently_is_patched(kube: Kube, node: Node) -> None:
     node_registration.register(meddling, node)
     stored = found(kube, node)
     assert stored["metadata"]["labels"]["example.com/by"] == "kubelet"
-    assert manifest.drift(node, stored) == ()
+    assert manifest.find_drift(node, stored) == ()
     assert not manifest.is_created_by_us(stored)
 
 
-def test_node_deleted_concurrently_is_created_again(kube: Kube, node: Node) -> None:
+def test_node_deleted_concurrently_is_created_again(kube: Kube, node: NodeSpec) -> None:
     kube.create_node({"metadata": {"name": node.name}})
     node_registration.register(
         Meddling(kube, lambda: kube.request("DELETE", f"/api/v1/nodes/{node.name}")), node
     )
-    assert manifest.drift(node, found(kube, node)) == ()
+    assert manifest.find_drift(node, found(kube, node)) == ()
 
 
 class Writers:
@@ -408,7 +420,7 @@ class Writers:
     Each records those of its changes that are lost.
     """
 
-    def __init__(self, kube: Kube, node: Node) -> None:
+    def __init__(self, kube: Kube, node: NodeSpec) -> None:
         self.kube, self.node = kube, node
         self.written: Counter[str] = Counter()
         self.lost: list[str] = []
@@ -456,7 +468,7 @@ class Writers:
         self.written["label"] += 1
 
 
-def test_concurrent_writes_of_other_clients_are_kept(kube: Kube, node: Node) -> None:
+def test_concurrent_writes_of_other_clients_are_kept(kube: Kube, node: NodeSpec) -> None:
     node_registration.register(kube, node)
     assert NOT_READY in found(kube, node)["spec"]["taints"]
     with Writers(kube, node) as others:
@@ -476,24 +488,24 @@ def test_concurrent_writes_of_other_clients_are_kept(kube: Kube, node: Node) -> 
 ZONE, TEAM = "topology.kubernetes.io/zone", "example.com/team"
 
 
-def declaring(node: Node, labels: Mapping[str, str], *taints: Taint) -> Node:
+def declaring(node: NodeSpec, labels: Mapping[str, str], *taints: Taint) -> NodeSpec:
     return dataclasses.replace(node, labels=labels, taints=(*node.taints, *taints))
 
 
-def line(kube: Kube, node: Node) -> str | None:
+def line(kube: Kube, node: NodeSpec) -> str | None:
     """Return the record of a Node, or None if it has no labels and taints."""
     stored = kube.config_map(ownership_record.NAMESPACE, node.name) or {}
     text = (stored.get("data") or {}).get(ownership_record.KEY)
     return None if text == ownership_record.EMPTY else text
 
 
-def test_label_and_taint_dropped_from_declaration_are_removed(kube: Kube, node: Node) -> None:
+def test_label_and_taint_dropped_from_declaration_are_removed(kube: Kube, node: NodeSpec) -> None:
     disk = Taint("example.com/disk", "NoExecute", "slow")
     node_registration.register(kube, declaring(node, {ZONE: "a", TEAM: "x"}, disk))
     kube.merge_patch_node(node.name, {"metadata": {"labels": {"example.com/rack": "7"}}})
     uid = found(kube, node)["metadata"]["uid"]
     assert line(kube, node) == ownership_record.serialize(
-        Owned(frozenset({ZONE, TEAM}), frozenset({("example.com/disk", "NoExecute")}), uid)
+        OwnedFields(frozenset({ZONE, TEAM}), frozenset({("example.com/disk", "NoExecute")}), uid)
     )
     dropped = declaring(node, {TEAM: "x"})
     paths = [f"metadata.labels[{ZONE}]", "spec.taints[example.com/disk:NoExecute]"]
@@ -510,23 +522,23 @@ def test_label_and_taint_dropped_from_declaration_are_removed(kube: Kube, node: 
     assert line(kube, node) is None
 
 
-def test_ownership_record_follows_declared_labels(kube: Kube, node: Node) -> None:
+def test_ownership_record_follows_declared_labels(kube: Kube, node: NodeSpec) -> None:
     for labels in ({ZONE: "a"}, {}, {ZONE: "b"}):
         node_registration.register(kube, declaring(node, labels))
         assert (line(kube, node) is not None) == bool(labels)
         assert found(kube, node)["metadata"]["labels"].get(ZONE) == labels.get(ZONE)
 
 
-def test_record_of_first_release_is_moved(kube: Kube, node: Node) -> None:
+def test_record_of_first_release_is_moved(kube: Kube, node: NodeSpec) -> None:
     """Many processes move it at the same time, and each drops a label."""
     namespace, name = ownership_record.SHARED
     nodes = [
-        Node(f"moved-{number}", "1", (roles.NODE,), (), {}, Ssh("192.0.2.1"))
+        NodeSpec(f"moved-{number}", "1", (roles.NODE,), (), {}, SshSpec("192.0.2.1"))
         for number in range(12)
     ]
     lines = {"gone": '{"labels":["a"],"taints":[],"uid":"u"}'}
     for each in nodes:
-        body = manifest.registration(dataclasses.replace(each, labels={ZONE: "a"}))
+        body = manifest.build_registration(dataclasses.replace(each, labels={ZONE: "a"}))
         uid = kube.create_node(body)["metadata"]["uid"]
         lines[each.name] = json.dumps({"labels": [ZONE], "taints": [], "uid": uid})
     kube.create_config_map(namespace, {"metadata": {"name": name}, "data": lines})
@@ -539,14 +551,14 @@ def test_record_of_first_release_is_moved(kube: Kube, node: Node) -> None:
     assert "data" not in (kube.config_map(namespace, name) or {})
 
 
-def test_foreign_label_with_declared_value_stays_foreign(kube: Kube, node: Node) -> None:
+def test_foreign_label_with_declared_value_stays_foreign(kube: Kube, node: NodeSpec) -> None:
     kube.create_node({"metadata": {"name": node.name, "labels": {ZONE: "a"}}})
     node_registration.register(kube, declaring(node, {ZONE: "a"}))
     assert node_registration.register(kube, node) == []
     assert found(kube, node)["metadata"]["labels"][ZONE] == "a"
 
 
-def test_ownership_record_does_not_apply_to_recreated_node(kube: Kube, node: Node) -> None:
+def test_ownership_record_does_not_apply_to_recreated_node(kube: Kube, node: NodeSpec) -> None:
     node_registration.register(kube, declaring(node, {ZONE: "a"}))
     kube.request("DELETE", f"/api/v1/nodes/{node.name}")
     kube.create_node({"metadata": {"name": node.name, "labels": {ZONE: "a"}}})
@@ -557,7 +569,7 @@ def test_ownership_record_does_not_apply_to_recreated_node(kube: Kube, node: Nod
 
 def test_concurrent_registrations_lose_no_record(kube: Kube) -> None:
     nodes = [
-        Node(f"beside-{number}", "1", (roles.NODE,), (), {ZONE: "a"}, Ssh("192.0.2.1"))
+        NodeSpec(f"beside-{number}", "1", (roles.NODE,), (), {ZONE: "a"}, SshSpec("192.0.2.1"))
         for number in range(24)
     ]
     with ThreadPoolExecutor(8) as pool:
@@ -573,21 +585,21 @@ def test_concurrent_registrations_lose_no_record(kube: Kube) -> None:
 # Cordons
 
 
-def test_own_cordon_is_reverted(kube: Kube, node: Node) -> None:
+def test_own_cordon_is_reverted(kube: Kube, node: NodeSpec) -> None:
     node_registration.register(kube, node)
     assert node_registration.uncordon(kube, node.name, test=True)
-    assert manifest.is_cordoned_by_us(found(kube, node))
+    assert is_cordoned_by_us(found(kube, node))
     assert node_registration.uncordon(kube, node.name)
     stored = found(kube, node)
     assert "unschedulable" not in stored["spec"]
     assert manifest.EXCLUDE_DISRUPTION not in stored["metadata"]["labels"]
-    assert manifest.CORDONED not in stored["metadata"]["annotations"]
+    assert CORDON_ANNOTATION not in stored["metadata"]["annotations"]
     assert manifest.is_created_by_us(stored)
     assert not node_registration.uncordon(kube, node.name)
     assert node_registration.register(kube, node) == []
 
 
-def test_cordon_of_operator_is_kept(server: ApiServer, kube: Kube, node: Node) -> None:
+def test_cordon_of_operator_is_kept(server: ApiServer, kube: Kube, node: NodeSpec) -> None:
     node_registration.register(kube, node)
     node_registration.uncordon(kube, node.name)
     done = server.kubectl("cordon", node.name)
@@ -599,7 +611,7 @@ def test_cordon_of_operator_is_kept(server: ApiServer, kube: Kube, node: Node) -
 
 
 def test_cordon_of_operator_is_kept_although_mark_is_left(
-    server: ApiServer, kube: Kube, node: Node
+    server: ApiServer, kube: Kube, node: NodeSpec
 ) -> None:
     """The operator ended an interrupted run, uncordoned the Node by hand and cordons it later."""
     node_registration.register(kube, node)
@@ -607,14 +619,14 @@ def test_cordon_of_operator_is_kept_although_mark_is_left(
         done = server.kubectl(verb, node.name)
         assert done.returncode == 0, done.stderr
     stored = found(kube, node)
-    assert manifest.is_marked(stored)
-    assert not manifest.is_cordoned_by_us(stored)
+    assert has_our_cordon_mark(stored)
+    assert not is_cordoned_by_us(stored)
     [listed] = [item for item in kube.nodes() if item["metadata"]["name"] == node.name]
-    assert not manifest.is_cordoned_by_us(listed)
+    assert not is_cordoned_by_us(listed)
     assert not node_registration.uncordon(kube, node.name)
     stored = found(kube, node)
     assert stored["spec"]["unschedulable"] is True
-    assert not manifest.is_marked(stored)
+    assert not has_our_cordon_mark(stored)
 
 
 def cordon_as_metalk8s(server: ApiServer, name: str) -> None:
@@ -626,37 +638,37 @@ def cordon_as_metalk8s(server: ApiServer, name: str) -> None:
 
 
 def test_reports_say_who_cordoned_a_node_and_when(
-    server: ApiServer, kube: Kube, node: Node
+    server: ApiServer, kube: Kube, node: NodeSpec
 ) -> None:
     node_registration.register(kube, node)
     cordon_as_metalk8s(server, node.name)
-    assert manifest.is_cordoned_by_us(found(kube, node)), "it was cordoned before"
+    assert is_cordoned_by_us(found(kube, node)), "it was cordoned before"
     node_registration.uncordon(kube, node.name)
     cordon_as_metalk8s(server, node.name)
     stored = found(kube, node)
     words = r"MetalK8s's deployment at \d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ"
-    assert re.fullmatch(words, manifest.foreign_cordon(stored))
-    assert manifest.is_cordoned_by_deployment(stored)
+    assert re.fullmatch(words, describe_external_cordon(stored))
+    assert is_cordoned_by_deployment(stored)
     for verb in ("uncordon", "cordon"):
         server.kubectl(verb, node.name)
     stored = found(kube, node)
-    assert manifest.foreign_cordon(stored).startswith("kubectl at 2")
-    assert not manifest.is_cordoned_by_deployment(stored)
+    assert describe_external_cordon(stored).startswith("kubectl at 2")
+    assert not is_cordoned_by_deployment(stored)
 
 
 def test_marks_of_cordon_undone_by_operator_are_removed(
-    server: ApiServer, kube: Kube, node: Node
+    server: ApiServer, kube: Kube, node: NodeSpec
 ) -> None:
     node_registration.register(kube, node)
     server.kubectl("uncordon", node.name)
     assert not node_registration.uncordon(kube, node.name)
     stored = found(kube, node)
     assert manifest.EXCLUDE_DISRUPTION not in stored["metadata"]["labels"]
-    assert not manifest.is_marked(stored)
+    assert not has_our_cordon_mark(stored)
 
 
 def test_cordon_stays_owned_after_writes_of_other_clients(
-    server: ApiServer, kube: Kube, node: Node
+    server: ApiServer, kube: Kube, node: NodeSpec
 ) -> None:
     node_registration.register(kube, node)
     assert server.kubectl("label", "node", node.name, "example.com/rack=7").returncode == 0
@@ -664,7 +676,7 @@ def test_cordon_stays_owned_after_writes_of_other_clients(
     assert node_registration.uncordon(kube, node.name)
 
 
-def test_node_that_replaces_cordoned_node_is_not_uncordoned(kube: Kube, node: Node) -> None:
+def test_node_that_replaces_cordoned_node_is_not_uncordoned(kube: Kube, node: NodeSpec) -> None:
     def replace() -> None:
         kube.request("DELETE", f"/api/v1/nodes/{node.name}")
         kube.create_node({"metadata": {"name": node.name}, "spec": {"unschedulable": True}})
@@ -681,10 +693,10 @@ def test_uncordon_of_missing_node_changes_nothing(kube: Kube) -> None:
 # Manifests
 
 
-def declared(profile: roles.Profile) -> Node:
+def declared(profile: roles.Profile) -> NodeSpec:
     key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPJ0dRLQyBC2Jp2OJ6gSZOOwRZqdW9UzoTzjfjJUk0hH"
-    ssh = Ssh("192.0.2.9", port=2222, user="centos", sudo=True, host_key=key)
-    return Node(
+    ssh = SshSpec("192.0.2.9", port=2222, user="centos", sudo=True, host_key=key)
+    return NodeSpec(
         f"profile-{profile.name}",
         "132.0.1",
         profile.roles,
@@ -698,10 +710,10 @@ def declared(profile: roles.Profile) -> Node:
 @pytest.mark.parametrize("profile", roles.PROFILES.values(), ids=lambda profile: profile.name)
 def test_api_accepts_every_profile(kube: Kube, profile: roles.Profile) -> None:
     node = declared(profile)
-    for body in (manifest.manifest(node), manifest.registration(node)):
+    for body in (manifest.build_manifest(node), manifest.build_registration(node)):
         stored = kube.request("POST", NODES, body, {"dryRun": "All"})
         assert stored is not None
-        assert manifest.drift(node, stored) == ()
+        assert manifest.find_drift(node, stored) == ()
     assert kube.node(node.name) is None
 
 
@@ -709,7 +721,7 @@ def test_kubectl_accepts_every_profile(server: ApiServer, kube: Kube, tmp_path: 
     nodes = [declared(profile) for profile in roles.PROFILES.values()]
     for node in nodes:
         (tmp_path / f"{node.name}.yaml").write_text(
-            yaml.safe_dump(manifest.manifest(node), sort_keys=False)
+            yaml.safe_dump(manifest.build_manifest(node), sort_keys=False)
         )
     done = server.kubectl("apply", "--dry-run=server", "--validate=strict", "-f", str(tmp_path))
     assert done.returncode == 0, done.stderr

@@ -11,20 +11,22 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.cluster import node_registration
+from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.commands import remove_node
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import ownership_record, roles
-from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.domain.removal_plan import RemovalOptions
-from metalk8s_expand.domain.snapshot_policy import SnapshotSettings
+from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import ConflictError, QuorumError
-from metalk8s_expand.removal import discovery, host_reset, steps
-from metalk8s_expand.runs import context as run_context
+from metalk8s_expand.etcd import quorum
+from metalk8s_expand.etcd.snapshots.snapshot_policy import SnapshotSettings
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.registration import node_registration, ownership_record
+from metalk8s_expand.registration.ownership_store import has_record
+from metalk8s_expand.removal import commands as removal_commands
+from metalk8s_expand.removal import discovery, host_reset, operation, steps
+from metalk8s_expand.removal.commands import remove_node
+from metalk8s_expand.removal.plan import RemovalOptions
+from metalk8s_expand.runs import context
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.progress import Progress
 from tests.fakes.journal import FakeJournal
@@ -47,12 +49,12 @@ def test_leader_transfers_leadership_before_removal(trio: list[Host]) -> None:
     etcd = second.etcd([third], own=True)
     second.put("before", "kept")
     removal = removal_of(etcd, leader.name)
-    assert steps.leadership(removal) != steps.NOTHING
+    assert steps.transfer_leadership(removal) != operation.NOTHING_TO_DO
     assert not leader.leads()
-    assert steps.leadership(removal) == steps.NOTHING
-    assert steps.member(removal) != steps.NOTHING
+    assert steps.transfer_leadership(removal) == operation.NOTHING_TO_DO
+    assert steps.remove_member(removal) != operation.NOTHING_TO_DO
     eventually("two voters", lambda: voters(second) == sorted([second.name, third.name]))
-    assert steps.member(removal) == steps.NOTHING
+    assert steps.remove_member(removal) == operation.NOTHING_TO_DO
     assert third.get("before") == "kept"
 
 
@@ -62,7 +64,7 @@ def test_dead_member_is_removed_and_second_removal_is_refused(trio: list[Host]) 
     etcd = leader.etcd([second], own=True)
     with pytest.raises(QuorumError, match="would have 2 voters and need 2 healthy"):
         wait_until(Wait("the guard", 1.0, error=QuorumError), lambda: guard(etcd, second), Clock())
-    assert steps.member(removal_of(etcd, third.name)) != steps.NOTHING
+    assert steps.remove_member(removal_of(etcd, third.name)) != operation.NOTHING_TO_DO
     eventually("two healthy voters", is_up(leader, [leader, second]))
 
 
@@ -70,7 +72,7 @@ def guard(etcd: Any, host: Host) -> list[str]:
     """Return the problems that the guard reports right before the change."""
     members = etcd.members()
     [member] = [member for member in members if member.name == host.name]
-    return quorum.remove_problems(members, member.id)
+    return quorum.find_remove_problems(members, member.id)
 
 
 @pytest.mark.full
@@ -78,7 +80,7 @@ def test_cluster_of_two_members_shrinks_to_single_member(trio: list[Host]) -> No
     leader, second, third = by_leadership(trio)
     etcd = leader.etcd([], own=True)
     for host in (third, second):
-        steps.member(removal_of(etcd, host.name))
+        steps.remove_member(removal_of(etcd, host.name))
         host.power_off()
         host.wipe()
     assert voters(leader) == [leader.name]
@@ -89,7 +91,7 @@ def test_cluster_of_two_members_shrinks_to_single_member(trio: list[Host]) -> No
 def test_member_removed_and_wiped_joins_again_immediately(trio: list[Host]) -> None:
     leader, second, third = by_leadership(trio)
     etcd = leader.etcd([second], own=True)
-    steps.member(removal_of(etcd, third.name))
+    steps.remove_member(removal_of(etcd, third.name))
     third.power_off()
     third.wipe()
     third.files.config.unlink()
@@ -119,7 +121,7 @@ def cluster(trio: list[Host], tmp_path: Path, request: pytest.FixtureRequest) ->
         server.wait()
         kube = Kube.from_kubeconfig(str(server.admin))
         for host in trio[:3]:
-            labels = dict.fromkeys(roles.label_keys(("master", "etcd")), "")
+            labels = dict.fromkeys(roles.format_label_keys(("master", "etcd")), "")
             kube.create_node({"metadata": {"name": host.name, "labels": labels}})
             status = {
                 "conditions": [{"type": "Ready", "status": "True"}],
@@ -145,7 +147,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
     calls: list[str] = []
 
     def ask(
-        world: Any, settings: Any, node: Node, mode: str, epoch: int | None = None
+        world: Any, settings: Any, node: NodeSpec, mode: str, epoch: int | None = None
     ) -> dict[str, Any]:
         if mode == host_reset.LOOK:
             return (
@@ -163,17 +165,19 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
             leaving.power_off()
         return {"changes": [mode], "left": [], "failed": [], "refused": ""}
 
-    with mock.patch.object(host_reset, "ask", ask):
+    with mock.patch.object(host_reset, "run_action", ask):
         master_keys = FakeKeys({leaving.name: ("minions", "key")})
         with (
             mock.patch.object(ClusterContext, "keys", return_value=master_keys),
             mock.patch.object(
-                discovery, "etcd_of_others", lambda *_: others[0].etcd(others, own=True)
+                discovery,
+                "connect_to_remaining_members",
+                lambda *_: others[0].etcd(others, own=True),
             ),
         ):
             declared = Settings(
                 nodes={
-                    leaving.name: Node(
+                    leaving.name: NodeSpec(
                         leaving.name, "2", ("master", "etcd"), (), address=leaving.address
                     )
                 },
@@ -190,11 +194,9 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                 yield RunContext(world, ctx.clock, ctx.progress, lock, journal, lambda: "")
 
             with (
-                mock.patch.object(remove_node, "exclusive_run", exclusive_run),
+                mock.patch.object(removal_commands, "exclusive_run", exclusive_run),
                 mock.patch.object(CommandContext, "settings", return_value=declared),
-                mock.patch.object(
-                    run_context.etcd_snapshot, "take_etcd_snapshot", return_value=None
-                ),
+                mock.patch.object(context.etcd_snapshot, "take_etcd_snapshot", return_value=None),
             ):
 
                 def remove(options: RemovalOptions) -> dict[str, Any]:
@@ -203,7 +205,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                     ctx = CommandContext(
                         world.opts, clock, progress, None, None, lambda opts: world
                     )  # type: ignore[arg-type]
-                    return remove_node.remove_node(ctx, leaving.name, options)
+                    return remove_node(ctx, leaving.name, options)
 
                 with pytest.raises(ConflictError, match="refused"):
                     remove(RemovalOptions(force=True))
@@ -226,7 +228,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                 assert sorted(voters(others[0])) == sorted(host.name for host in others)
                 assert cluster.node(leaving.name) is None
                 assert list(node_registration.observe(cluster).owned) == ["other"]
-                assert not node_registration.has_record(cluster, leaving.name)
+                assert not has_record(cluster, leaving.name)
                 again = remove(RemovalOptions())
                 assert again["unchanged"]
                 assert calls == ["withdraw", "retire"]

@@ -18,20 +18,33 @@ import yaml
 from saltfactories.manager import FactoriesManager
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes import evictions, registry_archives
-from metalk8s_expand.clients.kubernetes.leases import claim
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.cluster import health, node_registration, roster
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.cluster import roster, verification
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.deployment import node_pillar
-from metalk8s_expand.domain.node import ownership_record, roles
-from metalk8s_expand.domain.runs.journal_record import JournalRecord
 from metalk8s_expand.errors import DeployError, SettingsError, UnreachableError
 from metalk8s_expand.expansion import smoke_test
-from metalk8s_expand.preflight import cluster, cluster_facts
+from metalk8s_expand.expansion.queue.store import change_requests
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.preflight import cluster_checks, cluster_facts
+from metalk8s_expand.registration import node_registration, ownership_record
+from metalk8s_expand.registration.ownership_store import delete_record
 from metalk8s_expand.removal import metalk8s_references
-from metalk8s_expand.runs import journal, lock, queue
-from metalk8s_expand.runs.lock import FRESH_S, acquire
+from metalk8s_expand.removal.drain import api as drain_api
+from metalk8s_expand.removal.drain.api import (
+    get_bound_volumes,
+    list_attachments,
+    list_persistent_volumes,
+    list_pods,
+    list_storage_volumes,
+)
+from metalk8s_expand.removal.registry.api import list_archives
+from metalk8s_expand.runs import journal
+from metalk8s_expand.runs.journal_reader import read_journal
+from metalk8s_expand.runs.journal_record import JournalRecord
+from metalk8s_expand.runs.lock import FRESH_LEASE_S, acquire
+from metalk8s_expand.runs.lock_holder import describe_this_process
+from metalk8s_expand.runs.stop import request_stop
+from metalk8s_expand.standalone import node_pillar
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, Site
 from tests.integration.master import DECLARED, Master
@@ -152,7 +165,9 @@ def events(
 ) -> list[dict[str, Any]]:
     """Return the requests of the library for all its functions that need no host."""
     master = Master(salt_factories, server, tmp_path_factory.mktemp("master"), server.master)
-    bootstrap = dict.fromkeys(map(roles.label_key, (roles.BOOTSTRAP, roles.MASTER, roles.ETCD)), "")
+    bootstrap = dict.fromkeys(
+        map(roles.format_label_key, (roles.BOOTSTRAP, roles.MASTER, roles.ETCD)), ""
+    )
     admin.create_node({"metadata": {"name": "boot", "labels": bootstrap}})
     admin.create_config_map(
         ownership_record.SHARED[0],
@@ -203,21 +218,21 @@ def look(master: Master) -> None:
     world = ClusterContext.from_opts(master.opts)
     declared = world.settings()
     nodes = list(declared.nodes.values())
-    assert cluster.cluster_error(world, declared, nodes) is not None, "no etcd answers"
+    assert cluster_checks.check_cluster(world, declared, nodes) is not None, "no etcd answers"
     cluster_facts.collect_cluster_facts(world, declared)
     access = world.access()
     for node in nodes:
         with contextlib.suppress(DeployError):
-            health.wait_until_healthy(access, node, 0, Clock())
-    assert health.addon_problems(access)
+            verification.wait_until_healthy(access, node, 0, Clock())
+    assert verification.find_addon_problems(access)
     for node_list in metalk8s_references.NODE_LISTS:
         assert node_list.find_stale_entries(world.kube, declared) == []
     master.commands.status()
     assert master.commands.health(None)["retcode"] == DeployError.retcode
-    assert set(roster.from_cluster(master.opts, "plan-*")) == set(DECLARED["nodes"])
+    assert set(roster.resolve_entries(master.opts, "plan-*")) == set(DECLARED["nodes"])
     with contextlib.suppress(Exception):
-        roster.from_cluster(master.opts, "boot", "list")
-    assert node_pillar.deployment_data(world, "plan-w", {})["ca_server"] == "boot"
+        roster.resolve_entries(master.opts, "boot", "list")
+    assert node_pillar.build_deployment_data(world, "plan-w", {})["ca_server"] == "boot"
 
 
 def hold(master: Master) -> None:
@@ -225,15 +240,15 @@ def hold(master: Master) -> None:
     clock = Clock()
     world = ClusterContext.from_opts(master.opts)
     for run in ("1", "2"):
-        with acquire(world.leases(), claim(run, "test"), clock=Clock()) as held:
+        with acquire(world.leases(), describe_this_process(run, "test"), clock=Clock()) as held:
             new = JournalRecord(run, "test", "here", held.epoch, clock.now())
             written = journal.JournalWriter(world.kube, new, clock)
             written.step_started("plan-w", "register")
-            assert lock.stop(world.leases(), "somebody", clock=Clock())["run"] == run
-            clock.sleep(FRESH_S)
+            assert request_stop(world.leases(), "somebody", clock=Clock())["run"] == run
+            clock.sleep(FRESH_LEASE_S)
             held.check()
             written.close("ended")
-    assert journal.read(world.kube) is not None
+    assert read_journal(world.kube) is not None
 
 
 def ask_for_nodes(master: Master) -> None:
@@ -242,7 +257,7 @@ def ask_for_nodes(master: Master) -> None:
     with pytest.raises(SettingsError):
         master.commands.request("nobody")
     kube = ClusterContext.from_opts(master.opts).kube
-    queue.change_requests(kube, lambda requests: {}, Clock())
+    change_requests(kube, lambda requests: {}, Clock())
     assert master.commands.work()["queue"] == []
 
 
@@ -254,7 +269,7 @@ def take_back(master: Master) -> None:
     assert kube.delete_node(
         "plan-gpu", found["metadata"]["uid"], found["metadata"]["resourceVersion"]
     )
-    node_registration.forget_owned(kube, "plan-gpu")
+    delete_record(kube, "plan-gpu")
 
 
 def empty(admin: Kube, kube: Kube) -> None:
@@ -281,17 +296,17 @@ def empty(admin: Kube, kube: Kube) -> None:
         "containers": [{"name": "c", "image": "x"}],
     }
     admin.create("/api/v1/namespaces/default/pods", {"metadata": {"name": "web"}, "spec": spec})
-    evictions.bound_volumes(kube, [("default", "claim")])
-    evictions.persistent_volumes(kube)
+    get_bound_volumes(kube, [("default", "claim")])
+    list_persistent_volumes(kube)
     found = kube.node("leaving")
     assert found is not None
     uid = found["metadata"]["uid"]
-    evictions.cordon(kube, "leaving", uid, {})
-    [pod] = evictions.pods_on(kube, "leaving")
-    assert evictions.evict(kube, pod).accepted
-    assert evictions.attachments(kube, "leaving") == []
-    assert evictions.volumes_on(kube, "leaving") == []
-    assert registry_archives.list_on_node(kube, "leaving") == ()
+    drain_api.cordon(kube, "leaving", uid, {})
+    [pod] = list_pods(kube, "leaving")
+    assert drain_api.evict(kube, pod).accepted
+    assert list_attachments(kube, "leaving") == []
+    assert list_storage_volumes(kube, "leaving") == []
+    assert list_archives(kube, "leaving") == ()
     assert kube.daemon_sets("kube-system") == []
     assert kube.delete_node("leaving", uid)
 

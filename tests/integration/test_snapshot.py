@@ -20,12 +20,18 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.etcd import grpc_stream, snapshot_grpc, snapshots
-from metalk8s_expand.clients.etcd.api import Etcd
-from metalk8s_expand.cluster import etcd_snapshot
-from metalk8s_expand.domain import snapshot_policy as rules
-from metalk8s_expand.domain.snapshot_policy import SnapshotSettings
 from metalk8s_expand.errors import ConflictError, ExpandError, PreflightError, UnreachableError
+from metalk8s_expand.etcd.client import Etcd
+from metalk8s_expand.etcd.snapshots import backup as snapshots_backup
+from metalk8s_expand.etcd.snapshots import directory as snapshots_directory
+from metalk8s_expand.etcd.snapshots import (
+    gateway_download,
+    grpc_download,
+    grpc_stream,
+    snapshot_policy,
+)
+from metalk8s_expand.etcd.snapshots.bbolt import verify_snapshot
+from metalk8s_expand.etcd.snapshots.snapshot_policy import SnapshotSettings
 from tests.documented import steps
 from tests.fakes.clock import FakeClock
 from tests.integration.apiserver import ApiServer
@@ -54,7 +60,7 @@ def client(*hosts: Host) -> Etcd:
 
 
 def take(etcd: Etcd, settings: SnapshotSettings, run: str) -> SimpleNamespace:
-    return SimpleNamespace(**etcd_snapshot.take(etcd, settings, run, Clock()))
+    return SimpleNamespace(**snapshots_backup.take_snapshot(etcd, settings, run, Clock()))
 
 
 def etcdutl(host: Host, *words: str) -> subprocess.CompletedProcess[str]:
@@ -179,8 +185,8 @@ def test_large_snapshot_needs_no_gateway(single: list[Host], settings: SnapshotS
     threads = set(threading.enumerate())
     with (
         mock.patch.object(grpc_stream, "WINDOW_BYTES", 128 * 1024),
-        mock.patch.object(snapshots, "_WRITEBACK_BYTES", 128 * 1024),
-        mock.patch.object(snapshots, "snapshot_pieces", side_effect=AssertionError),
+        mock.patch.object(snapshots_directory, "_WRITEBACK_BYTES", 128 * 1024),
+        mock.patch.object(gateway_download, "download", side_effect=AssertionError),
     ):
         taken = take(client(single[0]), settings, RUN)
     assert taken.bytes > 2_000_000
@@ -191,7 +197,7 @@ def test_large_snapshot_needs_no_gateway(single: list[Host], settings: SnapshotS
 def test_rejected_grpc_call_falls_back_to_the_gateway(
     single: list[Host], settings: SnapshotSettings
 ) -> None:
-    with mock.patch.object(snapshot_grpc, "METHOD", "/etcdserverpb.Maintenance/Unknown"):
+    with mock.patch.object(grpc_download, "METHOD", "/etcdserverpb.Maintenance/Unknown"):
         taken = take(client(single[0]), settings, RUN)
     assert taken.revision == single[0].revision()
     assert etcdutl(single[0], "snapshot", "status", taken.path).returncode == 0
@@ -208,11 +214,11 @@ def test_gateway_gets_no_time_beyond_the_timeout(
         raise UnreachableError("too slow")
 
     with (
-        mock.patch.object(snapshot_grpc, "download", time_out),
-        mock.patch.object(snapshots, "snapshot_pieces", side_effect=AssertionError),
+        mock.patch.object(grpc_download, "download", time_out),
+        mock.patch.object(gateway_download, "download", side_effect=AssertionError),
         pytest.raises(UnreachableError),
     ):
-        etcd_snapshot.take(client(single[0]), settings, RUN, clock)
+        snapshots_backup.take_snapshot(client(single[0]), settings, RUN, clock)
     assert os.listdir(settings.directory) == []
 
 
@@ -238,7 +244,9 @@ def test_newest_snapshots_and_foreign_files_are_kept(single: list[Host], tmp_pat
     foreign = ["etcd.db", "etcd-0000000000000001-20261101000000.db", "notes"]
     for name in foreign:
         (tmp_path / "s" / name).write_text("not ours")
-    killed = rules.partial(rules.snapshot_name(a.members()[0].cluster_id or 0, "1"))
+    killed = snapshot_policy.format_partial_name(
+        snapshot_policy.format_snapshot_name(a.members()[0].cluster_id or 0, "1")
+    )
     (tmp_path / "s" / killed).write_text("of a killed run")
     paths = [Path(take(client(a), settings, f"2026112302000{number}").path) for number in range(4)]
     assert sorted(os.listdir(tmp_path / "s")) == sorted([*foreign, paths[2].name, paths[3].name])
@@ -251,11 +259,11 @@ def test_snapshot_copy_is_verified_at_target(
     copied = SnapshotSettings(directory=settings.directory, copy_to=str(elsewhere))
     taken = take(client(a), copied, RUN)
     assert taken.copied_to == str(elsewhere / Path(taken.path).name)
-    assert snapshots.verify_snapshot(Path(taken.copied_to)).sha256 == taken.sha256
+    assert verify_snapshot(Path(taken.copied_to)).sha256 == taken.sha256
     assert stat.S_IMODE(os.stat(taken.copied_to).st_mode) == 0o600
     spoil(Path(taken.copied_to), 5000)
     assert take(client(a), copied, RUN).copied_to == taken.copied_to
-    assert snapshots.verify_snapshot(Path(taken.copied_to)).sha256 == taken.sha256, (
+    assert verify_snapshot(Path(taken.copied_to)).sha256 == taken.sha256, (
         "a spoilt copy is made again"
     )
 
@@ -281,7 +289,7 @@ def test_plain_directory_for_copy_is_used_on_purpose_only(
     single: list[Host], elsewhere: Path, tmp_path: Path
 ) -> None:
     """The root file system has the mount point, and the directory of snapshots is on another."""
-    with mock.patch.object(snapshots, "ROOT", (str(tmp_path),)):
+    with mock.patch.object(snapshots_directory, "ROOT", (str(tmp_path),)):
         (tmp_path / "mount").mkdir()
         chosen = SnapshotSettings(directory=str(elsewhere / "s"), copy_to=str(tmp_path / "mount"))
         with pytest.raises(
@@ -304,7 +312,7 @@ def test_plain_directory_for_copy_is_used_on_purpose_only(
 def test_snapshot_without_free_space_is_refused(
     single: list[Host], settings: SnapshotSettings
 ) -> None:
-    with mock.patch.object(rules, "SPARE_BYTES", 1 << 60):
+    with mock.patch.object(snapshot_policy, "SPARE_BYTES", 1 << 60):
         with pytest.raises(PreflightError, match="free, but the snapshot of etcd needs"):
             take(client(single[0]), settings, RUN)
         assert os.listdir(settings.directory) == []
@@ -338,12 +346,12 @@ def test_altered_and_missing_bytes_are_detected(
     for place in (0, 20, 4096 + 20, 10_000, len(sound) // 2, len(sound) - 33, len(sound) - 1):
         spoil(path, place)
         with pytest.raises(ConflictError, match="is not a valid snapshot"):
-            snapshots.verify_snapshot(path)
+            verify_snapshot(path)
         path.write_bytes(sound)
     for length in (0, 31, 32, 512 + 32, len(sound) - 1, len(sound) - 32, len(sound) - 4096):
         path.write_bytes(sound[:length])
         with pytest.raises(ConflictError, match="is not a valid snapshot"):
-            snapshots.verify_snapshot(path)
+            verify_snapshot(path)
 
 
 Download = Callable[..., Iterator[bytes]]
@@ -367,10 +375,10 @@ def damage(download: Download, kind: str) -> Download:
 def test_damaged_grpc_stream_is_replaced_through_the_gateway(
     kind: str, single: list[Host], settings: SnapshotSettings
 ) -> None:
-    with mock.patch.object(snapshot_grpc, "download", damage(snapshot_grpc.download, kind)):
+    with mock.patch.object(grpc_download, "download", damage(grpc_download.download, kind)):
         taken = take(client(single[0]), settings, RUN)
     assert taken.revision == single[0].revision()
-    assert snapshots.verify_snapshot(Path(taken.path)).sha256 == taken.sha256
+    assert verify_snapshot(Path(taken.path)).sha256 == taken.sha256
     assert os.listdir(settings.directory) == [Path(taken.path).name]
 
 
@@ -379,8 +387,8 @@ def test_damaged_stream_leaves_no_file(
     kind: str, single: list[Host], settings: SnapshotSettings
 ) -> None:
     with (
-        mock.patch.object(snapshot_grpc, "download", damage(snapshot_grpc.download, kind)),
-        mock.patch.object(snapshots, "snapshot_pieces", damage(snapshots.snapshot_pieces, kind)),
+        mock.patch.object(grpc_download, "download", damage(grpc_download.download, kind)),
+        mock.patch.object(gateway_download, "download", damage(gateway_download.download, kind)),
     ):
         with pytest.raises(
             UnreachableError, match="no etcd member delivers a valid snapshot"
@@ -393,7 +401,7 @@ def test_damaged_stream_leaves_no_file(
 def test_snapshot_is_taken_from_next_voter_after_failure(
     trio: list[Host], settings: SnapshotSettings
 ) -> None:
-    plain, asked = snapshot_grpc.download, []
+    plain, asked = grpc_download.download, []
 
     def fail_on_first_member(etcd: Etcd, url: str, *words: Any) -> Iterator[bytes]:
         asked.append(url)
@@ -403,8 +411,8 @@ def test_snapshot_is_taken_from_next_voter_after_failure(
         yield from plain(etcd, url, *words)
 
     with (
-        mock.patch.object(snapshot_grpc, "download", fail_on_first_member),
-        mock.patch.object(snapshots, "snapshot_pieces", fail_on_first_member),
+        mock.patch.object(grpc_download, "download", fail_on_first_member),
+        mock.patch.object(gateway_download, "download", fail_on_first_member),
     ):
         taken = take(client(*trio[:3]), settings, RUN)
         assert len(set(asked)) == 2

@@ -19,9 +19,9 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.ssh import command
-from metalk8s_expand.clients.ssh.command import Target
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.preflight.ssh import Checked, check_ssh
+from metalk8s_expand.preflight.ssh import ReachableHost, check_ssh
 from tests.integration.sshd import Server, free_port, keygen, trusting
 from tests.timing import GENEROUS_S
 
@@ -137,7 +137,7 @@ class TestSshdNotReached:
 @pytest.mark.full
 class TestSshdReached:
     def test_healthy_host_passes(self, jump: JumpHost) -> None:
-        assert isinstance(check_ssh([jump.target()], GENEROUS_S)["w-1"], Checked)
+        assert isinstance(check_ssh([jump.target()], GENEROUS_S)["w-1"], ReachableHost)
 
     @pytest.mark.parametrize(
         ("known_type", "marker", "cause"),
@@ -200,12 +200,12 @@ class TestSshdReached:
 class TestUnreliableProxy:
     def test_slow_proxy_does_not_hide_sshd(self, jump: JumpHost) -> None:
         jump.option = "ProxyCommand=sh -c 'sleep 3; exec ssh -W %h:%p jump'"
-        assert isinstance(check_ssh([jump.target()], GENEROUS_S)["w-1"], Checked)
+        assert isinstance(check_ssh([jump.target()], GENEROUS_S)["w-1"], ReachableHost)
         assert fail_login(jump.target(user="mk-denied")).cause == "key-refused-or-user-unknown"
         assert fail_login(jump.target(user="mk-stuck"), 10.0).cause == "login-time-out"
 
     def test_host_that_blocks_the_second_login(self, jump: JumpHost, tmp_path: Path) -> None:
         jump.option = f"ProxyCommand=sh -c 'mkdir {tmp_path}/used && exec ssh -W %h:%p jump'"
-        with mock.patch.object(command, "PATIENCE_S", GENEROUS_S):
+        with mock.patch.object(command, "RETRY_WINDOW_S", GENEROUS_S):
             error = fail_login(jump.target(user="mk-denied"))
         assert error.cause == "key-refused-or-user-unknown"

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import yaml
 
+from metalk8s_expand.config.check_names import CheckName
 from tests.lab import faults, inventory
 from tests.lab.faults import Fault
 from tests.lab.hosts import get, lab, names, on, others, runner
@@ -394,10 +395,8 @@ def test_odd_answer_is_the_failure_of_its_host_alone(odd: str) -> None:
 
 
 def test_every_check_has_a_fault() -> None:
-    from metalk8s_expand.domain.checks import findings as preflight
-
     # test_requirement_of_metalk8s_is_an_error has the faults of ``repositories``.
-    missing = set(preflight.NAMES) ^ {"repositories", *(fault.check for fault in FAULTS)}
+    missing = set(CheckName) ^ {"repositories", *(fault.check for fault in FAULTS)}
     assert not missing, f"add a fault of a real host to FAULTS for {missing}"
 
 

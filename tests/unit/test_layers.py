@@ -20,7 +20,7 @@ PLUGINS = sorted(
 )
 # The scripts are sent to bare hosts, where the library is not installed.
 PROBES = (
-    LIBRARY / "deployment" / "minion_script.py",
+    LIBRARY / "standalone" / "minion_script.py",
     *(
         LIBRARY / "remote" / f"{name}.py"
         for name in ("clear_etcd", "host_facts", "read_logs", "reset_host")
@@ -79,7 +79,7 @@ def imported_by(program: str) -> set[str]:
 
 def test_start_of_a_command_imports_nothing_slow() -> None:
     """Each ``salt-run`` would pay for it; they are imported where they are used."""
-    found = imported_by("import metalk8s_expand.commands.expand")
+    found = imported_by("import metalk8s_expand.expansion.commands")
     assert {"kubernetes", "statistics", "urllib3", "yaml"}.isdisjoint(found)
 
 
@@ -87,7 +87,7 @@ def test_module_of_minions_imports_no_deployment() -> None:
     """Each process that a minion starts for a job loads it."""
     path = SALT / "_modules" / "metalk8s_expand_host.py"
     found = imported_by(f"import runpy; runpy.run_path({str(path)!r})")
-    assert "metalk8s_expand.domain.checks.findings" in found
+    assert "metalk8s_expand.preflight.facts_request" in found
     assert {"http.client", "metalk8s_expand.remote.reset_host"}.isdisjoint(found)
 
 
@@ -121,14 +121,3 @@ def test_probe_disables_bytecode_caching_only_as_a_script(
     subprocess.run([sys.executable, "-E", "-"], input=program, text=True, cwd=tmp_path, check=True)
 
     assert (tmp_path / "__pycache__").exists() is caches
-
-
-@pytest.mark.parametrize(
-    "path", sorted((LIBRARY / "domain").rglob("*.py")), ids=lambda path: path.name
-)
-def test_the_domain_imports_the_standard_library_and_itself(path: Path) -> None:
-    ours = ("metalk8s_expand.domain", "metalk8s_expand.errors", "metalk8s_expand.redaction")
-    foreign = {
-        name for name in imports(path) if name.partition(".")[0] not in sys.stdlib_module_names
-    }
-    assert {name for name in foreign if not name.startswith(ours)} == set()

@@ -17,19 +17,26 @@ from typing import Any, ParamSpec, TypeVar
 
 from salt.exceptions import SaltClientError, SaltException
 
-from metalk8s_expand.clients import terminal
-from metalk8s_expand.domain.parsing.suggestions import suggestion
+from metalk8s_expand.console.error_text import render_error
+from metalk8s_expand.console.salt_output import (
+    build_printable_result,
+    hide_logs_from_terminal,
+    hide_resource_warnings,
+    is_salt_run,
+    uses_default_outputter,
+)
 from metalk8s_expand.errors import INTERNAL_HINT, ExpandError, Problem, SettingsError
-from metalk8s_expand.reports.text import render_error
+from metalk8s_expand.parsing.suggestions import suggest
 
 log = logging.getLogger(__name__)
+R = TypeVar("R")
+
 
 P = ParamSpec("P")
-R = TypeVar("R")
 Context = Callable[[], MutableMapping[str, Any]]
 Options = Callable[[], Mapping[str, Any]]
 
-OURS = "metalk8s_expand."
+FUNCTION_PREFIX = "metalk8s_expand."
 
 
 def runner_boundary(
@@ -49,23 +56,23 @@ def runner_boundary(
             # The context keeps the retcode between the calls of one process.
             context()["retcode"] = 0
             opts = options()
-            if terminal.is_salt_run(opts):
+            if is_salt_run(opts):
                 # What this process has loaded stays until it ends. To look through it for garbage
                 # takes as long as some twenty requests.
                 gc.freeze()
-                terminal.hide_salts_open_objects()
+                hide_resource_warnings()
             # Salt adds keywords about the caller.
             given: Any = {key: kwargs[key] for key in kwargs if not key.startswith("__")}
             result = _outcome(opts, function, *args, **given)
             code = result.get("retcode") if isinstance(result, Mapping) else None
             context()["retcode"] = code if isinstance(code, int) else 0
             if (
-                is_for_people(opts)
+                prints_for_terminal(opts)
                 and isinstance(result, dict)
                 and isinstance(result.get("error"), dict)
             ):
                 document = render_error(result["error"])
-                return {**result, **terminal.printed(opts, "error", document)}
+                return {**result, **build_printable_result(opts, "error", document)}
             return result
 
         signature = inspect.signature(function)
@@ -81,17 +88,17 @@ def runner_boundary(
     return decorate
 
 
-def is_for_people(opts: Mapping[str, Any]) -> bool:
+def prints_for_terminal(opts: Mapping[str, Any]) -> bool:
     """Return whether the output goes to a terminal, not as JSON or job return to a program."""
-    return terminal.chooses_itself(opts) and is_called_by_operator(opts)
+    return uses_default_outputter(opts) and is_called_by_operator(opts)
 
 
 def is_called_by_operator(opts: Mapping[str, Any]) -> bool:
     """Return whether an operator has called a function of this project with ``salt-run``."""
     # ``fun`` is the command of the operator. It may be an orchestration, which reads the returns of
     # its runners.
-    direct = str(opts.get("fun") or OURS).startswith(OURS)
-    return terminal.is_salt_run(opts) and direct
+    direct = str(opts.get("fun") or FUNCTION_PREFIX).startswith(FUNCTION_PREFIX)
+    return is_salt_run(opts) and direct
 
 
 def roster_boundary(function: Callable[P, R]) -> Callable[P, R]:
@@ -135,7 +142,7 @@ def state_boundary(function: Callable[..., Any]) -> Callable[..., dict[str, Any]
     return wrapper
 
 
-def failure(error: ExpandError) -> dict[str, Any]:
+def build_failure_result(error: ExpandError) -> dict[str, Any]:
     """Return the result of a runner function for this error."""
     return {"retcode": error.retcode, "error": error.as_dict()}
 
@@ -147,7 +154,7 @@ def _reject_typed_nulls(opts: Mapping[str, Any], name: str, signature: inspect.S
     ``plan=null`` would skip the digest check, and ``nodes=null`` would select every node. Programs
     pass None deliberately, so only the command line is checked.
     """
-    if not terminal.is_salt_run(opts) or opts.get("fun") != OURS + name:
+    if not is_salt_run(opts) or opts.get("fun") != FUNCTION_PREFIX + name:
         return
     from salt.utils.args import parse_input
 
@@ -172,25 +179,25 @@ def _outcome(
     except TypeError as error:
         known = list(signature.parameters)
         problems = [
-            Problem(key, key, "is an unknown argument", suggestion(key, known))
+            Problem(key, key, "is an unknown argument", suggest(key, known))
             for key in kwargs
             if key not in known
         ]
         hint = f"show its arguments: salt-run -d metalk8s_expand.{name}"
-        return failure(
+        return build_failure_result(
             SettingsError(f"{name}: invalid arguments: {error}", problems=problems, hint=hint)
         )
     try:
         _reject_typed_nulls(opts, name, signature)
         return function(*args, **kwargs)
     except ExpandError as error:
-        with terminal.without_result(opts):
+        with hide_logs_from_terminal(opts):
             log.error("%s: %s", name, error)
-        return failure(error)
+        return build_failure_result(error)
     except SaltException as error:
-        with terminal.without_result(opts):
+        with hide_logs_from_terminal(opts):
             log.error("%s: %s", name, error, exc_info=True)
-        return failure(
+        return build_failure_result(
             ExpandError(
                 f"{name}: Salt failed with {type(error).__name__}: {error}",
                 hint="read the master's log",
@@ -198,6 +205,6 @@ def _outcome(
         )
     except Exception as error:
         log.exception("%s: unexpected %s", name, type(error).__name__)
-        return failure(
+        return build_failure_result(
             ExpandError(f"{name}: unexpected {type(error).__name__}: {error}", hint=INTERNAL_HINT)
         )

@@ -8,6 +8,7 @@ from pathlib import Path
 
 log = logging.getLogger(__name__)
 
+
 PACKAGE = "metalk8s_expand"
 # Salt's kinds of plugins are also the names of our subpackages.
 KINDS = ("modules", "output", "pillar", "roster", "runners", "states")
@@ -30,7 +31,7 @@ def plugin_directories() -> dict[str, list[str]]:
     return by_kind
 
 
-def mixed_installation(plugin_file: str, synced: str = "") -> str | None:
+def detect_mixed_installation(plugin_file: str, synced: str = "") -> str | None:
     """Return an error if the plugin and the library are of different installations, else None.
 
     A plugin's ``__virtual__`` passes its ``__file__`` and must not load after an error. Plugins of

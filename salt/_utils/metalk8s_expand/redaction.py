@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-LEFT_OUT = "[left out]"
-KEY_LEFT_OUT = f"private key {LEFT_OUT}"
+REDACTED = "[left out]"
+REDACTED_KEY = f"private key {REDACTED}"
 
 # A key may be cut off, and YAML or a shell may have replaced its line breaks.
 _PRIVATE_KEY = re.compile(
@@ -14,7 +14,8 @@ _PRIVATE_KEY = re.compile(
     re.DOTALL,
 )
 # The lines of a key without its markers have at least 64 characters, except for the last one.
-_BASE64, _LINE_BREAK = "[A-Za-z0-9+/=]", r"(?:\s|\\[rn])+"
+_BASE64 = "[A-Za-z0-9+/=]"
+_LINE_BREAK = r"(?:\s|\\[rn])+"
 _ENCODED_LINES = re.compile(
     rf"(?<!{_BASE64}){_BASE64}{{64,}}(?:{_LINE_BREAK}{_BASE64}{{64,}})*"
     rf"(?:{_LINE_BREAK}[a-z]*[A-Z0-9+/=]{_BASE64}*)?"
@@ -30,7 +31,7 @@ _LOGIN = re.compile(r"(?<![\w.-])([\w.-]+:)(?!//)[^\s@]{1,200}(?=@)")
 
 def redact_keys(text: str) -> str:
     """Return the text without private keys, with or without their PEM markers."""
-    text = _PRIVATE_KEY.sub(KEY_LEFT_OUT, text)
+    text = _PRIVATE_KEY.sub(REDACTED_KEY, text)
     return _ENCODED_LINES.sub(_redact_encoded_lines, text)
 
 
@@ -39,8 +40,8 @@ def redact_value(text: str) -> str:
 
     Not for whole messages: a node may be named ``token``, and a colon follows its name there.
     """
-    text = _NAMED_SECRET.sub(rf"\1{LEFT_OUT}", redact_keys(text))
-    return _LOGIN.sub(rf"\1{LEFT_OUT}", text)
+    text = _NAMED_SECRET.sub(rf"\1{REDACTED}", redact_keys(text))
+    return _LOGIN.sub(rf"\1{REDACTED}", text)
 
 
 def _redact_encoded_lines(match: re.Match[str]) -> str:
@@ -51,4 +52,4 @@ def _redact_encoded_lines(match: re.Match[str]) -> str:
     is_path = first_line.startswith("/") and first_line.count("/") > 4
     if not is_mixed_case or is_path or text.startswith(_PUBLIC_KEY_STARTS):
         return text
-    return LEFT_OUT
+    return REDACTED

@@ -12,7 +12,7 @@ OLDEST_PYTHON = (3, 10)
 FIXED_SALT = {3006: (3006, 12), 3007: (3007, 4)}
 
 
-def flaw(salt_version: "tuple[int, ...]" = ()) -> str:
+def describe_vulnerability(salt_version: "tuple[int, ...]" = ()) -> str:
     """Return the problem of a Salt with a known flaw, or an empty string.
 
     ``salt_version`` is a version such as ``(3006, 9)``, by default that of this Salt.
@@ -30,7 +30,9 @@ def flaw(salt_version: "tuple[int, ...]" = ()) -> str:
     )
 
 
-def refusal(salt_version: int, python: "tuple[int, int]" = sys.version_info[:2]) -> str:
+def describe_unsupported(
+    salt_version: int, python: "tuple[int, int]" = sys.version_info[:2]
+) -> str:
     """Return one sentence with the reason to refuse this Salt or Python, or an empty string.
 
     ``salt_version`` is Salt's major version, such as 3006.

@@ -15,8 +15,8 @@ from bench.command import Observer
 from bench.nodes import pillar, reported
 from bench.population import Growth
 from bench.rows import Row
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.node import health
+from metalk8s_expand.config import settings
+from metalk8s_expand.nodes.node_addresses import get_internal_ip, list_internal_ips
 
 
 class FakeFleet:
@@ -76,8 +76,8 @@ def test_every_connection_to_node_stays_on_loopback() -> None:
     for node in settings.parse(pillar(5000)).nodes.values():
         request = json.loads(reported(node).body or b"")
         assert ipaddress.ip_address(node.ssh.host).is_loopback
-        assert health.internal_ip(request) == node.ssh.host
-        assert node.address in health.internal_ips(request)
+        assert get_internal_ip(request) == node.ssh.host
+        assert node.address in list_internal_ips(request)
 
 
 def test_silence_lasts_from_confirmation_to_next_answer() -> None:

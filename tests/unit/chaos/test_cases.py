@@ -10,7 +10,7 @@ from pathlib import Path
 import mock
 import pytest
 
-from metalk8s_expand.domain.declaration import settings as declarations
+from metalk8s_expand.config import settings
 from tests.chaos import __main__ as program
 from tests.chaos import cases as schedule
 from tests.chaos import network_faults, paths
@@ -50,7 +50,7 @@ def test_random_run_allows_recovery(seed: int) -> None:
 @pytest.mark.parametrize("base", schedule.BASES)
 def test_pillar_of_case_is_a_valid_declaration(base: int) -> None:
     case = Case("it", schedule.MASTER_KILLED, base, schedule.moments.after(1))
-    found = declarations.parse(schedule.pillar(case.declared)["metalk8s_expand"])
+    found = settings.parse(schedule.pillar(case.declared)["metalk8s_expand"])
     assert set(found.nodes) == set(case.declared)
     assert found.nodes[case.newcomer].is_etcd
     assert not found.nodes[schedule.WORKER].is_control_plane

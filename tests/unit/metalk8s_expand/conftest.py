@@ -16,8 +16,9 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.ssh.command import Target
+from metalk8s_expand.clients.ssh.target import Target
 from tests.fakes.clock import FakeClock
+from tests.fakes.runner_fixtures import jobs_of, make_runner, missing_files, no_other_runners  # noqa: F401
 from tests.timing import GENEROUS_S
 
 SSHD = "/usr/sbin/sshd"

@@ -10,7 +10,7 @@ import pytest
 from salt.exceptions import CommandExecutionError, SaltClientError
 from salt.utils.args import get_function_argspec
 
-from metalk8s_expand.boundary import is_for_people, roster_boundary, runner_boundary
+from metalk8s_expand.boundary import prints_for_terminal, roster_boundary, runner_boundary
 from metalk8s_expand.errors import QuorumError, SettingsError
 
 
@@ -145,4 +145,4 @@ def test_roster_error_becomes_salt_client_error(error: Exception) -> None:
     ],
 )
 def test_output_for_people_is_detected(opts: dict[str, Any], direct: bool) -> None:
-    assert is_for_people(opts) is direct
+    assert prints_for_terminal(opts) is direct

@@ -9,7 +9,8 @@ from pathlib import Path
 import mock
 import pytest
 
-from metalk8s_expand import errors
+from metalk8s_expand import documentation, errors
+from metalk8s_expand.documentation import locate_document
 
 
 @pytest.mark.parametrize(
@@ -86,6 +87,6 @@ def test_remedy_names_page_of_newest_archive(tmp_path: Path) -> None:
         (tmp_path / name / "docs").mkdir(parents=True)
     for name in ("0.9.0-ffffffffffff", "0.10.0-0123456789ab"):
         (tmp_path / name / "docs/etcd.md").touch()
-    with mock.patch.object(errors, "ARCHIVES", str(tmp_path)):
-        assert errors.manual("docs/etcd.md") == f"{tmp_path}/0.10.0-0123456789ab/docs/etcd.md"
-        assert errors.manual("docs/absent.md") == "docs/absent.md"
+    with mock.patch.object(documentation, "ARCHIVE_DIRECTORY", str(tmp_path)):
+        assert locate_document("docs/etcd.md") == f"{tmp_path}/0.10.0-0123456789ab/docs/etcd.md"
+        assert locate_document("docs/absent.md") == "docs/absent.md"

@@ -12,13 +12,15 @@ LIBRARY = Path(metalk8s_expand.__file__).resolve().parent
 
 def test_installed_plugin_next_to_synced_plugins_is_refused(tmp_path: Path) -> None:
     installed = str(LIBRARY / "runners" / "x.py")
-    assert loader.mixed_installation(installed, str(tmp_path)) is None
+    assert loader.detect_mixed_installation(installed, str(tmp_path)) is None
     (tmp_path / "utils" / "metalk8s_expand").mkdir(parents=True)
-    reason = loader.mixed_installation(installed, str(tmp_path))
+    reason = loader.detect_mixed_installation(installed, str(tmp_path))
     assert reason is not None
     assert str(tmp_path / "utils" / "metalk8s_expand") in reason
     # A synced plugin belongs to the synced library, so it is accepted.
     assert (
-        loader.mixed_installation(str(LIBRARY.parent.parent / "_runners" / "x.py"), str(tmp_path))
+        loader.detect_mixed_installation(
+            str(LIBRARY.parent.parent / "_runners" / "x.py"), str(tmp_path)
+        )
         is None
     )

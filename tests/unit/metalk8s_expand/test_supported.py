@@ -23,7 +23,7 @@ LIBRARY = ROOT / "salt" / "_utils" / "metalk8s_expand"
     ],
 )
 def test_old_salt_or_python_is_refused(salt: int, python: tuple[int, int], found: str) -> None:
-    assert supported.refusal(salt, python) == (
+    assert supported.describe_unsupported(salt, python) == (
         "metalk8s_expand needs Salt 3006 and Python 3.10 or newer, and this master has"
         f" {found}: use it on MetalK8s 134 or newer"
     )
@@ -31,21 +31,21 @@ def test_old_salt_or_python_is_refused(salt: int, python: tuple[int, int], found
 
 @pytest.mark.parametrize(("salt", "python"), [(3006, (3, 10)), (3008, (3, 13))])
 def test_supported_salt_and_python_are_accepted(salt: int, python: tuple[int, int]) -> None:
-    assert supported.refusal(salt, python) == ""
+    assert supported.describe_unsupported(salt, python) == ""
 
 
 @pytest.mark.parametrize(
     ("salt", "wanted"), [((3006, 11), "3006.12"), ((3006, 0), "3006.12"), ((3007, 3), "3007.4")]
 )
 def test_salt_with_flaw_is_named(salt: tuple[int, ...], wanted: str) -> None:
-    assert f"upgrade the master to Salt {wanted}" in supported.flaw(salt)
+    assert f"upgrade the master to Salt {wanted}" in supported.describe_vulnerability(salt)
 
 
 @pytest.mark.parametrize(
     "salt", [(3006, 12), (3006, 28), (3007, 4), (3007, 15), (3008, 3), (3008,)]
 )
 def test_salt_without_flaw_is_accepted(salt: tuple[int, ...]) -> None:
-    assert supported.flaw(salt) == ""
+    assert supported.describe_vulnerability(salt) == ""
 
 
 @pytest.mark.parametrize(

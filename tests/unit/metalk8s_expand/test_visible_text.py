@@ -10,33 +10,25 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.etcd.api import Etcd
-from metalk8s_expand.clients.kubernetes import api as kube_api
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.clients.salt import cache
-from metalk8s_expand.clients.salt import minions as salt_minions
+from metalk8s_expand.clients.kubernetes import api
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.salt import cache, minions, orchestration_result
+from metalk8s_expand.clients.salt.keys import Keys
 from metalk8s_expand.clients.ssh import command, host_keys
-from metalk8s_expand.commands import reports
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.domain import configuration
-from metalk8s_expand.domain.checks.findings import Finding
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.node import health, manifest, ssh_annotations
-from metalk8s_expand.domain.runs import journal_record, lease_rules
-from metalk8s_expand.domain.salt import orchestration_result
-from metalk8s_expand.errors import (
-    DeployError,
-    Problem,
-    SettingsError,
-    UnreachableError,
-    foreign_tree,
-    visible,
-    visible_lines,
-)
-from metalk8s_expand.preflight import hosts as host_preflight
+from metalk8s_expand.config import cluster_values, settings
+from metalk8s_expand.errors import DeployError, Problem, SettingsError, UnreachableError
+from metalk8s_expand.etcd.client import Etcd
+from metalk8s_expand.nodes import health, manifest, ssh_annotations
+from metalk8s_expand.nodes.cordon import describe_external_cordon
+from metalk8s_expand.preflight import hosts
+from metalk8s_expand.preflight.findings import Finding
 from metalk8s_expand.preflight.ssh import check_ssh
 from metalk8s_expand.removal import host_reset
+from metalk8s_expand.runs import journal_record, lock_rules
 from metalk8s_expand.runs.progress import Progress
+from metalk8s_expand.sanitize import escape_control_chars, escape_lines, sanitize_json
+from metalk8s_expand.status import report_command
 from tests.fakes.clock import FakeClock
 from tests.unit.metalk8s_expand.conftest import Sshd
 
@@ -65,7 +57,7 @@ class World:
     ],
 )
 def test_control_characters_become_escapes(text: object, shown: str) -> None:
-    assert visible(text) == shown
+    assert escape_control_chars(text) == shown
 
 
 def test_error_shows_message_and_problems_as_escapes() -> None:
@@ -86,7 +78,7 @@ def test_progress_prints_and_records_one_line(capsys: pytest.CaptureFixture[str]
 
 def test_return_of_job_is_shown_as_escapes() -> None:
     state = {"result": False, "__id__": "Run", "__run_num__": 1, "comment": "a\x1b[2Jb"}
-    [problem] = orchestration_result.problems({"data": {"m": {"a_|-Run_|-b_|-c": state}}})
+    [problem] = orchestration_result.find_problems({"data": {"m": {"a_|-Run_|-b_|-c": state}}})
     assert r"a\x1b[2Jb" in problem
 
 
@@ -96,8 +88,8 @@ def test_fact_of_host_is_shown_as_escapes() -> None:
 
 
 def test_answer_of_api_is_shown_as_escapes() -> None:
-    assert kube_api._reason(b'{"message": "a\\u001b[2Jb"}') == r"a\x1b[2Jb"
-    assert kube_api._reason(b"a\x1b[2Jb") == r"a\x1b[2Jb"
+    assert api._reason(b'{"message": "a\\u001b[2Jb"}') == r"a\x1b[2Jb"
+    assert api._reason(b"a\x1b[2Jb") == r"a\x1b[2Jb"
 
 
 def test_login_shell_of_host_is_shown_as_escapes(sshd: Sshd) -> None:
@@ -115,8 +107,8 @@ def is_clean(value: Any) -> bool:
 
 def test_tree_of_texts_is_shown_as_escapes_and_keeps_its_types() -> None:
     tree = {HOSTILE: [HOSTILE, {"a": HOSTILE}], "n": 1, "b": True, "none": None}
-    assert foreign_tree(tree) == {SHOWN: [SHOWN, {"a": SHOWN}], "n": 1, "b": True, "none": None}
-    assert visible_lines("a\x1b[2J\nb\r") == "a\\x1b[2J\nb\\r"
+    assert sanitize_json(tree) == {SHOWN: [SHOWN, {"a": SHOWN}], "n": 1, "b": True, "none": None}
+    assert escape_lines("a\x1b[2J\nb\r") == "a\\x1b[2J\nb\\r"
 
 
 def test_problem_and_remedy_are_shown_as_escapes() -> None:
@@ -137,8 +129,8 @@ def test_stderr_of_preflight_is_shown_as_escapes(sshd: Sshd) -> None:
     target = sshd.target()
     answer = command.run(target, ["true"])
     # Even if the other checks of SSH find nothing.
-    with mock.patch.object(host_preflight.check_ssh, "check_ssh", lambda *_: {target.name: None}):
-        error = host_preflight._silence(target, answer, 10.0)
+    with mock.patch.object(hosts.ssh, "check_ssh", lambda *_: {target.name: None}):
+        error = hosts._silence(target, answer, 10.0)
         assert r"\x1b[2J\x1b]0;owned\x07\nforged" in error.message
         assert is_clean(error.message)
 
@@ -146,13 +138,13 @@ def test_stderr_of_preflight_is_shown_as_escapes(sshd: Sshd) -> None:
 def test_stderr_of_removal_is_shown_as_escapes(sshd: Sshd) -> None:
     sshd.force(BANNER)
     with (
-        mock.patch.object(host_reset.master, "master_key", return_value=""),
-        mock.patch.object(host_reset, "target", lambda *_: sshd.target()),
+        mock.patch.object(host_reset, "read_master_key", return_value=""),
+        mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()),
         mock.patch.object(host_reset, "check_ssh", lambda *_: {sshd.target().name: None}),
     ):
         node = settings.parse(DECLARED).node("w-1")
         with pytest.raises(UnreachableError) as caught:
-            host_reset.ask(World(), settings.parse(DECLARED), node, "look")  # type: ignore[arg-type]
+            host_reset.run_action(World(), settings.parse(DECLARED), node, "look")  # type: ignore[arg-type]
         assert r"\x1b[2J" in caught.value.message
         assert is_clean(caught.value.message)
 
@@ -164,12 +156,12 @@ def test_answer_of_host_to_removal_is_shown_as_escapes(sshd: Sshd) -> None:
     }  # fmt: skip
     answer = command.CommandResult(0, host_reset.reset_host.MARK + json.dumps(said), "", 0.1)
     with (
-        mock.patch.object(host_reset.master, "master_key", return_value=""),
-        mock.patch.object(host_reset, "target", lambda *_: sshd.target()),
+        mock.patch.object(host_reset, "read_master_key", return_value=""),
+        mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()),
         mock.patch.object(host_reset, "run_script", return_value=answer),
     ):
         declared = settings.parse(DECLARED)
-        found = host_reset.ask(World(), declared, declared.node("w-1"), "look")  # type: ignore[arg-type]
+        found = host_reset.run_action(World(), declared, declared.node("w-1"), "look")  # type: ignore[arg-type]
         assert (found["machine_id"], found["names"], found["traces"]) == (SHOWN, [SHOWN], [SHOWN])
         assert found["master_key"] == "a\nb"
 
@@ -177,7 +169,7 @@ def test_answer_of_host_to_removal_is_shown_as_escapes(sshd: Sshd) -> None:
 def test_host_keys_of_another_form_are_dropped() -> None:
     keys = {"ssh-\x1b[2Jrsa": {"A" * 20}, "ssh-rsa": {"A" * 20, "\x1b" * 20}}
     with mock.patch.object(host_keys, "_scan", return_value=keys):
-        assert host_keys.shown_keys("h", 22, 1.0) == [host_keys.HostKey("ssh-rsa", "A" * 20)]
+        assert host_keys.scan_keys("h", 22, 1.0) == [host_keys.HostKey("ssh-rsa", "A" * 20)]
 
 
 # Salt: returns of jobs and answers of minions.
@@ -191,9 +183,9 @@ def test_answer_of_minion_is_shown_as_escapes() -> None:
     client.__enter__.return_value.cmd_iter_no_block.return_value = (each for each in [answer])
     with (
         mock.patch.object(salt.client, "get_local_client", return_value=client),
-        mock.patch.object(salt_minions.Keys, "accepted", return_value=["w-1"]),
+        mock.patch.object(Keys, "accepted", return_value=["w-1"]),
     ):
-        answers = salt_minions.Minions({"conf_file": "x"}).ask(["w-1"], "f", [])
+        answers = minions.Minions({"conf_file": "x"}).ask(["w-1"], "f", [])
         assert answers == {"w-1": {SHOWN: {"subject": SHOWN, "seconds_left": 5}}}
 
 
@@ -202,7 +194,7 @@ def test_return_of_other_nodes_is_shown_as_escapes() -> None:
         "result": False, "__id__": "Run", "__run_num__": 1, "comment": "",
         "changes": {"ret": {"w-1": [HOSTILE]}},
     }  # fmt: skip
-    [problem] = orchestration_result.problems({"data": {"m": {"a_|-Run_|-b_|-c": state}}})
+    [problem] = orchestration_result.find_problems({"data": {"m": {"a_|-Run_|-b_|-c": state}}})
     assert is_clean(problem)
 
 
@@ -211,7 +203,7 @@ def test_return_of_other_nodes_is_shown_as_escapes() -> None:
 
 def test_condition_of_node_is_shown_as_escapes() -> None:
     ready = {"type": "Ready", "status": "False", "reason": HOSTILE, "message": HOSTILE}
-    [problem] = health.ready_problems(
+    [problem] = health.find_ready_problems(
         {"metadata": {"name": "w-1"}, "status": {"conditions": [ready]}}
     )
     assert SHOWN in problem
@@ -222,7 +214,7 @@ def test_annotation_of_node_is_shown_as_escapes() -> None:
     change = manifest.Change("metadata.annotations[x]", HOSTILE, "wanted")
     assert change.found == SHOWN
     with pytest.raises(SettingsError) as caught:
-        ssh_annotations.from_annotations("w-1", {ssh_annotations.HOST: HOSTILE})
+        ssh_annotations.parse_annotations("w-1", {ssh_annotations.HOST: HOSTILE})
     assert all("\x1b" not in line for line in str(caught.value).splitlines())
     assert len(str(caught.value).splitlines()) == 2
 
@@ -233,15 +225,15 @@ def test_manager_of_cordon_is_shown_as_escapes() -> None:
         "metadata": {"name": "w-1", "managedFields": [{"manager": HOSTILE, "fieldsV1": fields}]},
         "spec": {"unschedulable": True},
     }
-    assert is_clean(manifest.foreign_cordon(observed))
+    assert is_clean(describe_external_cordon(observed))
 
 
 def test_lease_of_lock_is_shown_as_escapes() -> None:
     annotations = {
-        f"{lease_rules.PREFIX}{key}": HOSTILE for key in ("host", "user", "doing", "stop")
+        f"{lock_rules.PREFIX}{key}": HOSTILE for key in ("host", "user", "doing", "stop")
     }
     spec = {"holderIdentity": HOSTILE}
-    lease = lease_rules.Lease.from_stored({"metadata": {"annotations": annotations}, "spec": spec})
+    lease = lock_rules.Lease.from_stored({"metadata": {"annotations": annotations}, "spec": spec})
     assert is_clean([lease.title, lease.stop, lease.host, lease.holder])
 
 
@@ -272,7 +264,7 @@ def test_report_that_is_read_back_is_shown_as_escapes(tmp_path: Path) -> None:
     }  # fmt: skip
     cache.save_report(opts, data)
     ctx = CommandContext(opts, FakeClock(), None, None, None, lambda opts: None)  # type: ignore[arg-type,return-value]
-    text = reports.report(ctx, None)["text"]
+    text = report_command.report(ctx, None)["text"]
     # The name of the node is in the table and in front of its failure.
     assert text.count(r"\x1b") == 5
     assert "\x1b" not in text
@@ -289,6 +281,6 @@ def test_kubeconfig_is_shown_as_escapes(tmp_path: Path) -> None:
 
 def test_bootstrap_file_is_shown_as_escapes() -> None:
     content = {"apiVersion": HOSTILE, "kind": HOSTILE, "networks": {"pods": HOSTILE}}
-    found = configuration.from_bootstrap_file(content, "bootstrap.yaml")
+    found = cluster_values.parse_bootstrap_file(content, "bootstrap.yaml")
     assert found.problems
     assert is_clean([*found.problems, *map(str, found.values.values())])

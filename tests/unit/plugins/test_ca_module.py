@@ -12,16 +12,16 @@ import pytest
 from cryptography import x509
 from salt.modules import x509_v2
 
-from metalk8s_expand.clients import certificates
-from metalk8s_expand.domain import signing_policies
-from metalk8s_expand.domain.node import roles
+from metalk8s_expand.certificates import signing_policies
+from metalk8s_expand.certificates.x509 import derive_public_key, generate_key, parse_certificate
+from metalk8s_expand.nodes import roles
 from tests import extension
 from tests.fakes.certificate_authority import CertificateAuthority
 
 MASTER = signing_policies.Subject("cp-1", "192.0.2.2", (roles.MASTER, roles.ETCD))
 WORKER = signing_policies.Subject("w-1", "192.0.2.3", (roles.NODE,))
-KEY = certificates.new_key()
-PUBLIC_KEY = certificates.public_key_of(KEY)
+KEY = generate_key()
+PUBLIC_KEY = derive_public_key(KEY)
 
 
 class Minion:
@@ -31,7 +31,7 @@ class Minion:
         self.policies = {
             name: authority.localized(policy)
             for subject in (MASTER, WORKER)
-            for name, policy in signing_policies.policies(subject).items()
+            for name, policy in signing_policies.build_policies(subject).items()
         }
         self.calls: list[tuple[Any, ...]] = []
         self.module = module
@@ -72,12 +72,12 @@ def minion(authority: CertificateAuthority) -> Iterator[Minion]:
 def test_all_certificates_of_a_node_are_signed(
     minion: Minion, subject: signing_policies.Subject
 ) -> None:
-    wanted = signing_policies.contents(subject)
+    wanted = signing_policies.describe_certificates(subject)
     answer = minion.sign(subject.name, *wanted)
     assert answer["refused"] == {}
     assert set(answer["signed"]) == set(wanted)
     for purpose, text in answer["signed"].items():
-        found = certificates.parse(text.encode())
+        found = parse_certificate(text.encode())
         assert found.public_key == PUBLIC_KEY
         assert list(found.names) == wanted[purpose]["names"]
         assert found.issuer == f"CN={wanted[purpose]['authority']}"
@@ -159,7 +159,7 @@ def test_certificate_is_only_for_the_public_key(minion: Minion) -> None:
 
 
 def test_answer_has_no_private_key_and_no_path(minion: Minion, authority: Any) -> None:
-    text = str(minion.sign("cp-1", *signing_policies.contents(MASTER), "admin"))
+    text = str(minion.sign("cp-1", *signing_policies.describe_certificates(MASTER), "admin"))
     assert "PRIVATE" not in text
     assert str(authority.directory) not in text
 

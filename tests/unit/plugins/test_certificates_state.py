@@ -10,11 +10,9 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients import certificates as files
-from metalk8s_expand.deployment import signed_certificates
-from metalk8s_expand.domain import signing_policies
-from metalk8s_expand.domain.node import roles
-from metalk8s_expand.minion import certificates
+from metalk8s_expand.certificates import inspection as certificates_inspection
+from metalk8s_expand.certificates import signing, signing_policies, x509
+from metalk8s_expand.nodes import roles
 from tests import extension
 from tests.fakes.certificate_authority import CertificateAuthority
 
@@ -43,7 +41,9 @@ def apply(node: Node, patches: ExitStack, test: bool) -> dict[str, Any]:
     module = extension.load("states", "metalk8s_expand_certificates")
     assert module.__virtual__() == "metalk8s_expand_certificates"
     module.__opts__, module.__salt__ = {"test": test}, {"service.restart": node.restart}
-    patches.enter_context(mock.patch.object(certificates, "observed", node.observed))
+    patches.enter_context(
+        mock.patch.object(certificates_inspection, "inspect_certificates", node.observed)
+    )
     found: dict[str, Any] = module.served("w-1", PATHS, "192.0.2.3")
     return found
 
@@ -72,7 +72,7 @@ def test_served(
 
 
 SUBJECT = signing_policies.Subject("w-1", "192.0.2.3", (roles.NODE,))
-CONTENTS = signing_policies.contents(SUBJECT)
+CONTENTS = signing_policies.describe_certificates(SUBJECT)
 
 
 class Salt:
@@ -90,19 +90,19 @@ class Salt:
         self.ca.__salt__ = {"x509.sign_remote_certificate": self.sign}
         self.states.__salt__ = {
             "publish.publish": self.publish,
-            signed_certificates.SIGN: self.ca.sign,
+            signing.SIGN: self.ca.sign,
         }
 
     def sign(self, policy: str, arguments: dict[str, str], **more: Any) -> Any:
         self.signed.append((policy, set(arguments), more))
-        return self.authority.sign(signing_policies.policies(SUBJECT)[policy], **arguments)
+        return self.authority.sign(signing_policies.build_policies(SUBJECT)[policy], **arguments)
 
     def publish(self, target: str, function: str, arg: list[Any], timeout: int) -> Any:
         self.published.append((target, function, timeout))
         if self.silent:
             return {}
         sign = lambda policy, public_key: self.sign(policy, {"public_key": public_key})  # noqa: E731
-        return {target: signed_certificates.sign_all("w-1", *arg, sign)}
+        return {target: signing.sign_all("w-1", *arg, sign)}
 
     def apply(self, ca_server: str | None, **more: Any) -> dict[str, Any]:
         contents = {**CONTENTS, **more.pop("contents", {})}
@@ -164,7 +164,7 @@ def test_signed_fails_if_the_authority_is_silent(tmp_path: Path) -> None:
 def test_signed_replaces_certificates_before_their_end(tmp_path: Path) -> None:
     salt = Salt(tmp_path)
     salt.apply(None)
-    serial = files.read(tmp_path / "kubelet-client.crt").serial
+    serial = x509.read_certificate(tmp_path / "kubelet-client.crt").serial
     assert salt.apply(None, days_remaining=364)["changes"] == {}
     assert set(salt.apply(None, days_remaining=366)["changes"]) == set(CONTENTS)
-    assert files.read(tmp_path / "kubelet-client.crt").serial != serial
+    assert x509.read_certificate(tmp_path / "kubelet-client.crt").serial != serial

@@ -7,11 +7,11 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.salt import minions
-from metalk8s_expand.cluster import apiserver_proxies, context, health, minion_key
-from metalk8s_expand.cluster.apiserver_proxies import ProxyUpdate
-from metalk8s_expand.domain.node import manifest
+from metalk8s_expand.clients.salt.keys import Keys
+from metalk8s_expand.cluster import context, minion_key, standalone_proxies, verification
+from metalk8s_expand.cluster.standalone_proxies import ProxyUpdate
 from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.nodes.cordon import CORDON_ANNOTATION
 from tests import extension
 from tests.fakes.kube import FakeKube
 from tests.fakes.reports import PLAN, REPORT, planned
@@ -94,7 +94,7 @@ def test_runner_without_answer_fails(answer: Any) -> None:
 def test_proxies_that_are_behind_fail_no_state(told: Any, changes: dict[str, Any]) -> None:
     cluster = mock.Mock(**{"node.side_effect": lambda name: name})
     with (
-        mock.patch.object(apiserver_proxies, "tell_others", side_effect=[told]) as tell,
+        mock.patch.object(standalone_proxies, "announce_api_server", side_effect=[told]) as tell,
         mock.patch.object(context.ClusterContext, "from_opts", return_value=cluster),
     ):
         found = load("metalk8s_expand_node", False).known_to_proxies("cp-1")
@@ -115,8 +115,8 @@ def cordoned(*keys: str) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("found", "test", "result", "writes"),
     [
-        (cordoned(manifest.CORDONED), True, None, 0),
-        (cordoned(manifest.CORDONED), False, True, 1),
+        (cordoned(CORDON_ANNOTATION), True, None, 0),
+        (cordoned(CORDON_ANNOTATION), False, True, 1),
         (cordoned(), True, True, 0),
         (None, True, True, 0),
     ],
@@ -138,7 +138,7 @@ def test_verification_with_test_changes_nothing(function: str) -> None:
             context.ClusterContext, "from_opts", lambda opts: pytest.fail("nothing is asked")
         ),
         mock.patch.object(
-            health, "wait_until_healthy", lambda *_: pytest.fail("nothing is waited for")
+            verification, "wait_until_healthy", lambda *_: pytest.fail("nothing is waited for")
         ),
     ):
         assert getattr(load("metalk8s_expand_node", True), function)("w-1")["result"] is True
@@ -149,8 +149,8 @@ def test_verification_with_test_changes_nothing(function: str) -> None:
 )
 def test_accepted(place: str | None, result: bool | None) -> None:
     with (
-        mock.patch.object(minions.Keys, "__init__", return_value=None),
-        mock.patch.object(minions.Keys, "public_key", lambda self, name: place and (place, "key")),
+        mock.patch.object(Keys, "__init__", return_value=None),
+        mock.patch.object(Keys, "public_key", lambda self, name: place and (place, "key")),
         mock.patch.object(minion_key, "accept", lambda *_: pytest.fail("nothing is accepted")),
     ):
         found = load("metalk8s_expand_key", True).accepted("w-1")

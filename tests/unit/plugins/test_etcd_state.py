@@ -12,9 +12,9 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.deployment import etcd_member, fence
-from metalk8s_expand.deployment.etcd_files import MemberFiles
-from metalk8s_expand.deployment.etcd_member import DesiredMember
+from metalk8s_expand.standalone import etcd_member, fence
+from metalk8s_expand.standalone.etcd_files import MemberFiles
+from metalk8s_expand.standalone.etcd_member import DesiredMember
 from tests import extension
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import FakeEtcd, voter
@@ -35,7 +35,7 @@ class Host:
         for step in STATES.values():
             patches.enter_context(mock.patch.object(etcd_member, step, self._step(step)))
         patches.enter_context(
-            mock.patch.object(etcd_member, "pending_changes", lambda *_: list(self.changes))
+            mock.patch.object(etcd_member, "predict_changes", lambda *_: list(self.changes))
         )
 
     def apply(self, state: str, test: bool = False, **arguments: Any) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.domain.checks import findings
+from metalk8s_expand.preflight.facts_request import DEFAULT_REQUEST
 from metalk8s_expand.remote import host_facts
 from tests import extension
 from tests.timing import does_not_hang
@@ -41,9 +41,9 @@ def test_probe_without_request_returns_facts_of_every_host(
         "elapsed",
         "time",
     }
-    assert set(found["modules"]) == set(findings.QUESTIONS["modules"])
-    assert {"packages", "services"} <= set(findings.QUESTIONS)
-    assert set(found["directories"]) == set(findings.QUESTIONS["directories"])
+    assert set(found["modules"]) == set(DEFAULT_REQUEST["modules"])
+    assert {"packages", "services"} <= set(DEFAULT_REQUEST)
+    assert set(found["directories"]) == set(DEFAULT_REQUEST["directories"])
     assert (found["connections"], found["listen"], found["fsync"], found["route"]) == (
         {},
         None,

@@ -1,4 +1,1 @@
-"""Clients of external systems: Kubernetes, etcd, Salt, SSH, and this host.
-
-No other package talks to these systems. The code runs in the process of its caller.
-"""
+"""Clients for Kubernetes, Salt, SSH and the local host. They contain no cluster policy."""

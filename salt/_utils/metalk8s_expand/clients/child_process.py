@@ -18,6 +18,7 @@ from metalk8s_expand.errors import INTERNAL_HINT, ExpandError
 
 Result = TypeVar("Result")
 
+
 PARENT_POLL_S = 0.5
 
 

@@ -117,7 +117,7 @@ def poll_problems(
     started = clock.monotonic()
 
     def ask() -> float | Pending:
-        reasons = current_problems(problems)
+        reasons = collect_problems(problems)
         return Pending(reasons) if reasons else clock.monotonic() - started
 
     return (yield from poll(wait, ask, clock))
@@ -129,7 +129,7 @@ def wait_until(wait: Wait, problems: Callable[[], Sequence[str]], clock: Clock) 
     ``problems`` is a question and changes nothing. An ExpandError that may pass counts as a
     problem. Raises ``wait.error`` with the last reasons when the wait expires.
     """
-    return _sleep_through(poll_problems(wait, problems, clock), clock)
+    return run_polling(poll_problems(wait, problems, clock), clock)
 
 
 def poll_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> Result:
@@ -137,7 +137,7 @@ def poll_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock
 
     Every error of the attempt ends the wait. The attempt may renew the lock and show progress.
     """
-    return _sleep_through(poll(wait, attempt, clock), clock)
+    return run_polling(poll(wait, attempt, clock), clock)
 
 
 def retry_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> Result:
@@ -155,7 +155,7 @@ def retry_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Cloc
                 raise
             return Pending((error.summary,))
 
-    return _sleep_through(poll(wait, guarded, clock), clock)
+    return run_polling(poll(wait, guarded, clock), clock)
 
 
 def retry_on_conflict(
@@ -176,10 +176,10 @@ def retry_on_conflict(
             return Pending((), error)
 
     wait = Wait("the API to accept a change", patience, interval=pause)
-    return _sleep_through(poll(wait, guarded, clock), clock)
+    return run_polling(poll(wait, guarded, clock), clock)
 
 
-def current_problems(problems: Callable[[], Sequence[str]]) -> tuple[str, ...]:
+def collect_problems(problems: Callable[[], Sequence[str]]) -> tuple[str, ...]:
     """Return the problems that hold now.
 
     An ExpandError that may pass, such as that of an API server that restarts, is a problem.
@@ -192,7 +192,7 @@ def current_problems(problems: Callable[[], Sequence[str]]) -> tuple[str, ...]:
         return (error.summary,)
 
 
-def _sleep_through(polling: Generator[float, None, Result], clock: Clock) -> Result:
+def run_polling(polling: Generator[float, None, Result], clock: Clock) -> Result:
     while True:
         try:
             pause = next(polling)

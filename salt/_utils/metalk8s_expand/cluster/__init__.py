@@ -1,4 +1,1 @@
-"""The cluster as it is: Nodes, etcd, health, certificates, keys.
-
-Runs on the Salt master, in the runner and in Salt's loaders and states.
-"""
+"""Access to the running cluster, and the checks and changes that several features share."""

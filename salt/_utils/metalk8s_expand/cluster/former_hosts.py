@@ -13,19 +13,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.kubernetes.objects import JsonObject
+from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.salt import cache
-from metalk8s_expand.domain.node import manifest
-from metalk8s_expand.domain.node.spec import Node
+from metalk8s_expand.nodes import manifest
+from metalk8s_expand.nodes.spec import NodeSpec
 
 log = logging.getLogger(__name__)
 
 
-def remember(opts: Mapping[str, Any], node: Node) -> None:
+def remember(opts: Mapping[str, Any], node: NodeSpec) -> None:
     """Store the manifest of a node. A failure is logged: declaring the node works as well."""
     path = locate(opts, node.name)
     try:
-        cache.keep(str(path.parent), path.name, json.dumps(manifest.manifest(node)))
+        cache.store_file(str(path.parent), path.name, json.dumps(manifest.build_manifest(node)))
     except OSError as error:
         log.warning("the address of %s was not saved in %s: %s", node.name, path, error.strerror)
 
@@ -43,4 +43,4 @@ def forget(opts: Mapping[str, Any], name: str) -> None:
 
 def locate(opts: Mapping[str, Any], name: str) -> Path:
     """Return the path of a node's file, which may not exist."""
-    return cache.path(opts) / "former-hosts" / f"{name}.json"
+    return cache.locate_directory(opts) / "former-hosts" / f"{name}.json"

@@ -15,19 +15,20 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
-from metalk8s_expand.clients.kubernetes.objects import JsonObject
-from metalk8s_expand.clients.kubernetes.readiness import PORT, api_problems
-from metalk8s_expand.clients.salt import minions
-from metalk8s_expand.clients.salt.minions import CHUNK, Minions
-from metalk8s_expand.cluster import apiserver_proxies
-from metalk8s_expand.cluster.apiserver_proxies import ProxyUpdate
+from metalk8s_expand.clients.kubernetes.api import JsonObject
+from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.readiness import API_PORT, find_api_problems
+from metalk8s_expand.clients.salt import minions, orchestration_result, saltenv
+from metalk8s_expand.clients.salt.minions import BATCH_SIZE, Minions
+from metalk8s_expand.cluster import standalone_proxies
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.node import health, roles, termination
-from metalk8s_expand.domain.node.manifest import IN_PROGRESS, PROXY_BEHIND, VERSION_LABEL
-from metalk8s_expand.domain.node.spec import first_names, labels_of, name_of
-from metalk8s_expand.domain.parsing.addresses import host_port
-from metalk8s_expand.domain.salt import orchestration_result, saltenv
+from metalk8s_expand.cluster.standalone_proxies import ProxyUpdate
+from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import ExpandError
+from metalk8s_expand.nodes import health, roles, termination
+from metalk8s_expand.nodes.manifest import IN_PROGRESS_ANNOTATION, STALE_PROXY_LABEL, VERSION_LABEL
+from metalk8s_expand.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.parsing.addresses import join_host_port
 
 CONFIGURATION = "/var/lib/metalk8s/apiserver-proxy.conf"
 # A function of Salt itself: the minions of a node may lack this project's modules.
@@ -50,7 +51,7 @@ Nodes = Mapping[str, JsonObject]
 MayRestart = Callable[[str], bool]
 
 
-def catch_up(
+def update_stale(
     cluster: ClusterContext, clock: Clock, may_restart: MayRestart, failed: Collection[str] = ()
 ) -> list[str]:
     """Update the proxies that are behind, and return notes for the report; an error is a note."""
@@ -60,14 +61,14 @@ def catch_up(
         return [f"MetalK8s's API proxies may lack the list of API servers: {error.as_problem}"]
     notes = []
     if result.updated:
-        names = first_names(result.updated)
+        names = format_first_names(result.updated)
         notes.append(f"the API proxies of {names} have the current list of API servers now")
     if result.behind:
-        notes.append(apiserver_proxies.behind_note(result.behind))
-    failures = list(orchestration_result.minion_failures(result.answers))
+        notes.append(standalone_proxies.describe_stale(result.behind))
+    failures = list(orchestration_result.find_minion_failures(result.answers))
     if failures:
-        shown = "; ".join(orchestration_result.first_failures(failures))
-        notes.append(f"{saltenv.PROXY_OF_METALK8S} failed {shown}")
+        shown = "; ".join(orchestration_result.truncate_failures(failures))
+        notes.append(f"{saltenv.METALK8S_PROXY} failed {shown}")
     return notes
 
 
@@ -98,14 +99,14 @@ def update(
         return is_right(listed[name]), place, len(servers & listed[name]), name
 
     master = minions.Minions(cluster.opts)
-    ready = [name for name, node_obj in nodes.items() if not health.ready_problems(node_obj)]
+    ready = [name for name, node_obj in nodes.items() if not health.find_ready_problems(node_obj)]
     listed = dict(_listed(master, ready))
     outdated = {name for name, found in listed.items() if not is_right(found)}
-    marked = {name for name, node_obj in nodes.items() if PROXY_BEHIND in labels_of(node_obj)}
+    marked = {name for name, node_obj in nodes.items() if STALE_PROXY_LABEL in get_labels(node_obj)}
     # A marked node may have the right file, and a proxy that did not restart.
     due = sorted(outdated | (marked & listed.keys()), key=rank)
     answers = _restarted(cluster, {name: nodes[name] for name in due}, clock, may_restart)
-    done = [name for name, answer in answers.items() if apiserver_proxies.succeeded(answer)]
+    done = [name for name, answer in answers.items() if standalone_proxies.has_succeeded(answer)]
     updated = [name for name, found in _listed(master, done) if is_right(found)]
     behind = [name for name in due if name not in updated]
     if outdated:
@@ -116,8 +117,8 @@ def update(
             if health.is_deployed(node_obj) and name not in listed
         ]
     # There may be thousands of nodes, so only those are changed whose mark is wrong.
-    apiserver_proxies.mark(cluster.kube, set(behind) - marked)
-    apiserver_proxies.mark(cluster.kube, marked.intersection(updated), behind=False)
+    standalone_proxies.mark_stale(cluster.kube, set(behind) - marked)
+    standalone_proxies.mark_stale(cluster.kube, marked.intersection(updated), behind=False)
     said = {name: answers[name] for name in behind if name in answers}
     return ProxyUpdate(tuple(updated), tuple(behind), said)
 
@@ -129,7 +130,7 @@ def _nodes(cluster: ClusterContext) -> dict[str, JsonObject]:
         version = env.removeprefix(saltenv.PREFIX)
         if cluster.is_of_metalk8s(version):
             for node_obj in cluster.kube.nodes(f"{VERSION_LABEL}={version}"):
-                nodes[name_of(node_obj)] = node_obj
+                nodes[get_name(node_obj)] = node_obj
     return nodes
 
 
@@ -139,8 +140,8 @@ def _api_servers(nodes: Nodes) -> tuple[frozenset[str], bool]:
     MetalK8s may list a control-plane node whose kubelet has not reported its address yet.
     """
     masters = [node_obj for node_obj in nodes.values() if _has(node_obj, roles.MASTER)]
-    addresses = [address for item in masters if (address := health.internal_ip(item))]
-    servers = frozenset(host_port(address, PORT) for address in addresses)
+    addresses = [address for item in masters if (address := get_internal_ip(item))]
+    servers = frozenset(join_host_port(address, API_PORT) for address in addresses)
     return servers, len(addresses) == len(masters)
 
 
@@ -148,13 +149,13 @@ def _serving_api_servers(
     cluster: ClusterContext, nodes: Nodes, failed: Collection[str]
 ) -> frozenset[str]:
     """Return address and port of each ready API server on a fully deployed node."""
-    ready = set(health.ready_addresses({"items": cluster.kube.kubernetes_endpoints()}))
+    ready = set(health.list_ready_addresses({"items": cluster.kube.kubernetes_endpoints()}))
     usable = {
         name: node_obj
         for name, node_obj in nodes.items()
         if name not in failed
-        and IN_PROGRESS not in (node_obj["metadata"].get("annotations") or {})
-        and health.internal_ip(node_obj) in ready
+        and IN_PROGRESS_ANNOTATION not in (node_obj["metadata"].get("annotations") or {})
+        and get_internal_ip(node_obj) in ready
     }
     servers, _ = _api_servers(usable)
     return servers
@@ -162,10 +163,10 @@ def _serving_api_servers(
 
 def _listed(master: Minions, names: Sequence[str]) -> Iterator[tuple[str, frozenset[str]]]:
     """Yield each node whose minion answers, with the API servers that its proxy lists."""
-    for start in range(0, len(names), CHUNK):
-        chosen = names[start : start + CHUNK]
-        lines = [CONFIGURATION, f":{PORT}"]
-        answers = master.ask(chosen, READ, lines, apiserver_proxies.ANSWER_S)
+    for start in range(0, len(names), BATCH_SIZE):
+        chosen = names[start : start + BATCH_SIZE]
+        lines = [CONFIGURATION, f":{API_PORT}"]
+        answers = master.ask(chosen, READ, lines, standalone_proxies.RESPONSE_TIMEOUT_S)
         for name, found in answers.items():
             yield name, frozenset(_SERVER.findall(str(found)))
 
@@ -184,20 +185,20 @@ def _restarted(
             continue
         if failures == FAILURES or clock.monotonic() >= ends or not may_restart(name):
             break
-        env = saltenv.of_version(labels_of(node_obj)[VERSION_LABEL])
-        sls = [saltenv.PROXY_OF_METALK8S, {"__kwarg__": True, "saltenv": env}]
+        env = saltenv.format_saltenv(get_labels(node_obj)[VERSION_LABEL])
+        sls = [saltenv.METALK8S_PROXY, {"__kwarg__": True, "saltenv": env}]
         answer = master.ask([name], "state.sls", sls, RESTART_S).get(name)
         answers[name] = answer
         # A text or a list is an error from before the first state, such as another state run.
         if answer is None or (
-            isinstance(answer, Mapping) and not apiserver_proxies.succeeded(answer)
+            isinstance(answer, Mapping) and not standalone_proxies.has_succeeded(answer)
         ):
             failures += 1
         if own:
             wait = Wait("the API behind the restarted proxy", RESTART_S, node=name)
-            wait_until(wait, lambda: api_problems(cluster.kube), clock)
+            wait_until(wait, lambda: find_api_problems(cluster.kube), clock)
     return answers
 
 
 def _has(node_obj: JsonObject, role: str) -> bool:
-    return roles.label_key(role) in labels_of(node_obj)
+    return roles.format_label_key(role) in get_labels(node_obj)

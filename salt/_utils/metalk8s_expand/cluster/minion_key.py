@@ -6,17 +6,13 @@ from collections.abc import Generator
 from dataclasses import replace
 
 from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll, retry_until, wait_until
-from metalk8s_expand.clients.salt.minions import Keys, Minions
-from metalk8s_expand.clients.ssh import command
-from metalk8s_expand.clients.ssh.command import Target
-from metalk8s_expand.domain.salt.fingerprint import fingerprint
-from metalk8s_expand.errors import (
-    ConflictError,
-    DeadlineError,
-    DeployError,
-    UnreachableError,
-    command_line,
-)
+from metalk8s_expand.clients.salt.fingerprint import compute_fingerprint
+from metalk8s_expand.clients.salt.keys import Keys
+from metalk8s_expand.clients.salt.minions import Minions
+from metalk8s_expand.clients.ssh import command as ssh_command
+from metalk8s_expand.clients.ssh.target import Target
+from metalk8s_expand.errors import ConflictError, DeadlineError, DeployError, UnreachableError
+from metalk8s_expand.hints import format_command
 
 # The command returns before the minion has stopped and started.
 RESTART = ("systemctl", "--no-block", "restart", "salt-minion")
@@ -24,11 +20,12 @@ RESTART = ("systemctl", "--no-block", "restart", "salt-minion")
 RECONNECT_S = 120.0
 # Seconds that a minion may take to answer after systemd has reported its start. A master with two
 # cores needs more than 90 if thirty minions are new.
-ANSWER_S = 240.0
+RESPONSE_TIMEOUT_S = 240.0
 # Seconds after which a minion that has presented no key is restarted.
 PRESENTED_S = 20.0
 PUBLIC_KEY = "/etc/salt/pki/minion/minion.pub"
-ACCEPTED, PENDING = "minions", "minions_pre"
+ACCEPTED = "minions"
+PENDING = "minions_pre"
 LOG = "/var/log/salt/minion and journalctl --unit salt-minion on the node; /var/log/salt/master"
 HINT = "check that salt-minion runs on the node and reaches the master on ports 4505 and 4506"
 
@@ -38,7 +35,7 @@ def on_host(target: Target) -> str:
 
     Raises UnreachableError if it cannot be read.
     """
-    answer = command.run(target, ["cat", PUBLIC_KEY])
+    answer = ssh_command.run(target, ["cat", PUBLIC_KEY])
     if answer.returncode or not answer.stdout.strip():
         raise UnreachableError(
             "the minion's public key cannot be read over SSH:"
@@ -47,10 +44,10 @@ def on_host(target: Target) -> str:
             hint="check that salt-minion runs on the host",
             log=LOG,
         )
-    return fingerprint(answer.stdout)
+    return compute_fingerprint(answer.stdout)
 
 
-def pending_change(keys: Keys, minion: str) -> str | None:
+def predict_change(keys: Keys, minion: str) -> str | None:
     """Return the change that ``accept`` would make, for test=True."""
     stored = keys.public_key(minion)
     if stored is not None and stored[0] == ACCEPTED:
@@ -91,7 +88,7 @@ def admit(keys: Keys, name: str, public_key: str) -> bool:
     if keys.public_key(name) is None:
         keys.add(name, public_key)
         return True
-    directory = _directory(keys, name, fingerprint(public_key))
+    directory = _directory(keys, name, compute_fingerprint(public_key))
     if directory == PENDING:
         keys.accept(name)
     elif directory != ACCEPTED:
@@ -104,21 +101,23 @@ def admit(keys: Keys, name: str, public_key: str) -> bool:
     return directory != ACCEPTED
 
 
-def wait_for_answer(keys: Keys, minions: Minions, name: str, public_key: str, clock: Clock) -> None:
+def wait_for_response(
+    keys: Keys, minions: Minions, name: str, public_key: str, clock: Clock
+) -> None:
     """Wait until the minion answers; accept its key again if the master made it pending once more.
 
     Raises DeployError after ANSWER_S seconds.
     """
     wait = Wait(
         "the minion to answer",
-        ANSWER_S,
+        RESPONSE_TIMEOUT_S,
         interval=0.2,
         node=name,
         hint=HINT,
         log=LOG,
         error=DeployError,
     )
-    shown = fingerprint(public_key)
+    shown = compute_fingerprint(public_key)
     retry_until(wait, lambda: _accept_and_ping(keys, minions, name, shown), clock)
 
 
@@ -172,7 +171,7 @@ def restart(target: Target) -> None:
 
     Raises DeployError if the host refuses it, for example because it has no minion.
     """
-    answer = command.run(target, RESTART)
+    answer = ssh_command.run(target, RESTART)
     if answer.returncode:
         reason = answer.stderr.strip() or "no reason given"
         raise DeployError(
@@ -184,7 +183,7 @@ def restart(target: Target) -> None:
 
 
 def _redeploy(name: str) -> str:
-    command = command_line("expand", name, redeploy=True)
+    command = format_command("expand", name, redeploy=True)
     return f"declare the node if the pillar lacks it; deploy the node again: {command}"
 
 
@@ -200,7 +199,7 @@ def _accept_and_ping(keys: Keys, minions: Minions, name: str, shown: str) -> Pen
 def _directory(keys: Keys, name: str, shown: str) -> str:
     """Return the directory of the key, after comparing the key with the one that the host shows."""
     directory, public_key = keys.public_key(name) or ("no directory", "")
-    offered = fingerprint(public_key)
+    offered = compute_fingerprint(public_key)
     if not public_key or offered == shown:
         return directory
     raise ConflictError(

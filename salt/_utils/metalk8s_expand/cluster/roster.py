@@ -14,19 +14,23 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube, kubeconfig_of
+from metalk8s_expand.clients.kubernetes.api import JsonObject
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
+from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.clients.salt import cache
-from metalk8s_expand.clients.salt.pillar import declared_pillar
-from metalk8s_expand.clients.ssh.command import Target
+from metalk8s_expand.clients.salt.pillar import read_declared_pillar
 from metalk8s_expand.clients.ssh.host_keys import DECLARED
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import roles, ssh_annotations
-from metalk8s_expand.domain.node.spec import DEFAULT_KEY_DIRECTORY, Node, Ssh, labels_of, name_of
-from metalk8s_expand.domain.salt import targets as targeting
+from metalk8s_expand.clients.ssh.target import Target
+from metalk8s_expand.cluster import salt_targets
+from metalk8s_expand.config import settings
+from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.nodes import roles, ssh_annotations
+from metalk8s_expand.nodes.spec import DEFAULT_KEY_DIRECTORY, NodeSpec, SshSpec
 
 log = logging.getLogger(__name__)
+
 
 KNOWN_HOSTS = "known_hosts"
 PRE_FLIGHT = "ssh-preflight.sh"
@@ -53,7 +57,7 @@ class RosterAccess:
     nodegroups: Mapping[str, Any] = field(default_factory=dict)
 
 
-def entries(
+def build_entries(
     kube: Callable[[], Kube],
     declared: Settings,
     tgt: str | Iterable[str],
@@ -65,7 +69,7 @@ def entries(
     The function requests only what it needs from the API: nothing when all are declared, one Node
     when one is missing. Raises SettingsError when an exactly named one cannot be reached.
     """
-    exact = targeting.exact_names(tgt, tgt_type)
+    exact = salt_targets.list_literal_names(tgt, tgt_type)
     missing = [name for name in exact if name not in declared.nodes]
     nodes: list[JsonObject] = []
     if len(missing) == 1:
@@ -73,11 +77,11 @@ def entries(
         nodes = [] if found is None else [found]
     elif missing or not exact:
         nodes = kube().nodes()
-    observed = {name_of(item): item for item in nodes}
-    known = {name: roles.observed_roles(labels_of(item)) for name, item in observed.items()}
+    observed = {get_name(item): item for item in nodes}
+    known = {name: roles.parse_roles(get_labels(item)) for name, item in observed.items()}
     known.update({name: node.roles for name, node in declared.nodes.items()})
     chosen = {}
-    for name in targeting.matching(tgt, tgt_type, known, access.nodegroups):
+    for name in salt_targets.match_target(tgt, tgt_type, known, access.nodegroups):
         try:
             ssh = _ssh(name, observed, declared.nodes, access.key_directory)
         except SettingsError as error:
@@ -85,13 +89,16 @@ def entries(
                 raise
             log.warning("left out of the roster: %s", error)
         else:
-            chosen[name] = entry(name, ssh, access)
+            chosen[name] = build_entry(name, ssh, access)
     return chosen
 
 
 def _ssh(
-    name: str, observed: Mapping[str, JsonObject], declared: Mapping[str, Node], key_directory: str
-) -> Ssh:
+    name: str,
+    observed: Mapping[str, JsonObject],
+    declared: Mapping[str, NodeSpec],
+    key_directory: str,
+) -> SshSpec:
     if name in declared:
         return declared[name].ssh
     if name not in observed:
@@ -101,46 +108,46 @@ def _ssh(
             hint="check the name with: kubectl get nodes",
         )
     annotations = observed[name]["metadata"].get("annotations")
-    return ssh_annotations.from_annotations(name, annotations, key_directory)
+    return ssh_annotations.parse_annotations(name, annotations, key_directory)
 
 
-def from_cluster(
+def resolve_entries(
     opts: Mapping[str, Any], tgt: str | Iterable[str], tgt_type: str = "glob"
 ) -> Entries:
     """Return the entries, with the master's pillar and the API that its configuration names."""
-    for warning in host_key_warnings(opts):
+    for warning in find_host_key_warnings(opts):
         log.warning("%s", warning)
-    declared, problems = settings.parse_valid(declared_pillar(opts))
+    declared, problems = settings.parse_valid(read_declared_pillar(opts))
     for problem in problems:
         log.warning("%s", problem)
-    wanted = targeting.exact_names(tgt, tgt_type)
+    wanted = salt_targets.list_literal_names(tgt, tgt_type)
     # The path of such a problem is metalk8s_expand:nodes:NAME and the key.
     own = [problem for problem in problems if "".join(problem.path.split(":")[2:3]) in wanted]
-    settings.refuse("the declaration of this node is invalid", own, ", ".join(wanted))
-    access = access_from(opts, declared)
-    return entries(lambda: kubeconfig_of(opts).connect(), declared, tgt, tgt_type, access)
+    settings.raise_problems("the declaration of this node is invalid", own, ", ".join(wanted))
+    access = build_access(opts, declared)
+    return build_entries(lambda: find_kubeconfig(opts).connect(), declared, tgt, tgt_type, access)
 
 
-def access_from(opts: Mapping[str, Any], declared: Settings) -> RosterAccess:
+def build_access(opts: Mapping[str, Any], declared: Settings) -> RosterAccess:
     """Return the common roster settings from the master's configuration and the declaration."""
     known_hosts = opts.get("known_hosts_file") or f"{declared.key_directory}/{KNOWN_HOSTS}"
     groups = {**(opts.get("nodegroups") or {}), **(opts.get("ssh_list_nodegroups") or {})}
     accepted = ""
     if declared.host_keys == settings.ACCEPT_NEW and not opts.get("known_hosts_file"):
         # MetalK8s mounts the key directory read-only into its Salt master.
-        accepted = str(cache.configuration_directory(opts) / KNOWN_HOSTS)
+        accepted = str(cache.locate_configuration_directory(opts) / KNOWN_HOSTS)
     return RosterAccess(
         declared.key_directory,
         str(known_hosts),
         declared.host_keys,
-        str(cache.path(opts) / "host_keys"),
+        str(cache.locate_directory(opts) / "host_keys"),
         accepted,
-        pre_flight_script(opts),
+        locate_pre_flight_script(opts),
         groups,
     )
 
 
-def pre_flight_script(opts: Mapping[str, Any]) -> str:
+def locate_pre_flight_script(opts: Mapping[str, Any]) -> str:
     """Return the path of MetalK8s's script that installs a Python for salt-ssh, or "".
 
     MetalK8s 134 and newer put it beside the configuration of their Salt master.
@@ -149,12 +156,14 @@ def pre_flight_script(opts: Mapping[str, Any]) -> str:
     return str(script) if script.is_file() else ""
 
 
-def ssh_targets(nodes: Iterable[Node], access: RosterAccess) -> list[Target]:
+def build_ssh_targets(nodes: Iterable[NodeSpec], access: RosterAccess) -> list[Target]:
     """Return the SSH targets of declared nodes, from their roster entries."""
-    return [Target.from_roster(node.name, entry(node.name, node.ssh, access)) for node in nodes]
+    return [
+        Target.from_roster(node.name, build_entry(node.name, node.ssh, access)) for node in nodes
+    ]
 
 
-def entry(name: str, ssh: Ssh, access: RosterAccess) -> dict[str, Any]:
+def build_entry(name: str, ssh: SshSpec, access: RosterAccess) -> dict[str, Any]:
     """Return the salt-ssh roster entry of one host.
 
     A changed host key is refused, and an unknown one unless the declaration accepts it.
@@ -174,7 +183,7 @@ def entry(name: str, ssh: Ssh, access: RosterAccess) -> dict[str, Any]:
     return fields
 
 
-def _host_key_options(name: str, ssh: Ssh, access: RosterAccess) -> list[str]:
+def _host_key_options(name: str, ssh: SshSpec, access: RosterAccess) -> list[str]:
     """Return the options that verify the host key, first in order.
 
     OpenSSH uses the first value of an option, and Salt may have named its own UserKnownHostsFile
@@ -190,7 +199,7 @@ def _host_key_options(name: str, ssh: Ssh, access: RosterAccess) -> list[str]:
             f"GlobalKnownHostsFile={access.known_hosts}",
         ]
     alias = DECLARED + name
-    expected = cache.keep(access.declared_keys, name, f"{alias} {ssh.host_key}\n")
+    expected = cache.store_file(access.declared_keys, name, f"{alias} {ssh.host_key}\n")
     return [
         "StrictHostKeyChecking=yes",
         "UserKnownHostsFile=/dev/null",
@@ -199,7 +208,7 @@ def _host_key_options(name: str, ssh: Ssh, access: RosterAccess) -> list[str]:
     ]
 
 
-def host_key_warnings(opts: Mapping[str, Any], nodes: Iterable[Node] = ()) -> list[str]:
+def find_host_key_warnings(opts: Mapping[str, Any], nodes: Iterable[NodeSpec] = ()) -> list[str]:
     """Return the master options that prevent salt-ssh from verifying host keys.
 
     Their values precede those of the roster. The preflight verifies the keys of these nodes before

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.salt import running_jobs
 from metalk8s_expand.clients.salt.running_jobs import Runner
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.node import manifest
-from metalk8s_expand.domain.node.spec import first_names, name_of
-from metalk8s_expand.errors import LockedError, refuse
+from metalk8s_expand.console.names import format_first_names
+from metalk8s_expand.errors import LockedError, raise_if_error
+from metalk8s_expand.nodes import manifest
 
 OPERATIONS = "metalk8s.orchestrate."
 ORCHESTRATE = ("state.orchestrate", "state.orch", "state.sls")
@@ -22,19 +23,19 @@ UNKNOWN = "an orchestration, started through Salt's API, as by MetalK8s's user i
 
 NOT_STARTED = "nothing was started"
 # Before Salt 3008 no runner lists them: jobs.active has what they do on the minions.
-REMEDY = (
+HINT = (
     "wait until it ends: salt-run jobs.active shows what it does; to stop it, end its process where"
     " salt-master runs: kill PROCESS"
 )
 
 
-def operations(world: ClusterContext, known: Collection[str] = ()) -> list[str]:
+def list_operations(world: ClusterContext, known: Collection[str] = ()) -> list[str]:
     """Return the orchestrations of MetalK8s that run on this master, except the caller's own.
 
     ``known`` are jobs that the caller already takes into account.
     """
     descriptions = []
-    for runner in running_jobs.running(world.opts):
+    for runner in running_jobs.list_runners(world.opts):
         title = _operation(runner)
         if not title or any(runner.does(job) for job in known):
             continue
@@ -43,11 +44,11 @@ def operations(world: ClusterContext, known: Collection[str] = ()) -> list[str]:
             description += f", job {runner.job}"
         if title == UNKNOWN:
             nodes = [
-                name_of(item)
+                get_name(item)
                 for item in world.kube.nodes()
-                if manifest.IN_PROGRESS in (item["metadata"].get("annotations") or {})
+                if manifest.IN_PROGRESS_ANNOTATION in (item["metadata"].get("annotations") or {})
             ]
-            description += f"; MetalK8s deploys {first_names(nodes)}" if nodes else ""
+            description += f"; MetalK8s deploys {format_first_names(nodes)}" if nodes else ""
         descriptions.append(description)
     return descriptions
 
@@ -56,14 +57,14 @@ def ensure_none(
     world: ClusterContext, known: Collection[str] = (), consequence: str = NOT_STARTED
 ) -> None:
     """Raise LockedError if another operation than these jobs runs on this cluster."""
-    refuse(refusal_of(operations(world, known), consequence))
+    raise_if_error(build_error(list_operations(world, known), consequence))
 
 
-def refusal_of(running: Sequence[str], consequence: str = NOT_STARTED) -> LockedError | None:
+def build_error(running: Sequence[str], consequence: str = NOT_STARTED) -> LockedError | None:
     if not running:
         return None
     message = f"another operation runs on this cluster, so {consequence}"
-    return LockedError(message, problems=running, hint=REMEDY)
+    return LockedError(message, problems=running, hint=HINT)
 
 
 def is_ours(runner: Runner, jobs: Collection[str]) -> bool:

@@ -1,4 +1,1 @@
-"""The runner functions: parse the arguments, call a workflow, return its result.
-
-Runs in the runner, on the Salt master.
-"""
+"""What all runner functions share: argument parsing, the call context, and the exclusive run."""

@@ -1,4 +1,1 @@
-"""The expansion of a cluster: its order, its scheduler and the steps of one node.
-
-Runs in the runner, on the Salt master.
-"""
+"""Add nodes to the cluster. ``commands.expand`` shows the order of a run."""

@@ -7,13 +7,15 @@ from typing import Any
 
 from metalk8s_expand.clients.child_process import ChildCall
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.cluster import etcd_snapshot, health
-from metalk8s_expand.domain import snapshot_policy
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.plan import Plan
-from metalk8s_expand.domain.steps import PREPARE
-from metalk8s_expand.errors import DeadlineError, refuse
+from metalk8s_expand.cluster.access import list_members
+from metalk8s_expand.config.settings import Settings
+from metalk8s_expand.errors import DeadlineError, raise_if_error
+from metalk8s_expand.etcd.snapshots import backup as snapshots_backup
+from metalk8s_expand.etcd.snapshots import snapshot_policy
+from metalk8s_expand.etcd.snapshots.backup import COPY_TIMEOUT_S, predict_failure
+from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.steps import StepName
 
 # A smaller database is saved within a few seconds. Waiting for that is better, because a failure
 # then stops the run before it has changed anything.
@@ -35,7 +37,7 @@ class BackgroundSnapshot:
             if self._run.clock.monotonic() > self._deadline:
                 raise DeadlineError(
                     "the snapshot of etcd did not finish in time, so no member was added",
-                    hint=f"check its file systems, or raise {etcd_snapshot.SWITCH}:timeout_s",
+                    hint=f"check its file systems, or raise {snapshots_backup.SWITCH}:timeout_s",
                 )
             yield None
         return self._call.result()
@@ -53,23 +55,25 @@ def start(run: RunContext, settings: Settings, plan: Plan) -> BackgroundSnapshot
     if not policy.enabled or not _has_independent_work(plan):
         return None
     access = run.cluster.access()
-    members = health.members_of(access) or []
-    size = snapshot_policy.needed(members) or 0
+    members = list_members(access) or []
+    size = snapshot_policy.estimate_size(members) or 0
     etcd = access.etcd
     if etcd is None or size < MIN_BYTES:
         return None
-    refuse(etcd_snapshot.predict_failure(policy, members))
-    size_text = snapshot_policy.size_text(size)
+    raise_if_error(predict_failure(policy, members))
+    size_text = snapshot_policy.format_size(size)
     run.progress(
-        "", etcd_snapshot.STEP, f"saving a snapshot of etcd ({size_text}) in the background"
+        "", snapshots_backup.STEP, f"saving a snapshot of etcd ({size_text}) in the background"
     )
     # The run's own clock renews the lock, which only the parent may do.
-    call = ChildCall(lambda: etcd_snapshot.take(etcd, policy, run.progress.run, Clock()))
-    return BackgroundSnapshot(run, call, policy.timeout_s + etcd_snapshot.COPY_S)
+    call = ChildCall(
+        lambda: snapshots_backup.take_snapshot(etcd, policy, run.progress.run, Clock())
+    )
+    return BackgroundSnapshot(run, call, policy.timeout_s + COPY_TIMEOUT_S)
 
 
 def _has_independent_work(plan: Plan) -> bool:
-    if any(item.has(PREPARE) for item in plan.nodes):
+    if any(item.has(StepName.PREPARE) for item in plan.nodes):
         return True
     has_workers = any(item.changes_node for item in plan.workers)
     return has_workers and not plan.workers_wait and plan.canary is None

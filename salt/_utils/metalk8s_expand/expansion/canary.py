@@ -1,20 +1,21 @@
 """Add one node first if a batch could cut the existing nodes off from the Pod network.
 
-``domain/node/pod_network.py`` explains the danger.
+``nodes/pod_network.py`` explains the danger.
 """
 
 from __future__ import annotations
 
 from metalk8s_expand.clients.clock import Pending, Wait, retry_until
-from metalk8s_expand.domain.node import health
-from metalk8s_expand.domain.node.spec import first_names
-from metalk8s_expand.domain.plan import Plan
-from metalk8s_expand.domain.salt.orchestration_result import first_failures
+from metalk8s_expand.clients.salt.orchestration_result import truncate_failures
+from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import DeadlineError, DeployError, ExpandError, StoppedError
 from metalk8s_expand.expansion.failure_streak import FailureStreak
-from metalk8s_expand.expansion.scheduler import ControlPlane, schedule
-from metalk8s_expand.expansion.steps import POD_NETWORK_TIMEOUT_S, Expansion
-from metalk8s_expand.runs.context import failure_of
+from metalk8s_expand.expansion.node_verification import POD_NETWORK_TIMEOUT_S
+from metalk8s_expand.expansion.operation import Expansion
+from metalk8s_expand.expansion.plan import Plan
+from metalk8s_expand.expansion.scheduler import ControlPlaneProgress, schedule
+from metalk8s_expand.nodes import health
+from metalk8s_expand.runs.operation import build_node_error
 
 STEP = "canary"
 # Each poll lists all Nodes.
@@ -26,7 +27,7 @@ def deploy_nodes(expansion: Expansion, plan: Plan) -> None:
     if plan.canary is None:
         schedule(expansion, plan)
         return
-    control_plane = ControlPlane()
+    control_plane = ControlPlaneProgress()
     # Nodes that have already joined change no majority, and may be what needs the repair.
     schedule(expansion, plan.without(plan.new_nodes), control_plane)
     untried = list(plan.new_nodes)
@@ -59,13 +60,13 @@ def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:
             return Pending(["no Ready node reports on the Pod network any longer"])
         if not network.problems:
             return None
-        problems = first_failures(list(network.problems.values()))
+        problems = truncate_failures(list(network.problems.values()))
         if not network.problems.keys().isdisjoint(expansion.errors):
             # The verification of that node has already waited for its network.
             raise DeadlineError("a new node is cut off", problems=problems, retry=False)
         if not is_shown:
             is_shown = True
-            names = first_names(list(network.problems))
+            names = format_first_names(list(network.problems))
             run.progress("", STEP, f"waiting for {names} to reach the Pods of the other nodes")
         return Pending(problems)
 
@@ -96,8 +97,8 @@ def _hold_back(expansion: Expansion, names: list[str], error: ExpandError) -> No
     """Fail the next node with this error, and skip the others."""
     first, *others = names
     expansion.run.progress(
-        "", STEP, f"the Pod network is not confirmed; not adding {first_names(names)}"
+        "", STEP, f"the Pod network is not confirmed; not adding {format_first_names(names)}"
     )
-    expansion.errors[first] = failure_of(first, error)
+    expansion.errors[first] = build_node_error(first, error)
     for name in others:
         expansion.skipped[name] = f"the Pod network is not confirmed; see the error of {first}"

@@ -9,9 +9,10 @@ from __future__ import annotations
 import re
 from collections.abc import Generator
 
-from metalk8s_expand.domain.node.spec import Node, first_names
-from metalk8s_expand.domain.runs.lease_rules import LockLostError
+from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import ExpandError, StoppedError
+from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.runs.lock_rules import LockLostError
 
 # Two equal failures may be two hosts with the same fault.
 MAX_FAILURES = 3
@@ -42,14 +43,15 @@ class FailureStreak:
             yield None
         if self.has_stopped_batch:
             return (
-                f"the first {len(self._failed)} deployments ({first_names(self._failed)}) all"
+                f"the first {len(self._failed)} deployments"
+                f" ({format_first_names(self._failed)}) all"
                 " failed for the same reason; fix it, or leave those nodes out, and run the command"
                 " again"
             )
         self._running.add(name)
         return None
 
-    def record(self, node: Node, error: ExpandError | None) -> None:
+    def record(self, node: NodeSpec, error: ExpandError | None) -> None:
         """Record the outcome of a node that was admitted."""
         self._running.discard(node.name)
         is_interrupted = isinstance(error, (StoppedError, LockLostError))
@@ -61,7 +63,7 @@ class FailureStreak:
         self._failed.append(node.name)
 
 
-def _normalize(node: Node, error: ExpandError) -> str:
+def _normalize(node: NodeSpec, error: ExpandError) -> str:
     """Return the first cause of an error, without what is specific to its node."""
     cause = f"{type(error).__name__} {error.message} {next(iter(error.problems), '')}"
     without_name = re.sub(rf"(?<!\w){re.escape(node.name)}(?!\w)", "", cause)

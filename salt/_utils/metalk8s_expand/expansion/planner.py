@@ -2,41 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.leases import silent_kubelets
-from metalk8s_expand.clients.kubernetes.objects import JsonObject
-from metalk8s_expand.clients.salt import master_room
-from metalk8s_expand.clients.salt.minions import unreached_minions
-from metalk8s_expand.clients.salt.orchestrations import Orchestrations
-from metalk8s_expand.cluster import health as verify
-from metalk8s_expand.cluster import node_registration, roster
+from metalk8s_expand.clients.kubernetes.api import JsonObject
+from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.salt import capacity, saltenv
+from metalk8s_expand.cluster import roster, verification
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain import plan, quorum
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import address_conflicts, health, manifest, roles, termination
-from metalk8s_expand.domain.node.spec import Node, name_of
-from metalk8s_expand.domain.plan import HostState, LastDeployment, Plan
-from metalk8s_expand.domain.quorum import Member
-from metalk8s_expand.domain.salt import orchestration_result, saltenv
-from metalk8s_expand.domain.steps import DEPLOY, Condition
-from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.expansion import adjustment_planner, deferred_work
-from metalk8s_expand.preflight import cluster as cluster_preflight
-from metalk8s_expand.preflight.cluster import foreign_deployments, saltenv_refusals
-from metalk8s_expand.preflight.hosts import absent_files
-from metalk8s_expand.preflight.optional_roles import role_refusals
-from metalk8s_expand.runs import journal
+from metalk8s_expand.config.settings import Settings, warn_about_even_members
+from metalk8s_expand.expansion.adjustments import deferred_work
+from metalk8s_expand.expansion.adjustments.inspection import add_adjustments
+from metalk8s_expand.expansion.minion_checks import list_metalk8s_deployments
+from metalk8s_expand.expansion.node_conditions import (
+    find_interrupted_upgrades,
+    list_etcd_members,
+    observe_conditions,
+    read_last_deployments,
+)
+from metalk8s_expand.expansion.plan import Plan
+from metalk8s_expand.expansion.plan_builder import build_plan
+from metalk8s_expand.expansion.repair_rules import KUBELET
+from metalk8s_expand.expansion.step_reasons import NodeCondition
+from metalk8s_expand.nodes import address_conflicts, health, roles, termination
+from metalk8s_expand.nodes.cordon import describe_external_cordon
+from metalk8s_expand.nodes.node_addresses import get_internal_ip, list_internal_ips
+from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.preflight import cluster_checks
+from metalk8s_expand.preflight.cluster_checks import find_saltenv_blockers
+from metalk8s_expand.preflight.hosts import find_missing_files
+from metalk8s_expand.preflight.optional_roles import find_role_blockers
+from metalk8s_expand.registration import node_registration
+from metalk8s_expand.runs.journal_reader import read_journal
+from metalk8s_expand.runs.steps import StepName
 
 # Skipping this preflight check also lets the plan accept the address of an existing Node.
 ADDRESS_CHECK = "address"
 
 
-def current_plan(
+def compute_plan(
     cluster: ClusterContext,
     declared: Settings,
     names: Sequence[str] | None,
@@ -57,44 +62,42 @@ def current_plan(
     # The plan refuses a terminating Node, so neither its host nor its minion is queried.
     active = [node for node in chosen if not termination.is_terminating(seen.nodes.get(node.name))]
     deployed = [node for node in active if node.name in there]
-    last = last_deployments(cluster, [node.name for node in deployed])
+    last = read_last_deployments(cluster, [node.name for node in deployed])
     access = cluster.access()
-    members = etcd_members(access, deployed)
-    conditions = _conditions(cluster, declared, deployed, seen.nodes, members, last, clock)
+    members = list_etcd_members(access, deployed)
+    conditions = observe_conditions(cluster, declared, deployed, seen.nodes, members, last, clock)
     if redeploy:
         conditions = {name: replace(each, redeploy=True) for name, each in conditions.items()}
-    refused = verify.broken_members(access, active, declared.nodes, members)
-    refused |= cluster_preflight.find_interrupted_upgrades(
-        cluster, deployed, seen.nodes, conditions
-    )
+    refused = verification.find_broken_members(access, active, declared.nodes, members)
+    refused |= find_interrupted_upgrades(cluster, deployed, seen.nodes, conditions)
     if new := [node for node in active if node.name not in there]:
         # For a single node, only its own Node was read.
         existing = cluster.kube.nodes() if len(chosen) == 1 and names else seen.nodes.values()
         refused |= _find_address_conflicts(cluster, declared, new, existing)
     refused |= {name: seen.damage(name) for name in seen.damaged}
     for name, problem in refused.items():
-        conditions[name] = replace(conditions.get(name, Condition()), refused=problem)
+        conditions[name] = replace(conditions.get(name, NodeCondition()), refused=problem)
     files = cluster.files
-    built = plan.build_plan(
+    built = build_plan(
         declared,
         seen.nodes,
         names,
         conditions,
         seen.owned,
-        lambda node: files.has(saltenv.PREPARATION, saltenv.of_version(node.version)),
+        lambda node: files.has(saltenv.PREPARATION, saltenv.format_saltenv(node.version)),
     )
     changing = [item.node for item in built.nodes if item.changes_node]
-    built = built.refusing(cluster_preflight.version_refusals(cluster, declared, changing))
-    deploying = [item.node for item in built.nodes if item.has(DEPLOY)]
-    built = built.refusing(saltenv_refusals(files, deploying), misdeclared=True)
-    built = built.refusing(role_refusals(files, changing), misdeclared=True)
-    built = adjustment_planner.add_adjustments(cluster, declared, built)
+    built = built.refusing(cluster_checks.find_version_blockers(cluster, declared, changing))
+    deploying = [item.node for item in built.nodes if item.has(StepName.DEPLOY)]
+    built = built.refusing(find_saltenv_blockers(files, deploying), misdeclared=True)
+    built = built.refusing(find_role_blockers(files, changing), misdeclared=True)
+    built = add_adjustments(cluster, declared, built)
     built = _add_pod_network(cluster, declared, built)
     if any(cluster.is_of_metalk8s(version) for version in {node.version for node in chosen}):
-        pending_work = deferred_work.find_pending(cluster.kube, journal.read(cluster.kube))
+        pending_work = deferred_work.find_pending(cluster.kube, read_journal(cluster.kube))
         built = replace(built, pending_work=pending_work)
     wanted, room = built.only(built.deploying).at_once, ""
-    if limit := master_room.deployments(cluster.opts, wanted):
+    if limit := capacity.find_deployment_limit(cluster.opts, wanted):
         built = built.at_most(limit.most)
         room = (
             f"the master deploys {built.only(built.deploying).at_once} of these nodes at a time,"
@@ -114,7 +117,7 @@ def _add_pod_network(cluster: ClusterContext, settings: Settings, current: Plan)
     network = health.observe_pod_network(cluster.kube.nodes())
     current = replace(current, pod_network=network, allows_canary=settings.canary)
     has_monitor = any(
-        cluster.files.has(saltenv.PROBLEM_DETECTOR_PEERS, saltenv.of_version(version))
+        cluster.files.has(saltenv.PROBLEM_DETECTOR_PEERS, saltenv.format_saltenv(version))
         for version in versions
     )
     if network is None and has_monitor:
@@ -129,21 +132,21 @@ def _add_pod_network(cluster: ClusterContext, settings: Settings, current: Plan)
 def _find_address_conflicts(
     cluster: ClusterContext,
     declared: Settings,
-    new: Sequence[Node],
+    new: Sequence[NodeSpec],
     existing: Iterable[JsonObject],
 ) -> dict[str, str]:
     """Return the refusal of each new node whose address belongs to an existing Node."""
-    by_address = {address: item for item in existing for address in health.internal_ips(item)}
+    by_address = {address: item for item in existing for address in list_internal_ips(item)}
     owners = {}
     for node in new:
         node_obj = by_address.get(node.address)
-        if node_obj is None or name_of(node_obj) == node.name:
+        if node_obj is None or get_name(node_obj) == node.name:
             continue
         if ADDRESS_CHECK not in declared.skipped(node.name):
             owners[node.name] = address_conflicts.Owner.from_node(node_obj, declared.nodes)
     # Only the host can tell a reinstallation from a node whose kubelet has stopped.
-    files = {name: [plan.KUBELET] for name, owner in owners.items() if owner.may_be_replaced}
-    responses = absent_files(cluster, declared, files) if files else {}
+    files = {name: [KUBELET] for name, owner in owners.items() if owner.may_be_replaced}
+    responses = find_missing_files(cluster, declared, files) if files else {}
     refusals = {}
     for name, owner in owners.items():
         absent = responses.get(name)
@@ -152,16 +155,16 @@ def _find_address_conflicts(
     return refusals
 
 
-def warnings(world: ClusterContext, declared: Settings, current: Plan) -> list[str]:
+def find_warnings(world: ClusterContext, declared: Settings, current: Plan) -> list[str]:
     """Return warnings about allowed conditions that the operator must know before the start."""
     # A renamed node is not declared under its old name, but it is no additional member.
     addresses = {node.address for node in declared.nodes.values() if node.is_etcd}
     others = [
         item
-        for item in world.kube.nodes(roles.label_key(roles.ETCD))
-        if name_of(item) not in declared.nodes and health.internal_ip(item) not in addresses
+        for item in world.kube.nodes(roles.format_label_key(roles.ETCD))
+        if get_name(item) not in declared.nodes and get_internal_ip(item) not in addresses
     ]
-    found = [settings.even_members_warning(len(others), declared)]
+    found = [warn_about_even_members(len(others), declared)]
     # An operator cordoned the Node on purpose, or a deployment that this project did not start
     # failed half-way.
     refused = {item.node.name for item in current.refused}
@@ -169,8 +172,8 @@ def warnings(world: ClusterContext, declared: Settings, current: Plan) -> list[s
     for item in world.kube.cordoned_nodes():
         if termination.is_terminating(item):
             continue
-        if name_of(item) in kept and manifest.foreign_cordon(item):
-            found += [f"{text}; expand keeps it" for text in health.cordon_problems(item)]
+        if get_name(item) in kept and describe_external_cordon(item):
+            found += [f"{text}; expand keeps it" for text in health.find_cordon_problems(item)]
     # MetalK8s's deployment uncordons the node before its last states. The node works then, so it is
     # not drained again by itself.
     found += [
@@ -179,7 +182,7 @@ def warnings(world: ClusterContext, declared: Settings, current: Plan) -> list[s
         f" {declared.nodes[name].command(redeploy=True)}"
         for name, job in current.late_failures.items()
     ]
-    foreign = foreign_deployments(world, current)
+    foreign = list_metalk8s_deployments(world, current)
     drained = [item.node.name for item in current.nodes if item.deployed]
     if names := ", ".join(name for name in foreign if name in drained):
         found.append(f"MetalK8s's deployment drains these nodes, which run Pods now: {names}")
@@ -190,122 +193,8 @@ def warnings(world: ClusterContext, declared: Settings, current: Plan) -> list[s
             f" list {names}: a node has no API for some seconds, so the controllers of a master"
             " may restart and elect another leader"
         )
-    found += roster.host_key_warnings(world.opts, declared.nodes.values())
+    found += roster.find_host_key_warnings(world.opts, declared.nodes.values())
     found += [*current.warnings, current.room]
     if current.deploying:
-        found += master_room.file_problems(world.opts, len(declared.nodes))
+        found += capacity.find_open_file_problems(world.opts, len(declared.nodes))
     return [text for text in found if text]
-
-
-def unfinished_deployments(
-    world: ClusterContext,
-    nodes: Sequence[Node],
-    observed: Mapping[str, JsonObject],
-    last: Mapping[str, LastDeployment],
-) -> dict[str, str]:
-    """Return by node why its last deployment is unfinished, without the finished ones."""
-    reasons = {
-        node.name: plan.unfinished_deployment(
-            observed[node.name], last.get(node.name), world.is_of_metalk8s(node.version)
-        )
-        for node in nodes
-    }
-    return {name: reason for name, reason in reasons.items() if reason}
-
-
-def last_deployments(world: ClusterContext, names: Sequence[str]) -> dict[str, LastDeployment]:
-    """Return the last deployment of each of these nodes that the journal does not show as finished.
-
-    The journal says which deployments have begun, and the master's job cache how they ended, if
-    that is known: an orchestration outlives a killed runner.
-    """
-    record = journal.read(world.kube) if names else None
-    begun = record.unfinished if record else {}
-    jobs, last = Orchestrations(world.opts), {}
-    for name in (name for name in names if name in begun):
-        answer = jobs.result(begun[name]) if begun[name].isdigit() else None
-        succeeded = None if answer is None else not orchestration_result.problems(answer)
-        last[name] = LastDeployment(begun[name], succeeded)
-    return last
-
-
-def _conditions(
-    world: ClusterContext,
-    declared: Settings,
-    deployed: Sequence[Node],
-    observed: Mapping[str, JsonObject],
-    members: Sequence[Member] | None,
-    last: Mapping[str, LastDeployment],
-    clock: Clock,
-) -> dict[str, Condition]:
-    """Return what was found on each deployed node, and what helps."""
-    if not deployed:
-        return {}
-    ready = [node.name for node in deployed if not health.ready_problems(observed[node.name])]
-    silent = silent_kubelets(world.kube, ready, clock) if ready else {}
-    # A host without a live kubelet may be blank: its deployment brings the minion, too.
-    alive = [name for name in ready if name not in silent]
-    with ThreadPoolExecutor(1) as beside:
-        # The minions take most of the time to answer.
-        asked = beside.submit(problems_of_life, world.access(), deployed, observed, members)
-        unreached = unreached_minions(world.minions(), alive)
-        problems_of = asked.result()
-    for name, problem in silent.items():
-        problems_of[name].insert(0, problem)
-    unfinished = unfinished_deployments(world, deployed, observed, last)
-    suspects = [
-        node
-        for node in deployed
-        if node.name not in unfinished and (problems_of[node.name] or node.name in unreached)
-    ]
-    files = {node.name: plan.deployed_files(node) for node in suspects}
-    hosts = absent_files(world, declared, files) if files else {}
-    conditions = {}
-    for node in deployed:
-        name = node.name
-        problems, deploy, remedy = problems_of[name], unfinished.get(name, ""), ""
-        if name in hosts:
-            answer = hosts[name]
-            host = (
-                HostState(silence=answer.message, hint=answer.hint or "")
-                if isinstance(answer, UnreachableError)
-                else HostState(answer)
-            )
-            of_metalk8s = world.is_of_metalk8s(node.version)
-            deploy = plan.lost_deployment(node, host, members, of_metalk8s)
-            remedy = plan.node_remedy(node, host, members) if problems and not deploy else ""
-            if problems and host.silence:
-                problems = [*problems, f"its host does not answer over SSH: {host.silence}"]
-        minion = unreached.get(name, "")
-        conditions[name] = Condition(tuple(problems), minion, deploy=deploy, remedy=remedy)
-    return conditions
-
-
-def etcd_members(access: verify.ClusterAccess, nodes: Iterable[Node]) -> list[Member] | None:
-    """Return the members of etcd, or None if none of these nodes has one."""
-    return access.etcd.members() if access.etcd and any(node.is_etcd for node in nodes) else None
-
-
-def problems_of_life(
-    access: verify.ClusterAccess,
-    nodes: Sequence[Node],
-    observed: Mapping[str, JsonObject],
-    members: Sequence[Member] | None,
-) -> dict[str, list[str]]:
-    """Return what is wrong on each of these nodes itself, by node.
-
-    Registration corrects drift of the Node object. The check of the cluster reports the problems of
-    etcd as a whole.
-    """
-    common = set(quorum.cluster_problems(members or ()))
-    problems = {}
-    for node in nodes:
-        node_obj = observed[node.name]
-        if termination.is_terminating(node_obj):
-            problems[node.name] = [termination.explain(node_obj, node)]
-            continue
-        others = set(health.node_problems(node, node_obj)) - set(health.ready_problems(node_obj))
-        found = verify.node_health_problems(access, node, members, node_obj)
-        problems[node.name] = [item for item in found if item not in others | common]
-    well = [observed[node.name] for node in nodes if not problems[node.name]]
-    return problems | verify.kubelet_problems(well)

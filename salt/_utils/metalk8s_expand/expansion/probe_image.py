@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from functools import cached_property
 
-from metalk8s_expand.clients.salt.pillar import master_pillar
+from metalk8s_expand.clients.salt import saltenv
+from metalk8s_expand.clients.salt.pillar import read_master_pillar
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.salt import saltenv
 
 # What the standalone deployment imports if the master's pillar does not say.
 BUSYBOX = "docker.io/library/busybox:1.37"
@@ -37,7 +37,7 @@ class ProbeImages:
 
     @cached_property
     def _standalone_image(self) -> str:
-        pillar = master_pillar(self._cluster.opts)
+        pillar = read_master_pillar(self._cluster.opts)
         return _look_up(pillar, "metalk8s", "cluster", "images", "busybox") or BUSYBOX
 
     def _read_proxy_image(self, node: str) -> str | None:
@@ -48,7 +48,7 @@ class ProbeImages:
 
     def _name_utils_image(self, version: str) -> str:
         """Return MetalK8s's toolbox: it is large, but its tag is simply the version."""
-        name = saltenv.of_version(version)
+        name = saltenv.format_saltenv(version)
         defaults = self._cluster.files.document(saltenv.LISTS_FILE, name)
         registry = _look_up(defaults, "repo", "registry_endpoint") or METALK8S_REGISTRY
         return f"{registry}/{name}/metalk8s-utils:{version}"

@@ -12,10 +12,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.domain.node import health
-from metalk8s_expand.domain.node.spec import Node, name_of
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.errors import DeployError, ExpandError, StoppedError
+from metalk8s_expand.nodes import health
+from metalk8s_expand.nodes.spec import NodeSpec
 
 NAMESPACE = "metalk8s-expand-probe"
 # Same as in the manifest of the master's rights, for a master with administrator rights.
@@ -52,7 +53,12 @@ SelectImage = Callable[[str, str], str]
 
 
 def probe(
-    kube: Kube, workers: Sequence[Node], run: str, image: SelectImage, timeout: float, clock: Clock
+    kube: Kube,
+    workers: Sequence[NodeSpec],
+    run: str,
+    image: SelectImage,
+    timeout: float,
+    clock: Clock,
 ) -> dict[str, DeployError]:
     """Probe every worker and return the failures by node name.
 
@@ -78,7 +84,9 @@ def probe(
             kube.request("DELETE", collection)
 
 
-def _failure(kube: Kube, name: str, node: Node, timeout: float, clock: Clock) -> DeployError | None:
+def _failure(
+    kube: Kube, name: str, node: NodeSpec, timeout: float, clock: Clock
+) -> DeployError | None:
     """Wait until the client Pod has reached the server Pod on this node; return why it has not."""
     pods = (f"server-{name}", f"client-{name}")
 
@@ -126,12 +134,12 @@ def _events(kube: Kube, pod: str) -> list[str]:
     return [max(warnings)[1]] if warnings else []
 
 
-def _client_nodes(kube: Kube, workers: Sequence[Node]) -> list[str]:
+def _client_nodes(kube: Kube, workers: Sequence[NodeSpec]) -> list[str]:
     """Return a second Ready node for each worker, so that the request crosses the network.
 
     A node has room for some Pods only, so each worker gets another one.
     """
-    ready = [name_of(item) for item in kube.nodes() if _takes_client(item)]
+    ready = [get_name(item) for item in kube.nodes() if _takes_client(item)]
     clients = []
     for number, node in enumerate(workers):
         others = [name for name in ready if name != node.name]
@@ -149,14 +157,14 @@ def _takes_client(node_obj: Mapping[str, Any]) -> bool:
     """Return whether the client Pod may run there: it skips the scheduler, and so NoSchedule."""
     spec = node_obj.get("spec") or {}
     return not (
-        health.ready_problems(node_obj)
-        or health.admission_problems(node_obj)
+        health.find_ready_problems(node_obj)
+        or health.find_admission_problems(node_obj)
         or spec.get("unschedulable")
         or any(taint.get("effect") == "NoExecute" for taint in spec.get("taints") or ())
     )
 
 
-def _create(kube: Kube, name: str, node: Node, client: str, image: SelectImage) -> None:
+def _create(kube: Kube, name: str, node: NodeSpec, client: str, image: SelectImage) -> None:
     """Create a server Pod on the probed node, its Service, and a client Pod on a second node."""
     url = f"http://probe-{name}.{NAMESPACE}:{PORT}/"
     ask = f"for i in $(seq 100); do wget -q -T 3 -O - {url} && exit 0; sleep 1; done; exit 1"

@@ -1,4 +1,1 @@
-"""Checks before the first change: SSH, hosts, and the cluster as a whole.
-
-Runs in the runner, on the Salt master.
-"""
+"""Check the cluster and the new hosts before anything is changed."""

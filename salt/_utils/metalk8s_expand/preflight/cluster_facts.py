@@ -11,37 +11,48 @@ listen on the new hosts. A member whose minion gives no answer is left out: its 
 from __future__ import annotations
 
 import logging
-import threading
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.objects import JsonObject
-from metalk8s_expand.clients.salt import minions
-from metalk8s_expand.clients.salt import pillar as master
+from metalk8s_expand.clients.kubernetes.api import JsonObject
+from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.salt.fingerprint import compute_fingerprint
+from metalk8s_expand.clients.salt.keys import Keys
+from metalk8s_expand.clients.salt.master import (
+    read_extension_options,
+    read_master_finger,
+    read_master_key,
+)
 from metalk8s_expand.clients.salt.minions import Minions
+from metalk8s_expand.clients.salt.pillar import read_master_pillar
+from metalk8s_expand.clients.salt.saltenv import (
+    LISTS_FILE,
+    SaltenvLists,
+    format_saltenv,
+    parse_lists,
+)
 from metalk8s_expand.cluster import roster
-from metalk8s_expand.cluster.context import ClusterContext, cluster_configuration
-from metalk8s_expand.domain import configuration
-from metalk8s_expand.domain.checks.context import ClusterFacts, Endpoint, ExistingNode
-from metalk8s_expand.domain.checks.network import ETCD_PORTS
-from metalk8s_expand.domain.configuration import ClusterConfiguration, own_options
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import health, roles, termination
-from metalk8s_expand.domain.node.address_conflicts import Owner
-from metalk8s_expand.domain.node.manifest import VERSION_LABEL
-from metalk8s_expand.domain.node.spec import labels_of, name_of
-from metalk8s_expand.domain.parsing.addresses import canonical, host_port
-from metalk8s_expand.domain.salt.fingerprint import fingerprint
-from metalk8s_expand.domain.salt.saltenv import LISTS_FILE, SaltenvLists, of_version, parse_lists
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.config import cluster_values
+from metalk8s_expand.config.cluster_values import ClusterConfiguration
+from metalk8s_expand.config.settings import Settings
+from metalk8s_expand.config.sources import read_cluster_configuration
 from metalk8s_expand.errors import SettingsError, UnreachableError
+from metalk8s_expand.nodes import health, roles, termination
+from metalk8s_expand.nodes.address_conflicts import Owner
+from metalk8s_expand.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.parsing.addresses import canonicalize
+from metalk8s_expand.preflight.checks.context import ClusterFacts, Endpoint, ExistingNode
 
 log = logging.getLogger(__name__)
 
+
 # The preflight checks that the endpoints belong to.
-API, ARTIFACTS, MASTER = "api", "artifacts", "salt-master"
+API = "api"
+ARTIFACTS = "artifacts"
+MASTER = "salt-master"
 TITLES = {ARTIFACTS: "artifact store", MASTER: "Salt master"}
 API_PORT = 6443
 SCHEMES = {"http": 80, "https": 443}
@@ -50,18 +61,9 @@ NAMESPACE = "kube-system"
 SERVICES = {ARTIFACTS: "repositories", MASTER: "salt-master"}
 # The address kinds of a Node that hold IP addresses.
 ADDRESSES = ("InternalIP", "ExternalIP")
-FUNCTION = "metalk8s_expand_host.connect"
-# The time to send the job and fetch its answers; Salt's own time-outs are shorter.
-GRACE_S = 30.0
-# A member retries at this interval; it must have tried for at least this time while the host
-# listened.
-OVERLAP_S = 2.0
-
-# The reason why a connection failed, or an empty text, by member and address.
-Answers = Mapping[str, Mapping[str, str]]
 
 
-def endpoints_of(
+def list_endpoints(
     world: ClusterContext,
     described: Mapping[str, Any],
     nodes: Sequence[JsonObject],
@@ -72,7 +74,7 @@ def endpoints_of(
     The description is the pillar ``metalk8s:cluster``. ``lists`` are those of MetalK8s's saltenvs.
     """
     # An API server that is down is no problem of a new host.
-    ready = [item for item in nodes if not health.ready_problems(item)]
+    ready = [item for item in nodes if not health.find_ready_problems(item)]
     api_servers = [
         Endpoint(API, f"API server of {name}", address, API_PORT)
         for name, address in _addresses(ready, roles.MASTER).items()
@@ -90,15 +92,15 @@ def endpoints_of(
 def _addresses(nodes: Iterable[JsonObject], role: str) -> dict[str, str]:
     """Return the addresses of the Nodes that carry a role, by name."""
     return {
-        name_of(item): address
+        get_name(item): address
         for item in nodes
-        if roles.label_key(role) in labels_of(item) and (address := health.internal_ip(item))
+        if roles.format_label_key(role) in get_labels(item) and (address := get_internal_ip(item))
     }
 
 
 def _artifacts(world: ClusterContext, described: Mapping[str, Any]) -> Iterator[Endpoint]:
     """Return the store from the master's configuration, the description or MetalK8s's Service."""
-    configured = own_options(world.opts).get("artifacts")
+    configured = read_extension_options(world.opts).get("artifacts")
     url = configured or (described.get("artifacts") or {}).get("url")
     if not url:
         yield from _service(world, ARTIFACTS)
@@ -109,7 +111,7 @@ def _artifacts(world: ClusterContext, described: Mapping[str, Any]) -> Iterator[
     except ValueError:
         host = port = None
     if host and port:
-        yield Endpoint(ARTIFACTS, TITLES[ARTIFACTS], canonical(host), port)
+        yield Endpoint(ARTIFACTS, TITLES[ARTIFACTS], canonicalize(host), port)
     else:
         log.warning(
             "the URL of the artifact store, %r, has no host or no known port, so it is not checked",
@@ -130,7 +132,7 @@ def _master(
         yield from behind
         return
     for port in ports:
-        yield Endpoint(MASTER, TITLES[MASTER], canonical(str(address)), port)
+        yield Endpoint(MASTER, TITLES[MASTER], canonicalize(str(address)), port)
 
 
 def _service(world: ClusterContext, check: str) -> Iterator[Endpoint]:
@@ -140,7 +142,7 @@ def _service(world: ClusterContext, check: str) -> Iterator[Endpoint]:
         f"/apis/discovery.k8s.io/v1/namespaces/{NAMESPACE}/endpointslices", query
     ):
         ports = [int(entry["port"]) for entry in item.get("ports") or () if entry.get("port")]
-        for address in health.ready_addresses(item):
+        for address in health.list_ready_addresses(item):
             for port in ports:
                 yield Endpoint(check, TITLES[check], address, port)
 
@@ -158,39 +160,39 @@ def collect_cluster_facts(
     known = _configuration(world, settings, described)
     version = world.version(items)
     if version:
-        known = known.with_value(configuration.VERSION, version)
-    key = master.master_key(world.opts)
+        known = known.with_value(cluster_values.VERSION, version)
+    key = read_master_key(world.opts)
     names = list(settings.nodes if names is None else names)
-    minion_keys = minions.Keys(world.opts).public_keys(names)
+    minion_keys = Keys(world.opts).public_keys(names)
     lists, unreadable_versions = _lists(world, settings, names)
     # The host of a terminating Node may be reset already, which is no problem of a new host.
     remaining = [item for item in items if not termination.is_terminating(item)]
     return ClusterFacts(
         nodes=_neighbours(world, items, settings.nodes),
-        endpoints=endpoints_of(world, described, remaining, lists.values()),
+        endpoints=list_endpoints(world, described, remaining, lists.values()),
         etcd_peers=_addresses(remaining, roles.ETCD),
-        keys={name: fingerprint(known_key) for name, known_key in minion_keys.items()},
-        master_key=fingerprint(key) if key else "",
-        master_finger=master.master_finger(world.opts) if key else "",
-        pre_flight=roster.pre_flight_script(world.opts),
-        version=known.single(configuration.VERSION),
-        pod_cidr=settings.pod_cidr or known.single(configuration.POD) or None,
-        service_cidr=settings.service_cidr or known.single(configuration.SERVICE) or None,
-        control_plane=known.items(configuration.CONTROL_PLANE),
-        workload_plane=known.items(configuration.WORKLOAD_PLANE),
+        keys={name: compute_fingerprint(known_key) for name, known_key in minion_keys.items()},
+        master_key=compute_fingerprint(key) if key else "",
+        master_finger=read_master_finger(world.opts) if key else "",
+        pre_flight=roster.locate_pre_flight_script(world.opts),
+        version=known.single(cluster_values.VERSION),
+        pod_cidr=settings.pod_cidr or known.single(cluster_values.POD) or None,
+        service_cidr=settings.service_cidr or known.single(cluster_values.SERVICE) or None,
+        control_plane=known.items(cluster_values.CONTROL_PLANE),
+        workload_plane=known.items(cluster_values.WORKLOAD_PLANE),
         lists=lists,
         accepts_swap=(described.get("kubelet") or {}).get("failSwapOn") is False,
         unreadable_versions=unreadable_versions,
         architecture=_get_architecture(items),
-        workload_mtu=int(known.single(configuration.WORKLOAD_MTU) or 0) or None,
-        has_proxy=any(known.items(configuration.PROXIES[key]) for key in ("http", "https")),
+        workload_mtu=int(known.single(cluster_values.WORKLOAD_MTU) or 0) or None,
+        has_proxy=any(known.items(cluster_values.PROXIES[key]) for key in ("http", "https")),
     )
 
 
 def _get_architecture(nodes: Iterable[JsonObject]) -> str:
     """Return the architecture that the bootstrap node's kubelet reports, or an empty string."""
     for item in nodes:
-        if roles.label_key(roles.BOOTSTRAP) in labels_of(item):
+        if roles.format_label_key(roles.BOOTSTRAP) in get_labels(item):
             info = (item.get("status") or {}).get("nodeInfo") or {}
             return str(info.get("architecture") or "")
     return ""
@@ -205,7 +207,7 @@ def _lists(
     versions = {settings.nodes[name].version for name in names if name in settings.nodes}
     for version in sorted(versions):
         try:
-            document = world.files.document(LISTS_FILE, of_version(version))
+            document = world.files.document(LISTS_FILE, format_saltenv(version))
         except UnreachableError as error:
             log.warning("the lists of MetalK8s %s are unknown: %s", version, error.message)
             unreadable.add(version)
@@ -220,7 +222,7 @@ def _neighbours(
 ) -> dict[str, ExistingNode]:
     macs = {}
     workload_addresses = {}
-    for name, grains in Minions(world.opts).grains(map(name_of, items)):
+    for name, grains in Minions(world.opts).grains(map(get_name, items)):
         interfaces = grains.get("hwaddr_interfaces")
         if isinstance(interfaces, Mapping):
             macs[name] = tuple(str(mac).lower() for mac in interfaces.values())
@@ -229,20 +231,20 @@ def _neighbours(
             workload_addresses[name] = str(own_grains.get("workload_plane_ip") or "")
     neighbours = {}
     for item in items:
-        name, status = name_of(item), item.get("status") or {}
+        name, status = get_name(item), item.get("status") or {}
         info = status.get("nodeInfo") or {}
         listed = status.get("addresses") or ()
         neighbours[name] = ExistingNode(
             name=name,
             addresses=tuple(
-                canonical(str(entry["address"]))
+                canonicalize(str(entry["address"]))
                 for entry in listed
                 if entry.get("type") in ADDRESSES
             ),
             machine_id=str(info.get("machineID") or ""),
             product_uuid=str(info.get("systemUUID") or ""),
             macs=macs.get(name, ()),
-            version=labels_of(item).get(VERSION_LABEL, ""),
+            version=get_labels(item).get(VERSION_LABEL, ""),
             deployed=health.is_deployed(item),
             state=Owner.from_node(item, declared),
             workload_address=workload_addresses.get(name, ""),
@@ -258,105 +260,23 @@ def _configuration(
     A declaration that was completed has it: the pillar of thousands of nodes takes seconds.
     """
     try:
-        known = settings.cluster or cluster_configuration(world.opts)
+        known = settings.cluster or read_cluster_configuration(world.opts)
     except SettingsError as error:
         log.warning("the configuration of the cluster is unknown: %s", error)
         known = ClusterConfiguration()
-    return known.with_fallback(configuration.from_description(described, "the bootstrap node"))
+    return known.with_fallback(cluster_values.parse_description(described, "the bootstrap node"))
 
 
 def _described(world: ClusterContext, items: Sequence[JsonObject]) -> Mapping[str, Any]:
     """Return the cluster's description in the pillar of the bootstrap node's minion, if any."""
-    label = roles.label_key(roles.BOOTSTRAP)
-    bootstrap = next((name_of(item) for item in items if label in labels_of(item)), None)
+    label = roles.format_label_key(roles.BOOTSTRAP)
+    bootstrap = next((get_name(item) for item in items if label in get_labels(item)), None)
     if bootstrap is None:
         return {}
     try:
-        pillar = master.master_pillar(world.opts, bootstrap)
+        pillar = read_master_pillar(world.opts, bootstrap)
     except SettingsError as error:
         log.warning("the facts of the cluster are unknown: %s", error)
         return {}
     description = (pillar.get("metalk8s") or {}).get("cluster")
     return description if isinstance(description, Mapping) else {}
-
-
-@dataclass(frozen=True)
-class PeerConnectivity:
-    """The members' results, and the interval in which all of them tried.
-
-    The interval begins at the latest possible start and ends at the earliest possible end, by the
-    master's clock.
-    """
-
-    answers: Answers = field(default_factory=dict)
-    begun: float = 0.0
-    ended: float = 0.0
-
-    def of(self, address: str, since: float, until: float) -> dict[str, dict[int, str]]:
-        """Return the result of each member for one new host, by port.
-
-        A failure counts if the members tried while the host listened.
-        """
-        together = min(self.ended, until) - max(self.begun, since) >= OVERLAP_S
-        results: dict[str, dict[int, str]] = {}
-        for member, reasons in self.answers.items():
-            results[member] = {}
-            for port in ETCD_PORTS:
-                place = host_port(address, port)
-                if place in reasons and (together or not reasons[place]):
-                    results[member][port] = reasons[place]
-        return results
-
-
-def probe_peer_ports(
-    peers: Minions | None,
-    members: Sequence[str],
-    addresses: Sequence[str],
-    window: float,
-    clock: Clock,
-) -> Callable[[], PeerConnectivity]:
-    """Test the new members' ports for ``window`` seconds; return a function for the answers.
-
-    The test runs in a thread, so that the new hosts can be probed at the same time. The thread has
-    ended when the answers are there, unless Salt hangs: fork only after that.
-    """
-    if peers is None or not members or not addresses:
-        return PeerConnectivity
-    results: list[PeerConnectivity] = []
-    places = [[address, port] for address in addresses for port in ETCD_PORTS]
-    started = clock.now()
-
-    def question() -> None:
-        answers = _answers(peers, members, places, window)
-        # A member that failed has tried for the whole window, and has ended by now.
-        results.append(
-            PeerConnectivity(answers, max(started, clock.now() - window), started + window)
-        )
-
-    thread = threading.Thread(target=question, daemon=True)
-    thread.start()
-
-    def result() -> PeerConnectivity:
-        thread.join(window + GRACE_S)
-        return results[0] if results else PeerConnectivity()
-
-    return result
-
-
-def _answers(
-    peers: Minions, members: Sequence[str], places: Sequence[Sequence[Any]], window: float
-) -> Answers:
-    try:
-        answers = peers.ask(members, FUNCTION, [places, window])
-    except UnreachableError as error:
-        log.warning("the current etcd members cannot be asked: %s", error)
-        return {}
-    except Exception:
-        log.exception("the current etcd members cannot be asked")
-        return {}
-    reasons = {}
-    for name, answer in answers.items():
-        # Any other value is Salt's text for a minion without an answer.
-        if isinstance(answer, dict):
-            reasons[name] = {str(place): str(why) for place, why in answer.items()}
-    return reasons

@@ -9,42 +9,39 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.clients.salt.master import read_extension_options
 from metalk8s_expand.clients.salt.minions import Minions
-from metalk8s_expand.clients.ssh import command as ssh
-from metalk8s_expand.clients.ssh.command import CommandResult, Target, run_script
-from metalk8s_expand.clients.ssh.diagnosis import error
+from metalk8s_expand.clients.ssh import process
+from metalk8s_expand.clients.ssh.command import CommandResult, run_script
+from metalk8s_expand.clients.ssh.diagnosis import build_error
+from metalk8s_expand.clients.ssh.failures import SSHFailure
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.checks import findings
-from metalk8s_expand.domain.checks.context import ClusterFacts
-from metalk8s_expand.domain.checks.findings import PreflightResult
-from metalk8s_expand.domain.configuration import own_options
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node.name_ranges import listed
-from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.domain.parsing.reader import misfit
-from metalk8s_expand.domain.ssh_failures import SSHFailure
-from metalk8s_expand.domain.steps import HOST_CHECKS
+from metalk8s_expand.config.settings import Settings
+from metalk8s_expand.console.grouping import MAX_UNGROUPED
+from metalk8s_expand.console.names import format_names
 from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.preflight import ssh as check_ssh
-from metalk8s_expand.preflight.cluster_facts import (
-    API,
-    PeerConnectivity,
-    collect_cluster_facts,
-    probe_peer_ports,
-)
+from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.parsing.schema import find_schema_error
+from metalk8s_expand.preflight import findings, ssh
+from metalk8s_expand.preflight.checks.context import CheckContext, ClusterFacts
+from metalk8s_expand.preflight.cluster_facts import API, collect_cluster_facts
+from metalk8s_expand.preflight.facts_request import build_request
+from metalk8s_expand.preflight.findings import PreflightResult
+from metalk8s_expand.preflight.peer_ports import PeerConnectivity, probe_peer_ports
 from metalk8s_expand.remote import host_facts
-from metalk8s_expand.reports.text import ONE_BY_ONE
+from metalk8s_expand.runs.steps import HOST_CHECKS
 
 Facts = dict[str, Any]
 # The facts of a host and the time of its answer.
 TimedFacts = tuple[Facts, float]
 
 
-def show_hosts(progress: Callable[[str, str, str], None], nodes: Sequence[Node]) -> None:
+def show_hosts(progress: Callable[[str, str, str], None], nodes: Sequence[NodeSpec]) -> None:
     """Show which hosts the preflight asks; many of them in one line."""
-    if len(nodes) > ONE_BY_ONE:
-        names = listed([node.name for node in nodes])
+    if len(nodes) > MAX_UNGROUPED:
+        names = format_names([node.name for node in nodes])
         progress("", HOST_CHECKS, f"asking {len(nodes)} hosts: {names}")
         return
     for node in nodes:
@@ -53,7 +50,7 @@ def show_hosts(progress: Callable[[str, str, str], None], nodes: Sequence[Node])
 
 def run_host_preflight(
     world: ClusterContext,
-    nodes: Sequence[Node],
+    nodes: Sequence[NodeSpec],
     settings: Settings,
     clock: Clock,
     progress: Callable[[str, str, str], None],
@@ -69,14 +66,14 @@ def run_host_preflight(
     # Nothing on its host can make a terminating Node deployable, so the host is not checked.
     terminating = findings.find_terminating(nodes, cluster_facts)
     nodes = [node for node in nodes if node.name not in terminating]
-    targets = roster.ssh_targets(nodes, roster.access_from(world.opts, settings))
-    sources = own_options(world.opts).get("probe_sources") or {}
+    targets = roster.build_ssh_targets(nodes, roster.build_access(world.opts, settings))
+    sources = read_extension_options(world.opts).get("probe_sources") or {}
     peers = Minions(world.opts)
-    result = ask_hosts(nodes, settings, cluster_facts, targets, clock, peers, sources)
+    result = collect_host_facts(nodes, settings, cluster_facts, targets, clock, peers, sources)
     return replace(result, findings=(*terminating.values(), *result.findings))
 
 
-def absent_files(
+def find_missing_files(
     world: ClusterContext, declared: Settings, files: Mapping[str, Sequence[str]]
 ) -> dict[str, list[str] | UnreachableError]:
     """Return which of these files each host lacks, by node name, in one SSH call each.
@@ -84,9 +81,9 @@ def absent_files(
     A directory without entries counts as absent. Without root, the answer would be wrong, so it is
     an error.
     """
-    sources = own_options(world.opts).get("probe_sources") or {}
+    sources = read_extension_options(world.opts).get("probe_sources") or {}
     nodes = [declared.nodes[name] for name in files]
-    targets = roster.ssh_targets(nodes, roster.access_from(world.opts, declared))
+    targets = roster.build_ssh_targets(nodes, roster.build_access(world.opts, declared))
     script = Path(host_facts.__file__).read_text(encoding="utf-8")
 
     def attempt(target: Target) -> list[str]:
@@ -102,11 +99,11 @@ def absent_files(
             )
         return [path for path in files[target.name] if path not in facts["leftovers"]]
 
-    return ssh.on_all(targets, attempt, declared.ssh_parallel)
+    return process.run_on_all(targets, attempt, declared.ssh_parallel)
 
 
-def ask_hosts(
-    nodes: Sequence[Node],
+def collect_host_facts(
+    nodes: Sequence[NodeSpec],
     settings: Settings,
     cluster_facts: ClusterFacts,
     targets: Sequence[Target],
@@ -126,7 +123,7 @@ def ask_hosts(
     for node in nodes:
         others = {name: address for name, address in joining.items() if name != node.name}
         replaced = sources.get(node.name) or {}
-        asked = findings.request(node, cluster_facts, thresholds, others, replaced)
+        asked = build_request(node, cluster_facts, thresholds, others, replaced)
         arguments[node.name] = json.dumps(asked)
     source = Path(host_facts.__file__).read_text(encoding="utf-8")
 
@@ -142,13 +139,13 @@ def ask_hosts(
     peer_result = probe_peer_ports(
         peers, list(cluster_facts.etcd_peers), list(joining.values()), window, clock
     )
-    answers = ssh.on_all(first, attempt, max(settings.ssh_parallel, len(joining)))
+    answers = process.run_on_all(first, attempt, max(settings.ssh_parallel, len(joining)))
     in_order = {target.name: answers[target.name] for target in targets}
     return _judged(nodes, in_order, cluster_facts, peer_result(), settings)
 
 
 def _judged(
-    nodes: Sequence[Node],
+    nodes: Sequence[NodeSpec],
     answers: Mapping[str, TimedFacts | UnreachableError],
     cluster_facts: ClusterFacts,
     connectivity: PeerConnectivity,
@@ -169,7 +166,7 @@ def _judged(
         since = now - (own.get("elapsed") or 0.0)
         until = since + settings.thresholds.etcd_window_s
         hosts.append(
-            findings.CheckContext(
+            CheckContext(
                 node,
                 own,
                 facts,
@@ -179,10 +176,10 @@ def _judged(
                 thresholds=settings.thresholds,
             )
         )
-    return PreflightResult(facts, unreachable, tuple(findings.findings(hosts, settings.skipped)))
+    return PreflightResult(facts, unreachable, tuple(findings.run_checks(hosts, settings.skipped)))
 
 
-def _without(cluster_facts: ClusterFacts, nodes: Sequence[Node]) -> ClusterFacts:
+def _without(cluster_facts: ClusterFacts, nodes: Sequence[NodeSpec]) -> ClusterFacts:
     """Return the cluster facts without these nodes.
 
     The remains of an interrupted run serve no client yet.
@@ -204,7 +201,7 @@ def _facts(target: Target, answer: CommandResult, timeout: float) -> Facts:
     facts: Facts | None = host_facts.answer(answer.stdout)  # type: ignore[no-untyped-call]
     if facts is None:
         raise _silence(target, answer, timeout)
-    if problem := misfit(facts, host_facts.ANSWER, "its answer"):
+    if problem := find_schema_error(facts, host_facts.ANSWER, "its answer"):
         raise UnreachableError(
             f"the probe's facts cannot be used: {problem}",
             node=target.name,
@@ -215,7 +212,7 @@ def _facts(target: Target, answer: CommandResult, timeout: float) -> Facts:
         line for line in lines if line.strip() and not line.startswith(host_facts.MARK)
     )
     if noise:
-        raise error(
+        raise build_error(
             target,
             SSHFailure(
                 "shell-noise", f"the login shell of {target.user} prints on stdout: {noise[:200]!r}"
@@ -229,7 +226,7 @@ def _silence(target: Target, answer: CommandResult, timeout: float) -> Unreachab
 
     The diagnosis takes another call, so that healthy hosts need none.
     """
-    result = check_ssh.check_ssh([target], timeout)[target.name]
+    result = ssh.check_ssh([target], timeout)[target.name]
     if isinstance(result, UnreachableError):
         return result
     output = answer.stderr.strip() or answer.stdout.strip() or "no output"

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from metalk8s_expand.clients.salt import saltenv
 from metalk8s_expand.clients.salt.file_server import FileServer
-from metalk8s_expand.domain.node import roles
-from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.domain.salt import saltenv
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.nodes.spec import NodeSpec
 
 
-def role_refusals(files: FileServer, nodes: Sequence[Node]) -> dict[str, str]:
+def find_role_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str, str]:
     """Return by node why it cannot have its declared roles."""
     reasons = {}
     for node in nodes:
-        name = saltenv.of_version(node.version)
+        name = saltenv.format_saltenv(node.version)
         missing = [
             role
             for role in node.roles

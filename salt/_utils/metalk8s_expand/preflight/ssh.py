@@ -8,10 +8,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from metalk8s_expand.clients.ssh import command, thin
-from metalk8s_expand.clients.ssh.command import CommandResult, Target
-from metalk8s_expand.clients.ssh.diagnosis import error
-from metalk8s_expand.domain.ssh_failures import SSHFailure
+from metalk8s_expand.clients.ssh import command, process, thin
+from metalk8s_expand.clients.ssh.command import CommandResult
+from metalk8s_expand.clients.ssh.diagnosis import build_error
+from metalk8s_expand.clients.ssh.failures import SSHFailure
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import ExpandError
 
 # salt-ssh looks for Python under these names, as far as they are Python 3.
@@ -37,7 +38,7 @@ WANTS_PASSWORD = re.compile(r"password|interactive authentication", re.IGNORECAS
 
 
 @dataclass(frozen=True)
-class Checked:
+class ReachableHost:
     """A host that salt-ssh could work on: seconds of the call, and its Python's version and place.
 
     ``note`` tells which program replaces a Python that is too old for salt-ssh, if it is.
@@ -59,26 +60,26 @@ class Checked:
 
 def check_ssh(
     hosts: Sequence[Target], timeout: float, max_parallel: int = 32
-) -> dict[str, Checked | ExpandError]:
+) -> dict[str, ReachableHost | ExpandError]:
     """Return by node name the result for each host, or why salt-ssh cannot work there.
 
     Each host has ``timeout`` seconds.
     """
 
-    def attempt(target: Target) -> Checked:
+    def attempt(target: Target) -> ReachableHost:
         mark = secrets.token_hex(8)
         # The script searches Python as the user, and sudo is part of the command.
         answer = command.run(
             replace(target, sudo=False),
-            ["/bin/sh", "-c", script(target.sudo, mark)],
+            ["/bin/sh", "-c", build_script(target.sudo, mark)],
             timeout=timeout,
         )
         return _judged(target, answer, mark)
 
-    return dict(command.on_all(hosts, attempt, max_parallel))
+    return dict(process.run_on_all(hosts, attempt, max_parallel))
 
 
-def script(sudo: bool, mark: str) -> str:
+def build_script(sudo: bool, mark: str) -> str:
     """Return the host's script; ``mark`` separates its lines from the login shell's output."""
     look = LOOK_WITH_SUDO if sudo else LOOK
     look_if_found = f'if [ -n "$p" ]; then {look}; fi'
@@ -100,7 +101,7 @@ class _ScriptOutput:
     stderr: str
 
 
-def _judged(target: Target, answer: CommandResult, mark: str) -> Checked:
+def _judged(target: Target, answer: CommandResult, mark: str) -> ReachableHost:
     fields = r" ".join([r"\[(.*?)\]"] * 6)
     match = re.search(rf"(.*){mark} begin\n(.*){mark} end {fields}\n(.*)", answer.stdout, re.DOTALL)
     if match is None:
@@ -109,7 +110,7 @@ def _judged(target: Target, answer: CommandResult, mark: str) -> Checked:
             f"the shell ended with {answer.returncode} and did not run the command; "
             f"it printed: {printed[:500]}"
         )
-        raise error(target, SSHFailure("shell-runs-no-command", detail))
+        raise build_error(target, SSHFailure("shell-runs-no-command", detail))
     before, between, path, ended, sudo, may_list, may_run, version, after = match.groups()
     output = _ScriptOutput(
         (before + between + after).strip(),
@@ -127,11 +128,11 @@ def _judged(target: Target, answer: CommandResult, mark: str) -> Checked:
         noise = f"the login shell of {target.user} prints on stdout: {output.noise[:200]!r}"
         troubles.append(SSHFailure("shell-noise", noise))
     if troubles:
-        raise error(target, *troubles)
+        raise build_error(target, *troubles)
     note = ""
     if target.pre_flight and (age := _age(output)):
         note = f"{age}; {target.pre_flight} of the master installs one when salt-ssh connects"
-    return Checked(answer.elapsed, output.version, output.interpreter, note)
+    return ReachableHost(answer.elapsed, output.version, output.interpreter, note)
 
 
 def _python(target: Target, output: _ScriptOutput) -> Iterator[SSHFailure]:
@@ -151,11 +152,11 @@ def _python(target: Target, output: _ScriptOutput) -> Iterator[SSHFailure]:
 
 def _age(output: _ScriptOutput) -> str:
     """Return why the host's Python is too old for salt-ssh, or an empty string."""
-    unmet = thin.unmet(output.version)
+    unmet = thin.find_unsupported_libraries(output.version)
     if not unmet:
         return ""
     version = ".".join(map(str, output.version))
-    wanted = ".".join(map(str, thin.minimum()))
+    wanted = ".".join(map(str, thin.find_minimum_python()))
     needed = ", ".join(map(str, unmet))
     return (
         f"{output.interpreter} is Python {version}, "

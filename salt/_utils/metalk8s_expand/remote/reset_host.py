@@ -508,7 +508,7 @@ def admit(host):
 
 
 def admit_epoch(host):
-    """Check the epoch as ``deployment/fence.py`` does. A call by hand has none and passes."""
+    """Check the epoch as ``standalone/fence.py`` does. A call by hand has none and passes."""
     wanted = host.request["epoch"]
     if wanted is None:
         return

@@ -1,1 +1,1 @@
-"""The removal of one node: its order and its steps. Runs in the runner, on the Salt master."""
+"""Remove a node from the cluster. ``commands.remove_node`` shows the order of a run."""

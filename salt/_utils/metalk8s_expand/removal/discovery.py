@@ -7,32 +7,42 @@ from dataclasses import replace
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.etcd.api import Etcd
-from metalk8s_expand.clients.kubernetes import evictions, registry_archives
-from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
-from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube
+from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, JsonObject
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.clients.salt import cache
-from metalk8s_expand.clients.salt import pillar as master
-from metalk8s_expand.cluster import etcd_snapshot, former_hosts, node_registration
-from metalk8s_expand.cluster import health as verify
-from metalk8s_expand.cluster.context import ClusterContext, from_observed
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import (
-    drain_rules,
-    health,
-    roles,
-    termination,
-    volume_rules,
-)
-from metalk8s_expand.domain.node.drain_rules import Claim
-from metalk8s_expand.domain.node.inventory import NodeInventory
-from metalk8s_expand.domain.node.spec import Node, labels_of, name_of
-from metalk8s_expand.domain.node.volume_rules import PinnedVolume
-from metalk8s_expand.domain.runs.journal_record import UNDONE
+from metalk8s_expand.clients.salt.master import get_master_node, read_master_key
+from metalk8s_expand.cluster import former_hosts
+from metalk8s_expand.cluster.access import build_access
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import SettingsError, UnreachableError
+from metalk8s_expand.etcd.client import Etcd
+from metalk8s_expand.etcd.snapshots.backup import predict_failure
+from metalk8s_expand.nodes import health, roles, termination
+from metalk8s_expand.nodes.node_addresses import collect_node_addresses
+from metalk8s_expand.nodes.observed import infer_spec
+from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.registration.ownership_store import has_record
 from metalk8s_expand.removal import host_reset, metalk8s_references
+from metalk8s_expand.removal.drain.api import (
+    get_bound_volumes,
+    list_persistent_volumes,
+    list_pods,
+    list_storage_volumes,
+)
+from metalk8s_expand.removal.drain.rules import Claim, list_claims, select_pods_to_evict
+from metalk8s_expand.removal.drain.volumes import (
+    PinnedVolume,
+    find_pinned,
+    infer_deleted_node,
+    is_on_local_disk,
+)
+from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.removal.kubelet_monitor import KubeletMonitor
-from metalk8s_expand.runs import journal
+from metalk8s_expand.removal.registry.api import list_archives
+from metalk8s_expand.runs.journal_reader import read_journal
+from metalk8s_expand.runs.journal_record import UNDONE
 
 # A report names the removed node under this key.
 REMOVED = "removed"
@@ -44,13 +54,13 @@ def discover_node(
     """Return the inventory. Raises UnreachableError when the API or etcd does not answer."""
     kube = cluster.kube
     nodes = kube.nodes()
-    node = next((item for item in nodes if name_of(item) == name), None)
+    node = next((item for item in nodes if get_name(item) == name), None)
     contact = _find_contact(cluster, settings, name, node)
     contact_file = former_hosts.locate(cluster.opts, name)
-    host = host_reset.look(cluster, settings, contact)
-    pods = evictions.pods_on(kube, name)
-    etcd = etcd_of_others(cluster, name, nodes)
-    other_addresses = health.node_addresses(settings.nodes, nodes)
+    host = host_reset.inspect_host(cluster, settings, contact)
+    pods = list_pods(kube, name)
+    etcd = connect_to_remaining_members(cluster, name, nodes)
+    other_addresses = collect_node_addresses(settings.nodes, nodes)
     other_addresses.pop(name, None)
     inventory = NodeInventory(
         name=name,
@@ -65,12 +75,12 @@ def discover_node(
         host=host,
         pods=tuple(pods),
         local_claims=find_local_claims(kube, name, pods, nodes),
-        masters=other_masters(nodes, name),
-        volumes=tuple(evictions.volumes_on(kube, name)),
-        recorded=node_registration.has_record(kube, name),
-        is_salt_master=master.master_node(cluster.opts) == name,
+        masters=list_other_masters(nodes, name),
+        volumes=tuple(list_storage_volumes(kube, name)),
+        recorded=has_record(kube, name),
+        is_salt_master=get_master_node(cluster.opts) == name,
         is_ca=settings.ca_minion == name,
-        master_key=master.master_key(cluster.opts),
+        master_key=read_master_key(cluster.opts),
     )
     if not inventory.is_known:
         return replace(inventory, removed=_was_removed(cluster, name))
@@ -78,9 +88,7 @@ def discover_node(
     inventory = _add_registry(kube, inventory, nodes)
     warnings = metalk8s_references.warn_about_ingress_address(cluster, inventory)
     inventory = replace(inventory, warnings=(*inventory.warnings, *warnings))
-    if inventory.member and (
-        error := etcd_snapshot.predict_failure(settings.etcd_snapshot, inventory.members)
-    ):
+    if inventory.member and (error := predict_failure(settings.etcd_snapshot, inventory.members)):
         inventory = replace(inventory, snapshot_problem=f"{error.message}: {error.hint}")
     # Watching the kubelet takes time, and a host that identifies itself is reset either way.
     if not inventory.is_identified:
@@ -93,32 +101,32 @@ def discover_node(
 def refresh_control_plane(cluster: ClusterContext, inventory: NodeInventory) -> NodeInventory:
     """Return the inventory with the current API servers and etcd members."""
     name = inventory.name
-    etcd = etcd_of_others(cluster, name)
-    masters = cluster.kube.nodes(roles.label_key(roles.MASTER))
+    etcd = connect_to_remaining_members(cluster, name)
+    masters = cluster.kube.nodes(roles.format_label_key(roles.MASTER))
     members = tuple(etcd.members()) if etcd else ()
-    return replace(inventory, members=members, masters=other_masters(masters, name))
+    return replace(inventory, members=members, masters=list_other_masters(masters, name))
 
 
-def etcd_of_others(
+def connect_to_remaining_members(
     cluster: ClusterContext, name: str, nodes: Sequence[JsonObject] | None = None
 ) -> Etcd | None:
     """Return a client of etcd without the leaving member.
 
     Its answers do not count once it is no part of the cluster.
     """
-    members = cluster.kube.nodes(roles.label_key(roles.ETCD)) if nodes is None else nodes
-    others = [item for item in members if name_of(item) != name]
-    return verify.cluster_access(cluster.kube, others).etcd or cluster.access().etcd
+    members = cluster.kube.nodes(roles.format_label_key(roles.ETCD)) if nodes is None else nodes
+    others = [item for item in members if get_name(item) != name]
+    return build_access(cluster.kube, others).etcd or cluster.access().etcd
 
 
-def other_masters(nodes: Sequence[Mapping[str, Any]], name: str) -> tuple[str, ...]:
+def list_other_masters(nodes: Sequence[Mapping[str, Any]], name: str) -> tuple[str, ...]:
     """Return the other Nodes with an API server that are Ready and not being deleted."""
     return tuple(
-        name_of(node)
+        get_name(node)
         for node in nodes
-        if name_of(node) != name
-        and roles.label_key(roles.MASTER) in labels_of(node)
-        and not health.ready_problems(node)
+        if get_name(node) != name
+        and roles.format_label_key(roles.MASTER) in get_labels(node)
+        and not health.find_ready_problems(node)
         and not termination.is_terminating(node)
     )
 
@@ -130,11 +138,11 @@ def find_local_claims(
     nodes: Sequence[JsonObject] | None = None,
 ) -> frozenset[Claim]:
     """Return the claims of these Pods whose data cannot follow them to another node."""
-    claims = {claim for pod in drain_rules.leaving(pods) for claim in drain_rules.claims(pod)}
-    volumes = evictions.bound_volumes(kube, claims)
+    claims = {claim for pod in select_pods_to_evict(pods) for claim in list_claims(pod)}
+    volumes = get_bound_volumes(kube, claims)
     if not volumes:
         return frozenset()
-    local = {claim for claim, volume in volumes.items() if volume_rules.is_on_local_disk(volume)}
+    local = {claim for claim, volume in volumes.items() if is_on_local_disk(volume)}
     pinned = _find_pinned(volumes.values(), name, nodes or kube.nodes())
     return frozenset(local | {volume.claim for volume in pinned})
 
@@ -144,7 +152,7 @@ def _add_pinned_volumes(
 ) -> NodeInventory:
     """Add the volumes that only this node can serve, including those that no Pod is using."""
     try:
-        volumes = evictions.persistent_volumes(kube)
+        volumes = list_persistent_volumes(kube)
     except UnreachableError as error:
         # The role of an earlier release lacks this permission, and removals must keep working.
         if error.cause != FORBIDDEN:
@@ -158,11 +166,11 @@ def _add_registry(
     kube: Kube, inventory: NodeInventory, nodes: Sequence[JsonObject]
 ) -> NodeInventory:
     """Add the node's part in MetalK8s's registry. Its archives may outlive its label."""
-    label = roles.label_key(roles.REGISTRY)
-    registry_nodes = [name_of(item) for item in nodes if label in labels_of(item)]
+    label = roles.format_label_key(roles.REGISTRY)
+    registry_nodes = [get_name(item) for item in nodes if label in get_labels(item)]
     return replace(
         inventory,
-        archives=registry_archives.list_on_node(kube, inventory.name),
+        archives=list_archives(kube, inventory.name),
         is_last_registry=registry_nodes == [inventory.name],
     )
 
@@ -170,16 +178,14 @@ def _add_registry(
 def _find_pinned(
     volumes: Collection[JsonObject], name: str, nodes: Sequence[JsonObject]
 ) -> list[PinnedVolume]:
-    node = next((item for item in nodes if name_of(item) == name), None)
+    node = next((item for item in nodes if get_name(item) == name), None)
     other_nodes = [item for item in nodes if item is not node]
-    return volume_rules.find_pinned(
-        volumes, node or volume_rules.infer_deleted_node(name, volumes), other_nodes
-    )
+    return find_pinned(volumes, node or infer_deleted_node(name, volumes), other_nodes)
 
 
 def _find_contact(
     cluster: ClusterContext, settings: Settings, name: str, node: JsonObject | None
-) -> Node | None:
+) -> NodeSpec | None:
     """Return the node's address and SSH settings, or None if they are unknown."""
     if name in settings.nodes:
         return settings.nodes[name]
@@ -193,9 +199,9 @@ def _find_contact(
     return contact
 
 
-def _parse_contact(node: JsonObject | None) -> Node | None:
+def _parse_contact(node: JsonObject | None) -> NodeSpec | None:
     try:
-        return from_observed(node) if node else None
+        return infer_spec(node) if node else None
     except SettingsError:
         return None
 
@@ -203,8 +209,8 @@ def _parse_contact(node: JsonObject | None) -> Node | None:
 def _was_removed(cluster: ClusterContext, name: str) -> bool:
     """Return whether an earlier run has removed this node, even if it could not report so."""
     # A run that was killed, or that gave up on a finalizer, may still have deleted the Node.
-    record = journal.read(cluster.kube)
+    record = read_journal(cluster.kube)
     if record and record.unfinished.get(name) == UNDONE:
         return True
-    reports = filter(None, map(cache.load_report, reversed(cache.reports(cluster.opts))))
+    reports = filter(None, map(cache.load_report, reversed(cache.list_reports(cluster.opts))))
     return any(report.get(REMOVED) == name and report.get("ok") for report in reports)

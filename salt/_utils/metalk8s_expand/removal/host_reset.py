@@ -8,34 +8,39 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.salt import pillar as master
-from metalk8s_expand.clients.ssh.command import Target, no_answer, run_script
+from metalk8s_expand.clients.salt.master import read_master_key
+from metalk8s_expand.clients.ssh.command import build_no_output_error, run_script
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.cluster import roster
-from metalk8s_expand.cluster.context import ClusterContext, cluster_configuration
-from metalk8s_expand.domain import configuration
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node.inventory import HostInventory
-from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.domain.parsing.reader import Shape, misfit
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.config import cluster_values
+from metalk8s_expand.config.settings import Settings
+from metalk8s_expand.config.sources import read_cluster_configuration
 from metalk8s_expand.errors import (
     ConflictError,
     DeployError,
     ExpandError,
     SettingsError,
     UnreachableError,
-    foreign_tree,
 )
+from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.parsing.schema import Schema, find_schema_error
 from metalk8s_expand.preflight.ssh import check_ssh
 from metalk8s_expand.remote import host_facts, reset_host
+from metalk8s_expand.removal.inventory import HostInventory
+from metalk8s_expand.sanitize import sanitize_json
 
 log = logging.getLogger(__name__)
 
-LOOK, WITHDRAW, RETIRE = "look", "withdraw", "retire"
+
+LOOK = "look"
+WITHDRAW = "withdraw"
+RETIRE = "retire"
 # A kubelet may need time to end an API server, and a disk to delete an etcd.
 SECONDS: Mapping[str, float] = {LOOK: 15.0, WITHDRAW: 90.0, RETIRE: 240.0}
 # The shape of the answers.
-CHANGED: Shape = {"changes": [str], "left": [str], "failed": [str], "refused": str}
-ANSWERS: Mapping[str, Shape] = {
+CHANGED: Schema = {"changes": [str], "left": [str], "failed": [str], "refused": str}
+ANSWERS: Mapping[str, Schema] = {
     LOOK: {
         "machine_id": str,
         "names": [str],
@@ -61,16 +66,16 @@ NO_SIGN_OF_LIFE = (
 )
 
 
-def target(world: ClusterContext, settings: Settings, node: Node) -> Target:
-    return roster.ssh_targets([node], roster.access_from(world.opts, settings))[0]
+def build_target(world: ClusterContext, settings: Settings, node: NodeSpec) -> Target:
+    return roster.build_ssh_targets([node], roster.build_access(world.opts, settings))[0]
 
 
-def look(world: ClusterContext, settings: Settings, node: Node | None) -> HostInventory:
+def inspect_host(world: ClusterContext, settings: Settings, node: NodeSpec | None) -> HostInventory:
     """Return the inventory of the host, or why it is unknown."""
     if node is None:
         return HostInventory(silence="neither the pillar nor a Node has its address")
     try:
-        return HostInventory(ask(world, settings, node, LOOK))
+        return HostInventory(run_action(world, settings, node, LOOK))
     except UnreachableError as error:
         return HostInventory(
             silence=error.message,
@@ -80,12 +85,12 @@ def look(world: ClusterContext, settings: Settings, node: Node | None) -> HostIn
         )
 
 
-def ask(
-    world: ClusterContext, settings: Settings, node: Node, mode: str, epoch: int | None = None
+def run_action(
+    world: ClusterContext, settings: Settings, node: NodeSpec, mode: str, epoch: int | None = None
 ) -> dict[str, Any]:
     """Run the script once. Raises UnreachableError when there is no answer."""
     seconds = SECONDS[mode]
-    key = master.master_key(world.opts)
+    key = read_master_key(world.opts)
     request = {
         "mode": mode,
         "node": node.name,
@@ -96,7 +101,7 @@ def ask(
     }
     source = Path(reset_host.__file__).read_text(encoding="utf-8")
     timeout = settings.ssh_timeout + seconds + 30
-    host = target(world, settings, node)
+    host = build_target(world, settings, node)
     answer = run_script(host, source, json.dumps(request), timeout)
     marked = host_facts.answer(answer.stdout, reset_host.MARK)  # type: ignore[no-untyped-call]
     result: dict[str, Any] | None = marked
@@ -109,8 +114,8 @@ def ask(
             "find out why with: salt-run metalk8s_expand.check_ssh; then run the same command again"
         )
         what = f"the host gave no answer to {mode}, its command"
-        raise no_answer(node.name, what, answer, hint)
-    if problem := misfit(result, ANSWERS[mode], "its answer"):
+        raise build_no_output_error(node.name, what, answer, hint)
+    if problem := find_schema_error(result, ANSWERS[mode], "its answer"):
         raise UnreachableError(
             f"the answer of the host to {mode} cannot be used: {problem}",
             node=node.name,
@@ -118,7 +123,7 @@ def ask(
         )
     # A key has several lines; the rest is shown to the operator.
     return {
-        key: value if key == "master_key" else foreign_tree(value) for key, value in result.items()
+        key: value if key == "master_key" else sanitize_json(value) for key, value in result.items()
     }
 
 
@@ -130,22 +135,22 @@ def _pod_networks(world: ClusterContext, settings: Settings) -> list[str]:
     if settings.pod_cidr:
         return [settings.pod_cidr]
     try:
-        known = cluster_configuration(world.opts).single(configuration.POD)
+        known = read_cluster_configuration(world.opts).single(cluster_values.POD)
     except SettingsError as error:
         log.warning("the network of the Pods is unknown: %s", error)
         return []
     return [known] if known else []
 
 
-def change(
-    world: ClusterContext, settings: Settings, node: Node, mode: str, epoch: int | None
+def apply_action(
+    world: ClusterContext, settings: Settings, node: NodeSpec, mode: str, epoch: int | None
 ) -> tuple[list[str], list[str]]:
     """Return what was changed, and what was left on purpose.
 
     Raises when the host refuses, or could not do all of it.
     """
     try:
-        result = ask(world, settings, node, mode, epoch)
+        result = run_action(world, settings, node, mode, epoch)
     except ExpandError as error:
         error.hint = f"make the host reachable and run the same command again; {error.hint}"
         raise

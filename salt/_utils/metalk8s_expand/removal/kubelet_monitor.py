@@ -10,10 +10,10 @@ from __future__ import annotations
 import math
 
 from metalk8s_expand.clients.clock import Clock, Pending, Wait, retry_until
-from metalk8s_expand.clients.kubernetes import leases
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.domain.node import health
+from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.nodes import health
+from metalk8s_expand.nodes.heartbeats import LEASE_DURATION_S, RENEWAL_TIMEOUT_S, read_renewal
 
 POLL_INTERVAL_S = 1.0
 
@@ -32,23 +32,23 @@ class KubeletMonitor:
     def is_dead(self) -> bool:
         """Read the Lease, and return whether it has gone unrenewed for long enough."""
         try:
-            renewal = leases.read_renewal(self._kube, self._name)
+            renewal = read_renewal(self._kube, self._name)
             node = self._kube.node(self._name)
         except UnreachableError:
             # The kubelet may not have reached the API either, so restart the timeout.
             self._last_poll = -math.inf
             raise
-        is_ready = node is not None and not health.ready_problems(node)
+        is_ready = node is not None and not health.find_ready_problems(node)
         now = self._clock.monotonic()
         # A long gap may have been an outage of the API server, in which no kubelet could renew.
-        if renewal != self.last_renewal or now - self._last_poll > leases.RENEWAL_S:
+        if renewal != self.last_renewal or now - self._last_poll > RENEWAL_TIMEOUT_S:
             self._silent_since = now
         self.last_renewal = renewal
         self._last_poll = now
         if not renewal and not is_ready:
             return True
         # Overrule a Ready condition no sooner than the node controller would.
-        timeout = leases.DURATION_S if is_ready else leases.RENEWAL_S
+        timeout = LEASE_DURATION_S if is_ready else RENEWAL_TIMEOUT_S
         return now - self._silent_since >= timeout
 
     def wait_for_renewal(self) -> bool:
@@ -68,6 +68,6 @@ class KubeletMonitor:
             # Only gaps between the polls can keep the question open until the timeout.
             return Pending(("the API server is slow",))
 
-        timeout = 5 * leases.DURATION_S
+        timeout = 5 * LEASE_DURATION_S
         wait = Wait("the Lease of its kubelet", timeout, POLL_INTERVAL_S, node=self._name)
         return retry_until(wait, attempt, self._clock)

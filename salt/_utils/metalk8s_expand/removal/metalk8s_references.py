@@ -13,20 +13,24 @@ from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from metalk8s_expand.clients.clock import Pending, Wait, poll_until
-from metalk8s_expand.clients.kubernetes.objects import JsonObject, Kube, allowed
-from metalk8s_expand.clients.salt import orchestrations
+from metalk8s_expand.clients.kubernetes.api import JsonObject
+from metalk8s_expand.clients.kubernetes.client import Kube, explain_forbidden
+from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.salt import orchestration_result, orchestrations, saltenv
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import health, roles
-from metalk8s_expand.domain.node.inventory import NodeInventory
-from metalk8s_expand.domain.node.manifest import VERSION_LABEL
-from metalk8s_expand.domain.node.spec import first_names, labels_of, name_of
-from metalk8s_expand.domain.parsing.addresses import canonical
-from metalk8s_expand.domain.salt import orchestration_result, saltenv
-from metalk8s_expand.errors import ExpandError, foreign
+from metalk8s_expand.config.settings import Settings
+from metalk8s_expand.console.names import format_first_names
+from metalk8s_expand.errors import ExpandError
+from metalk8s_expand.nodes import health, roles
+from metalk8s_expand.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.nodes.node_addresses import collect_node_addresses
+from metalk8s_expand.parsing.addresses import canonicalize
+from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.sanitize import sanitize
 
 log = logging.getLogger(__name__)
+
 
 INGRESS_SERVICE = (
     "/api/v1/namespaces/metalk8s-ingress/services/ingress-nginx-control-plane-controller"
@@ -56,26 +60,26 @@ def find_stale_ingress_addresses(kube: Kube, settings: Settings) -> list[str]:
     listed = _read_ingress_addresses(kube)[1:]
     if not listed:
         return []
-    masters = kube.nodes(roles.label_key(roles.MASTER))
-    addresses = health.node_addresses(settings.nodes, masters)
-    current = {address for master in masters for address in addresses[name_of(master)]}
+    masters = kube.nodes(roles.format_label_key(roles.MASTER))
+    addresses = collect_node_addresses(settings.nodes, masters)
+    current = {address for master in masters for address in addresses[get_name(master)]}
     return [address for address in listed if address not in current]
 
 
 def find_stale_peers(kube: Kube, _settings: Settings) -> list[str]:
     """Return the names in node-problem-detector's peers map that belong to no Node."""
-    config_map = allowed(
+    config_map = explain_forbidden(
         "read the peers of node-problem-detector",
         lambda: kube.config_map(PEERS_NAMESPACE, PEERS_CONFIG_MAP),
     )
     if config_map is None:
         return []
-    existing = {name_of(node) for node in kube.nodes()}
+    existing = {get_name(node) for node in kube.nodes()}
     stale = []
     for line in (config_map.get("data") or {}).get("peers", "").splitlines():
         fields = line.partition("#")[0].split()
         if fields and fields[0] not in existing:
-            stale.append(foreign(fields[0]))
+            stale.append(sanitize(fields[0]))
     return stale
 
 
@@ -162,10 +166,11 @@ def _update_list(
     if remaining:
         reason = "; ".join(problems) or f"{node_list.sls} succeeded but did not change that"
         return [
-            f"{node_list.description} still lists {first_names(remaining)}: {reason}. To update"
+            f"{node_list.description} still lists {format_first_names(remaining)}: {reason}."
+            " To update"
             f" it, fix the cause and run {command}"
         ]
-    notes = [f"{node_list.description} no longer lists {first_names(stale)}"]
+    notes = [f"{node_list.description} no longer lists {format_first_names(stale)}"]
     if problems:
         notes.append(f"{node_list.sls} failed: {'; '.join(problems)}. To repeat it, run {command}")
     return notes
@@ -177,13 +182,15 @@ def _find_upgrade_problems(kube: Kube, version: str) -> list[str]:
     Each SLS deploys its add-on in the version of its saltenv.
     """
     lagging = [
-        name_of(node)
+        get_name(node)
         for node in kube.nodes()
-        if health.is_deployed(node) and labels_of(node).get(VERSION_LABEL, version) != version
+        if health.is_deployed(node) and get_labels(node).get(VERSION_LABEL, version) != version
     ]
     if not lagging:
         return []
-    return [f"the upgrade or downgrade of {first_names(lagging)} to {version} is not finished"]
+    return [
+        f"the upgrade or downgrade of {format_first_names(lagging)} to {version} is not finished"
+    ]
 
 
 def _orchestrate(run: RunContext, sls: str, version: str) -> list[str]:
@@ -195,14 +202,14 @@ def _orchestrate(run: RunContext, sls: str, version: str) -> list[str]:
     def read_failures() -> list[str] | Pending:
         result = jobs.result(job)
         if result is not None:
-            return orchestration_result.problems(result)
+            return orchestration_result.find_problems(result)
         if jobs.is_dead(job):
             return [f"job {job} exited without a result"]
         return Pending((f"job {job} is still running",))
 
     log.debug("starting %s as job %s", sls, job)
     try:
-        jobs.start(job, sls, saltenv.of_version(version), {})
+        jobs.start(job, sls, saltenv.format_saltenv(version), {})
         return poll_until(Wait(sls, ORCHESTRATION_TIMEOUT_S), read_failures, run.patient_clock)
     finally:
         jobs.forget_states(job)
@@ -220,7 +227,7 @@ def _report_etcd_endpoints(
     except ExpandError as error:
         return [f"the API servers may still list {name} as an etcd endpoint: {error.as_problem}"]
     nodes = [
-        foreign(pod["spec"].get("nodeName", ""))
+        sanitize(pod["spec"].get("nodeName", ""))
         for pod in pods
         if any(host in addresses for host in _parse_etcd_hosts(pod))
     ]
@@ -229,7 +236,8 @@ def _report_etcd_endpoints(
     if not nodes:
         return []
     return [
-        f"the API servers of {first_names(nodes)} still list {name} in --etcd-servers. They use"
+        f"the API servers of {format_first_names(nodes)} still list {name} in --etcd-servers."
+        " They use"
         " the other members, and updating the flag restarts them one after another. To update it,"
         f" run {_format_command(saltenv.API_SERVERS, version)}"
     ]
@@ -243,15 +251,17 @@ def _parse_etcd_hosts(pod: JsonObject) -> list[str]:
         for argument in arguments:
             if argument.startswith(ETCD_SERVERS_FLAG):
                 urls += argument.removeprefix(ETCD_SERVERS_FLAG).split(",")
-    return [canonical(urlsplit(url).hostname or "") for url in urls if url]
+    return [canonicalize(urlsplit(url).hostname or "") for url in urls if url]
 
 
 def _read_ingress_addresses(kube: Kube) -> list[str]:
     """Return the external IPs of the control-plane ingress, the ingress address first."""
-    service = allowed("read the control-plane ingress Service", lambda: kube.get(INGRESS_SERVICE))
+    service = explain_forbidden(
+        "read the control-plane ingress Service", lambda: kube.get(INGRESS_SERVICE)
+    )
     if service is None:
         return []
-    return [canonical(foreign(address)) for address in service["spec"].get("externalIPs") or ()]
+    return [canonicalize(sanitize(address)) for address in service["spec"].get("externalIPs") or ()]
 
 
 def _find_metalk8s_version(cluster: ClusterContext) -> str | None:
@@ -264,8 +274,8 @@ def _find_metalk8s_version(cluster: ClusterContext) -> str | None:
 
 
 def _has_sls(cluster: ClusterContext, sls: str, version: str) -> bool:
-    return cluster.files.has(sls, saltenv.of_version(version))
+    return cluster.files.has(sls, saltenv.format_saltenv(version))
 
 
 def _format_command(sls: str, version: str) -> str:
-    return f"salt-run state.orchestrate {sls} saltenv={saltenv.of_version(version)}"
+    return f"salt-run state.orchestrate {sls} saltenv={saltenv.format_saltenv(version)}"

@@ -5,18 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from metalk8s_expand.clients.etcd.api import Etcd
-from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.node.drain_blockers import BlockedPod
-from metalk8s_expand.domain.node.inventory import NodeInventory
-from metalk8s_expand.domain.quorum import Member
-from metalk8s_expand.domain.removal_plan import RemovalOptions, RemovalPlan
 from metalk8s_expand.errors import QuorumError
+from metalk8s_expand.etcd.client import Etcd
+from metalk8s_expand.etcd.members import Member, find_by_node
 from metalk8s_expand.removal import discovery
-from metalk8s_expand.runs.context import Operation
+from metalk8s_expand.removal.drain.blocked_pods import BlockedPod
+from metalk8s_expand.removal.inventory import NodeInventory
+from metalk8s_expand.removal.plan import RemovalOptions, RemovalPlan
+from metalk8s_expand.runs.operation import Operation
 
 # The result of a step that found nothing to change.
-NOTHING = "already done"
+NOTHING_TO_DO = "already done"
 
 
 @dataclass
@@ -37,14 +36,14 @@ class Removal(Operation):
 
     def etcd(self) -> Etcd:
         """Return a client of the other members."""
-        etcd = discovery.etcd_of_others(self.run.cluster, self.name)
+        etcd = discovery.connect_to_remaining_members(self.run.cluster, self.name)
         if etcd is None:
             raise QuorumError("no reachable etcd member is known", node=self.name)
         return etcd
 
     def member(self, members: Sequence[Member]) -> Member | None:
         """Return the node's own member among these."""
-        return quorum.member_of(members, self.name, self.inventory.addresses)
+        return find_by_node(members, self.name, self.inventory.addresses)
 
     def show_wait(self, step: str, reason: str) -> None:
         """Show once what a step waits for, renew the lock, and heed a request to stop."""

@@ -7,17 +7,12 @@ done. A lost reply of etcd proves nothing, so the member list is read until it s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 from metalk8s_expand.clients.clock import Pending, Wait, retry_until, wait_until
-from metalk8s_expand.clients.kubernetes import leases
-from metalk8s_expand.cluster import former_hosts, node_registration, running_operations
-from metalk8s_expand.domain import quorum
-from metalk8s_expand.domain.node import manifest, roles, termination
-from metalk8s_expand.domain.quorum import Member
-from metalk8s_expand.domain.removal_blockers import guard_blockers
-from metalk8s_expand.domain.steps import KEY, MEMBER, NODE, REMOVAL
+from metalk8s_expand.clients.kubernetes.metadata import get_uid
+from metalk8s_expand.cluster import former_hosts, running_operations
 from metalk8s_expand.errors import (
     ConflictError,
     DeployError,
@@ -26,20 +21,28 @@ from metalk8s_expand.errors import (
     QuorumError,
     UnreachableError,
 )
+from metalk8s_expand.etcd import quorum
+from metalk8s_expand.etcd.members import Member
+from metalk8s_expand.nodes import roles, termination
+from metalk8s_expand.nodes.heartbeats import read_renewal
+from metalk8s_expand.registration.ownership_store import delete_record
 from metalk8s_expand.removal import discovery, host_reset
-from metalk8s_expand.removal.drain import cordon, drain
-from metalk8s_expand.removal.operation import NOTHING, Removal
-from metalk8s_expand.removal.registry import leave_registry
+from metalk8s_expand.removal.blockers import find_guard_blockers
+from metalk8s_expand.removal.drain.steps import cordon_node, drain_node
+from metalk8s_expand.removal.operation import NOTHING_TO_DO, Removal
+from metalk8s_expand.runs.steps import Step, StepName
 
 # The longest time that a blocking call to the host may hold the lock.
 CALL_S = 400.0
-GUARD_S, DELETE_S = 30.0, 20.0
+GUARD_S = 30.0
+DELETE_S = 20.0
 # The longest time for another member of etcd to lead, and for the removal of the member.
-MOVE_S, REMOVE_S = 30.0, 60.0
+MOVE_S = 30.0
+REMOVE_S = 60.0
 ETCD_LOG = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes"
 
 
-def steps_to_run(removal: Removal) -> Iterator[str]:
+def select_steps_to_run(removal: Removal, all_steps: Sequence[Step]) -> Iterator[Step]:
     """Yield the planned steps, and a step for each object that has appeared since the plan.
 
     The caller must run each step before it requests the next one.
@@ -49,16 +52,16 @@ def steps_to_run(removal: Removal) -> Iterator[str]:
     cluster = removal.run.cluster
     has_etcd_role = roles.ETCD in removal.plan.roles
     exists_now: dict[str, Callable[[], object]] = {
-        MEMBER: lambda: has_etcd_role and _read_member(removal),
-        KEY: lambda: cluster.keys().public_key(removal.name),
-        NODE: lambda: cluster.kube.node(removal.name),
+        StepName.MEMBER: lambda: has_etcd_role and _read_member(removal),
+        StepName.KEY: lambda: cluster.keys().public_key(removal.name),
+        StepName.NODE: lambda: cluster.kube.node(removal.name),
     }
-    for step in REMOVAL:
+    for step in all_steps:
         if removal.plan.has(step.name) or (step.name in exists_now and exists_now[step.name]()):
-            yield step.name
+            yield step
 
 
-def guard(removal: Removal) -> str:
+def guard_cluster(removal: Removal) -> str:
     """Check that the cluster works without the node; a single bad answer decides nothing."""
     wait = Wait(
         "the rest of the cluster to work without it",
@@ -71,14 +74,14 @@ def guard(removal: Removal) -> str:
     def attempt() -> bool | Pending:
         removal.run.ensure_not_stopped()
         inventory = discovery.refresh_control_plane(removal.run.cluster, removal.inventory)
-        problems = [blocker.text for blocker in guard_blockers(inventory)]
+        problems = [blocker.text for blocker in find_guard_blockers(inventory)]
         return Pending(problems) if problems else True
 
     retry_until(wait, attempt, removal.run.clock)
     return "the rest of the cluster works without it"
 
 
-def leadership(removal: Removal) -> str:
+def transfer_leadership(removal: Removal) -> str:
     """Transfer etcd leadership to the most current other voter, so that no election is necessary.
 
     Raises QuorumError when no other voter can lead.
@@ -95,7 +98,7 @@ def leadership(removal: Removal) -> str:
             return True
         if not leader:
             return Pending(("no member leads at the moment",))
-        voters = quorum.healthy_voters(members)
+        voters = quorum.list_healthy_voters(members)
         others = [other for other in voters if other.id != own.id and other.name]
         if not others:
             return Pending(("no other voter is healthy",))
@@ -106,22 +109,22 @@ def leadership(removal: Removal) -> str:
 
     wait = _etcd_wait(removal, "another etcd member to lead", MOVE_S)
     retry_until(wait, attempt, removal.run.clock)
-    return "another member leads" if moved else NOTHING
+    return "another member leads" if moved else NOTHING_TO_DO
 
 
-def api_server(removal: Removal) -> str:
+def stop_api_server(removal: Removal) -> str:
     """Stop the node's API server, unless the removal of its etcd member is bound to fail."""
-    if removal.plan.has(MEMBER):
+    if removal.plan.has(StepName.MEMBER):
         _save_snapshot(removal)
-    guard(removal)
+    guard_cluster(removal)
     _ensure_undisturbed(removal)
     return _change_host(removal, host_reset.WITHDRAW)
 
 
-def member(removal: Removal) -> str:
+def remove_member(removal: Removal) -> str:
     """Remove the node's etcd member. Raises QuorumError when the others could not work alone."""
     if _read_member(removal) is None:
-        return NOTHING
+        return NOTHING_TO_DO
     _save_snapshot(removal)
     _ensure_undisturbed(removal)
     etcd = removal.etcd()
@@ -131,12 +134,12 @@ def member(removal: Removal) -> str:
         own = removal.member(members)
         if own is None:
             return True
-        problems = quorum.remove_problems(members, own.id)
+        problems = quorum.find_remove_problems(members, own.id)
         if problems:
             return Pending(problems)
         if etcd.leader() == own.id:
             # It has won an election since the plan was made.
-            leadership(removal)
+            transfer_leadership(removal)
             return Pending(("its member was the leader",))
         removal.run.lock.check()
         etcd.remove(own.id)
@@ -145,22 +148,22 @@ def member(removal: Removal) -> str:
     wait = _etcd_wait(removal, f"the etcd cluster to let {removal.name} go", REMOVE_S)
     retry_until(wait, attempt, removal.run.clock)
     with suppress(ExpandError):
-        voters = len(quorum.voters(etcd.members()))
+        voters = len(quorum.list_voters(etcd.members()))
         removal.notes.append(
-            f"etcd has {voters} voters now, and needs {quorum.quorum(voters)} of them"
+            f"etcd has {voters} voters now, and needs {quorum.compute_quorum(voters)} of them"
         )
     return "removed"
 
 
-def retire(removal: Removal) -> str:
+def retire_host(removal: Removal) -> str:
     """Reset everything on the host.
 
     The master forgets the key before the host does: a key without a host would look like that of
     another host to the ``expand`` that follows an interrupted removal.
     """
     # If the Node was uncordoned after the drain, it may have received Pods again.
-    if cordon(removal) != NOTHING:
-        drain(removal)
+    if cordon_node(removal) != NOTHING_TO_DO:
+        drain_node(removal)
     if roles.ETCD in removal.plan.roles:
         _ensure_no_member(removal)
     _ensure_undisturbed(removal)
@@ -168,7 +171,7 @@ def retire(removal: Removal) -> str:
     return _change_host(removal, host_reset.RETIRE)
 
 
-def key(removal: Removal) -> str:
+def delete_minion_key(removal: Removal) -> str:
     """Delete the minion key; a minion that starts again then shows an unknown key."""
     _ensure_undisturbed(removal)
     master_keys = removal.run.cluster.keys()
@@ -180,42 +183,25 @@ def key(removal: Removal) -> str:
             hint="find out whether a minion of this name still runs: salt-key --print "
             + removal.name,
         )
-    return "deleted" if deleted else NOTHING
+    return "deleted" if deleted else NOTHING_TO_DO
 
 
-def node(removal: Removal) -> str:
+def delete_node(removal: Removal) -> str:
     """Delete the ownership record, then the Node: without the Node no run would find the record."""
     kube = removal.run.cluster.kube
     name = removal.name
     _ensure_undisturbed(removal)
     if removal.plan.given_up and removal.inventory.contact:
         former_hosts.remember(removal.run.cluster.opts, removal.inventory.contact)
-    node_registration.forget_owned(kube, name)
+    delete_record(kube, name)
     node_obj = kube.node(name)
     if node_obj is None:
-        return NOTHING
-    uid = manifest.uid(node_obj)
+        return NOTHING_TO_DO
+    uid = get_uid(node_obj)
     removal.run.lock.check()
     kube.delete_node(name, uid)
     _wait_for_deletion(removal, uid)
     return "deleted"
-
-
-STEPS: Mapping[str, Callable[[Removal], str]] = {
-    step.__name__: step
-    for step in (
-        guard,
-        leave_registry,
-        cordon,
-        drain,
-        leadership,
-        api_server,
-        member,
-        retire,
-        key,
-        node,
-    )
-}
 
 
 def _ensure_undisturbed(removal: Removal) -> None:
@@ -227,9 +213,7 @@ def _ensure_undisturbed(removal: Removal) -> None:
     if removal.inventory.is_identified:
         return
     wait = Wait("the Lease of its kubelet", GUARD_S, node=removal.name, error=UnreachableError)
-    renewal = retry_until(
-        wait, lambda: leases.read_renewal(run.cluster.kube, removal.name), run.clock
-    )
+    renewal = retry_until(wait, lambda: read_renewal(run.cluster.kube, removal.name), run.clock)
     if renewal and renewal != removal.inventory.last_renewal:
         raise ConflictError(
             "its kubelet has started to renew its Lease again, so its host is not off",
@@ -295,7 +279,7 @@ def _wait_for_deletion(removal: Removal, uid: str) -> None:
 
     def problems() -> list[str]:
         node_obj = removal.run.cluster.kube.node(name)
-        if node_obj is None or manifest.uid(node_obj) != uid:
+        if node_obj is None or get_uid(node_obj) != uid:
             return []
         return [termination.describe(node_obj)]
 
@@ -317,8 +301,8 @@ def _change_host(removal: Removal, mode: str) -> str:
     contact = removal.inventory.contact
     assert contact is not None, "only a host that has answered gets a step that changes it"
     with run.lock.renewing(CALL_S):
-        changes, left = host_reset.change(
+        changes, left = host_reset.apply_action(
             run.cluster, removal.settings, contact, mode, run.lock.epoch
         )
     removal.notes += [f"left on the host of {removal.name}: {item}" for item in left]
-    return "; ".join(changes) or NOTHING
+    return "; ".join(changes) or NOTHING_TO_DO

@@ -1,4 +1,1 @@
-"""Control of a run: lock, journal, progress, follow, stop, and the queue of requests.
-
-The runner executes these modules on the Salt master.
-"""
+"""What expansions and removals share: the lock, the journal, steps, progress and reports."""

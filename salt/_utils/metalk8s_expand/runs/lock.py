@@ -8,7 +8,7 @@ The preflight of many hosts is a long call without such a fork. Around it, a thr
 Lease for a bounded time (``renewing``).
 
 A Lease cannot prevent a former holder from acting, so every job carries ``epoch``; see
-``deployment/fence.py``.
+``standalone/fence.py``.
 
 Request from any host that the run that holds the lock stop after its current steps.
 """
@@ -19,55 +19,38 @@ import logging
 import os
 import random
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until, wait_until
-from metalk8s_expand.clients.kubernetes.leases import (
-    HolderWatch,
-    Leases,
-    has_ended,
-    is_alive,
-    next_run,
-    stamp,
-)
-from metalk8s_expand.domain.runs import lease_rules as rules
-from metalk8s_expand.domain.runs.lease_rules import (
-    DURATION_S,
-    NAME,
-    NAMESPACE,
-    Lease,
-    LeaseHolder,
-    LockLostError,
-)
-from metalk8s_expand.errors import (
-    ConflictError,
-    DeadlineError,
-    ExpandError,
-    LockedError,
-    UnreachableError,
-)
+from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
+from metalk8s_expand.clients.kubernetes.lease import LeaseClient
+from metalk8s_expand.clients.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
+from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
+from metalk8s_expand.errors import ConflictError, ExpandError, LockedError, UnreachableError
+from metalk8s_expand.runs import lock_rules
+from metalk8s_expand.runs.lock_holder import HolderWatch, choose_run_id
+from metalk8s_expand.runs.lock_rules import DURATION_S, Lease, LeaseHolder, LockLostError
 
 log = logging.getLogger(__name__)
+
 
 # The average pause. The pauses are random, so that candidates that started to wait at the same time
 # do not poll at the same time forever.
 POLL_S = 0.5
 # The maximum age of the API server's last confirmation before a change, while it answers.
-FRESH_S = 1.0
+FRESH_LEASE_S = 1.0
 # The limit of writes that conflict with another writer. A candidate that waits polls again after
 # these attempts.
 ATTEMPTS = 5
 
-LOOK = f"kubectl -n {NAMESPACE} get lease {NAME} -o yaml"
-STOP_ATTEMPTS = 10
-FOLLOW = "salt-run metalk8s_expand.status follow=True"
+STATUS_HINT = f"kubectl -n {LEASE_NAMESPACE} get lease {LEASE_NAME} -o yaml"
+FOLLOW_HINT = "salt-run metalk8s_expand.status follow=True"
 
 
 def acquire(
-    leases: Leases,
+    leases: LeaseClient,
     claim: LeaseHolder,
     wait_s: float = 0.0,
     *,
@@ -108,7 +91,7 @@ def acquire(
 class Candidate:
     """A process that tries to acquire the Lease and remembers its last observed state."""
 
-    leases: Leases
+    leases: LeaseClient
     claim: LeaseHolder
     duration: int
     clock: Clock
@@ -122,14 +105,16 @@ class Candidate:
         """
         failure: UnreachableError | None = None
         for _ in range(ATTEMPTS):
-            self.lease = rules.of(self.leases.get())
+            self.lease = lock_rules.parse_lease(self.leases.get())
             sent, now = self.clock.monotonic(), self.clock.now()
             if self.lease and not self.watch.is_gone(self.lease, sent, self.claim.identity):
                 return None
             claim = self.claim
             if not claim.run:
-                claim = replace(claim, run=next_run(self.lease, now))
-            body = rules.taken(self.lease, claim, stamp(now), now, self.duration)
+                claim = replace(claim, run=choose_run_id(self.lease, now))
+            body = lock_rules.build_acquired(
+                self.lease, claim, format_micro_time(now), now, self.duration
+            )
             write = self.leases.create if self.lease is None else self.leases.update
             try:
                 written = write(body)
@@ -152,7 +137,7 @@ class Lock:
     """The Lease while this run holds it. As a context manager it always releases the Lease."""
 
     def __init__(
-        self, leases: Leases, claim: LeaseHolder, lease: Lease, confirmed: float, clock: Clock
+        self, leases: LeaseClient, claim: LeaseHolder, lease: Lease, confirmed: float, clock: Clock
     ) -> None:
         self.epoch, self.run = lease.epoch, lease.run
         self._leases = leases
@@ -176,7 +161,7 @@ class Lock:
 
         ``tick`` does not report a lost Lease; ``check`` does.
         """
-        self._keep(self._lease.duration / rules.RENEWALS)
+        self._keep(self._lease.duration / lock_rules.RENEWALS)
 
     @property
     def stop(self) -> str:
@@ -191,12 +176,13 @@ class Lock:
 
         Raises LockLostError if the Lease is lost or was not renewed in time.
         """
-        self._keep(FRESH_S)
+        self._keep(FRESH_LEASE_S)
         if self._lost:
             raise LockLostError(
                 f"this run has lost the lock, so it stops before its next change: {self._lost}",
                 hint=(
-                    f"see who holds it: {LOOK}; then run the same command again, which skips what"
+                    f"see who holds it: {STATUS_HINT}; then run the same command again, which"
+                    " skips what"
                     " is done"
                 ),
                 log="/var/log/salt/master",
@@ -233,7 +219,7 @@ class Lock:
             return
         with self._mutex:
             try:
-                self._write(rules.released)
+                self._write(lock_rules.build_released)
             except LockLostError as exc:
                 log.info("nothing to release: %s", exc.message)
             except ExpandError as exc:
@@ -258,7 +244,7 @@ class Lock:
                 return
             self._tried = moment
             try:
-                self._write(rules.renewed)
+                self._write(lock_rules.build_renewed)
             except LockLostError as exc:
                 self._lost = exc.message
             except ExpandError as exc:
@@ -277,7 +263,7 @@ class Lock:
         A later answer of the API server does not change that.
         """
         moment = self._clock.monotonic()
-        if not self._lost and rules.is_over(self._confirmed, self._lease.duration, moment):
+        if not self._lost and lock_rules.has_expired(self._confirmed, self._lease.duration, moment):
             reason = self._failure.message if self._failure else "the run was busy or frozen"
             self._lost = f"it was not renewed for {moment - self._confirmed:.0f} s: {reason}"
 
@@ -285,7 +271,9 @@ class Lock:
         """Change the Lease. Raises LockLostError if this run no longer holds it."""
         for _ in range(ATTEMPTS):
             try:
-                written = self._leases.update(change(self._lease, stamp(self._clock.now())))
+                written = self._leases.update(
+                    change(self._lease, format_micro_time(self._clock.now()))
+                )
             except ConflictError:
                 written = None
             if written is not None:
@@ -293,15 +281,15 @@ class Lock:
                 return
             # Another writer changed the Lease, or this run did and the reply was lost. The stored
             # holder decides.
-            stored = rules.of(self._leases.get())
+            stored = lock_rules.parse_lease(self._leases.get())
             if stored is None:
-                raise LockLostError("another client deleted the Lease", hint=LOOK)
+                raise LockLostError("another client deleted the Lease", hint=STATUS_HINT)
             if not stored.holder:
-                raise LockLostError("another client cleared its holder", hint=LOOK)
+                raise LockLostError("another client cleared its holder", hint=STATUS_HINT)
             if stored.holder != self._claim.identity:
-                raise LockLostError(f"it is held by {stored.title}", hint=LOOK)
+                raise LockLostError(f"it is held by {stored.title}", hint=STATUS_HINT)
             self._lease = stored
-        raise ConflictError("another client changes the Lease all the time", hint=LOOK)
+        raise ConflictError("another client changes the Lease all the time", hint=STATUS_HINT)
 
 
 def _held(lease: Lease | None, wait_s: float) -> LockedError:
@@ -315,69 +303,7 @@ def _held(lease: Lease | None, wait_s: float) -> LockedError:
         f"another run holds the lock{waited}: {lease.title}",
         hint=(
             f"wait for it with wait_s=SECONDS. If it is dead, more than {lease.duration:.0f} s are"
-            f" enough. Look: {LOOK}"
+            f" enough. Look: {STATUS_HINT}"
         ),
         log=f"/var/log/salt/master on {lease.host}",
-    )
-
-
-def stop(leases: Leases, who: str, wait_s: float = 0.0, *, clock: Clock) -> dict[str, Any]:
-    """Request the stop, and wait at most ``wait_s`` seconds for the end of the run.
-
-    Return ``run``, ``holder`` and whether it has ``ended``; without a run, the first two are None.
-    Raises DeadlineError if the run does not end in time.
-    """
-    lease = _ask(leases, who)
-    # The request is stored in any case: the clock of a live holder may be behind. A wait needs no
-    # other clock.
-    if lease is None or not (wait_s or is_alive(lease, clock.now())):
-        return {"run": None, "holder": None, "ended": True}
-    watch = HolderWatch()
-
-    def problems() -> list[str]:
-        now = rules.of(leases.get())
-        if now is None or now.holder != lease.holder or watch.is_gone(now, clock.monotonic()):
-            return []
-        return [f"it holds the lock: {now.title}"]
-
-    if wait_s:
-        wait = Wait(
-            f"the run {lease.run} to stop",
-            wait_s,
-            hint=(
-                "it stops after its current steps, and a deployment may take minutes. Follow it:"
-                f" {FOLLOW}. If it is dead, run its command again: that resumes it"
-            ),
-            log=f"/var/log/salt/master on {lease.host}",
-            error=DeadlineError,
-        )
-        wait_until(wait, problems, clock)
-    return {"run": lease.run or None, "holder": lease.title, "ended": bool(wait_s)}
-
-
-def render_stop(asked: Mapping[str, Any]) -> str:
-    if not asked["run"]:
-        return "No run is active."
-    if asked["ended"]:
-        return f"Stopped: {asked['holder']}"
-    return f"It will stop after its current steps: {asked['holder']}\nFollow it: {FOLLOW}"
-
-
-def _ask(leases: Leases, who: str) -> Lease | None:
-    """Store the request in the Lease and return the Lease; None if no process holds it."""
-    for _ in range(STOP_ATTEMPTS):
-        lease = rules.of(leases.get())
-        if lease is None or not lease.holder or has_ended(lease.process):
-            return None
-        if lease.stop:
-            return lease
-        try:
-            if leases.update(rules.stopping(lease, who)) is not None:
-                return lease
-        except ConflictError:
-            # The holder renewed the Lease in the meantime.
-            continue
-    raise ConflictError(
-        f"the Lease could not be changed in {STOP_ATTEMPTS} attempts",
-        hint="run the same command again",
     )

@@ -12,13 +12,14 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.clients.clock import Pending, Wait, poll_until
-from metalk8s_expand.clients.kubernetes.objects import Kube
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.salt import running_jobs
 from metalk8s_expand.cluster import running_operations
-from metalk8s_expand.domain.node import roles
-from metalk8s_expand.domain.node.spec import name_of
-from metalk8s_expand.errors import LockedError, foreign
+from metalk8s_expand.errors import LockedError
+from metalk8s_expand.nodes import roles
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.sanitize import sanitize
 
 POLL_S = 1.0
 # A minion that does not answer costs a few seconds per query, so the run queries minions less
@@ -31,7 +32,8 @@ RECONNECT_S = 30.0
 ANSWER_S = 20.0
 KILL_TIMEOUT_S = 30.0
 # A minion may answer anything. The most characters of a job's title, and the most jobs of a node.
-LONGEST, MOST_JOBS = 200, 10
+LONGEST = 200
+MOST_JOBS = 10
 
 # The titles of the running jobs, by node.
 Jobs = Mapping[str, Sequence[str]]
@@ -84,7 +86,7 @@ class JobWatch:
             yield
 
 
-def wait(
+def wait_for_jobs(
     run: RunContext, timeout: float, chosen: Collection[str], gives_up: bool
 ) -> dict[str, str]:
     """Wait at most ``timeout`` seconds until the jobs of earlier runs on these nodes have ended.
@@ -98,7 +100,7 @@ def wait(
 
     def orchestrations() -> Jobs:
         found: dict[str, list[str]] = {}
-        for runner in running_jobs.running(run.cluster.opts):
+        for runner in running_jobs.list_runners(run.cluster.opts):
             if running_operations.is_ours(runner, set(owners)):
                 node = next((name for job, name in owners.items() if runner.does(job)), "")
                 if not node or node in nodes:
@@ -123,23 +125,23 @@ def wait(
     return busy
 
 
-def etcd_nodes_among(kube: Kube, names: Collection[str]) -> list[str]:
+def select_etcd_nodes(kube: Kube, names: Collection[str]) -> list[str]:
     """Return those of these nodes whose jobs may change etcd's membership.
 
     A node is registered before any job starts on it, so its Node has its roles.
     """
     if not names:
         return []
-    etcd_nodes = kube.nodes(roles.label_key(roles.ETCD))
-    return sorted(set(map(name_of, etcd_nodes)).intersection(names))
+    etcd_nodes = kube.nodes(roles.format_label_key(roles.ETCD))
+    return sorted(set(map(get_name, etcd_nodes)).intersection(names))
 
 
-def membership_conflict(run: RunContext, node: str) -> LockedError | None:
+def find_membership_conflict(run: RunContext, node: str) -> LockedError | None:
     """Return an error if a job of an earlier run may add another node's etcd member.
 
     Each change is safe only for the members that its guard has seen, so two must not overlap.
     """
-    others = etcd_nodes_among(run.cluster.kube, run.busy.keys() - {node})
+    others = select_etcd_nodes(run.cluster.kube, run.busy.keys() - {node})
     if not others:
         return None
     return LockedError(
@@ -154,7 +156,7 @@ def membership_conflict(run: RunContext, node: str) -> LockedError | None:
     )
 
 
-def stop(run: RunContext, node: str) -> None:
+def kill_jobs(run: RunContext, node: str) -> None:
     """Kill the orchestration and the state jobs that an earlier run left on this node.
 
     Raises LockedError if the orchestration survives. A state job that survives ends with its
@@ -165,7 +167,7 @@ def stop(run: RunContext, node: str) -> None:
 
     def kill_orchestration() -> bool | Pending:
         # Each process of the job is listed only once the one before it has gone.
-        runners = [item for item in running_jobs.running(run.cluster.opts) if item.does(job)]
+        runners = [item for item in running_jobs.list_runners(run.cluster.opts) if item.does(job)]
         for runner in runners:
             running_jobs.kill(runner)
         return not runners or Pending([f"process {runner.pid} still runs" for runner in runners])
@@ -223,4 +225,4 @@ def _title_of_state(node: str, job: Mapping[str, Any]) -> str:
         starter = ", started by the minion's schedule"
     elif job.get("tgt") == "salt-call":
         starter = ", started on the node with salt-call"
-    return foreign(f"job {job.get('jid')} ({job.get('fun')}) on {node}{starter}", LONGEST)
+    return sanitize(f"job {job.get('jid')} ({job.get('fun')}) on {node}{starter}", LONGEST)

@@ -14,28 +14,38 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from metalk8s_expand.clients import terminal
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.leases import run_id
-from metalk8s_expand.clients.terminal import TerminalBlock, can_rewrite, has_color
-from metalk8s_expand.domain.runs import events
-from metalk8s_expand.domain.runs.events import Event
-from metalk8s_expand.domain.runs.journal_record import JournalRecord
-from metalk8s_expand.domain.steps import EXPANSION, REMOVAL
-from metalk8s_expand.errors import visible
-from metalk8s_expand.reports.live_view import (
-    SMALLEST_HEIGHT,
-    SMALLEST_WIDTH,
+from metalk8s_expand.console.salt_output import is_salt_run
+from metalk8s_expand.console.terminal import TerminalBlock, can_rewrite, has_color
+from metalk8s_expand.runs import events
+from metalk8s_expand.runs.events import Event
+from metalk8s_expand.runs.journal_record import JournalRecord
+from metalk8s_expand.runs.live_view import (
+    MIN_HEIGHT,
+    MIN_WIDTH,
     ActiveNode,
     FinishedNode,
     LiveView,
     render_live_view,
 )
+from metalk8s_expand.runs.lock_holder import format_run_id
+from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.sanitize import escape_control_chars
 
 # Seconds between two pictures: an operator reads no faster, and a run has other work.
 PACE_S = 0.2
 # What a step waits for, if it has reported nothing.
-WAITS = {step.name: step.waits for step in (*EXPANSION, *REMOVAL)}
+WAITS: Mapping[str, str] = {
+    StepName.CHECK_SSH: "waits for the host to answer over SSH",
+    StepName.PREFLIGHT: "waits for the facts of the host",
+    StepName.RECONNECT: "waits for the minion to answer",
+    StepName.PREPARE: "waits for the orchestration",
+    StepName.HEALTH: "waits for a healthy control plane",
+    StepName.DEPLOY: "waits for the orchestration",
+    StepName.VERIFY: "waits for the node to be as declared",
+    StepName.LEAVE_REGISTRY: "waits for the registry agent to release its archives",
+    StepName.DRAIN: "waits for the Pods to leave",
+}
 CLUSTER = "cluster"
 # A line of ``Progress`` in the journal of a run that another process follows.
 _LINE = re.compile(r"\[ *[\d.]+ s\] (?P<node>\S+) +(?P<step>[^\s:]+): (?P<what>.*)")
@@ -48,7 +58,7 @@ def open_display() -> LiveDisplay | None:
     if not can_rewrite(sys.stderr, os.environ):
         return None
     block = TerminalBlock(sys.stderr)
-    if block.size.columns < SMALLEST_WIDTH or block.size.lines < SMALLEST_HEIGHT:
+    if block.size.columns < MIN_WIDTH or block.size.lines < MIN_HEIGHT:
         return None
     return LiveDisplay(block, has_color(os.environ))
 
@@ -71,7 +81,7 @@ class LiveDisplay:
 
     def note(self, node: str, what: str) -> None:
         """Remember what the step of a node reported last."""
-        self._details[node] = visible(what)
+        self._details[node] = escape_control_chars(what)
 
     def step_started(self, node: str, step: str, now: float) -> None:
         self._details.pop(node, None)
@@ -101,7 +111,7 @@ class LiveDisplay:
                 done -= 1
                 self._ended[name] = FinishedNode(name, now - since)
         for name, reason in record.failed.items():
-            self._ended[name] = FinishedNode(name, 0.0, visible(reason))
+            self._ended[name] = FinishedNode(name, 0.0, escape_control_chars(reason))
         size = self._block.size
         view = self._view(record, now)
         self._block.draw(render_live_view(view, size.columns, size.lines, self._color))
@@ -139,11 +149,11 @@ class Progress:
     """
 
     def __init__(self, opts: Mapping[str, Any], clock: Clock) -> None:
-        self._heard = terminal.is_salt_run(opts)
+        self._heard = is_salt_run(opts)
         self._clock = clock
         self.started, self._began = clock.now(), clock.monotonic()
         # The ID of the run; the lock gives it.
-        self.run = run_id(self.started)
+        self.run = format_run_id(self.started)
         # Receives each line even without a terminal.
         self.listener: Callable[[str], None] = lambda line: None
         # Receives events while the run holds the lock. A command that only reads sends no events.
@@ -153,7 +163,9 @@ class Progress:
 
     def __call__(self, node: str, step: str, what: str) -> None:
         """Print one line: seconds since the start, node or ``cluster``, step and its result."""
-        text = visible(f"[{self.elapsed():6.1f} s] {node or CLUSTER:<16} {step}: {what}")
+        text = escape_control_chars(
+            f"[{self.elapsed():6.1f} s] {node or CLUSTER:<16} {step}: {what}"
+        )
         if self._display is None or not node:
             self.line(text)
             return
@@ -185,11 +197,11 @@ class Progress:
             elif state != events.STARTED:
                 self._display.step_ended(node)
             self.tick()
-        self.event(events.step(self.run, node, step, state, elapsed, job, error))
+        self.event(events.build_step_event(self.run, node, step, state, elapsed, job, error))
 
     def line(self, text: str) -> None:
         """Print one line, with its control characters as escapes."""
-        text = visible(text)
+        text = escape_control_chars(text)
         self.listener(text)
         # The run continues if the terminal is closed.
         with suppress(OSError):

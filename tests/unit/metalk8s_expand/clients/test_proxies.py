@@ -13,16 +13,16 @@ import certifi
 import mock
 import pytest
 
-from metalk8s_expand.clients import certificates
+from metalk8s_expand.certificates import x509
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.etcd import snapshots
-from metalk8s_expand.clients.etcd.api import Credentials, Etcd
 from metalk8s_expand.clients.kubernetes import retries
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.clients.kubernetes.readiness import api_server_problems
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.readiness import find_api_server_problems
 from metalk8s_expand.clients.ssh.command import run
 from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.etcd.client import Credentials, Etcd
+from metalk8s_expand.etcd.snapshots import gateway_download
 from metalk8s_expand.remote import host_facts
 
 # TEST-NET-1 (RFC 5737) and loopback: nothing is there, and a proxy would be asked for both.
@@ -97,7 +97,7 @@ def ask_etcd(base: Path, port: int) -> None:
 
 def ask_snapshot(base: Path, port: int) -> None:
     url = f"https://{CLOSED}:{port}"
-    list(snapshots.snapshot_pieces(OpenEtcd([url]), url, 1.0, Clock()))
+    list(gateway_download.download(OpenEtcd([url]), url, 1.0, Clock()))
 
 
 def ask_ssh(base: Path, port: int) -> None:
@@ -105,14 +105,14 @@ def ask_ssh(base: Path, port: int) -> None:
 
 
 def ask_own_api_server(base: Path, port: int) -> None:
-    [problem] = api_server_problems(CLOSED, certifi.where())
+    [problem] = find_api_server_problems(CLOSED, certifi.where())
     assert "does not answer" in problem
     assert "refused" in problem
     raise UnreachableError(problem)
 
 
 def ask_certificate(base: Path, port: int) -> None:
-    certificates.served(CLOSED, port, timeout=1.0)
+    x509.fetch_served_certificate(CLOSED, port, timeout=1.0)
 
 
 def ask_probe(base: Path, port: int) -> None:

@@ -9,13 +9,13 @@ from typing import Any
 import mock
 import pytest
 
+from metalk8s_expand.clients.salt import saltenv
 from metalk8s_expand.cluster import context, metalk8s_proxies
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.node import roles
-from metalk8s_expand.domain.node.manifest import IN_PROGRESS, PROXY_BEHIND, VERSION_LABEL
-from metalk8s_expand.domain.runs.lease_rules import LockLostError
-from metalk8s_expand.domain.salt import saltenv
 from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.nodes.manifest import IN_PROGRESS_ANNOTATION, STALE_PROXY_LABEL, VERSION_LABEL
+from metalk8s_expand.runs.lock_rules import LockLostError
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import FakeKube
 from tests.fakes.minions import FakeMinions
@@ -27,7 +27,7 @@ FAILED = {"http_|-a_|-a_|-x": {"__id__": "Check it", "result": False, "comment":
 
 
 def node(name: str, number: int, *node_roles: str, ready: bool = True) -> dict[str, Any]:
-    labels = {VERSION_LABEL: VERSION, **dict.fromkeys(roles.label_keys(node_roles), "")}
+    labels = {VERSION_LABEL: VERSION, **dict.fromkeys(roles.format_label_keys(node_roles), "")}
     address = {"type": "InternalIP", "address": f"192.0.2.{number}"}
     status = {"nodeInfo": {"kubeletVersion": "v1.34.7"}, "addresses": [address]}
     return {
@@ -47,7 +47,7 @@ class Site(FakeMinions):
         self.kube = FakeKube(*nodes)
         self.serving = [
             entry["address"]
-            for item in self.kube.nodes(roles.label_key(roles.MASTER))
+            for item in self.kube.nodes(roles.format_label_key(roles.MASTER))
             for entry in item["status"].get("addresses", ())
         ]
         self.kube.put_slice("default", "kubernetes", {"endpoints": [{"addresses": self.serving}]})
@@ -83,7 +83,7 @@ class Site(FakeMinions):
         self.restarted.append(name)
         if name in self.broken:
             return {name: self.broken[name]} if self.broken[name] else {}
-        masters = self.kube.nodes(roles.label_key(roles.MASTER))
+        masters = self.kube.nodes(roles.format_label_key(roles.MASTER))
         self.files[name] = self.conf(
             *(item["status"]["addresses"][0]["address"] for item in masters)
         )
@@ -96,11 +96,11 @@ class Site(FakeMinions):
 
     def catch_up(self, may_restart=lambda name: True, failed=()) -> list[str]:
         cluster = ClusterContext({}, self.kube)
-        return metalk8s_proxies.catch_up(cluster, self.clock, may_restart, failed)
+        return metalk8s_proxies.update_stale(cluster, self.clock, may_restart, failed)
 
     @property
     def marked(self) -> list[str]:
-        return sorted(item["metadata"]["name"] for item in self.kube.nodes(PROXY_BEHIND))
+        return sorted(item["metadata"]["name"] for item in self.kube.nodes(STALE_PROXY_LABEL))
 
 
 @pytest.fixture
@@ -136,7 +136,7 @@ def test_no_proxy_restarts_for_a_master_that_failed(site, failure):
     if failure == "no API server":
         cluster.serving.remove("192.0.2.2")
     if failure == "unfinished":
-        failed_master["metadata"]["annotations"] = {IN_PROGRESS: VERSION}
+        failed_master["metadata"]["annotations"] = {IN_PROGRESS_ANNOTATION: VERSION}
     # MetalK8s lists every registered master in the proxy of a node that it deploys.
     cluster.files["w-1"] = cluster.conf("192.0.2.1", "192.0.2.2")
 

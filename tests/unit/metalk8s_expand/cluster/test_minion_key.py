@@ -7,8 +7,8 @@ from typing import Any
 import mock
 import pytest
 
+from metalk8s_expand.clients.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.cluster import minion_key
-from metalk8s_expand.domain.salt.fingerprint import fingerprint
 from metalk8s_expand.errors import ConflictError, DeadlineError, DeployError, UnreachableError
 from tests.fakes.clock import FakeClock
 from tests.fakes.keys import FakeKeys
@@ -47,14 +47,16 @@ def accept(keys: Any, minions: Any, sshd: Sshd, timeout: float = 60.0) -> dict[s
 
 def test_key_of_host_is_accepted(host: Sshd, clock: FakeClock) -> None:
     keys = key_of(clock, arrives=10)
-    assert minion_key.pending_change(keys, "w-1") is not None  # type: ignore[arg-type]
-    assert accept(keys, minions_of(keys, answers=20), host) == {"accepted": fingerprint(PEM)}
+    assert minion_key.predict_change(keys, "w-1") is not None  # type: ignore[arg-type]
+    assert accept(keys, minions_of(keys, answers=20), host) == {
+        "accepted": compute_fingerprint(PEM)
+    }
     assert keys.accepted == ["w-1"]
 
 
 def test_second_run_changes_nothing(host: Sshd, clock: FakeClock) -> None:
     keys = key_of(clock, directory=minion_key.ACCEPTED)
-    assert minion_key.pending_change(keys, "w-1") is None  # type: ignore[arg-type]
+    assert minion_key.predict_change(keys, "w-1") is None  # type: ignore[arg-type]
     assert accept(keys, minions_of(keys), host) == {}
     assert keys.accepted == []
 
@@ -73,8 +75,8 @@ def test_key_that_differs_from_host_is_never_accepted(
     with pytest.raises(ConflictError) as error:
         accept(keys, minions_of(keys), host)
     assert keys.accepted == []
-    assert fingerprint(PEM) in error.value.message
-    assert fingerprint(OTHER) in error.value.message
+    assert compute_fingerprint(PEM) in error.value.message
+    assert compute_fingerprint(OTHER) in error.value.message
     assert "salt-key --delete w-1" in str(error.value.hint)
     assert error.value.node == "w-1"
 
@@ -139,8 +141,8 @@ def test_impostor_key_before_host_has_made_its_key_is_refused(sshd: Sshd, clock:
     keys = key_of(clock, OTHER)
     with pytest.raises(ConflictError) as error:
         accept(keys, minions_of(keys), sshd)
-    assert fingerprint(PEM) in error.value.message
-    assert fingerprint(OTHER) in error.value.message
+    assert compute_fingerprint(PEM) in error.value.message
+    assert compute_fingerprint(OTHER) in error.value.message
 
 
 def test_minion_that_never_answers_is_an_error(host: Sshd, clock: FakeClock) -> None:
@@ -195,7 +197,7 @@ class TestAdmission:
         assert error.value.log
 
     def wait(self, keys: FakeKeys, minions: FakeMinions, clock: FakeClock) -> None:
-        minion_key.wait_for_answer(keys, minions, "w-1", PEM, clock)  # type: ignore[arg-type]
+        minion_key.wait_for_response(keys, minions, "w-1", PEM, clock)  # type: ignore[arg-type]
 
     def test_answer_of_the_minion_ends_the_wait(self, clock: FakeClock) -> None:
         keys = key_of(clock, directory=minion_key.ACCEPTED)
@@ -211,7 +213,7 @@ class TestAdmission:
         keys = key_of(clock, directory=minion_key.ACCEPTED)
         with pytest.raises(DeployError, match=r"does not answer test\.ping") as error:
             self.wait(keys, minions_of(keys, answers=1000), clock)
-        assert clock.time - 1000 == pytest.approx(minion_key.ANSWER_S, abs=1)
+        assert clock.time - 1000 == pytest.approx(minion_key.RESPONSE_TIMEOUT_S, abs=1)
         assert "4505" in str(error.value.hint)
         assert error.value.log
 
@@ -312,9 +314,9 @@ def test_unreachable_host_is_an_error(sshd: Sshd, clock: FakeClock) -> None:
     "text", [PEM, PEM.strip(), PEM.replace("\n", "\r\n"), f"\n  {PEM}\n", PEM.replace("q\nh", "qh")]
 )
 def test_fingerprints_ignore_white_space(text: str) -> None:
-    assert fingerprint(text) == fingerprint(PEM)
-    assert len(fingerprint(text)) == 95
+    assert compute_fingerprint(text) == compute_fingerprint(PEM)
+    assert len(compute_fingerprint(text)) == 95
 
 
 def test_fingerprints_differ() -> None:
-    assert fingerprint(PEM) != fingerprint(OTHER)
+    assert compute_fingerprint(PEM) != compute_fingerprint(OTHER)

@@ -9,12 +9,13 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.ssh.command import Target
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.cluster import roster
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import manifest
-from metalk8s_expand.domain.node.spec import Node, Ssh
+from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.nodes import manifest
+from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
 from tests.fakes.kube import FakeKube
 
 ACCESS = roster.RosterAccess(
@@ -27,8 +28,8 @@ ACCESS = roster.RosterAccess(
 )
 
 
-def node(name: str, role: str = "node", host: str = "192.0.2.1") -> Node:
-    return Node(name, "1", (role,), (), ssh=Ssh(host))
+def node(name: str, role: str = "node", host: str = "192.0.2.1") -> NodeSpec:
+    return NodeSpec(name, "1", (role,), (), ssh=SshSpec(host))
 
 
 def bare(name: str, **metadata: Any) -> dict[str, Any]:
@@ -36,9 +37,9 @@ def bare(name: str, **metadata: Any) -> dict[str, Any]:
 
 
 NODES = [
-    manifest.manifest(node("w-1")),
-    manifest.manifest(node("w-10")),
-    manifest.manifest(node("cp-1", "etcd")),
+    manifest.build_manifest(node("w-1")),
+    manifest.build_manifest(node("w-10")),
+    manifest.build_manifest(node("cp-1", "etcd")),
     bare("null", annotations=None),
     bare("none"),
     bare(
@@ -51,7 +52,7 @@ DECLARED = Settings({"w-1": node("w-1", host="192.0.2.99"), "w-2": node("w-2")})
 
 
 def names(tgt: Any, tgt_type: str = "glob") -> set[str]:
-    return set(roster.entries(lambda: FakeKube(*NODES), DECLARED, tgt, tgt_type, ACCESS))
+    return set(roster.build_entries(lambda: FakeKube(*NODES), DECLARED, tgt, tgt_type, ACCESS))
 
 
 @pytest.mark.parametrize(
@@ -98,12 +99,12 @@ def test_bad_nodes_are_named_in_warning(caplog: pytest.LogCaptureFixture) -> Non
 
 
 def test_pillar_overrides_node_object() -> None:
-    found = roster.entries(lambda: FakeKube(*NODES), DECLARED, "w-*", "glob", ACCESS)
+    found = roster.build_entries(lambda: FakeKube(*NODES), DECLARED, "w-*", "glob", ACCESS)
     assert found["w-1"]["host"] == "192.0.2.99"
 
 
 def test_an_entry() -> None:
-    assert roster.entry("n", Ssh("h", 23, "me", "/k", True), roster.RosterAccess(known_hosts="/kh")) == {
+    assert roster.build_entry("n", SshSpec("h", 23, "me", "/k", True), roster.RosterAccess(known_hosts="/kh")) == {
         "host": "h", "port": 23, "user": "me", "priv": "/k", "sudo": True,
         "ssh_options": ["StrictHostKeyChecking=yes", "UserKnownHostsFile=/kh"],
     }  # fmt: skip
@@ -114,11 +115,13 @@ def test_pre_flight_script_of_the_master_is_in_each_entry(
     tmp_path: Path, sudo: bool, arguments: str
 ) -> None:
     opts = {**OPTS, "conf_file": str(tmp_path / "master")}
-    without = roster.entry("n", Ssh("h", sudo=sudo), roster.access_from(opts, Settings()))
+    without = roster.build_entry(
+        "n", SshSpec("h", sudo=sudo), roster.build_access(opts, Settings())
+    )
     assert not [key for key in without if "pre_flight" in key]
     script = tmp_path / "ssh-preflight.sh"
     script.touch()
-    found = roster.entry("n", Ssh("h", sudo=sudo), roster.access_from(opts, Settings()))
+    found = roster.build_entry("n", SshSpec("h", sudo=sudo), roster.build_access(opts, Settings()))
     assert found == {
         **without,
         "ssh_pre_flight": str(script),
@@ -128,8 +131,8 @@ def test_pre_flight_script_of_the_master_is_in_each_entry(
 
 
 def test_unknown_key_is_accepted_only_where_declared() -> None:
-    found = roster.entry(
-        "n", Ssh("h"), roster.RosterAccess(known_hosts="/kh", host_keys="accept-new")
+    found = roster.build_entry(
+        "n", SshSpec("h"), roster.RosterAccess(known_hosts="/kh", host_keys="accept-new")
     )
     assert found["ssh_options"] == ["StrictHostKeyChecking=accept-new", "UserKnownHostsFile=/kh"]
 
@@ -137,7 +140,9 @@ def test_unknown_key_is_accepted_only_where_declared() -> None:
 def test_key_of_first_contact_is_written_beside_the_configuration(tmp_path: Path) -> None:
     opts = {**OPTS, "cachedir": str(tmp_path), "conf_file": str(tmp_path / "salt" / "master")}
     declared = Settings(host_keys="accept-new")
-    options = roster.entry("n", Ssh("h"), roster.access_from(opts, declared))["ssh_options"]
+    options = roster.build_entry("n", SshSpec("h"), roster.build_access(opts, declared))[
+        "ssh_options"
+    ]
     directory = tmp_path / "salt" / "metalk8s-expand"
     assert options == [
         "StrictHostKeyChecking=accept-new",
@@ -146,7 +151,9 @@ def test_key_of_first_contact_is_written_beside_the_configuration(tmp_path: Path
     ]
     assert directory.stat().st_mode & 0o777 == 0o700
     opts["known_hosts_file"] = "/kh"
-    options = roster.entry("n", Ssh("h"), roster.access_from(opts, declared))["ssh_options"]
+    options = roster.build_entry("n", SshSpec("h"), roster.build_access(opts, declared))[
+        "ssh_options"
+    ]
     assert options == ["StrictHostKeyChecking=accept-new", "UserKnownHostsFile=/kh"]
 
 
@@ -154,7 +161,9 @@ def test_declared_key_is_the_only_accepted_key(tmp_path: Path) -> None:
     access = roster.RosterAccess(
         known_hosts="/kh", host_keys="accept-new", declared_keys=str(tmp_path / "keys")
     )
-    options = roster.entry("n", Ssh("h", host_key="ssh-ed25519 AAAA"), access)["ssh_options"]
+    options = roster.build_entry("n", SshSpec("h", host_key="ssh-ed25519 AAAA"), access)[
+        "ssh_options"
+    ]
     assert options == [
         "StrictHostKeyChecking=yes",
         "UserKnownHostsFile=/dev/null",
@@ -169,8 +178,8 @@ def kube() -> Iterator[FakeKube]:
     fake = FakeKube(*NODES)
     pillar = {"nodes": {"w-2": {"profile": "worker", "address": "192.0.2.2", "version": "1"}}}
     with (
-        mock.patch.object(roster.Kube, "from_kubeconfig", return_value=fake),
-        mock.patch.object(roster, "declared_pillar", return_value=pillar),
+        mock.patch.object(Kube, "from_kubeconfig", return_value=fake),
+        mock.patch.object(roster, "read_declared_pillar", return_value=pillar),
     ):
         yield fake
 
@@ -188,32 +197,32 @@ def kube() -> Iterator[FakeKube]:
 def test_api_receives_only_needed_requests(
     kube: FakeKube, tgt: str, tgt_type: str, asked: list[str], found: set[str]
 ) -> None:
-    assert set(roster.from_cluster(OPTS, tgt, tgt_type)) == found
+    assert set(roster.resolve_entries(OPTS, tgt, tgt_type)) == found
     assert kube.asked == asked
 
 
 def test_unknown_name_is_an_error(kube: FakeKube) -> None:
     with pytest.raises(SettingsError, match="no Node of this name"):
-        roster.from_cluster(OPTS, "nobody")
+        roster.resolve_entries(OPTS, "nobody")
 
 
 def test_empty_declaration_gives_no_error(kube: FakeKube) -> None:
-    with mock.patch.object(roster, "declared_pillar", return_value=None):
-        assert set(roster.from_cluster(OPTS, "*")) == {"w-1", "w-10", "cp-1"}
+    with mock.patch.object(roster, "read_declared_pillar", return_value=None):
+        assert set(roster.resolve_entries(OPTS, "*")) == {"w-1", "w-10", "cp-1"}
 
 
 def test_options_of_the_master(kube: FakeKube, caplog: pytest.LogCaptureFixture) -> None:
-    found = roster.from_cluster({**OPTS, "known_hosts_file": "/kh", "no_host_keys": True}, "w-2")
+    found = roster.resolve_entries({**OPTS, "known_hosts_file": "/kh", "no_host_keys": True}, "w-2")
     assert found["w-2"]["ssh_options"][1] == "UserKnownHostsFile=/kh"
     assert "no_host_keys" in caplog.text
 
 
 def test_host_keys_of_all_nodes_need_no_warning() -> None:
     opts = {"no_host_keys": True}
-    keyed = Node("w-1", "worker", (), (), ssh=Ssh("192.0.2.1", host_key="ssh-ed25519 A"))
-    bare = Node("w-2", "worker", (), (), ssh=Ssh("192.0.2.2"))
-    [warning] = roster.host_key_warnings(opts, [keyed, bare])
+    keyed = NodeSpec("w-1", "worker", (), (), ssh=SshSpec("192.0.2.1", host_key="ssh-ed25519 A"))
+    bare = NodeSpec("w-2", "worker", (), (), ssh=SshSpec("192.0.2.2"))
+    [warning] = roster.find_host_key_warnings(opts, [keyed, bare])
     assert warning.startswith("no_host_keys is set")
-    assert roster.host_key_warnings(opts, [keyed]) == []
-    assert roster.host_key_warnings(opts) == [warning]
-    assert roster.host_key_warnings({}, [bare]) == []
+    assert roster.find_host_key_warnings(opts, [keyed]) == []
+    assert roster.find_host_key_warnings(opts) == [warning]
+    assert roster.find_host_key_warnings({}, [bare]) == []

@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.commands import arguments
-from metalk8s_expand.commands.arguments import ExpandOptions, ExpandRequest
-from metalk8s_expand.domain.declaration import settings
+from metalk8s_expand.commands.request import ExpandRequest, build_single_node_request
+from metalk8s_expand.config import settings
 from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.expansion.options import ExpandOptions, format_resume_command, parse_digest
 
 DECLARED = settings.parse(
     {
@@ -63,7 +64,7 @@ W_9 = {"profile": "worker", "address": "192.0.2.9"}
 def test_command_resumes_the_request_with_its_options(
     asked: ExpandRequest, options: dict[str, Any], words: str
 ) -> None:
-    assert asked.command(ExpandOptions.parse(**options)) == words
+    assert format_resume_command(asked, ExpandOptions.parse(**options)) == words
 
 
 def test_request_is_applied_to_the_declaration() -> None:
@@ -110,7 +111,7 @@ def test_the_profile_of_one_node_is_no_choice_of_nodes(
 
 def test_profiles_is_no_argument_of_a_single_node() -> None:
     with pytest.raises(SettingsError, match=r"profiles: is an unknown key .*did you mean profile"):
-        arguments.one("w-9", {"profiles": "worker"}).resolve(DECLARED)
+        build_single_node_request("w-9", {"profiles": "worker"}).resolve(DECLARED)
 
 
 class TestAgain:
@@ -167,13 +168,13 @@ class TestAgain:
 @pytest.mark.parametrize("node", ["w-*", "*", None, True, ["w-1"], 1.5])
 def test_single_node_argument_must_be_a_name(node: Any) -> None:
     with pytest.raises(SettingsError, match="node"):
-        arguments.one(node)
+        build_single_node_request(node)
 
 
 def test_flags() -> None:
-    arguments.flags(probe=True, skip_failed=False)
+    arguments.validate_flags(probe=True, skip_failed=False)
     with pytest.raises(SettingsError) as error:
-        arguments.flags(probe="no", skip_failed=0, dry_run=True, preflight=None)
+        arguments.validate_flags(probe="no", skip_failed=0, dry_run=True, preflight=None)
     assert error.value.problems == (
         "probe is 'no': write True or False", "skip_failed is 0: write True or False", "preflight is None: write True or False",
     )  # fmt: skip
@@ -183,8 +184,8 @@ def test_flags() -> None:
 @pytest.mark.parametrize("wrong", ["soon", -1, None, True, float("nan"), float("inf"), 10**400, []])
 def test_seconds(wrong: Any) -> None:
     with pytest.raises(SettingsError, match="wait_s is "):
-        arguments.seconds("wait_s", wrong)
-    assert arguments.seconds("wait_s", 0.5) == 0.5
+        arguments.parse_seconds("wait_s", wrong)
+    assert arguments.parse_seconds("wait_s", 0.5) == 0.5
 
 
 @pytest.mark.parametrize(
@@ -192,12 +193,12 @@ def test_seconds(wrong: Any) -> None:
     [(None, None), ("0123abcd", "0123abcd"), (12345678, "12345678"), ("a" * 64, "a" * 64)],
 )
 def test_digest(given: Any, wanted: str | None) -> None:
-    assert arguments.digest(given) == wanted
+    assert parse_digest(given) == wanted
 
 
 def test_all_wrong_arguments_are_named_at_once() -> None:
     with pytest.raises(SettingsError) as error:
-        arguments.together(
+        arguments.parse_all(
             lambda: ExpandRequest.parse(12, ["a", 3.5], max_parallel=0),
             lambda: ExpandOptions.parse(plan="x", wait_s="soon", probe="no"),
         )

@@ -15,13 +15,13 @@ import pytest
 import salt.config
 
 from metalk8s_expand.clients.salt import cache, running_jobs
-from metalk8s_expand.commands.status import DEPLOYMENT
-from metalk8s_expand.domain.checks.context import ClusterFacts
-from metalk8s_expand.domain.node.ownership_record import KEY, NAMESPACE
 from metalk8s_expand.errors import SettingsError
-from metalk8s_expand.expansion import planner
-from metalk8s_expand.preflight import hosts as host_preflight
+from metalk8s_expand.expansion import node_conditions, planner
+from metalk8s_expand.preflight import hosts as preflight_hosts
+from metalk8s_expand.preflight.checks.context import ClusterFacts
+from metalk8s_expand.registration.ownership_record import KEY, NAMESPACE
 from metalk8s_expand.remote import host_facts
+from metalk8s_expand.status.status_command import DEPLOYMENT
 from tests import extension
 from tests.fakes import journal
 from tests.fakes.clock import FakeClock
@@ -30,7 +30,7 @@ from tests.fakes.kube import FakeKube
 from tests.fakes.nodes import infra
 from tests.fakes.runner import PILLAR, RunnerCalls, drifted, node
 from tests.timing import assert_scales_linearly
-from tests.unit.metalk8s_expand.domain.checks import hosts
+from tests.unit.metalk8s_expand.preflight.checks import hosts
 
 Make = Callable[..., RunnerCalls]
 TEXT = """\
@@ -76,8 +76,9 @@ def make(tmp_path: Path, clock: FakeClock) -> Iterator[Make]:
         return RunnerCalls.on(cluster.opts, clock, lambda opts: cluster)
 
     with (
-        mock.patch.object(running_jobs, "running", return_value=[]),
-        mock.patch.object(planner, "absent_files", return_value={"w-1": []}),
+        mock.patch.object(running_jobs, "list_runners", return_value=[]),
+        mock.patch.object(planner, "find_missing_files", return_value={"w-1": []}),
+        mock.patch.object(node_conditions, "find_missing_files", return_value={"w-1": []}),
     ):
         yield made
 
@@ -88,7 +89,7 @@ def manifest(make: Make, place: Path, texts: list[str], indent: str = "  ") -> s
     (place / "pillar/top.sls").write_text(f"base:\n{indent}lab_master: {list(names)}\n")
     for name, text in zip(names, texts, strict=True):
         (place / f"pillar/{name}.sls").write_text(text, encoding="utf-8")
-    return str(call.manifest("w-1", {}))
+    return str(call.manifest("w-1"))
 
 
 @pytest.mark.parametrize(
@@ -274,7 +275,7 @@ def test_advice_for_busy_node_quotes_digits(make: Make, tmp_path: Path) -> None:
 def test_advice_for_node_of_arguments_needs_no_pillar(make: Make, tmp_path: Path) -> None:
     call = make(node("w-1"), infra("other"))
     (tmp_path / "pillar/a.sls").write_text(OTHER)
-    report = call.add_node("w-1", PILLAR["nodes"]["w-1"], probe=True)
+    report = call.add_node("w-1", probe=True, **PILLAR["nodes"]["w-1"])
     assert "run the same command again" in report["nodes"][0]["error"]["hint"]
 
 
@@ -283,7 +284,7 @@ def test_command_for_unhealthy_node_of_arguments_has_them(make: Make, tmp_path: 
     item["status"]["conditions"] = [{"type": "Ready", "status": "False"}]
     call = make(item, infra("other"))
     (tmp_path / "pillar/a.sls").write_text(OTHER)
-    hint = call.add_node("w-1", PILLAR["nodes"]["w-1"])["nodes"][0]["error"]["hint"]
+    hint = call.add_node("w-1", **PILLAR["nodes"]["w-1"])["nodes"][0]["error"]["hint"]
     assert hint.endswith("add_node w-1 profile=worker address=192.0.2.3 redeploy=True")
 
 
@@ -304,7 +305,7 @@ def test_plan_requests_no_list_of_nodes_twice(make: Make) -> None:
 
 def test_misspelt_option_asks_for_no_values_of_a_declared_node(make: Make) -> None:
     with pytest.raises(SettingsError, match="did you mean preflight") as error:
-        make().plan("w-1", {"prefligth": True})
+        make().plan("w-1", prefligth=True)
     assert "is missing" not in str(error.value)
 
 
@@ -323,7 +324,7 @@ def test_report_that_is_not_stored_leaves_no_part_on_the_disk(make: Make) -> Non
     call = make(node("w-1"))
     with mock.patch.object(os, "replace", side_effect=OSError(errno.ENOSPC, "No space left")):
         assert "No space left" in call.expand("w-1")["notes"][-1]
-    assert list(cache.directory(call.opts).iterdir()) == []
+    assert list(cache.ensure_directory(call.opts).iterdir()) == []
 
 
 @pytest.mark.parametrize("name", ["opts", "function", "args", "self"])
@@ -375,10 +376,10 @@ def preflight(make: Make, place: Path, changes: dict[str, Any]) -> dict[str, Any
         return SimpleNamespace(stdout=host_facts.MARK + json.dumps(facts))
 
     with (
-        mock.patch.object(host_preflight, "run_script", answer),
-        mock.patch.object(host_preflight, "Minions"),
+        mock.patch.object(preflight_hosts, "run_script", answer),
+        mock.patch.object(preflight_hosts, "Minions"),
         mock.patch.object(
-            host_preflight, "collect_cluster_facts", return_value=ClusterFacts(version="2.0")
+            preflight_hosts, "collect_cluster_facts", return_value=ClusterFacts(version="2.0")
         ),
     ):
         found: dict[str, Any] = call.preflight("w-1,w-2")

@@ -6,9 +6,9 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
-from metalk8s_expand.cluster import coredns
-from metalk8s_expand.domain.salt.adjustments import KILL_CONTROLLER_MANAGER, RESTART_COREDNS
 from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.expansion.adjustments import coredns
+from metalk8s_expand.expansion.adjustments.rules import KILL_CONTROLLER_MANAGER, RESTART_COREDNS
 from tests.fakes.metalk8s_cluster import DAEMON_SETS, read_deployment
 
 KILLED = "controller managers killed"

@@ -10,8 +10,8 @@ from dataclasses import replace
 import mock
 import pytest
 
-from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.errors import PreflightError, UnreachableError
+from metalk8s_expand.etcd.snapshots import backup as snapshots_backup
 from metalk8s_expand.expansion import background_snapshot
 from tests.fakes.metalk8s_cluster import read_deployment
 from tests.timing import GENEROUS_S
@@ -41,7 +41,7 @@ def expand_with(metalk8s, tmp_path):
             return finish()
 
         metalk8s.on_tick = watch
-        with mock.patch.object(etcd_snapshot, "take", take):
+        with mock.patch.object(snapshots_backup, "take_snapshot", take):
             return metalk8s.expand()
 
     return expand

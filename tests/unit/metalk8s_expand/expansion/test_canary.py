@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from metalk8s_expand.domain.node import manifest, pod_network
+from metalk8s_expand.nodes import manifest, pod_network
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 
 WORKERS = [f"w-{number}" for number in range(1, 9)]
@@ -99,7 +99,9 @@ class TestCanary:
         monitored.add("w-1", "w-2")
         for name in ("w-1", "w-2"):
             monitored.node(name)["status"]["conditions"] = []
-            monitored.node(name)["metadata"]["annotations"][manifest.IN_PROGRESS] = VERSION
+            monitored.node(name)["metadata"]["annotations"][manifest.IN_PROGRESS_ANNOTATION] = (
+                VERSION
+            )
 
         assert monitored.plan()["canary"] == "w-1"
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 import mock
 import pytest
 
-from metalk8s_expand.domain.node import manifest
 from metalk8s_expand.errors import QuorumError, UnreachableError
-from metalk8s_expand.expansion import adjustment_planner
+from metalk8s_expand.expansion.adjustments import inspection as adjustments_inspection
+from metalk8s_expand.nodes import manifest
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 
 
@@ -149,7 +149,7 @@ def test_fault_of_the_master_does_not_turn_a_learner_into_a_voter(metalk8s):
     metalk8s.declare("cp-1", "w-1")
     fault = UnreachableError("the pillar is incomplete")
 
-    with mock.patch.object(adjustment_planner, "open_renderer", side_effect=fault):
+    with mock.patch.object(adjustments_inspection, "open_renderer", side_effect=fault):
         report = metalk8s.expand()
 
     assert [node["ok"] for node in report["nodes"]] == [False, True]
@@ -285,7 +285,7 @@ class TestRedeployment:
     def test_unfinished_deployment_waits_if_it_would_restart_a_needed_voter(self, metalk8s):
         """cp-2 has joined since cp-1's Pod was written, so MetalK8s would write another Pod."""
         metalk8s.add("cp-1", "cp-2")
-        metalk8s.node("cp-1")["metadata"]["annotations"][manifest.IN_PROGRESS] = VERSION
+        metalk8s.node("cp-1")["metadata"]["annotations"][manifest.IN_PROGRESS_ANNOTATION] = VERSION
         stop_member(metalk8s, "cp-2")
 
         assert metalk8s.expand("cp-1")["retcode"] == QuorumError.retcode

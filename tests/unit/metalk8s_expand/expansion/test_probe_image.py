@@ -8,12 +8,11 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.domain.salt import saltenv
+from metalk8s_expand.clients.salt import saltenv
 from metalk8s_expand.expansion import smoke_test
 from tests.fakes.runner import PILLAR, RunnerCalls, node
-from tests.unit.metalk8s_expand.commands.test_runner import Make, hosts, idle, make
+from tests.fakes.runner_scenarios import MakeRunner
 
-__all__ = ["hosts", "idle", "make"]
 pytestmark = pytest.mark.usefixtures("rendered_pillars")
 
 
@@ -46,8 +45,8 @@ def write(path: Path, content: object) -> None:
     path.write_text(json.dumps(content))
 
 
-def test_each_pod_on_metalk8s_has_the_image_of_its_nodes_proxy(make: Make) -> None:
-    runner = make(node("w-1"), node("w-2"))
+def test_each_pod_on_metalk8s_has_the_image_of_its_nodes_proxy(make_runner: MakeRunner) -> None:
+    runner = make_runner(node("w-1"), node("w-2"))
     add_proxy(runner, "w-1", "registry.invalid/metalk8s-2.0/nginx:2-alpine")
     add_proxy(runner, "w-2", "registry.invalid/metalk8s-1.0/nginx:1-alpine")
 
@@ -59,17 +58,17 @@ def test_each_pod_on_metalk8s_has_the_image_of_its_nodes_proxy(make: Make) -> No
 
 @pytest.mark.parametrize("registry", [None, "renamed.invalid"])
 def test_metalk8s_without_a_proxy_pod_has_its_toolbox(
-    make: Make, tmp_path: Path, registry: str | None
+    make_runner: MakeRunner, tmp_path: Path, registry: str | None
 ) -> None:
-    runner = make(node("w-1"), node("w-2"))
+    runner = make_runner(node("w-1"), node("w-2"))
     write(tmp_path / "tree" / saltenv.LISTS_FILE, {"repo": {"registry_endpoint": registry}})
 
     expected = registry or "metalk8s-registry-from-config.invalid"
     assert probe(runner) == [f"{expected}/metalk8s-2.0/metalk8s-utils:2.0"] * 2
 
 
-def test_declared_image_wins(make: Make) -> None:
-    runner = make(node("w-1"), node("w-2"), pillar={**PILLAR, "probe_image": "own:1"})
+def test_declared_image_wins(make_runner: MakeRunner) -> None:
+    runner = make_runner(node("w-1"), node("w-2"), pillar={**PILLAR, "probe_image": "own:1"})
     add_proxy(runner, "w-1", "nginx")
 
     assert probe(runner) == ["own:1"] * 2
@@ -77,9 +76,9 @@ def test_declared_image_wins(make: Make) -> None:
 
 @pytest.mark.parametrize("image", [None, "mirror.invalid/busybox:2"])
 def test_standalone_cluster_has_the_busybox_that_it_imports(
-    make: Make, tmp_path: Path, image: str | None
+    make_runner: MakeRunner, tmp_path: Path, image: str | None
 ) -> None:
-    runner = make(node("w-1"), node("w-2"))
+    runner = make_runner(node("w-1"), node("w-2"))
     write(tmp_path / "tree/metalk8s/orchestrate/renew_certificates.sls", {})
     description = {"cluster": {"images": {"busybox": image}}}
     write(tmp_path / "pillar/declared.sls", {"metalk8s_expand": PILLAR, "metalk8s": description})

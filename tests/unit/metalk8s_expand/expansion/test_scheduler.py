@@ -12,16 +12,10 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.kubernetes.leases import watch_heartbeats
-from metalk8s_expand.clients.kubernetes.objects import NODES
-from metalk8s_expand.cluster import health
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import manifest, roles
-from metalk8s_expand.domain.node.spec import Node, Ssh
-from metalk8s_expand.domain.plan import build_plan
-from metalk8s_expand.domain.quorum import Member
-from metalk8s_expand.domain.salt.saltenv import PREPARATION
-from metalk8s_expand.domain.steps import Condition
+from metalk8s_expand.clients.kubernetes.client import NODES
+from metalk8s_expand.clients.salt.saltenv import PREPARATION
+from metalk8s_expand.cluster import verification
+from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import (
     DeadlineError,
     DeployError,
@@ -29,9 +23,18 @@ from metalk8s_expand.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.expansion import scheduler, workflow
-from metalk8s_expand.expansion.steps import VERIFY_TIMEOUT_S, Expansion
-from metalk8s_expand.preflight import cluster as cluster_preflight
+from metalk8s_expand.etcd.members import Member
+from metalk8s_expand.expansion import scheduler
+from metalk8s_expand.expansion.node_verification import VERIFY_TIMEOUT_S
+from metalk8s_expand.expansion.operation import Expansion
+from metalk8s_expand.expansion.plan_builder import build_plan
+from metalk8s_expand.expansion.recovery import wait_for_recovery
+from metalk8s_expand.expansion.step_reasons import NodeCondition
+from metalk8s_expand.nodes import manifest, roles
+from metalk8s_expand.nodes.cordon import is_cordoned_by_us
+from metalk8s_expand.nodes.heartbeats import watch_heartbeats
+from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.preflight import cluster_checks
 from metalk8s_expand.runs.context import RunContext
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
@@ -44,20 +47,20 @@ from tests.fakes.orchestrations import DEAD, FAILURE, NEVER, FakeOrchestrations
 from tests.fakes.progress import FakeProgress
 
 
-def node(name: str, *node_roles: str) -> Node:
+def node(name: str, *node_roles: str) -> NodeSpec:
     number = sum(map(ord, name)) % 250
-    return Node(
+    return NodeSpec(
         name,
         "2.0",
         node_roles or (roles.NODE,),
         (),
-        ssh=Ssh(f"192.0.2.{number}"),
+        ssh=SshSpec(f"192.0.2.{number}"),
         address=f"192.0.2.{number}",
     )
 
 
 # The etcd role alone: the code contacts a master's own API server at its real address.
-def member(name: str) -> Node:
+def member(name: str) -> NodeSpec:
     return node(name, roles.ETCD)
 
 
@@ -66,7 +69,7 @@ class Setting:
         self,
         clock: FakeClock,
         cache: Path,
-        *nodes: Node,
+        *nodes: NodeSpec,
         max_parallel: int = 10,
         deploy_timeout: float = 600.0,
     ) -> None:
@@ -80,7 +83,7 @@ class Setting:
         self.journal = FakeJournal()
         self.progress = FakeProgress()
         self.asked = ""
-        self.health: Callable[[], list[str]] = lambda: health.cluster_health_problems(
+        self.health: Callable[[], list[str]] = lambda: verification.find_cluster_problems(
             self.cluster.access()
         )
         self.settings = Settings(
@@ -110,8 +113,8 @@ class Setting:
         unfinished: Sequence[str] = (),
     ) -> None:
         """Run the plan; the hosts of ``prepared`` are prepared before they are deployed."""
-        conditions = dict.fromkeys(healthy, Condition())
-        conditions.update(dict.fromkeys(unfinished, Condition(deploy="the last one failed")))
+        conditions = dict.fromkeys(healthy, NodeCondition())
+        conditions.update(dict.fromkeys(unfinished, NodeCondition(deploy="the last one failed")))
         plan = build_plan(
             self.settings,
             self.kube.nodes_by_name,
@@ -130,10 +133,10 @@ class Setting:
 
 @pytest.fixture
 def setting(clock: FakeClock, patches: ExitStack, tmp_path: Path) -> Callable[..., Setting]:
-    def make(*nodes: Node, **limits: Any) -> Setting:
+    def make(*nodes: NodeSpec, **limits: Any) -> Setting:
         made = Setting(clock, tmp_path, *nodes, **limits)
         patches.enter_context(
-            mock.patch.object(cluster_preflight, "health_problems", lambda *_: made.health())
+            mock.patch.object(cluster_checks, "find_health_problems", lambda *_: made.health())
         )
         return made
 
@@ -162,7 +165,7 @@ def test_worker_runs_all_its_steps(setting: Any) -> None:
     ]  # fmt: skip
     assert made.jobs.calls == [("metalk8s.orchestrate.deploy_node", "metalk8s-2.0")]
     found = made.kube.nodes_by_name["w-1"]
-    assert not manifest.is_cordoned_by_us(found)
+    assert not is_cordoned_by_us(found)
     elapsed = {step.name: step.elapsed for step in report.steps}
     assert elapsed["deploy: Install"] == 1.0
     assert elapsed["deploy"] == pytest.approx(10.0, abs=0.5)
@@ -208,7 +211,9 @@ def test_dead_minion_is_noted_and_stops_no_deployment(setting: Any) -> None:
     [note] = made.expansion.notes
     assert "cp-1: 'Let every API proxy know cp-1' failed on other nodes: on w-9" in note
     assert "until an expand updates them" in note
-    assert made.kube.nodes_by_name["w-9"]["metadata"]["labels"] == {manifest.PROXY_BEHIND: "true"}
+    assert made.kube.nodes_by_name["w-9"]["metadata"]["labels"] == {
+        manifest.STALE_PROXY_LABEL: "true"
+    }
 
 
 def test_empty_plan_starts_no_job(setting: Any) -> None:
@@ -219,7 +224,7 @@ def test_empty_plan_starts_no_job(setting: Any) -> None:
 
 def test_scheduler_runs_planned_steps_only(setting: Any) -> None:
     made = setting(node("w-1"))
-    made.kube.create_node(manifest.registration(made.nodes[0]))
+    made.kube.create_node(manifest.build_registration(made.nodes[0]))
     made.cluster.deployed("w-1")
     made.execute(healthy=["w-1"])
     assert made.steps("w-1") == [("verify", True), ("uncordon", True)]
@@ -228,7 +233,7 @@ def test_scheduler_runs_planned_steps_only(setting: Any) -> None:
 
 def test_ready_of_a_dead_kubelet_does_not_verify_the_node(setting: Any) -> None:
     made = setting(node("w-1"))
-    made.kube.create_node(manifest.registration(made.nodes[0]))
+    made.kube.create_node(manifest.build_registration(made.nodes[0]))
     made.cluster.deployed("w-1")
     made.kube.dead_kubelets.add("w-1")
     made.execute(healthy=["w-1"])
@@ -513,7 +518,7 @@ def test_requested_stop_takes_effect_between_two_steps(setting: Any) -> None:
 class TestRollback:
     def test_node_that_existed_before_is_kept(self, setting: Any) -> None:
         made = setting(node("w-1"))
-        made.kube.create_node(manifest.registration(made.nodes[0]))
+        made.kube.create_node(manifest.build_registration(made.nodes[0]))
         made.jobs.returns = {"w-1": FAILURE}
         made.execute()
         assert "w-1" in made.kube.nodes_by_name
@@ -521,7 +526,7 @@ class TestRollback:
 
     def test_node_created_by_an_interrupted_run_is_deleted(self, setting: Any) -> None:
         made = setting(node("w-1"))
-        made.kube.create_node(manifest.registration(made.nodes[0]))
+        made.kube.create_node(manifest.build_registration(made.nodes[0]))
         made.expansion.created = {"w-1"}
         made.jobs.returns = {"w-1": FAILURE}
         made.execute()
@@ -904,7 +909,7 @@ class TestPreparation:
 
     def test_node_of_an_earlier_run_is_kept_when_its_turn_does_not_come(self, setting: Any) -> None:
         made = setting(member("cp-1"), member("cp-2"))
-        made.kube.create_node(manifest.registration(made.nodes[1]))
+        made.kube.create_node(manifest.build_registration(made.nodes[1]))
         made.jobs.returns = {"cp-1": FAILURE}
         made.prepare_all()
         assert "cp-2" in made.kube.nodes_by_name
@@ -976,7 +981,7 @@ class TestRestartedPods:
 
     def run(self, made: Any, up_after: float, down: Sequence[str] = ()) -> list[str]:
         """Deploy a worker beside a control-plane node; return what has not recovered at the end."""
-        master = manifest.manifest(node("boot", roles.MASTER))
+        master = manifest.build_manifest(node("boot", roles.MASTER))
         made.kube.put(NODES, {**master, "status": READY})
         made.kube.put_static_pods("boot", "kube-apiserver", "kube-scheduler")
         ended = {"metadata": {"name": "kube-controller-manager-boot", "namespace": "kube-system"}}
@@ -989,7 +994,7 @@ class TestRestartedPods:
         made.kube.fail = restart
         plan = build_plan(made.settings, {})
         scheduler.schedule(made.expansion, plan)
-        return workflow.await_recovery(made.expansion, plan, dict.fromkeys(down, ()))
+        return wait_for_recovery(made.expansion, plan, dict.fromkeys(down, ()))
 
     def test_run_ends_when_they_are_ready(self, setting: Any) -> None:
         made = setting(node("w-1"))
@@ -1022,7 +1027,7 @@ class TestMetalk8sCordon:
 
     def failed(self, setting: Any, **metadata: Any) -> Any:
         made = setting(node("w-1"))
-        made.kube.create_node(manifest.registration(made.nodes[0]))
+        made.kube.create_node(manifest.build_registration(made.nodes[0]))
         made.cluster.deployed("w-1")
         found = made.kube.nodes_by_name["w-1"]
         found["spec"]["unschedulable"] = None
@@ -1063,7 +1068,7 @@ class TestMetalk8sCordon:
 
     def test_report_of_uncordoned_node_shows_no_cordon(self, setting: Any) -> None:
         made = setting(node("w-1"))
-        made.kube.create_node(manifest.registration(made.nodes[0]))
+        made.kube.create_node(manifest.build_registration(made.nodes[0]))
         made.cluster.deployed("w-1")
         made.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] = None
         made.jobs.returns = {"w-1": FAILURE}
@@ -1090,7 +1095,7 @@ class TestMetalk8sCordon:
         assert made.kube.nodes_by_name["w-1"]["spec"].get("unschedulable") is None
 
 
-def learner(of: Node, **changes: Any) -> Member:
+def learner(of: NodeSpec, **changes: Any) -> Member:
     peer_urls = (f"https://{of.address}:2380",)
     return voter(9, name=of.name, peer_urls=peer_urls, learner=True, **changes)
 

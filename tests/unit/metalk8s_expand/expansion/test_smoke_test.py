@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.domain.node.roles import taints
-from metalk8s_expand.domain.node.spec import Node
 from metalk8s_expand.errors import DeployError, UnreachableError
 from metalk8s_expand.expansion import smoke_test
+from metalk8s_expand.nodes.roles import build_taints
+from metalk8s_expand.nodes.spec import NodeSpec
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import FakeKube
 
@@ -51,11 +51,11 @@ class ProbedKube(FakeKube):
         return [title for title in self.writes if title.startswith("DELETE ")]
 
 
-def worker(name: str, *roles: str) -> Node:
-    return Node(name, "1", roles or ("node",), taints(roles))
+def worker(name: str, *roles: str) -> NodeSpec:
+    return NodeSpec(name, "1", roles or ("node",), build_taints(roles))
 
 
-def probed(kube: ProbedKube, *workers: Node) -> dict[str, DeployError]:
+def probed(kube: ProbedKube, *workers: NodeSpec) -> dict[str, DeployError]:
     return smoke_test.probe(
         kube, workers, "RUN1", image=lambda *_: "busybox", timeout=10, clock=FakeClock()
     )

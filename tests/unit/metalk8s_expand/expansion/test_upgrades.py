@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from metalk8s_expand.domain.node import manifest, versions
 from metalk8s_expand.errors import ConflictError
+from metalk8s_expand.nodes import manifest, versions
+from metalk8s_expand.nodes.cordon import METALK8S_MANAGER
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 
 OLD = "133.0.12"
@@ -56,7 +57,7 @@ def test_half_upgraded_control_plane_stops_the_whole_run(metalk8s):
 )
 def test_node_at_which_an_upgrade_stopped_is_not_drained(metalk8s, applied, kubelet, is_upgrade):
     metalk8s.add("w-1")
-    annotations = {manifest.IN_PROGRESS: VERSION, versions.APPLIED: applied}
+    annotations = {manifest.IN_PROGRESS_ANNOTATION: VERSION, versions.APPLIED: applied}
     metadata(metalk8s, "w-1")["annotations"].update(annotations)
     metalk8s.node("w-1")["status"]["nodeInfo"]["kubeletVersion"] = kubelet
 
@@ -71,7 +72,7 @@ def test_upgrade_of_a_version_without_annotations_is_recognized(metalk8s, redepl
     """Such an upgrade leaves only the new label, its cordon and the old kubelet."""
     metalk8s.add("w-1")
     metalk8s.node("w-1")["spec"]["unschedulable"] = True
-    cordon = {"manager": manifest.METALK8S_MANAGER, "fieldsV1": {"f:spec": {"f:unschedulable": {}}}}
+    cordon = {"manager": METALK8S_MANAGER, "fieldsV1": {"f:spec": {"f:unschedulable": {}}}}
     metadata(metalk8s, "w-1")["managedFields"] = [cordon]
     metalk8s.node("w-1")["status"]["nodeInfo"]["kubeletVersion"] = "v0"
 

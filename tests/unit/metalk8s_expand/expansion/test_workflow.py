@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.domain.checks.findings import (
-    ERROR,
-    UNKNOWN,
-    WARNING,
-    Finding,
-    PreflightResult,
-)
-from metalk8s_expand.expansion.workflow import warnings_of
+from metalk8s_expand.expansion.workflow import format_host_warnings
+from metalk8s_expand.preflight.checks.context import ERROR, UNKNOWN, WARNING
+from metalk8s_expand.preflight.findings import Finding, PreflightResult
 
 
 def unknown(node: str, check: str = "product-uuid") -> Finding:
@@ -21,7 +16,7 @@ def test_unknown_facts_are_one_note_for_each_check() -> None:
     result = PreflightResult(
         findings=(*(unknown(node) for node in nodes), unknown("w-1", "dns")),
     )
-    assert warnings_of(result) == [
+    assert format_host_warnings(result) == [
         "product-uuid is unknown on 7 nodes (w-1, w-2, w-3, w-4, w-5, …): the host does not report"
         " it; look",
         "dns is unknown on node w-1: the host does not report it; look",
@@ -31,4 +26,4 @@ def test_unknown_facts_are_one_note_for_each_check() -> None:
 def test_warnings_are_notes_and_errors_are_not() -> None:
     warning = Finding("w-1", "fsync", "20 ms", "10 ms", "use a faster disk", WARNING)
     error = Finding("w-2", "cpus", "1", "2", "add one", ERROR)
-    assert warnings_of(PreflightResult(findings=(warning, error))) == [str(warning)]
+    assert format_host_warnings(PreflightResult(findings=(warning, error))) == [str(warning)]

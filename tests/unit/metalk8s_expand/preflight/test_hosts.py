@@ -21,25 +21,27 @@ import salt.config
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.ssh import command, process
-from metalk8s_expand.clients.ssh.command import Target
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.checks import findings
-from metalk8s_expand.domain.checks.context import ClusterFacts, Endpoint, ExistingNode
-from metalk8s_expand.domain.checks.network import ETCD_PORTS
-from metalk8s_expand.domain.checks.thresholds import Thresholds
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node import roles
-from metalk8s_expand.domain.node.spec import Node, Ssh
+from metalk8s_expand.config.check_names import CHECK_NAMES
+from metalk8s_expand.config.settings import Settings
+from metalk8s_expand.config.thresholds import Thresholds
 from metalk8s_expand.errors import PreflightError, UnreachableError
-from metalk8s_expand.preflight import hosts as reach
-from metalk8s_expand.preflight.hosts import PreflightResult
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.preflight import hosts as preflight_hosts
+from metalk8s_expand.preflight.checks import context as checks_context
+from metalk8s_expand.preflight.checks.context import ClusterFacts, Endpoint, ExistingNode
+from metalk8s_expand.preflight.checks.network import ETCD_PORTS
+from metalk8s_expand.preflight.findings import PreflightResult
+from metalk8s_expand.preflight.hosts import collect_host_facts, show_hosts
 from metalk8s_expand.remote import host_facts
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
-from tests.unit.metalk8s_expand.domain.checks import hosts
+from tests.unit.metalk8s_expand.preflight.checks import hosts
 
 # The probe runs on this machine, so its deficiencies are not the subject here.
-NO_CHECKS = Settings(ssh_timeout=GENEROUS_S, skip=findings.NAMES)
+NO_CHECKS = Settings(ssh_timeout=GENEROUS_S, skip=CHECK_NAMES)
 STRICT = Settings(ssh_timeout=GENEROUS_S)
 LIMITS = Thresholds(etcd_window_s=3, connect_timeout_s=1)
 # Each test process has loopback addresses of its own: several may run at the same time.
@@ -47,11 +49,11 @@ NETWORK = f"127.77.{os.getpid() % 250}"
 MEMBER, FIRST, SECOND = f"{NETWORK}.1", f"{NETWORK}.11", f"{NETWORK}.12"
 
 
-def node(name: str = "w-1", address: str = "127.0.0.1", *role: str) -> Node:
-    return Node(name, "2.0", role or (roles.NODE,), (), address=address)
+def node(name: str = "w-1", address: str = "127.0.0.1", *role: str) -> NodeSpec:
+    return NodeSpec(name, "2.0", role or (roles.NODE,), (), address=address)
 
 
-def good(number: int) -> Node:
+def good(number: int) -> NodeSpec:
     """The node whose host returns ``hosts.other(number)``."""
     return hosts.node(f"host-{number}", (roles.NODE,), f"10.200.0.{number}")
 
@@ -77,13 +79,13 @@ def say(sshd: Sshd, *answers: Mapping[str, Any]) -> None:
 
 
 def ask(
-    sshd: Sshd, nodes: Sequence[Node], settings: Settings = NO_CHECKS, **more: Any
+    sshd: Sshd, nodes: Sequence[NodeSpec], settings: Settings = NO_CHECKS, **more: Any
 ) -> PreflightResult:
     """Run the preflight of all these nodes on the only server."""
     around = more.pop("around", ClusterFacts())
     targets = [sshd.target(one.name) for one in nodes]
     clock = more.pop("clock", Clock())
-    return reach.ask_hosts(nodes, settings, around, targets, clock, **more)
+    return collect_host_facts(nodes, settings, around, targets, clock, **more)
 
 
 def test_probe_reports_facts_of_host(sshd: Sshd) -> None:
@@ -131,7 +133,7 @@ def test_files_and_clock_are_replaced_by_the_labs_sources(sshd: Sshd, tmp_path: 
 
 
 def _all_but(*names: str) -> tuple[str, ...]:
-    return tuple(name for name in findings.NAMES if name not in names)
+    return tuple(name for name in CHECK_NAMES if name not in names)
 
 
 def test_suitable_host_has_no_findings(sshd: Sshd) -> None:
@@ -171,7 +173,7 @@ def test_unreachable_and_unfit_hosts_are_reported_together(sshd: Sshd) -> None:
     say(sshd, hosts.other(1, {"uid": 1000, "cpus": 0}))
     unfit = good(1)
     targets = [Target("gone", "127.0.0.1", free_port()), sshd.target(unfit.name)]
-    found = reach.ask_hosts([node("gone"), unfit], STRICT, hosts.SURROUNDINGS, targets, Clock())
+    found = collect_host_facts([node("gone"), unfit], STRICT, hosts.SURROUNDINGS, targets, Clock())
     assert found.failed == ("gone", "host-1")
     error = found.error()
     assert isinstance(error, UnreachableError)
@@ -219,7 +221,7 @@ def test_check_skipped_on_first_node_runs_on_second(sshd: Sshd) -> None:
 def test_warnings_and_unknown_facts_stop_nothing(sshd: Sshd) -> None:
     say(sshd, hosts.other(1, {"product_uuid": None, "selinux": None}))
     found = ask(sshd, [good(1)], STRICT, around=hosts.SURROUNDINGS)
-    assert {item.severity for item in found.findings} == {findings.UNKNOWN}
+    assert {item.severity for item in found.findings} == {checks_context.UNKNOWN}
     assert (found.failed, found.error(), found.as_dict()["hosts"]) == (
         (),
         None,
@@ -266,11 +268,11 @@ class TestAnswers:
         targets = [Target("silent", "127.0.0.1", silent_port), sshd.target("good")]
         settings = replace(NO_CHECKS, ssh_timeout=HANG_S)
         with mock.patch.object(command, "BANNER_S", 5.0), does_not_hang():
-            found = reach.ask_hosts(nodes, settings, ClusterFacts(), targets, Clock())
+            found = collect_host_facts(nodes, settings, ClusterFacts(), targets, Clock())
         assert (list(found.unreachable), list(found.facts)) == (["silent"], ["good"])
 
     def test_empty_list_of_nodes_has_no_findings(self) -> None:
-        found = reach.ask_hosts([], NO_CHECKS, ClusterFacts(), [], Clock())
+        found = collect_host_facts([], NO_CHECKS, ClusterFacts(), [], Clock())
         assert (found.error(), found.as_dict()) == (
             None,
             {"hosts": {}, "findings": [], "unreachable": {}, "retcode": 0},
@@ -402,7 +404,7 @@ class TestEtcd:
         nodes = [node("e-1", FIRST, roles.ETCD)]
         found = ask(sshd, nodes, self.settings, around=self.around, peers=Late(), clock=clock)
         assert [(item.check, item.severity) for item in found.findings] == [
-            ("etcd-inbound", findings.UNKNOWN)
+            ("etcd-inbound", checks_context.UNKNOWN)
         ]
 
     @pytest.mark.parametrize("peers", [None, Members("Minion did not return")])
@@ -411,7 +413,7 @@ class TestEtcd:
             sshd, [node("e-1", FIRST, roles.ETCD)], self.settings, around=self.around, peers=peers
         )
         assert [(item.check, item.severity) for item in found.findings] == [
-            ("etcd-inbound", findings.UNKNOWN)
+            ("etcd-inbound", checks_context.UNKNOWN)
         ]
 
     @pytest.mark.usefixtures("probes_start_together")
@@ -460,14 +462,14 @@ def test_by_the_masters_configuration(sshd: Sshd, tmp_path: Path) -> None:
     opts = salt.config.master_config(None)
     opts.update(id="boot", cachedir=str(tmp_path), known_hosts_file=str(sshd.known_hosts))
     opts["metalk8s_expand"] = {"probe_sources": {"w-1": {"clock": 3600}}}
-    ssh = Ssh("127.0.0.1", sshd.port, getpass.getuser(), str(sshd.key))
+    ssh = SshSpec("127.0.0.1", sshd.port, getpass.getuser(), str(sshd.key))
     with mock.patch.object(
-        reach,
+        preflight_hosts,
         "collect_cluster_facts",
         lambda world, settings, names: hosts.SURROUNDINGS,
     ):
         settings = replace(NO_CHECKS, skip=_all_but("clock"))
-        found = reach.run_host_preflight(
+        found = preflight_hosts.run_host_preflight(
             ClusterContext(opts, None),
             [replace(node(), ssh=ssh)],
             settings,
@@ -480,8 +482,8 @@ def test_by_the_masters_configuration(sshd: Sshd, tmp_path: Path) -> None:
 @pytest.mark.parametrize(("count", "lines"), [(1, 1), (10, 10), (300, 1)])
 def test_progress_shows_many_hosts_in_one_line(count: int, lines: int) -> None:
     shown: list[tuple[str, str, str]] = []
-    nodes = [Node(f"w-{number}", "1", (), ()) for number in range(count)]
-    reach.show_hosts(lambda *line: shown.append(line), nodes)
+    nodes = [NodeSpec(f"w-{number}", "1", (), ()) for number in range(count)]
+    show_hosts(lambda *line: shown.append(line), nodes)
     assert len(shown) == lines
     if count == 300:
         assert shown == [("", "check_ssh, preflight", "asking 300 hosts: w-[0-299]")]

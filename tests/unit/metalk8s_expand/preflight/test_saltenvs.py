@@ -7,19 +7,19 @@ from typing import Any
 import mock
 import pytest
 
+from metalk8s_expand.clients.salt import saltenv
 from metalk8s_expand.clients.salt.file_server import FileServer
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.salt import saltenv
+from metalk8s_expand.config import settings
+from metalk8s_expand.config.address_families import ensure_families_supported
+from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import SettingsError
-from metalk8s_expand.preflight import cluster
 
 OURS, THEIRS = "metalk8s-2.0", "metalk8s-134.0"
 SERVED = {
-    (cluster.ORCHESTRATION, OURS),
+    (saltenv.ORCHESTRATION, OURS),
     (saltenv.RENEWAL, OURS),
-    (cluster.ORCHESTRATION, THEIRS),
+    (saltenv.ORCHESTRATION, THEIRS),
 }
 
 
@@ -34,7 +34,7 @@ def declared(address: str, version: str, **networks: str) -> Settings:
 
 @pytest.mark.parametrize("name", [OURS, THEIRS, "metalk8s-9"])
 def test_tree_of_metalk8s_has_its_deployment_and_not_our_roles(name: str) -> None:
-    found = saltenv.is_of_metalk8s(lambda sls, env: (sls, env) in SERVED, name)
+    found = saltenv.uses_metalk8s(lambda sls, env: (sls, env) in SERVED, name)
     assert found == (name == THEIRS)
 
 
@@ -75,10 +75,10 @@ def test_ipv6_is_refused_on_tree_of_metalk8s_only(
 ) -> None:
     value = declared(address, version, **networks)
     if not paths:
-        cluster.ensure_families_supported(is_of_metalk8s, value)
+        ensure_families_supported(is_of_metalk8s, value)
         return
     with pytest.raises(SettingsError) as caught:
-        cluster.ensure_families_supported(is_of_metalk8s, value)
+        ensure_families_supported(is_of_metalk8s, value)
     assert [problem.path for problem in caught.value.problems] == paths
     assert "metalk8s-134.0 cannot use" in str(caught.value)
     assert "MetalK8s deploys IPv4 clusters only" in caught.value.message
@@ -87,5 +87,5 @@ def test_ipv6_is_refused_on_tree_of_metalk8s_only(
 
 def test_ipv4_declaration_asks_the_file_server_nothing() -> None:
     asked = mock.Mock()
-    cluster.ensure_families_supported(asked, declared("192.0.2.1", "134.0"))
+    ensure_families_supported(asked, declared("192.0.2.1", "134.0"))
     asked.assert_not_called()

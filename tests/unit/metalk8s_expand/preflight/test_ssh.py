@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.clients.ssh.command import Target
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.preflight.ssh import Checked, check_ssh, script
+from metalk8s_expand.preflight.ssh import ReachableHost, build_script, check_ssh
 from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
 
@@ -24,7 +24,7 @@ def test_good_and_bad_hosts_at_once(sshd: Sshd) -> None:
     found = check_ssh(
         [sshd.target("good"), Target("gone", "127.0.0.1", free_port())], timeout=GENEROUS_S
     )
-    assert isinstance(found["good"], Checked)
+    assert isinstance(found["good"], ReachableHost)
     assert found["good"].python >= (3, 6)
     assert isinstance(found["gone"], UnreachableError)
     assert found["gone"].cause == "connection-refused"
@@ -81,14 +81,14 @@ def test_old_python_is_a_note_where_the_master_has_a_pre_flight_script(
     refused, noted = found["refused"], found["noted"]
     assert isinstance(refused, UnreachableError)
     assert refused.cause == "python-too-old"
-    assert isinstance(noted, Checked)
+    assert isinstance(noted, ReachableHost)
     assert noted.python[:2] == (3, 6)
     assert f"{script} of the master installs one" in noted.as_dict()["note"]
 
 
 def test_new_python_needs_no_note(sshd: Sshd) -> None:
     found = check_ssh([replace(sshd.target(), pre_flight="/x")], timeout=GENEROUS_S)["w-1"]
-    assert isinstance(found, Checked)
+    assert isinstance(found, ReachableHost)
     assert "note" not in found.as_dict()
 
 
@@ -101,7 +101,7 @@ def test_interrupted_command_is_an_error(sshd: Sshd) -> None:
 
 @pytest.mark.parametrize("sudo", [False, True])
 def test_every_login_shell_passes_the_command_on(sudo: bool) -> None:
-    command = script(sudo, "mark")
+    command = build_script(sudo, "mark")
     assert not set("'!\n\\") & set(command)
     assert len(command) < 1500
 
@@ -112,7 +112,7 @@ def test_the_command_is_of_every_sh(shell: str) -> None:
     if not shutil.which(words[0]):
         words = ["sh"]
     done = subprocess.run(
-        [*words, "-c", script(False, "mark")],
+        [*words, "-c", build_script(False, "mark")],
         capture_output=True,
         text=True,
         timeout=GENEROUS_S,
@@ -124,5 +124,5 @@ def test_the_command_is_of_every_sh(shell: str) -> None:
 
 
 def test_at_most_one_python_runs_in_the_ordinary_case() -> None:
-    assert script(False, "mark").count("sys.version_info") == 1
+    assert build_script(False, "mark").count("sys.version_info") == 1
     assert sys.version_info >= (3, 10)

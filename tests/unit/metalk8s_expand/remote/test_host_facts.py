@@ -22,18 +22,18 @@ import pytest
 from hypothesis import strategies as st
 
 from metalk8s_expand.clients.ssh.command import OPTIONS
-from metalk8s_expand.domain.checks import findings
-from metalk8s_expand.domain.checks.context import ClusterFacts, Endpoint
-from metalk8s_expand.domain.checks.findings import CheckContext
-from metalk8s_expand.domain.checks.thresholds import Thresholds
-from metalk8s_expand.domain.node import roles
-from metalk8s_expand.domain.node.spec import Node
-from metalk8s_expand.domain.parsing.reader import misfit
+from metalk8s_expand.config.thresholds import Thresholds
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.parsing.schema import find_schema_error
+from metalk8s_expand.preflight import findings
+from metalk8s_expand.preflight.checks.context import CheckContext, ClusterFacts, Endpoint
+from metalk8s_expand.preflight.facts_request import DEFAULT_REQUEST, build_request
 from metalk8s_expand.remote import host_facts
 from tests.fakes.clock import FakeClock
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import free_port
-from tests.unit.metalk8s_expand.domain.checks import hosts
+from tests.unit.metalk8s_expand.preflight.checks import hosts
 
 SOURCE = Path(host_facts.__file__).read_text(encoding="utf-8")
 LOCAL = "127.0.0.1"
@@ -91,8 +91,8 @@ def test_script_runs_on_every_python(python: str) -> None:
         service_cidr="127.0.0.0/8",
         version="1",
     )
-    node = Node("w-1", "1", (roles.MASTER, roles.ETCD), (), address="127.0.0.77")
-    request = findings.request(
+    node = NodeSpec("w-1", "1", (roles.MASTER, roles.ETCD), (), address="127.0.0.77")
+    request = build_request(
         node, around, Thresholds(), {"c": "127.0.0.78"}, {"/etc/resolv.conf": os.devnull}
     )
     found = run(
@@ -120,7 +120,7 @@ def test_script_runs_on_every_python(python: str) -> None:
     assert abs(found["time"] - time.time()) < GENEROUS_S
     assert found["connections"]["127.0.0.78:2380"] is not None
     assert found["fsync"]["writes"] == 3
-    told = findings.findings([CheckContext(node, found, {}, time.time(), around)])
+    told = findings.run_checks([CheckContext(node, found, {}, time.time(), around)])
     assert [item.found for item in told if "the check itself failed" in item.found] == []
 
 
@@ -821,7 +821,7 @@ def test_rules_of_a_large_cluster_are_left_out(place: Any, script: Any, tmp_path
     (tmp_path / "iptables.txt").write_text(f"{nat_table}{site_lines}{calico_lines}COMMIT\n")
     script("nft", f"cat {tmp_path}/nft.txt")
     script("iptables-nft-save", f"cat {tmp_path}/iptables.txt")
-    request = findings.request(hosts.node(), hosts.METALK8S, Thresholds())
+    request = build_request(hosts.node(), hosts.METALK8S, Thresholds())
     host = place({}, **{key: request[key] for key in ("filters", "cluster_rules")})
 
     filters = run(host.request)["filters"]
@@ -926,10 +926,10 @@ TEXTS = st.lists(st.lists(WORDS | st.text(max_size=4), max_size=12).map(" ".join
 @hypothesis.given(st.dictionaries(st.sampled_from(FILES), TEXTS.map("\n".join), min_size=1))
 def test_facts_of_any_files_have_their_shape(place: Any, files: dict[str, str]) -> None:
     """A file may hold anything: the fact is unknown then, or has its shape."""
-    host = place(dict.fromkeys(FILES, "") | files, **findings.QUESTIONS)
+    host = place(dict.fromkeys(FILES, "") | files, **DEFAULT_REQUEST)
     for name, look in host_facts.QUICK.items():
         found = json.loads(json.dumps(host_facts.attempt(look, host)))
-        assert misfit(found, host_facts.ANSWER[name]) == "", name
+        assert find_schema_error(found, host_facts.ANSWER[name]) == "", name
 
 
 @hypothesis.given(st.text(alphabet='{}[]"\\:,0e-n \n', max_size=60))

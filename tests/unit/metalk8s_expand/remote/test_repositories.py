@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.domain.checks import findings
-from metalk8s_expand.domain.checks.findings import ERROR, UNKNOWN, WARNING
-from metalk8s_expand.domain.checks.thresholds import Thresholds
+from metalk8s_expand.config.thresholds import Thresholds
+from metalk8s_expand.preflight.checks.context import ERROR, UNKNOWN, WARNING
+from metalk8s_expand.preflight.facts_request import build_request
 from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.conftest import free_port
-from tests.unit.metalk8s_expand.domain.checks import hosts
+from tests.unit.metalk8s_expand.preflight.checks import hosts
 from tests.unit.metalk8s_expand.remote.test_host_facts import ROOTS, interpreters, run
 
 INDEX = '<?xml version="1.0"?>\n<repomd xmlns="http://linux.duke.edu/metadata/repo"></repomd>'
@@ -79,7 +79,7 @@ class RockyHost:
             target.parent.mkdir(parents=True, exist_ok=True)
             target.write_text(text.format(url=self.url, closed=closed, root=self.root))
         sources = {f"/{name}": str(self.root / name) for name in ROOTS}
-        request = findings.request(hosts.node(), hosts.METALK8S, Thresholds())
+        request = build_request(hosts.node(), hosts.METALK8S, Thresholds())
         arguments = {
             "repositories": request["repositories"],
             "sources": {**sources, "architecture": "x86_64"},
@@ -193,4 +193,4 @@ def test_host_without_dnf_is_reported_by_os_alone(rocky: RockyHost) -> None:
 
 
 def test_standalone_deployment_does_not_probe_repositories() -> None:
-    assert "repositories" not in findings.request(hosts.node(), hosts.SURROUNDINGS, Thresholds())
+    assert "repositories" not in build_request(hosts.node(), hosts.SURROUNDINGS, Thresholds())

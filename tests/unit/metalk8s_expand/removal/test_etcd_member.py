@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.domain.runs.lease_rules import LockLostError
 from metalk8s_expand.errors import QuorumError, UnreachableError
-from metalk8s_expand.removal import steps
+from metalk8s_expand.removal import operation, steps
+from metalk8s_expand.runs.lock_rules import LockLostError
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import FakeEtcd, voter
 from tests.fakes.removal import removal_of
@@ -22,12 +22,12 @@ def etcd(clock: FakeClock) -> FakeEtcd:
 
 
 def moved(etcd: FakeEtcd) -> bool:
-    return steps.leadership(removal_of(etcd, "m1")) != steps.NOTHING
+    return steps.transfer_leadership(removal_of(etcd, "m1")) != operation.NOTHING_TO_DO
 
 
 def removed(etcd: FakeEtcd) -> bool:
     etcd.led_by = 2
-    return steps.member(removal_of(etcd, "m1")) != steps.NOTHING
+    return steps.remove_member(removal_of(etcd, "m1")) != operation.NOTHING_TO_DO
 
 
 def test_most_current_voter_becomes_leader(etcd: FakeEtcd) -> None:
@@ -93,7 +93,7 @@ def test_dead_member_is_removed_while_others_are_healthy(etcd: FakeEtcd) -> None
     assert removed(etcd)
 
 
-@pytest.mark.parametrize("step", [steps.leadership, steps.member])
+@pytest.mark.parametrize("step", [steps.transfer_leadership, steps.remove_member])
 def test_run_that_lost_the_lock_changes_nothing(etcd: FakeEtcd, step: Any) -> None:
     def lost() -> None:
         raise LockLostError("lost")

@@ -10,13 +10,13 @@ import pytest
 
 from metalk8s_expand.clients.ssh.command import CommandResult
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.domain.declaration.settings import Settings
-from metalk8s_expand.domain.node.spec import Node
+from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import ConflictError, DeployError, UnreachableError
+from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.removal import host_reset
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
 
-NODE = Node("w-1", "2", ("node",), ())
+NODE = NodeSpec("w-1", "2", ("node",), ())
 SETTINGS = Settings(pod_cidr="10.233.0.0/16")
 
 
@@ -28,8 +28,8 @@ def world(tmp_path: Path) -> ClusterContext:
 
 
 def test_inventory_over_ssh(world: ClusterContext, sshd: Sshd) -> None:
-    with mock.patch.object(host_reset, "target", lambda *_: sshd.target()):
-        host = host_reset.look(world, SETTINGS, NODE)
+    with mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()):
+        host = host_reset.inspect_host(world, SETTINGS, NODE)
         assert host.said is not None, host.silence
         assert host.said["authority"] is False
         assert set(host.said) == {
@@ -38,28 +38,28 @@ def test_inventory_over_ssh(world: ClusterContext, sshd: Sshd) -> None:
 
 
 def test_closed_port_is_an_answer(world: ClusterContext, sshd: Sshd) -> None:
-    with mock.patch.object(host_reset, "target", lambda *_: sshd.target(port=free_port())):
-        host = host_reset.look(world, SETTINGS, NODE)
+    with mock.patch.object(host_reset, "build_target", lambda *_: sshd.target(port=free_port())):
+        host = host_reset.inspect_host(world, SETTINGS, NODE)
         assert (host.said, host.answers) == (None, True)
         assert host.silence
 
 
 def test_silent_host_may_be_off(world: ClusterContext, sshd: Sshd) -> None:
     with mock.patch.object(
-        host_reset, "target", lambda *_: sshd.target(host="does-not-exist.invalid")
+        host_reset, "build_target", lambda *_: sshd.target(host="does-not-exist.invalid")
     ):
-        assert not host_reset.look(world, SETTINGS, NODE).answers
+        assert not host_reset.inspect_host(world, SETTINGS, NODE).answers
 
 
 def test_host_without_description_is_unknown(world: ClusterContext) -> None:
-    host = host_reset.look(world, SETTINGS, None)
+    host = host_reset.inspect_host(world, SETTINGS, None)
     assert (host.said, host.answers) == (None, False)
     assert "has its address" in host.silence
 
 
 def test_silence_is_no_answer(world: ClusterContext, sshd: Sshd) -> None:
     with (
-        mock.patch.object(host_reset, "target", lambda *_: sshd.target()),
+        mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()),
         mock.patch.object(
             host_reset,
             "run_script",
@@ -67,7 +67,7 @@ def test_silence_is_no_answer(world: ClusterContext, sshd: Sshd) -> None:
         ),
         pytest.raises(UnreachableError, match="a password is required"),
     ):
-        host_reset.ask(world, SETTINGS, NODE, host_reset.RETIRE, 7)
+        host_reset.run_action(world, SETTINGS, NODE, host_reset.RETIRE, 7)
 
 
 @pytest.mark.parametrize(
@@ -81,6 +81,6 @@ def test_answer_of_host_is_result_or_error(
     world: ClusterContext, said: dict[str, Any], error: type[Exception], words: str
 ) -> None:
     answer = {"changes": [], "left": [], "failed": [], "refused": "", **said}
-    asked = mock.patch.object(host_reset, "ask", return_value=answer)
+    asked = mock.patch.object(host_reset, "run_action", return_value=answer)
     with asked, pytest.raises(error, match=words):
-        host_reset.change(world, SETTINGS, NODE, host_reset.RETIRE, 7)
+        host_reset.apply_action(world, SETTINGS, NODE, host_reset.RETIRE, 7)

@@ -11,12 +11,11 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.salt import orchestrations
+from metalk8s_expand.clients.salt import orchestrations, saltenv
 from metalk8s_expand.cluster import metalk8s_proxies
-from metalk8s_expand.domain.node.manifest import VERSION_LABEL
-from metalk8s_expand.domain.salt import saltenv
 from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.removal import metalk8s_references as references
+from metalk8s_expand.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.removal import metalk8s_references
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import CONFIG_MAPS
 from tests.fakes.orchestrations import FAILURE, SUCCESS
@@ -25,8 +24,8 @@ from tests.fakes.removal_cluster import ADDRESSES, RemovalCluster, ready_node
 SALTENV = "metalk8s-2.0"
 INGRESS = saltenv.CONTROL_PLANE_INGRESS
 PEERS = saltenv.PROBLEM_DETECTOR_PEERS
-SERVICES, _, SERVICE = references.INGRESS_SERVICE.rpartition("/")
-MONITORING = CONFIG_MAPS.format(references.PEERS_NAMESPACE)
+SERVICES, _, SERVICE = metalk8s_references.INGRESS_SERVICE.rpartition("/")
+MONITORING = CONFIG_MAPS.format(metalk8s_references.PEERS_NAMESPACE)
 BOOT, CP_1, CP_2 = (ADDRESSES[name] for name in ("boot", "cp-1", "cp-2"))
 VIRTUAL_IP = "192.0.2.200"
 
@@ -54,7 +53,7 @@ class Metalk8s(RemovalCluster):
         )
         patches.enter_context(mock.patch.object(orchestrations, "Orchestrations", lambda _: jobs))
         self.update_proxies = patches.enter_context(
-            mock.patch.object(metalk8s_proxies, "catch_up", return_value=[])
+            mock.patch.object(metalk8s_proxies, "update_stale", return_value=[])
         )
 
     def set_ingress(self, *addresses: str) -> None:

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
-from metalk8s_expand.clients.kubernetes.registry_archives import AGENT, ARCHIVES
 from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.removal.registry.api import AGENT, ARCHIVES
 from tests.fakes.pods import pod
 from tests.fakes.removal_cluster import ADDRESSES, FakeHost, RemovalCluster, error_of, step_names
 

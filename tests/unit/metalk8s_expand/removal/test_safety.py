@@ -9,8 +9,8 @@ import pytest
 from metalk8s_expand.clients.salt import running_jobs
 from metalk8s_expand.clients.salt.running_jobs import Runner
 from metalk8s_expand.cluster import etcd_snapshot
-from metalk8s_expand.domain.quorum import Member
 from metalk8s_expand.errors import PreflightError
+from metalk8s_expand.etcd.members import Member
 from metalk8s_expand.runs.lock import acquire
 from tests.fakes import journal
 from tests.fakes.etcd_members import FakeEtcd

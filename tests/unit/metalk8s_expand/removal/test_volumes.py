@@ -3,8 +3,8 @@
 import pytest
 
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
-from metalk8s_expand.clients.kubernetes.evictions import PERSISTENT_VOLUMES, VOLUMES
 from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.removal.drain.api import PERSISTENT_VOLUMES, VOLUMES
 from tests.fakes.pods import CLAIM, pod
 from tests.fakes.removal_cluster import error_of
 

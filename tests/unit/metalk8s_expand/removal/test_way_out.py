@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from metalk8s_expand.cluster import former_hosts
-from metalk8s_expand.domain.declaration import settings
-from metalk8s_expand.domain.node import ssh_annotations
+from metalk8s_expand.config import settings
+from metalk8s_expand.nodes import ssh_annotations
 from tests.fakes.pods import pod
 from tests.fakes.removal_cluster import ADDRESSES, FakeHost, error_of, ready_node
 

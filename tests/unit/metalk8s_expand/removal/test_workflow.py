@@ -4,26 +4,32 @@ import json
 from dataclasses import replace
 from pathlib import Path
 
-import mock
 import pytest
 
-from metalk8s_expand.clients.salt import cache
+from metalk8s_expand.clients.salt import cache, saltenv
 from metalk8s_expand.clients.salt.running_jobs import Runner
-from metalk8s_expand.domain.node import manifest
-from metalk8s_expand.domain.node.ownership_record import serialize
-from metalk8s_expand.domain.quorum import Alarm
-from metalk8s_expand.domain.salt import saltenv
-from metalk8s_expand.domain.steps import LEAVE_REGISTRY, REMOVAL
-from metalk8s_expand.removal import steps
-from metalk8s_expand.reports.plan import render_removal_plan
-from metalk8s_expand.reports.text import text_of
-from metalk8s_expand.runs import journal
+from metalk8s_expand.console.text import render_text
+from metalk8s_expand.etcd.members import Alarm
+from metalk8s_expand.nodes import manifest
+from metalk8s_expand.nodes.cordon import has_our_cordon_mark
+from metalk8s_expand.registration.ownership_record import serialize
+from metalk8s_expand.removal.render import render_removal_plan
+from metalk8s_expand.removal.step_table import REMOVAL_STEPS
+from metalk8s_expand.runs.journal_reader import read_journal
+from metalk8s_expand.runs.steps import StepName
 from tests.fakes.journal import writer as journal_writer
 from tests.fakes.operator import FakeOperator
 from tests.fakes.pods import pod
-from tests.fakes.removal_cluster import MASTER_KEY, FakeHost, error_of, ready_node, step_names
+from tests.fakes.removal_cluster import (
+    MASTER_KEY,
+    FakeHost,
+    error_of,
+    ready_node,
+    step_names,
+    wrap_step,
+)
 
-ALL_STEPS = [step.name for step in REMOVAL if step.name != LEAVE_REGISTRY]
+ALL_STEPS = [step.name for step in REMOVAL_STEPS if step.name != StepName.LEAVE_REGISTRY]
 
 
 def test_control_plane_node_is_removed_in_order(cluster):
@@ -31,7 +37,6 @@ def test_control_plane_node_is_removed_in_order(cluster):
 
     assert report["retcode"] == 0
     assert step_names(report) == ALL_STEPS
-    assert list(steps.STEPS) == [step.name for step in REMOVAL]
     assert cluster.is_removed("cp-1")
     assert cluster.etcd.changed == ["move 2", "remove 1"]
     assert cluster.host("cp-1").modes == ["withdraw", "retire"]
@@ -55,7 +60,7 @@ def test_host_gets_what_it_needs_to_reject_a_wrong_request(cluster):
 
 def test_worker_is_drained_before_its_removal(cluster):
     cluster.kube.lines = {
-        name: serialize(manifest.Owned(frozenset({"a"}), frozenset(), f"uid-{name}"))
+        name: serialize(manifest.OwnedFields(frozenset({"a"}), frozenset(), f"uid-{name}"))
         for name in ("w-1", "w-2")
     }
 
@@ -111,7 +116,7 @@ def test_undeclared_node_is_a_known_name_after_its_removal(cluster):
     before, after = (first["cluster"][moment]["nodes"] for moment in ("before", "after"))
     assert [node["name"] for node in before if node not in after] == ["w-1"]
     assert (second["retcode"], second["unchanged"], second["nodes"]) == (0, True, [])
-    assert len(cache.reports(cluster.opts)) == 2
+    assert len(cache.list_reports(cluster.opts)) == 2
     assert cluster.remove("w-2")["retcode"] == 2
 
 
@@ -132,14 +137,12 @@ class Killed(BaseException):
 @pytest.mark.parametrize("name", ["cp-1", "w-1"])
 @pytest.mark.parametrize("step", ALL_STEPS)
 def test_killed_run_is_resumed_by_the_next(cluster, step, name, when):
-    run_step = steps.STEPS[step]
-
-    def die(removal):
+    def die(run_step, removal):
         if when == "after":
             run_step(removal)
         raise Killed
 
-    with mock.patch.dict(steps.STEPS, {step: die}):
+    with wrap_step(step, die):
         try:
             cluster.remove(name)
         except Killed:
@@ -167,10 +170,10 @@ class TestFailure:
         assert (report["ok"], report["retcode"]) == (False, 8)
         assert error_of(report)["problems"] == ["/var/lib/etcd: busy"]
         assert "removed" not in report
-        assert manifest.is_marked(cluster.node("w-1"))
+        assert has_our_cordon_mark(cluster.node("w-1"))
         assert cluster.node("w-1")["spec"]["unschedulable"]
         assert "salt-run metalk8s_expand.expand w-1" in report["notes"][0]
-        assert "w-1" in journal.read(cluster.kube).unfinished
+        assert "w-1" in read_journal(cluster.kube).unfinished
 
     def test_successful_retry_settles_the_journal(self, cluster):
         cluster.host("w-1").failed = ["busy"]
@@ -178,7 +181,7 @@ class TestFailure:
         cluster.host("w-1").failed = []
 
         assert cluster.remove("w-1")["retcode"] == 0
-        record = journal.read(cluster.kube)
+        record = read_journal(cluster.kube)
         assert (record.unfinished, record.nodes, record.failed) == ({}, {}, {})
 
     def test_refusal_of_the_host_stops_the_removal(self, cluster):
@@ -220,7 +223,7 @@ class TestTerminatingNode:
 
         [warning] = plan["warnings"]
         assert "example.com/hold" in warning
-        assert warning in text_of(render_removal_plan(plan)).replace("\n", "")
+        assert warning in render_text(render_removal_plan(plan)).replace("\n", "")
 
     @pytest.mark.parametrize("fails_earlier", [False, True])
     def test_failure_does_not_suggest_expand(self, cluster, fails_earlier):
@@ -463,7 +466,7 @@ class TestApiProxies:
         assert minions == ["boot", "cp-2", "w-1"]
         assert arguments[0] == "metalk8s.roles.node.apiserver_proxy"
         assert [note for note in report["notes"] if "may still list cp-1: cp-2;" in note]
-        assert manifest.PROXY_BEHIND in cluster.node("cp-2")["metadata"]["labels"]
+        assert manifest.STALE_PROXY_LABEL in cluster.node("cp-2")["metadata"]["labels"]
 
     def test_own_proxies_keep_a_declared_master(self, cluster):
         assert cluster.remove("cp-1")["retcode"] == 0

@@ -6,13 +6,14 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.domain.runs.lease_rules import LockLostError
 from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.runs import journal
+from metalk8s_expand.runs import journal, journal_record
+from metalk8s_expand.runs.journal_reader import read_journal
+from metalk8s_expand.runs.lock_rules import LockLostError
 from tests.fakes.journal import writer
 from tests.fakes.kube import CONFIG_MAPS, FakeKube, down
 
-STORED = CONFIG_MAPS.format(journal.NAMESPACE)
+STORED = CONFIG_MAPS.format(journal_record.NAMESPACE)
 
 
 @pytest.fixture
@@ -21,7 +22,7 @@ def kube() -> FakeKube:
 
 
 def read(kube: FakeKube) -> Any:
-    return journal.read(kube)
+    return read_journal(kube)
 
 
 def test_started_step_is_stored_at_once(kube: FakeKube) -> None:
@@ -99,13 +100,13 @@ def test_older_run_that_resumes_writes_nothing(kube: FakeKube) -> None:
 def test_deleted_journal_is_created_again(kube: FakeKube) -> None:
     one = writer(kube)
     one.keep()
-    del kube.objects[STORED][journal.NAME]
+    del kube.objects[STORED][journal_record.NAME]
     one.step_started("w-1", "deploy")
     assert set(read(kube).nodes) == {"w-1"}
 
 
 def test_damaged_journal_is_replaced(kube: FakeKube) -> None:
-    metadata = {"name": journal.NAME, "resourceVersion": "0"}
+    metadata = {"name": journal_record.NAME, "resourceVersion": "0"}
     kube.put(STORED, {"metadata": metadata, "data": {"run": "not ours"}})
     one = writer(kube)
     one.keep()

@@ -11,9 +11,9 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.clock import TickingClock
-from metalk8s_expand.domain.runs import events
-from metalk8s_expand.domain.runs.journal_record import JournalRecord
-from metalk8s_expand.runs import progress
+from metalk8s_expand.console.terminal import TerminalBlock
+from metalk8s_expand.runs import events, progress
+from metalk8s_expand.runs.journal_record import JournalRecord
 from metalk8s_expand.runs.progress import Progress
 from tests.fakes.clock import FakeClock
 
@@ -156,7 +156,7 @@ def test_dumb_terminal_and_job_have_lines(
 
 
 def test_narrow_terminal_has_lines(stderr: Terminal) -> None:
-    class Narrow(progress.TerminalBlock):
+    class Narrow(TerminalBlock):
         size: Any = progress.os.terminal_size((30, 24))
 
     with mock.patch.object(progress, "TerminalBlock", Narrow):

@@ -11,10 +11,10 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.leases import claim
 from metalk8s_expand.errors import ConflictError, LockedError, UnreachableError
 from metalk8s_expand.runs import lock
 from metalk8s_expand.runs.lock import Lock, acquire
+from metalk8s_expand.runs.lock_holder import describe_this_process
 from tests.fakes.clock import FakeClock, OffsetClock
 from tests.fakes.kube import DOWN
 from tests.fakes.leases import FakeLeases, hold, outlast_lease, who
@@ -490,15 +490,17 @@ class Actor:
         return True
 
     def _candidate(self) -> lock.Candidate:
-        return lock.Candidate(self.leases, claim("run", self.name), 60, self.clock)
+        return lock.Candidate(self.leases, describe_this_process("run", self.name), 60, self.clock)
 
 
-@pytest.mark.parametrize("fresh", [lock.FRESH_S, 1e9], ids=["confirmed", "by the own clock alone"])
+@pytest.mark.parametrize(
+    "fresh", [lock.FRESH_LEASE_S, 1e9], ids=["confirmed", "by the own clock alone"]
+)
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.slow
 def test_random_faults_never_allow_two_holders(seed: int, fresh: float) -> None:
     """Only the holder that the API names passes ``check``, and epochs only grow."""
-    with mock.patch.object(lock, "FRESH_S", fresh):
+    with mock.patch.object(lock, "FRESH_LEASE_S", fresh):
         chance, clock, leases = random.Random(seed), FakeClock(), FakeLeases()
         actors = [Actor(number, leases, clock, chance) for number in range(4)]
 

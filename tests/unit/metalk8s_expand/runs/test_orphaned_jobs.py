@@ -10,9 +10,9 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.salt.running_jobs import Runner
-from metalk8s_expand.domain.runs.journal_record import JournalRecord
 from metalk8s_expand.errors import LockedError, StoppedError
 from metalk8s_expand.runs import orphaned_jobs
+from metalk8s_expand.runs.journal_record import JournalRecord
 from metalk8s_expand.runs.lock import acquire
 from tests.fakes.clock import FakeClock
 from tests.fakes.leases import FakeLeases, outlast_lease, who
@@ -60,14 +60,14 @@ class Site(FakeMinions):
             progress=lambda node, step, text: self.told.append(text),
             ensure_not_stopped=self.stop,
         )
-        return orphaned_jobs.wait(run, timeout, chosen, gives_up)
+        return orphaned_jobs.wait_for_jobs(run, timeout, chosen, gives_up)
 
 
 @pytest.fixture
 def site(clock: FakeClock) -> Iterator[Site]:
     made = Site(clock)
     with mock.patch.object(
-        orphaned_jobs.running_jobs, "running", lambda opts: next(made.runners, [])
+        orphaned_jobs.running_jobs, "list_runners", lambda opts: next(made.runners, [])
     ):
         yield made
 

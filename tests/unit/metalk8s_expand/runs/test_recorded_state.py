@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.runs.report import read_state
+from metalk8s_expand.runs.reports.storage import read_cluster_state
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import dead_etcd
 from tests.fakes.kube import DOWN, FakeKube
@@ -10,14 +10,14 @@ from tests.fakes.runner import node
 
 
 def test_state_is_read_from_the_api_and_etcd() -> None:
-    state = read_state(FakeCluster({}, FakeKube(node("w-1"))))
+    state = read_cluster_state(FakeCluster({}, FakeKube(node("w-1"))))
     assert state is not None
     assert [item["name"] for item in state["nodes"]] == ["w-1"]
     assert [item["name"] for item in state["etcd"]] == ["boot"]
 
 
 def test_state_without_etcd_or_api_fails_no_run() -> None:
-    state = read_state(FakeCluster({}, FakeKube(node("w-1")), etcd=dead_etcd()))
+    state = read_cluster_state(FakeCluster({}, FakeKube(node("w-1")), etcd=dead_etcd()))
     assert state is not None
     assert state["etcd"] is None
     kube = FakeKube(node("w-1"))
@@ -26,4 +26,4 @@ def test_state_without_etcd_or_api_fails_no_run() -> None:
         raise DOWN
 
     kube.fail = down
-    assert read_state(FakeCluster({}, kube)) is None
+    assert read_cluster_state(FakeCluster({}, kube)) is None

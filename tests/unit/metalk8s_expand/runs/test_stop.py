@@ -8,8 +8,9 @@ import pytest
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.errors import DeadlineError
-from metalk8s_expand.runs import journal
-from metalk8s_expand.runs.lock import acquire, render_stop, stop
+from metalk8s_expand.runs.journal_reader import describe_current_run, follow_run, render_current_run
+from metalk8s_expand.runs.lock import acquire
+from metalk8s_expand.runs.stop import render_stop, request_stop
 from tests.fakes.clock import FakeClock
 from tests.fakes.journal import writer
 from tests.fakes.kube import FakeKube
@@ -23,14 +24,14 @@ def leases() -> FakeLeases:
 
 class TestStop:
     def test_stop_without_run_changes_nothing(self, leases: FakeLeases) -> None:
-        assert stop(leases, "me", clock=Clock())["ended"]
+        assert request_stop(leases, "me", clock=Clock())["ended"]
         assert leases.stored is None
 
     def test_holder_reads_request_before_its_next_step(
         self, leases: FakeLeases, clock: FakeClock
     ) -> None:
         with hold(leases, clock) as lock:
-            found = stop(leases, "asked by me", clock=clock)
+            found = request_stop(leases, "asked by me", clock=clock)
             assert (found["run"], found["ended"]) == ("run-of-a", False)
             assert lock.stop == ""
             clock.sleep(2.0)
@@ -44,15 +45,15 @@ class TestStop:
 
     def test_takeover_clears_request(self, leases: FakeLeases, clock: FakeClock) -> None:
         hold(leases, clock)
-        stop(leases, "asked by me", clock=Clock())
+        request_stop(leases, "asked by me", clock=Clock())
         with hold(leases, clock, "b", wait_s=100.0) as lock:
             assert lock.stop == ""
 
     def test_second_request_writes_nothing(self, leases: FakeLeases, clock: FakeClock) -> None:
         hold(leases, clock)
-        stop(leases, "one", clock=Clock())
+        request_stop(leases, "one", clock=Clock())
         writes = leases.writes
-        stop(leases, "two", clock=Clock())
+        request_stop(leases, "two", clock=Clock())
         assert leases.writes == writes
 
     def test_request_survives_concurrent_renewal(
@@ -61,14 +62,14 @@ class TestStop:
         hold(leases, clock)
         notes = iter([True])
         leases.before = lambda: leases.note() if next(notes, False) else None
-        assert stop(leases, "me", clock=clock)["run"] == "run-of-a"
+        assert request_stop(leases, "me", clock=clock)["run"] == "run-of-a"
 
     def test_wait_for_hung_run_raises_deadline_error(
         self, leases: FakeLeases, clock: FakeClock
     ) -> None:
         hold(leases, clock)
         with pytest.raises(DeadlineError, match="run-of-a"):
-            stop(leases, "me", 30.0, clock=clock)
+            request_stop(leases, "me", 30.0, clock=clock)
 
     def test_wait_for_run_returns_after_release(self, leases: FakeLeases, clock: FakeClock) -> None:
         lock = hold(leases, clock)
@@ -79,7 +80,7 @@ class TestStop:
             lock.release()
 
         clock.sleep = ends  # type: ignore[method-assign]
-        found = stop(leases, "me", 30.0, clock=clock)
+        found = request_stop(leases, "me", 30.0, clock=clock)
         assert found["ended"]
         assert "Stopped" in render_stop(found)
 
@@ -87,7 +88,7 @@ class TestStop:
 class TestFollow:
     def run(self, kube: FakeKube, leases: FakeLeases) -> list[str]:
         told: list[str] = []
-        journal.follow(kube, leases, told.append, kube.clock)
+        follow_run(kube, leases, told.append, kube.clock)
         return told
 
     def begun(self, leases: FakeLeases, kube: FakeKube) -> Any:
@@ -115,7 +116,7 @@ class TestFollow:
         told = self.run(kube, leases)
         assert told[1:-1] == [f"line {number}" for number in range(81)]
         assert "has ended" in told[-1]
-        assert journal.current(kube, leases, 0.0) is None
+        assert describe_current_run(kube, leases, 0.0) is None
 
     def test_follow_of_dead_run_raises_deadline_error(self, leases: FakeLeases) -> None:
         kube = FakeKube()
@@ -139,7 +140,7 @@ class TestFollow:
         kube.clock.sleep = works  # type: ignore[method-assign]
         # The run starts before the API server stops answering.
         kube.down_until, down = 0.0, kube.down_until
-        assert journal.current(kube, leases, kube.clock.time) is not None
+        assert describe_current_run(kube, leases, kube.clock.time) is not None
         kube.down_until = down
         assert "has failed" in self.run(kube, leases)[-1]
 
@@ -148,11 +149,11 @@ class TestFollow:
         lock, one = self.begun(leases, kube)
         one.step_started("w-1", "deploy")
         one.job_started("w-1", "42")
-        now = journal.current(kube, leases, kube.clock.time + 5)
+        now = describe_current_run(kube, leases, kube.clock.time + 5)
         assert now is not None
         assert now["alive"] is True
-        assert "w-1: deploy for 5 s, job 42" in journal.render_status(now)
-        assert "1 node is done" in journal.render_status({**now, "finished": 1})
+        assert "w-1: deploy for 5 s, job 42" in render_current_run(now)
+        assert "1 node is done" in render_current_run({**now, "finished": 1})
         lock.release()
-        now = journal.current(kube, leases, kube.clock.time + 5)
-        assert "was interrupted" in journal.render_status(now)
+        now = describe_current_run(kube, leases, kube.clock.time + 5)
+        assert "was interrupted" in render_current_run(now)

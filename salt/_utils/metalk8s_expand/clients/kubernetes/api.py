@@ -12,15 +12,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 from urllib.parse import urlencode, urlsplit
 
-from metalk8s_expand.domain.node.manifest import FIELD_MANAGER
-from metalk8s_expand.errors import ConflictError, UnreachableError, foreign
+from metalk8s_expand.clients.kubernetes.metadata import FIELD_MANAGER
+from metalk8s_expand.errors import ConflictError, UnreachableError
+from metalk8s_expand.sanitize import sanitize
+
+_Api = TypeVar("_Api", bound="KubeApi")
+
 
 JsonObject = dict[str, Any]
-_Api = TypeVar("_Api", bound="KubeApi")
 
 # One open connection for each thread that may send requests at the same time.
 CONNECTIONS = 16
-PAGE = 500
+PAGE_SIZE = 500
 # How often a list starts, when its pages take so long that the API drops the continue token.
 LISTINGS = 3
 
@@ -48,7 +51,13 @@ class KubeApi:
         self, url: str, pool: Any, headers: Mapping[str, str], timeout: float, kubeconfig: str = ""
     ) -> None:
         # It needs urllib3, which is imported with the first client: no other call pays for it.
-        from metalk8s_expand.clients.kubernetes import retries
+        from metalk8s_expand.clients.kubernetes import retries as kubernetes_retries
+        from metalk8s_expand.clients.kubernetes.retries import (
+            BoundedRetry,
+            ReadRetry,
+            WriteRetry,
+            build_retries,
+        )
 
         self.url = url.rstrip("/")
         self._kubeconfig = kubeconfig
@@ -58,13 +67,15 @@ class KubeApi:
         self._pool = pool
         self._headers = {"Accept": "application/json", **headers}
         self._timeout = timeout
-        self._reads = retries.bounded(retries.ReadRetry, retries.CONNECTIONS, retries.BUSY)
+        self._reads = build_retries(
+            ReadRetry, kubernetes_retries.CONNECTIONS, kubernetes_retries.BUSY
+        )
         # After a lost answer the result of a write is unknown.
-        self._writes = retries.bounded(retries.WriteRetry, 0, retries.BUSY)
+        self._writes = build_retries(WriteRetry, 0, kubernetes_retries.BUSY)
         # The refusal of a health endpoint is the answer.
-        self._probes = retries.bounded(retries.BoundedRetry, retries.CONNECTIONS, 0)
+        self._probes = build_retries(BoundedRetry, kubernetes_retries.CONNECTIONS, 0)
         # An eviction that a disruption budget blocks is answered 429, as by a busy server.
-        self._questions = retries.bounded(retries.BoundedRetry, 0, 0)
+        self._questions = build_retries(BoundedRetry, 0, 0)
         # Methods and paths that the API has allowed.
         self._allowed: set[tuple[str, str]] = set()
 
@@ -204,7 +215,7 @@ class KubeApi:
     ) -> Iterator[JsonObject]:
         token = ""
         while True:
-            asked = {**query, "limit": str(PAGE), "continue": token}
+            asked = {**query, "limit": str(PAGE_SIZE), "continue": token}
             page = self.request("GET", path, query=asked) or {}
             for item in page.get("items") or ():
                 if slim is not None:
@@ -277,7 +288,7 @@ def _json(text: bytes) -> JsonObject:
     try:
         value = json.loads(text) if text else {}
     except (ValueError, RecursionError) as error:
-        shown = foreign(text.decode("utf-8", "replace"), SHOWN)
+        shown = sanitize(text.decode("utf-8", "replace"), SHOWN)
         raise UnreachableError(
             f"the Kubernetes API answered no JSON: {shown}",
             hint="check what answers at the address of the kubeconfig that the master uses",
@@ -297,6 +308,6 @@ def _reason(data: bytes) -> str:
         causes = (status.get("details") or {}).get("causes") or ()
         details = [str(cause.get("message", "")) for cause in causes]
     except (ValueError, AttributeError, TypeError, RecursionError):
-        return foreign(text, 500)
+        return sanitize(text, 500)
     new_details = [detail for detail in details if detail not in message]
-    return foreign(" ".join([message, *new_details]), 500)
+    return sanitize(" ".join([message, *new_details]), 500)

@@ -11,33 +11,36 @@ import ssl
 import time
 from collections.abc import Mapping, Sequence
 
-from metalk8s_expand.clients.kubernetes.objects import Kube
-from metalk8s_expand.domain.parsing.addresses import host_port, parsed
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.parsing.addresses import join_host_port, parse_address
 
-PORT = 6443
+API_PORT = 6443
 TIMEOUT_S = 5
 KUBELET_PORT = 10250
 # Seconds for all connections to kubelets together, and how many of them are open at a time. After
 # one second the kernel sends the first packet of a connection again, which a network may lose.
-KUBELETS_S, SOCKETS = 2.5, 500
+KUBELETS_S = 2.5
+SOCKETS = 500
 
 
-def api_problems(kube: Kube) -> list[str]:
+def find_api_problems(kube: Kube) -> list[str]:
     """Return why the API that this client reaches is not ready, or an empty list."""
     status, text = kube.text("/readyz")
     return [] if status == 200 else [f"the API answers /readyz with {status}: {text[:200]}"]
 
 
-def api_server_problems(address: str, authority: str) -> list[str]:
+def find_api_server_problems(address: str, authority: str) -> list[str]:
     """Return why the API server at this address is not ready, or an empty list.
 
     The request does not use the local proxy, through which another API server could answer.
     ``authority`` is the path of the cluster's CA certificate.
     """
-    place = host_port(address, PORT)
+    place = join_host_port(address, API_PORT)
     try:
         context = ssl.create_default_context(cafile=authority)
-        connection = http.client.HTTPSConnection(address, PORT, timeout=TIMEOUT_S, context=context)
+        connection = http.client.HTTPSConnection(
+            address, API_PORT, timeout=TIMEOUT_S, context=context
+        )
         try:
             connection.request("GET", "/readyz")
             status = connection.getresponse().status
@@ -50,7 +53,7 @@ def api_server_problems(address: str, authority: str) -> list[str]:
     return []
 
 
-def unreached_kubelets(addresses: Mapping[str, str]) -> dict[str, str]:
+def find_unreachable_kubelets(addresses: Mapping[str, str]) -> dict[str, str]:
     """Return why this host does not reach each of these kubelets; a reached one is left out.
 
     ``addresses`` are by node name. The Salt master runs on a node with an API server, so it uses
@@ -60,13 +63,13 @@ def unreached_kubelets(addresses: Mapping[str, str]) -> dict[str, str]:
     """
     problems = {}
     for name, address in addresses.items():
-        if parsed(address) is None or "%" in address:
+        if parse_address(address) is None or "%" in address:
             problems[name] = f"{address}: it is no IP address"
     names = [name for name in addresses if name not in problems]
     for start in range(0, len(names), SOCKETS):
         chosen = names[start : start + SOCKETS]
         for name, reason in _failed_connections(chosen, addresses).items():
-            problems[name] = f"{host_port(addresses[name], KUBELET_PORT)}: {reason}"
+            problems[name] = f"{join_host_port(addresses[name], KUBELET_PORT)}: {reason}"
     return problems
 
 

@@ -16,12 +16,14 @@ import urllib3
 CONNECTIONS = 4
 # The most repetitions for a busy server, and the most seconds to wait before each. The run renews
 # its lock through the same client, so the sum stays far below the duration of the Lease.
-BUSY, LONGEST_WAIT_S = 5, 3.0
+BUSY = 5
+LONGEST_WAIT_S = 3.0
 PAUSE_S = 0.4
 # A server may accept connections and never answer. No repetition begins after this time, so that
 # one request with its last attempt ends before the run loses its lock.
 LIMIT_S = 15.0
-TOO_MANY_REQUESTS, UNAVAILABLE = 429, 503
+TOO_MANY_REQUESTS = 429
+UNAVAILABLE = 503
 
 
 class BoundedRetry(urllib3.Retry):  # type: ignore[misc]
@@ -83,7 +85,7 @@ class WriteRetry(BoundedRetry):
         return has_retry_after and status_code in (TOO_MANY_REQUESTS, UNAVAILABLE)
 
 
-def bounded(kind: type[BoundedRetry], connections: int, busy: int) -> BoundedRetry:
+def build_retries(kind: type[BoundedRetry], connections: int, busy: int) -> BoundedRetry:
     """Return retries after lost connections and of a busy server, whose last answer is returned."""
     return kind(
         total=None,

@@ -16,9 +16,10 @@ from typing import Any
 import jinja2
 from jinja2.bccache import Bucket
 
-from metalk8s_expand.domain.configuration import own_options
+from metalk8s_expand.clients.salt.master import read_extension_options
 
 log = logging.getLogger(__name__)
+
 
 NAME = "metalk8s_expand"
 # A later run compares its facts with a stored plan. A plan of thousands of nodes has some
@@ -32,14 +33,14 @@ READABLE_REPORT = 1_000_000
 KEPT_PAGES = 50
 
 
-def path(opts: Mapping[str, Any]) -> Path:
+def locate_directory(opts: Mapping[str, Any]) -> Path:
     """Return the path of the directory, which may not exist yet."""
     return Path(str(opts["cachedir"])) / NAME
 
 
-def directory(opts: Mapping[str, Any]) -> Path:
+def ensure_directory(opts: Mapping[str, Any]) -> Path:
     """Create the directory, readable by its user only, and return it."""
-    folder = path(opts)
+    folder = locate_directory(opts)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     return folder
 
@@ -53,21 +54,23 @@ class CompiledTemplates(jinja2.BytecodeCache):
     def load_bytecode(self, bucket: Bucket) -> None:
         # A damaged file raises what pickle and marshal raise. Jinja then compiles the template.
         with suppress(Exception):
-            bucket.bytecode_from_string((path(self._opts) / f"template-{bucket.key}").read_bytes())
+            bucket.bytecode_from_string(
+                (locate_directory(self._opts) / f"template-{bucket.key}").read_bytes()
+            )
 
     def dump_bytecode(self, bucket: Bucket) -> None:
-        _write(directory(self._opts) / f"template-{bucket.key}", bucket.bytecode_to_string())
+        _write(ensure_directory(self._opts) / f"template-{bucket.key}", bucket.bytecode_to_string())
 
 
 def save_report(opts: Mapping[str, Any], report: Mapping[str, Any]) -> Path:
     """Store a report as JSON, keep the newest reports, and return its path."""
     text = json.dumps(report, separators=(",", ":"), sort_keys=True, default=str)
-    file = directory(opts) / f"report-{report['id']}.json"
+    file = ensure_directory(opts) / f"report-{report['id']}.json"
     if len(text) > READABLE_REPORT:
         kept = _write(file.with_name(f"{file.name}.gz"), gzip.compress(text.encode()))
     else:
         kept = _write(file, text)
-    for old in reports(opts)[: -_kept_reports(opts)]:
+    for old in list_reports(opts)[: -_kept_reports(opts)]:
         if old != kept:
             old.unlink(missing_ok=True)
     return kept
@@ -75,7 +78,7 @@ def save_report(opts: Mapping[str, Any], report: Mapping[str, Any]) -> Path:
 
 def _kept_reports(opts: Mapping[str, Any]) -> int:
     """Return the number in the master's configuration. A wrong one is no reason to lose reports."""
-    number = own_options(opts).get("keep_reports", KEPT_REPORTS)
+    number = read_extension_options(opts).get("keep_reports", KEPT_REPORTS)
     if isinstance(number, int) and not isinstance(number, bool) and number > 0:
         return number
     log.warning(
@@ -87,28 +90,30 @@ def _kept_reports(opts: Mapping[str, Any]) -> int:
     return KEPT_REPORTS
 
 
-def page_path(opts: Mapping[str, Any], run: str) -> Path:
+def locate_html_report(opts: Mapping[str, Any], run: str) -> Path:
     """Return the path of the page of a run, which may not exist."""
-    return path(opts) / f"report-{run}.html"
+    return locate_directory(opts) / f"report-{run}.html"
 
 
-def save_page(opts: Mapping[str, Any], run: str, page: str) -> Path:
+def save_html_report(opts: Mapping[str, Any], run: str, page: str) -> Path:
     """Store the page of a run beside its report, keep the newest pages, and return its path."""
-    kept = _write(directory(opts) / page_path(opts, run).name, page)
-    for old in sorted(directory(opts).glob("report-*.html"))[:-KEPT_PAGES]:
+    kept = _write(ensure_directory(opts) / locate_html_report(opts, run).name, page)
+    for old in sorted(ensure_directory(opts).glob("report-*.html"))[:-KEPT_PAGES]:
         if old != kept:
             old.unlink(missing_ok=True)
     return kept
 
 
-def reports(opts: Mapping[str, Any]) -> list[Path]:
+def list_reports(opts: Mapping[str, Any]) -> list[Path]:
     """Return the stored reports, oldest first."""
-    return sorted(directory(opts).glob("report-*.json*"))
+    return sorted(ensure_directory(opts).glob("report-*.json*"))
 
 
-def reports_by_run(opts: Mapping[str, Any]) -> dict[str, Path]:
+def index_reports(opts: Mapping[str, Any]) -> dict[str, Path]:
     """Return the stored reports by the ID of their run, oldest first."""
-    return {path.name.partition(".")[0].removeprefix("report-"): path for path in reports(opts)}
+    return {
+        path.name.partition(".")[0].removeprefix("report-"): path for path in list_reports(opts)
+    }
 
 
 def load_report(path: Path) -> dict[str, Any] | None:
@@ -124,11 +129,13 @@ def load_report(path: Path) -> dict[str, Any] | None:
 def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any]) -> Path:
     """Store a plan under its digest, keep the newest ``KEPT_PLANS`` plans, and return its path."""
     kept = _write(
-        directory(opts) / f"plan-{plan['digest']}.json",
+        ensure_directory(opts) / f"plan-{plan['digest']}.json",
         json.dumps(plan, sort_keys=True, default=str),
     )
     newest = sorted(
-        directory(opts).glob("plan-*.json"), key=lambda file: file.stat().st_mtime, reverse=True
+        ensure_directory(opts).glob("plan-*.json"),
+        key=lambda file: file.stat().st_mtime,
+        reverse=True,
     )
     for old in newest[KEPT_PLANS:]:
         old.unlink(missing_ok=True)
@@ -142,12 +149,12 @@ def load_plan(opts: Mapping[str, Any], digest: str) -> dict[str, Any] | None:
     """
     if not digest.isalnum():
         return None
-    matches = list(directory(opts).glob(f"plan-{digest}*.json"))
+    matches = list(ensure_directory(opts).glob(f"plan-{digest}*.json"))
     # A file that cannot be read is as none: the digest then decides.
     return load_report(matches[0]) if len(matches) == 1 else None
 
 
-def configuration_directory(opts: Mapping[str, Any]) -> Path:
+def locate_configuration_directory(opts: Mapping[str, Any]) -> Path:
     """Return the project's directory beside the master's configuration, which survives a restart.
 
     Creates it, for its user only.
@@ -157,7 +164,7 @@ def configuration_directory(opts: Mapping[str, Any]) -> Path:
     return directory
 
 
-def keep(folder: str, name: str, text: str) -> str:
+def store_file(folder: str, name: str, text: str) -> str:
     """Return the path of the file ``name`` in a folder; write it only when its text differs."""
     file = Path(folder) / name
     if not file.is_file() or file.read_text(encoding="utf-8") != text:

@@ -9,12 +9,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients import terminal
+from metalk8s_expand.clients.salt.master import get_pillar_id
+from metalk8s_expand.console.salt_output import hide_logs_from_terminal
 from metalk8s_expand.errors import Problem, SettingsError
 from metalk8s_expand.pillar_guard import isolation
 
 PILLAR_KEY = "metalk8s_expand"
-MASTER_SUFFIX = "_master"
 FIX_FILE = "fix the pillar file that the message names"
 # Salt's own words for a top file that is not a mapping of saltenvs to targets to lists.
 TOP_SHAPE_ERROR = "Error encountered while rendering pillar top file."
@@ -65,12 +65,12 @@ class CompiledPillar:
         )
 
 
-def declared_pillar(opts: Mapping[str, Any]) -> Any:
+def read_declared_pillar(opts: Mapping[str, Any]) -> Any:
     """Return what the pillar of the master declares under ``metalk8s_expand``, or None."""
-    return master_pillar(opts).get(PILLAR_KEY)
+    return read_master_pillar(opts).get(PILLAR_KEY)
 
 
-def master_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> dict[str, Any]:
+def read_master_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> dict[str, Any]:
     """Return the pillar that ``state.orchestrate`` sees, without external pillars.
 
     Raises SettingsError with all problems when the pillar does not render.
@@ -94,7 +94,7 @@ def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> Com
     salt.utils.yamldumper.SafeOrderedDumper.add_representer(
         MasterGrains, lambda dumper, grains: dumper.represent_dict(grains)
     )
-    name = master_id or pillar_id(opts)
+    name = master_id or get_pillar_id(opts)
     own = copy.deepcopy({key: value for key, value in opts.items() if key != "grains"})
     # Errors of a pillar that is already in the options would appear in this one.
     own.update(
@@ -143,7 +143,7 @@ def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> Com
     grains = MasterGrains(
         name, lambda: salt.config.mminion_config(str(own.get("conf_file")), dict(own))["grains"]
     )
-    with terminal.without_result(opts), isolation.suppress_quoted_source():
+    with hide_logs_from_terminal(opts), isolation.suppress_quoted_source():
         data = dict(RecordedPillar(own, grains, name, None).compile_pillar())
     problems: list[Problem | str] = []
     for error in data.pop("_errors", ()):
@@ -183,7 +183,7 @@ def _find_odd_blanks(files: Mapping[Path, _File]) -> Iterator[str]:
         # A line that is indented with such blanks is a key beside the declaration.
         beside = [] if file.declaration is None else list(file.content)
         if any(_ODD_BLANK.search(text) for text in _texts([file.declaration, beside])):
-            yield from file_problems(path)
+            yield from find_file_problems(path)
 
 
 def _texts(value: Any) -> Iterator[str]:
@@ -341,7 +341,7 @@ def _top_problems(error: str, opts: Mapping[str, Any]) -> list[str]:
     else:
         return []
     tops = _find_tops(opts["pillar_roots"])
-    problems = [problem for top in tops for problem in file_problems(top)]
+    problems = [problem for top in tops for problem in find_file_problems(top)]
     # Salt does not say which saltenv's top file failed. The operator writes that of base.
     suspects = _find_tops({"base": opts["pillar_roots"].get("base", ())}) or tops
     return problems or [f"{' or '.join(map(str, suspects))}: {cause}"]
@@ -361,11 +361,13 @@ def _explain_missing_key(files: Mapping[Path, _File], opts: Mapping[str, Any]) -
     for path, file in files.items():
         if file.sls == PILLAR_KEY and file.content:
             keys = ", ".join(map(str, list(file.content)[:3]))
-            return file_problems(path) or [f"{path} has no key {PILLAR_KEY}; it begins with {keys}"]
+            return find_file_problems(path) or [
+                f"{path} has no key {PILLAR_KEY}; it begins with {keys}"
+            ]
     configured = list(opts["pillar_roots"].get("base", ()))
     roots = [root for root in configured if not isolation.is_guard(root)]
     if roots and roots != configured and not _find_tops({"base": roots}):
-        content = f"base: {{{pillar_id(opts)}: [{PILLAR_KEY}]}}"
+        content = f"base: {{{get_pillar_id(opts)}: [{PILLAR_KEY}]}}"
         return [f"there is no {_join_paths(roots, 'top.sls')}: create it with the line {content}"]
     return []
 
@@ -376,7 +378,7 @@ def _join_paths(roots: Sequence[str], name: str) -> str:
     return " or ".join(paths)
 
 
-def file_problems(path: Path) -> list[str]:
+def find_file_problems(path: Path) -> list[str]:
     """Return what an editor has saved in a file that YAML cannot read as it looks."""
     try:
         data = path.read_bytes()
@@ -423,24 +425,6 @@ def _syntax_problems(path: Path, text: str) -> list[str]:
     return []
 
 
-def master_key(opts: Mapping[str, Any]) -> str:
-    """Return the PEM of the master's public key, or nothing if this user may not read it."""
-    try:
-        return (Path(str(opts["pki_dir"])) / "master.pub").read_text(encoding="utf-8")
-    except OSError:
-        return ""
-
-
-def master_finger(opts: Mapping[str, Any]) -> str:
-    """Return the ``master_finger`` that names this master, or nothing without its key."""
-    import salt.utils.crypt
-
-    try:
-        return str(salt.utils.crypt.pem_finger(str(Path(str(opts["pki_dir"])) / "master.pub")))
-    except OSError:
-        return ""
-
-
 def _reasons(error: str, files: Mapping[Path, _File], opts: Mapping[str, Any]) -> list[str]:
     """Return why a pillar file does not render, with its path.
 
@@ -461,29 +445,8 @@ def _reasons(error: str, files: Mapping[Path, _File], opts: Mapping[str, Any]) -
     if path is None:
         return [_one_line(error)]
     cause = error[rendering.end() :] if rendering else error
-    return file_problems(path) or [f"{path}: {_one_line(cause)}"]
+    return find_file_problems(path) or [f"{path}: {_one_line(cause)}"]
 
 
 def _one_line(text: str) -> str:
     return " ".join(text.partition("\n---")[0].split())
-
-
-def configured_id(opts: Mapping[str, Any]) -> str:
-    """Return the ID of the master's own pillar, where the options have the ID of a minion."""
-    import salt.config
-
-    return pillar_id(salt.config.master_config(str(opts.get("conf_file"))))
-
-
-def pillar_id(opts: Mapping[str, Any]) -> str:
-    """Return the ID for which Salt compiles the master's own pillar.
-
-    salt-ssh and masters configure it without the suffix.
-    """
-    name = str(opts["id"])
-    return name if name.endswith(MASTER_SUFFIX) else name + MASTER_SUFFIX
-
-
-def master_node(opts: Mapping[str, Any]) -> str:
-    """Return the name of the node that the Salt master runs on."""
-    return pillar_id(opts).removesuffix(MASTER_SUFFIX)

@@ -16,7 +16,8 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
-PROGRAM, MASTER = "salt-run", "salt-master"
+PROGRAM = "salt-run"
+MASTER = "salt-master"
 PREFIX = "runner."
 # The function and the job in the title of a process that Salt has forked for it.
 FORKED = re.compile(r"\bfun=([^\s,()]+),? jid=(\d+)\)")
@@ -36,7 +37,7 @@ class Runner:
         return self.job == job or any(f"jid={job})" in word for word in self.words)
 
 
-def running(opts: Mapping[str, Any], proc: str = "/proc") -> list[Runner]:
+def list_runners(opts: Mapping[str, Any], proc: str = "/proc") -> list[Runner]:
     """Return the runners of all processes except this process and its ancestors, each once.
 
     A runner may have several processes with its title. The first one stands for all.

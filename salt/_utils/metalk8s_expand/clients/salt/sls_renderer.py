@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from metalk8s_expand.clients import terminal
-from metalk8s_expand.domain.salt.orchestration_result import reason
+from metalk8s_expand.clients.salt.orchestration_result import summarize_return
+from metalk8s_expand.console.salt_output import hide_logs_from_terminal
 from metalk8s_expand.errors import DeployError, UnreachableError
 
 RUNNER = "saltutil.runner"
@@ -40,7 +40,7 @@ class SlsRenderer:
         matches = {self._saltenv: [sls]}
         states, errors = self._high_state.render_state(sls, self._saltenv, set(), matches)
         if errors:
-            raise DeployError(f"{sls} does not render: {reason(errors[0])}")
+            raise DeployError(f"{sls} does not render: {summarize_return(errors[0])}")
         return dict(states or {})
 
     def _call_runner(self, name: str, *arguments: object, **keywords: object) -> object:
@@ -62,7 +62,7 @@ def open_renderer(
 
     overrides = {**copy.deepcopy(dict(opts)), "file_client": "local", "pillar_cache": False}
     try:
-        with terminal.without_result(opts):
+        with hide_logs_from_terminal(opts):
             minion_opts = salt.config.mminion_config(str(opts.get("conf_file")), overrides)
             minion_opts["saltenv"] = saltenv
             with salt.state.HighState(minion_opts, dict(pillar)) as high_state:
@@ -72,11 +72,13 @@ def open_renderer(
         raise
     # Salt passes on whatever a template, a module or an external pillar raises.
     except Exception as error:
-        message = f"Salt cannot render in {saltenv}: {type(error).__name__}: {reason(error)}"
+        message = (
+            f"Salt cannot render in {saltenv}: {type(error).__name__}: {summarize_return(error)}"
+        )
         raise UnreachableError(message) from error
 
 
 def _ensure_pillar_is_complete(pillar: Mapping[str, Any]) -> None:
     nodes = (pillar.get("metalk8s") or {}).get("nodes") or {}
     if errors := pillar.get("_errors") or nodes.get("_errors"):
-        raise UnreachableError(f"the master's pillar is incomplete: {reason(errors[0])}")
+        raise UnreachableError(f"the master's pillar is incomplete: {summarize_return(errors[0])}")

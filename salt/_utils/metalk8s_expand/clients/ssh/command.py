@@ -12,16 +12,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from metalk8s_expand.clients.ssh import process, proxy
-from metalk8s_expand.clients.ssh.diagnosis import FAILED, DiagnosedFailure, error
-from metalk8s_expand.clients.ssh.process import Allowance, ProcessResult, on_all
+from metalk8s_expand.clients.ssh.diagnosis import FAILED, DiagnosedFailure, build_error
+from metalk8s_expand.clients.ssh.failures import SSHFailure
+from metalk8s_expand.clients.ssh.process import ProcessResult, TimeBudget
 from metalk8s_expand.clients.ssh.target import Target
-from metalk8s_expand.domain.ssh_failures import SSHFailure
-from metalk8s_expand.errors import UnreachableError, command_line
-
-__all__ = ["CommandResult", "Target", "on_all", "run"]
+from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.hints import format_command
 
 # A host that shows no banner in this time releases its place and is watched without a process.
-PATIENCE_S = 2.0
+RETRY_WINDOW_S = 2.0
 # Other steps of a login may be slow, but sshd shows its banner at once or never. Half of the time
 # is enough for the banner, and at most this many seconds: the last of many hosts, if silent, then
 # ends soon after the healthy hosts.
@@ -62,14 +61,14 @@ def run(
     try:
         return _run(target, shlex.join(words), stdin, timeout)
     except FileNotFoundError as exc:
-        raise error(
+        raise build_error(
             target, SSHFailure("openssh-missing", f"{exc.filename} does not exist on the master")
         ) from exc
 
 
 def _run(target: Target, command: str, stdin: str, timeout: float) -> CommandResult:
-    allowance = Allowance(timeout)
-    patience = min(PATIENCE_S, timeout)
+    allowance = TimeBudget(timeout)
+    patience = min(RETRY_WINDOW_S, timeout)
     ended = _attempt(target, command, stdin, allowance, patience)
     if ended.returncode not in _UNANSWERED:
         return _answer(ended)
@@ -89,7 +88,7 @@ def _run(target: Target, command: str, stdin: str, timeout: float) -> CommandRes
     if trouble is not None and trouble.cause == LOGIN_TIME_OUT:
         allowance.at_least(DIAGNOSIS_S)
         trouble = failure.key_exchange() or trouble
-    raise error(target, trouble or failure.login(), output=ended.stderr)
+    raise build_error(target, trouble or failure.login(), output=ended.stderr)
 
 
 def _retry_through_proxy(
@@ -107,25 +106,25 @@ def _retry_through_proxy(
         return _answer(last)
     trouble = _hanging(last, timeout)
     if trouble is not None and trouble.cause != LOGIN_TIME_OUT:
-        raise error(failure.target, trouble, output=last.stderr)
+        raise build_error(failure.target, trouble, output=last.stderr)
     if login is None:
         # The first attempt waited PATIENCE_S for the banner. With less time, this one could miss
         # an sshd that responded then.
-        failure.allowance.at_least(PATIENCE_S + DIAGNOSIS_S)
+        failure.allowance.at_least(RETRY_WINDOW_S + DIAGNOSIS_S)
         login = proxy.trace_login(failure, "true")
     elif login.authenticated and last.returncode == FAILED:
         lost = SSHFailure("connection-lost", "the connection was closed after the login")
-        raise error(failure.target, lost, output=last.stderr)
+        raise build_error(failure.target, lost, output=last.stderr)
     failure.allowance.at_least(DIAGNOSIS_S)
     output = login.output if banner_is_late else first.stderr
-    raise error(failure.target, proxy.diagnose(failure, first, login), output=output)
+    raise build_error(failure.target, proxy.diagnose(failure, first, login), output=output)
 
 
 _UNANSWERED = {FAILED, None}
 
 
 def _attempt(
-    target: Target, command: str, stdin: str, allowance: Allowance, connect_timeout: float
+    target: Target, command: str, stdin: str, allowance: TimeBudget, connect_timeout: float
 ) -> ProcessResult:
     arguments = [*target.openssh(connect_timeout=connect_timeout), "--", target.host, command]
     return process.run(arguments, allowance, stdin)
@@ -165,13 +164,15 @@ def run_script(target: Target, source: str, argument: str, timeout: float) -> Co
     return run(replace(target, sudo=False), words, stdin=source, timeout=timeout)
 
 
-def check_hint(node: str) -> str:
+def format_check_hint(node: str) -> str:
     """Return the advice to check SSH, for a node that the pillar may lack."""
-    command = command_line("check_ssh", node)
+    command = format_command("check_ssh", node)
     return f"declare the node if the pillar lacks it; find out why with: {command}"
 
 
-def no_answer(node: str, what: str, answer: CommandResult, hint: str = "") -> UnreachableError:
+def build_no_output_error(
+    node: str, what: str, answer: CommandResult, hint: str = ""
+) -> UnreachableError:
     """Return the error for a script whose output has no answer.
 
     ``what`` is the beginning of the sentence, which goes on with how the script ended and what it
@@ -181,7 +182,7 @@ def no_answer(node: str, what: str, answer: CommandResult, hint: str = "") -> Un
     return UnreachableError(
         f"{what} ended with {answer.returncode}: {said[-300:]}",
         node=node,
-        hint=hint or check_hint(node),
+        hint=hint or format_check_hint(node),
         log="journalctl --unit ssh --unit sshd on the host",
     )
 

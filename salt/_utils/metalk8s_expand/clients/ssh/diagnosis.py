@@ -18,11 +18,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from metalk8s_expand.clients.ssh import host_keys
-from metalk8s_expand.clients.ssh.process import Allowance, run
+from metalk8s_expand.clients.ssh.failures import SSHFailure
+from metalk8s_expand.clients.ssh.process import TimeBudget, run
 from metalk8s_expand.clients.ssh.target import Target
-from metalk8s_expand.domain.parsing.addresses import host_port
-from metalk8s_expand.domain.ssh_failures import SSHFailure
 from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.parsing.addresses import join_host_port
 
 FAMILIES = {"inet": socket.AF_INET, "inet6": socket.AF_INET6}
 NO_ROUTE = {
@@ -34,7 +34,7 @@ NO_ROUTE = {
 }
 # RFC 4253, 4.2: a server may send other lines before its banner; no real server sends this many
 # bytes.
-MOST_BYTES = 8192
+MAX_BYTES = 8192
 
 Address = tuple[int, tuple[object, ...]]
 MAGIC = b"openssh-key-v1\0"
@@ -43,7 +43,8 @@ NOT_ENCRYPTED = b"none"
 FAILED = 255
 LOGGED_IN = "logged in"
 # OpenSSH logs these messages of the protocol.
-KEYS_SENT, HAS_KEYS = "SSH2_MSG_KEXINIT sent", "SSH2_MSG_NEWKEYS received"
+KEYS_SENT = "SSH2_MSG_KEXINIT sent"
+HAS_KEYS = "SSH2_MSG_NEWKEYS received"
 LOG = "journalctl --unit ssh --unit sshd on the host"
 
 
@@ -121,7 +122,7 @@ def _resolve(host: str, port: int, family: int, timeout: float) -> list[Address]
 
 def _knock(address: Address, timeout: float) -> SSHFailure | None:
     host, port = address[1][:2]
-    where = host_port(str(host), str(port))
+    where = join_host_port(str(host), str(port))
     deadline = time.monotonic() + timeout
     with socket.socket(address[0], socket.SOCK_STREAM) as connection:
         connection.settimeout(timeout)
@@ -142,7 +143,7 @@ def _banner(
 ) -> SSHFailure | None:
     read = b""
     try:
-        while len(read) < MOST_BYTES:
+        while len(read) < MAX_BYTES:
             connection.settimeout(max(0.01, deadline - time.monotonic()))
             some = connection.recv(1024)
             read += some
@@ -169,7 +170,7 @@ def _words(exc: Exception) -> str:
     return getattr(exc, "strerror", None) or str(exc)
 
 
-def private_key_problem(path: str, allowance: Allowance) -> SSHFailure | None:
+def private_key_problem(path: str, allowance: TimeBudget) -> SSHFailure | None:
     """Return what is wrong with the file, or None."""
     if problem := _attributes(path):
         return problem
@@ -183,7 +184,7 @@ def private_key_problem(path: str, allowance: Allowance) -> SSHFailure | None:
     return SSHFailure("key-file-invalid", f"{path} contains no private key that OpenSSH can read")
 
 
-def key_fingerprint(path: str, allowance: Allowance) -> str:
+def key_fingerprint(path: str, allowance: TimeBudget) -> str:
     """Return the fingerprint as ssh-keygen shows it."""
     ended = run(["ssh-keygen", "-lf", path], allowance)
     return ended.stdout.split()[1] if ended.returncode == 0 else "unreadable"
@@ -233,7 +234,7 @@ def is_encrypted(text: str) -> bool:
     return blob.startswith(MAGIC) and not blob.startswith(NOT_ENCRYPTED, start)
 
 
-def error(
+def build_error(
     target: Target, trouble: SSHFailure, *further: SSHFailure, output: str = ""
 ) -> UnreachableError:
     """Return the failure as an error, with OpenSSH's full output and the other findings."""
@@ -262,7 +263,7 @@ class DiagnosedFailure:
     """
 
     target: Target
-    allowance: Allowance
+    allowance: TimeBudget
     config: dict[str, str] = field(default_factory=dict)
 
     def network(self, seconds: float) -> SSHFailure | None:
@@ -285,7 +286,9 @@ class DiagnosedFailure:
     def login(self) -> SSHFailure:
         """Return why a login without a proxy failed although sshd answers."""
         # The configuration is empty when the deadline ended ``ssh -G``.
-        if self.config and (trouble := host_keys.host_key_problem(self.config, self.allowance)):
+        if self.config and (
+            trouble := host_keys.find_host_key_problem(self.config, self.allowance)
+        ):
             return trouble
         return self.diagnose_key_file() or self._again()
 

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from metalk8s_expand.clients.ssh.process import Allowance, run
-from metalk8s_expand.domain.ssh_failures import SSHFailure
+from metalk8s_expand.clients.ssh.failures import SSHFailure
+from metalk8s_expand.clients.ssh.process import TimeBudget, run
 
 Keys = dict[str, set[str]]
 SCANNED = {"ssh-ed25519": "ed25519", "ssh-rsa": "rsa", "ssh-dss": "dsa"}
@@ -22,8 +22,10 @@ PREFERRED = "ssh-ed25519"
 # OpenSSH looks up a declared key under this prefix and the node's name, which no other known_hosts
 # file holds.
 DECLARED = "metalk8s-expand."
-KIND, KEY = re.compile(r"[a-z0-9@.-]{1,64}"), re.compile(r"[A-Za-z0-9+/]{16,4096}={0,2}")
-CERTIFICATES, REVOKED = "@cert-authority", "@revoked"
+KIND = re.compile(r"[a-z0-9@.-]{1,64}")
+KEY = re.compile(r"[A-Za-z0-9+/]{16,4096}={0,2}")
+CERTIFICATES = "@cert-authority"
+REVOKED = "@revoked"
 
 
 @dataclass(frozen=True)
@@ -44,16 +46,16 @@ class HostKey:
         return _fingerprint(self.key)
 
 
-def shown_keys(host: str, port: int, timeout: float, family: str = "any") -> list[HostKey]:
+def scan_keys(host: str, port: int, timeout: float, family: str = "any") -> list[HostKey]:
     """Return the keys that the host shows within ``timeout`` seconds, ed25519 first.
 
     Nothing proves that they are the host's keys. The list is empty if no SSH server answers.
     """
     config = {"hostname": host, "port": str(port), "addressfamily": family}
-    return valid_keys(_scan(config, [], Allowance(timeout)))
+    return select_valid_keys(_scan(config, [], TimeBudget(timeout)))
 
 
-def valid_keys(offered: Keys) -> list[HostKey]:
+def select_valid_keys(offered: Keys) -> list[HostKey]:
     """Return the well-formed keys, ed25519 first."""
     shown = [
         HostKey(kind, key)
@@ -65,7 +67,7 @@ def valid_keys(offered: Keys) -> list[HostKey]:
     return sorted(shown, key=lambda item: (item.kind != PREFERRED, item.kind, item.key))
 
 
-def host_key_problem(config: Mapping[str, str], allowance: Allowance) -> SSHFailure | None:
+def find_host_key_problem(config: Mapping[str, str], allowance: TimeBudget) -> SSHFailure | None:
     """Return why OpenSSH with this configuration (``ssh -G``) would reject the host key.
 
     Return None when it would accept the key or the result is unknown.
@@ -110,7 +112,7 @@ class Rejection:
 
 
 def describe_rejection(
-    config: Mapping[str, str], rejection: Rejection, allowance: Allowance
+    config: Mapping[str, str], rejection: Rejection, allowance: TimeBudget
 ) -> SSHFailure:
     """Return the failure for a host whose keys cannot be scanned because it is behind a proxy."""
     offered = f"{rejection.fingerprint} ({rejection.kind})" if rejection.kind else "another key"
@@ -159,7 +161,7 @@ def _files(config: Mapping[str, str]) -> list[str]:
     return [name for name in dict.fromkeys(named) if name not in {"/dev/null", "none"}]
 
 
-def _known(config: Mapping[str, str], allowance: Allowance) -> tuple[Keys, set[str], bool]:
+def _known(config: Mapping[str, str], allowance: TimeBudget) -> tuple[Keys, set[str], bool]:
     """Return the keys by kind, the revoked keys, and whether the keys are complete.
 
     They are not complete when a certificate authority vouches for the host.
@@ -184,7 +186,7 @@ def _known(config: Mapping[str, str], allowance: Allowance) -> tuple[Keys, set[s
     return known, revoked, complete
 
 
-def _scan(config: Mapping[str, str], kinds: list[str], allowance: Allowance) -> Keys:
+def _scan(config: Mapping[str, str], kinds: list[str], allowance: TimeBudget) -> Keys:
     family = {"inet": ["-4"], "inet6": ["-6"]}.get(config.get("addressfamily", "any"), [])
     seconds = str(max(1, int(allowance.left)))
     ended = run(

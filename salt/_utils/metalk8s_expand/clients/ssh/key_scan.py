@@ -12,11 +12,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from metalk8s_expand.clients.ssh import host_keys, process
-from metalk8s_expand.clients.ssh.diagnosis import describe_proxy, error, parse_config
+from metalk8s_expand.clients.ssh.diagnosis import build_error, describe_proxy, parse_config
+from metalk8s_expand.clients.ssh.failures import SSHFailure
 from metalk8s_expand.clients.ssh.host_keys import HostKey
-from metalk8s_expand.clients.ssh.process import Allowance
+from metalk8s_expand.clients.ssh.process import TimeBudget
 from metalk8s_expand.clients.ssh.target import Target
-from metalk8s_expand.domain.ssh_failures import SSHFailure
 
 # A connection negotiates one key, so each family needs its own.
 KEY_FAMILIES = (
@@ -56,17 +56,17 @@ def scan(target: Target, timeout: float) -> Scan:
     Raises UnreachableError if OpenSSH is missing or rejects its configuration.
     """
     try:
-        return _scan(target, Allowance(timeout))
+        return _scan(target, TimeBudget(timeout))
     except FileNotFoundError as exc:
         failure = SSHFailure("openssh-missing", f"{exc.filename} does not exist on the master")
-        raise error(target, failure) from exc
+        raise build_error(target, failure) from exc
 
 
-def _scan(target: Target, allowance: Allowance) -> Scan:
+def _scan(target: Target, allowance: TimeBudget) -> Scan:
     result = process.run([*target.openssh(), "-G", "--", target.host], allowance)
     if result.returncode != 0:
         failure = SSHFailure("options-refused", "OpenSSH cannot evaluate its configuration")
-        raise error(target, failure, output=result.stderr)
+        raise build_error(target, failure, output=result.stderr)
     config = parse_config(result.stdout)
     host = config["hostname"]
     port = int(config["port"])
@@ -75,11 +75,11 @@ def _scan(target: Target, allowance: Allowance) -> Scan:
         keys, output = _scan_with_ssh(target, config, allowance)
         return Scan(host, port, proxy, keys, output)
     family = config.get("addressfamily", "any")
-    return Scan(host, port, proxy, host_keys.shown_keys(host, port, allowance.left, family))
+    return Scan(host, port, proxy, host_keys.scan_keys(host, port, allowance.left, family))
 
 
 def _scan_with_ssh(
-    target: Target, config: Mapping[str, str], allowance: Allowance
+    target: Target, config: Mapping[str, str], allowance: TimeBudget
 ) -> tuple[list[HostKey], str]:
     """Return the host's keys, or else the output of the first connection."""
     options = list(SCAN_OPTIONS)
@@ -96,7 +96,9 @@ def _scan_with_ssh(
             openssh = target.openssh(*own, *options, connect_timeout=allowance.left)
             result = process.run([*openssh, "-N", "--", target.host], allowance)
             outputs.append(result.stderr)
-            keys += host_keys.valid_keys(host_keys.parse_keys(saved.read_text(errors="replace")))
+            keys += host_keys.select_valid_keys(
+                host_keys.parse_keys(saved.read_text(errors="replace"))
+            )
             if result.returncode is None:
                 break
     return keys, "" if keys else outputs[0]

@@ -36,6 +36,20 @@ from typing import IO, Protocol, TypeVar
 
 from metalk8s_expand.errors import ExpandError, UnreachableError
 
+log = logging.getLogger(__name__)
+
+
+class Named(Protocol):
+    """An object whose name identifies its result."""
+
+    @property
+    def name(self) -> str: ...
+
+
+Host = TypeVar("Host", bound=Named)
+Result = TypeVar("Result")
+
+
 # Far more than any answer of the extension, and far less than a flooding host can send within its
 # deadline.
 LIMIT = 4 << 20
@@ -48,7 +62,6 @@ TICK_S = 1.0
 
 # Called about once a second with the seconds since the start; returns whether to go on.
 Tick = Callable[[float], bool]
-log = logging.getLogger(__name__)
 
 # Extra threads for silent hosts: with more silent hosts than this, other hosts wait as well.
 WATCHED = 512
@@ -144,18 +157,7 @@ def _wait(process: subprocess.Popen[bytes], started: float, timeout: float, tick
             return
 
 
-class Named(Protocol):
-    """An object whose name identifies its result."""
-
-    @property
-    def name(self) -> str: ...
-
-
-Host = TypeVar("Host", bound=Named)
-Result = TypeVar("Result")
-
-
-def on_all(
+def run_on_all(
     targets: Iterable[Host], work: Callable[[Host], Result], max_parallel: int = 32
 ) -> dict[str, Result | UnreachableError]:
     """Run the work on many hosts in parallel.
@@ -195,7 +197,7 @@ def on_all(
             raise
 
 
-class Allowance:
+class TimeBudget:
     """The seconds that one host has. The time that it waits for a place does not count."""
 
     def __init__(self, seconds: float) -> None:
@@ -215,7 +217,7 @@ class Allowance:
         self.left = max(self.left, seconds)
 
 
-def run(arguments: Sequence[str], allowance: Allowance, stdin: str = "") -> ProcessResult:
+def run(arguments: Sequence[str], allowance: TimeBudget, stdin: str = "") -> ProcessResult:
     """Run a program within a host's allowance; inside ``on_all`` it takes a place."""
     places = _current.get() or _Places(1)
     with places.taken() as tick, allowance.spent():

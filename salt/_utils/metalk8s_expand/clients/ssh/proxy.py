@@ -16,8 +16,8 @@ from tempfile import NamedTemporaryFile
 
 from metalk8s_expand.clients.ssh import host_keys, process
 from metalk8s_expand.clients.ssh.diagnosis import HAS_KEYS, KEYS_SENT, DiagnosedFailure
+from metalk8s_expand.clients.ssh.failures import SSHFailure
 from metalk8s_expand.clients.ssh.process import ProcessResult
-from metalk8s_expand.domain.ssh_failures import SSHFailure
 
 BANNER_RECEIVED = re.compile(r"^debug1: Remote protocol version ", re.MULTILINE)
 AUTHENTICATED = re.compile(r"^(Authenticated to |debug1: Authentication succeeded)", re.MULTILINE)

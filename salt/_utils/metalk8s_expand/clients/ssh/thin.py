@@ -28,7 +28,7 @@ class Demand:
         return f"{self.name} {self.version} ({self.requires})"
 
 
-def unmet(python: Version) -> list[Demand]:
+def find_unsupported_libraries(python: Version) -> list[Demand]:
     """The libraries of the thin that cannot run on a host's Python; empty for one as new as the
     master's.
     """
@@ -44,10 +44,10 @@ def unmet(python: Version) -> list[Demand]:
     ]
 
 
-def minimum() -> Version:
+def find_minimum_python() -> Version:
     """The oldest Python 3 that runs everything."""
     minors = range(sys.version_info[1] + 1)
-    return next((3, minor) for minor in minors if not unmet((3, minor, 99)))
+    return next((3, minor) for minor in minors if not find_unsupported_libraries((3, minor, 99)))
 
 
 @cache

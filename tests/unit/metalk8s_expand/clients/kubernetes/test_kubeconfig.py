@@ -6,8 +6,12 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.clients.kubernetes import objects
-from metalk8s_expand.clients.kubernetes.objects import Kubeconfig, kubeconfig_of
+from metalk8s_expand.clients.kubernetes.kubeconfig import (
+    OUR_OPTION,
+    SALT_OPTION,
+    Kubeconfig,
+    find_kubeconfig,
+)
 from metalk8s_expand.errors import UnreachableError
 
 OURS = {"metalk8s_expand": {"kubeconfig": "/etc/kubernetes/ours.conf"}}
@@ -19,27 +23,27 @@ METALK8S = {"kubernetes.kubeconfig": "/etc/salt/master-kubeconfig.conf"}
     [
         ({}, Kubeconfig("/etc/kubernetes/admin.conf", None, "the default")),
         ({"metalk8s_expand": None}, Kubeconfig("/etc/kubernetes/admin.conf", None, "the default")),
-        (OURS, Kubeconfig("/etc/kubernetes/ours.conf", None, objects.OURS)),
-        (METALK8S, Kubeconfig("/etc/salt/master-kubeconfig.conf", None, objects.SALTS)),
-        ({**METALK8S, **OURS}, Kubeconfig("/etc/kubernetes/ours.conf", None, objects.OURS)),
+        (OURS, Kubeconfig("/etc/kubernetes/ours.conf", None, OUR_OPTION)),
+        (METALK8S, Kubeconfig("/etc/salt/master-kubeconfig.conf", None, SALT_OPTION)),
+        ({**METALK8S, **OURS}, Kubeconfig("/etc/kubernetes/ours.conf", None, OUR_OPTION)),
     ],
 )
 def test_kubeconfig_of_operator_precedes_that_of_metalk8s(
     opts: dict[str, Any], chosen: Kubeconfig
 ) -> None:
-    assert kubeconfig_of(opts) == chosen
+    assert find_kubeconfig(opts) == chosen
 
 
 def test_context_belongs_to_kubeconfig_of_same_option() -> None:
     opts = {**METALK8S, "kubernetes.context": "theirs"}
-    assert kubeconfig_of(opts).context == "theirs"
-    assert kubeconfig_of({**opts, **OURS}).context is None
+    assert find_kubeconfig(opts).context == "theirs"
+    assert find_kubeconfig({**opts, **OURS}).context is None
     ours = {"metalk8s_expand": {"kubeconfig": "/etc/kubernetes/ours.conf", "context": "ours"}}
-    assert kubeconfig_of({**opts, **ours}).context == "ours"
+    assert find_kubeconfig({**opts, **ours}).context == "ours"
 
 
 def test_missing_kubeconfig_is_reported_with_both_options() -> None:
     with pytest.raises(UnreachableError, match="/nowhere") as error:
-        kubeconfig_of({"kubernetes.kubeconfig": "/nowhere"}).connect()
+        find_kubeconfig({"kubernetes.kubeconfig": "/nowhere"}).connect()
     assert "kubernetes.kubeconfig" in str(error.value.hint)
     assert "metalk8s_expand:kubeconfig" in str(error.value.hint)

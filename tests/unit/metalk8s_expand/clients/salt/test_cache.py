@@ -30,7 +30,7 @@ def test_the_newest_plans_are_kept(opts: dict[str, Any]) -> None:
     for number in range(cache.KEPT_PLANS + 3):
         os.utime(cache.save_plan(opts, {"digest": f"d{number:03}"}), (number, number))
     cache.save_plan(opts, {"digest": "last"})
-    kept = sorted(path.stem for path in cache.directory(opts).glob("plan-*.json"))
+    kept = sorted(path.stem for path in cache.ensure_directory(opts).glob("plan-*.json"))
     assert len(kept) == cache.KEPT_PLANS
     assert ("plan-last" in kept, "plan-d000" in kept) == (True, False)
 
@@ -41,9 +41,9 @@ def test_newest_reports_are_kept(
 ) -> None:
     opts["metalk8s_expand"] = configured
     for number in range(count + 2):
-        (cache.directory(opts) / f"report-{number:03}.json").write_text("{}")
+        (cache.ensure_directory(opts) / f"report-{number:03}.json").write_text("{}")
     cache.save_report(opts, {"id": "999"})
-    kept = list(cache.reports_by_run(opts))
+    kept = list(cache.index_reports(opts))
     assert (len(kept), kept[0], kept[-1]) == (count, "003", "999")
 
 
@@ -61,7 +61,7 @@ def test_large_report_is_compressed_and_read_again(opts: dict[str, Any]) -> None
     kept = cache.save_report(opts, report)
     assert kept.stat().st_size < 500_000
     assert cache.load_report(kept) == report
-    assert cache.reports_by_run(opts) == {"20261219003103": kept}
+    assert cache.index_reports(opts) == {"20261219003103": kept}
     kept.write_bytes(kept.read_bytes()[:1000])
     assert cache.load_report(kept) is None
 
@@ -73,15 +73,15 @@ def test_wrong_number_of_reports_loses_none(
     opts["metalk8s_expand"] = {"keep_reports": number}
     for name in ("1", "2", "3"):
         cache.save_report(opts, {"id": name})
-    assert list(cache.reports_by_run(opts)) == ["1", "2", "3"]
+    assert list(cache.index_reports(opts)) == ["1", "2", "3"]
     assert "metalk8s_expand:keep_reports" in caplog.text
 
 
 def test_file_is_written_only_when_text_differs(tmp_path: Path) -> None:
-    path = Path(cache.keep(str(tmp_path / "new" / "keys"), "n", "one\n"))
+    path = Path(cache.store_file(str(tmp_path / "new" / "keys"), "n", "one\n"))
     os.utime(path, (1, 1))
-    cache.keep(str(tmp_path / "new" / "keys"), "n", "one\n")
+    cache.store_file(str(tmp_path / "new" / "keys"), "n", "one\n")
     assert path.stat().st_mtime == 1
-    cache.keep(str(tmp_path / "new" / "keys"), "n", "two\n")
+    cache.store_file(str(tmp_path / "new" / "keys"), "n", "two\n")
     assert (path.read_text(), list(path.parent.iterdir())) == ("two\n", [path])
     assert [each.stat().st_mode & 0o077 for each in (path, *path.parents[:2])] == [0, 0, 0]

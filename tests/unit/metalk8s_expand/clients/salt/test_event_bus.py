@@ -11,7 +11,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.salt.orchestrations import Bus
+from metalk8s_expand.clients.salt.event_bus import EventBus
 
 OPTS = {"sock_dir": "/run/salt"}
 
@@ -28,7 +28,7 @@ def fire() -> Iterator[mock.Mock]:
 )
 def test_failed_bus_gets_no_events_for_a_while(fire: mock.Mock, outcome: Any) -> None:
     fire.side_effect = [outcome, outcome]
-    bus = Bus(OPTS)
+    bus = EventBus(OPTS)
     assert [bus.fire(tag, {}) for tag in "abc"] == [False] * 3
     assert [call.args[1] for call in fire.call_args_list] == ["a"]
     bus._rests_until = 0.0
@@ -38,5 +38,5 @@ def test_failed_bus_gets_no_events_for_a_while(fire: mock.Mock, outcome: Any) ->
 
 def test_working_bus_gets_all_events(fire: mock.Mock) -> None:
     fire.return_value = True
-    assert all(Bus(OPTS).fire(tag, {}) for tag in "abc")
+    assert all(EventBus(OPTS).fire(tag, {}) for tag in "abc")
     assert [call.args[1] for call in fire.call_args_list] == ["a", "b", "c"]

@@ -10,7 +10,7 @@ import pytest
 import salt.config
 import salt.key
 
-from metalk8s_expand.clients.salt.minions import ACCEPTED, Keys
+from metalk8s_expand.clients.salt.keys import ACCEPTED, Keys
 
 PEM = "-----BEGIN PUBLIC KEY-----\nMIIBIjANBgkq\nhkiG9w0BAQEF\n-----END PUBLIC KEY-----\n"
 

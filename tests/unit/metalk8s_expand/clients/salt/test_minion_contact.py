@@ -6,20 +6,24 @@ from typing import Any
 
 import mock
 
-from metalk8s_expand.clients.salt import minions as minion_contact
-from metalk8s_expand.clients.salt.minions import NO_KEY, SILENT
+from metalk8s_expand.clients.salt import minions as salt_minions
+from metalk8s_expand.clients.salt.minions import NO_KEY, NO_RESPONSE, find_unreachable_minions
 from tests.fakes.minions import FakeMinions, live_minions
 
 
 def unreached(minions: FakeMinions, *names: str) -> dict[str, str]:
-    return minion_contact.unreached_minions(minions, names)  # type: ignore[arg-type]
+    return find_unreachable_minions(minions, names)  # type: ignore[arg-type]
 
 
 def test_unreached_minion_has_its_reason() -> None:
     minions = live_minions()
     minions.without_key = {"a"}
     minions.answers = {"b": "Minion did not return.", "c": False}
-    assert unreached(minions, "a", "b", "c", "d") == {"a": NO_KEY, "b": SILENT, "c": SILENT}
+    assert unreached(minions, "a", "b", "c", "d") == {
+        "a": NO_KEY,
+        "b": NO_RESPONSE,
+        "c": NO_RESPONSE,
+    }
     assert [names for names, _, _ in minions.asked] == [["b", "c", "d"], ["b", "c"]]
 
 
@@ -35,7 +39,7 @@ def test_reached_minions_get_one_job() -> None:
     assert minions.asked == [(["a", "b"], "test.ping", [])]
     assert unreached(minions) == {}
     assert len(minions.asked) == 1
-    with mock.patch.object(minion_contact, "CHUNK", 2):
+    with mock.patch.object(salt_minions, "BATCH_SIZE", 2):
         asked: Any = minions.asked
         asked.clear()
         unreached(minions, "a", "b", "c")

@@ -11,10 +11,8 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.clients.salt.orchestrations import (
-    ensure_results_are_kept,
-    ensure_roster_file,
-)
+from metalk8s_expand.clients.salt.orchestrations import ensure_job_cache_has_space
+from metalk8s_expand.clients.salt.salt_ssh import ensure_roster_file
 from metalk8s_expand.errors import SettingsError
 
 ROOT = Path(__file__).resolve().parents[5]
@@ -155,12 +153,12 @@ def _orchestrate(
 
 def test_directory_without_room_for_results_is_named(tmp_path: Path) -> None:
     opts = {"master_job_cache": "local_cache", "cachedir": str(tmp_path)}
-    ensure_results_are_kept(opts)
+    ensure_job_cache_has_space(opts)
     assert list((tmp_path / "jobs").iterdir()) == []
     (tmp_path / "jobs").rmdir()
     (tmp_path / "jobs").symlink_to("/dev/full")
     with pytest.raises(SettingsError, match=f"results of jobs in {tmp_path}/jobs") as error:
-        ensure_results_are_kept(opts)
+        ensure_job_cache_has_space(opts)
     assert f"df -i {tmp_path}/jobs" in str(error.value.hint)
 
 

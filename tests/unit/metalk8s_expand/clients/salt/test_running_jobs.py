@@ -50,7 +50,7 @@ def found(pid: int, opts: dict[str, Any]) -> list[Runner]:
     """Wait until the process has executed its program."""
     deadline = time.monotonic() + GENEROUS_S
     while (
-        not (seen := [item for item in running_jobs.running(opts) if item.pid == pid])
+        not (seen := [item for item in running_jobs.list_runners(opts) if item.pid == pid])
         and time.monotonic() < deadline
     ):
         time.sleep(0.02)
@@ -106,7 +106,7 @@ def test_runner_that_master_has_forked_for_its_api(
     (tmp_path / "proc" / "77" / "cmdline").write_bytes(
         f"/opt/saltstack/salt/bin/python3.10 {title}\0\0".encode()
     )
-    found = running_jobs.running({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
+    found = running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
     assert found == ([] if words is None else [Runner(words, 77, job)])
 
 
@@ -117,7 +117,7 @@ def test_runner_that_master_has_forked_for_its_api(
 def test_installer_and_library_see_same_runners(tmp_path: Path, line: str, function: str) -> None:
     (tmp_path / "proc" / "77").mkdir(parents=True)
     (tmp_path / "proc" / "77" / "cmdline").write_text(line)
-    runners = running_jobs.running({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
+    runners = running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
     functions = [word.removeprefix("fun=") for runner in runners for word in runner.words]
     assert (function in functions) if function else not runners
 
@@ -128,7 +128,7 @@ def test_job_with_several_processes_is_one_runner(tmp_path: Path) -> None:
         (tmp_path / "proc" / str(pid)).mkdir(parents=True)
         title = f"/usr/bin/salt-run metalk8s_expand.expand {fork}{more}"
         (tmp_path / "proc" / str(pid) / "cmdline").write_text(title)
-    [found] = running_jobs.running({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
+    [found] = running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
     assert (found.pid, found.job) == (77, "42")
 
 
@@ -136,7 +136,9 @@ def test_a_program_that_is_only_called_with_its_name(start: Start, tmp_path: Pat
     editor, real = start("salt-run", "metalk8s_expand.expand", name="editor"), start("a.b")
     assert found(real, {"cachedir": str(tmp_path)})
     assert [
-        item for item in running_jobs.running({"cachedir": str(tmp_path)}) if item.pid == editor
+        item
+        for item in running_jobs.list_runners({"cachedir": str(tmp_path)})
+        if item.pid == editor
     ] == []
 
 
@@ -161,7 +163,7 @@ def test_job_with_reused_pid_is_ignored(start: Start, tmp_path: Path) -> None:
     assert found(job, {"cachedir": str(tmp_path)})
     os.utime(file, (1, 1))
     assert [
-        item for item in running_jobs.running({"cachedir": str(tmp_path)}) if item.pid == job
+        item for item in running_jobs.list_runners({"cachedir": str(tmp_path)}) if item.pid == job
     ] == []
     # After the clock was set forward, a process whose title names the job still is the job.
     job_file(tmp_path, other, "runner.metalk8s_expand.expand")
@@ -183,7 +185,7 @@ def test_process_without_runner_function_is_no_runner(start: Start, tmp_path: Pa
     real = start("a.b")
     assert found(real, {"cachedir": str(tmp_path)})
     assert [
-        item for item in running_jobs.running({"cachedir": str(tmp_path)}) if item.pid == pid
+        item for item in running_jobs.list_runners({"cachedir": str(tmp_path)}) if item.pid == pid
     ] == []
 
 
@@ -192,7 +194,9 @@ def test_own_process_and_ancestors_are_ignored(tmp_path: Path, pid: int) -> None
     with mock.patch("salt.utils.master._check_cmdline", return_value=True):
         job_file(tmp_path, pid, "runner.metalk8s_expand.expand")
         assert [
-            item for item in running_jobs.running({"cachedir": str(tmp_path)}) if item.pid == pid
+            item
+            for item in running_jobs.list_runners({"cachedir": str(tmp_path)})
+            if item.pid == pid
         ] == []
 
 
@@ -201,7 +205,7 @@ def test_processes_that_end_during_listing_are_ignored(tmp_path: Path) -> None:
     (tmp_path / "proc" / "123" / "cmdline").symlink_to("gone")
     (tmp_path / "proc" / "124").mkdir()
     (tmp_path / "proc" / "124" / "cmdline").write_bytes(b"")
-    assert running_jobs.running({"cachedir": str(tmp_path)}, str(tmp_path / "proc")) == []
+    assert running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc")) == []
 
 
 def test_runner_matches_its_job() -> None:
@@ -228,7 +232,7 @@ def test_processes_of_other_container_are_ignored(start: Start, tmp_path: Path) 
         while not command.read_text().startswith(sys.executable):
             assert time.monotonic() < deadline, "the process inside has not executed salt-run"
             time.sleep(0.02)
-        runners = running_jobs.running({"cachedir": str(tmp_path)})
+        runners = running_jobs.list_runners({"cachedir": str(tmp_path)})
         assert int(child[0]) not in [item.pid for item in runners]
         # The arguments of unshare contain the words, but unshare is no salt-run.
         assert not [item for item in runners if "elsewhere" in item.words]

@@ -14,8 +14,9 @@ import salt.cache
 import salt.config
 import salt.exceptions
 
-from metalk8s_expand.clients.salt import pillar as master
-from metalk8s_expand.clients.salt.minions import FEW, KEY_DIRECTORIES, Keys, Minions, _first
+from metalk8s_expand.clients.salt.keys import FEW, KEY_DIRECTORIES, Keys, _first
+from metalk8s_expand.clients.salt.master import read_master_key
+from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.errors import UnreachableError
 from tests.timing import GENEROUS_S
 
@@ -84,9 +85,9 @@ class TestKeys:
         assert Keys(opts).public_keys([]) == {}
 
     def test_master_key_is_read(self, opts: Options) -> None:
-        assert master.master_key(opts) == ""
+        assert read_master_key(opts) == ""
         put(opts, ".", "master.pub", key="own")
-        assert "own" in master.master_key(opts)
+        assert "own" in read_master_key(opts)
 
 
 class TestGrains:

@@ -10,8 +10,8 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.salt import orchestrations
-from metalk8s_expand.clients.salt.orchestrations import StateEvents
+from metalk8s_expand.clients.salt import state_events
+from metalk8s_expand.clients.salt.state_events import StateEvents
 
 JOB = "20261129130348"
 
@@ -47,7 +47,7 @@ def bus() -> Iterator[Bus]:
     made = Bus()
     with (
         mock.patch("salt.utils.event.get_master_event", made.open),
-        mock.patch.object(orchestrations, "PACE_S", 0.0),
+        mock.patch.object(state_events, "PACE_S", 0.0),
     ):
         yield made
 

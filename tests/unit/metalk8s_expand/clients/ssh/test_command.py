@@ -13,7 +13,7 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.ssh import command, diagnosis, process
-from metalk8s_expand.clients.ssh.command import Target
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import UnreachableError
 from tests.timing import GENEROUS_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
@@ -123,7 +123,7 @@ def test_many_hosts_at_a_time_each_with_its_own_outcome(sshd: Sshd, silent_port:
         all_started.wait(GENEROUS_S)
         return run(target, ["true"], timeout=1.0 if target in bad else GENEROUS_S).returncode
 
-    found = command.on_all([*good, *bad], work)
+    found = process.run_on_all([*good, *bad], work)
     assert list(found) == [*(target.name for target in good), "gone", "silent"]
     assert [found[target.name] for target in good] == [0] * 5
     assert isinstance(found["gone"], UnreachableError)

@@ -9,29 +9,29 @@ from contextlib import suppress
 import pytest
 
 from metalk8s_expand.clients.ssh import command
-from metalk8s_expand.clients.ssh.command import Target
-from metalk8s_expand.clients.ssh.diagnosis import DiagnosedFailure, error
-from metalk8s_expand.clients.ssh.process import Allowance
-from metalk8s_expand.domain.ssh_failures import SSHFailure
+from metalk8s_expand.clients.ssh.diagnosis import DiagnosedFailure, build_error
+from metalk8s_expand.clients.ssh.failures import SSHFailure
+from metalk8s_expand.clients.ssh.process import TimeBudget
+from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import UnreachableError
 from tests.unit.metalk8s_expand.conftest import Sshd
 
 
 def test_without_any_time_nothing_is_claimed(sshd: Sshd) -> None:
-    failure = DiagnosedFailure(sshd.target(), Allowance(0.0))
+    failure = DiagnosedFailure(sshd.target(), TimeBudget(0.0))
     failure.network(0.0)
     assert failure.login().cause == "login-time-out"
 
 
 def test_a_host_that_is_well_has_no_trouble_but_that_it_works(sshd: Sshd) -> None:
-    failure = DiagnosedFailure(sshd.target(), Allowance(30.0))
+    failure = DiagnosedFailure(sshd.target(), TimeBudget(30.0))
     assert failure.network(10.0) is None
     assert failure.login().cause == "connection-lost"
 
 
 def test_an_error_tells_everything(sshd: Sshd) -> None:
     target = sshd.target(user="me", key_path="/k")
-    found = error(
+    found = build_error(
         target,
         SSHFailure("key-file-mode", "open"),
         SSHFailure("no-sudo", "none"),

@@ -11,7 +11,7 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.ssh import process
-from metalk8s_expand.clients.ssh.process import Allowance, on_all, run
+from metalk8s_expand.clients.ssh.process import TimeBudget, run, run_on_all
 from metalk8s_expand.errors import SettingsError, UnreachableError
 from tests.fakes.clock import FakeClock
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang, eventually
@@ -47,9 +47,9 @@ def most_at_a_time(directory: Path, count: int, max_parallel: int, expected: int
 
     def work(host: Host) -> int:
         command = ["sh", "-c", COUNTED, "sh", str(directory), str(expected)]
-        return int(run(command, Allowance(GENEROUS_S)).stdout)
+        return int(run(command, TimeBudget(GENEROUS_S)).stdout)
 
-    counts = list(on_all(hosts(count), work, max_parallel).values())
+    counts = list(run_on_all(hosts(count), work, max_parallel).values())
     assert all(isinstance(running, int) for running in counts), counts
     return max(counts)
 
@@ -63,26 +63,26 @@ def test_processes_stay_within_max_parallel(tmp_path: Path, max_parallel: int) -
 
 
 def test_results_are_in_the_order_of_the_hosts() -> None:
-    found = on_all(hosts(20), lambda host: host.name)
+    found = run_on_all(hosts(20), lambda host: host.name)
     assert list(found.items()) == [(host.name, host.name) for host in hosts(20)]
 
 
 def test_empty_host_list_has_no_results() -> None:
-    assert on_all([], lambda host: host) == {}
+    assert run_on_all([], lambda host: host) == {}
 
 
 def test_an_unreachable_host_is_a_result() -> None:
     def work(host: Host) -> str:
         raise UnreachableError("gone", node=host.name)
 
-    assert isinstance(on_all(hosts(1), work)["w-0"], UnreachableError)
+    assert isinstance(run_on_all(hosts(1), work)["w-0"], UnreachableError)
 
 
 def test_unexpected_answer_is_the_failure_of_its_host() -> None:
     def work(host: Host) -> int:
         return int("9" * 5000) if host.name == "w-1" else 1
 
-    found = on_all(hosts(3), work)
+    found = run_on_all(hosts(3), work)
     error = found.pop("w-1")
     assert isinstance(error, UnreachableError)
     assert (error.node, "its answer cannot be used" in error.message) == ("w-1", True)
@@ -96,10 +96,10 @@ def test_error_of_the_master_ends_the_whole() -> None:
         begun.append(host.name)
         if host.name == "w-0":
             raise SettingsError("no key")
-        run(["sleep", str(HANG_S)], Allowance(HANG_S))
+        run(["sleep", str(HANG_S)], TimeBudget(HANG_S))
 
     with does_not_hang(), pytest.raises(SettingsError):
-        on_all(hosts(6), work, max_parallel=2)
+        run_on_all(hosts(6), work, max_parallel=2)
 
 
 def test_hanging_processes_step_aside(tmp_path: Path) -> None:
@@ -112,9 +112,9 @@ def test_hanging_processes_step_aside(tmp_path: Path) -> None:
     def work(host: Host) -> int | None:
         if host.hangs:
             script = f"touch {tmp_path / host.name}; until [ -e {released} ]; do sleep 0.05; done"
-            return run(["sh", "-c", script], Allowance(GENEROUS_S)).returncode
+            return run(["sh", "-c", script], TimeBudget(GENEROUS_S)).returncode
         eventually("both places are taken", lambda: len(list(tmp_path.glob("stuck-*"))) == 2)
-        result = run(["true"], Allowance(GENEROUS_S))
+        result = run(["true"], TimeBudget(GENEROUS_S))
         all_done.wait(GENEROUS_S)
         return result.returncode
 
@@ -122,7 +122,7 @@ def test_hanging_processes_step_aside(tmp_path: Path) -> None:
         mock.patch.object(process, "TICK_S", 0.05),
         mock.patch.object(process, "HANGS_S", 0.2),
     ):
-        exit_codes = on_all([*stuck, *healthy], work, max_parallel=2)
+        exit_codes = run_on_all([*stuck, *healthy], work, max_parallel=2)
     assert list(exit_codes.values()) == [0] * 8
 
 
@@ -143,7 +143,7 @@ def test_waiting_for_a_place_is_not_counted(clock: FakeClock) -> None:
         clock.sleep(5)
 
     def work(host: Host) -> float:
-        allowance = Allowance(20)
+        allowance = TimeBudget(20)
         all_started.wait(GENEROUS_S)
         run(["program"], allowance)
         return allowance.left
@@ -152,12 +152,12 @@ def test_waiting_for_a_place_is_not_counted(clock: FakeClock) -> None:
         mock.patch.object(process, "time", clock),
         mock.patch.object(process, "run_program", run_for_five_seconds),
     ):
-        seconds_left = on_all(hosts(4), work, max_parallel=1)
+        seconds_left = run_on_all(hosts(4), work, max_parallel=1)
     assert list(seconds_left.values()) == [15] * 4
 
 
 def test_the_allowance_is_spent_and_extended() -> None:
-    allowance = Allowance(0.1)
+    allowance = TimeBudget(0.1)
     with allowance.spent():
         time.sleep(0.2)
     assert allowance.left == 0
@@ -168,4 +168,4 @@ def test_the_allowance_is_spent_and_extended() -> None:
 
 
 def test_alone_there_is_nothing_to_wait_for() -> None:
-    assert run(["echo", "x"], Allowance(GENEROUS_S)).stdout == "x\n"
+    assert run(["echo", "x"], TimeBudget(GENEROUS_S)).stdout == "x\n"

@@ -23,13 +23,13 @@ def test_the_demands_are_those_of_the_installed_salt() -> None:
 
 
 def test_a_python_as_new_as_the_masters_is_fine() -> None:
-    assert thin.unmet(sys.version_info[:3]) == []
-    assert thin.unmet((4, 0, 0)) == []
+    assert thin.find_unsupported_libraries(sys.version_info[:3]) == []
+    assert thin.find_unsupported_libraries((4, 0, 0)) == []
 
 
 @pytest.mark.parametrize("python", [(2, 7, 18), (3, 6, 8), (3, 7, 17)])
 def test_a_python_that_salt_does_not_support(python: tuple[int, ...]) -> None:
-    assert "salt" in {demand.name for demand in thin.unmet(python)}
+    assert "salt" in {demand.name for demand in thin.find_unsupported_libraries(python)}
 
 
 def test_the_strictest_demand_decides() -> None:
@@ -42,16 +42,19 @@ def test_the_strictest_demand_decides() -> None:
         mock.patch.object(thin, "demands", return_value=demands),
         mock.patch.object(sys, "version_info", (3, 13, 0)),
     ):
-        assert [demand.name for demand in thin.unmet((3, 8, 1))] == ["tornado", "odd"]
-        assert [str(demand) for demand in thin.unmet((3, 7, 0))] == [
+        assert [demand.name for demand in thin.find_unsupported_libraries((3, 8, 1))] == [
+            "tornado",
+            "odd",
+        ]
+        assert [str(demand) for demand in thin.find_unsupported_libraries((3, 7, 0))] == [
             "salt 3007.8 (>=3.8)",
             "tornado 6 (>= 3.9)",
         ]
-        assert thin.unmet((3, 9, 0)) == []
-        assert thin.minimum() == (3, 9)
+        assert thin.find_unsupported_libraries((3, 9, 0)) == []
+        assert thin.find_minimum_python() == (3, 9)
 
 
 def test_without_metadata_any_python_3_will_do() -> None:
     with mock.patch.object(thin, "demands", return_value=()):
-        assert thin.unmet((3, 4, 0)) == []
-        assert thin.minimum() == (3, 0)
+        assert thin.find_unsupported_libraries((3, 4, 0)) == []
+        assert thin.find_minimum_python() == (3, 0)

@@ -1,0 +1,1 @@
+"""Node certificates: where they are, when they expire, and how they are signed."""

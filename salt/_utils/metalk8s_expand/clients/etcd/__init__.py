@@ -1,1 +1,0 @@
-"""etcd: its API and its snapshots."""

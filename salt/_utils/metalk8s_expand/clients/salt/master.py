@@ -1,0 +1,66 @@
+"""The Salt master's identity, and its options for this extension."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.sanitize import sanitize
+
+MASTER_SUFFIX = "_master"
+
+
+def read_master_key(opts: Mapping[str, Any]) -> str:
+    """Return the PEM of the master's public key, or nothing if this user may not read it."""
+    try:
+        return (Path(str(opts["pki_dir"])) / "master.pub").read_text(encoding="utf-8")
+    except OSError:
+        return ""
+
+
+def read_master_finger(opts: Mapping[str, Any]) -> str:
+    """Return the ``master_finger`` that names this master, or nothing without its key."""
+    import salt.utils.crypt
+
+    try:
+        return str(salt.utils.crypt.pem_finger(str(Path(str(opts["pki_dir"])) / "master.pub")))
+    except OSError:
+        return ""
+
+
+def get_configured_id(opts: Mapping[str, Any]) -> str:
+    """Return the ID of the master's own pillar, where the options have the ID of a minion."""
+    import salt.config
+
+    return get_pillar_id(salt.config.master_config(str(opts.get("conf_file"))))
+
+
+def get_pillar_id(opts: Mapping[str, Any]) -> str:
+    """Return the ID for which Salt compiles the master's own pillar.
+
+    salt-ssh and masters configure it without the suffix.
+    """
+    name = str(opts["id"])
+    return name if name.endswith(MASTER_SUFFIX) else name + MASTER_SUFFIX
+
+
+def get_master_node(opts: Mapping[str, Any]) -> str:
+    """Return the name of the node that the Salt master runs on."""
+    return get_pillar_id(opts).removesuffix(MASTER_SUFFIX)
+
+
+def read_extension_options(opts: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return this project's options of the master. Raises SettingsError if they have no keys."""
+    options = opts.get("metalk8s_expand") or {}
+    if not isinstance(options, Mapping):
+        raise SettingsError(
+            f"metalk8s_expand of the master's configuration is {sanitize(repr(options))}, and no"
+            " mapping, so nothing was changed",
+            hint=(
+                "write each option below it as KEY: VALUE, with a space after the colon and without"
+                " a dash; find the file: grep -r ^metalk8s_expand /etc/salt/master*"
+            ),
+        )
+    return options

@@ -1,0 +1,55 @@
+"""The names of the preflight checks, which operators use to skip them."""
+
+from __future__ import annotations
+
+from metalk8s_expand.enums import StrEnum
+
+
+class CheckName(StrEnum):
+    """A preflight check. Checks run, and their findings are reported, in this order."""
+
+    OS = "os"
+    ARCHITECTURE = "architecture"
+    PYTHON = "python"
+    PRIVILEGE = "privilege"
+    SYSTEMD = "systemd"
+    CLOCK = "clock"
+    HOSTNAME = "hostname"
+    MACHINE_ID = "machine-id"
+    PRODUCT_UUID = "product-uuid"
+    MAC = "mac"
+    ADDRESS = "address"
+    SWAP = "swap"
+    CGROUPS = "cgroups"
+    KERNEL_MODULES = "kernel-modules"
+    SYSCTLS = "sysctls"
+    CPU = "cpu"
+    MEMORY = "memory"
+    DISK = "disk"
+    FILESYSTEM = "filesystem"
+    FSYNC = "fsync"
+    PORTS = "ports"
+    PACKAGES = "packages"
+    SERVICES = "services"
+    SELINUX = "selinux"
+    REPOSITORIES = "repositories"
+    NETWORK = "network"
+    PLANES = "planes"
+    ROUTE = "route"
+    SUBNET = "subnet"
+    MTU = "mtu"
+    DNS = "dns"
+    API = "api"
+    ARTIFACTS = "artifacts"
+    SALT_MASTER = "salt-master"
+    ETCD_PEERS = "etcd-peers"
+    ETCD_INBOUND = "etcd-inbound"
+    LINKS = "links"
+    FIREWALL = "firewall"
+    LEFTOVERS = "leftovers"
+    MINION_OPTIONS = "minion-options"
+    STALE_NODE = "stale-node"
+    VERSION = "version"
+
+
+CHECK_NAMES = tuple(name.value for name in CheckName)

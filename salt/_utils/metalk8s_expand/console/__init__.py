@@ -1,0 +1,1 @@
+"""Terminal output: text layout, grouping of similar messages, and prompts."""

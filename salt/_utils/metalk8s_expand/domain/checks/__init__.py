@@ -1,1 +1,0 @@
-"""Facts about hosts, preflight checks and their findings. Pure: no I/O."""

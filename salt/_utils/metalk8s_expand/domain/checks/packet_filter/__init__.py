@@ -1,1 +1,0 @@
-"""Parse the packet filter rules of a host and predict what they do with a packet."""

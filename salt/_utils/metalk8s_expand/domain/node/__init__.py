@@ -1,1 +1,0 @@
-"""A node: its roles, its Node object, its health. No I/O."""

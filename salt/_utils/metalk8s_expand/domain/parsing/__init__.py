@@ -1,1 +1,0 @@
-"""Readers of untrusted values that collect every problem. No I/O."""

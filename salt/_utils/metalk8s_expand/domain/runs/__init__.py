@@ -1,1 +1,0 @@
-"""Rules of a run: Lease, journal, queue, events. Pure: no I/O."""

@@ -1,1 +1,0 @@
-"""Salt's data: targets, key fingerprints, results of orchestrations. No I/O."""

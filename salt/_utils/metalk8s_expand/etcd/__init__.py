@@ -1,0 +1,1 @@
+"""etcd: its client, the quorum rules, learners and snapshots."""

@@ -1,0 +1,106 @@
+"""Download an etcd snapshot through the gRPC API, as etcdctl does.
+
+The JSON gateway delivers the same bytes, but encoding and decoding them costs etcd and the client
+several times as much CPU time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from urllib.parse import urlsplit
+
+from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.etcd.client import Etcd
+from metalk8s_expand.etcd.members import CLIENT_PORT
+from metalk8s_expand.etcd.snapshots import gateway_download
+from metalk8s_expand.etcd.snapshots.bbolt import HASH_BYTES
+from metalk8s_expand.etcd.snapshots.grpc_stream import ProtocolError, read_messages
+
+METHOD = "/etcdserverpb.Maintenance/Snapshot"
+# Field numbers of etcdserverpb.SnapshotResponse.
+_REMAINING_BYTES = 2
+_BLOB = 3
+# Wire types of Protocol Buffers. The message has no fields of the other types.
+_VARINT = 0
+_LENGTH_DELIMITED = 2
+_MAX_VARINT_BYTES = 10
+
+
+def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[bytes]:
+    """Yield the snapshot of the member at this URL in order, with its SHA-256 at the end.
+
+    Raises UnreachableError when the stream is incomplete, is not understood, or takes longer than
+    ``timeout`` seconds. The caller must then discard what it has received. Otherwise it must still
+    verify the hash.
+    """
+    deadline = clock.monotonic() + timeout
+
+    def check_deadline() -> None:
+        if clock.monotonic() > deadline:
+            raise UnreachableError(
+                f"etcd at {url} did not complete its snapshot in time",
+                hint="raise etcd_snapshot:timeout_s",
+            )
+
+    endpoint = urlsplit(url)
+    address = (endpoint.hostname or "", endpoint.port or CLIENT_PORT)
+    socket_timeout = max(1.0, min(gateway_download.READ_TIMEOUT_S, timeout))
+    try:
+        context = etcd.create_tls_context()
+        messages = read_messages(address, context, METHOD, socket_timeout, check_deadline)
+        with closing(messages):
+            yield from _extract_blobs(messages)
+    except (OSError, ProtocolError) as exc:
+        raise UnreachableError(f"the gRPC snapshot of etcd at {url} failed: {exc}") from exc
+
+
+def _extract_blobs(messages: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield the data of each message.
+
+    etcd counts the remaining bytes of the database down to zero, then sends the hash in a message
+    of its own. A stream that ends in any other way is a failed call.
+    """
+    database_complete = False
+    hash_received = False
+    for message in messages:
+        blob, remaining_bytes = _decode_response(message)
+        hash_received = database_complete and len(blob) == HASH_BYTES
+        database_complete = remaining_bytes == 0
+        yield blob
+    if not hash_received:
+        raise ProtocolError("the stream ended before the hash of the database")
+
+
+def _decode_response(message: bytes) -> tuple[bytes, int]:
+    """Return the fields ``blob`` and ``remaining_bytes`` of a SnapshotResponse."""
+    blob = b""
+    remaining_bytes = 0
+    offset = 0
+    while offset < len(message):
+        tag, offset = _decode_varint(message, offset)
+        field, wire_type = divmod(tag, 8)
+        if wire_type not in (_VARINT, _LENGTH_DELIMITED):
+            raise ProtocolError(f"field {field} has the unexpected wire type {wire_type}")
+        value, offset = _decode_varint(message, offset)
+        if wire_type == _LENGTH_DELIMITED:
+            end = offset + value
+            if end > len(message):
+                raise ProtocolError(f"field {field} extends beyond its message")
+            if field == _BLOB:
+                blob = message[offset:end]
+            offset = end
+        elif field == _REMAINING_BYTES:
+            remaining_bytes = value
+    return blob, remaining_bytes
+
+
+def _decode_varint(message: bytes, offset: int) -> tuple[int, int]:
+    """Return the integer at ``offset``, and the offset after it."""
+    value = 0
+    for index, byte in enumerate(message[offset : offset + _MAX_VARINT_BYTES]):
+        value |= (byte & 0x7F) << (7 * index)
+        if byte < 0x80:
+            return value, offset + index + 1
+    raise ProtocolError("a message has a malformed integer")

@@ -1,0 +1,1 @@
+"""Changes to MetalK8s's deployment that protect the running cluster."""

@@ -1,0 +1,66 @@
+"""Restart the controller managers one at a time, so that the others keep running."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from metalk8s_expand.clients.clock import Clock, Wait, poll_problems
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.errors import DeployError
+from metalk8s_expand.expansion.adjustments.rules import CONTROLLER_MANAGER
+from metalk8s_expand.nodes import health, roles
+
+# The kubelet waits up to five minutes before it restarts a container that has exited often.
+RESTART_TIMEOUT_S = 360.0
+POLL_S = 2.0
+KILL_TIMEOUT_S = 15.0
+
+
+def restart_all(
+    cluster: ClusterContext, clock: Clock, before_restart: Callable[[str], None]
+) -> Iterator[object]:
+    """Restart the running controller managers one at a time; yield while waiting for one.
+
+    ``before_restart`` gets the name of each master, and may raise to stop. Raises DeployError, and
+    leaves the others alone, if one does not become Ready again.
+    """
+    for master in map(get_name, cluster.kube.nodes(roles.format_label_key(roles.MASTER))):
+        restart_count = _count_restarts_if_ready(cluster.kube, master)
+        if restart_count is None:
+            continue
+        before_restart(master)
+        responses = cluster.minions().ask(
+            [master], "ps.pkill", [CONTROLLER_MANAGER], KILL_TIMEOUT_S
+        )
+        if not isinstance(responses.get(master), Mapping):
+            raise DeployError(
+                f"cannot restart {CONTROLLER_MANAGER} on {master}: its minion did not stop it",
+                hint=f"on {master}, run: pkill --full {CONTROLLER_MANAGER}",
+            )
+        yield from _wait_for_restart(cluster.kube, master, restart_count, clock)
+
+
+def _wait_for_restart(
+    kube: Kube, master: str, restart_count: int, clock: Clock
+) -> Iterator[object]:
+    pod = f"{CONTROLLER_MANAGER}-{master}"
+
+    def find_problems() -> list[str]:
+        has_restarted = _count_restarts_if_ready(kube, master) not in (None, restart_count)
+        return [] if has_restarted else [f"Pod {pod} is not Ready after its restart"]
+
+    hint = f"kubectl --namespace {health.NAMESPACE} describe pod {pod}"
+    wait = Wait(f"{pod} to restart", RESTART_TIMEOUT_S, POLL_S, hint=hint, error=DeployError)
+    yield from poll_problems(wait, find_problems, clock)
+
+
+def _count_restarts_if_ready(kube: Kube, master: str) -> int | None:
+    """Return the restart count of a master's controller manager, or None unless it is Ready."""
+    pod: Mapping[str, Any] = kube.pod(health.NAMESPACE, f"{CONTROLLER_MANAGER}-{master}") or {}
+    containers = (pod.get("status") or {}).get("containerStatuses") or ()
+    if not containers or health.find_ready_problems(pod):
+        return None
+    return int(containers[0].get("restartCount", 0))

@@ -1,0 +1,35 @@
+"""Restart CoreDNS, as MetalK8s does so that its Pods spread to a new infra node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, MERGE_PATCH
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
+from metalk8s_expand.errors import UnreachableError
+
+DEPLOYMENT = "/apis/apps/v1/namespaces/kube-system/deployments/coredns"
+RESTARTED_AT = "kubectl.kubernetes.io/restartedAt"
+
+
+def restart(kube: Kube, now: float) -> None:
+    """Start a rolling restart, as ``kubectl rollout restart`` does."""
+    kube.merge_patch(DEPLOYMENT, _build_patch(now))
+
+
+def may_restart(kube: Kube) -> bool:
+    """Return whether this client is allowed to restart CoreDNS. Nothing is changed."""
+    try:
+        kube.request("PATCH", DEPLOYMENT, _build_patch(0.0), {"dryRun": "All"}, MERGE_PATCH)
+    except UnreachableError as error:
+        if error.cause != FORBIDDEN:
+            raise
+        return False
+    return True
+
+
+def _build_patch(now: float) -> dict[str, Any]:
+    return {
+        "spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: format_micro_time(now)}}}}
+    }

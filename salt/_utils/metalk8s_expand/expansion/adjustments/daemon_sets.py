@@ -1,0 +1,72 @@
+"""Find the DaemonSets whose Pod is missing on a node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.nodes.selectors import matches_any_term
+from metalk8s_expand.nodes.termination import is_terminating
+
+Object = Mapping[str, Any]
+
+
+# The DaemonSet controller adds tolerations for these taints to each of its Pods.
+_ALWAYS_TOLERATED = {
+    ("node.kubernetes.io/not-ready", "NoExecute"),
+    ("node.kubernetes.io/unreachable", "NoExecute"),
+    ("node.kubernetes.io/disk-pressure", "NoSchedule"),
+    ("node.kubernetes.io/memory-pressure", "NoSchedule"),
+    ("node.kubernetes.io/pid-pressure", "NoSchedule"),
+    ("node.kubernetes.io/unschedulable", "NoSchedule"),
+}
+
+
+def find_missing(node: Object, daemon_sets: Iterable[Object], pods: Iterable[Object]) -> list[str]:
+    """Return the names of the DaemonSets that select this Node and have none of these Pods.
+
+    A DaemonSet without a Pod on any node is left out: its problem is not the new node.
+    """
+    owners = {
+        owner.get("name")
+        for pod in pods
+        for owner in pod["metadata"].get("ownerReferences") or ()
+        if owner.get("kind") == "DaemonSet"
+    }
+    return [
+        get_name(daemon_set)
+        for daemon_set in daemon_sets
+        if get_name(daemon_set) not in owners
+        and not is_terminating(daemon_set)
+        and (daemon_set.get("status") or {}).get("currentNumberScheduled")
+        and _selects(daemon_set["spec"]["template"]["spec"], node)
+    ]
+
+
+def _selects(pod_spec: Object, node: Object) -> bool:
+    if pod_spec.get("nodeName") not in (None, get_name(node)):
+        return False
+    if not (pod_spec.get("nodeSelector") or {}).items() <= get_labels(node).items():
+        return False
+    affinity = (pod_spec.get("affinity") or {}).get("nodeAffinity") or {}
+    required = affinity.get("requiredDuringSchedulingIgnoredDuringExecution")
+    if required and not matches_any_term(node, required.get("nodeSelectorTerms") or ()):
+        return False
+    tolerations = pod_spec.get("tolerations") or ()
+    taints = (node.get("spec") or {}).get("taints") or ()
+    return all(_is_tolerated(taint, tolerations) for taint in taints)
+
+
+def _is_tolerated(taint: Object, tolerations: Iterable[Object]) -> bool:
+    key, effect = taint.get("key"), taint.get("effect")
+    if effect == "PreferNoSchedule" or (key, effect) in _ALWAYS_TOLERATED:
+        return True
+    for toleration in tolerations:
+        matches_key = toleration.get("key") in (None, "", key)
+        matches_effect = toleration.get("effect") in (None, "", effect)
+        has_same_value = toleration.get("value", "") == taint.get("value", "")
+        matches_value = toleration.get("operator") == "Exists" or has_same_value
+        if matches_key and matches_effect and matches_value:
+            return True
+    return False

@@ -1,0 +1,218 @@
+"""Let a node that MetalK8s deploys join etcd as a learner.
+
+MetalK8s adds a voter before its etcd runs, which costs a cluster of one member its quorum. It adds
+nothing if the peer URL is already a member, and then waits five minutes for that member to become
+healthy. So the run adds a learner first, and promotes it while the deployment runs.
+
+Two things must not happen. A learner must not be removed while its deployment runs, because
+MetalK8s would then add the voter. And MetalK8s must not add a voter next to a learner that has not
+started: it leaves that learner out of the voter's configuration, which etcd then rejects.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
+
+from metalk8s_expand.clients.clock import Pending, Wait, poll, poll_problems
+from metalk8s_expand.errors import (
+    DeadlineError,
+    ExpandError,
+    PreflightError,
+    QuorumError,
+    UnreachableError,
+)
+from metalk8s_expand.etcd import learner as etcd_learner
+from metalk8s_expand.etcd import quorum
+from metalk8s_expand.etcd.learner import GUARD_HINT, try_add, try_promote
+from metalk8s_expand.etcd.members import Member, find_by_peer_url
+from metalk8s_expand.runs.context import RunContext
+
+log = logging.getLogger(__name__)
+
+
+STEP = "etcd"
+# MetalK8s's own requests can fail between the start of a learner and its promotion.
+POLL_S = 0.3
+# etcd refuses a new member for five seconds after the previous one has connected.
+ADD_TIMEOUT_S = 60.0
+# MetalK8s waits this long for the new member.
+REGISTRATION_TIMEOUT_S = 300.0
+# The time for a learner that has already started to catch up.
+PROMOTION_TIMEOUT_S = 30.0
+
+
+class Learner:
+    """The learner of one node, from its addition until it is a voter or has been removed."""
+
+    def __init__(
+        self, run: RunContext, name: str, peer_url: str, other_addresses: Collection[str] = ()
+    ) -> None:
+        """``other_addresses`` are those of the host apart from the one in the peer URL."""
+        etcd = run.cluster.access().etcd
+        if etcd is None:
+            raise UnreachableError("no Node with the etcd role has an address", node=name)
+        self._run = run
+        self._name = name
+        self._peer_url = peer_url
+        self._etcd = etcd.without(peer_url)
+        self._next_attempt = 0.0
+        self._other_addresses = other_addresses
+        self._is_removed = False
+        self.is_voter = False
+        # Why the last attempt did not promote it.
+        self._reasons: Sequence[str] = ()
+
+    def find_member(self) -> Member | None:
+        """Return the member at this peer URL, without its health."""
+        return find_by_peer_url(self._etcd.list_members(), self._peer_url)
+
+    def wait_for_guard(self) -> Iterator[object]:
+        """Wait until etcd can take this member, as a learner or a voter. Raises QuorumError."""
+
+        def find_problems() -> list[str]:
+            return quorum.find_add_problems(self._etcd.members(), self._name, self._peer_url)
+
+        yield from poll_problems(self._build_wait(), find_problems, self._run.clock)
+
+    def add(self) -> Iterator[object]:
+        """Add the learner. Raises QuorumError if the guard or etcd keeps refusing it."""
+        run = self._run
+        if address := self._find_other_address_in_use():
+            raise PreflightError(
+                f"MetalK8s uses the host's address {address}, so no member was added",
+                hint=f"declare the node with the address {address}",
+            )
+        run.journal.record_learner(self._name, self._peer_url)
+        yield from poll(self._build_wait(), self._try_to_add, run.clock)
+        run.progress(self._name, STEP, "added as a learner")
+
+    def promote_if_ready(self) -> None:
+        """Promote the learner if it has caught up. This limits its own rate, and never raises."""
+        now = self._run.clock.monotonic()
+        if self.is_voter or self._is_removed or now < self._next_attempt:
+            return
+        self._next_attempt = now + POLL_S
+        try:
+            result = self._try_to_promote()
+        except ExpandError as error:
+            result = Pending((error.summary,))
+        if isinstance(result, Pending):
+            log.debug("learner %s is not promoted yet: %s", self._name, "; ".join(result.reasons))
+            self._reasons = result.reasons
+            return
+        self.is_voter = True
+        self._reasons = ()
+        self._run.journal.forget_learner(self._name)
+        self._run.progress(self._name, STEP, "promoted to a voter")
+
+    def wait_for_promotion(self, timeout_s: float = 0.0) -> Generator[object, None, bool]:
+        """Keep trying to promote the learner, and return whether it has become a voter.
+
+        The wait lasts ``timeout_s``, but at least ``PROMOTION_TIMEOUT_S``.
+        """
+
+        def attempt() -> bool | Pending:
+            self.promote_if_ready()
+            if self._is_removed:
+                return False
+            return self.is_voter or Pending(self._reasons)
+
+        wait = Wait("the promotion", max(timeout_s, PROMOTION_TIMEOUT_S), POLL_S)
+        try:
+            return (yield from poll(wait, attempt, self._run.clock))
+        except DeadlineError:
+            return False
+
+    def promote_or_remove(self) -> Generator[object, None, str | None]:
+        """Promote the learner if it has started and catches up, and remove it otherwise.
+
+        No deployment of the node may be running. Return what was done, or None if there is no
+        learner. Raises QuorumError if the guard refuses the removal.
+        """
+        member = self.find_member()
+        if member is None or not member.learner:
+            outcome = None
+        elif member.name and (yield from self.wait_for_promotion()):
+            outcome = f"its etcd learner {member.title} was promoted"
+        else:
+            outcome = self._remove()
+        self._run.journal.forget_learner(self._name)
+        return outcome
+
+    def _remove(self) -> str | None:
+        members = self._etcd.members()
+        member = find_by_peer_url(members, self._peer_url)
+        # A promotion whose response was lost may have succeeded.
+        if member is None or not member.learner:
+            return None
+        if problems := quorum.find_remove_problems(members, member.id):
+            raise QuorumError(
+                f"cannot remove the etcd learner {member.title}",
+                node=self._name,
+                problems=problems,
+                hint=GUARD_HINT,
+            )
+        self._run.lock.check()
+        self._etcd.remove(member.id)
+        self._is_removed = True
+        cause = "; ".join(self._reasons) or "it has not started"
+        return f"its etcd learner {member.title} was removed: {cause}"
+
+    def _try_to_add(self) -> bool | Pending:
+        try:
+            return try_add(self._etcd, self._name, self._peer_url, self._run.lock.check)
+        except UnreachableError as error:
+            return Pending((error.summary,))
+
+    def _try_to_promote(self) -> bool | Pending:
+        # One request shows whether it has started. The guard would ask every member.
+        member = self.find_member()
+        if member is None or member.name:
+            return try_promote(self._etcd, self._peer_url, self._run.lock.check)
+        if address := self._find_other_address_in_use():
+            # MetalK8s is about to add a voter at that address, which this learner would block.
+            self._reasons = (f"MetalK8s deploys the node at {address}",)
+            self._run.progress(self._name, STEP, self._remove() or "")
+        return Pending((f"etcd member {member.title} has not started",))
+
+    def _find_other_address_in_use(self) -> str | None:
+        """Return the address that MetalK8s has chosen for the node, if it is another of its host.
+
+        The deployment sets this grain well before it installs etcd.
+        """
+        if not self._other_addresses:
+            return None
+        for _, grains in self._run.cluster.minions().grains([self._name]):
+            own = grains.get("metalk8s")
+            address = own.get("control_plane_ip") if isinstance(own, Mapping) else None
+            if isinstance(address, str) and address in self._other_addresses:
+                return address
+        return None
+
+    def _build_wait(self) -> Wait:
+        return Wait(
+            f"the etcd cluster to accept {self._name}",
+            ADD_TIMEOUT_S,
+            hint=GUARD_HINT,
+            log=etcd_learner.LOG,
+            error=QuorumError,
+        )
+
+
+class InheritedLearners:
+    """The learners of an interrupted run, whose deployments may still be waiting for them."""
+
+    def __init__(self) -> None:
+        self._learners: dict[str, Learner] = {}
+
+    def promote_if_ready(self, run: RunContext) -> None:
+        """Promote those that have caught up. This limits its own rate, and never raises."""
+        for name, peer_url in run.journal.now.learners.items():
+            try:
+                if name not in self._learners:
+                    self._learners[name] = Learner(run, name, peer_url)
+            except ExpandError as error:
+                log.info("cannot look for the learner of %s: %s", name, error.message)
+                continue
+            self._learners[name].promote_if_ready()

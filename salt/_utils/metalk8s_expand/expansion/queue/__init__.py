@@ -1,0 +1,1 @@
+"""Requests to add nodes that arrive as Salt events, and the worker that processes them."""

@@ -1,0 +1,74 @@
+"""The steps of an expansion, in order."""
+
+from __future__ import annotations
+
+from metalk8s_expand.expansion import step_reasons, steps
+from metalk8s_expand.expansion.node_verification import verify_node
+from metalk8s_expand.runs.steps import Step, StepName
+
+# No plan lists this step. The scheduler inserts it when it is a control-plane node's turn to join.
+HEALTH_STEP = Step(
+    name=StepName.HEALTH,
+    purpose="the control plane is healthy, before a control-plane node joins",
+    run=steps.wait_for_control_plane,
+    changes=False,
+)
+
+EXPANSION_STEPS = (
+    Step(
+        name=StepName.CHECK_SSH,
+        purpose="the host answers over SSH with the declared key",
+        reason=step_reasons.reason_to_check_host,
+        run=None,
+        changes=False,
+    ),
+    Step(
+        name=StepName.PREFLIGHT,
+        purpose="the host meets the requirements",
+        reason=step_reasons.reason_to_check_host,
+        run=None,
+        changes=False,
+    ),
+    Step(
+        name=StepName.REGISTER,
+        purpose="the Node matches the declaration; a new one is cordoned",
+        reason=step_reasons.reason_to_register,
+        run=steps.register_node,
+        early=True,
+    ),
+    Step(
+        name=StepName.RECONNECT,
+        purpose="the master reaches the node's minion",
+        reason=step_reasons.reason_to_reconnect,
+        run=steps.reconnect_minion,
+        early=True,
+    ),
+    Step(
+        name=StepName.PREPARE,
+        purpose="the host has all that the cluster does not see; not on MetalK8s",
+        reason=step_reasons.reason_to_prepare,
+        run=steps.prepare_host,
+        early=True,
+    ),
+    HEALTH_STEP,
+    Step(
+        name=StepName.DEPLOY,
+        purpose="the node has joined the cluster",
+        reason=step_reasons.reason_to_deploy,
+        run=steps.deploy_node,
+    ),
+    Step(
+        name=StepName.VERIFY,
+        purpose="the node is healthy and matches the declaration",
+        reason=step_reasons.reason_to_verify,
+        run=verify_node,
+        reason_if_changed="every change is verified",
+        changes=False,
+    ),
+    Step(
+        name=StepName.UNCORDON,
+        purpose="the node takes Pods",
+        reason=step_reasons.reason_to_uncordon,
+        run=steps.uncordon_node,
+    ),
+)

@@ -1,1 +1,0 @@
-"""Work on a node that its own minion does, for the core."""

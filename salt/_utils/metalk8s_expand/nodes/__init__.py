@@ -1,0 +1,1 @@
+"""Declared nodes and their Node objects: roles, manifests, health and heartbeats."""

@@ -1,0 +1,32 @@
+"""Infer the spec of a node that the pillar does not declare from its Node object."""
+
+from __future__ import annotations
+
+from metalk8s_expand.clients.kubernetes.api import JsonObject
+from metalk8s_expand.nodes import roles, ssh_annotations
+from metalk8s_expand.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.nodes.roles import Taint
+from metalk8s_expand.nodes.spec import NodeSpec
+
+
+def infer_spec(node_obj: JsonObject) -> NodeSpec:
+    """Return the node that an undeclared Node object describes: its role labels and SSH
+    annotations.
+    """
+    metadata = node_obj["metadata"]
+    labels = metadata.get("labels") or {}
+    ssh = ssh_annotations.parse_annotations(metadata["name"], metadata.get("annotations"))
+    taints = [
+        Taint(item["key"], item.get("effect", ""), item.get("value", ""))
+        for item in (node_obj.get("spec") or {}).get("taints") or ()
+        if roles.is_role_key(item.get("key"))
+    ]
+    return NodeSpec(
+        name=metadata["name"],
+        version=labels.get(VERSION_LABEL, ""),
+        roles=roles.parse_roles(labels),
+        taints=tuple(taints),
+        ssh=ssh,
+        address=get_internal_ip(node_obj) or ssh.host,
+    )

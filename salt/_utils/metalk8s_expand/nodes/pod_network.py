@@ -1,0 +1,78 @@
+"""Interpret what MetalK8s's node-problem-detector reports about the Pod network.
+
+It sets a condition on each node that reaches fewer than half of the other nodes' Pods, and a minute
+later the node gets a NoExecute taint. If a large batch cannot reach the existing nodes, the
+existing nodes are the ones in the minority, and their workloads are evicted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.sanitize import sanitize
+
+NodeObject = Mapping[str, Any]
+
+CONDITION = "PodNetworkUnavailable"
+TAINT = "node.scality.com/workload-plane-unreachable"
+
+
+@dataclass(frozen=True)
+class PodNetwork:
+    """The Pod network between the Ready nodes of a cluster that monitors it."""
+
+    # The names of the nodes that report a working Pod network.
+    connected: frozenset[str]
+    # Why each other node does not count as connected, by name.
+    problems: Mapping[str, str]
+
+    def includes(self, name: str) -> bool:
+        return name in self.connected or name in self.problems
+
+    def is_outnumbered_by(self, new_nodes: int) -> bool:
+        """Return whether the connected nodes would be a minority if none of the others worked."""
+        return new_nodes + len(self.problems) > len(self.connected)
+
+
+def observe(ready_nodes: Iterable[NodeObject]) -> PodNetwork | None:
+    """Return the state of the Pod network, or None if nothing monitors it."""
+    nodes = list(ready_nodes)
+    if not any(map(has_report, nodes)):
+        return None
+    problems = {}
+    for node in nodes:
+        if not has_report(node):
+            problems[get_name(node)] = f"Node {get_name(node)} has not reported {CONDITION} yet"
+        elif found := find_problems(node):
+            problems[get_name(node)] = "; ".join(found)
+    return PodNetwork(frozenset(map(get_name, nodes)).difference(problems), problems)
+
+
+def has_report(node: NodeObject) -> bool:
+    """Return whether the Node has the condition. It has none until its first check has run."""
+    return _find_condition(node) is not None
+
+
+def find_problems(node: NodeObject) -> list[str]:
+    """Return the problems that the condition and the taint of this Node show."""
+    problems = []
+    condition = _find_condition(node)
+    if condition is not None and condition.get("status") != "False":
+        # An isolated node often reports Unknown, because it cannot reach DNS to find its peers.
+        problems.append(
+            f"Node {get_name(node)} has {CONDITION}={sanitize(condition.get('status'))}:"
+            f" {sanitize(condition.get('message') or 'no reason given')}; check its workload-plane"
+            " network and firewall"
+        )
+    taints = (node.get("spec") or {}).get("taints") or ()
+    if any(taint.get("key") == TAINT for taint in taints):
+        problems.append(f"Node {get_name(node)} has the taint {TAINT}, which evicts its Pods")
+    return problems
+
+
+def _find_condition(node: NodeObject) -> Mapping[str, Any] | None:
+    conditions = (node.get("status") or {}).get("conditions") or ()
+    return next((each for each in conditions if each.get("type") == CONDITION), None)

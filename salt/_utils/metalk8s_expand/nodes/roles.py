@@ -1,0 +1,99 @@
+"""Roles, their labels and taints: the combinations of MetalK8s and its documentation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+
+LABEL_PREFIX = "node-role.kubernetes.io/"
+BOOTSTRAP = "bootstrap"
+MASTER = "master"
+ETCD = "etcd"
+INFRA = "infra"
+NODE = "node"
+REGISTRY = "registry"
+# Every deployment has these roles. Their labels and taints belong to the declaration.
+CORE = (BOOTSTRAP, MASTER, ETCD, INFRA, NODE)
+# Only some versions of MetalK8s have these. They install nothing on the host beyond the role node:
+# an operator in the cluster acts on the label. A deployed node can therefore gain one, and a label
+# that was set by hand stays.
+OPTIONAL = (REGISTRY,)
+KNOWN = (*CORE, *OPTIONAL)
+# MetalK8s assigns these itself. With such a label, a node would install a second CA, for example.
+INTERNAL = ("ca", "minion")
+# The bootstrap node exists before any expansion and is unique, so a pillar cannot declare it.
+DECLARABLE = (MASTER, ETCD, INFRA, NODE, *OPTIONAL)
+NO_SCHEDULE = "NoSchedule"
+EFFECTS = (NO_SCHEDULE, "PreferNoSchedule", "NoExecute")
+
+
+@dataclass(frozen=True)
+class Taint:
+    """A Kubernetes taint; key and effect together are its identity."""
+
+    key: str
+    effect: str = NO_SCHEDULE
+    value: str = ""
+
+    def as_dict(self) -> dict[str, str]:
+        value = {"value": self.value} if self.value else {}
+        return {"key": self.key, **value, "effect": self.effect}
+
+
+@dataclass(frozen=True)
+class Profile:
+    """A named combination of roles, taints and labels."""
+
+    name: str
+    roles: tuple[str, ...]
+    taints: tuple[Taint, ...] = ()
+    labels: Mapping[str, str] = field(default_factory=dict)
+
+
+def format_label_key(role: str) -> str:
+    return f"{LABEL_PREFIX}{role}"
+
+
+def format_label_keys(roles: Iterable[str]) -> tuple[str, ...]:
+    return tuple(format_label_key(role) for role in roles)
+
+
+def build_taints(roles: Iterable[str]) -> tuple[Taint, ...]:
+    """Return one NoSchedule taint per role with the key of the role's label."""
+    return tuple(Taint(format_label_key(role)) for role in roles)
+
+
+def parse_roles(labels: Mapping[str, object]) -> tuple[str, ...]:
+    """Return the known roles in a Node's labels, in the order of KNOWN."""
+    return tuple(role for role in KNOWN if format_label_key(role) in labels)
+
+
+def select_core_roles(roles: Iterable[str]) -> frozenset[str]:
+    """Return those of the roles that cannot change once a node is deployed."""
+    return frozenset(roles).intersection(CORE)
+
+
+def is_role_key(key: object) -> bool:
+    """Return whether the label or taint key is of a core role.
+
+    ``node-role.kubernetes.io/gpu``, for example, is not: it belongs to the user.
+    """
+    return key in _CORE_KEYS
+
+
+_CORE_KEYS = frozenset(format_label_keys(CORE))
+
+# A Pod must tolerate every taint of a node, so a profile with several planes has only the taint
+# of its most permissive plane.
+PROFILES: Mapping[str, Profile] = {
+    profile.name: profile
+    for profile in (
+        Profile("control-plane", (MASTER, ETCD), build_taints((MASTER, ETCD))),
+        Profile("infra", (INFRA,), build_taints((INFRA,))),
+        Profile("worker", (NODE,)),
+        Profile("worker-infra", (INFRA,)),
+        Profile("control-plane-infra", (MASTER, ETCD, INFRA), build_taints((INFRA,))),
+        Profile("control-plane-worker", (MASTER, ETCD, NODE)),
+        Profile("control-plane-worker-infra", (MASTER, ETCD, INFRA)),
+    )
+}

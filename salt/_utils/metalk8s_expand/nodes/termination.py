@@ -1,0 +1,87 @@
+"""Recognize a terminating Node: one that was deleted, and that a finalizer keeps in the API.
+
+A deletion cannot be undone. Such a Node may be Ready, and still disappears as soon as its last
+finalizer is removed, so nothing is deployed to it and it is never reported as healthy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.console.names import format_first_names
+from metalk8s_expand.errors import ConflictError, ExpandError
+from metalk8s_expand.hints import format_command
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.sanitize import sanitize
+
+# The state in ``status`` and in reports, and the ``cause`` of an error.
+STATE = "terminating"
+CAUSE = "node-terminating"
+CLEAR_FINALIZERS = """--type=merge --patch '{"metadata":{"finalizers":null}}'"""
+# The longest qualified name that the API server accepts.
+MAX_FINALIZER_LENGTH = 317
+
+
+def is_terminating(node_obj: Mapping[str, Any] | None) -> bool:
+    """Return whether the Node exists and has a deletion timestamp."""
+    metadata = (node_obj or {}).get("metadata") or {}
+    return bool(metadata.get("deletionTimestamp"))
+
+
+def describe(node_obj: Mapping[str, Any]) -> str:
+    """Return the statement that the Node is terminating, with its finalizers."""
+    finalizers = node_obj["metadata"].get("finalizers") or ()
+    names = format_first_names([sanitize(name, MAX_FINALIZER_LENGTH) for name in finalizers])
+    return f"Node {get_name(node_obj)} is terminating (finalizers: {names or 'none'})"
+
+
+def advise(node_obj: Mapping[str, Any], declared: NodeSpec | None = None) -> str:
+    """Return how to finish the deletion, and how to add the node again if it is declared."""
+    name = get_name(node_obj)
+    if roles.format_label_key(roles.BOOTSTRAP) in get_labels(node_obj):
+        # remove_node rejects this node, and the cluster needs its labels and annotations.
+        return (
+            "it is the bootstrap node, so save it and create it again once it is gone:"
+            f" kubectl get node {name} --output yaml"
+        )
+    advice = (
+        f"finish its removal with {format_command('remove_node', name)}; if the Node remains, check"
+        " the finalizer's controller or, if that no longer exists, run"
+        f" kubectl patch node {name} {CLEAR_FINALIZERS}"
+    )
+    return f"{advice}; then add the node again with {declared.command()}" if declared else advice
+
+
+def explain(node_obj: Mapping[str, Any], declared: NodeSpec | None = None) -> str:
+    """Return the problem of a terminating Node and the advice in one line."""
+    return f"{describe(node_obj)}: {advise(node_obj, declared)}"
+
+
+def ensure_not_terminating(
+    node_obj: Mapping[str, Any] | None, operation: str, declared: NodeSpec | None = None
+) -> None:
+    """Raise ConflictError if the Node is terminating. ``operation`` is a verb, such as "deploy"."""
+    if node_obj is not None and is_terminating(node_obj):
+        raise build_error(node_obj, operation, declared)
+
+
+def build_error(
+    node_obj: Mapping[str, Any], operation: str, declared: NodeSpec | None = None
+) -> ConflictError:
+    """Return the error of an operation on a terminating Node."""
+    error = ConflictError(
+        f"cannot {operation} the node: {describe(node_obj)}",
+        node=get_name(node_obj),
+        hint=advise(node_obj, declared),
+        retry=False,
+    )
+    error.cause = CAUSE
+    return error
+
+
+def is_cause_of(error: ExpandError | None) -> bool:
+    """Return whether an operation failed because its Node is terminating."""
+    return error is not None and error.cause == CAUSE

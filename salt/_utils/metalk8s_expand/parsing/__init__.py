@@ -1,0 +1,1 @@
+"""Strict parsers for untrusted input: the pillar, arguments and responses of other hosts."""

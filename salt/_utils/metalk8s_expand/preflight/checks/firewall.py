@@ -1,0 +1,266 @@
+"""Check the host's packet filters by tracing the packets that a node needs through their rules.
+
+Neither the kubelet nor the Pods exist yet, so a real connection cannot test them.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice, product
+
+from metalk8s_expand.config.check_names import CheckName
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.preflight.checks.context import CheckContext, CheckFailure, UnknownFactError
+from metalk8s_expand.preflight.checks.packet_filter import iptables, nftables
+from metalk8s_expand.preflight.checks.packet_filter.rules import (
+    Field,
+    Packet,
+    Range,
+    Table,
+    Verdict,
+    parse_network,
+    parse_protocol,
+    trace,
+)
+from metalk8s_expand.preflight.checks.registry import check
+
+KUBELET_PORT = 10250
+API_PORT = 6443
+DNS_PORT = 53
+ANY_PORT = (1, 65_535)
+EPHEMERAL_PORTS = (32_768, 60_999)
+FIREWALL_SERVICES = ("firewalld", "ufw")
+INBOUND_HOOKS = ("ingress", "prerouting", "input")
+OUTBOUND_HOOKS = ("output", "postrouting")
+FORWARD_HOOKS = ("ingress", "prerouting", "forward", "postrouting")
+TCP_FLAGS_BY_STATE = {"new": frozenset({"syn"}), "established": frozenset({"ack"})}
+# Flannel attaches all Pods to one bridge. Calico gives each Pod an interface with such a name.
+FLANNEL_INTERFACE = "cni0"
+CALICO_INTERFACE = "cali0123456789a"
+# This bounds the work for each host in a large cluster.
+MAX_CLIENTS = 16
+POD_TRAFFIC = "the traffic of Pods"
+# The parsers raise these errors for output that does not have the expected structure.
+MALFORMED = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
+
+
+@dataclass(frozen=True)
+class _Obstacle:
+    """A chain that drops traffic, and the command that lists its rules."""
+
+    description: str
+    command: str
+
+
+@check(CheckName.FIREWALL)
+def check_firewall(host: CheckContext) -> CheckFailure | None:
+    """Check that no rule of nftables or iptables blocks the kubelet, the API server or the Pods.
+
+    A rule whose effect depends on something that only the kernel knows makes the result unknown.
+    """
+    tables, unreadable = _read_tables(host)
+    services = host.facts.get("services") or {}
+    has_service = any((services.get(name) or {}).get("active") for name in FIREWALL_SERVICES)
+    explained_by = ("services",) if has_service else ()
+    dropped, doubtful = _trace_traffic(host, tables)
+    if dropped:
+        command = dropped[0].command
+        return CheckFailure(
+            "; ".join(item.description for item in dropped),
+            "accepted",
+            f"accept this traffic before any rule drops it; list the rules with: {command}",
+            explained_by=explained_by,
+        )
+    if doubtful:
+        raise UnknownFactError(
+            "; ".join(item.description for item in doubtful),
+            f"make sure that the rules accept this traffic: {doubtful[0].command}",
+            explained_by,
+        )
+    if unreadable:
+        raise UnknownFactError(
+            f"the rules of {' and '.join(unreadable)} cannot be read",
+            f"install {unreadable[0]} on the host, or read its rules by hand",
+            ("privilege", *explained_by),
+        )
+    return None
+
+
+def get_ip_version(address: str) -> int:
+    """Return the IP version of a node's address. Only the filters of that version matter."""
+    return 6 if ":" in address else 4
+
+
+def _read_tables(host: CheckContext) -> tuple[list[Table], list[str]]:
+    """Return the host's tables, and the programs whose rules are unknown."""
+    output = host.fact("filters")
+    version = get_ip_version(host.node.address)
+    tables: dict[str, Table] = {}
+    legacy: list[Table] = []
+    unreadable = []
+    try:
+        tables = {table.name: table for table in nftables.parse_tables(output["nftables"], version)}
+    except MALFORMED:
+        unreadable.append("nftables")
+    try:
+        translated = iptables.parse_tables(output["iptables"], version, is_legacy=False)
+    except MALFORMED:
+        # nft lists the same chains, with undecidable conditions in place of the extensions.
+        translated = []
+    for table in translated:
+        native = tables.get(table.name, table)
+        tables[table.name] = replace(native, chains={**native.chains, **table.chains})
+    try:
+        legacy = iptables.parse_tables(output["iptables_legacy"], version, is_legacy=True)
+    except MALFORMED:
+        unreadable.append("iptables-legacy")
+    return [*tables.values(), *legacy], unreadable
+
+
+def _trace_traffic(
+    host: CheckContext, tables: Sequence[Table]
+) -> tuple[list[_Obstacle], list[_Obstacle]]:
+    """Return the chains that drop needed traffic, and those that may drop it."""
+    dropped: list[_Obstacle] = []
+    doubtful: list[_Obstacle] = []
+    if not tables:
+        return dropped, doubtful
+    traffic = [*_list_node_traffic(host), *_list_pod_traffic(host)]
+    for table in tables:
+        effective = _apply_calico(table) if host.lists is not None else table
+        for name, chain in table.chains.items():
+            certain: dict[str, None] = {}
+            possible: dict[str, None] = {}
+            for label, packet in traffic:
+                if chain.hook not in packet.hooks:
+                    continue
+                verdicts = trace(effective, name, packet)
+                if Verdict.DROP in verdicts:
+                    (possible if Verdict.ACCEPT in verdicts else certain)[label] = None
+            title = f"the chain {table.name} {name}"
+            if table.is_legacy:
+                title += " of iptables-legacy"
+            command = _format_list_command(table)
+            if certain:
+                dropped.append(_Obstacle(f"{title} drops {', '.join(certain)}", command))
+            elif possible:
+                doubtful.append(_Obstacle(f"{title} may drop {', '.join(possible)}", command))
+    return dropped, doubtful
+
+
+def _apply_calico(table: Table) -> Table:
+    """Return the table as it behaves once Calico runs.
+
+    Calico appends a rule to FORWARD that accepts the traffic of Pods. That overrides the policy,
+    but no earlier rule. It chooses between iptables-legacy and iptables-nft when it starts.
+    """
+    forward = table.chains.get("FORWARD")
+    if table.name != "ip filter" or forward is None or forward.policy is Verdict.ACCEPT:
+        return table
+    policy = Verdict.UNKNOWN if table.is_legacy else Verdict.ACCEPT
+    return replace(table, chains={**table.chains, "FORWARD": replace(forward, policy=policy)})
+
+
+def _format_list_command(table: Table) -> str:
+    family, name = table.name.split(" ", 1)
+    if table.is_legacy:
+        program = "iptables-legacy" if family == "ip" else "ip6tables-legacy"
+        return shlex.join([program, "--table", name, "--list-rules"])
+    return shlex.join(["nft", "list", "table", family, name])
+
+
+def _list_node_traffic(host: CheckContext) -> Iterator[tuple[str, Packet]]:
+    """Yield the connections from other nodes, and their replies. ``etcd-inbound`` tests etcd's."""
+    api_servers = [item.host for item in host.surroundings.endpoints if item.check == "api"]
+    clients = {KUBELET_PORT: api_servers}
+    if roles.MASTER in host.node.roles:
+        nodes = (node for node in host.surroundings.nodes.values() if node.deployed)
+        addresses = [node.addresses[0] for node in islice(nodes, MAX_CLIENTS) if node.addresses]
+        clients[API_PORT] = [*api_servers, *addresses]
+    own = parse_network(host.node.address)
+    interface = _find_interface(host, host.node.address)
+    for port, addresses in clients.items():
+        for client in _parse_clients(host, addresses):
+            request = {
+                Field.SOURCE: client,
+                Field.SOURCE_PORT: EPHEMERAL_PORTS,
+                Field.DESTINATION: own,
+                Field.DESTINATION_PORT: (port, port),
+                Field.INPUT_INTERFACE: interface,
+                Field.OUTPUT_INTERFACE: "",
+            }
+            reply = {
+                Field.SOURCE: own,
+                Field.SOURCE_PORT: (port, port),
+                Field.DESTINATION: client,
+                Field.DESTINATION_PORT: EPHEMERAL_PORTS,
+                Field.INPUT_INTERFACE: "",
+                Field.OUTPUT_INTERFACE: interface,
+            }
+            for state in TCP_FLAGS_BY_STATE:
+                yield f"TCP {port}", _make_packet(host, INBOUND_HOOKS, "tcp", state, request)
+            label = f"replies from TCP {port}"
+            yield label, _make_packet(host, OUTBOUND_HOOKS, "tcp", "established", reply)
+
+
+def _parse_clients(host: CheckContext, addresses: Sequence[str]) -> list[Range | None]:
+    """Return the other nodes among these addresses, or one unknown client if there is none."""
+    version = get_ip_version(host.node.address)
+    clients = []
+    for address in dict.fromkeys(addresses):
+        if address != host.node.address and get_ip_version(address) == version:
+            clients.append(parse_network(address))
+    return clients or [None]
+
+
+def _list_pod_traffic(host: CheckContext) -> Iterator[tuple[str, Packet]]:
+    """Yield the packets between a local Pod and other Pods, on this node and on others."""
+    pods = parse_network(host.surroundings.pod_cidr or "")
+    if host.lists is None:
+        local = FLANNEL_INTERFACE
+        uplink = _find_interface(host, host.node.address)
+    else:
+        local = CALICO_INTERFACE
+        addresses = host.find_plane_addresses(host.surroundings.workload_plane)
+        uplink = _find_interface(host, addresses[0]) if addresses else None
+    directions = ((uplink, local), (local, uplink), (local, local))
+    # Rules that accept only some ports are undecidable for any port, but every cluster needs DNS.
+    services = (("tcp", ANY_PORT), ("udp", ANY_PORT), ("udp", (DNS_PORT, DNS_PORT)))
+    for (entry, exit_), (protocol, ports), state in product(
+        directions, services, TCP_FLAGS_BY_STATE
+    ):
+        is_reply = state == "established"
+        fields = {
+            Field.SOURCE: pods,
+            Field.SOURCE_PORT: ports if is_reply else EPHEMERAL_PORTS,
+            Field.DESTINATION: pods,
+            Field.DESTINATION_PORT: EPHEMERAL_PORTS if is_reply else ports,
+            Field.INPUT_INTERFACE: entry,
+            Field.OUTPUT_INTERFACE: exit_,
+        }
+        yield POD_TRAFFIC, _make_packet(host, FORWARD_HOOKS, protocol, state, fields)
+
+
+def _make_packet(
+    host: CheckContext,
+    hooks: tuple[str, ...],
+    protocol: str,
+    state: str,
+    fields: Mapping[Field, Range | str | None],
+) -> Packet:
+    header: dict[Field, Range | str | None] = {
+        Field.VERSION: f"ipv{get_ip_version(host.node.address)}",
+        Field.PROTOCOL: parse_protocol(protocol),
+        Field.STATE: state,
+    }
+    return Packet(hooks, {**header, **fields}, TCP_FLAGS_BY_STATE[state])
+
+
+def _find_interface(host: CheckContext, address: str) -> str | None:
+    """Return the interface that packets for an address arrive on, or None if it is unknown."""
+    for name, interface in (host.facts.get("interfaces") or {}).items():
+        if address in interface["addresses"] and name != "lo":
+            return str(name)
+    return None

@@ -1,0 +1,1 @@
+"""Parse and evaluate the firewall rules of a host."""

@@ -1,0 +1,27 @@
+"""The registry of preflight checks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from metalk8s_expand.config.check_names import CheckName
+from metalk8s_expand.preflight.checks.context import CheckContext, CheckFailure
+
+Check = Callable[[CheckContext], CheckFailure | None]
+
+CHECKS: dict[CheckName, Check] = {}
+
+
+def check(name: CheckName) -> Callable[[Check], Check]:
+    """Return a decorator that registers a function as the preflight check with this name.
+
+    The function returns None if the check passes, and raises UnknownFactError if it cannot tell.
+    """
+
+    def register(function: Check) -> Check:
+        if name in CHECKS:
+            raise ValueError(f"two preflight checks are called {name}")
+        CHECKS[name] = function
+        return function
+
+    return register

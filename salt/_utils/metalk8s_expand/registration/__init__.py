@@ -1,0 +1,1 @@
+"""Create and update Node objects from the declaration, and describe existing ones."""

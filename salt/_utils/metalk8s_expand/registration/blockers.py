@@ -1,0 +1,50 @@
+"""Decide whether an existing Node may be changed to match its declaration."""
+
+from __future__ import annotations
+
+from metalk8s_expand.clients.kubernetes.metadata import get_labels
+from metalk8s_expand.nodes import health, manifest, roles, termination, versions
+from metalk8s_expand.nodes.health import is_deployed
+from metalk8s_expand.nodes.manifest import Object
+from metalk8s_expand.nodes.node_addresses import list_internal_ips
+from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.parsing.addresses import canonicalize
+
+
+def find_blocker(node: NodeSpec, node_obj: Object, known_blocker: str | None = None) -> str | None:
+    """Return why this Node must not be changed, or None.
+
+    The bootstrap node and a terminating Node are refused. So is a deployed node whose version or
+    roles would change, or which lives at another address: its name is that of another host.
+    """
+    if roles.BOOTSTRAP in roles.parse_roles(get_labels(node_obj)):
+        return f"{node.name} is the bootstrap node: remove it from the declaration"
+    if termination.is_terminating(node_obj):
+        return termination.explain(node_obj, node)
+    if not is_deployed(node_obj):
+        return None
+    return versions.explain_relabeling(node, node_obj) or _explain_mismatch(
+        node, node_obj, known_blocker
+    )
+
+
+def _explain_mismatch(node: NodeSpec, node_obj: Object, known_blocker: str | None) -> str | None:
+    """Return why a deployed Node is refused for its address or its roles, or None."""
+    observed_roles = roles.parse_roles(get_labels(node_obj))
+    lives_at = list_internal_ips(node_obj)
+    moved = bool(lives_at and node.address) and canonicalize(node.address) not in lives_at
+    if moved and not health.find_ready_problems(node_obj):
+        # The Node of a host that has moved is Ready for a while; its etcd member shows the move.
+        return known_blocker or (
+            f"{node.name} is deployed and Ready at {', '.join(lives_at)}, but declared at"
+            f" {node.address}: correct the address, or choose another name for a new node; if its"
+            " kubelet has just stopped there, wait a minute until the Node is not Ready"
+        )
+    keeps_roles = roles.select_core_roles(observed_roles) == roles.select_core_roles(node.roles)
+    if keeps_roles or manifest.is_self_registered(node_obj):
+        return None
+    return (
+        f"{node.name} is deployed with the roles {', '.join(observed_roles) or 'none'}, but"
+        f" declared with {', '.join(node.roles)}: the roles of a deployed node cannot be changed;"
+        " remove the node and add it again, or declare its current roles"
+    )

@@ -1,0 +1,1 @@
+"""Cordon a node and evict its Pods."""

@@ -1,0 +1,162 @@
+"""Kubernetes API calls that drain a Node: Pods, evictions and volumes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent import futures
+from dataclasses import dataclass
+from typing import Any
+
+from metalk8s_expand.clients.kubernetes.api import JsonObject
+from metalk8s_expand.clients.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
+from metalk8s_expand.clients.kubernetes.timestamps import parse_timestamp
+from metalk8s_expand.errors import ConflictError, UnreachableError
+from metalk8s_expand.removal.drain.rules import Claim
+
+PODS = "/api/v1/pods"
+PERSISTENT_VOLUMES = "/api/v1/persistentvolumes"
+ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
+# The storage operator of MetalK8s makes its Volumes on disks of one node.
+VOLUMES = "/apis/storage.metalk8s.scality.com/v1alpha1/volumes"
+# The API server waits up to 30 s for a webhook, and may then allow the eviction without it.
+EVICTION_TIMEOUT_S = 40.0
+PARALLEL_EVICTIONS = 10
+_CHECK_INTERVAL_S = 0.5
+
+
+@dataclass(frozen=True)
+class EvictionResult:
+    """The API server's response to an eviction."""
+
+    # None if there was no response.
+    status: int | None
+    message: str
+
+    @property
+    def accepted(self) -> bool:
+        return self.status is not None and self.status < 300
+
+
+UNFINISHED = EvictionResult(None, "the drain timed out before its eviction got a response")
+
+
+def list_pods(kube: Kube, node: str) -> list[JsonObject]:
+    """Return the Pods of all namespaces that are bound to a Node."""
+    return kube.listed(PODS, {"fieldSelector": f"spec.nodeName={node}"})
+
+
+def evict(kube: Kube, pod: Mapping[str, Any], dry_run: bool = False) -> EvictionResult:
+    """Request the eviction of the Pod with this UID. A failed request is a result, not an error.
+
+    A dry run consults disruption budgets and admission webhooks, but changes nothing.
+    """
+    metadata = pod["metadata"]
+    name = metadata["name"]
+    namespace = metadata["namespace"]
+    options: JsonObject = {"preconditions": {"uid": metadata["uid"]}}
+    query = {}
+    if dry_run:
+        # The deletion reads the option in the body, and admission webhooks the one in the query.
+        options["dryRun"] = ["All"]
+        query["dryRun"] = "All"
+    body = {
+        "apiVersion": "policy/v1",
+        "kind": "Eviction",
+        "metadata": {"name": name, "namespace": namespace},
+        "deleteOptions": options,
+    }
+    path = f"/api/v1/namespaces/{namespace}/pods/{name}/eviction"
+    try:
+        return EvictionResult(*kube.answer("POST", path, body, query, EVICTION_TIMEOUT_S))
+    except UnreachableError as error:
+        return EvictionResult(None, error.message)
+
+
+def evict_all(
+    kube: Kube,
+    pods: Sequence[Mapping[str, Any]],
+    dry_run: bool = False,
+    may_continue: Callable[[], bool] = lambda: True,
+) -> list[EvictionResult]:
+    """Evict Pods in parallel, so that a slow webhook does not delay the others.
+
+    ``may_continue`` is called before the first request and while requests are pending. Once it
+    returns False or raises, no further request is sent.
+    """
+    pool = futures.ThreadPoolExecutor(PARALLEL_EVICTIONS, thread_name_prefix="evict")
+    try:
+        if not may_continue():
+            return [UNFINISHED] * len(pods)
+        requests = [pool.submit(evict, kube, pod, dry_run) for pod in pods]
+        while futures.wait(requests, _CHECK_INTERVAL_S).not_done and may_continue():
+            pass
+        return [request.result() if request.done() else UNFINISHED for request in requests]
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)
+
+
+def compute_grace_left_s(pod: Mapping[str, Any], now: float) -> float:
+    """Return the seconds until a terminating Pod's grace period ends; negative if it is over."""
+    # Despite its name, deletionTimestamp is the end of the grace period.
+    return parse_timestamp(pod["metadata"]["deletionTimestamp"]) - now
+
+
+def list_attachments(kube: Kube, node: str) -> list[str]:
+    """Return the PersistentVolume names of the volumes that are still attached to a Node."""
+    volumes = []
+    for attachment in kube.listed(ATTACHMENTS):
+        spec = attachment.get("spec") or {}
+        if spec.get("nodeName") == node:
+            volume = (spec.get("source") or {}).get("persistentVolumeName")
+            volumes.append(str(volume or "a volume without a name"))
+    return sorted(volumes)
+
+
+def list_storage_volumes(kube: Kube, node: str) -> list[str]:
+    """Return the names of the storage operator's Volumes on the disks of a Node, sorted.
+
+    A cluster without the operator has none. Raises UnreachableError when the API refuses the list.
+    """
+    try:
+        volumes = kube.listed(VOLUMES)
+    except UnreachableError as error:
+        error.hint = (
+            "allow the user of the master's kubeconfig to list"
+            f" volumes.storage.metalk8s.scality.com; {error.hint}"
+        )
+        raise
+    return sorted(
+        str(volume["metadata"]["name"])
+        for volume in volumes
+        if (volume.get("spec") or {}).get("nodeName") == node
+    )
+
+
+def list_persistent_volumes(kube: Kube) -> list[JsonObject]:
+    """Return all PersistentVolumes. The API cannot select them by node."""
+    return explain_forbidden(
+        "list PersistentVolumes", lambda: kube.listed(PERSISTENT_VOLUMES, slim=drop_managed_fields)
+    )
+
+
+def get_bound_volumes(kube: Kube, claims: Collection[Claim]) -> dict[Claim, JsonObject]:
+    """Return the PersistentVolume of each of these claims that has one."""
+    volumes = {}
+    for namespace, name in claims:
+        claim = kube.get(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}") or {}
+        volume_name = (claim.get("spec") or {}).get("volumeName")
+        if volume_name and (volume := kube.get(f"{PERSISTENT_VOLUMES}/{volume_name}")):
+            volumes[namespace, name] = volume
+    return volumes
+
+
+def cordon(kube: Kube, name: str, uid: str, annotations: Mapping[str, str]) -> None:
+    """Cordon the Node with this UID. Raises ConflictError when the Node is gone."""
+    patch = {
+        "metadata": {"uid": uid, "annotations": dict(annotations)},
+        "spec": {"unschedulable": True},
+    }
+    if kube.merge_patch_node(name, patch) is None:
+        raise ConflictError(
+            "the Node was deleted at the same time", node=name, hint="run the same command again"
+        )

@@ -1,0 +1,1 @@
+"""Take a node out of MetalK8s's registry before it is drained."""

@@ -1,0 +1,50 @@
+"""What the operator has to know about the removal of a node of MetalK8s's registry."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+
+from metalk8s_expand.documentation import locate_document
+from metalk8s_expand.nodes import health, termination
+from metalk8s_expand.removal.inventory import NodeInventory, Object
+from metalk8s_expand.sanitize import sanitize
+
+
+def can_agent_run(node_obj: Object | None, host_is_gone: bool) -> bool:
+    """Return whether the registry agent of a node may still release its archives."""
+    return node_obj is not None and not host_is_gone and not health.find_ready_problems(node_obj)
+
+
+def format_cleanup(archives: Sequence[str]) -> str:
+    """Return the commands that delete archive objects without their agent."""
+    objects = shlex.join(["nodesolutionarchives", *map(sanitize, archives)])
+    return (
+        f"kubectl delete {objects} --wait=false;"
+        f" kubectl patch {objects} {termination.CLEAR_FINALIZERS}"
+    )
+
+
+def describe_left_archives(node: str, archives: Sequence[str]) -> str:
+    return (
+        f"the registry agent of {node} cannot release its archives, and the registry operator"
+        f" waits for them forever. Delete them after the removal: {format_cleanup(archives)}"
+    )
+
+
+def find_warnings(inventory: NodeInventory) -> Iterator[str]:
+    """Yield what the removal does to the registry, and what it leaves there."""
+    name = inventory.name
+    if inventory.is_last_registry:
+        yield (
+            f"{name} is the last node with the role registry: without it, the registry has no copy"
+            " of its archives and serves no image. Give the role to another node first"
+        )
+    if inventory.archives is None and inventory.has_registry_label:
+        yield (
+            f"whether {name} leaves registry archives behind is unknown, because the master may not"
+            f" list them; to allow it: kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"
+        )
+    host_is_gone = inventory.given_up or inventory.is_blank
+    if inventory.archives and not can_agent_run(inventory.node, host_is_gone):
+        yield describe_left_archives(name, inventory.archives)

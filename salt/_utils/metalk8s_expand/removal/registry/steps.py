@@ -1,0 +1,81 @@
+"""Take a node out of MetalK8s's registry while its agent still runs.
+
+Without the role's label, the registry operator deletes the node's NodeSolutionArchives. Only the
+node's own agent removes their finalizers, so they would stay forever after a drain or a reset.
+"""
+
+from __future__ import annotations
+
+from metalk8s_expand.clients.clock import Wait, wait_until
+from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_uid
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.removal.operation import NOTHING_TO_DO, Removal
+from metalk8s_expand.removal.registry.api import list_agents, list_archives
+from metalk8s_expand.removal.registry.rules import (
+    can_agent_run,
+    describe_left_archives,
+    format_cleanup,
+)
+from metalk8s_expand.runs.steps import StepName
+
+POLL_S = 2.0
+
+
+def leave_registry(removal: Removal) -> str:
+    """Remove the role's label, and wait until the agent has released the node's archives."""
+    done = ["label removed"] if _remove_label(removal) else []
+    _wait_for_agent(removal)
+    archives = list_archives(removal.run.cluster.kube, removal.name)
+    if archives:
+        note = describe_left_archives(removal.name, archives)
+        # The plan has the same warning if the node was already down.
+        if note not in removal.notes:
+            removal.notes.append(note)
+        done.append("archives left")
+    elif archives is not None and removal.inventory.archives:
+        done.append("archives released")
+    return "; ".join(done) or NOTHING_TO_DO
+
+
+def _remove_label(removal: Removal) -> bool:
+    kube = removal.run.cluster.kube
+    label = roles.format_label_key(roles.REGISTRY)
+    node_obj = kube.node(removal.name)
+    if node_obj is None or label not in get_labels(node_obj):
+        return False
+    removal.run.lock.check()
+    patch = {"metadata": {"uid": get_uid(node_obj), "labels": {label: None}}}
+    return kube.merge_patch_node(removal.name, patch) is not None
+
+
+def _wait_for_agent(removal: Removal) -> None:
+    """Wait until nothing is left for the agent to do, or until it cannot run."""
+    kube = removal.run.cluster.kube
+    name = removal.name
+    host_is_gone = removal.plan.given_up or removal.inventory.is_blank
+
+    def find_remaining() -> list[str]:
+        removal.show_wait(
+            StepName.LEAVE_REGISTRY, "waits for the registry agent to release its archives"
+        )
+        if not can_agent_run(kube.node(name), host_is_gone):
+            return []
+        archives = list_archives(kube, name)
+        if archives is None:
+            # The operator deletes the agent once the archives are gone.
+            return [f"Pod {pod} still runs" for pod in list_agents(kube, name)]
+        return [f"NodeSolutionArchive {archive} still exists" for archive in archives]
+
+    hint = "check the registry operator and the node's agent, then run the same command again"
+    if removal.inventory.archives:
+        cleanup = format_cleanup(removal.inventory.archives)
+        hint += f". To do without the agent: {cleanup}"
+    wait = Wait(
+        "the registry agent to release the node's archives",
+        removal.options.drain_timeout_s,
+        interval=POLL_S,
+        node=name,
+        hint=hint,
+        log="the Pods of the namespace metalk8s-registry",
+    )
+    wait_until(wait, find_remaining, removal.run.clock)

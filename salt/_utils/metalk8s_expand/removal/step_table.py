@@ -1,0 +1,76 @@
+"""The steps of a removal, in order.
+
+Each component goes before the ones it depends on. The Node goes last: while it exists, the removal
+is known to be unfinished, and no StatefulSet starts a second copy of a Pod.
+"""
+
+from __future__ import annotations
+
+from metalk8s_expand.removal import step_reasons, steps
+from metalk8s_expand.removal.drain.steps import cordon_node, drain_node
+from metalk8s_expand.removal.registry.steps import leave_registry
+from metalk8s_expand.runs.steps import Step, StepName
+
+REMOVAL_STEPS = (
+    Step(
+        name=StepName.GUARD,
+        purpose="etcd keeps its quorum, and an API server remains",
+        run=steps.guard_cluster,
+        reason_if_changed="the cluster must keep working without the node",
+        changes=False,
+    ),
+    Step(
+        name=StepName.LEAVE_REGISTRY,
+        purpose="its registry agent has released its archives, before the drain evicts that agent",
+        reason=step_reasons.reason_to_leave_registry,
+        run=leave_registry,
+    ),
+    Step(
+        name=StepName.CORDON,
+        purpose="the scheduler places no new Pods on the node",
+        reason=step_reasons.reason_to_cordon,
+        run=cordon_node,
+    ),
+    Step(
+        name=StepName.DRAIN,
+        purpose="its Pods move to other nodes, as their disruption budgets allow",
+        reason=step_reasons.reason_to_drain,
+        run=drain_node,
+    ),
+    Step(
+        name=StepName.LEADERSHIP,
+        purpose="another etcd member is the leader",
+        reason=step_reasons.reason_to_transfer_leadership,
+        run=steps.transfer_leadership,
+    ),
+    Step(
+        name=StepName.API_SERVER,
+        purpose="no client uses an API server without its etcd member",
+        reason=step_reasons.reason_to_stop_api_server,
+        run=steps.stop_api_server,
+    ),
+    Step(
+        name=StepName.MEMBER,
+        purpose="etcd no longer counts its member",
+        reason=step_reasons.reason_to_remove_member,
+        run=steps.remove_member,
+    ),
+    Step(
+        name=StepName.RETIRE,
+        purpose="its host runs nothing of the cluster and keeps none of its files",
+        reason=step_reasons.reason_to_retire_host,
+        run=steps.retire_host,
+    ),
+    Step(
+        name=StepName.KEY,
+        purpose="the master no longer knows its minion",
+        reason=step_reasons.reason_to_delete_minion_key,
+        run=steps.delete_minion_key,
+    ),
+    Step(
+        name=StepName.NODE,
+        purpose="the cluster no longer knows the node",
+        reason=step_reasons.reason_to_delete_node,
+        run=steps.delete_node,
+    ),
+)

@@ -1,1 +1,0 @@
-"""Reports for people: pages and texts made of the data that programs get."""

@@ -1,0 +1,1 @@
+"""The report of a run, as data, text, HTML and a timeline."""

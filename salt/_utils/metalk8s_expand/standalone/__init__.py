@@ -1,0 +1,1 @@
+"""The deployment for a Salt master without MetalK8s. No other package imports it."""

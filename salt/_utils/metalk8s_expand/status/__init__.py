@@ -1,0 +1,1 @@
+"""The read-only commands: ``status``, ``health``, ``logs`` and ``report``."""

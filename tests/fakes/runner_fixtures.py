@@ -1,0 +1,117 @@
+"""Fixtures that call the runner plugin on a fake cluster."""
+
+from __future__ import annotations
+
+import copy
+import json
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import mock
+import pytest
+import salt.config
+import salt.pillar
+
+from metalk8s_expand.clients.salt import running_jobs, salt_ssh
+from metalk8s_expand.expansion import node_conditions, operation, planner
+from metalk8s_expand.preflight import hosts as preflight_hosts
+from metalk8s_expand.preflight.findings import PreflightResult
+from metalk8s_expand.removal import discovery, host_reset
+from metalk8s_expand.status.status_command import DEPLOYMENT
+from tests.fakes.clock import FakeClock
+from tests.fakes.cluster import FakeCluster
+from tests.fakes.inventories import LIVES
+from tests.fakes.kube import FakeKube
+from tests.fakes.orchestrations import FakeOrchestrations
+from tests.fakes.runner import PILLAR, RunnerCalls
+from tests.fakes.runner_scenarios import (
+    MakeRunner,
+)
+
+OPTIONS = salt.config.master_config(None)
+
+
+@pytest.fixture
+def no_other_runners() -> Iterator[None]:
+    """Hide the ``salt-run`` of other tests on this machine."""
+    with mock.patch.object(running_jobs, "list_runners", return_value=[]):
+        yield
+
+
+@pytest.fixture
+def missing_files() -> Iterator[dict[str, Any]]:
+    """Return what the hosts say over SSH, by node name: their absent files, or the error.
+
+    Every other host has all files of its deployment.
+    """
+    said: dict[str, Any] = {}
+
+    def absent_files(world: Any, declared: Any, files: Any) -> dict[str, Any]:
+        return {name: said.get(name, []) for name in files}
+
+    with (
+        mock.patch.object(planner, "find_missing_files", absent_files),
+        mock.patch.object(node_conditions, "find_missing_files", absent_files),
+    ):
+        yield said
+
+
+@pytest.fixture
+def make_runner(
+    tmp_path: Path, clock: FakeClock, rendered_pillars, no_other_runners, missing_files
+) -> MakeRunner:
+    """Return a call with this pillar, these Nodes and these additional options."""
+
+    def made(
+        *nodes: dict[str, Any], pillar: Any = PILLAR, connect: Any = None, **more: Any
+    ) -> RunnerCalls:
+        (tmp_path / "pillar").mkdir(exist_ok=True)
+        top = {"base": {"lab_master": ["declared"]}}
+        (tmp_path / "pillar" / "top.sls").write_text(json.dumps(top))
+        declared = {} if pillar is None else {"metalk8s_expand": pillar}
+        (tmp_path / "pillar" / "declared.sls").write_text(json.dumps(declared))
+        deployment = tmp_path / "tree" / DEPLOYMENT
+        deployment.parent.mkdir(parents=True, exist_ok=True)
+        deployment.touch()
+        opts = copy.deepcopy(OPTIONS)
+        values = {"id": "lab_master", "cachedir": str(tmp_path / "cache"), "extension_modules": str(tmp_path / "ext"),
+                  "file_roots": {"metalk8s-2.0": [str(tmp_path / "tree")]},
+                  "pillar_roots": {"base": [str(tmp_path / "pillar")]}, **more}  # fmt: skip
+        opts.update(values)
+        kube = FakeKube(*nodes)
+        kube.coredns = {
+            "metadata": {"name": "coredns"},
+            "spec": {"replicas": 2},
+            "status": {"availableReplicas": 2},
+        }
+        cluster = FakeCluster(opts, kube)
+        return RunnerCalls.on(opts, clock, connect or (lambda opts: cluster))
+
+    return made
+
+
+def identify_host(cluster, declared, contact, mode):
+    """Return what the host of a deployed node without an API server reports to a removal."""
+    return {**LIVES, "names": [contact.name], "api_server": False}
+
+
+@pytest.fixture
+def jobs_of(patches: ExitStack) -> Callable[[RunnerCalls], FakeOrchestrations]:
+    """Return a function after which the hosts of calls pass all checks, and jobs deploy them."""
+
+    def made(call: RunnerCalls) -> FakeOrchestrations:
+        jobs = FakeOrchestrations(call.clock, call.cluster.deployed)
+        for owner, name, value in (
+            (operation, "Orchestrations", jobs),
+            (salt_ssh, "prepare_salt_ssh", None),
+            (preflight_hosts, "run_host_preflight", PreflightResult()),
+            (host_reset, "apply_action", ([], [])),
+            (discovery, "connect_to_remaining_members", call.cluster.etcd),
+        ):
+            patches.enter_context(mock.patch.object(owner, name, return_value=value))
+        patches.enter_context(mock.patch.object(host_reset, "run_action", identify_host))
+        return jobs
+
+    return made

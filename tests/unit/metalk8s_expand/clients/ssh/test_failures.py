@@ -1,0 +1,14 @@
+"""Every cause of an SSH failure has a remedy and a row in the documentation."""
+
+from __future__ import annotations
+
+import pytest
+
+from metalk8s_expand.clients.ssh.failures import HINTS, SSHFailure
+
+
+@pytest.mark.parametrize("cause", HINTS)
+def test_remedy_of_cause_has_no_open_placeholder(cause: str) -> None:
+    remedy = SSHFailure(cause, "x").remedy("h", 23, "me", "/k")
+    assert remedy
+    assert "{" not in remedy

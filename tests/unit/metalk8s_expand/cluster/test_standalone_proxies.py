@@ -1,0 +1,187 @@
+"""The API proxies of other nodes: one job, whatever is down, and a mark for the next run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import mock
+import pytest
+
+from metalk8s_expand.clients.salt import saltenv
+from metalk8s_expand.cluster import context, standalone_proxies
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.standalone_proxies import ProxyUpdate
+from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
+from metalk8s_expand.nodes.spec import NodeSpec
+from tests.fakes.kube import FakeKube
+from tests.fakes.minions import FakeMinions
+from tests.fakes.nodes import READY
+
+OURS, THEIRS = "metalk8s-2.0", "metalk8s-134.0"
+NEW = NodeSpec("new", "2.0", ("master",), (), address="192.0.2.9")
+KUBELET = {"nodeInfo": {"kubeletVersion": "v1.34.1"}}
+WORKED = {"state": {"result": True}}
+NO_ANSWER = "Minion did not return. [No response]"
+
+
+def node(name: str, version: str = "2.0", behind: bool = False, ready: bool = True) -> Any:
+    labels = {VERSION_LABEL: version, **({STALE_PROXY_LABEL: "true"} if behind else {})}
+    return {
+        "metadata": {"name": name, "labels": labels},
+        "status": {**READY, **KUBELET} if ready else {},
+    }
+
+
+@pytest.fixture
+def minions() -> Iterator[FakeMinions]:
+    """The minions of the master; its file server has this project's tree and MetalK8s's."""
+    found = FakeMinions(every=lambda name: WORKED)
+
+    trees = (
+        (THEIRS, saltenv.ORCHESTRATION), (OURS, saltenv.ORCHESTRATION), (OURS, saltenv.RENEWAL)
+    )  # fmt: skip
+    files = mock.Mock(**{"has.side_effect": lambda sls, env: (env, sls) in trees})
+    with (
+        mock.patch.object(standalone_proxies.minions, "Minions", return_value=found),
+        mock.patch.object(context, "FileServer", return_value=files),
+    ):
+        yield found
+
+
+def marked(kube: FakeKube) -> list[str]:
+    return sorted(
+        name
+        for name, item in kube.nodes_by_name.items()
+        if STALE_PROXY_LABEL in item["metadata"]["labels"]
+    )
+
+
+def test_ready_nodes_are_updated_in_one_job_and_others_are_marked(minions: FakeMinions) -> None:
+    kube = FakeKube(node("a"), node("b"), node("c", ready=False), node("d"))
+    minions.answers = {"b": NO_ANSWER, "d": {"state": {"result": False}}}
+    found = standalone_proxies.update(ClusterContext({}, kube), list(kube.nodes()))
+    assert found == ProxyUpdate(("a",), ("c", "b", "d"))
+    [(names, function, arguments)] = minions.asked
+    assert (names, function) == (["a", "b", "d"], "state.sls")
+    assert arguments[0] == saltenv.APISERVER_PROXY
+    assert arguments[1]["saltenv"] == OURS
+    assert marked(kube) == ["b", "c", "d"]
+    assert found.answers == {"b": NO_ANSWER, "c": None, "d": {"state": {"result": False}}}
+
+
+def tell_of_new(kube: FakeKube) -> ProxyUpdate:
+    return standalone_proxies.announce_api_server(ClusterContext({}, kube), NEW)
+
+
+def test_new_node_and_hosts_without_kubelet_are_not_told(minions: FakeMinions) -> None:
+    kube = FakeKube(node("a"), node("new"), node("registered", ready=False))
+    assert tell_of_new(kube) == ProxyUpdate(("a",))
+    assert [names for names, *_ in minions.asked] == [["a"], ["a"]]
+    assert marked(kube) == []
+
+
+@pytest.mark.parametrize(
+    ("answer", "told"),
+    [
+        ({"new": "192.0.2.9:6443", "a": "192.0.2.1:6443"}, False),
+        ({"new": "192.0.2.8:6443"}, True),
+        ({}, True),
+        ("'metalk8s_expand_host.apiserver_proxy' is not available.", True),
+    ],
+)
+def test_proxy_that_lists_the_server_is_left_alone(
+    answer: Any, told: bool, minions: FakeMinions
+) -> None:
+    minions.answers = {"a": answer}
+    tell_of_new(FakeKube(node("a")))
+    assert [function for _, function, _ in minions.asked] == [
+        standalone_proxies.SERVERS,
+        *(["state.sls"] if told else []),
+    ]
+
+
+def test_silent_minion_is_asked_once_and_marked(minions: FakeMinions) -> None:
+    minions.every = None
+    minions.answers = {"a": WORKED}
+    kube = FakeKube(node("a"), node("b"))
+    assert tell_of_new(kube) == ProxyUpdate(("a",), ("b",))
+    assert [names for names, *_ in minions.asked] == [["a", "b"], ["a"]]
+    assert marked(kube) == ["b"]
+
+
+def test_marked_node_is_updated_even_if_its_file_lists_the_server(minions: FakeMinions) -> None:
+    minions.answers = {"a": WORKED}
+    kube = FakeKube(node("a", behind=True))
+    assert tell_of_new(kube) == ProxyUpdate(("a",))
+    assert [(names, function) for names, function, _ in minions.asked] == [
+        ([], standalone_proxies.SERVERS),
+        (["a"], "state.sls"),
+    ]
+    assert marked(kube) == []
+
+
+def test_proxies_of_metalk8s_are_left_out(minions: FakeMinions) -> None:
+    """They need a restart each: see test_metalk8s_proxies."""
+    kube = FakeKube(node("a", "134.0", behind=True), node("b", behind=True))
+    assert standalone_proxies.update_stale(ClusterContext({}, kube)) == [
+        "the API proxies of b list every API server again"
+    ]
+    assert marked(kube) == ["a"]
+
+
+def test_next_run_updates_marked_nodes_only_and_removes_the_mark(minions: FakeMinions) -> None:
+    kube = FakeKube(node("a"), node("b", behind=True), node("c", behind=True))
+    minions.answers = {"c": NO_ANSWER}
+    notes = standalone_proxies.update_stale(ClusterContext({}, kube))
+    assert [names for names, *_ in minions.asked] == [["b", "c"]]
+    assert marked(kube) == ["c"]
+    assert notes[0] == "the API proxies of b list every API server again"
+    assert notes[1].startswith("the API proxies of c lack the current list of API servers")
+    minions.answers = {}
+    assert len(standalone_proxies.update_stale(ClusterContext({}, kube))) == 1
+    assert marked(kube) == []
+
+
+def test_next_run_does_not_ask_what_it_has_asked_before(minions: FakeMinions) -> None:
+    kube = FakeKube(node("b", behind=True), node("c", behind=True))
+    assert len(standalone_proxies.update_stale(ClusterContext({}, kube), {"c"})) == 1
+    assert [names for names, *_ in minions.asked] == [["b"]]
+    assert standalone_proxies.update_stale(ClusterContext({}, kube), {"c"}) == []
+    assert marked(kube) == ["c"]
+
+
+def test_run_without_marked_nodes_asks_no_minion(minions: FakeMinions) -> None:
+    kube = FakeKube(node("a"), node("b"))
+    assert standalone_proxies.update_stale(ClusterContext({}, kube)) == []
+    assert (minions.asked, kube.writes) == ([], [])
+
+
+def test_master_that_does_not_answer_is_a_note(minions: FakeMinions) -> None:
+    minions.limit = 0
+    notes = standalone_proxies.update_stale(ClusterContext({}, FakeKube(node("b", behind=True))))
+    assert notes == ["the API proxies that are behind were not updated: no master"]
+
+
+def test_mark_is_repeatable_and_ignores_what_is_no_node() -> None:
+    kube = FakeKube(node("a"))
+    for _ in range(2):
+        standalone_proxies.mark_stale(kube, ["a", "gone", "../b", "x\x1b[2J"])
+    assert marked(kube) == ["a"]
+
+
+def test_mark_fails_if_the_api_does_not_answer() -> None:
+    kube = FakeKube(node("a"))
+
+    def fail(request: str) -> None:
+        raise UnreachableError("down")
+
+    kube.fail = fail
+    with pytest.raises(UnreachableError):
+        standalone_proxies.mark_stale(kube, ["a"])
+
+
+def test_note_names_few_of_many_nodes() -> None:
+    names = [f"w-{number}" for number in range(12)]
+    assert "w-0, w-1, w-2, w-3, w-4 and 7 more lack the" in standalone_proxies.describe_stale(names)

@@ -1,0 +1,74 @@
+"""Texts of one cause are shown once, with every name that they hold for."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from metalk8s_expand.console.grouping import (
+    MAX_UNGROUPED,
+    build_message_block,
+    group_by_cause,
+    group_messages,
+    group_rows,
+)
+
+
+def test_same_text_of_several_nodes_is_there_once() -> None:
+    texts = [(f"w-{n}", "no answer") for n in range(1, 8)]
+    assert group_by_cause(texts, lambda text: text) == [("w-[1-7] (7 nodes)", texts)]
+
+
+def test_few_nodes_have_a_row_each_and_more_share_it_if_it_is_equal() -> None:
+    nodes = [(f"w-{n}", "ready") for n in range(MAX_UNGROUPED)]
+    assert group_rows(nodes, lambda node: node) == [(node[0], [node]) for node in nodes]
+    more = [*nodes, ("cp-1", "not ready")]
+    assert group_rows(more, lambda node: node) == [("w-[0-15] (16)", nodes), ("cp-1", more[-1:])]
+
+
+def test_texts_that_differ_in_numbers_and_names_show_an_example() -> None:
+    found = group_messages(
+        [f"node w-{n}: no answer of 192.0.2.{n}, see w-{n}" for n in range(1, 8)]
+    )
+    assert found == ["w-[1-7] (7 nodes), such as w-1: no answer of 192.0.2.1, see w-1"]
+
+
+def test_sentences_about_something_else_stay() -> None:
+    texts = ["node w-1: no answer", "Node w-2 is not Ready", "etcd: no quorum", "etcd has alarms"]
+    assert group_messages(texts) == texts
+
+
+def test_known_names_need_no_word_before_them() -> None:
+    texts = ["w-1: nothing to change", "w-2: nothing to change", "swap: nothing to change"]
+    assert group_messages(texts, {"w-1", "w-2"}) == [
+        "w-1, w-2 (2 nodes): nothing to change",
+        "swap: nothing to change",
+    ]
+    assert group_messages(["Node w-1 is gone", "Node w-2 is gone"]) == [
+        "w-1, w-2 (2 nodes): is gone"
+    ]
+
+
+def test_sentences_without_name_are_counted() -> None:
+    assert group_messages(["try 1 failed", "try 2 failed"]) == ["try 1 failed (and 1 more like it)"]
+
+
+def test_second_sentence_of_one_node_is_counted() -> None:
+    texts = ["node w-1: disk 1 is full", "node w-1: disk 2 is full"]
+    assert group_messages(texts) == ["node w-1: disk 1 is full (and 1 more like it)"]
+    assert group_messages([texts[0], texts[0]]) == texts[:1]
+
+
+def test_block_has_title_and_entries() -> None:
+    shown = build_message_block("Requests:\n- w-1: waits\n- w-2: waits", "requests", {"w-1", "w-2"})
+    assert len(shown.entries) == 1
+
+
+NAMES = st.builds("{}-{}".format, st.sampled_from(["w", "cp", "infra"]), st.integers(0, 200))
+
+
+@given(st.lists(st.tuples(NAMES, st.sampled_from(["no answer", "port 22 of 1.2.3.4", "full"]))))
+def test_every_text_is_kept(texts: list[tuple[str, str]]) -> None:
+    causes = group_by_cause(texts, lambda text: text)
+    assert sorted(text for _, similar in causes for text in similar) == sorted(texts)
+    assert all(len({text for _, text in similar}) == 1 for _, similar in causes)

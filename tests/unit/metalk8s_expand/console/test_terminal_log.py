@@ -1,0 +1,59 @@
+"""Tests of the lines of the log that the terminal of ``salt-run`` does not get."""
+
+from __future__ import annotations
+
+import io
+import logging
+import sys
+
+import mock
+import pytest
+
+from metalk8s_expand.console.salt_output import (
+    LEFT_OPEN,
+    hide_logs_from_terminal,
+    hide_resource_warnings,
+)
+
+SALT_RUN = {"__cli": "salt-run"}
+log = logging.getLogger("metalk8s_expand.test")
+
+
+@pytest.mark.parametrize("opts", [SALT_RUN, {}])
+def test_result_is_printed_on_terminal_once(
+    caplog: pytest.LogCaptureFixture, opts: dict[str, str]
+) -> None:
+    terminal = io.StringIO()
+    with mock.patch.object(sys, "stderr", terminal):
+        handler = logging.StreamHandler(terminal)
+        # Other threads and the garbage collector may log at any time.
+        handler.addFilter(logging.Filter(log.name))
+        logging.getLogger().addHandler(handler)
+        try:
+            with hide_logs_from_terminal(opts):
+                log.error("no quorum")
+            log.error("another line")
+        finally:
+            logging.getLogger().removeHandler(handler)
+        printed = terminal.getvalue().splitlines()
+        assert printed == ([] if opts else ["no quorum"]) + ["another line"]
+        logged = [record.message for record in caplog.records if record.name == log.name]
+        assert logged == ["no quorum", "another line"]
+
+
+def test_warnings_on_open_objects_of_salt_run_alone_are_dropped(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    filters = {name: list(logging.getLogger(name).filters) for name in LEFT_OPEN}
+    try:
+        hide_resource_warnings()
+        hide_resource_warnings()
+        logging.getLogger("salt.runner").warning("unclosed Runner <salt.runner.Runner object>")
+        logging.getLogger("salt.minion").warning("unclosed MasterMinion <object>")
+        logging.getLogger("salt.runner").warning("unclosed RunnerClient <object>")
+        logging.getLogger("salt.minion").warning("the master is gone")
+    finally:
+        for name, before in filters.items():
+            logging.getLogger(name).filters[:] = before
+    logged = [record.message for record in caplog.records if record.pathname == __file__]
+    assert logged == ["unclosed RunnerClient <object>", "the master is gone"]

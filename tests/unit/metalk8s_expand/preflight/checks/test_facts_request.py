@@ -1,0 +1,161 @@
+"""The facts request asks each host for the facts that its node's checks need."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from metalk8s_expand.config.thresholds import Thresholds
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.parsing.schema import find_schema_error
+from metalk8s_expand.preflight import findings
+from metalk8s_expand.preflight.checks.context import Endpoint
+from metalk8s_expand.preflight.facts_request import DEFAULT_REQUEST, build_request
+from metalk8s_expand.remote import host_facts
+from tests.unit.metalk8s_expand.preflight.checks import hosts
+
+WORKER = hosts.node("w-1", (roles.NODE,), "10.200.0.14")
+MEMBER = hosts.node()
+ENDPOINTS = [
+    ["10.200.0.10", 6443],
+    ["10.200.0.10", 4505],
+    ["10.200.0.10", 4506],
+    ["10.200.0.10", 8080],
+]
+JOINING = {"cp-1": hosts.ADDRESS, "cp-2": "10.200.0.12"}
+
+
+def asked(
+    node: Any = MEMBER, thresholds: Thresholds | None = None, **changes: Any
+) -> dict[str, Any]:
+    joining, sources = changes.pop("joining", {}), changes.pop("sources", {})
+    around = dataclasses.replace(hosts.SURROUNDINGS, **changes)
+    found = build_request(node, around, thresholds or Thresholds(), joining, sources)
+    assert json.loads(json.dumps(found)) == found
+    return found
+
+
+def test_request_of_worker_has_common_questions() -> None:
+    found = asked(WORKER)
+    assert {key: tuple(value) for key, value in found.items() if key in DEFAULT_REQUEST} == dict(
+        DEFAULT_REQUEST
+    )
+    assert (found["node"], found["seconds"], found["timeout"]) == ("w-1", 20, 3)
+    assert found["connect"] == ENDPOINTS
+    assert found["route"] == "10.96.0.1"
+    assert found["sources"] == {}
+
+
+def test_request_of_worker_has_no_etcd_tests() -> None:
+    assert {"retry", "listen", "fsync", "window"}.isdisjoint(asked(WORKER, joining=JOINING))
+
+
+def test_request_of_etcd_node_has_peers_and_fsync() -> None:
+    found = asked(joining=JOINING)
+    assert found["connect"] == [*ENDPOINTS, ["10.200.0.10", 2379], ["10.200.0.10", 2380]]
+    assert found["retry"] == [["10.200.0.12", 2379], ["10.200.0.12", 2380]]
+    assert found["listen"] == {
+        "address": hosts.ADDRESS,
+        "ports": [2379, 2380],
+        "peers": ["10.200.0.10", "10.200.0.12"],
+    }
+    assert found["fsync"]["path"] == "/var/lib/etcd"
+    assert found["window"] == 10
+
+
+def test_joining_node_that_is_member_is_not_retried() -> None:
+    found = asked(
+        joining={"bootstrap": "10.200.0.10"},
+        etcd_peers={"bootstrap": "10.200.0.10", "cp-1": hosts.ADDRESS},
+    )
+    assert found["retry"] == []
+    assert found["listen"]["peers"] == ["10.200.0.10"]
+
+
+def test_request_leaves_out_endpoint_of_own_address() -> None:
+    own = (*hosts.SURROUNDINGS.endpoints, Endpoint("api", "own", hosts.ADDRESS, 6443))
+    assert [hosts.ADDRESS, 6443] not in asked(endpoints=own)["connect"]
+
+
+@pytest.mark.parametrize(
+    ("names", "resolved"),
+    [
+        (["store.example.com", "192.0.2.1", "fd00::1"], ["store.example.com"]),
+        ([], []),
+        (["b", "a", "b"], ["a", "b"]),
+    ],
+)
+def test_request_resolves_names_but_no_addresses(names: list[str], resolved: list[str]) -> None:
+    assert (
+        asked(endpoints=tuple(Endpoint("artifacts", "x", name, 80) for name in names))["resolve"]
+        == resolved
+    )
+
+
+@pytest.mark.parametrize(
+    ("cidr", "address"),
+    [
+        ("10.96.0.0/12", "10.96.0.1"),
+        ("fd00:1::/112", "fd00:1::1"),
+        ("192.0.2.7/32", "192.0.2.7"),
+        (None, None),
+    ],
+)
+def test_route_request_uses_first_service_address(cidr: str | None, address: str | None) -> None:
+    assert asked(service_cidr=cidr)["route"] == address
+
+
+def test_thresholds_and_sources_are_part_of_request() -> None:
+    found = asked(
+        thresholds=Thresholds(connect_timeout_s=7, etcd_window_s=8, probe_timeout_s=99),
+        sources={"clock": 30.0},
+    )
+    assert (found["timeout"], found["window"], found["seconds"], found["sources"]) == (
+        7,
+        8,
+        99,
+        {"clock": 30.0},
+    )
+
+
+SCALARS = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=9)
+ODD = st.recursive(
+    SCALARS | st.just(10**400),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=5), inner),
+    max_leaves=5,
+)
+
+
+def test_facts_of_good_host_have_their_shape() -> None:
+    assert find_schema_error(hosts.facts(), host_facts.ANSWER) == ""
+    assert set(hosts.FACTS) == set(host_facts.ANSWER)
+
+
+def test_facts_of_this_machine_have_their_shape() -> None:
+    request = build_request(hosts.node(), hosts.SURROUNDINGS, Thresholds())
+    request.update(listen=None, connect=[], retry=[], seconds=5)
+    found = host_facts.facts(request)  # type: ignore[no-untyped-call]
+    assert find_schema_error(json.loads(json.dumps(found)), host_facts.ANSWER) == ""
+    assert set(found) == set(host_facts.ANSWER)
+
+
+@given(st.dictionaries(st.sampled_from(sorted(host_facts.ANSWER)), ODD, min_size=1, max_size=4))
+def test_odd_facts_have_no_effect_on_other_hosts(odd: dict[str, Any]) -> None:
+    """Either the shape shows them, or the checks find them on their own host."""
+    facts = {**hosts.facts(), **odd}
+    if find_schema_error(facts, host_facts.ANSWER):
+        return
+    other = hosts.other(12)
+    around = {"cp-1": facts}
+    good = hosts.host(other, hosts.node("host-12", address="10.200.0.12"), around)
+    bad = hosts.host(odd, others={"host-12": other})
+    assert [
+        item
+        for item in findings.run_checks([bad, good])
+        if item.node == "host-12" and "the check itself failed" in item.found
+    ] == []

@@ -1,0 +1,113 @@
+"""The arguments, the lock and the dry run of ``remove_node``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import mock
+import pytest
+
+from metalk8s_expand.config import settings as config_settings
+from metalk8s_expand.errors import (
+    ExpandError,
+    LockedError,
+    SettingsError,
+)
+from metalk8s_expand.nodes import manifest
+from metalk8s_expand.nodes.cordon import is_cordoned
+from metalk8s_expand.removal import discovery, host_reset
+from metalk8s_expand.removal.inventory import HostInventory, NodeInventory
+from metalk8s_expand.runs.lock import acquire
+from metalk8s_expand.runs.lock_holder import describe_this_process
+from tests.fakes.etcd_members import voter
+from tests.fakes.orchestrations import FAILURE
+from tests.fakes.runner import node
+from tests.fakes.runner_scenarios import (
+    CONTROL_PLANE,
+    NO_SNAPSHOT,
+    MakeRunner,
+)
+
+
+def test_remove_node_dry_run_returns_steps(make_runner: MakeRunner) -> None:
+    state = NodeInventory(
+        "w-1", key="minions", host=HostInventory({"names": ["w-1"], "traces": ["/etc/salt/minion"]})
+    )
+    with mock.patch.object(discovery, "discover_node", return_value=state):
+        call = make_runner(node("w-1"))
+        assert [step["name"] for step in call.remove_node("w-1", dry_run=True)["steps"]] == [
+            "guard",
+            "retire",
+            "key",
+        ]
+        assert (
+            "retire"
+            in make_runner(node("w-1"), __cli="salt-run").remove_node("w-1", dry_run=True)["text"]
+        )
+
+
+def test_refused_removal_has_the_same_exit_code_as_dry_run(make_runner: MakeRunner) -> None:
+    with mock.patch.object(discovery, "discover_node", return_value=NodeInventory("w-9")):
+        call = make_runner(node("w-1"))
+        shown = call.remove_node("w-9", dry_run=True)
+        assert shown["refused"]
+        with pytest.raises(ExpandError) as refused:
+            call.remove_node("w-9")
+    assert shown["retcode"] == refused.value.retcode != 0
+
+
+@pytest.mark.parametrize(
+    "arguments", [{"dry_run": "yes"}, {"force": "no"}, {"wait_s": -1}, {"drain_timeout_s": "soon"}]
+)
+def test_remove_node_with_invalid_arguments_is_refused(
+    make_runner: MakeRunner, arguments: dict[str, Any]
+) -> None:
+    with pytest.raises(SettingsError):
+        make_runner(node("w-1")).remove_node("w-1", **arguments)
+
+
+def test_remove_node_holds_the_lock(make_runner: MakeRunner) -> None:
+    call = make_runner(node("w-1"))
+    acquire(call.cluster.leases(), describe_this_process("other", "expand"), clock=call.clock)
+    with (
+        mock.patch.object(
+            discovery, "discover_node", lambda *_: pytest.fail("it must not even look")
+        ),
+        pytest.raises(LockedError),
+    ):
+        call.remove_node("w-1")
+
+
+def test_rolled_back_node_can_be_removed_without_its_declaration(make_runner, jobs_of):
+    call = make_runner()
+    jobs_of(call).returns["w-9"] = FAILURE
+    call.add_node("w-9", profile="worker", address="192.0.2.99")
+    assert "w-9" not in call.cluster.kube.nodes_by_name
+
+    [result] = call.remove_node("w-9")["nodes"]
+
+    assert [step["name"] for step in result["steps"]] == ["guard", "retire"]
+    assert host_reset.apply_action.call_args.args[2].ssh.host == "192.0.2.99"
+
+
+def test_member_that_is_ill_for_a_while_costs_a_removal_no_lock(
+    make_runner: MakeRunner, jobs_of: Any
+) -> None:
+    """The member of cp-1 falls ill after the guard, for longer than the lock lasts."""
+    member = manifest.build_manifest(config_settings.parse(CONTROL_PLANE).node("e-1"))
+    member["metadata"]["uid"] = "uid-e-1"
+    call = make_runner(member, pillar=NO_SNAPSHOT)
+    jobs_of(call)
+    etcd, until = call.cluster.etcd, call.clock.now() + 57
+    etcd.put(voter(9, name="e-1"))
+    listed = etcd.members
+
+    def members() -> Any:
+        begun = is_cordoned(call.cluster.kube.node("e-1") or {})
+        etcd.put(voter(2, not begun or call.clock.now() > until, name="cp-1"))
+        return listed()
+
+    etcd.members = members
+    [found] = call.remove_node("e-1")["nodes"]
+    assert (found["error"], etcd.changed) == (None, ["remove 9"])
+    assert call.clock.now() > until

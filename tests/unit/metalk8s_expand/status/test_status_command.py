@@ -1,0 +1,298 @@
+"""``status`` and ``stop``."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import mock
+import pytest
+
+from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
+from metalk8s_expand.clients.salt import cache
+from metalk8s_expand.cluster.context import VERSION_ANNOTATION
+from metalk8s_expand.console.text import render_text
+from metalk8s_expand.errors import (
+    SettingsError,
+    StoppedError,
+    UnreachableError,
+)
+from metalk8s_expand.etcd.members import Alarm
+from metalk8s_expand.nodes.cordon import CORDON_ANNOTATION
+from metalk8s_expand.runs.journal import JournalWriter
+from metalk8s_expand.runs.journal_record import JournalRecord
+from metalk8s_expand.runs.lock import acquire
+from metalk8s_expand.runs.lock_holder import describe_this_process
+from metalk8s_expand.runs.lock_rules import STOP
+from metalk8s_expand.runs.reports.history import render_history
+from tests.fakes.clock import FakeClock
+from tests.fakes.etcd_members import voter
+from tests.fakes.leases import who
+from tests.fakes.nodes import infra
+from tests.fakes.runner import PILLAR, node
+from tests.fakes.runner_scenarios import (
+    NAMES_ONLY,
+    WITHOUT_SSH,
+    MakeRunner,
+    everyone,
+    on_metalk8s,
+    with_one_more,
+)
+
+
+class TestStatus:
+    def test_status_shows_every_node_state(self, make_runner: MakeRunner) -> None:
+        ill = node("i-1")
+        ill["status"]["conditions"] = []
+        found = make_runner(
+            node("w-1"), node("w-2", deployed=False), ill, pillar=with_one_more()
+        ).status()["nodes"]
+        states = {name: item["state"] for name, item in found.items()}
+        assert states == {
+            "w-1": "ready", "w-2": "registered, not deployed", "i-1": "not ready", "w-3": "not registered",
+        }  # fmt: skip
+        assert found["i-1"]["problems"]
+        assert found["w-1"]["problems"] == []
+
+    def test_mistake_in_the_declaration_does_not_hide_the_cluster(
+        self, make_runner: MakeRunner
+    ) -> None:
+        wrong = {**PILLAR, "nodes": {**PILLAR["nodes"], "w-9": {"profil": "worker"}}}
+        found = make_runner(*everyone(), pillar=wrong).status()
+        assert {name: item["state"] for name, item in found["nodes"].items()} == {
+            "w-1": "ready", "w-2": "ready", "i-1": "ready",
+        }  # fmt: skip
+        assert (found["retcode"], found["overview"]["nodes"]["total"]) == (2, 3)
+        assert "nodes:w-9:address: is missing" in found["error"]["text"]
+        text = make_runner(*everyone(), pillar=wrong, __cli="salt-run").status()["text"]
+        assert "nodes:w-9:profil: is an unknown key" in text
+        assert "nodes        3 of 3 ready" in text
+        json.dumps(found)
+
+    @pytest.mark.parametrize("empty", [{}, {"nodes": None}, {"nodes": {}}])
+    def test_empty_declaration_is_no_mistake(self, make_runner: MakeRunner, empty: Any) -> None:
+        """An editor leaves ``nodes:`` after the removal of the last node."""
+        call = make_runner(node("w-1"), pillar=empty)
+        assert "retcode" not in call.status()
+        assert call.health()["healthy"]
+        assert call.plan()["refusal"] is None
+
+    def test_cordoned_node_is_not_called_unready(self, make_runner: MakeRunner) -> None:
+        cordoned = node("w-1")
+        cordoned["spec"] = {"unschedulable": True}
+        found = make_runner(cordoned).status()["nodes"]["w-1"]
+        assert found["state"] == "cordoned"
+        assert "kubectl uncordon w-1" in found["problems"][0]
+
+    def test_status_begins_with_the_overview(self, make_runner: MakeRunner) -> None:
+        call = make_runner(*everyone(), __cli="salt-run")
+        call.cluster.etcd.put(voter(1, name="boot", alarms=(Alarm(1, "NOSPACE"),)))
+        text = call.status()["text"]
+        assert text.startswith("cluster      state\nnodes        3 of 3 ready")
+        assert "alarm: NOSPACE" in text.split("\n\n")[0]
+        assert "- etcd has the alarm NOSPACE of member boot (1): a store has" in text
+
+    def test_status_shows_what_cannot_be_read_as_unknown(self, make_runner: MakeRunner) -> None:
+        def refuse(request: str) -> None:
+            if "endpointslices" in request or "deployments" in request:
+                raise UnreachableError("GET was answered 403: forbidden", cause=FORBIDDEN)
+
+        call = make_runner(*everyone(), infra("other"))
+        call.cluster.kube.fail = refuse
+        call.cluster.etcd.urls = ()
+        overview = call.status()["overview"]
+        assert {key: overview[key]["unknown"] for key in ("api_servers", "dns", "etcd", "lock")} == {
+            "api_servers": "GET was answered 403: forbidden", "dns": "GET was answered 403: forbidden",
+            "etcd": "no etcd member answers", "lock": None,
+        }  # fmt: skip
+        assert overview["nodes"]["total"] == 4
+
+    def test_requests_of_status_do_not_grow_with_the_fleet(self, make_runner: MakeRunner) -> None:
+        counts = []
+        for extra in ([], [infra(f"other-{number}") for number in range(20)]):
+            call = make_runner(*everyone(), *extra)
+            requests: list[str] = []
+            call.cluster.kube.fail = requests.append
+            call.status()
+            counts.append(len(requests))
+        assert counts[0] == counts[1]
+
+    def test_status_reports_cordoned_node(self, make_runner: MakeRunner) -> None:
+        cordoned = node("w-1")
+        cordoned["spec"] = {"unschedulable": True}
+        assert "cordoned" in make_runner(cordoned).status()["nodes"]["w-1"]["problems"][0]
+
+    def test_status_text_shows_nodes_runs_and_certificates(self, make_runner: MakeRunner) -> None:
+        text = make_runner(node("w-1"), __cli="salt-run").status()["text"]
+        assert "not registered" in text
+        assert "Earlier runs: none" in text
+        assert "Kubeconfig: /etc/kubernetes/admin.conf, from the default" in text
+        assert "w-1 kubelet-client 2027-01-01T00:00:00Z 300.0" in " ".join(text.split())
+
+    def test_status_shows_configuration_of_cluster_with_sources(
+        self, make_runner: MakeRunner, tmp_path: Path
+    ) -> None:
+        call = on_metalk8s(make_runner, tmp_path, NAMES_ONLY, __cli="salt-run")
+        shown = "".join(call.status()["text"].split())
+        file = tmp_path / "bootstrap.yaml"
+        assert f"networks.control_plane:192.0.2.0/24,from{file}" in shown
+        assert f"networks.pod:10.244.0.0/16,from{file}" in shown
+        assert f"version:2.0,fromannotation{VERSION_ANNOTATION}ofNamespacekube-system" in shown
+        assert "proxies.http:http://***@proxy:3128,from" in shown
+
+    def test_status_shows_contradiction_that_plan_refuses(
+        self, make_runner: MakeRunner, tmp_path: Path
+    ) -> None:
+        pillar = {**NAMES_ONLY, "networks": {"pod_cidr": "10.1.0.0/16"}}
+        call = on_metalk8s(make_runner, tmp_path, pillar)
+        found = call.status()["configuration"]
+        assert found["cluster"]["networks.pod"] == {
+            "value": ["10.1.0.0/16"], "source": "metalk8s_expand:networks:pod_cidr",
+        }  # fmt: skip
+        [problem] = found["problems"]
+        assert "is not the Pod network of the cluster, which is 10.244.0.0/16" in problem
+        with pytest.raises(SettingsError, match="contradicts the cluster") as error:
+            call.plan(None)
+        assert [str(item) for item in error.value.problems] == [problem]
+        assert call.cluster.kube.writes == []
+
+    def test_status_names_salt_that_lets_a_minion_pass_as_another(
+        self, make_runner: MakeRunner
+    ) -> None:
+        with mock.patch("salt.version.__version_info__", (3006, 9)):
+            [problem] = make_runner().status()["configuration"]["problems"]
+        assert "Salt 3006.9 lets a minion pass as another" in problem
+
+    def test_status_shows_file_that_is_not_readable(
+        self, make_runner: MakeRunner, tmp_path: Path
+    ) -> None:
+        call = on_metalk8s(make_runner, tmp_path, PILLAR, file="a: {")
+        assert call.status()["configuration"]["problems"] == [
+            f"{tmp_path}/bootstrap.yaml cannot be read: it is not YAML at line 1"
+        ]
+
+    def test_status_shows_certificates_of_deployed_nodes(self, make_runner: MakeRunner) -> None:
+        call = make_runner(node("w-1"), node("w-2", deployed=False), infra("boot"), node("i-1"))
+        call.cluster.kube.nodes_by_name["boot"]["status"] = node("w-1")["status"]
+        call.minions.answers = {"i-1": False}
+        found = call.status()
+        ends = {"first": "kubelet-client", "not_after": "2027-01-01T00:00:00Z", "days_left": 300.0}
+        unknown = {"unknown": "its minion does not answer the master"}
+        assert found["certificates"] == {"w-1": ends, "boot": ends, "i-1": unknown}
+        assert {name: row["certificates"] for name, row in found["nodes"].items()} == {
+            "w-1": ends, "w-2": None, "i-1": unknown,
+        }  # fmt: skip
+
+    def test_status_without_certificates_asks_no_minion(self, make_runner: MakeRunner) -> None:
+        call = make_runner(node("w-1"))
+        assert call.status(certificates=False)["certificates"] == {}
+        assert call.minions.asked == []
+
+    def test_undeclared_node_of_unfinished_removal_has_command_that_works(
+        self, make_runner: MakeRunner
+    ) -> None:
+        """``expand`` refuses a name that the pillar does not declare."""
+        left = infra("i-9", cordoned=True)
+        left["metadata"]["annotations"] = {CORDON_ANNOTATION: "true"}
+        [problem] = make_runner(left).status()["undeclared"]["i-9"]["problems"]
+        assert "salt-run metalk8s_expand.remove_node i-9" in problem
+        assert "kubectl uncordon i-9" in problem
+        assert "expand i-9" not in problem
+
+    def test_undeclared_node_is_shown(self, make_runner: MakeRunner) -> None:
+        call = make_runner(node("w-1"), infra("other"))
+        assert call.status()["undeclared"]["other"]["roles"] == ["infra"]
+        assert "other" not in call.status()["nodes"]
+        text = make_runner(node("w-1"), infra("other"), __cli="salt-run").status()["text"]
+        rows = {line.split()[0]: line for line in text.split("\n\n")[1].splitlines()}
+        assert rows["other"].index("registered, not deployed, not declared") == rows["node"].index(
+            "state"
+        )
+
+    def test_past_runs_have_command_outcome_nodes_and_duration(
+        self, make_runner: MakeRunner
+    ) -> None:
+        call = make_runner(node("w-1"), node("w-2"), node("i-1"))
+        report = call.expand("w-1")
+        [row] = call.status()["history"]
+        assert row == {
+            "id": report["id"], "command": "salt-run metalk8s_expand.add_node w-1", "ok": True,
+            "retcode": 0, "nodes": 0, "failed": 0, "elapsed": report["elapsed"],
+        }  # fmt: skip
+        failed = {"id": "30000101000000", "ok": False, "retcode": 8, "elapsed": 61.2, "notes": [],
+                  "command": "salt-run metalk8s_expand.expand", "nodes": [{"ok": True}, {"ok": False}]}  # fmt: skip
+        cache.save_report(call.opts, failed)
+        (cache.ensure_directory(call.opts) / "report-40000101000000.json").write_text("no JSON")
+        shown = render_text([render_history(call.status()["history"])]).splitlines()
+        assert shown[2].split() == [
+            "30000101000000",
+            "expand",
+            "FAILED",
+            "(8)",
+            "1",
+            "of",
+            "2",
+            "61",
+        ]
+        assert shown[1] == "40000101000000  (no readable report)"
+        cache.save_report(call.opts, {**failed, "retcode": 10})
+        shown = render_text([render_history(call.status()["history"])]).splitlines()
+        assert "was STOPPED" in shown[2], "no run that an operator stops has failed"
+
+
+class TestStop:
+    def test_stop_without_a_run_ends_immediately(self, make_runner: MakeRunner) -> None:
+        assert make_runner(*everyone()).stop() == {"run": None, "holder": None, "ended": True}
+
+    def test_run_that_status_calls_dead_is_not_active(self, make_runner: MakeRunner) -> None:
+        """Its process was in an earlier container of the master."""
+        call = make_runner(*everyone())
+        acquire(call.cluster.leases(), who("a"), clock=call.clock)
+        call.clock.sleep(2 * 86400)
+        assert call.stop() == {"run": None, "holder": None, "ended": True}
+
+    def test_stop_with_an_active_run(self, make_runner: MakeRunner) -> None:
+        call = make_runner(*everyone())
+        with acquire(
+            call.cluster.leases(),
+            describe_this_process("20260101000000", "expand w-1"),
+            clock=FakeClock(),
+        ):
+            found = call.stop()
+            assert (found["run"], found["ended"]) == ("20260101000000", False)
+            assert call.status()["now"] is None
+
+    @pytest.mark.parametrize("wait_s", ["soon", -1, True])
+    def test_invalid_wait_is_refused(self, make_runner: MakeRunner, wait_s: Any) -> None:
+        with pytest.raises(SettingsError, match="wait_s"):
+            make_runner().stop(wait_s)
+
+    def test_stop_request_during_checks_ends_run(self, make_runner: MakeRunner) -> None:
+        call = make_runner(pillar=WITHOUT_SSH)
+        leases = call.cluster.leases()
+        leases.after = lambda: leases.stored["metadata"]["annotations"].update(
+            {STOP: "asked by me"}
+        )
+        with pytest.raises(StoppedError, match="asked by me") as error:
+            call.expand("w-1")
+        assert error.value.retcode == 10
+        assert call.cluster.kube.nodes() == []
+
+
+def test_run_that_was_killed_two_days_ago_is_the_past(make_runner: MakeRunner) -> None:
+    ill = node("w-1")
+    ill["status"]["conditions"] = [{"type": "Ready", "status": "False"}]
+    call = make_runner(ill, node("w-2"), node("i-1"))
+    lock = acquire(call.cluster.leases(), who("a"), clock=call.clock)
+    record = JournalRecord("run-of-a", "expand", "boot", lock.epoch, call.clock.now())
+    journal = JournalWriter(call.cluster.kube, record, call.clock)
+    journal.step_started("w-1", "deploy")
+    found = call.status()
+    assert (found["now"]["alive"], found["nodes"]["w-1"]["state"]) == (True, "in progress")
+    call.clock.sleep(2 * 86400)
+    found = call.status()
+    assert found["now"]["alive"] is False
+    assert found["nodes"]["w-1"]["state"] == "not ready"
+    assert found["nodes"]["w-1"]["problems"]
+    assert (found["overview"]["lock"]["held"], found["overview"]["lock"]["alive"]) == (True, False)
