@@ -25,7 +25,7 @@ from metalk8s_expand.console.salt_output import (
     is_salt_run,
     uses_default_outputter,
 )
-from metalk8s_expand.errors import INTERNAL_HINT, ExpandError, Problem, SettingsError
+from metalk8s_expand.errors import INTERNAL_HINT, ExpandError, InvalidField, SettingsError
 from metalk8s_expand.parsing.suggestions import suggest
 
 log = logging.getLogger(__name__)
@@ -162,7 +162,7 @@ def _reject_typed_nulls(opts: Mapping[str, Any], name: str, signature: inspect.S
     typed = {**dict(zip(signature.parameters, positional, strict=False)), **named}
     remedy = "give it a value, or omit it to use the default"
     problems = [
-        Problem(key, None, "is null", remedy) for key, value in typed.items() if value is None
+        InvalidField(key, None, "is null", remedy) for key, value in typed.items() if value is None
     ]
     if problems:
         hint = "if a script supplies the value, check that the command before this one succeeded"
@@ -179,7 +179,7 @@ def _outcome(
     except TypeError as error:
         known = list(signature.parameters)
         problems = [
-            Problem(key, key, "is an unknown argument", suggest(key, known))
+            InvalidField(key, key, "is an unknown argument", suggest(key, known))
             for key in kwargs
             if key not in known
         ]

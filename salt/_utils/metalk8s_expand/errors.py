@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
-from typing import Any, ClassVar
+from dataclasses import dataclass
+from typing import Any, ClassVar, TypedDict
 
 from metalk8s_expand.redaction import redact_keys, redact_value
 from metalk8s_expand.sanitize import MAX_TEXT_LENGTH, escape_control_chars, sanitize, sanitize_json
@@ -16,8 +16,40 @@ MAX_MESSAGE_LENGTH = 8_000
 MAX_PROBLEMS = 100
 
 
+class InvalidFieldData(TypedDict):
+    """A mistake in the declaration, as it appears in JSON output."""
+
+    path: str
+    value: object
+    message: str
+    remedy: str
+
+
+class ErrorData(TypedDict):
+    """An error as it appears in JSON output and in reports."""
+
+    # The name of the exception class.
+    type: str
+    # Reports of release 0.1.0 do not have this key.
+    code: str
+    retcode: int
+    retry: bool
+    cause: str | None
+    message: str
+    node: str | None
+    # What the operator should do next.
+    hint: str | None
+    # Where to find more detail.
+    log: str | None
+    # The ID of the Salt job that failed.
+    job: str | None
+    problems: list[InvalidFieldData | str]
+    # All of the above, formatted for a terminal.
+    text: str
+
+
 @dataclass(frozen=True)
-class Problem:
+class InvalidField:
     """One mistake in a declaration: its path, the value, the message and the remedy."""
 
     path: str
@@ -44,31 +76,39 @@ class Problem:
         remedy = f"; {self.remedy}" if self.remedy else ""
         return f"{self.path}: {self.message} (found {self.value!r}){remedy}"
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> InvalidFieldData:
         # An invalid pillar may contain any type, also those that JSON does not support.
         plain = self.value is None or isinstance(self.value, (int, float, str))
-        return {**asdict(self), "value": self.value if plain else repr(self.value)}
+        return {
+            "path": self.path,
+            "value": self.value if plain else repr(self.value),
+            "message": self.message,
+            "remedy": self.remedy,
+        }
 
 
 class ExpandError(Exception):
-    """Base of all errors: the message states the action and the finding.
+    """The base class of all errors. The message says what was attempted and what went wrong."""
 
-    ``retcode`` is the exit code. ``retry`` is True if the same call may succeed later without any
-    change by the operator. One error may differ in this from its class.
-    """
-
+    # The exit code of ``salt-run``.
     retcode: ClassVar[int] = 1
+    # Identifies the error for programs, so that they need not match the message. Codes are part of
+    # the public interface. Each class has a general one; pass a specific one where it is raised.
+    code: str = "internal-error"
+    # Whether the same call may succeed later, without any action by the operator.
     retry: bool = False
+    # Why a connection failed; see UnreachableError.
     cause: str | None = None
 
     def __init__(
         self,
         message: str,
         *,
+        code: str | None = None,
         node: str | None = None,
         hint: str | None = None,
         log: str | None = None,
-        problems: Sequence[Problem | str] = (),
+        problems: Sequence[InvalidField | str] = (),
         job: str | None = None,
         retry: bool | None = None,
     ) -> None:
@@ -82,6 +122,8 @@ class ExpandError(Exception):
             for problem in problems
         )
         self.job = job
+        if code is not None:
+            self.code = code
         if retry is not None:
             self.retry = retry
 
@@ -112,10 +154,10 @@ class ExpandError(Exception):
         known = (("do next", self.hint), ("job", self.job), ("log", self.log))
         return [f"{title}: {value}" for title, value in known if value]
 
-    def as_dict(self) -> dict[str, Any]:
-        """Return the error as JSON-ready mapping with all keys; ``text`` is the full message."""
+    def as_dict(self) -> ErrorData:
         return {
             "type": type(self).__name__,
+            "code": self.code,
             "retcode": self.retcode,
             "retry": self.retry,
             "cause": self.cause,
@@ -125,7 +167,7 @@ class ExpandError(Exception):
             "log": self.log,
             "job": self.job,
             "problems": [
-                problem.as_dict() if isinstance(problem, Problem) else problem
+                problem.as_dict() if isinstance(problem, InvalidField) else problem
                 for problem in self.problems
             ],
             "text": str(self),
@@ -136,6 +178,7 @@ class SettingsError(ExpandError):
     """The declaration or an argument is wrong; nothing was changed."""
 
     retcode = 2
+    code = "invalid-input"
 
     def __init__(
         self,
@@ -143,7 +186,7 @@ class SettingsError(ExpandError):
         *,
         node: str | None = None,
         hint: str | None = None,
-        problems: Sequence[Problem | str] = (),
+        problems: Sequence[InvalidField | str] = (),
         **more: Any,
     ) -> None:
         # These texts quote the operator's input, which may be a secret in the wrong place.
@@ -166,6 +209,7 @@ class PreflightError(ExpandError):
     """A host does not meet the requirements; nothing was changed on it."""
 
     retcode = 3
+    code = "preflight-failed"
 
 
 class UnreachableError(ExpandError):
@@ -175,6 +219,7 @@ class UnreachableError(ExpandError):
     """
 
     retcode = 4
+    code = "unreachable"
     retry = True
 
     def __init__(self, message: str, *, cause: str | None = None, **more: Any) -> None:
@@ -186,6 +231,7 @@ class ConflictError(ExpandError):
     """Another client changed the object, or the object contradicts the declaration."""
 
     retcode = 5
+    code = "conflict"
     retry = True
 
 
@@ -193,6 +239,7 @@ class QuorumError(ExpandError):
     """The change would put etcd's quorum at risk."""
 
     retcode = 6
+    code = "quorum-at-risk"
     retry = True
 
 
@@ -200,6 +247,7 @@ class DeadlineError(ExpandError):
     """A wait reached its time limit; the message contains the last reason."""
 
     retcode = 7
+    code = "timeout"
     retry = True
 
 
@@ -207,12 +255,14 @@ class DeployError(ExpandError):
     """The deployment of a node, or its verification, failed."""
 
     retcode = 8
+    code = "deployment-failed"
 
 
 class LockedError(ExpandError):
     """Another run holds the lock."""
 
     retcode = 9
+    code = "locked"
     retry = True
 
 
@@ -220,6 +270,7 @@ class StoppedError(ExpandError):
     """The run stopped between two steps on request, or the operator did not confirm its plan."""
 
     retcode = 10
+    code = "stopped"
 
 
 def raise_if_error(error: ExpandError | None) -> None:

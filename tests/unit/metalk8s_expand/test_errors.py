@@ -35,7 +35,7 @@ def test_errors_have_retcode_and_retry(name: str, retcode: int, retry: bool) -> 
 
 
 def test_text_contains_all_fields() -> None:
-    problem = errors.Problem("a:b", 0, "is not a port", "write one")
+    problem = errors.InvalidField("a:b", 0, "is not a port", "write one")
     error = errors.DeployError(
         "state x failed",
         node="w-1",
@@ -59,7 +59,7 @@ def test_text_of_bare_message_is_message() -> None:
 
 
 def test_dict_with_odd_values_is_json() -> None:
-    error = errors.SettingsError("m", problems=[errors.Problem("a", {1, 2}, "is odd"), "text"])
+    error = errors.SettingsError("m", problems=[errors.InvalidField("a", {1, 2}, "is odd"), "text"])
     found = json.loads(json.dumps(error.as_dict()))
     assert found["problems"][0]["value"] == "{1, 2}"
     assert found["problems"][1] == "text"

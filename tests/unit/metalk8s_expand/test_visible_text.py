@@ -17,7 +17,7 @@ from metalk8s_expand.clients.salt.keys import Keys
 from metalk8s_expand.clients.ssh import command, host_keys
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.config import cluster_values, settings
-from metalk8s_expand.errors import DeployError, Problem, SettingsError, UnreachableError
+from metalk8s_expand.errors import DeployError, InvalidField, SettingsError, UnreachableError
 from metalk8s_expand.etcd.client import Etcd
 from metalk8s_expand.nodes import health, manifest, ssh_annotations
 from metalk8s_expand.nodes.cordon import describe_external_cordon
@@ -112,7 +112,7 @@ def test_tree_of_texts_is_shown_as_escapes_and_keeps_its_types() -> None:
 
 
 def test_problem_and_remedy_are_shown_as_escapes() -> None:
-    problem = Problem(HOSTILE, HOSTILE, HOSTILE, HOSTILE)
+    problem = InvalidField(HOSTILE, HOSTILE, HOSTILE, HOSTILE)
     assert is_clean(str(problem))
     error = SettingsError("m", node=HOSTILE, hint=HOSTILE, problems=[problem])
     assert len(str(error).splitlines()) == 3

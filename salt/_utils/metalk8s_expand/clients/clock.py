@@ -69,6 +69,7 @@ class Wait:
     hint: str | None = None
     log: str | None = None
     error: type[ExpandError] = DeadlineError
+    code: str | None = None
 
 
 @dataclass(frozen=True)
@@ -100,6 +101,7 @@ def poll(
         if elapsed >= wait.timeout:
             raise result.error or wait.error(
                 f"waited {elapsed:.0f} s for {wait.what}",
+                code=wait.code,
                 node=wait.node,
                 hint=wait.hint,
                 log=wait.log,

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.metadata import get_labels
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.errors import ExpandError
 from metalk8s_expand.etcd.client import Credentials, Etcd
 from metalk8s_expand.etcd.members import Member, format_client_url
@@ -25,7 +25,7 @@ class ClusterAccess:
 
 
 def build_access(
-    kube: Kube, nodes: Sequence[Mapping[str, Any]], credentials: Credentials | None = None
+    kube: Kube, nodes: Sequence[NodeObject], credentials: Credentials | None = None
 ) -> ClusterAccess:
     """Return access to a cluster with these Node objects.
 

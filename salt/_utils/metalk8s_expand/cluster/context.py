@@ -9,11 +9,12 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, JsonObject
+from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import saltenv
 from metalk8s_expand.clients.salt.file_server import FileServer
 from metalk8s_expand.clients.salt.keys import Keys
@@ -76,7 +77,7 @@ class ClusterContext:
             )
         return infer_spec(node_obj)
 
-    def version(self, nodes: Sequence[JsonObject] | None = None) -> SourcedValue | None:
+    def version(self, nodes: Sequence[NodeObject] | None = None) -> SourcedValue | None:
         """Return the version of the cluster and its source, or None if the API does not tell it.
 
         The annotation of MetalK8s precedes the label of the bootstrap Node, and this that of

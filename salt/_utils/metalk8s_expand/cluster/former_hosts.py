@@ -11,9 +11,11 @@ import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
-from metalk8s_expand.clients.kubernetes.api import JsonObject
+from metalk8s_expand.clients.kubernetes.types import (
+    NodeObject,
+)
 from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.nodes import manifest
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -30,9 +32,9 @@ def remember(opts: Mapping[str, Any], node: NodeSpec) -> None:
         log.warning("the address of %s was not saved in %s: %s", node.name, path, error.strerror)
 
 
-def recall(opts: Mapping[str, Any], name: str) -> JsonObject | None:
+def recall(opts: Mapping[str, Any], name: str) -> NodeObject | None:
     """Return the stored manifest of a node, or None."""
-    return cache.load_report(locate(opts, name))
+    return cast("NodeObject | None", cache.load_report(locate(opts, name)))
 
 
 def forget(opts: Mapping[str, Any], name: str) -> None:

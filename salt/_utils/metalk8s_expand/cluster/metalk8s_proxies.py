@@ -15,9 +15,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
-from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.clients.kubernetes.readiness import API_PORT, find_api_problems
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import minions, orchestration_result, saltenv
 from metalk8s_expand.clients.salt.minions import BATCH_SIZE, Minions
 from metalk8s_expand.cluster import standalone_proxies
@@ -47,7 +47,7 @@ FAILURES = 2
 # The most seconds of an update: the last restart may begin just before the end of all restarts.
 LIMIT_S = ALL_RESTARTS_S + 3 * RESTART_S
 
-Nodes = Mapping[str, JsonObject]
+Nodes = Mapping[str, NodeObject]
 MayRestart = Callable[[str], bool]
 
 
@@ -123,7 +123,7 @@ def update(
     return ProxyUpdate(tuple(updated), tuple(behind), said)
 
 
-def _nodes(cluster: ClusterContext) -> dict[str, JsonObject]:
+def _nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
     """Return the Nodes that have MetalK8s's proxy, by name."""
     nodes = {}
     for env in cluster.files.saltenvs():
@@ -200,5 +200,5 @@ def _restarted(
     return answers
 
 
-def _has(node_obj: JsonObject, role: str) -> bool:
+def _has(node_obj: NodeObject, role: str) -> bool:
     return roles.format_label_key(role) in get_labels(node_obj)

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.clients.salt.pillar import read_declared_pillar
 from metalk8s_expand.clients.ssh.host_keys import DECLARED
@@ -71,7 +71,7 @@ def build_entries(
     """
     exact = salt_targets.list_literal_names(tgt, tgt_type)
     missing = [name for name in exact if name not in declared.nodes]
-    nodes: list[JsonObject] = []
+    nodes: list[NodeObject] = []
     if len(missing) == 1:
         found = kube().node(missing[0])
         nodes = [] if found is None else [found]
@@ -95,7 +95,7 @@ def build_entries(
 
 def _ssh(
     name: str,
-    observed: Mapping[str, JsonObject],
+    observed: Mapping[str, NodeObject],
     declared: Mapping[str, NodeSpec],
     key_directory: str,
 ) -> SshSpec:

@@ -14,10 +14,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from metalk8s_expand.clients.kubernetes.api import CONNECTIONS, JsonObject
+from metalk8s_expand.clients.kubernetes.api import CONNECTIONS
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.clients.kubernetes.readiness import API_PORT
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import minions, saltenv
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.console.names import format_first_names
@@ -46,7 +47,7 @@ class ProxyUpdate:
 
 
 def update(
-    cluster: ClusterContext, nodes: Sequence[JsonObject], silent: Container[str] = ()
+    cluster: ClusterContext, nodes: Sequence[NodeObject], silent: Container[str] = ()
 ) -> ProxyUpdate:
     """Update the proxies of these Nodes; one job per version.
 
@@ -83,8 +84,8 @@ def update(
 
 
 def select_standalone_nodes(
-    cluster: ClusterContext, nodes: Iterable[JsonObject]
-) -> list[JsonObject]:
+    cluster: ClusterContext, nodes: Iterable[NodeObject]
+) -> list[NodeObject]:
     """Return the Nodes that have this project's proxy."""
     return [
         item

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.kubernetes.client import Kube
@@ -13,6 +12,7 @@ from metalk8s_expand.clients.kubernetes.readiness import (
     find_api_server_problems,
     find_unreachable_kubelets,
 )
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.cluster.access import ClusterAccess, list_members
 from metalk8s_expand.errors import DeployError, ExpandError, QuorumError
 from metalk8s_expand.etcd import members as etcd_members
@@ -41,7 +41,7 @@ def find_node_problems(
     access: ClusterAccess,
     node: NodeSpec,
     members: Sequence[Member] | None = None,
-    observed: Mapping[str, Any] | None = None,
+    observed: NodeObject | None = None,
     later: Collection[str] = (),
 ) -> list[str]:
     """Return every deviation from the declaration, one sentence each.
@@ -63,7 +63,7 @@ def find_node_problems(
     return problems
 
 
-def find_kubelet_problems(nodes: Iterable[Mapping[str, Any]]) -> dict[str, list[str]]:
+def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[str]]:
     """Return for each Ready node why it takes no Pods, and why its kubelet is not reached.
 
     A kubelet reports its status by itself, so its Node is Ready behind a firewall, too.
@@ -124,7 +124,7 @@ def find_restarting_pods(kube: Kube, besides: Collection[str] = ()) -> dict[str,
     return down
 
 
-def _observed_node(observed: Mapping[str, Any]) -> NodeSpec:
+def _observed_node(observed: NodeObject) -> NodeSpec:
     """Return a registered node with the roles and the address that it has, not its declaration."""
     node_roles = roles.parse_roles(get_labels(observed))
     return NodeSpec(get_name(observed), "", node_roles, (), address=get_internal_ip(observed))
@@ -152,7 +152,7 @@ def _component_problems(
 
 
 def find_addon_problems(
-    access: ClusterAccess, nodes: Iterable[Mapping[str, Any]] | None = None
+    access: ClusterAccess, nodes: Iterable[NodeObject] | None = None
 ) -> list[str]:
     """Check that CoreDNS has its replicas, or one for each node that may run it if they are fewer.
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from metalk8s_expand.config.settings import WRONG_ARGUMENTS
-from metalk8s_expand.errors import Problem, SettingsError
+from metalk8s_expand.errors import InvalidField, SettingsError
 
 Names = str | Iterable[str] | None
 # No wait of an operator is longer than this many seconds, some thirty years.
@@ -46,7 +46,7 @@ def parse_seconds(name: str, value: float) -> float:
 def parse_count(name: str, value: object, most: int) -> int:
     """Return a number from 1 to ``most``. Raises SettingsError that names the argument."""
     if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= most:
-        problem = Problem(name, value, f"is no number from 1 to {most}")
+        problem = InvalidField(name, value, f"is no number from 1 to {most}")
         raise SettingsError(WRONG_ARGUMENTS, problems=[problem])
     return value
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from metalk8s_expand.clients.salt.saltenv import format_saltenv
 from metalk8s_expand.config.settings import PILLAR, Settings
-from metalk8s_expand.errors import Problem, SettingsError
+from metalk8s_expand.errors import InvalidField, SettingsError
 from metalk8s_expand.parsing.addresses import IPV6, get_family, is_ipv6
 
 
@@ -23,7 +23,7 @@ def ensure_families_supported(is_of_metalk8s: Callable[[str], bool], declared: S
             path = f"{PILLAR}:nodes:{node.name}:address"
             remedy = "write the host's IPv4 address in the control-plane network"
             text = f"is IPv6, which the deployment of {format_saltenv(node.version)} cannot use"
-            problems.append(Problem(path, node.address, text, remedy))
+            problems.append(InvalidField(path, node.address, text, remedy))
     networks = {"pod_cidr": declared.pod_cidr, "service_cidr": declared.service_cidr}
     for key, network in networks.items():
         if not network or get_family(network) != IPV6:
@@ -33,7 +33,7 @@ def ensure_families_supported(is_of_metalk8s: Callable[[str], bool], declared: S
         if theirs:
             text = f"is IPv6, which the deployment of {', '.join(theirs)} cannot use"
             remedy = "write the cluster's IPv4 network"
-            problems.append(Problem(f"{PILLAR}:networks:{key}", network, text, remedy))
+            problems.append(InvalidField(f"{PILLAR}:networks:{key}", network, text, remedy))
     if problems:
         raise SettingsError(
             "MetalK8s deploys IPv4 clusters only; nothing was changed",

@@ -14,7 +14,7 @@ from metalk8s_expand.config.settings import (
     find_network_problems,
     raise_problems,
 )
-from metalk8s_expand.errors import Problem
+from metalk8s_expand.errors import InvalidField
 from metalk8s_expand.parsing.reader import Problems
 
 # The key of the declaration, its title, and the key of the cluster's configuration.
@@ -45,7 +45,7 @@ def complete_settings(
     for name, node in filled.nodes.items():
         path = f"{PILLAR}:nodes:{name}"
         if not node.version:
-            problems.append(Problem(f"{path}:version", None, "is missing", NO_VERSION))
+            problems.append(InvalidField(f"{path}:version", None, "is missing", NO_VERSION))
         problems.extend(find_network_problems(filled, f"{path}:address", node))
     raise_problems("the declaration is not complete", problems)
     return dataclasses.replace(filled, cluster=known)
@@ -80,11 +80,11 @@ def list_declared_values(declared: Settings) -> ClusterConfiguration:
     return ClusterConfiguration(values)
 
 
-def find_contradictions(declared: Settings, known: ClusterConfiguration) -> Iterator[Problem]:
+def find_contradictions(declared: Settings, known: ClusterConfiguration) -> Iterator[InvalidField]:
     """Yield each declared network that is not the cluster's, with both values and sources."""
     for name, title, key in NETWORKS:
         stated, found = getattr(declared, name), known.values.get(key)
         if stated and found and stated not in found.items:
             message = f"is not the {title} network of the cluster, which is {found}"
             remedy = "remove the key, or correct it; salt-run metalk8s_expand.status shows both"
-            yield Problem(f"{PILLAR}:networks:{name}", stated, message, remedy)
+            yield InvalidField(f"{PILLAR}:networks:{name}", stated, message, remedy)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from metalk8s_expand.config.settings import PILLAR, WRONG_ARGUMENTS, Settings
-from metalk8s_expand.errors import Problem, SettingsError
+from metalk8s_expand.errors import InvalidField, SettingsError
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.parsing.suggestions import join_names, suggest, suggest_names
 from metalk8s_expand.redaction import redact_keys
@@ -76,7 +76,7 @@ class Selection:
             message = "is not the profile of any selected node"
             raise SettingsError(
                 "the profiles select no node",
-                problems=[Problem(PROFILES, wanted, message, join_names(actual, "; "))],
+                problems=[InvalidField(PROFILES, wanted, message, join_names(actual, "; "))],
             )
         return chosen
 
@@ -99,7 +99,7 @@ def parse_selection(nodes: object = None, profiles: object = None) -> Selection:
 
     Raise SettingsError that names each wrong argument.
     """
-    problems: list[Problem] = []
+    problems: list[InvalidField] = []
     node_names = _items(NODES, nodes, HOW, problems)
     profile_names = _items(PROFILES, profiles, PROFILES_HOW, problems)
     if problems:
@@ -115,11 +115,11 @@ def select_single_node(node: object) -> Selection:
 
     Raise SettingsError for no name, several names, or a glob.
     """
-    problems: list[Problem] = []
+    problems: list[InvalidField] = []
     names = _items(NODE, [node], "the name of one node", problems) or ()
     if not problems and (len(names) != 1 or is_glob(names[0])):
         remedy = "write the name of one node; expand takes several names, and globs"
-        problems.append(Problem(NODE, node, "is not one name", remedy))
+        problems.append(InvalidField(NODE, node, "is not one name", remedy))
     if problems:
         raise SettingsError(WRONG_ARGUMENTS, problems=problems)
     return Selection(names)
@@ -130,25 +130,27 @@ def is_glob(text: str) -> bool:
     return any(character in text for character in "*?[")
 
 
-def _items(key: str, given: object, how: str, problems: list[Problem]) -> tuple[str, ...] | None:
+def _items(
+    key: str, given: object, how: str, problems: list[InvalidField]
+) -> tuple[str, ...] | None:
     if given is None:
         return None
     words: list[str] = []
     for item in given if isinstance(given, (list, tuple, set)) else [given]:
         if isinstance(item, str) and redact_keys(item) != item:
             # Split into words, the key could no longer be recognized and left out.
-            problems.append(Problem(key, item, "is not a name", f"write {how}"))
+            problems.append(InvalidField(key, item, "is not a name", f"write {how}"))
         elif isinstance(item, str):
             words += [word for word in _BETWEEN.split(item) if word]
         elif isinstance(item, (bool, int, float)):
             # Salt reads ``0012`` as 12, which may be the name of another node.
             message = "is a number or a truth value to Salt, not a name"
-            problems.append(Problem(key, item, message, QUOTING))
+            problems.append(InvalidField(key, item, message, QUOTING))
         else:
-            problems.append(Problem(key, item, "is not a name", f"write {how}"))
+            problems.append(InvalidField(key, item, "is not a name", f"write {how}"))
     if not words and not problems:
         more = "" if key == NODE else ", or omit it to select all"
-        problems.append(Problem(key, given, "is empty", f"write {how}{more}"))
+        problems.append(InvalidField(key, given, "is empty", f"write {how}{more}"))
     return tuple(dict.fromkeys(words))
 
 
@@ -167,7 +169,7 @@ def match_names(patterns: Sequence[str] | None, names: Iterable[str]) -> list[st
     ]
 
 
-def _unmatched(patterns: Sequence[str], declared: Settings) -> list[Problem]:
+def _unmatched(patterns: Sequence[str], declared: Settings) -> list[InvalidField]:
     path = f"{PILLAR}:nodes"
     unknown = [name for name in patterns if not is_glob(name) and name not in declared.nodes]
     remedies = suggest_names(unknown, declared.nodes)
@@ -175,13 +177,13 @@ def _unmatched(patterns: Sequence[str], declared: Settings) -> list[Problem]:
     problems = []
     for pattern in patterns:
         if pattern in remedies:
-            problems.append(Problem(path, pattern, "is not declared", remedies[pattern]))
+            problems.append(InvalidField(path, pattern, "is not declared", remedies[pattern]))
         elif is_glob(pattern) and not fnmatch.filter(declared.nodes, pattern):
-            problems.append(Problem(path, pattern, "matches no declared node", glob_remedy))
+            problems.append(InvalidField(path, pattern, "matches no declared node", glob_remedy))
     return problems
 
 
-def _unused(profiles: Sequence[str], declared: Settings) -> list[Problem]:
+def _unused(profiles: Sequence[str], declared: Settings) -> list[InvalidField]:
     used = dict.fromkeys(node.profile for node in declared.nodes.values() if node.profile)
     known = declared.terms.profiles
     problems = []
@@ -190,14 +192,16 @@ def _unused(profiles: Sequence[str], declared: Settings) -> list[Problem]:
             continue
         if item not in known:
             remedy = suggest(item, known)
-            problems.append(Problem(PROFILES, item, "is an unknown profile", remedy))
+            problems.append(InvalidField(PROFILES, item, "is an unknown profile", remedy))
         else:
             remedy = f"used: {', '.join(used) or 'none'}"
-            problems.append(Problem(PROFILES, item, "is the profile of no declared node", remedy))
+            problems.append(
+                InvalidField(PROFILES, item, "is the profile of no declared node", remedy)
+            )
     return problems
 
 
-def _refusal(problems: Sequence[Problem]) -> SettingsError:
+def _refusal(problems: Sequence[InvalidField]) -> SettingsError:
     """Return the error of items that select no node."""
     unknown = [str(problem.value) for problem in problems if problem.path != PROFILES]
     if len(unknown) < len(problems):

@@ -22,7 +22,7 @@ from metalk8s_expand.config.node_entry import (
     parse_skipped_checks,
 )
 from metalk8s_expand.config.thresholds import Thresholds
-from metalk8s_expand.errors import Problem, SettingsError
+from metalk8s_expand.errors import InvalidField, SettingsError
 from metalk8s_expand.etcd.snapshots import snapshot_policy
 from metalk8s_expand.etcd.snapshots.snapshot_policy import SnapshotSettings
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -91,7 +91,7 @@ class Settings:
         unknown = [name for name in wanted if name not in self.nodes]
         if unknown:
             problems = [
-                Problem(f"{PILLAR}:nodes", name, "is not declared", suggest(name, self.nodes))
+                InvalidField(f"{PILLAR}:nodes", name, "is not declared", suggest(name, self.nodes))
                 for name in unknown
             ]
             what = "this node" if len(unknown) == 1 else "these nodes"
@@ -196,7 +196,7 @@ def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) ->
         reader.refuse("version", "is missing", NO_VERSION)
     if name in settings.nodes:
         remedy = "change it there, or omit the arguments"
-        twice = Problem(f"{PILLAR}:nodes", name, "is declared in the pillar", remedy)
+        twice = InvalidField(f"{PILLAR}:nodes", name, "is declared in the pillar", remedy)
         # The pillar has the values that the arguments lack. What they have may be a typo.
         typed = [problem for problem in problems if problem.value is not None]
         raise_problems(WRONG_ARGUMENTS, [twice, *typed], name)
@@ -267,23 +267,25 @@ def _check_places(settings: Settings, path: str, names: Iterable[str], problems:
             owner = first.setdefault(place, name)
             if owner != name and name in chosen and place:
                 remedy = f"{owner} already uses it: give each node its own"
-                problems.append(Problem(f"{path}:{name}:{key}", place, "is not unique", remedy))
+                problems.append(
+                    InvalidField(f"{path}:{name}:{key}", place, "is not unique", remedy)
+                )
     for name, node in settings.nodes.items():
         if name in chosen:
             problems.extend(find_network_problems(settings, f"{path}:{name}:address", node))
 
 
-def find_network_problems(settings: Settings, path: str, node: NodeSpec) -> Iterator[Problem]:
+def find_network_problems(settings: Settings, path: str, node: NodeSpec) -> Iterator[InvalidField]:
     """Yield a problem for each cluster network of another family, or around the address."""
     for title, network in (("Pod", settings.pod_cidr), ("Service", settings.service_cidr)):
         if not network or not node.address:
             continue
         if problem := addresses.find_family_problem(node.address, title, network):
             remedy = "use the host's address of that family, or correct metalk8s_expand:networks"
-            yield Problem(path, node.address, problem, remedy)
+            yield InvalidField(path, node.address, problem, remedy)
         if ipaddress.ip_address(node.address) in ipaddress.ip_network(network):
             message = f"is inside the {title} network {network}"
-            yield Problem(path, node.address, message, "use the host's control-plane address")
+            yield InvalidField(path, node.address, message, "use the host's control-plane address")
 
 
 def raise_problems(message: str, problems: Problems, node: str | None = None) -> None:

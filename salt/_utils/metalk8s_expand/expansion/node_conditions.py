@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.api import JsonObject
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import orchestration_result
 from metalk8s_expand.clients.salt.minions import find_unreachable_minions
 from metalk8s_expand.clients.salt.orchestrations import Orchestrations
@@ -38,7 +38,7 @@ from metalk8s_expand.runs.journal_reader import read_journal
 def find_unfinished_deployments(
     world: ClusterContext,
     nodes: Sequence[NodeSpec],
-    observed: Mapping[str, JsonObject],
+    observed: Mapping[str, NodeObject],
     last: Mapping[str, LastDeployment],
 ) -> dict[str, str]:
     """Return by node why its last deployment is unfinished, without the finished ones."""
@@ -71,7 +71,7 @@ def observe_conditions(
     world: ClusterContext,
     declared: Settings,
     deployed: Sequence[NodeSpec],
-    observed: Mapping[str, JsonObject],
+    observed: Mapping[str, NodeObject],
     members: Sequence[Member] | None,
     last: Mapping[str, LastDeployment],
     clock: Clock,
@@ -127,7 +127,7 @@ def list_etcd_members(access: ClusterAccess, nodes: Iterable[NodeSpec]) -> list[
 def find_runtime_problems(
     access: ClusterAccess,
     nodes: Sequence[NodeSpec],
-    observed: Mapping[str, JsonObject],
+    observed: Mapping[str, NodeObject],
     members: Sequence[Member] | None,
 ) -> dict[str, list[str]]:
     """Return what is wrong on each of these nodes itself, by node.
@@ -154,7 +154,7 @@ def find_runtime_problems(
 def find_interrupted_upgrades(
     cluster: ClusterContext,
     nodes: Sequence[NodeSpec],
-    observed: Mapping[str, JsonObject],
+    observed: Mapping[str, NodeObject],
     conditions: Mapping[str, NodeCondition],
 ) -> dict[str, str]:
     """Return the refusal of each of these deployed nodes at which an upgrade has stopped.

@@ -9,7 +9,7 @@ from typing import Any
 from metalk8s_expand.commands.arguments import parse_all, parse_seconds, validate_flags
 from metalk8s_expand.commands.request import ExpandRequest
 from metalk8s_expand.config.settings import WRONG_ARGUMENTS
-from metalk8s_expand.errors import Problem, SettingsError
+from metalk8s_expand.errors import InvalidField, SettingsError
 from metalk8s_expand.hints import format_command
 
 # A digest has 64 characters. A shorter prefix would soon match the digest of a different plan.
@@ -77,7 +77,7 @@ def parse_digest(value: object) -> str | None:
         )
         raise SettingsError(
             WRONG_ARGUMENTS,
-            problems=[Problem("plan", value, "is not the digest of a plan", remedy)],
+            problems=[InvalidField("plan", value, "is not the digest of a plan", remedy)],
         )
     return text
 

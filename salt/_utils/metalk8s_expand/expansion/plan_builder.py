@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.expansion.plan import NodePlan, Plan
 from metalk8s_expand.expansion.step_reasons import DeclaredNode, NodeCondition
 from metalk8s_expand.expansion.step_table import EXPANSION_STEPS
 from metalk8s_expand.nodes import manifest
 from metalk8s_expand.nodes.health import is_deployed
-from metalk8s_expand.nodes.manifest import Object, OwnedFields
+from metalk8s_expand.nodes.manifest import OwnedFields
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.registration.blockers import find_blocker
 from metalk8s_expand.runs.steps import select_steps
@@ -19,7 +20,7 @@ from metalk8s_expand.runs.steps import select_steps
 
 def build_plan(
     declared: Settings,
-    observed: Mapping[str, Object],
+    observed: Mapping[str, NodeObject],
     names: Iterable[str] | None = None,
     conditions: Mapping[str, NodeCondition] | None = None,
     owned: Mapping[str, OwnedFields] | None = None,
@@ -49,7 +50,7 @@ def build_plan(
 
 def build_node_plan(
     node: NodeSpec,
-    node_obj: Object | None,
+    node_obj: NodeObject | None,
     condition: NodeCondition | None = None,
     owned: OwnedFields = manifest.NOTHING_OWNED,
     can_prepare: Callable[[NodeSpec], bool] = lambda node: False,

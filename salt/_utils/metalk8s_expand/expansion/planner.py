@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import capacity, saltenv
 from metalk8s_expand.cluster import roster, verification
 from metalk8s_expand.cluster.context import ClusterContext
@@ -133,7 +133,7 @@ def _find_address_conflicts(
     cluster: ClusterContext,
     declared: Settings,
     new: Sequence[NodeSpec],
-    existing: Iterable[JsonObject],
+    existing: Iterable[NodeObject],
 ) -> dict[str, str]:
     """Return the refusal of each new node whose address belongs to an existing Node."""
     by_address = {address: item for item in existing for address in list_internal_ips(item)}

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.etcd import members as etcd_members
 from metalk8s_expand.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import health, manifest
 from metalk8s_expand.nodes.cordon import is_cordoned_by_deployment, is_cordoned_by_us
-from metalk8s_expand.nodes.manifest import Object
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.runs.journal_record import UNDONE
 from metalk8s_expand.sanitize import sanitize
@@ -52,7 +52,7 @@ def list_deployed_files(node: NodeSpec) -> tuple[str, ...]:
 
 
 def explain_unfinished_deployment(
-    observed: Object, last: LastDeployment | None, of_metalk8s: bool
+    observed: NodeObject, last: LastDeployment | None, of_metalk8s: bool
 ) -> str:
     """Return why the last deployment of this Node is unfinished, or an empty text.
 

@@ -14,6 +14,7 @@ from typing import Any
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.errors import DeployError, ExpandError, StoppedError
 from metalk8s_expand.nodes import health
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -153,7 +154,7 @@ def _client_nodes(kube: Kube, workers: Sequence[NodeSpec]) -> list[str]:
     return clients
 
 
-def _takes_client(node_obj: Mapping[str, Any]) -> bool:
+def _takes_client(node_obj: NodeObject) -> bool:
     """Return whether the client Pod may run there: it skips the scheduler, and so NoSchedule."""
     spec = node_obj.get("spec") or {}
     return not (

@@ -6,10 +6,10 @@ needed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.nodes import health
 from metalk8s_expand.nodes.cordon import is_cordoned_by_us
 
@@ -45,7 +45,7 @@ class DeclaredNode:
     preparation of hosts.
     """
 
-    node_obj: Mapping[str, Any] | None
+    node_obj: NodeObject | None
     changes: int
     condition: NodeCondition | None
     can_prepare: Callable[[], bool]

@@ -6,11 +6,11 @@ a dead node. The plan and the preflight give the same advice.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import health, roles, termination
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -38,7 +38,7 @@ class Owner:
     termination: Termination | None = None
 
     @classmethod
-    def from_node(cls, node_obj: Mapping[str, Any], declared: Collection[str]) -> Owner:
+    def from_node(cls, node_obj: NodeObject, declared: Collection[str]) -> Owner:
         """Return the state of a Node object. ``declared`` are the names in the declaration."""
         deletion = None
         if termination.is_terminating(node_obj):

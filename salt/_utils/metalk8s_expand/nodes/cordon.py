@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import FIELD_MANAGER, get_mapping
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.sanitize import sanitize
 
 Object = Mapping[str, Any]
@@ -15,7 +16,7 @@ CORDON_ANNOTATION = "metalk8s-expand.scality.com/cordoned"
 METALK8S_MANAGER = "OpenAPI-Generator"
 
 
-def is_cordoned_by_us(observed: Object) -> bool:
+def is_cordoned_by_us(observed: NodeObject) -> bool:
     """Return whether our registration cordoned the Node; a cordon of an operator is not ours.
 
     Our mark alone is not proof: an operator may have uncordoned the Node and cordoned it later for
@@ -26,13 +27,13 @@ def is_cordoned_by_us(observed: Object) -> bool:
     return is_cordoned(observed) and has_our_cordon_mark(observed) and not others
 
 
-def is_cordoned_by_deployment(observed: Object) -> bool:
+def is_cordoned_by_deployment(observed: NodeObject) -> bool:
     """Return whether a deployment cordoned the Node: our registration, or MetalK8s's states."""
     others = set(_cordoned_by(observed)) - {FIELD_MANAGER}
     return is_cordoned_by_us(observed) or (is_cordoned(observed) and others == {METALK8S_MANAGER})
 
 
-def describe_external_cordon(observed: Object) -> str:
+def describe_external_cordon(observed: NodeObject) -> str:
     """Return in words who cordoned the Node, and when.
 
     The text is empty if the Node is schedulable or our registration cordoned it.
@@ -53,12 +54,12 @@ def describe_external_cordon(observed: Object) -> str:
     return " and ".join(others) or "another client"
 
 
-def is_cordoned(observed: Object) -> bool:
+def is_cordoned(observed: NodeObject) -> bool:
     """Return whether the Node takes no new Pods."""
     return get_mapping(observed, "spec").get("unschedulable") is True
 
 
-def has_our_cordon_mark(observed: Object) -> bool:
+def has_our_cordon_mark(observed: NodeObject) -> bool:
     """Return whether the Node has the mark of our cordon; an operator may have uncordoned it."""
     return (
         get_mapping(get_mapping(observed, "metadata"), "annotations").get(CORDON_ANNOTATION)
@@ -66,7 +67,7 @@ def has_our_cordon_mark(observed: Object) -> bool:
     )
 
 
-def _cordoned_by(observed: Object) -> dict[str, str]:
+def _cordoned_by(observed: NodeObject) -> dict[str, str]:
     """Return the managers of the cordon, and when each last wrote.
 
     One manager may have several entries in managedFields.

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import manifest, pod_network
 from metalk8s_expand.nodes.cordon import (
@@ -51,7 +52,7 @@ UNTESTED = (
 )
 
 
-def find_node_problems(node: NodeSpec, observed: Object | None) -> list[str]:
+def find_node_problems(node: NodeSpec, observed: NodeObject | None) -> list[str]:
     """Return problems unless the Node is Ready and has the declared roles, labels and taints.
 
     Only the labels and taints that this project owns are compared.
@@ -66,12 +67,12 @@ def find_node_problems(node: NodeSpec, observed: Object | None) -> list[str]:
     ]
 
 
-def find_ready_problems(observed: Object) -> list[str]:
+def find_ready_problems(observed: NodeObject | PodObject) -> list[str]:
     """Return a problem unless the Node's Ready condition is True."""
     return _condition_problems(f"Node {get_name(observed)}", observed)
 
 
-def find_admission_problems(observed: Object) -> list[str]:
+def find_admission_problems(observed: NodeObject) -> list[str]:
     """Return a problem for each condition of the Node that keeps new Pods away or cuts them off."""
     return pod_network.find_problems(observed) + [
         f"Node {get_name(observed)} has {condition['type']} and takes no Pods:"
@@ -81,12 +82,12 @@ def find_admission_problems(observed: Object) -> list[str]:
     ]
 
 
-def observe_pod_network(nodes: Iterable[Object]) -> pod_network.PodNetwork | None:
+def observe_pod_network(nodes: Iterable[NodeObject]) -> pod_network.PodNetwork | None:
     """Return the state of the Pod network between the Ready ones of these Nodes, if monitored."""
     return pod_network.observe(node for node in nodes if not find_ready_problems(node))
 
 
-def find_cordon_problems(observed: Object, declared: bool = True) -> list[str]:
+def find_cordon_problems(observed: NodeObject, declared: bool = True) -> list[str]:
     """Return a problem if the Node is cordoned, with who cordoned it and the command that helps.
 
     This project cordons a node that is not declared to remove it, or to add it by arguments.
@@ -116,7 +117,7 @@ def list_static_pod_components(node: NodeSpec) -> tuple[str, ...]:
     return tuple(pod for role in node.roles for pod in STATIC_PODS.get(role, ()))
 
 
-def find_unready_static_pods(node: NodeSpec, pods: Iterable[Object]) -> dict[str, list[str]]:
+def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[str, list[str]]:
     """Return the problems of each static Pod of the node's roles that is not Ready, by its name."""
     pods_by_name = {
         get_name(pod): pod
@@ -133,7 +134,7 @@ def find_unready_static_pods(node: NodeSpec, pods: Iterable[Object]) -> dict[str
     return down
 
 
-def find_agent_problems(pods: Iterable[Object]) -> list[str]:
+def find_agent_problems(pods: Iterable[PodObject]) -> list[str]:
     """Return a problem for each Pod of the agents that is not Ready.
 
     A node without such a Pod has no problem here: which agents it needs depends on its
@@ -190,7 +191,7 @@ def list_ready_addresses(endpoints: Object) -> Iterator[str]:
             yield from map(canonicalize, endpoint.get("addresses") or ())
 
 
-def _condition_problems(title: str, observed: Object) -> list[str]:
+def _condition_problems(title: str, observed: NodeObject | PodObject) -> list[str]:
     conditions = (observed.get("status") or {}).get("conditions") or ()
     ready = next((condition for condition in conditions if condition.get("type") == "Ready"), None)
     if ready is None:
@@ -206,7 +207,7 @@ def _shown(value: str | None) -> str:
     return "absent" if value is None else repr(value)
 
 
-def is_deployed(observed: Object) -> bool:
+def is_deployed(observed: NodeObject) -> bool:
     """Return whether a kubelet has ever reported the status of this Node."""
     info = (observed.get("status") or {}).get("nodeInfo") or {}
     return bool(info.get("kubeletVersion"))

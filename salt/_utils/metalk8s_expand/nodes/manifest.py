@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_mapping, get_uid
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.nodes import roles, ssh_annotations
 from metalk8s_expand.nodes.cordon import CORDON_ANNOTATION, has_our_cordon_mark
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -54,7 +55,7 @@ class OwnedFields:
     taints: frozenset[Identity] = frozenset()
     uid: str = ""
 
-    def of(self, observed: Object) -> OwnedFields:
+    def of(self, observed: NodeObject) -> OwnedFields:
         """Return the record, or NOTHING if the observed Node is another Node of the same name."""
         meant = get_uid(observed) == self.uid if self.uid else is_created_by_us(observed)
         return self if meant else NOTHING_OWNED
@@ -114,7 +115,7 @@ def build_desired_labels(node: NodeSpec) -> dict[str, str]:
 
 
 def find_drift(
-    node: NodeSpec, observed: Object, owned: OwnedFields = NOTHING_OWNED
+    node: NodeSpec, observed: NodeObject, owned: OwnedFields = NOTHING_OWNED
 ) -> tuple[Change, ...]:
     """Return the differences in the fields that this project owns; () if the Node matches."""
     metadata = get_mapping(observed, "metadata")
@@ -127,7 +128,7 @@ def find_drift(
 
 
 def build_merge_patch(
-    node: NodeSpec, observed: Object, owned: OwnedFields = NOTHING_OWNED
+    node: NodeSpec, observed: NodeObject, owned: OwnedFields = NOTHING_OWNED
 ) -> dict[str, Any] | None:
     """Return the JSON merge patch of the metadata (None removes a key); None if no change."""
     sections = _metadata_to_set(node, observed, owned)
@@ -136,7 +137,7 @@ def build_merge_patch(
 
 
 def build_taints_patch(
-    node: NodeSpec, observed: Object, owned: OwnedFields = NOTHING_OWNED
+    node: NodeSpec, observed: NodeObject, owned: OwnedFields = NOTHING_OWNED
 ) -> list[dict[str, Any]] | None:
     """Return the JSON Patch of the taints; None if no change.
 
@@ -161,7 +162,7 @@ def build_taints_patch(
     return [test, change]
 
 
-def is_self_registered(observed: Object) -> bool:
+def is_self_registered(observed: NodeObject) -> bool:
     """Return whether only a kubelet has made this Node: it has neither a version nor a role.
 
     A kubelet does that whose first deployment has failed and was rolled back, or whose Node was
@@ -171,12 +172,12 @@ def is_self_registered(observed: Object) -> bool:
     return VERSION_LABEL not in labels and not roles.parse_roles(labels)
 
 
-def is_created_by_us(observed: Object) -> bool:
+def is_created_by_us(observed: NodeObject) -> bool:
     return get_mapping(get_mapping(observed, "metadata"), "annotations").get(OWNED) == "true"
 
 
 def _metadata_to_set(
-    node: NodeSpec, observed: Object, owned: OwnedFields
+    node: NodeSpec, observed: NodeObject, owned: OwnedFields
 ) -> dict[str, dict[str, str | None]]:
     """Return the annotations and labels that differ, with their new values."""
     labels = get_mapping(get_mapping(observed, "metadata"), "labels")
@@ -187,7 +188,7 @@ def _metadata_to_set(
     }
 
 
-def _annotations_to_set(node: NodeSpec, observed: Object) -> dict[str, str | None]:
+def _annotations_to_set(node: NodeSpec, observed: NodeObject) -> dict[str, str | None]:
     annotations = get_mapping(get_mapping(observed, "metadata"), "annotations")
     wanted = ssh_annotations.build_annotations(node.ssh, node.name)
     changed = _to_set(annotations, wanted, _SSH_ANNOTATIONS)
@@ -220,7 +221,7 @@ def _to_set(
     return changed | dict.fromkeys(sorted(dropped))
 
 
-def _taint_changes(node: NodeSpec, observed: Object, owned: OwnedFields) -> list[Change]:
+def _taint_changes(node: NodeSpec, observed: NodeObject, owned: OwnedFields) -> list[Change]:
     wanted = _declared_taints(node)
     current = {
         _identity(taint): taint.get("value") or ""

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.kubernetes.types import PodObject
 from metalk8s_expand.etcd import members as etcd_members
 from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.members import Member, find_by_peer_url
@@ -45,7 +46,7 @@ def describe_panic(member: Member, node: NodeSpec) -> str:
     )
 
 
-def has_panicked(pods: Iterable[Object], name: str) -> bool:
+def has_panicked(pods: Iterable[PodObject], name: str) -> bool:
     """Return whether the etcd of a node panicked when it ran last, and does not run now.
 
     The Pod of a host that is off shows the state of its last report, which is mostly ``running``.

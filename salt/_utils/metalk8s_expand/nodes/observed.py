@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.clients.kubernetes.api import JsonObject
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.nodes import roles, ssh_annotations
 from metalk8s_expand.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.nodes.node_addresses import get_internal_ip
@@ -10,7 +10,7 @@ from metalk8s_expand.nodes.roles import Taint
 from metalk8s_expand.nodes.spec import NodeSpec
 
 
-def infer_spec(node_obj: JsonObject) -> NodeSpec:
+def infer_spec(node_obj: NodeObject) -> NodeSpec:
     """Return the node that an undeclared Node object describes: its role labels and SSH
     annotations.
     """

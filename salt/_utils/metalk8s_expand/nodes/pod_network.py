@@ -12,9 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.sanitize import sanitize
-
-NodeObject = Mapping[str, Any]
 
 CONDITION = "PodNetworkUnavailable"
 TAINT = "node.scality.com/workload-plane-unreachable"

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 
 Object = Mapping[str, Any]
 
@@ -14,11 +15,11 @@ Object = Mapping[str, Any]
 _COMPARISONS = {"Gt": operator.gt, "Lt": operator.lt}
 
 
-def matches_any_term(node: Object, terms: Iterable[Object]) -> bool:
+def matches_any_term(node: NodeObject, terms: Iterable[Object]) -> bool:
     return any(_matches_term(node, term) for term in terms)
 
 
-def _matches_term(node: Object, term: Object) -> bool:
+def _matches_term(node: NodeObject, term: Object) -> bool:
     """Evaluate a NodeSelectorTerm as the scheduler does; an empty term matches no Node."""
     fields = {"metadata.name": get_name(node)}
     results = [_satisfies(get_labels(node), item) for item in term.get("matchExpressions") or ()]

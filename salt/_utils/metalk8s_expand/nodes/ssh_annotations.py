@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
-from metalk8s_expand.errors import Problem, SettingsError
+from metalk8s_expand.errors import InvalidField, SettingsError
 from metalk8s_expand.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, SshSpec
 from metalk8s_expand.parsing import scalars
 
@@ -76,7 +76,7 @@ def parse_annotations(
 
     Raise SettingsError that lists all problems of the annotations.
     """
-    problems: list[Problem] = []
+    problems: list[InvalidField] = []
     values = annotations if isinstance(annotations, Mapping) else {}
 
     def take(key: str, parse: Callable[[object], _T], default: _T) -> _T:
@@ -85,13 +85,13 @@ def parse_annotations(
         try:
             return parse(values[key])
         except scalars.InvalidValueError as error:
-            problems.append(Problem(f"{name}:{key}", values[key], error.message, error.remedy))
+            problems.append(InvalidField(f"{name}:{key}", values[key], error.message, error.remedy))
             return default
 
     if HOST not in values:
         remedy = f"kubectl annotate node {name} {HOST}=ADDRESS, or declare the node in the pillar"
         found = sorted(map(str, annotations)) if isinstance(annotations, Mapping) else annotations
-        problems.append(Problem(f"{name}:{HOST}", found, "is missing", remedy))
+        problems.append(InvalidField(f"{name}:{HOST}", found, "is missing", remedy))
     ssh = SshSpec(
         host=take(HOST, scalars.host, name),
         port=take(PORT, scalars.port_text, SshSpec.port),

@@ -6,10 +6,8 @@ finalizer is removed, so nothing is deployed to it and it is never reported as h
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import ApiObject, NodeObject
 from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import ConflictError, ExpandError
 from metalk8s_expand.hints import format_command
@@ -25,20 +23,20 @@ CLEAR_FINALIZERS = """--type=merge --patch '{"metadata":{"finalizers":null}}'"""
 MAX_FINALIZER_LENGTH = 317
 
 
-def is_terminating(node_obj: Mapping[str, Any] | None) -> bool:
+def is_terminating(node_obj: ApiObject | None) -> bool:
     """Return whether the Node exists and has a deletion timestamp."""
     metadata = (node_obj or {}).get("metadata") or {}
     return bool(metadata.get("deletionTimestamp"))
 
 
-def describe(node_obj: Mapping[str, Any]) -> str:
+def describe(node_obj: NodeObject) -> str:
     """Return the statement that the Node is terminating, with its finalizers."""
     finalizers = node_obj["metadata"].get("finalizers") or ()
     names = format_first_names([sanitize(name, MAX_FINALIZER_LENGTH) for name in finalizers])
     return f"Node {get_name(node_obj)} is terminating (finalizers: {names or 'none'})"
 
 
-def advise(node_obj: Mapping[str, Any], declared: NodeSpec | None = None) -> str:
+def advise(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
     """Return how to finish the deletion, and how to add the node again if it is declared."""
     name = get_name(node_obj)
     if roles.format_label_key(roles.BOOTSTRAP) in get_labels(node_obj):
@@ -55,13 +53,13 @@ def advise(node_obj: Mapping[str, Any], declared: NodeSpec | None = None) -> str
     return f"{advice}; then add the node again with {declared.command()}" if declared else advice
 
 
-def explain(node_obj: Mapping[str, Any], declared: NodeSpec | None = None) -> str:
+def explain(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
     """Return the problem of a terminating Node and the advice in one line."""
     return f"{describe(node_obj)}: {advise(node_obj, declared)}"
 
 
 def ensure_not_terminating(
-    node_obj: Mapping[str, Any] | None, operation: str, declared: NodeSpec | None = None
+    node_obj: NodeObject | None, operation: str, declared: NodeSpec | None = None
 ) -> None:
     """Raise ConflictError if the Node is terminating. ``operation`` is a verb, such as "deploy"."""
     if node_obj is not None and is_terminating(node_obj):
@@ -69,7 +67,7 @@ def ensure_not_terminating(
 
 
 def build_error(
-    node_obj: Mapping[str, Any], operation: str, declared: NodeSpec | None = None
+    node_obj: NodeObject, operation: str, declared: NodeSpec | None = None
 ) -> ConflictError:
     """Return the error of an operation on a terminating Node."""
     error = ConflictError(

@@ -7,15 +7,13 @@ order.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.nodes import health, manifest
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.sanitize import sanitize
-
-NodeObject = Mapping[str, Any]
 
 # Newer versions of MetalK8s record here the last version whose deployment has completed.
 APPLIED = "metalk8s.scality.com/version-applied"

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
-from metalk8s_expand.errors import Problem
+from metalk8s_expand.errors import InvalidField
 from metalk8s_expand.parsing.scalars import InvalidValueError
 from metalk8s_expand.parsing.suggestions import suggest
 from metalk8s_expand.redaction import redact_value
@@ -17,7 +17,7 @@ D = TypeVar("D")
 T = TypeVar("T")
 
 
-Problems = list[Problem]
+Problems = list[InvalidField]
 
 
 class Reader:
@@ -45,7 +45,7 @@ class Reader:
         return f"{self.path}:{key}"
 
     def note(self, path: str, value: object, message: str, remedy: str) -> None:
-        self.problems.append(Problem(path, value, message, remedy))
+        self.problems.append(InvalidField(path, value, message, remedy))
 
     def refuse(self, key: str, message: str, remedy: str) -> None:
         """Note a problem of the value of a key; the value is None if the key is absent."""

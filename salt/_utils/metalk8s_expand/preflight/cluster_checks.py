@@ -13,9 +13,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.clients.kubernetes.readiness import find_api_problems
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt.file_server import FileServer
 from metalk8s_expand.clients.salt.saltenv import ORCHESTRATION, format_saltenv
 from metalk8s_expand.cluster import running_operations, verification
@@ -124,7 +124,7 @@ def find_version_blockers(
     }
 
 
-def select_control_plane(world: ClusterContext) -> list[JsonObject]:
+def select_control_plane(world: ClusterContext) -> list[NodeObject]:
     return [
         *world.kube.nodes(roles.format_label_key(roles.BOOTSTRAP)),
         *world.kube.nodes(roles.format_label_key(roles.MASTER)),

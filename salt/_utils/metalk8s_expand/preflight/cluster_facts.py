@@ -15,8 +15,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
-from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.clients.salt.keys import Keys
 from metalk8s_expand.clients.salt.master import (
@@ -66,7 +66,7 @@ ADDRESSES = ("InternalIP", "ExternalIP")
 def list_endpoints(
     world: ClusterContext,
     described: Mapping[str, Any],
-    nodes: Sequence[JsonObject],
+    nodes: Sequence[NodeObject],
     lists: Iterable[SaltenvLists],
 ) -> tuple[Endpoint, ...]:
     """Return all endpoints that the cluster's description and its Nodes give.
@@ -89,7 +89,7 @@ def list_endpoints(
     return (*api_servers, *artifacts, *_master(world, described, nodes))
 
 
-def _addresses(nodes: Iterable[JsonObject], role: str) -> dict[str, str]:
+def _addresses(nodes: Iterable[NodeObject], role: str) -> dict[str, str]:
     """Return the addresses of the Nodes that carry a role, by name."""
     return {
         get_name(item): address
@@ -120,7 +120,7 @@ def _artifacts(world: ClusterContext, described: Mapping[str, Any]) -> Iterator[
 
 
 def _master(
-    world: ClusterContext, described: Mapping[str, Any], nodes: Sequence[JsonObject]
+    world: ClusterContext, described: Mapping[str, Any], nodes: Sequence[NodeObject]
 ) -> Iterator[Endpoint]:
     """Return the address of the minion role, or of MetalK8s's Service, or of the bootstrap Node."""
     address = (described.get("bootstrap") or {}).get("address")
@@ -189,7 +189,7 @@ def collect_cluster_facts(
     )
 
 
-def _get_architecture(nodes: Iterable[JsonObject]) -> str:
+def _get_architecture(nodes: Iterable[NodeObject]) -> str:
     """Return the architecture that the bootstrap node's kubelet reports, or an empty string."""
     for item in nodes:
         if roles.format_label_key(roles.BOOTSTRAP) in get_labels(item):
@@ -218,7 +218,7 @@ def _lists(
 
 
 def _neighbours(
-    world: ClusterContext, items: Sequence[JsonObject], declared: Collection[str]
+    world: ClusterContext, items: Sequence[NodeObject], declared: Collection[str]
 ) -> dict[str, ExistingNode]:
     macs = {}
     workload_addresses = {}
@@ -267,7 +267,7 @@ def _configuration(
     return known.with_fallback(cluster_values.parse_description(described, "the bootstrap node"))
 
 
-def _described(world: ClusterContext, items: Sequence[JsonObject]) -> Mapping[str, Any]:
+def _described(world: ClusterContext, items: Sequence[NodeObject]) -> Mapping[str, Any]:
     """Return the cluster's description in the pillar of the bootstrap node's minion, if any."""
     label = roles.format_label_key(roles.BOOTSTRAP)
     bootstrap = next((get_name(item) for item in items if label in get_labels(item)), None)

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.nodes import health, manifest, roles, termination, versions
 from metalk8s_expand.nodes.health import is_deployed
-from metalk8s_expand.nodes.manifest import Object
 from metalk8s_expand.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.parsing.addresses import canonicalize
 
 
-def find_blocker(node: NodeSpec, node_obj: Object, known_blocker: str | None = None) -> str | None:
+def find_blocker(
+    node: NodeSpec, node_obj: NodeObject, known_blocker: str | None = None
+) -> str | None:
     """Return why this Node must not be changed, or None.
 
     The bootstrap node and a terminating Node are refused. So is a deployed node whose version or
@@ -28,7 +30,9 @@ def find_blocker(node: NodeSpec, node_obj: Object, known_blocker: str | None = N
     )
 
 
-def _explain_mismatch(node: NodeSpec, node_obj: Object, known_blocker: str | None) -> str | None:
+def _explain_mismatch(
+    node: NodeSpec, node_obj: NodeObject, known_blocker: str | None
+) -> str | None:
     """Return why a deployed Node is refused for its address or its roles, or None."""
     observed_roles = roles.parse_roles(get_labels(node_obj))
     lives_at = list_internal_ips(node_obj)

@@ -14,13 +14,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.config import settings
 from metalk8s_expand.config.node_entry import RESERVED_LABELS, RESERVED_TAINTS, NodeDefaults
 from metalk8s_expand.config.selection import Selection, is_glob, match_names
 from metalk8s_expand.config.settings import PILLAR, WRONG_ARGUMENTS
-from metalk8s_expand.errors import Problem, SettingsError
+from metalk8s_expand.errors import InvalidField, SettingsError
 from metalk8s_expand.nodes import manifest, roles, ssh_annotations
-from metalk8s_expand.nodes.manifest import NOTHING_OWNED, Object, OwnedFields
+from metalk8s_expand.nodes.manifest import NOTHING_OWNED, OwnedFields
 from metalk8s_expand.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.nodes.roles import PROFILES, Profile, Taint
 from metalk8s_expand.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, SshSpec
@@ -60,7 +61,7 @@ class _Unfit(Exception):
 
 
 def describe_nodes(
-    nodes: Mapping[str, Object],
+    nodes: Mapping[str, NodeObject],
     owned: Mapping[str, OwnedFields],
     terms: NodeDefaults,
     version: str = "",
@@ -102,12 +103,12 @@ def select_names(selection: Selection, names: Collection[str]) -> list[str]:
     patterns = selection.nodes or ()
     unknown = [name for name in patterns if not is_glob(name) and name not in names]
     problems = [
-        Problem("nodes", name, "is not a Node of the cluster", remedy)
+        InvalidField("nodes", name, "is not a Node of the cluster", remedy)
         for name, remedy in suggest_names(unknown, names).items()
     ]
     remedy = f"the Nodes are: {join_names(names)}"
     problems += [
-        Problem("nodes", pattern, "matches no Node", remedy)
+        InvalidField("nodes", pattern, "matches no Node", remedy)
         for pattern in patterns
         if is_glob(pattern) and not fnmatch.filter(names, pattern)
     ]
@@ -117,7 +118,7 @@ def select_names(selection: Selection, names: Collection[str]) -> list[str]:
 
 
 def _entry(
-    name: str, node_obj: Object, owned: OwnedFields, terms: NodeDefaults
+    name: str, node_obj: NodeObject, owned: OwnedFields, terms: NodeDefaults
 ) -> tuple[Entry, tuple[str, ...]]:
     """Return the complete entry of one node, and the labels and taints that it leaves out."""
     labels = get_labels(node_obj)
@@ -162,7 +163,7 @@ def _role_problem(node_roles: tuple[str, ...]) -> str:
     return ""
 
 
-def _address(node_obj: Object, ssh: SshSpec) -> str:
+def _address(node_obj: NodeObject, ssh: SshSpec) -> str:
     """Return the address that the kubelet reports; without a kubelet, the address of SSH."""
     reported = get_internal_ip(node_obj)
     try:
@@ -193,7 +194,7 @@ def _labels(
     return free, tuple(odd)
 
 
-def _taints(node_obj: Object, owned: OwnedFields) -> tuple[list[Taint], tuple[str, ...]]:
+def _taints(node_obj: NodeObject, owned: OwnedFields) -> tuple[list[Taint], tuple[str, ...]]:
     """Return the taints of roles and of the operator, and those that no declaration can state."""
     kept, odd = [], []
     for item in (node_obj.get("spec") or {}).get("taints") or ():
@@ -232,7 +233,7 @@ def _role_entry(node_roles: Iterable[str], taints: Iterable[Taint]) -> Entry:
 
 
 def _ensure_no_difference(
-    entry: Entry, node_obj: Object, owned: OwnedFields, terms: NodeDefaults
+    entry: Entry, node_obj: NodeObject, owned: OwnedFields, terms: NodeDefaults
 ) -> None:
     """Raise _Unfit if the parser refuses the entry, or if its plan would change the Node."""
     name = get_name(node_obj)

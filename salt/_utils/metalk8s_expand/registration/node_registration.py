@@ -23,6 +23,7 @@ from typing import Any
 
 from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.errors import ConflictError, ExpandError, SettingsError, raise_if_error
 from metalk8s_expand.nodes import manifest, roles, termination, versions
 from metalk8s_expand.nodes.cordon import CORDON_ANNOTATION, has_our_cordon_mark, is_cordoned_by_us
@@ -41,7 +42,7 @@ Changes = list[dict[str, Any]]
 class Observation:
     """The Nodes that exist, what registrations set on them, and damaged records; all by name."""
 
-    nodes: Mapping[str, JsonObject]
+    nodes: Mapping[str, NodeObject]
     owned: Mapping[str, OwnedFields]
     damaged: Mapping[str, SettingsError]
 
@@ -134,7 +135,7 @@ def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | Non
 def _write(
     kube: Kube,
     node: NodeSpec,
-    node_obj: JsonObject | None,
+    node_obj: NodeObject | None,
     owned: OwnedFields,
     shared: JsonObject | None,
 ) -> None:
@@ -173,7 +174,7 @@ def _write(
         write_record(kube, node.name, before, after)
 
 
-def _preconditions(node_obj: JsonObject) -> dict[str, str]:
+def _preconditions(node_obj: NodeObject) -> dict[str, str]:
     """Return the metadata that makes a patch fail if the Node was deleted since it was read.
 
     A terminating Node keeps its UID, so only the resourceVersion shows its deletion.
@@ -182,7 +183,7 @@ def _preconditions(node_obj: JsonObject) -> dict[str, str]:
     return {key: metadata[key] for key in ("uid", "resourceVersion") if key in metadata}
 
 
-def _still_there(answer: JsonObject | None, name: str) -> None:
+def _still_there(answer: NodeObject | None, name: str) -> None:
     """Raise a conflict if the Node was deleted at the same time.
 
     After the next read it is created, or there is nothing to undo.

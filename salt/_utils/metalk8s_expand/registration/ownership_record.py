@@ -15,9 +15,10 @@ import json
 from collections.abc import Iterable
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_uid
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.nodes import roles
-from metalk8s_expand.nodes.manifest import NOTHING_OWNED, Identity, Object, OwnedFields
+from metalk8s_expand.nodes.manifest import NOTHING_OWNED, Identity, OwnedFields
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.sanitize import sanitize
 
@@ -29,7 +30,7 @@ SHARED = ("kube-system", "metalk8s-expand-owned")
 EMPTY = "{}"
 
 
-def build_final_record(node: NodeSpec, observed: Object, recorded: OwnedFields) -> OwnedFields:
+def build_final_record(node: NodeSpec, observed: NodeObject, recorded: OwnedFields) -> OwnedFields:
     """Return the record for the time when the Node matches its declaration.
 
     Labels and taints that had the declared value before the registration are not in the record.
@@ -56,7 +57,9 @@ def build_final_record(node: NodeSpec, observed: Object, recorded: OwnedFields) 
     return _owned(labels, taints, get_uid(observed))
 
 
-def build_interim_record(node: NodeSpec, observed: Object, recorded: OwnedFields) -> OwnedFields:
+def build_interim_record(
+    node: NodeSpec, observed: NodeObject, recorded: OwnedFields
+) -> OwnedFields:
     """Return the record to write before the change of the Node.
 
     It covers the labels and taints before and after, so an interrupted run loses none.
@@ -65,7 +68,7 @@ def build_interim_record(node: NodeSpec, observed: Object, recorded: OwnedFields
     return _owned(known.labels | then.labels, known.taints | then.taints, get_uid(observed))
 
 
-def is_outdated(node: NodeSpec, observed: Object, recorded: OwnedFields) -> bool:
+def is_outdated(node: NodeSpec, observed: NodeObject, recorded: OwnedFields) -> bool:
     """Return whether the record of a Node that matches its declaration must be written again."""
     declared = recorded.labels <= node.labels.keys() and recorded.taints <= {
         (taint.key, taint.effect) for taint in node.taints
@@ -73,7 +76,7 @@ def is_outdated(node: NodeSpec, observed: Object, recorded: OwnedFields) -> bool
     return recorded != NOTHING_OWNED and not (declared and recorded.uid == get_uid(observed))
 
 
-def bind_to_uid(owned: OwnedFields, observed: Object) -> OwnedFields:
+def bind_to_uid(owned: OwnedFields, observed: NodeObject) -> OwnedFields:
     """Return the record with the UID of the created Node."""
     return _owned(owned.labels, owned.taints, get_uid(observed))
 

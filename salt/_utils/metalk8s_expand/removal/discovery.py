@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
-from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, JsonObject
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.clients.salt.master import get_master_node, read_master_key
 from metalk8s_expand.cluster import former_hosts
@@ -108,7 +108,7 @@ def refresh_control_plane(cluster: ClusterContext, inventory: NodeInventory) -> 
 
 
 def connect_to_remaining_members(
-    cluster: ClusterContext, name: str, nodes: Sequence[JsonObject] | None = None
+    cluster: ClusterContext, name: str, nodes: Sequence[NodeObject] | None = None
 ) -> Etcd | None:
     """Return a client of etcd without the leaving member.
 
@@ -119,7 +119,7 @@ def connect_to_remaining_members(
     return build_access(cluster.kube, others).etcd or cluster.access().etcd
 
 
-def list_other_masters(nodes: Sequence[Mapping[str, Any]], name: str) -> tuple[str, ...]:
+def list_other_masters(nodes: Sequence[NodeObject], name: str) -> tuple[str, ...]:
     """Return the other Nodes with an API server that are Ready and not being deleted."""
     return tuple(
         get_name(node)
@@ -134,8 +134,8 @@ def list_other_masters(nodes: Sequence[Mapping[str, Any]], name: str) -> tuple[s
 def find_local_claims(
     kube: Kube,
     name: str,
-    pods: Iterable[JsonObject],
-    nodes: Sequence[JsonObject] | None = None,
+    pods: Iterable[PodObject],
+    nodes: Sequence[NodeObject] | None = None,
 ) -> frozenset[Claim]:
     """Return the claims of these Pods whose data cannot follow them to another node."""
     claims = {claim for pod in select_pods_to_evict(pods) for claim in list_claims(pod)}
@@ -148,7 +148,7 @@ def find_local_claims(
 
 
 def _add_pinned_volumes(
-    kube: Kube, inventory: NodeInventory, nodes: Sequence[JsonObject]
+    kube: Kube, inventory: NodeInventory, nodes: Sequence[NodeObject]
 ) -> NodeInventory:
     """Add the volumes that only this node can serve, including those that no Pod is using."""
     try:
@@ -163,7 +163,7 @@ def _add_pinned_volumes(
 
 
 def _add_registry(
-    kube: Kube, inventory: NodeInventory, nodes: Sequence[JsonObject]
+    kube: Kube, inventory: NodeInventory, nodes: Sequence[NodeObject]
 ) -> NodeInventory:
     """Add the node's part in MetalK8s's registry. Its archives may outlive its label."""
     label = roles.format_label_key(roles.REGISTRY)
@@ -176,7 +176,7 @@ def _add_registry(
 
 
 def _find_pinned(
-    volumes: Collection[JsonObject], name: str, nodes: Sequence[JsonObject]
+    volumes: Collection[JsonObject], name: str, nodes: Sequence[NodeObject]
 ) -> list[PinnedVolume]:
     node = next((item for item in nodes if get_name(item) == name), None)
     other_nodes = [item for item in nodes if item is not node]
@@ -184,7 +184,7 @@ def _find_pinned(
 
 
 def _find_contact(
-    cluster: ClusterContext, settings: Settings, name: str, node: JsonObject | None
+    cluster: ClusterContext, settings: Settings, name: str, node: NodeObject | None
 ) -> NodeSpec | None:
     """Return the node's address and SSH settings, or None if they are unknown."""
     if name in settings.nodes:
@@ -199,7 +199,7 @@ def _find_contact(
     return contact
 
 
-def _parse_contact(node: JsonObject | None) -> NodeSpec | None:
+def _parse_contact(node: NodeObject | None) -> NodeSpec | None:
     try:
         return infer_spec(node) if node else None
     except SettingsError:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels
+from metalk8s_expand.clients.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.etcd.members import Member, find_by_node, find_unclaimed
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.node_addresses import list_internal_ips
@@ -40,7 +41,7 @@ class NodeInventory:
 
     name: str
     declared: NodeSpec | None = None
-    node: Object | None = None
+    node: NodeObject | None = None
     members: tuple[Member, ...] = ()
     # The addresses of the other nodes, as ``health.node_addresses`` returns them.
     others: Mapping[str, Sequence[str]] = field(default_factory=dict)
@@ -56,7 +57,7 @@ class NodeInventory:
     # seen. Both are read only if the host has not identified itself as this node.
     kubelet_is_alive: bool = False
     last_renewal: str = ""
-    pods: tuple[Object, ...] = ()
+    pods: tuple[PodObject, ...] = ()
     # The claims of these Pods whose volumes are on the node's disks.
     local_claims: Collection[Claim] = frozenset()
     pinned_volumes: tuple[PinnedVolume, ...] = ()

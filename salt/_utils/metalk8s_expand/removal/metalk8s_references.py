@@ -10,12 +10,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from typing import cast
 from urllib.parse import urlsplit
 
 from metalk8s_expand.clients.clock import Pending, Wait, poll_until
-from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.client import Kube, explain_forbidden
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import (
+    PodObject,
+)
 from metalk8s_expand.clients.salt import orchestration_result, orchestrations, saltenv
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
@@ -223,12 +226,12 @@ def _report_etcd_endpoints(
     Changing the flag restarts every API server, so the operator chooses the time.
     """
     try:
-        pods = kube.listed(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
+        listed = kube.listed(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
     except ExpandError as error:
         return [f"the API servers may still list {name} as an etcd endpoint: {error.as_problem}"]
     nodes = [
         sanitize(pod["spec"].get("nodeName", ""))
-        for pod in pods
+        for pod in cast("list[PodObject]", listed)
         if any(host in addresses for host in _parse_etcd_hosts(pod))
     ]
     # The mirror Pod of the removed node may outlive its Node for a minute.
@@ -243,7 +246,7 @@ def _report_etcd_endpoints(
     ]
 
 
-def _parse_etcd_hosts(pod: JsonObject) -> list[str]:
+def _parse_etcd_hosts(pod: PodObject) -> list[str]:
     """Return the hosts in the flag ``--etcd-servers`` of an API server's Pod."""
     urls = []
     for container in pod["spec"].get("containers") or ():

@@ -11,10 +11,13 @@ import http.client
 import json
 import ssl
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, cast
 from urllib.parse import quote
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
+from metalk8s_expand.clients.kubernetes.types import (
+    NodeObject,
+)
 from metalk8s_expand.errors import DeployError, UnreachableError
 from metalk8s_expand.nodes import health
 from metalk8s_expand.parsing.addresses import join_host_port
@@ -34,7 +37,7 @@ ReadNode = Callable[[str], Mapping[str, Any] | None]
 
 def own_node(
     name: str, pki: str = PKI, host: str = PROXY_HOST, port: int = PROXY_PORT
-) -> dict[str, Any] | None:
+) -> NodeObject | None:
     """Return the Node object of this host, or None without one.
 
     A kubelet may read its own Node. Raises UnreachableError if no API server gives an answer.
@@ -59,14 +62,14 @@ def own_node(
         raise UnreachableError(
             f"{place} answers the request for the Node with {status}: {sanitize(text, 200)}"
         )
-    return answer
+    return cast(NodeObject, answer)
 
 
 def wait_until_ready(
     name: str,
     timeout_s: float,
     clock: Clock,
-    read: Callable[[str], Mapping[str, Any] | None] = own_node,
+    read: Callable[[str], NodeObject | None] = own_node,
 ) -> None:
     """Wait until the API has the Node of this host as Ready.
 

@@ -21,9 +21,9 @@ from urllib.parse import urlsplit
 
 from metalk8s_expand.certificates import signing_policies, x509
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.clients.salt.master import get_configured_id
 from metalk8s_expand.clients.salt.minions import Minions
@@ -125,7 +125,7 @@ def compile_pillar(
     return data
 
 
-def parse_observed_host(item: Mapping[str, Any]) -> PillarHost:
+def parse_observed_host(item: NodeObject) -> PillarHost:
     """Return the host of an undeclared Node object."""
     metadata = item.get("metadata") or {}
     node_roles = roles.parse_roles(metadata.get("labels") or {})
@@ -147,7 +147,7 @@ def parse_bootstrap_host(bootstrap: Mapping[str, Any]) -> PillarHost:
 def collect_hosts(
     cluster: Mapping[str, Any],
     declared: Iterable[NodeSpec],
-    observed: Sequence[Mapping[str, Any]],
+    observed: Sequence[NodeObject],
     seen: Mapping[str, str] | None = None,
 ) -> dict[str, PillarHost]:
     """Return every known host by name.
@@ -184,7 +184,7 @@ def collect_hosts(
     return hosts
 
 
-def _uid(node_obj: Mapping[str, Any]) -> str:
+def _uid(node_obj: NodeObject) -> str:
     return str((node_obj.get("metadata") or {}).get("uid", ""))
 
 
@@ -200,7 +200,7 @@ def _seen(opts: Mapping[str, Any]) -> dict[str, str]:
 def _remember(
     opts: Mapping[str, Any],
     before: Mapping[str, str],
-    observed: Sequence[Mapping[str, Any]],
+    observed: Sequence[NodeObject],
     hosts: Mapping[str, PillarHost],
 ) -> None:
     """Store the address of each registered Node. A Node without one keeps that of before."""
@@ -324,7 +324,7 @@ def _subject(cluster: Mapping[str, Any], host: PillarHost) -> signing_policies.S
     return signing_policies.Subject(host.name, host.address, host.roles, names, (service,))
 
 
-def _observed(minion: str, kubeconfig: str) -> tuple[list[JsonObject], str]:
+def _observed(minion: str, kubeconfig: str) -> tuple[list[NodeObject], str]:
     """Return the registered Nodes, and why they are unknown if the API does not answer."""
     if not Path(kubeconfig).exists():
         return [], ""
@@ -418,7 +418,7 @@ def build_renewal_data(cluster: ClusterContext, name: str | None = None) -> dict
     }
 
 
-def _ca_server(nodes: Sequence[Mapping[str, Any]]) -> str:
+def _ca_server(nodes: Sequence[NodeObject]) -> str:
     """Return the minion that signs certificates."""
     authorities = [
         get_name(item)

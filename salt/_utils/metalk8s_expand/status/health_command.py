@@ -9,9 +9,9 @@ from typing import Any
 from metalk8s_expand.certificates import expiry
 from metalk8s_expand.certificates import inspection as certificates_inspection
 from metalk8s_expand.certificates.collection import collect_certificates, summarize_expiry
-from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import cache, minions, saltenv
 from metalk8s_expand.clients.salt.master import get_master_node
 from metalk8s_expand.cluster import verification
@@ -120,7 +120,7 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
 def _node_problems(
     access: ClusterAccess,
     nodes: Sequence[NodeSpec],
-    observed: Mapping[str, JsonObject],
+    observed: Mapping[str, NodeObject],
     members: Sequence[Member] | None,
     unfinished: Mapping[str, str],
 ) -> list[str]:
@@ -166,7 +166,7 @@ def _api_server_problems(overview: Overview, checked: Collection[str]) -> list[s
 
 
 def _describe_unchecked(
-    settings: Settings, observed: Mapping[str, JsonObject], names: Sequence[str] | None
+    settings: Settings, observed: Mapping[str, NodeObject], names: Sequence[str] | None
 ) -> list[str]:
     """Return the nodes that the verdict does not cover."""
     if names is not None:
@@ -206,12 +206,12 @@ def _hint(settings: Settings, answers: Mapping[str, Any], complete: bool) -> str
     return "; ".join(["the first problem often causes the others", *commands])
 
 
-def index_nodes(ctx: CommandContext) -> dict[str, JsonObject]:
+def index_nodes(ctx: CommandContext) -> dict[str, NodeObject]:
     return {node_obj["metadata"]["name"]: node_obj for node_obj in ctx.cluster.kube.nodes()}
 
 
 def list_deployed_nodes(
-    observed: Mapping[str, JsonObject], names: Sequence[str] | None = None
+    observed: Mapping[str, NodeObject], names: Sequence[str] | None = None
 ) -> list[str]:
     """Return the deployed nodes among ``names``, or all of them, also undeclared ones.
 

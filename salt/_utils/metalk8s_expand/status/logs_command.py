@@ -16,7 +16,7 @@ from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.request import parse_node_name
 from metalk8s_expand.config.settings import WRONG_ARGUMENTS
-from metalk8s_expand.errors import ExpandError, Problem, SettingsError, UnreachableError
+from metalk8s_expand.errors import ExpandError, InvalidField, SettingsError, UnreachableError
 from metalk8s_expand.nodes.observed import infer_spec
 from metalk8s_expand.parsing.suggestions import suggest
 from metalk8s_expand.remote import host_facts, read_logs
@@ -41,7 +41,7 @@ def logs(ctx: CommandContext, node: object, lines: object) -> Result:
     declared = settings.nodes.get(name)
     if not (declared or ctx.minions.accepted([name]) or ctx.cluster.kube.node(name)):
         remedy = suggest(name, [*settings.nodes, *sorted(ctx.minions.accepted())])
-        problem = Problem("node", name, "is no declared node, no Node and no minion", remedy)
+        problem = InvalidField("node", name, "is no declared node, no Node and no minion", remedy)
         raise SettingsError(WRONG_ARGUMENTS, problems=[problem])
 
     def target() -> Target:

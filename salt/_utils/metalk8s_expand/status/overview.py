@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.members import Member
 from metalk8s_expand.nodes import health, roles, termination
@@ -31,7 +32,7 @@ class Dns:
     """The Deployment of CoreDNS and its Pods."""
 
     deployment: Object
-    pods: Sequence[Object]
+    pods: Sequence[PodObject]
 
 
 @dataclass(frozen=True)
@@ -41,7 +42,7 @@ class Overview:
     ``alive`` says whether the holder of the lock still renews it.
     """
 
-    nodes: Sequence[Object]
+    nodes: Sequence[NodeObject]
     etcd: Sequence[Member] | Unknown
     endpoints: Sequence[Object] | Unknown
     dns: Dns | Unknown
@@ -69,7 +70,7 @@ class Overview:
         return dict(sanitize_json(parts))
 
 
-def summarize_nodes(nodes: Iterable[Object]) -> dict[str, Any]:
+def summarize_nodes(nodes: Iterable[NodeObject]) -> dict[str, Any]:
     """Return the number of Nodes and of Ready ones, ``total`` and ``ready``, also by role.
 
     A Node counts in each of its ``roles``. A terminating Node does not count as ready.
@@ -112,7 +113,7 @@ def summarize_etcd(answer: Sequence[Member] | Unknown) -> dict[str, Any]:
 
 
 def summarize_api_servers(
-    nodes: Iterable[Object], endpoints: Sequence[Object] | Unknown
+    nodes: Iterable[NodeObject], endpoints: Sequence[Object] | Unknown
 ) -> dict[str, Any]:
     """Return which control-plane nodes have an API server that is an endpoint of its Service.
 

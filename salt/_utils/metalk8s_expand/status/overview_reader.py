@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.verification import COREDNS, NAMESPACE
 from metalk8s_expand.errors import ExpandError, UnreachableError
@@ -25,7 +25,7 @@ Answer = TypeVar("Answer")
 
 
 def read_overview(
-    access: ClusterAccess, leases: LeaseClient, nodes: Sequence[JsonObject], now: float
+    access: ClusterAccess, leases: LeaseClient, nodes: Sequence[NodeObject], now: float
 ) -> Overview:
     """Return the overview of the cluster with these Node objects. ``now`` is in epoch seconds."""
     kube = access.kube

@@ -13,9 +13,9 @@ from typing import Any
 
 from metalk8s_expand import supported
 from metalk8s_expand.certificates.collection import summarize_expiry
-from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.clients.kubernetes.metadata import get_labels
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, read_master_pillar
 from metalk8s_expand.cluster import roster
@@ -126,7 +126,7 @@ def _configured(ctx: CommandContext) -> tuple[Settings, Result, SettingsError | 
     return fill_defaults(declared, known), configuration, mistake
 
 
-def _status(node: NodeSpec, node_obj: JsonObject | None, in_progress: bool) -> dict[str, Any]:
+def _status(node: NodeSpec, node_obj: NodeObject | None, in_progress: bool) -> dict[str, Any]:
     """Return the state of a node. A node in deployment has no problems to report yet."""
     if node_obj is not None and termination.is_terminating(node_obj):
         problem = termination.explain(node_obj, node)
@@ -137,7 +137,7 @@ def _status(node: NodeSpec, node_obj: JsonObject | None, in_progress: bool) -> d
     return _registered(node_obj, node.roles, health.find_node_problems(node, node_obj))
 
 
-def _describe_undeclared(node_obj: JsonObject) -> dict[str, Any]:
+def _describe_undeclared(node_obj: NodeObject) -> dict[str, Any]:
     """Return the state of a Node that the pillar does not declare."""
     node_roles = roles.parse_roles(get_labels(node_obj))
     if termination.is_terminating(node_obj):
@@ -147,7 +147,7 @@ def _describe_undeclared(node_obj: JsonObject) -> dict[str, Any]:
 
 
 def _registered(
-    node_obj: JsonObject, node_roles: Sequence[str], problems: list[str], declared: bool = True
+    node_obj: NodeObject, node_roles: Sequence[str], problems: list[str], declared: bool = True
 ) -> dict[str, Any]:
     """Return the state of a registered Node with these problems, and with its cordon."""
     cordon = health.find_cordon_problems(node_obj, declared)

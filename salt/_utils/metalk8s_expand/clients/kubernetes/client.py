@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, JsonObject, KubeApi
+from metalk8s_expand.clients.kubernetes.types import (
+    DaemonSetObject,
+    NodeObject,
+    PodObject,
+)
 from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.errors import ConflictError, UnreachableError
 
@@ -20,7 +25,7 @@ class Kube(KubeApi):
     """Client of one API server; a missing object is None."""
 
     # The Nodes of the block of ``one_list`` by selector; None outside of it.
-    _listed_nodes: dict[str, list[JsonObject]] | None = None
+    _listed_nodes: dict[str, list[NodeObject]] | None = None
 
     @contextmanager
     def one_list(self) -> Iterator[None]:
@@ -36,36 +41,37 @@ class Kube(KubeApi):
         finally:
             self._listed_nodes = outer
 
-    def nodes(self, selector: str = "") -> list[JsonObject]:
+    def nodes(self, selector: str = "") -> list[NodeObject]:
         """Return all Nodes, or those that match a label selector, reduced as by ``node``."""
         known = {} if self._listed_nodes is None else self._listed_nodes
         if selector not in known:
             query = {"labelSelector": selector} if selector else None
-            known[selector] = self.listed(NODES, query, _slim)
+            known[selector] = cast("list[NodeObject]", self.listed(NODES, query, _slim))
         return list(known[selector])
 
-    def cordoned_nodes(self) -> list[JsonObject]:
+    def cordoned_nodes(self) -> list[NodeObject]:
         """Return the cordoned Nodes, reduced as by ``node``, with the manager of each cordon."""
-        return self.listed(NODES, {"fieldSelector": "spec.unschedulable=true"}, _slim)
+        nodes = self.listed(NODES, {"fieldSelector": "spec.unschedulable=true"}, _slim)
+        return cast("list[NodeObject]", nodes)
 
-    def node(self, name: str) -> JsonObject | None:
+    def node(self, name: str) -> NodeObject | None:
         """Return one Node without its images and field managers, except the manager that cordoned
         it.
         """
         node_obj = self.get(f"{NODES}/{name}")
         if node_obj is not None:
             _slim(node_obj)
-        return node_obj
+        return cast("NodeObject | None", node_obj)
 
-    def create_node(self, manifest: Mapping[str, Any]) -> JsonObject:
-        return self.create(NODES, manifest)
+    def create_node(self, manifest: Mapping[str, Any]) -> NodeObject:
+        return cast(NodeObject, self.create(NODES, manifest))
 
-    def merge_patch_node(self, name: str, patch: Mapping[str, Any]) -> JsonObject | None:
-        return self.merge_patch(f"{NODES}/{name}", patch)
+    def merge_patch_node(self, name: str, patch: Mapping[str, Any]) -> NodeObject | None:
+        return cast("NodeObject | None", self.merge_patch(f"{NODES}/{name}", patch))
 
-    def json_patch_node(self, name: str, patch: Sequence[Mapping[str, Any]]) -> JsonObject | None:
+    def json_patch_node(self, name: str, patch: Sequence[Mapping[str, Any]]) -> NodeObject | None:
         """Apply a JSON Patch and return the Node; a failed ``test`` raises ConflictError."""
-        return self.json_patch(f"{NODES}/{name}", patch)
+        return cast("NodeObject | None", self.json_patch(f"{NODES}/{name}", patch))
 
     def delete_node(self, name: str, uid: str, version: str = "") -> bool:
         """Delete the Node with this UID and return whether it existed.
@@ -76,7 +82,7 @@ class Kube(KubeApi):
         body = {"preconditions": {"uid": uid, **({"resourceVersion": version} if version else {})}}
         return self.request("DELETE", f"{NODES}/{name}", body) is not None
 
-    def pods(self, namespace: str, query: Mapping[str, str] | None = None) -> list[JsonObject]:
+    def pods(self, namespace: str, query: Mapping[str, str] | None = None) -> list[PodObject]:
         """Return the Pods of one namespace, without what their containers are made of."""
 
         def slim(pod: JsonObject) -> None:
@@ -85,18 +91,19 @@ class Kube(KubeApi):
             for part in ("containers", "initContainers", "volumes"):
                 (pod.get("spec") or {}).pop(part, None)
 
-        return self.listed(f"/api/v1/namespaces/{namespace}/pods", query, slim)
+        pods = self.listed(f"/api/v1/namespaces/{namespace}/pods", query, slim)
+        return cast("list[PodObject]", pods)
 
-    def pods_of(self, node: str) -> list[JsonObject]:
+    def pods_of(self, node: str) -> list[PodObject]:
         """Return the Pods of kube-system that are bound to one Node."""
         return self.pods("kube-system", {"fieldSelector": f"spec.nodeName={node}"})
 
-    def pod(self, namespace: str, name: str) -> JsonObject | None:
-        return self.get(f"/api/v1/namespaces/{namespace}/pods/{name}")
+    def pod(self, namespace: str, name: str) -> PodObject | None:
+        return cast("PodObject | None", self.get(f"/api/v1/namespaces/{namespace}/pods/{name}"))
 
-    def daemon_sets(self, namespace: str) -> list[JsonObject]:
+    def daemon_sets(self, namespace: str) -> list[DaemonSetObject]:
         path = f"/apis/apps/v1/namespaces/{namespace}/daemonsets"
-        return self.listed(path, None, drop_managed_fields)
+        return cast("list[DaemonSetObject]", self.listed(path, None, drop_managed_fields))
 
     def config_map(self, namespace: str, name: str) -> JsonObject | None:
         return self.get(f"{_config_maps(namespace)}/{name}")

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-Object = Mapping[str, Any]
+from metalk8s_expand.clients.kubernetes.types import ApiObject, ObjectMeta
+
+JsonMapping = Mapping[str, Any]
 
 FIELD_MANAGER = "metalk8s-expand"
 # The Lease that serves as the lock of a run.
@@ -13,19 +15,26 @@ LEASE_NAMESPACE = "kube-system"
 LEASE_NAME = "metalk8s-expand"
 
 
-def get_uid(observed: Object) -> str:
-    return str(get_mapping(observed, "metadata").get("uid") or "")
+def get_name(obj: ApiObject | JsonMapping) -> str:
+    return str(_get_metadata(obj).get("name", ""))
 
 
-def get_mapping(parent: Object, key: str) -> Object:
-    """Return a section of an API object; {} if it is absent or null."""
+def get_uid(obj: ApiObject | JsonMapping) -> str:
+    return str(_get_metadata(obj).get("uid") or "")
+
+
+def get_labels(obj: ApiObject | JsonMapping) -> Mapping[str, str]:
+    return _get_metadata(obj).get("labels") or {}
+
+
+def get_annotations(obj: ApiObject | JsonMapping) -> Mapping[str, str]:
+    return _get_metadata(obj).get("annotations") or {}
+
+
+def _get_metadata(obj: ApiObject | JsonMapping) -> ObjectMeta:
+    return obj.get("metadata") or {}
+
+
+def get_mapping(parent: JsonMapping, key: str) -> JsonMapping:
+    """Return a section of an API object, or an empty mapping if it is absent or null."""
     return parent.get(key) or {}
-
-
-def get_name(node_obj: Mapping[str, Any]) -> str:
-    return str((node_obj.get("metadata") or {}).get("name", ""))
-
-
-def get_labels(node_obj: Mapping[str, Any]) -> Mapping[str, Any]:
-    labels: Mapping[str, Any] = (node_obj.get("metadata") or {}).get("labels") or {}
-    return labels

@@ -11,7 +11,7 @@ from typing import Any
 
 from metalk8s_expand.clients.salt.master import get_pillar_id
 from metalk8s_expand.console.salt_output import hide_logs_from_terminal
-from metalk8s_expand.errors import Problem, SettingsError
+from metalk8s_expand.errors import InvalidField, SettingsError
 from metalk8s_expand.pillar_guard import isolation
 
 PILLAR_KEY = "metalk8s_expand"
@@ -52,7 +52,7 @@ class CompiledPillar:
 
     data: dict[str, Any]
     name: str
-    problems: tuple[Problem | str, ...] = ()
+    problems: tuple[InvalidField | str, ...] = ()
     files: Mapping[Path, Any] = field(default_factory=dict)
 
     @property
@@ -145,7 +145,7 @@ def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> Com
     )
     with hide_logs_from_terminal(opts), isolation.suppress_quoted_source():
         data = dict(RecordedPillar(own, grains, name, None).compile_pillar())
-    problems: list[Problem | str] = []
+    problems: list[InvalidField | str] = []
     for error in data.pop("_errors", ()):
         problems += _top_problems(str(error), own) or _reasons(str(error), files, own)
     if not problems and PILLAR_KEY not in data:
@@ -255,7 +255,7 @@ class MasterGrains(dict[str, Any]):
         return self
 
 
-def _contradictions(files: Mapping[Path, _File]) -> Iterator[Problem]:
+def _contradictions(files: Mapping[Path, _File]) -> Iterator[InvalidField]:
     """Yield the nodes that two files declare, each with an address, and with different values.
 
     Salt merges the files, so that one of the two hosts would never be added, or get other roles.
@@ -279,7 +279,7 @@ def _contradictions(files: Mapping[Path, _File]) -> Iterator[Problem]:
                     " that overrides values has no address"
                 )
                 message = f"is declared in two pillar files, {other} and {path}"
-                yield Problem(f"{PILLAR_KEY}:nodes:{name}", address, message, remedy)
+                yield InvalidField(f"{PILLAR_KEY}:nodes:{name}", address, message, remedy)
                 break
             entries.append((path, entry))
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
 
 from metalk8s_expand.clients.clock import Clock, Wait, poll_problems
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.kubernetes.types import PodObject
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.expansion.adjustments.rules import CONTROLLER_MANAGER
@@ -59,7 +59,7 @@ def _wait_for_restart(
 
 def _count_restarts_if_ready(kube: Kube, master: str) -> int | None:
     """Return the restart count of a master's controller manager, or None unless it is Ready."""
-    pod: Mapping[str, Any] = kube.pod(health.NAMESPACE, f"{CONTROLLER_MANAGER}-{master}") or {}
+    pod: PodObject = kube.pod(health.NAMESPACE, f"{CONTROLLER_MANAGER}-{master}") or {}
     containers = (pod.get("status") or {}).get("containerStatuses") or ()
     if not containers or health.find_ready_problems(pod):
         return None

@@ -6,6 +6,11 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import (
+    DaemonSetObject,
+    NodeObject,
+    PodObject,
+)
 from metalk8s_expand.nodes.selectors import matches_any_term
 from metalk8s_expand.nodes.termination import is_terminating
 
@@ -23,7 +28,9 @@ _ALWAYS_TOLERATED = {
 }
 
 
-def find_missing(node: Object, daemon_sets: Iterable[Object], pods: Iterable[Object]) -> list[str]:
+def find_missing(
+    node: NodeObject, daemon_sets: Iterable[DaemonSetObject], pods: Iterable[PodObject]
+) -> list[str]:
     """Return the names of the DaemonSets that select this Node and have none of these Pods.
 
     A DaemonSet without a Pod on any node is left out: its problem is not the new node.
@@ -44,7 +51,7 @@ def find_missing(node: Object, daemon_sets: Iterable[Object], pods: Iterable[Obj
     ]
 
 
-def _selects(pod_spec: Object, node: Object) -> bool:
+def _selects(pod_spec: Object, node: NodeObject) -> bool:
     if pod_spec.get("nodeName") not in (None, get_name(node)):
         return False
     if not (pod_spec.get("nodeSelector") or {}).items() <= get_labels(node).items():

@@ -10,8 +10,9 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from metalk8s_expand.clients.clock import Wait, poll_problems, retry_on_conflict
-from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, JsonObject
+from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.errors import DeadlineError, DeployError, ExpandError, UnreachableError
 from metalk8s_expand.expansion.adjustments import controller_manager, coredns, daemon_sets
@@ -48,7 +49,7 @@ def find_pending(kube: Kube, record: JournalRecord | None) -> dict[str, list[str
     return pending
 
 
-def _is_in_service(node_obj: JsonObject | None) -> bool:
+def _is_in_service(node_obj: NodeObject | None) -> bool:
     if node_obj is None or termination.is_terminating(node_obj):
         return False
     return health.is_deployed(node_obj) and not is_cordoned(node_obj)

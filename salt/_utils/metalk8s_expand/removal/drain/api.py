@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass
-from typing import Any
+from typing import cast
 
 from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
 from metalk8s_expand.clients.kubernetes.timestamps import parse_timestamp
+from metalk8s_expand.clients.kubernetes.types import (
+    PodObject,
+)
 from metalk8s_expand.errors import ConflictError, UnreachableError
 from metalk8s_expand.removal.drain.rules import Claim
 
@@ -40,12 +43,13 @@ class EvictionResult:
 UNFINISHED = EvictionResult(None, "the drain timed out before its eviction got a response")
 
 
-def list_pods(kube: Kube, node: str) -> list[JsonObject]:
+def list_pods(kube: Kube, node: str) -> list[PodObject]:
     """Return the Pods of all namespaces that are bound to a Node."""
-    return kube.listed(PODS, {"fieldSelector": f"spec.nodeName={node}"})
+    pods = kube.listed(PODS, {"fieldSelector": f"spec.nodeName={node}"})
+    return cast("list[PodObject]", pods)
 
 
-def evict(kube: Kube, pod: Mapping[str, Any], dry_run: bool = False) -> EvictionResult:
+def evict(kube: Kube, pod: PodObject, dry_run: bool = False) -> EvictionResult:
     """Request the eviction of the Pod with this UID. A failed request is a result, not an error.
 
     A dry run consults disruption budgets and admission webhooks, but changes nothing.
@@ -74,7 +78,7 @@ def evict(kube: Kube, pod: Mapping[str, Any], dry_run: bool = False) -> Eviction
 
 def evict_all(
     kube: Kube,
-    pods: Sequence[Mapping[str, Any]],
+    pods: Sequence[PodObject],
     dry_run: bool = False,
     may_continue: Callable[[], bool] = lambda: True,
 ) -> list[EvictionResult]:
@@ -95,7 +99,7 @@ def evict_all(
         pool.shutdown(wait=False, cancel_futures=True)
 
 
-def compute_grace_left_s(pod: Mapping[str, Any], now: float) -> float:
+def compute_grace_left_s(pod: PodObject, now: float) -> float:
     """Return the seconds until a terminating Pod's grace period ends; negative if it is over."""
     # Despite its name, deletionTimestamp is the end of the grace period.
     return parse_timestamp(pod["metadata"]["deletionTimestamp"]) - now

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
+from metalk8s_expand.clients.kubernetes.types import PodObject
 from metalk8s_expand.nodes.termination import CLEAR_FINALIZERS
 from metalk8s_expand.removal.drain.rules import format_pod_name, has_finished
 from metalk8s_expand.sanitize import sanitize
@@ -55,7 +56,7 @@ class BlockedPod:
         }
 
 
-def explain_rejection(pod: Object, status: int | None, message: str) -> BlockedPod:
+def explain_rejection(pod: PodObject, status: int | None, message: str) -> BlockedPod:
     """Explain a failed eviction. ``status`` is None if the API server did not respond.
 
     The status alone does not identify the cause: a webhook may choose any status, and 500 stands
@@ -94,7 +95,7 @@ def _classify_rejection(message: str) -> Cause:
     return next((cause for marker, cause in markers if marker in message), Cause.API_ERROR)
 
 
-def explain_termination(pod: Object, grace_left_s: float) -> BlockedPod:
+def explain_termination(pod: PodObject, grace_left_s: float) -> BlockedPod:
     """Explain why a terminating Pod still exists. ``grace_left_s`` is negative if it is overdue."""
     metadata = pod["metadata"]
     # The kubelet sets the grace period to zero once the containers have stopped.
@@ -114,7 +115,7 @@ def explain_termination(pod: Object, grace_left_s: float) -> BlockedPod:
     )
 
 
-def predict_slow_termination(pod: Object, timeout_s: float) -> BlockedPod | None:
+def predict_slow_termination(pod: PodObject, timeout_s: float) -> BlockedPod | None:
     """Return what may keep a Pod beyond the timeout even though its eviction is allowed."""
     finalizers = pod["metadata"].get("finalizers") or ()
     custom_finalizers = [name for name in finalizers if name != _JOB_TRACKING_FINALIZER]
@@ -126,7 +127,7 @@ def predict_slow_termination(pod: Object, timeout_s: float) -> BlockedPod | None
     return None
 
 
-def _blocked_by_finalizers(pod: Object, finalizers: list[str]) -> BlockedPod:
+def _blocked_by_finalizers(pod: PodObject, finalizers: list[str]) -> BlockedPod:
     return BlockedPod(
         format_pod_name(pod),
         Cause.FINALIZER,
@@ -136,14 +137,14 @@ def _blocked_by_finalizers(pod: Object, finalizers: list[str]) -> BlockedPod:
     )
 
 
-def _blocked_by_grace_period(pod: Object, detail: str) -> BlockedPod:
+def _blocked_by_grace_period(pod: PodObject, detail: str) -> BlockedPod:
     hint = f"increase drain_timeout_s, or stop it now: {_kubectl('delete', pod)} --grace-period=1"
     return BlockedPod(format_pod_name(pod), Cause.GRACE_PERIOD, detail, hint)
 
 
-def _kubectl(verb: str, pod: Object) -> str:
+def _kubectl(verb: str, pod: PodObject) -> str:
     return f"kubectl --namespace {_namespace(pod)} {verb} pod {pod['metadata']['name']}"
 
 
-def _namespace(pod: Object) -> str:
+def _namespace(pod: PodObject) -> str:
     return str(pod["metadata"]["namespace"])

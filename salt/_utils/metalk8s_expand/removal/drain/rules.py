@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from metalk8s_expand.clients.kubernetes.types import PodObject
 from metalk8s_expand.sanitize import sanitize
 
 Object = Mapping[str, Any]
@@ -49,7 +50,7 @@ class Obstacle:
         return f"{self.reason}: {self.option}=True"
 
 
-def select_pods_to_evict(pods: Iterable[Pod]) -> list[Pod]:
+def select_pods_to_evict(pods: Iterable[PodObject]) -> list[PodObject]:
     """Return the Pods that a drain must evict."""
     return [
         pod
@@ -60,7 +61,7 @@ def select_pods_to_evict(pods: Iterable[Pod]) -> list[Pod]:
 
 
 def find_obstacles(
-    pods: Iterable[Object], allowed: AllowedLosses, local_claims: Collection[Claim] = ()
+    pods: Iterable[PodObject], allowed: AllowedLosses, local_claims: Collection[Claim] = ()
 ) -> list[Obstacle]:
     """Return why these Pods may not be evicted. A Pod that is already terminating is no obstacle.
 
@@ -91,7 +92,7 @@ def find_obstacles(
     return problems
 
 
-def list_claims(pod: Object) -> list[Claim]:
+def list_claims(pod: PodObject) -> list[Claim]:
     """Return the PersistentVolumeClaims of a Pod.
 
     The claim of a generic ephemeral volume is named after the Pod and the volume.
@@ -108,25 +109,25 @@ def list_claims(pod: Object) -> list[Claim]:
     return pod_claims
 
 
-def format_pod_name(pod: Object) -> str:
+def format_pod_name(pod: PodObject) -> str:
     return f"{_metadata(pod).get('namespace', '')}/{_metadata(pod).get('name', '')}"
 
 
-def get_pod_identity(pod: Object) -> str:
+def get_pod_identity(pod: PodObject) -> str:
     """Return the UID of a Pod (or its title), because a new Pod can have the name of an old one."""
     return str(_metadata(pod).get("uid") or format_pod_name(pod))
 
 
-def is_terminating(pod: Object) -> bool:
+def is_terminating(pod: PodObject) -> bool:
     return bool(_metadata(pod).get("deletionTimestamp"))
 
 
-def get_controller_kind(pod: Object) -> str:
+def get_controller_kind(pod: PodObject) -> str:
     """Return the kind of the controller that would recreate the Pod; empty if there is none."""
     return str(_controller_reference(pod).get("kind", ""))
 
 
-def describe_owner(pod: Object) -> str:
+def describe_owner(pod: PodObject) -> str:
     """Return the kind and name of the Pod's controller, or of the Pod if it has none."""
     reference = _controller_reference(pod)
     if not reference:
@@ -134,7 +135,7 @@ def describe_owner(pod: Object) -> str:
     return sanitize(f"{reference['kind']} {_metadata(pod)['namespace']}/{reference['name']}")
 
 
-def tolerates_cordon(pod: Object) -> bool:
+def tolerates_cordon(pod: PodObject) -> bool:
     """Return whether the scheduler may bind the Pod to a cordoned Node."""
     for toleration in (pod.get("spec") or {}).get("tolerations") or ():
         key = toleration.get("key")
@@ -144,18 +145,18 @@ def tolerates_cordon(pod: Object) -> bool:
     return False
 
 
-def has_finished(pod: Object) -> bool:
+def has_finished(pod: PodObject) -> bool:
     return (pod.get("status") or {}).get("phase") in FINISHED_PHASES
 
 
-def _controller_reference(pod: Object) -> Object:
+def _controller_reference(pod: PodObject) -> Object:
     owners: Sequence[Object] = _metadata(pod).get("ownerReferences") or ()
     return next((owner for owner in owners if owner.get("controller")), {})
 
 
-def _volumes(pod: Object) -> Sequence[Object]:
+def _volumes(pod: PodObject) -> Sequence[Object]:
     return (pod.get("spec") or {}).get("volumes") or ()
 
 
-def _metadata(pod: Object) -> Object:
+def _metadata(pod: PodObject) -> Object:
     return pod.get("metadata") or {}

@@ -12,9 +12,9 @@ from metalk8s_expand.clients.clock import (
     poll_until,
     retry_until,
 )
-from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.metadata import get_uid
+from metalk8s_expand.clients.kubernetes.types import PodObject
 from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import ConflictError, DeadlineError, DeployError
 from metalk8s_expand.nodes import health
@@ -29,7 +29,6 @@ from metalk8s_expand.removal.drain.api import (
 )
 from metalk8s_expand.removal.drain.blocked_pods import BlockedPod, Cause
 from metalk8s_expand.removal.drain.rules import (
-    Object,
     describe_owner,
     find_obstacles,
     format_pod_name,
@@ -121,7 +120,7 @@ def predict_blocked_pods(
     return [*rejected, *slow]
 
 
-def _predict_termination(pod: Object, timeout_s: float, now: float) -> BlockedPod | None:
+def _predict_termination(pod: PodObject, timeout_s: float, now: float) -> BlockedPod | None:
     if not is_terminating(pod):
         return blocked_pods.predict_slow_termination(pod, timeout_s)
     grace_left_s = compute_grace_left_s(pod, now)
@@ -147,9 +146,9 @@ class _Drain:
         self._next_eviction = self._clock.monotonic()
         self._deadline = self._clock.monotonic() + removal.options.drain_timeout_s
         self._rejections: dict[str, BlockedPod] = {}
-        self._pods: list[JsonObject] = []
+        self._pods: list[PodObject] = []
         # The Pods to evict, by UID.
-        self.selected: dict[str, JsonObject] = {}
+        self.selected: dict[str, PodObject] = {}
         # The UIDs of terminating Pods that the kubelet cannot stop. The reset of the host will.
         self.abandoned: set[str] = set()
         self.blocked: list[BlockedPod] = []
@@ -204,7 +203,7 @@ class _Drain:
     def _list_pods(self) -> None:
         self._pods = select_pods_to_evict(list_pods(self._kube, self._removal.name))
 
-    def _pending_pods(self) -> list[JsonObject]:
+    def _pending_pods(self) -> list[PodObject]:
         awaited = self.selected.keys() - self.abandoned
         return [pod for pod in self._pods if get_pod_identity(pod) in awaited]
 
@@ -212,7 +211,7 @@ class _Drain:
         """Select new Pods, except replacements that tolerate the cordon. Check the data guards."""
         evicted_owners = {describe_owner(pod) for pod in self.selected.values()}
 
-        def has_come_back(pod: JsonObject) -> bool:
+        def has_come_back(pod: PodObject) -> bool:
             is_replacement = describe_owner(pod) in evicted_owners
             return is_replacement and tolerates_cordon(pod)
 
@@ -243,7 +242,7 @@ class _Drain:
         if overdue and health.find_ready_problems(self._kube.node(self._removal.name) or {}):
             self.abandoned.update(map(get_pod_identity, overdue))
 
-    def _evict_if_due(self, pods: Sequence[JsonObject]) -> None:
+    def _evict_if_due(self, pods: Sequence[PodObject]) -> None:
         if not pods or self._clock.monotonic() < self._next_eviction:
             return
         results = evict_all(self._kube, pods, may_continue=self._may_evict)
@@ -263,7 +262,7 @@ class _Drain:
         self._removal.run.ensure_not_stopped()
         return self._clock.monotonic() < self._deadline
 
-    def _explain(self, pod: JsonObject) -> BlockedPod | None:
+    def _explain(self, pod: PodObject) -> BlockedPod | None:
         """Return why a Pod is still there, or None if its eviction has just been accepted."""
         if not is_terminating(pod):
             return self._rejections.get(get_pod_identity(pod))
@@ -277,7 +276,7 @@ class _Drain:
         self._removal.show_wait(StepName.DRAIN, f"{text}: {unusual[0]}" if unusual else text)
 
 
-def _ensure_evictable(removal: Removal, pods: Sequence[JsonObject]) -> None:
+def _ensure_evictable(removal: Removal, pods: Sequence[PodObject]) -> None:
     """Raise PodsRefusedError for Pods whose loss the operator has not accepted."""
     allowed = removal.options.allowed
     local_claims = discovery.find_local_claims(removal.run.cluster.kube, removal.name, pods)

@@ -7,6 +7,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.kubernetes.types import (
+    NodeObject,
+)
 from metalk8s_expand.nodes.selectors import matches_any_term
 from metalk8s_expand.nodes.termination import is_terminating
 
@@ -34,7 +37,7 @@ def is_on_local_disk(volume: Object) -> bool:
 
 
 def find_pinned(
-    volumes: Iterable[Object], node: Object, other_nodes: Iterable[Object]
+    volumes: Iterable[Object], node: NodeObject, other_nodes: Iterable[NodeObject]
 ) -> list[PinnedVolume]:
     """Return the bound volumes whose node affinity matches this Node and no other.
 
@@ -53,7 +56,7 @@ def find_pinned(
     return sorted(pinned, key=lambda item: item.name)
 
 
-def infer_deleted_node(name: str, volumes: Iterable[Object]) -> Object:
+def infer_deleted_node(name: str, volumes: Iterable[Object]) -> NodeObject:
     """Return a stand-in for a deleted Node, with the labels by which volumes select its name.
 
     Drivers of local storage label each Node with its own name, under a key of their choice.

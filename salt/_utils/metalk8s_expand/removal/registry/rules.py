@@ -5,13 +5,14 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Sequence
 
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.nodes import health, termination
-from metalk8s_expand.removal.inventory import NodeInventory, Object
+from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.sanitize import sanitize
 
 
-def can_agent_run(node_obj: Object | None, host_is_gone: bool) -> bool:
+def can_agent_run(node_obj: NodeObject | None, host_is_gone: bool) -> bool:
     """Return whether the registry agent of a node may still release its archives."""
     return node_obj is not None and not host_is_gone and not health.find_ready_problems(node_obj)
 

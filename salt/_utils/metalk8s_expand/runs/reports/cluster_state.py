@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.etcd.members import Member
 from metalk8s_expand.nodes import health, roles, termination
@@ -34,7 +35,9 @@ NOT_DEPLOYED = "not deployed"
 CORDON_TAINT = "node.kubernetes.io/unschedulable"
 
 
-def describe_cluster(nodes: Iterable[Object], members: Sequence[Member] | None) -> dict[str, Any]:
+def describe_cluster(
+    nodes: Iterable[NodeObject], members: Sequence[Member] | None
+) -> dict[str, Any]:
     """Return the Nodes by name, and the members of etcd or None if etcd did not answer.
 
     A Node has ``name``, ``roles``, ``taints`` (``key:effect``), ``state`` and ``cordoned``. A

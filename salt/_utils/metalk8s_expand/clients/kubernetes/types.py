@@ -1,0 +1,204 @@
+"""The fields of Kubernetes objects that this project reads.
+
+The objects stay the dictionaries that the API returned, so unknown fields survive a round trip.
+These types only let mypy check the keys. The API omits empty fields, so every key is optional.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypedDict
+
+
+class OwnerReference(TypedDict, total=False):
+    kind: str
+    name: str
+    uid: str
+    controller: bool
+
+
+class ManagedFieldsEntry(TypedDict, total=False):
+    manager: str | None
+    time: str | None
+    fieldsV1: dict[str, Any]
+
+
+class ObjectMeta(TypedDict, total=False):
+    name: str
+    namespace: str
+    uid: str
+    resourceVersion: str
+    creationTimestamp: str
+    deletionTimestamp: str
+    deletionGracePeriodSeconds: int
+    labels: dict[str, str]
+    annotations: dict[str, str]
+    finalizers: list[str]
+    ownerReferences: list[OwnerReference]
+    managedFields: list[ManagedFieldsEntry]
+
+
+class ApiObject(TypedDict, total=False):
+    """An object of any kind."""
+
+    apiVersion: str
+    kind: str
+    metadata: ObjectMeta
+
+
+class Condition(TypedDict, total=False):
+    type: str
+    status: str
+    reason: str
+    message: str
+    lastTransitionTime: str
+
+
+class TaintData(TypedDict, total=False):
+    key: str
+    value: str
+    effect: str
+    timeAdded: str
+
+
+class NodeAddress(TypedDict, total=False):
+    type: str
+    address: str
+
+
+class NodeSystemInfo(TypedDict, total=False):
+    architecture: str
+    kubeletVersion: str
+    machineID: str
+    systemUUID: str
+
+
+class NodeObjectSpec(TypedDict, total=False):
+    podCIDR: str
+    podCIDRs: list[str]
+    taints: list[TaintData]
+    unschedulable: bool
+
+
+class NodeStatus(TypedDict, total=False):
+    addresses: list[NodeAddress]
+    conditions: list[Condition]
+    images: list[object]
+    nodeInfo: NodeSystemInfo
+
+
+class NodeObject(ApiObject, total=False):
+    """A Node in the API. ``nodes.spec.NodeSpec`` is what the operator declares for it."""
+
+    spec: NodeObjectSpec
+    status: NodeStatus
+
+
+class NodeSelectorRequirement(TypedDict, total=False):
+    key: str
+    operator: str
+    values: list[str]
+
+
+class NodeSelectorTerm(TypedDict, total=False):
+    matchExpressions: list[NodeSelectorRequirement]
+    matchFields: list[NodeSelectorRequirement]
+
+
+class NodeSelector(TypedDict, total=False):
+    nodeSelectorTerms: list[NodeSelectorTerm]
+
+
+class NodeAffinity(TypedDict, total=False):
+    requiredDuringSchedulingIgnoredDuringExecution: NodeSelector
+
+
+class Affinity(TypedDict, total=False):
+    nodeAffinity: NodeAffinity
+
+
+class Toleration(TypedDict, total=False):
+    key: str
+    operator: str
+    value: str
+    effect: str
+
+
+class ClaimVolumeSource(TypedDict, total=False):
+    claimName: str
+
+
+class PodVolume(TypedDict, total=False):
+    name: str
+    emptyDir: dict[str, object]
+    ephemeral: dict[str, object]
+    persistentVolumeClaim: ClaimVolumeSource
+
+
+class Container(TypedDict, total=False):
+    name: str
+    command: list[str]
+    args: list[str]
+
+
+class PodSpec(TypedDict, total=False):
+    affinity: Affinity
+    containers: list[Container]
+    initContainers: list[Container]
+    nodeName: str
+    nodeSelector: dict[str, str]
+    terminationGracePeriodSeconds: int
+    tolerations: list[Toleration]
+    volumes: list[PodVolume]
+
+
+class ContainerStateDetails(TypedDict, total=False):
+    exitCode: int
+    message: str
+    reason: str
+    startedAt: str
+
+
+class ContainerState(TypedDict, total=False):
+    running: ContainerStateDetails
+    terminated: ContainerStateDetails
+    waiting: ContainerStateDetails
+
+
+class ContainerStatus(TypedDict, total=False):
+    name: str
+    containerID: str
+    ready: bool
+    restartCount: int
+    state: ContainerState
+    lastState: ContainerState
+
+
+class PodStatus(TypedDict, total=False):
+    conditions: list[Condition]
+    containerStatuses: list[ContainerStatus]
+    message: str
+    phase: str
+    podIP: str
+    reason: str
+
+
+class PodObject(ApiObject, total=False):
+    spec: PodSpec
+    status: PodStatus
+
+
+class PodTemplate(TypedDict, total=False):
+    spec: PodSpec
+
+
+class DaemonSetSpec(TypedDict, total=False):
+    template: PodTemplate
+
+
+class DaemonSetStatus(TypedDict, total=False):
+    currentNumberScheduled: int
+
+
+class DaemonSetObject(ApiObject, total=False):
+    spec: DaemonSetSpec
+    status: DaemonSetStatus
