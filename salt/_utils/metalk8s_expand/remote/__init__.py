@@ -1,4 +1,4 @@
-"""Scripts that the master sends over SSH to bare hosts.
+"""Scripts that the master sends over SSH to hosts that may not have Salt.
 
-They run there on Python 3.6 or later and import the standard library alone.
+Each script is a single file that runs on Python 3.6 or later and uses only the standard library.
 """

@@ -1,12 +1,12 @@
 """Clear the etcd Pod and data that a failed deployment has left on this host.
 
 This script is sent over SSH, and runs on Python 3.6 with the standard library only. Its argument
-is the peer URL of the node, at which the cluster has no member. It prints one line of JSON.
+is the node's peer URL, which no member of the cluster may be using. It prints one line of JSON.
 """
 
 import sys
 
-# As a script, this must leave no bytecode on the host. The master imports it too, and caches.
+# The script must not leave bytecode on the host. The master also imports it, and may cache that.
 if __name__ == "__main__":
     sys.dont_write_bytecode = True
 
@@ -16,12 +16,14 @@ import os
 import subprocess
 import time
 
+# Prefixes the response, to distinguish it from other output of a login shell.
 MARK = "metalk8s-expand-clear-etcd:"
 MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
 DATA_DIRECTORY = "/var/lib/etcd"
-PROCESSES = "/proc/[0-9]*/cmdline"
+COMMAND_LINES_GLOB = "/proc/[0-9]*/cmdline"
+PEER_URL_FLAG = "--initial-advertise-peer-urls="
 RESTART_KUBELET = ("systemctl", "try-restart", "kubelet")
-POLL_S = 1.0
+POLL_INTERVAL_S = 1.0
 STOP_TIMEOUT_S = 45.0
 COMMAND_TIMEOUT_S = 30.0
 
@@ -30,9 +32,10 @@ class ClearError(Exception):
     """The host cannot be cleared safely."""
 
 
-def is_running(peer_url: str) -> bool:
-    flag = "--initial-advertise-peer-urls=" + peer_url
-    for path in glob.glob(PROCESSES):
+def is_etcd_running(peer_url: str) -> bool:
+    """Return whether a process has this peer URL on its command line."""
+    flag = PEER_URL_FLAG + peer_url
+    for path in glob.glob(COMMAND_LINES_GLOB):
         try:
             with open(path, encoding="utf-8", errors="replace") as stream:
                 if flag in stream.read().split("\0"):
@@ -43,22 +46,23 @@ def is_running(peer_url: str) -> bool:
 
 
 def remove_manifest(peer_url: str) -> bool:
-    """Remove the static Pod, and return whether there was one."""
+    """Remove etcd's static Pod manifest, and return whether there was one."""
     if not os.path.exists(MANIFEST):
         return False
     with open(MANIFEST, encoding="utf-8", errors="replace") as stream:
-        if "--initial-advertise-peer-urls=" + peer_url not in stream.read():
+        if PEER_URL_FLAG + peer_url not in stream.read():
             raise ClearError(MANIFEST + " belongs to a member with another peer URL")
     os.unlink(MANIFEST)
     return True
 
 
 def wait_for_exit(peer_url: str) -> None:
+    """Wait for the kubelet to stop etcd. Raises ClearError on timeout."""
     deadline = time.monotonic() + STOP_TIMEOUT_S
     while True:
         # The pause comes first, because the kubelet may be starting the container right now.
-        time.sleep(POLL_S)
-        if not is_running(peer_url):
+        time.sleep(POLL_INTERVAL_S)
+        if not is_etcd_running(peer_url):
             return
         if time.monotonic() > deadline:
             raise ClearError("etcd is still running without its Pod; is the kubelet running?")
@@ -69,16 +73,17 @@ def clear(peer_url: str) -> "list[str]":
     changes = []
     if remove_manifest(peer_url):
         changes.append("removed " + MANIFEST)
-    data = os.path.join(DATA_DIRECTORY, "member")
-    if not changes and not os.path.exists(data):
+    member_directory = os.path.join(DATA_DIRECTORY, "member")
+    if not changes and not os.path.exists(member_directory):
         return []
     wait_for_exit(peer_url)
-    if os.path.exists(data):
-        stale = os.path.join(DATA_DIRECTORY, "stale-" + str(int(time.time())))
-        os.mkdir(stale, 0o700)
-        os.rename(data, os.path.join(stale, "member"))
-        changes.append("moved its data to " + stale)
-    # The same manifest gets the same Pod UID, and the kubelet remembers the back-off by that UID.
+    if os.path.exists(member_directory):
+        backup = os.path.join(DATA_DIRECTORY, "stale-" + str(int(time.time())))
+        os.mkdir(backup, 0o700)
+        os.rename(member_directory, os.path.join(backup, "member"))
+        changes.append("moved its data to " + backup)
+    # Restart the kubelet to reset its back-off. It tracks that by Pod UID, and the same manifest
+    # gets the same UID.
     subprocess.run(RESTART_KUBELET, check=True, timeout=COMMAND_TIMEOUT_S, stdout=sys.stderr)
     return changes
 

@@ -1,23 +1,27 @@
-"""Remove the cluster from the host that the script runs on and print the changes as JSON. A second
-call changes nothing.
+"""Inspect this host, or remove the cluster from it, and print the result as JSON.
 
-The master sends the script to ``python3 -`` in one SSH call, like ``host_facts.py``. So it is one
-file, uses only the standard library, and supports every Python from 3.6. Its only argument is the
-request, with the mode: ``look`` inspects the host, ``withdraw`` stops the API server, ``retire``
-resets the host. The script wipes only the paths listed below, never follows a symbolic link, and
-never enters another mount. It empties the directories that a package owns, but keeps them: the
-packages stay installed, so the next deployment would not create them again.
+The master pipes this script to ``python3 -`` in a single SSH call, like ``host_facts.py``. So it
+has to be one file that uses only the standard library and runs on Python 3.6 and later.
+
+Its only argument is a JSON request (see ``DEFAULT_REQUEST``) with one of three modes:
+
+* ``look`` inspects the host and changes nothing.
+* ``withdraw`` stops the API server.
+* ``retire`` resets the host. A second call changes nothing.
+
+The script only wipes the paths in ``PATHS``. It never follows a symbolic link, and never enters
+another mount. It empties directories that a package owns, but keeps them: the packages stay
+installed, so the next deployment would not create them again.
 """
 
 import sys
 
-# As root, Python would write compiled modules into a host's installation that has none. Salt's
-# processes import this file too, and they must keep caching their bytecode.
+# Running as root, Python would add bytecode files to a host's installation that has none. Salt's
+# processes also import this file, and they must keep caching their bytecode.
 if __name__ == "__main__":
     sys.dont_write_bytecode = True
 
 import contextlib
-import errno
 import fcntl
 import glob
 import ipaddress
@@ -29,32 +33,33 @@ import stat
 import subprocess
 import time
 
-# The mark separates the answer from other output of a login shell.
+# Prefixes the response, to distinguish it from other output of a login shell.
 MARK = "metalk8s-expand-retire:"
 
 CA_KEY = "/etc/kubernetes/pki/ca.key"
-# The wipe keeps this file: a blank host must refuse jobs of an older run, too.
-EPOCH = "/etc/metalk8s/expand-epoch"
-TURN = "/run/metalk8s-expand-retire.lock"
+# The epoch of the newest run that has changed this host. The wipe keeps this file, because a blank
+# host must also reject jobs from an older run.
+EPOCH_FILE = "/etc/metalk8s/expand-epoch"
+# Serializes the calls that change this host.
+LOCK_FILE = "/run/metalk8s-expand-retire.lock"
 MANIFESTS = "/etc/kubernetes/manifests"
-API_SERVER, API_PORT = MANIFESTS + "/kube-apiserver.yaml", 6443
+API_SERVER_MANIFEST = MANIFESTS + "/kube-apiserver.yaml"
+API_SERVER_PORT = 6443
 KUBELET_UNIT = "/etc/systemd/system/kubelet.service"
-# The kubelet of MetalK8s has its flags here.
+# Where MetalK8s stores the kubelet's flags.
 KUBELET_FLAGS = "/var/lib/kubelet/kubeadm-flags.env"
-MINION, MINION_DIRECTORY, MINION_ID = (
-    "/etc/salt/minion",
-    "/etc/salt/minion.d",
-    "/etc/salt/minion_id",
-)
-MINION_OF_METALK8S = MINION_DIRECTORY + "/99-metalk8s.conf"
+MINION_CONFIG = "/etc/salt/minion"
+MINION_CONFIG_DIRECTORY = "/etc/salt/minion.d"
+MINION_ID = "/etc/salt/minion_id"
+METALK8S_MINION_CONFIG = MINION_CONFIG_DIRECTORY + "/99-metalk8s.conf"
 MASTER_KEY = "/etc/salt/pki/minion/minion_master.pub"
 GRAINS = "/etc/salt/grains"
-SUBNET = "/run/flannel/subnet.env"
+FLANNEL_SUBNET_FILE = "/run/flannel/subnet.env"
 BACKUPS = "/var/lib/metalk8s/backups"
 DPKG_FILE_LISTS = "/var/lib/dpkg/info/*.list"
 
-# The kubelet first, or it would restart what is stopped; the minion last, since it identifies the
-# node.
+# In the order in which they are stopped. The kubelet is first, or it would restart the containers.
+# The minion is last, because it identifies the node.
 SERVICES = ("kubelet", "containerd", "apiserver-proxy", "salt-minion")
 # MetalK8s imports its image cache with these units. They start containerd, even if it is disabled.
 IMAGE_CACHE_UNITS = (
@@ -63,7 +68,7 @@ IMAGE_CACHE_UNITS = (
     "containerd-image-preload.service",
 )
 # A host that is not a node may have these paths too, such as a backup for a bootstrap restore. They
-# are not traces of a node, and are wiped only on a host that has the node's name.
+# do not prove that the host was a node, and are only wiped on a host that has the node's name.
 AMBIGUOUS_PATHS = (
     BACKUPS,
     "/var/lib/image-cache",
@@ -72,7 +77,7 @@ AMBIGUOUS_PATHS = (
     "/etc/containerd/certs.d",
     "/etc/metalk8s/crypt",
     "/run/fluent-bit",
-    # salt-ssh leaves the pillar here. That of a master has sa.key and the encryption key.
+    # salt-ssh leaves the pillar here. A master's pillar has sa.key and the encryption key.
     "/var/tmp/.*_??????_salt",
 )
 # Files that the role states of this project or of MetalK8s, or the programs they run, create on a
@@ -84,12 +89,12 @@ PATHS = (
     "/etc/kubernetes",
     "/var/lib/etcd",
     "/var/lib/kubelet",
-    # Podman keeps the addresses of its containers beside these.
+    # Not all of /var/lib/cni: Podman stores the addresses of its containers there too.
     "/var/lib/cni/flannel",
     "/var/lib/cni/networks/cbr0",
     "/var/lib/cni/networks/k8s-pod-network",
     "/var/lib/cni/results/cbr0-*",
-    # The runtime's own, which every sandbox has.
+    # The runtime creates one of these for every Pod sandbox.
     "/var/lib/cni/results/cni-loopback-*",
     "/var/lib/cni/results/k8s-pod-network-*",
     "/etc/cni/net.d/10-flannel.conflist",
@@ -127,10 +132,10 @@ PATHS = (
     "/etc/systemd/system/kubelet.service",
     "/etc/salt/minion",
 )
-# Files that ``names`` reads. They stay if another path could not be wiped, so that the next run
-# identifies the node.
-IDENTITY = (MINION_ID, MINION_OF_METALK8S, KUBELET_UNIT, MINION)
-# Packages of the cluster. MetalK8s installs them and locks their versions.
+# The files that ``read_node_names`` reads. They are kept if another path could not be wiped, so
+# that the next run can still identify the node.
+IDENTITY_FILES = (MINION_ID, METALK8S_MINION_CONFIG, KUBELET_UNIT, MINION_CONFIG)
+# The packages that MetalK8s installs, and whose versions it locks.
 PACKAGES = (
     "containerd",
     "containerd-image-preload",
@@ -144,20 +149,21 @@ PACKAGES = (
     "salt",
     "salt-minion",
 )
-VERSION_LOCKS = ("/etc/dnf/plugins/versionlock.list", "/etc/yum/pluginconf.d/versionlock.list")
+VERSION_LOCK_FILES = ("/etc/dnf/plugins/versionlock.list", "/etc/yum/pluginconf.d/versionlock.list")
 # kubelet-0:1.34.7-150500.1.1.* for dnf, 0:kubelet-1.34.7-150500.1.1.* for yum.
-VERSION_LOCK = re.compile(
+VERSION_LOCK_PATTERN = re.compile(
     r"^(?:\d+:)?({})-(?:\d+:)?\d[^-\s]*-[^-\s]+\s*$".format("|".join(map(re.escape, PACKAGES)))
 )
 # The wipe removes these directories, unless something else is in them.
 SHARED_DIRECTORIES = ("/var/lib/cni/networks", "/var/lib/cni/results", "/var/lib/cni")
-# An empty directory at these paths does not count as a trace.
-DIRECTORIES = ("/var/lib/etcd", "/var/lib/kubelet", "/var/lib/containerd")
-ETCD_DATA, ETCD_CONFIGURATION = "/var/lib/etcd", "/etc/kubernetes/etcd"
-# The file beside etcd's configuration that names the mount point of its data.
+# These may be on disks of their own. If they are empty, they do not show that the host was a node.
+DATA_DIRECTORIES = ("/var/lib/etcd", "/var/lib/kubelet", "/var/lib/containerd")
+ETCD_DATA = "/var/lib/etcd"
+ETCD_CONFIG_DIRECTORY = "/etc/kubernetes/etcd"
+# The file in etcd's configuration directory that records the mount point of its data.
 MOUNT_RECORD = "data-mount"
 # Mounts below these paths (not at them) belong to the kubelet and the runtime.
-UNMOUNT = (
+POD_MOUNT_PARENTS = (
     "/var/lib/kubelet/pods",
     "/var/lib/kubelet/plugins",
     "/var/lib/containerd/tmpmounts",
@@ -165,216 +171,273 @@ UNMOUNT = (
     "/run/calico",
 )
 # Where the runtime keeps the network namespace of a Pod. Podman uses the same names.
-NAMESPACE = re.compile(r"/run/netns/cni-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+NETNS_PATTERN = re.compile(r"/run/netns/cni-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 # mkfs creates this directory in a new file system.
 LOST_AND_FOUND = "lost+found"
-# The bridge of flannel's Pods, and its process.
-BRIDGE, FLANNEL = "cni0", "flanneld"
+# The bridge that Pods are connected to when the cluster uses flannel.
+BRIDGE = "cni0"
+FLANNEL_PROGRAM = "flanneld"
 INTERFACES = (BRIDGE, "flannel.1", "kube-ipvs0", "vxlan.calico", "vxlan-v6.calico")
-CALICO = "/etc/cni/net.d/10-calico.conflist"
-# The kernel makes this interface for IP-in-IP and never removes it.
-TUNNEL = "tunl0"
-# Chains, rules and sets of Calico and kube-proxy. The chains of the CNI plugin portmap are those of
-# this network: Podman has such chains, too.
-CHAIN = re.compile(r"(cali-|KUBE-)")
-RULE = re.compile(r'(-j|-g) (cali-|KUBE-)|--comment "?cali:')
-PORT_RULE = re.compile(r'name: \\?"(?:k8s-pod-network|cbr0)\\?" .*-j (CNI-[\w-]+)')
-SET = re.compile(r"^(?:cali|KUBE-)\S*$", re.M)
-# The kernel adds these words to a route, and takes none of them.
+CALICO_CONFIG = "/etc/cni/net.d/10-calico.conflist"
+# The kernel creates this interface for IP-in-IP and never removes it.
+IPIP_INTERFACE = "tunl0"
+# The iptables chains and rules of Calico and kube-proxy.
+CHAIN_PATTERN = re.compile(r"(cali-|KUBE-)")
+RULE_PATTERN = re.compile(r'(-j|-g) (cali-|KUBE-)|--comment "?cali:')
+# A jump to a chain of the portmap CNI plugin. Podman has such chains too, so this matches the
+# names of the cluster's networks.
+PORTMAP_RULE_PATTERN = re.compile(r'name: \\?"(?:k8s-pod-network|cbr0)\\?" .*-j (CNI-[\w-]+)')
+# The IP sets of Calico and kube-proxy.
+IPSET_PATTERN = re.compile(r"^(?:cali|KUBE-)\S*$", re.M)
+# Flags that ``ip route show`` prints but ``ip route delete`` does not accept.
 ROUTE_STATES = ("linkdown", "dead", "offload", "trap", "pervasive")
-# Of kube-proxy and flannel.
-TABLES = ("kube-proxy", "flannel-ipv4", "flannel-ipv6")
-# Of the CNI plugin portmap, which Podman may use, too.
-PORT_TABLE = "cni_hostport"
+# The nftables tables of kube-proxy and flannel.
+NFT_TABLES = ("kube-proxy", "flannel-ipv4", "flannel-ipv6")
+# The nftables table of the portmap CNI plugin, which Podman may also use.
+NFT_PORTMAP_TABLE = "cni_hostport"
 ENVIRONMENT = {
     "LC_ALL": "C",
     "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
 }
 CTR = ("ctr", "--namespace", "k8s.io")
-DEFAULTS = {
+
+# The exit codes of ``Host.run`` for a timeout and for a missing program, as in a shell.
+EXIT_TIMEOUT = 124
+EXIT_NOT_FOUND = 127
+# The state of a listening socket in /proc/net/tcp.
+TCP_LISTEN = "0A"
+OPEN_DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+MAX_OUTPUT_LENGTH = 200
+
+COMMAND_TIMEOUT_S = 20
+SERVICE_STOP_TIMEOUT_S = 60
+EPOCH_LOCK_TIMEOUT_S = 5
+PORT_CLOSE_TIMEOUT_S = 10
+KILL_TIMEOUT_S = 20
+
+DEFAULT_REQUEST = {
     "mode": "look",
+    # The name of the node that the master expects on this host.
     "node": "",
+    # The fencing token of the run's lock.
     "epoch": None,
+    # The public key of the Salt master that sends the request.
     "master_key": "",
-    # The networks of all Pods. The host may not know them.
+    # The cluster's Pod CIDRs, which the host may not know.
     "pod_networks": (),
+    # A directory that stands in for /.
     "root": "",
+    # The time limit for all waits together.
     "seconds": 60,
+    # How many seconds containers get to exit after each signal.
     "grace": 5,
 }
 
 
-class Refused(Exception):
-    """The host must not be changed further."""
+class RequestRejectedError(Exception):
+    """The request must not change this host."""
 
 
 class Host:
-    """This host, its changes, the paths left and the failures, in order. ``root`` replaces /."""
+    """Access to this host's files, commands and processes, and the record of what was changed."""
 
     def __init__(self, request):
-        self.request = dict(DEFAULTS, **request)
+        self.request = dict(DEFAULT_REQUEST, **request)
         self.root = self.request["root"]
         self.deadline = time.monotonic() + self.request["seconds"]
+        # What was changed, in order.
         self.changes = []
-        # ``left`` is intended, ``failed`` is not.
+        # What was deliberately left in place.
         self.left = []
+        # What should have been changed but could not.
         self.failed = []
         self._package_paths = None
 
-    def path(self, path):
+    def add_root(self, path):
+        """Return the location of a host path in the file system that this process sees."""
         return self.root + path
 
+    def strip_root(self, path):
+        """Reverse ``add_root``."""
+        return path[len(self.root) :]
+
     def read(self, path):
-        """Return the text of a file, or an empty string."""
+        """Return the stripped content of a file, or an empty string if it is unreadable."""
         try:
-            with open(self.path(path), encoding="utf-8", errors="replace") as stream:
+            with open(self.add_root(path), encoding="utf-8", errors="replace") as stream:
                 return stream.read().strip()
         except OSError:
             return ""
 
     def exists(self, path):
-        return os.path.lexists(self.path(path))
+        return os.path.lexists(self.add_root(path))
+
+    def glob(self, pattern):
+        """Return the sorted host paths that match a pattern."""
+        return [self.strip_root(path) for path in sorted(glob.glob(self.add_root(pattern)))]
 
     def is_owned_by_package(self, path: str) -> bool:
-        """Return whether a package owns a path, which is given as ``real`` returns it."""
+        """Return whether a package owns a path, which must come from ``resolve_parent``."""
         # Listing the files of all packages takes seconds, so it happens only when needed.
         if self._package_paths is None:
             self._package_paths = read_package_paths(self)
         return path in self._package_paths
 
-    def command(self, *arguments, **options):
-        """Return (exit code, output) of a program; the code is 127 if it is missing, 124 if it
-        hangs. ``text`` is its input.
+    def run(self, *arguments, stdin="", timeout_s=COMMAND_TIMEOUT_S):
+        """Run a program, and return its exit code and output.
 
-        The output is stdout alone, since a program may print warnings on stderr at any time. If the
-        program fails, the output is its reason.
+        On success the output is only stdout, since a program may print warnings on stderr at any
+        time. On failure it is the error message. A missing program and a timeout have exit codes
+        of their own.
         """
-        seconds = options.get("seconds", 20)
         try:
-            done = subprocess.run(  # noqa: UP022 - Python 3.6 has no capture_output
+            process = subprocess.run(  # noqa: UP022 - Python 3.6 has no capture_output
                 arguments,
-                input=options.get("text", "").encode("utf-8"),
+                input=stdin.encode("utf-8"),
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 env=dict(os.environ, **ENVIRONMENT),
-                timeout=seconds,
+                timeout=timeout_s,
                 check=False,
             )
         except FileNotFoundError:
-            return 127, arguments[0] + " does not exist"
+            return EXIT_NOT_FOUND, arguments[0] + " does not exist"
         except subprocess.TimeoutExpired:
-            return 124, arguments[0] + " did not end"
-        output = (done.stderr.strip() or done.stdout) if done.returncode else done.stdout
-        return done.returncode, output.decode("utf-8", "replace").strip()
+            return EXIT_TIMEOUT, arguments[0] + " timed out"
+        output = process.stdout
+        if process.returncode and process.stderr.strip():
+            output = process.stderr.strip()
+        return process.returncode, output.decode("utf-8", "replace").strip()
 
-    def mounts(self):
-        """Return every mount point, as the kernel names it."""
-        points = []
-        for row in self.read("/proc/self/mountinfo").splitlines():
-            points.append(unescaped(row.split()[4]))
-        return points
+    def try_run(self, *arguments):
+        """Run a program, and return whether it succeeded."""
+        code, _ = self.run(*arguments)
+        return code == 0
 
-    def processes(self, belongs):
-        """Return the processes whose control groups and command line (as one text) ``belongs``
-        accepts, never this one.
+    def read_output(self, *arguments):
+        """Run a program, and return its output, or an empty string if it fails."""
+        code, output = self.run(*arguments)
+        return output if code == 0 else ""
+
+    def list_mounts(self):
+        """Return every mount point, as the kernel reports it."""
+        rows = self.read("/proc/self/mountinfo").splitlines()
+        return [unescape_mount_path(row.split()[4]) for row in rows]
+
+    def list_pids(self):
+        """Return the IDs of all processes."""
+        return [int(name) for name in os.listdir(self.add_root("/proc")) if name.isdigit()]
+
+    def find_processes(self, matches):
+        """Return the IDs of the processes for which ``matches(cgroups, command_line)`` is true.
+
+        This process, its parent and init are never included.
         """
-        numbers = []
-        for name in os.listdir(self.path("/proc")):
-            if name.isdigit() and int(name) not in (os.getpid(), os.getppid(), 1):
-                command = self.read(f"/proc/{name}/cmdline").replace("\0", " ")
-                if belongs(self.read(f"/proc/{name}/cgroup"), command):
-                    numbers.append(int(name))
-        return numbers
+        pids = []
+        for pid in self.list_pids():
+            if pid in (os.getpid(), os.getppid(), 1):
+                continue
+            command_line = self.read(f"/proc/{pid}/cmdline").replace("\0", " ")
+            if matches(self.read(f"/proc/{pid}/cgroup"), command_line):
+                pids.append(pid)
+        return pids
 
-    def until(self, holds, seconds):
-        """Wait until the condition holds or the time is over. Return whether it holds."""
-        end = min(time.monotonic() + seconds, self.deadline)
-        while not holds():
-            if time.monotonic() >= end:
+    def wait_until(self, condition, timeout_s):
+        """Poll a condition. Return False if this timeout or that of the request expires first."""
+        deadline = min(time.monotonic() + timeout_s, self.deadline)
+        while not condition():
+            if time.monotonic() >= deadline:
                 return False
             time.sleep(0.1)
         return True
 
 
-def unescaped(path):
-    """Return a path of mountinfo or fstab, where a space is written as ``\\040``."""
+def unescape_mount_path(path):
+    """Decode a path from mountinfo or fstab, where a space is written as ``\\040``."""
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match.group(1), 8)), path)
 
 
-# Inspection.
+def truncate_output(output):
+    """Return the end of a program's output, for an error message."""
+    return output[-MAX_OUTPUT_LENGTH:]
 
 
-def look(host):
-    """Return the identity of this host and the parts of a node that it holds."""
+# Inspecting the host
+
+
+def inspect_host(host):
+    """Return the identity of this host, and which parts of a node are present on it."""
     return {
         "machine_id": host.read("/etc/machine-id"),
-        "names": names(host),
+        "names": read_node_names(host),
         "master_key": host.read(MASTER_KEY),
         "authority": host.exists(CA_KEY),
-        "api_server": host.exists(API_SERVER) or listens(host, API_PORT),
-        "services": services(host),
-        "traces": traces(host),
-        "containers": len(containers(host)),
+        "api_server": host.exists(API_SERVER_MANIFEST) or is_listening(host, API_SERVER_PORT),
+        "services": [name for name in SERVICES if is_in_use(host, name)],
+        "traces": find_cluster_paths(host),
+        "containers": len(list_containers(host)),
     }
 
 
-def names(host):
-    """Return the names of this host as a node and as a minion."""
-    flags = host.read(KUBELET_UNIT) + "\n" + host.read(KUBELET_FLAGS)
-    known = set(re.findall(r"--hostname-override[= ]([^\s\"'\\]+)", flags))
-    texts = [host.read(MINION)]
-    for path in sorted(glob.glob(host.path(MINION_DIRECTORY) + "/*.conf")):
-        texts.append(host.read(path[len(host.root) :]))
-    identifiers = re.findall(r"^id:\s*[\"']?([^\s\"'#]+)", "\n".join(texts), re.M)
-    minion_id = identifiers[-1] if identifiers else host.read(MINION_ID)
+def read_node_names(host):
+    """Return the kubelet's node name and the minion ID, without duplicates."""
+    kubelet_flags = host.read(KUBELET_UNIT) + "\n" + host.read(KUBELET_FLAGS)
+    names = set(re.findall(r"--hostname-override[= ]([^\s\"'\\]+)", kubelet_flags))
+
+    config_paths = [MINION_CONFIG, *host.glob(MINION_CONFIG_DIRECTORY + "/*.conf")]
+    config = "\n".join(host.read(path) for path in config_paths)
+    configured_ids = re.findall(r"^id:\s*[\"']?([^\s\"'#]+)", config, re.M)
+    minion_id = configured_ids[-1] if configured_ids else host.read(MINION_ID)
     if minion_id:
-        known.add(minion_id)
-    return sorted(known)
+        names.add(minion_id)
+    return sorted(names)
 
 
-def traces(host):
-    """Return the paths from which a wipe would remove something."""
-    mounts = mount_points(host)
-    existing = [path for path in paths(host, include_ambiguous=False) if host.exists(path)]
-    return [path for path in existing if holds(host, real(host, path), mounts)]
+def find_cluster_paths(host):
+    """Return the paths that show this host was a node, and from which a wipe would remove files."""
+    mounts = read_mount_points(host)
+    existing = [path for path in expand_paths(host, include_ambiguous=False) if host.exists(path)]
+    return [path for path in existing if has_content(host, resolve_parent(host, path), mounts)]
 
 
-def paths(host, include_ambiguous: bool):
+def expand_paths(host, include_ambiguous: bool):
     """Return ``PATHS`` with each pattern replaced by the paths that match it."""
-    listed = []
+    paths = []
     for path in PATHS:
         if path in AMBIGUOUS_PATHS and not include_ambiguous:
             continue
         if "*" in path:
-            listed += [each[len(host.root) :] for each in sorted(glob.glob(host.path(path)))]
+            paths += host.glob(path)
         else:
-            listed.append(path)
-    return listed
+            paths.append(path)
+    return paths
 
 
-def real(host, path):
-    """Return a path as the kernel names it, with links resolved in all but its last part."""
-    parent, name = os.path.split(host.path(path))
+def resolve_parent(host, path):
+    """Return a path as the kernel reports it, with symlinks resolved in all but its last part."""
+    parent, name = os.path.split(host.add_root(path))
     return os.path.join(os.path.realpath(parent), name)
 
 
 def read_package_paths(host: Host):
     """Return the paths at or below ``PATHS`` that an installed RPM or Debian package owns."""
-    code, output = host.command("rpm", "--query", "--all", "--list")
+    code, output = host.run("rpm", "--query", "--all", "--list")
     owned = output.splitlines()
-    if code == 127:
+    if code == EXIT_NOT_FOUND:
         owned = []
     elif code:
         # The RPM database is unreadable. This is the one directory that MetalK8s cannot do without.
         owned = [MANIFESTS]
-    for file_list in glob.glob(host.path(DPKG_FILE_LISTS)):
-        owned += host.read(file_list[len(host.root) :]).splitlines()
-    return {real(host, path) for path in owned if path.startswith(PATHS)}
+    for file_list in host.glob(DPKG_FILE_LISTS):
+        owned += host.read(file_list).splitlines()
+    return {resolve_parent(host, path) for path in owned if path.startswith(PATHS)}
 
 
-def holds(host, path, mounts):
-    """Return whether a path holds more than mounts and the empty directories that a wipe may keep
-    (mount points, ``DIRECTORIES`` and those of packages). A new file system is empty.
+def has_content(host, path, mounts):
+    """Return whether a wipe would remove anything at or below a path.
+
+    Mounts do not count, nor do the empty directories that a wipe may keep: mount points,
+    ``DATA_DIRECTORIES`` and those of packages. A newly created file system counts as empty.
     """
     if os.path.islink(path) or not os.path.isdir(path):
         return path not in mounts and not is_link_to_empty_disk(host, path, mounts)
@@ -382,156 +445,166 @@ def holds(host, path, mounts):
         entries = [os.path.join(path, name) for name in os.listdir(path)]
     except OSError:
         return True
-    entries = [each for each in entries if not is_of_file_system(each, mounts)]
+    entries = [entry for entry in entries if not is_empty_lost_and_found(entry, mounts)]
     if not entries:
-        return not (path in mounts or path.endswith(DIRECTORIES) or host.is_owned_by_package(path))
-    return any(each not in mounts and holds(host, each, mounts) for each in entries)
+        may_stay = path in mounts or path.endswith(DATA_DIRECTORIES)
+        return not may_stay and not host.is_owned_by_package(path)
+    return any(entry not in mounts and has_content(host, entry, mounts) for entry in entries)
 
 
 def is_link_to_empty_disk(host, path, mounts):
-    """Return whether one of ``DIRECTORIES`` is an operator's link to an empty directory."""
-    if not (path.endswith(DIRECTORIES) and os.path.islink(path)):
+    """Return whether a path is a data directory that the operator has linked to an empty one."""
+    if not (path.endswith(DATA_DIRECTORIES) and os.path.islink(path)):
         return False
     target = os.path.realpath(path)
-    return is_empty(target) or (target in mounts and not holds(host, target, mounts))
+    if is_empty_directory(target):
+        return True
+    return target in mounts and not has_content(host, target, mounts)
 
 
-def is_of_file_system(path, mounts):
-    """Return whether a path is the empty directory ``lost+found`` of a mounted file system."""
+def is_empty_lost_and_found(path, mounts):
+    """Return whether a path is the empty ``lost+found`` directory of a mounted file system."""
     parent, name = os.path.split(path)
-    return name == LOST_AND_FOUND and parent in mounts and is_empty(path)
+    return name == LOST_AND_FOUND and parent in mounts and is_empty_directory(path)
 
 
-def mount_points(host):
-    """Return every mount point as a path below ``root``."""
-    return {rooted(host, point) for point in host.mounts()}
-
-
-def rooted(host, point):
-    """Return a mount point as a path below ``root``."""
-    is_below = host.root and point.startswith(host.root)
-    return point if is_below else host.path(point)
-
-
-def is_empty(path):
+def is_empty_directory(path):
     try:
         return os.path.isdir(path) and not os.listdir(path)
     except OSError:
         return False
 
 
-def unmounted(host, path, record):
-    """Return the mount point at or above ``path`` that is not mounted, although the file ``record``
-    or /etc/fstab names it; an empty string without one.
+def read_mount_points(host):
+    """Return the set of all mount points, as paths below ``host.root``."""
+    return {ensure_root(host, point) for point in host.list_mounts()}
+
+
+def ensure_root(host, point):
+    """Prefix a mount point with ``host.root``, unless it already starts with it."""
+    if host.root and point.startswith(host.root):
+        return point
+    return host.add_root(point)
+
+
+def unmounted(host, path, record_file):
+    """Return a mount point at or above ``path`` that should be mounted but is not.
+
+    The expected mount points come from ``record_file`` and /etc/fstab. Return an empty string if
+    none is missing.
     """
-    named = [host.read(record)]
+    expected_points = [host.read(record_file)]
     for line in host.read("/etc/fstab").splitlines():
         fields = line.split()
         if len(fields) > 1 and not fields[0].startswith("#"):
-            named.append(unescaped(fields[1]).rstrip("/"))
-    # The kernel names the target of a link.
-    mounted, place = mount_points(host), os.path.realpath(host.path(path)) + "/"
-    # The server of an unrelated mount may be gone, so only the ways to the path are resolved.
-    for point in named:
-        is_above = (path + "/").startswith(point + "/")
-        target = os.path.realpath(host.path(point)) if is_above else host.path(point)
-        if point.strip("/") and place.startswith(target + "/") and target not in mounted:
+            expected_points.append(unescape_mount_path(fields[1]).rstrip("/"))
+
+    mounts = read_mount_points(host)
+    # The kernel reports mount points with symlinks resolved.
+    resolved_path = os.path.realpath(host.add_root(path)) + "/"
+    for point in expected_points:
+        target = host.add_root(point)
+        # Only resolve ancestors of the path: the server of an unrelated mount may be unreachable.
+        if (path + "/").startswith(point + "/"):
+            target = os.path.realpath(target)
+        if point.strip("/") and resolved_path.startswith(target + "/") and target not in mounts:
             return point
     return ""
 
 
-def services(host):
-    """Return the services that run or that start at the next boot."""
-    return [name for name in SERVICES if is_in_use(host, name)]
-
-
 def qualify_unit(name: str) -> str:
-    """Return the full name of a systemd unit. A name without a type is that of a service."""
+    """Return the full name of a systemd unit. A name without a suffix refers to a service."""
     return name if name.endswith((".service", ".timer")) else name + ".service"
 
 
 def is_in_use(host, unit):
-    """Return whether a service or timer runs or starts at the next boot."""
-    code, output = host.command(
+    """Return whether a systemd service or timer is running or enabled."""
+    output = host.read_output(
         "systemctl", "show", "--property=ActiveState,UnitFileState", qualify_unit(unit)
     )
-    values = {}
-    if not code:
-        values = dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
-    active = values.get("ActiveState", "inactive") not in ("inactive", "failed")
-    return active or values.get("UnitFileState") in ("enabled", "enabled-runtime")
+    properties = dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
+    is_active = properties.get("ActiveState", "inactive") not in ("inactive", "failed")
+    is_enabled = properties.get("UnitFileState") in ("enabled", "enabled-runtime")
+    return is_active or is_enabled
 
 
-def listens(host, port):
+def is_listening(host, port):
     """Return whether a process listens on a TCP port at any address."""
-    rows = (host.read("/proc/net/tcp") + "\n" + host.read("/proc/net/tcp6")).splitlines()
-    for row in rows:
+    sockets = host.read("/proc/net/tcp") + "\n" + host.read("/proc/net/tcp6")
+    for row in sockets.splitlines():
         fields = row.split()
-        if len(fields) > 3 and fields[3] == "0A" and fields[1].endswith(f":{port:04X}"):
+        if len(fields) > 3 and fields[3] == TCP_LISTEN and fields[1].endswith(f":{port:04X}"):
             return True
     return False
 
 
-def containers(host):
-    """Return the containers of the runtime, an empty list while the runtime does not run."""
-    code, output = host.command(*CTR, "containers", "list", "--quiet")
-    return output.split() if code == 0 else []
+def list_containers(host, *filters):
+    """Return the IDs of containerd's Kubernetes containers. There are none while it is down."""
+    return host.read_output(*CTR, "containers", "list", "--quiet", *filters).split()
 
 
-# Admission.
+# Validating the request
 
 
-def admit(host):
-    """Refuse the host of the CA, the host of another node, and a run older than the last one on
-    this host.
-    """
+def validate_request(host):
+    """Reject a request for the CA's host, for another node's host, or from an outdated run."""
+    node = host.request["node"]
     if host.exists(CA_KEY):
-        raise Refused(f"{CA_KEY} exists: this host is the bootstrap node, which is never removed")
-    known = names(host)
-    if known and known != [host.request["node"]]:
-        raise Refused("this host is {}, not {}".format(" and ".join(known), host.request["node"]))
-    ours, theirs = (
-        "".join(host.request["master_key"].split()),
-        "".join(host.read(MASTER_KEY).split()),
-    )
-    if ours and theirs and ours != theirs:
-        raise Refused(
+        raise RequestRejectedError(
+            f"{CA_KEY} exists: this host is the bootstrap node, which is never removed"
+        )
+
+    names = read_node_names(host)
+    if names and names != [node]:
+        raise RequestRejectedError(f"this host is {' and '.join(names)}, not {node}")
+
+    requesting_key = "".join(host.request["master_key"].split())
+    trusted_key = "".join(host.read(MASTER_KEY).split())
+    if requesting_key and trusted_key and requesting_key != trusted_key:
+        raise RequestRejectedError(
             "the minion here has another Salt master: this host belongs to another cluster"
         )
-    if not known and traces(host):
-        raise Refused(
-            "this host does not report the name {}, but it holds {}".format(
-                host.request["node"], traces(host)[0]
+
+    if not names:
+        cluster_paths = find_cluster_paths(host)
+        if cluster_paths:
+            raise RequestRejectedError(
+                f"this host does not report the name {node}, but it holds {cluster_paths[0]}"
             )
-        )
-    admit_epoch(host)
+    advance_epoch(host)
 
 
-def admit_epoch(host):
-    """Check the epoch as ``standalone/fence.py`` does. A call by hand has none and passes."""
-    wanted = host.request["epoch"]
-    if wanted is None:
+def advance_epoch(host):
+    """Record the request's epoch, or reject the request if a newer run has changed this host.
+
+    ``standalone/fence.py`` does the same for minion jobs. A manual call has no epoch, and passes.
+    """
+    epoch = host.request["epoch"]
+    if epoch is None:
         return
-    path = host.path(EPOCH)
+    path = host.add_root(EPOCH_FILE)
     os.makedirs(os.path.dirname(path), mode=0o755, exist_ok=True)
-    directory = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY)
+    directory_fd = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY)
     try:
-        if not host.until(lambda: locked(directory), 5):
-            raise Refused(f"another process has locked {EPOCH} for 5 s")
-        text = host.read(EPOCH)
-        if text and not (text.isdigit() and int(text) <= wanted):
-            raise Refused(
-                f"this run has the epoch {wanted}, but a run with the epoch {text[:40]} has already"
-                " changed this host"
+        if not host.wait_until(lambda: try_lock(directory_fd), EPOCH_LOCK_TIMEOUT_S):
+            raise RequestRejectedError(
+                f"another process has locked {EPOCH_FILE} for {EPOCH_LOCK_TIMEOUT_S} s"
             )
-        if text != str(wanted):
-            write(path, f"{wanted}\n")
-            os.fsync(directory)
+        stored_epoch = host.read(EPOCH_FILE)
+        if stored_epoch and not (stored_epoch.isdigit() and int(stored_epoch) <= epoch):
+            raise RequestRejectedError(
+                f"this run has the epoch {epoch}, but a run with the epoch {stored_epoch[:40]}"
+                " has already changed this host"
+            )
+        if stored_epoch != str(epoch):
+            write_private_file(path, f"{epoch}\n")
+            os.fsync(directory_fd)
     finally:
-        os.close(directory)
+        os.close(directory_fd)
 
 
-def locked(descriptor):
+def try_lock(descriptor):
+    """Try to take an exclusive lock without blocking, and return whether that worked."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
@@ -539,287 +612,312 @@ def locked(descriptor):
     return True
 
 
-def write(path, text):
-    """Write a file atomically, readable by root only."""
+def write_private_file(path, content):
+    """Atomically write a file that only root can read."""
     temporary = os.path.join(os.path.dirname(path), f".{os.path.basename(path)}.new")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with os.fdopen(descriptor, "w") as stream:
         os.fchmod(descriptor, 0o600)
-        stream.write(text)
+        stream.write(content)
         stream.flush()
         os.fsync(descriptor)
     os.replace(temporary, path)
 
 
-# The API server stops before its etcd member is removed.
+# Stopping the API server, which happens before its etcd member is removed
 
 
-def withdraw(host):
-    """Remove the API server's manifest and wait until no process serves its port."""
-    if host.exists(API_SERVER):
-        os.unlink(host.path(API_SERVER))
-        host.changes.append("removed " + API_SERVER)
-    closed = lambda: not listens(host, API_PORT)  # noqa: E731
-    if closed():
+def stop_api_server(host):
+    """Remove the API server's manifest, and wait until no process listens on its port."""
+
+    def is_port_closed():
+        return not is_listening(host, API_SERVER_PORT)
+
+    if host.exists(API_SERVER_MANIFEST):
+        os.unlink(host.add_root(API_SERVER_MANIFEST))
+        host.changes.append("removed " + API_SERVER_MANIFEST)
+    if is_port_closed():
         return
-    if not is_in_use(host, "kubelet") or not host.until(closed, host.request["seconds"] - 15):
+
+    # Let the kubelet stop it, but reserve enough time to stop the container directly.
+    kubelet_timeout_s = host.request["seconds"] - 15
+    if not is_in_use(host, "kubelet") or not host.wait_until(is_port_closed, kubelet_timeout_s):
         stop_containers(host, 'labels."io.kubernetes.container.name"==kube-apiserver')
-    if not host.until(closed, 10):
-        host.failed.append(f"a process still serves port {API_PORT}")
-    else:
+    if host.wait_until(is_port_closed, PORT_CLOSE_TIMEOUT_S):
         host.changes.append("the API server has stopped")
+    else:
+        host.failed.append(f"a process still serves port {API_SERVER_PORT}")
 
 
 def stop_containers(host, *filters):
     """Stop containers with SIGTERM, then SIGKILL, and delete them from the runtime."""
-    code, output = host.command(*CTR, "containers", "list", "--quiet", *filters)
-    chosen = output.split() if code == 0 else []
-    for number in ("SIGTERM", "SIGKILL"):
-        for name in running(host).intersection(chosen):
-            host.command(*CTR, "tasks", "kill", "--signal", number, name)
-        host.until(lambda: not running(host).intersection(chosen), host.request["grace"])
-    for name in chosen:
-        host.command(*CTR, "tasks", "delete", "--force", name)
-        host.command(*CTR, "containers", "delete", name)
-    if chosen:
-        host.changes.append(f"removed {len(chosen)} containers")
+    containers = list_containers(host, *filters)
+
+    def find_running():
+        return list_running_containers(host).intersection(containers)
+
+    for signal_name in ("SIGTERM", "SIGKILL"):
+        for container in find_running():
+            host.run(*CTR, "tasks", "kill", "--signal", signal_name, container)
+        host.wait_until(lambda: not find_running(), host.request["grace"])
+    for container in containers:
+        host.run(*CTR, "tasks", "delete", "--force", container)
+        host.run(*CTR, "containers", "delete", container)
+    if containers:
+        host.changes.append(f"removed {len(containers)} containers")
 
 
-def running(host):
-    """Return the containers that have a process."""
-    code, output = host.command(*CTR, "tasks", "list")
-    rows = [line.split() for line in output.splitlines()] if code == 0 else []
+def list_running_containers(host):
+    """Return the set of containers that have a process."""
+    rows = [line.split() for line in host.read_output(*CTR, "tasks", "list").splitlines()]
     return {row[0] for row in rows if len(row) > 2 and row[2] in ("RUNNING", "PAUSED", "PAUSING")}
 
 
-# The complete reset.
+# Resetting the host
 
 
-def retire(host):
-    """Reset the host in an order in which no remaining part restarts a removed one."""
-    networks, calico = pod_networks(host), host.exists(CALICO)
-    missing = unmounted(host, ETCD_DATA, ETCD_CONFIGURATION + "/" + MOUNT_RECORD)
-    if missing:
+def reset(host):
+    """Reset the host, in an order in which no remaining component restarts a removed one."""
+    # These come from files that the wipe removes.
+    networks = read_pod_networks(host)
+    uses_calico = host.exists(CALICO_CONFIG)
+    is_node = bool(read_node_names(host))
+
+    missing_mount = unmounted(host, ETCD_DATA, ETCD_CONFIG_DIRECTORY + "/" + MOUNT_RECORD)
+    if missing_mount:
         host.left.append(
-            f"{missing} is not mounted: the disk that belongs there may hold the data of the"
+            f"{missing_mount} is not mounted: the disk that belongs there may hold the data of the"
             " removed etcd member. Before the node is added again, mount it and empty it, or remove"
             " it from /etc/fstab"
         )
-    # The name has to be read first, because the wipe removes it.
-    is_node = bool(names(host))
     if not is_node and host.exists(BACKUPS):
         host.left.append(f"{BACKUPS}, because this host has no node name; backups hold the CA keys")
+
     for name in IMAGE_CACHE_UNITS:
         stop_service(host, name)
-    take_manifests(host)
+    remove_static_pod_manifests(host)
     stop_service(host, "kubelet")
     stop_containers(host)
     for name in SERVICES[1:]:
         stop_service(host, name)
-    end_processes(host)
-    unmount(host)
-    forget_network(host, networks)
-    if calico:
-        forget_tunnel(host, networks)
-    forget_rules(host)
-    unlock_versions(host)
-    forget_grains(host)
-    listed = paths(host, include_ambiguous=is_node)
-    units = [path for path in listed if path.startswith("/etc/systemd/") and host.exists(path)]
-    for path in listed:
-        # The next call finds the mounts below a link by that link alone.
-        is_needed = path in IDENTITY or (path in DIRECTORIES and os.path.islink(host.path(path)))
-        if not (host.failed and is_needed):
-            wipe(host, path)
-    for path in SHARED_DIRECTORIES:
-        with contextlib.suppress(OSError):
-            os.rmdir(host.path(path))
-    if units:
-        host.command("systemctl", "daemon-reload")
-        host.command("systemctl", "reset-failed", *map(qualify_unit, SERVICES + IMAGE_CACHE_UNITS))
-    name_packages(host)
+    kill_cluster_processes(host)
+    unmount_pod_mounts(host)
+
+    remove_pod_network(host, networks)
+    if uses_calico:
+        remove_tunnel_addresses(host, networks)
+    remove_iptables_rules(host)
+
+    remove_version_locks(host)
+    remove_grains(host)
+    wipe_cluster_files(host, include_ambiguous=is_node)
+    report_remaining_packages(host)
 
 
-def take_manifests(host):
-    for path in sorted(glob.glob(host.path(MANIFESTS) + "/*")):
-        if os.path.isfile(path):
-            os.unlink(path)
-            host.changes.append("removed " + path[len(host.root) :])
+def remove_static_pod_manifests(host):
+    for path in host.glob(MANIFESTS + "/*"):
+        if os.path.isfile(host.add_root(path)):
+            os.unlink(host.add_root(path))
+            host.changes.append("removed " + path)
 
 
 def stop_service(host, name):
+    """Stop and disable a systemd unit, if it is running or enabled."""
     if not is_in_use(host, name):
         return
-    code, output = host.command("systemctl", "disable", "--now", qualify_unit(name), seconds=60)
+    code, output = host.run(
+        "systemctl", "disable", "--now", qualify_unit(name), timeout_s=SERVICE_STOP_TIMEOUT_S
+    )
     if code:
-        host.failed.append(f"{name} did not stop: {output[-200:]}")
+        host.failed.append(f"{name} did not stop: {truncate_output(output)}")
     else:
         host.changes.append("stopped and disabled " + name)
 
 
-def is_ours(groups, command):
-    """Return whether a process is of a Pod, or of a service whose child processes outlive it."""
-    if "containerd-shim" in command.partition(" ")[0] and "k8s.io" in command:
+def is_cluster_process(cgroups, command_line):
+    """Return whether a process belongs to a Pod, or to a service whose children can outlive it."""
+    program, _, _ = command_line.partition(" ")
+    if "containerd-shim" in program and "k8s.io" in command_line:
         return True
-    return "kubepods" in groups or any(f"/{name}.service" in groups for name in SERVICES)
+    return "kubepods" in cgroups or any(f"/{name}.service" in cgroups for name in SERVICES)
 
 
-def end_processes(host):
-    """Kill the processes that outlived the runtime or were never known to it."""
-    numbers = host.processes(is_ours)
-    if not numbers:
+def kill_cluster_processes(host):
+    """Kill the cluster's processes that outlived the runtime or were never known to it."""
+    pids = host.find_processes(is_cluster_process)
+    if not pids:
         return
-    for number in numbers:
-        kill(number)
+    kill_all(pids)
 
-    def gone():
-        for left in host.processes(is_ours):
-            kill(left)
-        return not host.processes(is_ours)
+    def kill_remaining():
+        kill_all(host.find_processes(is_cluster_process))
+        return not host.find_processes(is_cluster_process)
 
-    if host.until(gone, 20):
-        host.changes.append(f"killed {len(numbers)} processes")
+    if host.wait_until(kill_remaining, KILL_TIMEOUT_S):
+        host.changes.append(f"killed {len(pids)} processes")
     else:
-        host.failed.append(f"these processes did not end after SIGKILL: {host.processes(is_ours)}")
+        survivors = host.find_processes(is_cluster_process)
+        host.failed.append(f"these processes did not exit after SIGKILL: {survivors}")
 
 
-def kill(number):
-    with contextlib.suppress(OSError):
-        os.kill(number, signal.SIGKILL)
+def kill_all(pids):
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            os.kill(pid, signal.SIGKILL)
 
 
-def unmount(host):
-    """Unmount the mounts of the kubelet and the runtime, deepest first. Their data is stored
-    elsewhere and stays.
+def unmount_pod_mounts(host):
+    """Unmount what the kubelet and the runtime have mounted, deepest first.
+
+    The data of those mounts is stored elsewhere, and is kept.
     """
-    # The kernel names the target of a link.
-    below = tuple(os.path.realpath(host.path(path)) + "/" for path in UNMOUNT)
-    used = network_namespaces(host)
+    # The kernel reports mount points with symlinks resolved.
+    parents = tuple(os.path.realpath(host.add_root(path)) + "/" for path in POD_MOUNT_PARENTS)
+    used_namespaces = {read_network_namespace(host, pid) for pid in host.list_pids()}
+    used_namespaces.discard(None)
     points = []
-    for point in host.mounts():
-        is_unused = NAMESPACE.fullmatch(point) and inode(host.path(point)) not in used
-        if is_unused or rooted(host, point).startswith(below):
+    for point in host.list_mounts():
+        is_unused_namespace = (
+            NETNS_PATTERN.fullmatch(point)
+            and read_inode(host.add_root(point)) not in used_namespaces
+        )
+        if is_unused_namespace or ensure_root(host, point).startswith(parents):
             points.append(point)
+
     for point in sorted(points, key=len, reverse=True):
         # Without --no-canonicalize, umount would stat the path and hang if a server is gone.
-        code, output = host.command("umount", "--no-canonicalize", point)
+        code, output = host.run("umount", "--no-canonicalize", point)
         if code:
-            code, output = host.command("umount", "--no-canonicalize", "--lazy", point)
-        if code and point in host.mounts():
-            host.failed.append(f"{point} is still mounted: {output[-200:]}")
-        elif NAMESPACE.fullmatch(point):
+            code, output = host.run("umount", "--no-canonicalize", "--lazy", point)
+        if code and point in host.list_mounts():
+            host.failed.append(f"{point} is still mounted: {truncate_output(output)}")
+        elif NETNS_PATTERN.fullmatch(point):
             with contextlib.suppress(OSError):
-                os.unlink(host.path(point))
+                os.unlink(host.add_root(point))
     if points:
         host.changes.append(f"unmounted {len(points)} file systems")
 
 
-def network_namespaces(host):
-    """Return the network namespaces of all processes, as inodes."""
-    numbers = [name for name in os.listdir(host.path("/proc")) if name.isdigit()]
-    return {inode(host.path(f"/proc/{number}/ns/net")) for number in numbers} - {None}
+def read_network_namespace(host, pid):
+    """Return the inode number of a process's network namespace, or None if it has exited."""
+    return read_inode(host.add_root(f"/proc/{pid}/ns/net"))
 
 
-def inode(path):
-    """Return the inode of a path, or None."""
+def read_inode(path):
+    """Return the inode number of a path, or None if it is inaccessible."""
     try:
         return os.stat(path).st_ino
     except OSError:
         return None
 
 
-# The node's network objects in the kernel.
+# Removing the cluster's interfaces, routes and firewall rules
 
 
-def pod_networks(host):
-    """Return the networks of all Pods: those of the request, and those of flannel's file."""
-    texts = list(host.request["pod_networks"])
-    texts += re.findall(r"^FLANNEL_(?:IPV6_)?NETWORK=(\S+)$", host.read(SUBNET), re.M)
+def read_pod_networks(host):
+    """Return the cluster's Pod networks, from the request and from flannel's subnet file."""
+    cidrs = list(host.request["pod_networks"])
+    cidrs += re.findall(r"^FLANNEL_(?:IPV6_)?NETWORK=(\S+)$", host.read(FLANNEL_SUBNET_FILE), re.M)
     networks = []
-    for text in texts:
+    for cidr in cidrs:
         with contextlib.suppress(ValueError):
-            network = ipaddress.ip_network(text, strict=False)
-            # A network of all addresses would contain the routes of the host.
+            network = ipaddress.ip_network(cidr, strict=False)
+            # A /0 network would include the host's own routes.
             if network.prefixlen and network not in networks:
                 networks.append(network)
     return networks
 
 
-def forget_network(host, networks):
-    """Remove interfaces, routes to the Pods of other nodes, and the rules of Services."""
+def remove_pod_network(host, networks):
+    """Remove the cluster's interfaces, its routes to other nodes' Pods, and its nftables rules."""
     for name in INTERFACES:
         remove_interface(host, name)
     for network in networks:
         remove_routes(host, network)
-    code, output = host.command("nft", "list", "tables")
-    for family, name in re.findall(r"^table (\S+) (\S+)$", output if code == 0 else "", re.M):
-        if name in TABLES and host.command("nft", "delete", "table", family, name)[0] == 0:
+    tables = host.read_output("nft", "list", "tables")
+    for family, name in re.findall(r"^table (\S+) (\S+)$", tables, re.M):
+        if name in NFT_TABLES and host.try_run("nft", "delete", "table", family, name):
             host.changes.append(f"removed the table {family} {name}")
-        if name == PORT_TABLE:
-            remove_port_rules(host, family, networks)
+        if name == NFT_PORTMAP_TABLE:
+            remove_host_port_rules(host, family, networks)
+
+
+def has_interface(host, name):
+    return host.exists("/sys/class/net/" + name)
 
 
 def remove_interface(host, name):
-    if host.exists("/sys/class/net/" + name) and host.command("ip", "link", "delete", name)[0] == 0:
+    if has_interface(host, name) and host.try_run("ip", "link", "delete", name):
         host.changes.append("removed the interface " + name)
 
 
 def remove_routes(host, network):
-    """Remove the routes into a network of Pods."""
-    found = routes(host, network)
-    if not found:
+    """Remove the routes into a Pod network."""
+    routes = list_routes(host, network)
+    if not routes:
         return
-    text = "".join(f"route delete {route}\n" for route in found)
-    output = host.command("ip", f"-{network.version}", "-force", "-batch", "-", text=text)[1]
-    left = routes(host, network)
-    if left:
-        host.failed.append(f"{len(left)} routes to Pods stay: {output[-200:]}")
-    if len(left) < len(found):
-        host.changes.append(f"removed {len(found) - len(left)} routes to Pods")
+    batch = "".join(f"route delete {route}\n" for route in routes)
+    _, output = host.run("ip", f"-{network.version}", "-force", "-batch", "-", stdin=batch)
+    remaining = list_routes(host, network)
+    if remaining:
+        host.failed.append(f"{len(remaining)} routes to Pods stay: {truncate_output(output)}")
+    if len(remaining) < len(routes):
+        host.changes.append(f"removed {len(routes) - len(remaining)} routes to Pods")
 
 
-def routes(host, network):
-    """Return the routes into a network, except those that the kernel makes for an address: they
-    belong to interfaces that stay.
+def list_routes(host, network):
+    """Return the routes into a network, in the syntax of ``ip route delete``.
+
+    Routes that the kernel creates for an address are skipped: they belong to interfaces that stay.
     """
-    listed = ("-oneline", "route", "show", "root", str(network))
-    code, output = host.command("ip", f"-{network.version}", *listed)
-    found = []
-    for line in output.splitlines() if code == 0 else ():
-        # The ways of a route with several follow a backslash.
-        words = line.partition("\\")[0].split()
+    output = host.read_output(
+        "ip", f"-{network.version}", "-oneline", "route", "show", "root", str(network)
+    )
+    routes = []
+    for line in output.splitlines():
+        # The next hops of a multipath route follow a backslash.
+        route, _, _ = line.partition("\\")
+        words = route.split()
         if "kernel" not in words:
-            found.append(" ".join(word for word in words if word not in ROUTE_STATES))
-    return found
+            routes.append(" ".join(word for word in words if word not in ROUTE_STATES))
+    return routes
 
 
-def remove_port_rules(host, family, networks):
-    """Remove the rules that forward ports of the host to Pods, and the table if it has no other."""
-    code, output = host.command("nft", "--handle", "list", "table", family, PORT_TABLE)
-    chain, removed, others = "", 0, 0
-    for line in output.splitlines() if code == 0 else ():
+def remove_host_port_rules(host, family, networks):
+    """Remove the nftables rules that forward host ports to Pods, and their table if unused."""
+    code, output = host.run("nft", "--handle", "list", "table", family, NFT_PORTMAP_TABLE)
+    if code:
+        return
+    chain = ""
+    removed_count = 0
+    has_other_rules = False
+    for line in output.splitlines():
         words = line.split()
-        if words[:1] == ["chain"]:
+        if words and words[0] == "chain":
             chain = words[1]
-        # The plugin gives each rule of a container the container's ID as comment.
+        # The plugin adds the container's ID as a comment to each of a container's rules.
         rule = re.search(r" comment .* # handle (\d+)$", line)
         if not rule:
             continue
-        if not names_address(line, networks):
-            others += 1
-            continue
-        rule_of = ("nft", "delete", "rule", family, PORT_TABLE, chain, "handle", rule.group(1))
-        removed += host.command(*rule_of)[0] == 0
-    if code == 0 and not others:
-        host.command("nft", "delete", "table", family, PORT_TABLE)
-        host.changes.append(f"removed the table {family} {PORT_TABLE}")
-    elif removed:
-        host.changes.append(f"removed {removed} rules of the table {family} {PORT_TABLE}")
+        handle = rule.group(1)
+        if not has_address_in(line, networks):
+            has_other_rules = True
+        elif host.try_run(
+            "nft", "delete", "rule", family, NFT_PORTMAP_TABLE, chain, "handle", handle
+        ):
+            removed_count += 1
+
+    table = f"{family} {NFT_PORTMAP_TABLE}"
+    if not has_other_rules:
+        host.run("nft", "delete", "table", family, NFT_PORTMAP_TABLE)
+        host.changes.append(f"removed the table {table}")
+    elif removed_count:
+        host.changes.append(f"removed {removed_count} rules of the table {table}")
 
 
-def names_address(text, networks):
-    """Return whether a text names an address in one of these networks."""
-    for word in re.findall(r"[0-9a-fA-F:]*:[0-9a-fA-F:]+|\d+\.\d+\.\d+\.\d+", text):
+def has_address_in(line, networks):
+    """Return whether a line contains an IP address that is in one of these networks."""
+    for word in re.findall(r"[0-9a-fA-F:]*:[0-9a-fA-F:]+|\d+\.\d+\.\d+\.\d+", line):
         with contextlib.suppress(ValueError):
             address = ipaddress.ip_address(word)
             if any(address in network for network in networks):
@@ -827,302 +925,369 @@ def names_address(text, networks):
     return False
 
 
-def forget_tunnel(host, networks):
-    """Remove the addresses of Calico's tunnel."""
+def remove_tunnel_addresses(host, networks):
+    """Remove the Pod network addresses from Calico's IP-in-IP interface, and bring it down."""
     for network in networks:
-        chosen = (f"-{network.version}", "address")
-        code, output = host.command(
-            "ip", "-oneline", *chosen, "show", "dev", TUNNEL, "to", str(network)
-        )
-        if code or not output:
+        family = f"-{network.version}"
+        selector = ("dev", IPIP_INTERFACE, "to", str(network))
+        if not host.read_output("ip", "-oneline", family, "address", "show", *selector):
             continue
-        if host.command("ip", *chosen, "flush", "dev", TUNNEL, "to", str(network))[0] == 0:
-            host.command("ip", "link", "set", TUNNEL, "down")
-            host.changes.append("removed the addresses of the interface " + TUNNEL)
+        if host.try_run("ip", family, "address", "flush", *selector):
+            host.run("ip", "link", "set", IPIP_INTERFACE, "down")
+            host.changes.append("removed the addresses of the interface " + IPIP_INTERFACE)
 
 
-def forget_rules(host):
-    """Remove the rules of the cluster from iptables one by one. All others stay untouched, with
-    their counters.
+def remove_iptables_rules(host):
+    """Remove the cluster's iptables rules and IP sets.
+
+    Rules are deleted one by one, so that all others keep their place and their counters.
     """
     for program in ("iptables", "ip6tables"):
-        code, output = host.command(program + "-save")
-        deletions, number = rules_to_delete(output.splitlines() if code == 0 else [])
-        if not number:
+        saved_rules = host.read_output(program + "-save").splitlines()
+        deletions, count = build_iptables_deletions(saved_rules)
+        if not count:
             continue
-        text = "\n".join(deletions) + "\n"
-        code, output = host.command(program + "-restore", "--noflush", text=text)
+        batch = "\n".join(deletions) + "\n"
+        code, output = host.run(program + "-restore", "--noflush", stdin=batch)
         if code:
-            host.failed.append(f"{program} keeps rules of the cluster: {output[-200:]}")
+            host.failed.append(f"{program} keeps rules of the cluster: {truncate_output(output)}")
         else:
-            host.changes.append(f"removed {number} rules of {program}")
-    code, output = host.command("ipset", "list", "-name")
-    for name in SET.findall(output if code == 0 else ""):
-        if host.command("ipset", "destroy", name)[0] == 0:
+            host.changes.append(f"removed {count} rules of {program}")
+    for name in IPSET_PATTERN.findall(host.read_output("ipset", "list", "-name")):
+        if host.try_run("ipset", "destroy", name):
             host.changes.append("removed the set " + name)
 
 
-def rules_to_delete(lines):
-    """Return the input of iptables-restore that deletes the rules and chains of the cluster, and
-    their number.
+def build_iptables_deletions(saved_rules):
+    """Convert the output of iptables-save into input for iptables-restore.
+
+    Return the lines that delete the cluster's rules and chains, and how many of those there are.
     """
-    port_chains = set()
-    for line in lines:
-        port_chains.update(PORT_RULE.findall(line))
-    deletions, number = [], 0
+    portmap_chains = set()
+    for line in saved_rules:
+        portmap_chains.update(PORTMAP_RULE_PATTERN.findall(line))
+
+    deletions = []
+    count = 0
+    # The deleted rules and chains of the current table.
     rules: list[str] = []
     chains: list[str] = []
-    for line in lines:
-        named = re.match(r"(?::|-A )(\S+)", line)
-        chain = named.group(1) if named else ""
+    for line in saved_rules:
+        match = re.match(r"(?::|-A )(\S+)", line)
+        chain = match.group(1) if match else ""
         if line.startswith("*"):
-            table, rules, chains = line, [], []
-        elif line == "COMMIT" and rules + chains:
-            emptied = [f"-F {name}" for name in chains] + [f"-X {name}" for name in chains]
-            deletions += [table, *rules, *emptied, line]
-        elif chain and (CHAIN.match(chain) or chain in port_chains):
-            # Emptying the chain deletes its rules.
-            number += 1
+            table = line
+            rules = []
+            chains = []
+        elif line == "COMMIT" and (rules or chains):
+            flush_chains = [f"-F {name}" for name in chains]
+            delete_chains = [f"-X {name}" for name in chains]
+            deletions += [table, *rules, *flush_chains, *delete_chains, line]
+        elif chain and (CHAIN_PATTERN.match(chain) or chain in portmap_chains):
+            # Flushing the chain deletes its rules.
+            count += 1
             if line.startswith(":"):
                 chains.append(chain)
-        elif line.startswith("-A") and (RULE.search(line) or PORT_RULE.search(line)):
-            number += 1
+        elif line.startswith("-A") and is_cluster_rule(line):
+            count += 1
             rules.append("-D" + line[len("-A") :])
-    return deletions, number
+    return deletions, count
 
 
-# The network of an earlier Node or cluster, on a host that joins. The minion calls these functions.
+def is_cluster_rule(line):
+    """Return whether an iptables rule belongs to the cluster, going by its target or comment."""
+    return bool(RULE_PATTERN.search(line) or PORTMAP_RULE_PATTERN.search(line))
 
 
-def other_network(host, own):
-    """Return the interfaces of a Pod network that is not the node's.
+# Removing a stale Pod network from a host that is joining. The minion imports these functions.
 
-    ``own`` is the network of the node's Pods, empty if it is unknown. While there is a kubelet,
-    only the addresses of the bridge show another network: the Node was deleted, and has a new one.
+
+def other_network(host, pod_cidr):
+    """Return the interfaces that an earlier Node or cluster has left on this host.
+
+    ``pod_cidr`` is this node's Pod network, or empty if it is unknown. Without a kubelet, all Pod
+    network interfaces are stale. With one, only the bridge's addresses can reveal a stale network:
+    the Node was deleted, and was given a new Pod CIDR when it registered again.
     """
-    present = [name for name in INTERFACES if host.exists("/sys/class/net/" + name)]
+    interfaces = [name for name in INTERFACES if has_interface(host, name)]
     if not is_in_use(host, "kubelet"):
-        return present
-    if not own or BRIDGE not in present:
+        return interfaces
+    if not pod_cidr or BRIDGE not in interfaces:
         return []
-    network = ipaddress.ip_network(own)
-    addresses = bridge_addresses(host)
-    return [] if all(address in network for address in addresses) else [BRIDGE]
+    network = ipaddress.ip_network(pod_cidr)
+    if all(address in network for address in read_bridge_addresses(host)):
+        return []
+    return [BRIDGE]
 
 
-def bridge_addresses(host):
-    """Return the addresses of the bridge that the Pods of this host are connected to."""
-    shown = ("address", "show", "dev", BRIDGE, "scope", "global")
-    code, output = host.command("ip", "-oneline", *shown)
-    found = re.findall(r" inet6? ([0-9a-fA-F.:]+)/", output if code == 0 else "")
-    return [ipaddress.ip_address(address) for address in found]
+def read_bridge_addresses(host):
+    """Return the addresses of the bridge that this host's Pods are connected to."""
+    output = host.read_output("ip", "-oneline", "address", "show", "dev", BRIDGE, "scope", "global")
+    addresses = re.findall(r" inet6? ([0-9a-fA-F.:]+)/", output)
+    return [ipaddress.ip_address(address) for address in addresses]
 
 
-def forget_other_network(host, own):
-    """Remove the network of an earlier Node or cluster from the kernel."""
+def forget_other_network(host, pod_cidr):
+    """Remove the Pod network that an earlier Node or cluster has left in the kernel."""
     if not is_in_use(host, "kubelet"):
-        networks = pod_networks(host)
-        forget_network(host, networks)
-        forget_tunnel(host, networks)
-        forget_rules(host)
-    elif other_network(host, own):
-        replace_network(host, ipaddress.ip_network(own))
+        networks = read_pod_networks(host)
+        remove_pod_network(host, networks)
+        remove_tunnel_addresses(host, networks)
+        remove_iptables_rules(host)
+    elif other_network(host, pod_cidr):
+        restart_pod_network(host, ipaddress.ip_network(pod_cidr))
 
 
-def replace_network(host, own):
-    """Let flannel and all Pods with an address start again, with addresses of the new network."""
-    subnet = re.search(r"^FLANNEL_(?:IPV6_)?SUBNET=([^/\s]+)", host.read(SUBNET), re.M)
-    if subnet and ipaddress.ip_address(subnet.group(1)) not in own:
-        # Without this file no Pod starts. The next flannel writes it, and registers the network.
-        os.unlink(host.path(SUBNET))
-        for number in host.processes(lambda groups, line: "kubepods" in groups and FLANNEL in line):
-            kill(number)
+def restart_pod_network(host, network):
+    """Kill flannel and the Pods that have an address, so that they restart in the new network."""
+
+    def is_pod_process(cgroups, _command_line):
+        return "kubepods" in cgroups
+
+    def is_flannel_process(cgroups, command_line):
+        return "kubepods" in cgroups and FLANNEL_PROGRAM in command_line
+
+    subnet_file = host.read(FLANNEL_SUBNET_FILE)
+    subnet = re.search(r"^FLANNEL_(?:IPV6_)?SUBNET=([^/\s]+)", subnet_file, re.M)
+    if subnet and ipaddress.ip_address(subnet.group(1)) not in network:
+        # No Pod starts without this file. The restarted flannel writes it and registers the subnet.
+        os.unlink(host.add_root(FLANNEL_SUBNET_FILE))
+        kill_all(host.find_processes(is_flannel_process))
     remove_interface(host, BRIDGE)
-    inodes = {inode(host.path(point)) for point in host.mounts() if NAMESPACE.fullmatch(point)}
-    numbers = host.processes(lambda groups, line: "kubepods" in groups)
-    connected = [one for one in numbers if inode(host.path(f"/proc/{one}/ns/net")) in inodes]
-    for number in connected:
-        kill(number)
-    host.changes.append(f"ended {len(connected)} processes of Pods with addresses of that network")
+
+    namespace_mounts = [point for point in host.list_mounts() if NETNS_PATTERN.fullmatch(point)]
+    pod_namespaces = {read_inode(host.add_root(point)) for point in namespace_mounts}
+    pod_pids = host.find_processes(is_pod_process)
+    pids = [pid for pid in pod_pids if read_network_namespace(host, pid) in pod_namespaces]
+    kill_all(pids)
+    host.changes.append(f"ended {len(pids)} processes of Pods with addresses of that network")
 
 
-# The node's packages and files.
+# Removing the cluster's version locks, grains and files
 
 
-def unlock_versions(host):
-    """Remove the version locks of the cluster's packages, with the comments above them."""
-    for path in VERSION_LOCKS:
-        kept, unlocked = [], []
-        for line in lines_of(host, path):
-            match = VERSION_LOCK.match(line)
+def remove_version_locks(host):
+    """Remove the dnf and yum version locks of the cluster's packages, and their comments."""
+    for path in VERSION_LOCK_FILES:
+        remaining_lines = []
+        packages = []
+        for line in read_lines(host, path):
+            match = VERSION_LOCK_PATTERN.match(line)
             if not match:
-                kept.append(line)
+                remaining_lines.append(line)
                 continue
-            unlocked.append(match.group(1))
-            while kept and kept[-1].startswith("# Added lock"):
-                kept.pop()
-        if unlocked and rewrite(host, path, kept):
-            host.changes.append("unlocked the versions of " + ", ".join(sorted(unlocked)))
+            packages.append(match.group(1))
+            while remaining_lines and remaining_lines[-1].startswith("# Added lock"):
+                remaining_lines.pop()
+        if packages and replace_lines(host, path, remaining_lines):
+            host.changes.append("unlocked the versions of " + ", ".join(sorted(packages)))
 
 
-def forget_grains(host):
-    """Remove MetalK8s's grains, the block of the key ``metalk8s``, and keep all others."""
-    kept, inside, removed = [], False, 0
-    for line in lines_of(host, GRAINS):
-        inside = line.startswith("metalk8s:") or (inside and line[:1] in (" ", "\n"))
-        removed += inside
-        if not inside:
-            kept.append(line)
-    if removed and rewrite(host, GRAINS, kept):
+def remove_grains(host):
+    """Remove the ``metalk8s`` block from Salt's grains file, and keep all other grains."""
+    lines = read_lines(host, GRAINS)
+    remaining_lines = []
+    is_in_block = False
+    for line in lines:
+        if line.startswith("metalk8s:"):
+            is_in_block = True
+        elif not line.startswith((" ", "\n")):
+            is_in_block = False
+        if not is_in_block:
+            remaining_lines.append(line)
+    if remaining_lines != lines and replace_lines(host, GRAINS, remaining_lines):
         host.changes.append("removed the grains metalk8s from " + GRAINS)
 
 
-def name_packages(host):
-    """Name the packages of the cluster that stay installed."""
-    code, output = host.command("rpm", "--query", "--all", "--queryformat", "%{NAME}\\n", *PACKAGES)
-    installed = [line for line in output.splitlines() if line in PACKAGES] if code == 0 else []
+def report_remaining_packages(host):
+    """Tell the operator which of the cluster's packages stay installed."""
+    output = host.read_output("rpm", "--query", "--all", "--queryformat", "%{NAME}\\n", *PACKAGES)
+    installed = {line for line in output.splitlines() if line in PACKAGES}
     if installed:
-        names = " ".join(sorted(set(installed)))
+        names = " ".join(sorted(installed))
         host.left.append(f"the packages {names}; to remove them: dnf remove {names}")
 
 
-def lines_of(host, path):
-    """Return the lines of a file with their ends, none if it does not exist."""
+def read_lines(host, path):
+    """Return the lines of a file with their line endings, or an empty list if it is unreadable."""
     try:
-        with open(host.path(path), encoding="utf-8", errors="surrogateescape") as stream:
+        with open(host.add_root(path), encoding="utf-8", errors="surrogateescape") as stream:
             return stream.readlines()
     except OSError:
         return []
 
 
-def rewrite(host, path, lines):
-    """Replace the lines of a file atomically and return whether it worked; owner and mode stay."""
-    full = os.path.realpath(host.path(path))
-    temporary = full + ".new"
+def replace_lines(host, path, lines):
+    """Atomically rewrite a file, keeping its owner and mode. Return whether that worked."""
+    target = os.path.realpath(host.add_root(path))
+    temporary = target + ".new"
     try:
-        before = os.stat(full)
+        original = os.stat(target)
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         with os.fdopen(descriptor, "w", encoding="utf-8", errors="surrogateescape") as stream:
             stream.writelines(lines)
-            os.fchown(descriptor, before.st_uid, before.st_gid)
-            os.fchmod(descriptor, stat.S_IMODE(before.st_mode))
+            os.fchown(descriptor, original.st_uid, original.st_gid)
+            os.fchmod(descriptor, stat.S_IMODE(original.st_mode))
             stream.flush()
             os.fsync(descriptor)
-        os.replace(temporary, full)
+        os.replace(temporary, target)
     except OSError as error:
         host.failed.append(f"{path}: {error.strerror}")
         return False
     return True
 
 
+def wipe_cluster_files(host, include_ambiguous: bool):
+    """Wipe ``PATHS``, and reload systemd if they include unit files."""
+    paths = expand_paths(host, include_ambiguous)
+    has_units = any(path.startswith("/etc/systemd/") and host.exists(path) for path in paths)
+    for path in paths:
+        if host.failed and is_needed_for_retry(host, path):
+            continue
+        wipe(host, path)
+    for path in SHARED_DIRECTORIES:
+        with contextlib.suppress(OSError):
+            os.rmdir(host.add_root(path))
+    if has_units:
+        units = [qualify_unit(name) for name in SERVICES + IMAGE_CACHE_UNITS]
+        host.run("systemctl", "daemon-reload")
+        host.run("systemctl", "reset-failed", *units)
+
+
+def is_needed_for_retry(host, path):
+    """Return whether a path has to stay after a failure, so that the next call can continue."""
+    if path in IDENTITY_FILES:
+        return True
+    # The next call can only find the mounts below a symlink through that symlink.
+    return path in DATA_DIRECTORIES and os.path.islink(host.add_root(path))
+
+
 def wipe(host, path):
-    """Remove a path and what is below it. Empty mount points and the directories of packages, and
-    keep them; do not enter mounts below the path.
+    """Remove a path and everything below it, without entering mounts below it.
+
+    If the path is a mount point or a package's directory, it is emptied but kept.
     """
-    full = host.path(path)
+    full_path = host.add_root(path)
     try:
-        kind = os.lstat(full).st_mode
+        mode = os.lstat(full_path).st_mode
     except OSError:
         return
-    mounts, place = mount_points(host), real(host, path)
-    if is_link_to_empty_disk(host, place, mounts):
+    mounts = read_mount_points(host)
+    resolved_path = resolve_parent(host, path)
+    if is_link_to_empty_disk(host, resolved_path, mounts):
         return
-    removed: list[str] = []
-    if not stat.S_ISDIR(kind):
-        if os.path.islink(full) and os.path.exists(full):
-            host.left.append(f"{os.path.realpath(full)}, the target of the link {path}")
-        take(host, place, mounts, removed, lambda: os.unlink(place))
+
+    remover = FileRemover(host, mounts)
+    if stat.S_ISDIR(mode):
+        remover.remove_directory(resolved_path)
     else:
-        empty(host, place, mounts, removed)
-        if place not in mounts and is_empty(place) and not host.is_owned_by_package(place):
-            take(host, place, mounts, removed, lambda: os.rmdir(place))
-    if removed:
+        if os.path.islink(full_path) and os.path.exists(full_path):
+            host.left.append(f"{os.path.realpath(full_path)}, the target of the link {path}")
+        remover.remove_entry(resolved_path, os.unlink)
+    if remover.has_removed:
         host.changes.append("wiped " + path)
 
 
-def empty(host, directory, mounts, removed):
-    """Remove the contents of a directory by its descriptor, so that no process can swap in a link
-    meanwhile.
-    """
-    try:
-        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-    except OSError as error:
-        host.failed.append(f"{directory}: {error.strerror}")
-        return
-    try:
-        clear(host, descriptor, directory, mounts, removed)
-    finally:
-        os.close(descriptor)
+class FileRemover:
+    """Removes files and directory trees without following symlinks or entering mounts."""
 
+    def __init__(self, host, mounts):
+        self._host = host
+        self._mounts = mounts
+        # Whether anything has been removed.
+        self.has_removed = False
 
-def clear(host, descriptor, directory, mounts, removed):
-    device = os.fstat(descriptor).st_dev
-    for name in sorted(os.listdir(descriptor)):
-        path = os.path.join(directory, name)
-        if is_of_file_system(path, mounts):
-            continue
-        status = os.stat(name, dir_fd=descriptor, follow_symlinks=False)
-        is_directory = stat.S_ISDIR(status.st_mode)
-        # A file of an overlay may report the device of its layer, so compare only directories.
-        if path in mounts or (is_directory and status.st_dev != device):
-            host.left.append(f"{path} is a mount point")
-        elif is_directory:
-            below = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=descriptor)
-            try:
-                clear(host, below, path, mounts, removed)
-            finally:
-                os.close(below)
-            if is_empty(path) and not host.is_owned_by_package(path):
-                take(
-                    host, path, mounts, removed, lambda name=name: os.rmdir(name, dir_fd=descriptor)
-                )
+    def remove_directory(self, path):
+        """Empty a directory, and remove it unless it is a mount point or a package owns it."""
+        try:
+            descriptor = os.open(path, OPEN_DIRECTORY_FLAGS)
+        except OSError as error:
+            self._host.failed.append(f"{path}: {error.strerror}")
         else:
-            take(host, path, mounts, removed, lambda name=name: os.unlink(name, dir_fd=descriptor))
+            self._empty_and_close(descriptor, path)
+        if path not in self._mounts and self._can_remove_directory(path):
+            self.remove_entry(path, os.rmdir)
+
+    def remove_entry(self, path, remove, parent_fd=None):
+        """Remove one entry with ``os.unlink`` or ``os.rmdir``, and record any failure."""
+        if path in self._mounts:
+            self._host.left.append(f"{path} is a mount point")
+            return
+        try:
+            if parent_fd is None:
+                remove(path)
+            else:
+                remove(os.path.basename(path), dir_fd=parent_fd)
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            self._host.failed.append(f"{path}: {error.strerror}")
+        else:
+            self.has_removed = True
+
+    def _empty_and_close(self, descriptor, directory):
+        """Remove the contents of an open directory.
+
+        Entries are accessed through the descriptor, so that no process can swap in a symlink.
+        """
+        try:
+            device = os.fstat(descriptor).st_dev
+            for name in sorted(os.listdir(descriptor)):
+                self._remove_child(descriptor, device, os.path.join(directory, name))
+        finally:
+            os.close(descriptor)
+
+    def _remove_child(self, parent_fd, parent_device, path):
+        if is_empty_lost_and_found(path, self._mounts):
+            return
+        name = os.path.basename(path)
+        status = os.stat(name, dir_fd=parent_fd, follow_symlinks=False)
+        is_directory = stat.S_ISDIR(status.st_mode)
+        # A file on an overlay may report the device of its layer, so only compare directories.
+        if path in self._mounts or (is_directory and status.st_dev != parent_device):
+            self._host.left.append(f"{path} is a mount point")
+        elif is_directory:
+            descriptor = os.open(name, OPEN_DIRECTORY_FLAGS, dir_fd=parent_fd)
+            self._empty_and_close(descriptor, path)
+            if self._can_remove_directory(path):
+                self.remove_entry(path, os.rmdir, parent_fd)
+        else:
+            self.remove_entry(path, os.unlink, parent_fd)
+
+    def _can_remove_directory(self, path):
+        return is_empty_directory(path) and not self._host.is_owned_by_package(path)
 
 
-def take(host, path, mounts, removed, remove):
-    """Remove one file or empty directory; record a failure in ``failed``."""
-    if path in mounts:
-        host.left.append(f"{path} is a mount point")
-        return
+# Handling the request
+
+
+ACTIONS = {"withdraw": stop_api_server, "retire": reset}
+
+
+def handle_request(host):
+    """Run the requested mode and return the response. ``removal/host_reset.py`` describes it."""
+    mode = host.request["mode"]
+    if mode == "look":
+        return inspect_host(host)
+    rejection = ""
+    lock_fd = os.open(host.add_root(LOCK_FILE), os.O_RDWR | os.O_CREAT, 0o600)
     try:
-        remove()
-    except OSError as error:
-        if error.errno != errno.ENOENT:
-            host.failed.append(f"{path}: {error.strerror}")
-    else:
-        removed.append(path)
-
-
-# Request and answer.
-
-
-MODES = {"withdraw": withdraw, "retire": retire}
-
-
-def work(host):
-    """Execute the request and return the inspection, or changes, paths left, failures and the
-    reason of a refusal.
-    """
-    if host.request["mode"] == "look":
-        return look(host)
-    refused = ""
-    turn = os.open(host.path(TURN), os.O_RDWR | os.O_CREAT, 0o600)
-    try:
-        if not host.until(lambda: locked(turn), host.request["seconds"] / 2.0):
-            raise Refused("an earlier command is still running on this host")
-        admit(host)
-        MODES[host.request["mode"]](host)
-    except Refused as reason:
-        refused = str(reason)
+        if not host.wait_until(lambda: try_lock(lock_fd), host.request["seconds"] / 2.0):
+            raise RequestRejectedError("an earlier command is still running on this host")
+        validate_request(host)
+        ACTIONS[mode](host)
+    except RequestRejectedError as error:
+        rejection = str(error)
     finally:
-        os.close(turn)
-    return {"changes": host.changes, "left": host.left, "failed": host.failed, "refused": refused}
+        os.close(lock_fd)
+    return {"changes": host.changes, "left": host.left, "failed": host.failed, "refused": rejection}
 
 
 def main(arguments):
-    """Print one line."""
-    print(MARK + json.dumps(work(Host(json.loads(arguments[0]) if arguments else {}))), flush=True)
+    """Handle the JSON request in the first argument, and print the response on one line."""
+    request = json.loads(arguments[0]) if arguments else {}
+    response = handle_request(Host(request))
+    print(MARK + json.dumps(response), flush=True)
 
 
 if __name__ == "__main__":

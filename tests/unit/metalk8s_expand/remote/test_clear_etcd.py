@@ -22,7 +22,7 @@ def host(tmp_path, monkeypatch):
     monkeypatch.setattr(clear_etcd, "MANIFEST", str(tmp_path / "etcd.yaml"))
     monkeypatch.setattr(clear_etcd, "DATA_DIRECTORY", str(tmp_path / "data"))
     monkeypatch.setattr(clear_etcd, "RESTART_KUBELET", ("touch", str(tmp_path / "restarted")))
-    monkeypatch.setattr(clear_etcd, "POLL_S", 0.01)
+    monkeypatch.setattr(clear_etcd, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(clear_etcd, "STOP_TIMEOUT_S", 0.1)
     return tmp_path
 

@@ -1,4 +1,4 @@
-"""Test the reset script below a directory that replaces /: what it wipes, what it keeps, which hosts it refuses."""
+"""Test what the reset script wipes, keeps and rejects, in a directory that stands in for /."""
 
 from __future__ import annotations
 
@@ -40,27 +40,27 @@ NODE: dict[str, str] = {
 }
 
 
-class Host(reset_host.Host):  # type: ignore[misc]
-    """A host with fake programs that return given answers and record their calls."""
+class FakeHost(reset_host.Host):  # type: ignore[misc]
+    """A host with fake programs that return given outputs and record their calls."""
 
-    def __init__(self, request: dict[str, Any], answers: dict[str, tuple[int, str]]) -> None:
+    def __init__(self, request: dict[str, Any], outputs: dict[str, tuple[int, str]]) -> None:
         super().__init__(request)
-        self.answers = answers
-        self.called: list[str] = []
+        self.outputs = outputs
+        self.commands: list[str] = []
         self.inputs: dict[str, str] = {}
 
-    def command(self, *arguments: str, **options: Any) -> tuple[int, str]:
+    def run(self, *arguments: str, stdin: str = "", timeout_s: float = 0) -> tuple[int, str]:
         line = " ".join(arguments)
-        if options.get("text"):
-            self.inputs[line] = options["text"]
-        self.called.append(line)
+        if stdin:
+            self.inputs[line] = stdin
+        self.commands.append(line)
         return next(
-            (answer for start, answer in self.answers.items() if line.startswith(start)),
+            (response for start, response in self.outputs.items() if line.startswith(start)),
             (127, "does not exist"),
         )
 
 
-class Place:
+class HostFiles:
     """A host's files below a directory."""
 
     def __init__(self, root: Path) -> None:
@@ -80,34 +80,34 @@ class Place:
         self.write({"/proc/self/mountinfo": "".join(MOUNT.format(point) for point in points)})
 
     def files(self) -> set[str]:
-        """All but what the script's own turn and the kernel leave."""
-        found = {
+        """Return all files, except the script's lock file and those of the kernel."""
+        result = {
             f"/{path.relative_to(self.root)}"
             for path in self.root.rglob("*")
             if not path.is_dir() or path.is_symlink()
         }
-        return {path for path in found if not path.startswith(("/run", "/proc"))}
+        return {path for path in result if not path.startswith(("/run", "/proc"))}
 
-    def host(self, answers: dict[str, tuple[int, str]] | None = None, **request: Any) -> Host:
-        return Host(
+    def host(self, outputs: dict[str, tuple[int, str]] | None = None, **request: Any) -> FakeHost:
+        return FakeHost(
             {"mode": "retire", "node": "w-1", "root": str(self.root), "seconds": 2, **request},
-            answers or {},
+            outputs or {},
         )
 
-    def work(self, **request: Any) -> dict[str, Any]:
-        found: dict[str, Any] = reset_host.work(self.host(**request))
-        return found
+    def run_script(self, **request: Any) -> dict[str, Any]:
+        result: dict[str, Any] = reset_host.handle_request(self.host(**request))
+        return result
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Place:
-    return Place(tmp_path)
+def blank(tmp_path: Path) -> HostFiles:
+    return HostFiles(tmp_path)
 
 
 @pytest.fixture
-def node(place: Place) -> Place:
-    place.write(NODE)
-    return place
+def node(blank: HostFiles) -> HostFiles:
+    blank.write(NODE)
+    return blank
 
 
 KEPT = {
@@ -118,61 +118,63 @@ KEPT = {
 }
 
 
-def test_reset_wipes_only_listed_paths(node: Place) -> None:
-    answer = node.work()
-    assert (answer["refused"], answer["failed"], answer["left"]) == ("", [], [])
+def test_reset_wipes_only_listed_paths(node: HostFiles) -> None:
+    response = node.run_script()
+    assert (response["refused"], response["failed"], response["left"]) == ("", [], [])
     assert node.files() == KEPT
-    assert "wiped /var/lib/etcd" in answer["changes"]
+    assert "wiped /var/lib/etcd" in response["changes"]
 
 
-def test_a_second_run_changes_nothing(node: Place) -> None:
-    node.work()
-    assert node.work() == {"changes": [], "left": [], "failed": [], "refused": ""}
+def test_a_second_run_changes_nothing(node: HostFiles) -> None:
+    node.run_script()
+    assert node.run_script() == {"changes": [], "left": [], "failed": [], "refused": ""}
 
 
 def test_identity_files_are_wiped_last() -> None:
-    assert set(reset_host.PATHS[-2:]) < set(reset_host.IDENTITY)
-    assert set(reset_host.IDENTITY) < set(reset_host.PATHS)
+    assert set(reset_host.PATHS[-2:]) < set(reset_host.IDENTITY_FILES)
+    assert set(reset_host.IDENTITY_FILES) < set(reset_host.PATHS)
 
 
-def test_link_is_removed_and_its_target_is_kept(node: Place) -> None:
+def test_link_is_removed_and_its_target_is_kept(node: HostFiles) -> None:
     node.write({"/data/etcd/member/wal": "kept", "/data/x": "kept"})
     link = node.at("/etc/kubernetes/link")
     link.symlink_to(node.at("/data"))
     directory = node.at("/var/lib/etcd")
     directory.rename(node.at("/var/lib/was"))
     directory.symlink_to(node.at("/data/etcd"))
-    answer = node.work()
+    response = node.run_script()
     assert node.files() - KEPT == {
         "/data/etcd/member/wal",
         "/data/x",
         "/var/lib/was/member/wal/0.wal",
     }
-    assert len(answer["left"]) == 1
-    assert "/data/etcd, the target of the link /var/lib/etcd" in answer["left"][0]
+    assert len(response["left"]) == 1
+    assert "/data/etcd, the target of the link /var/lib/etcd" in response["left"][0]
 
 
-def test_listed_mount_point_is_emptied_and_kept(node: Place) -> None:
+def test_listed_mount_point_is_emptied_and_kept(node: HostFiles) -> None:
     node.mount("/var/lib/etcd")
-    assert node.work()["left"] == []
+    assert node.run_script()["left"] == []
     assert node.at("/var/lib/etcd").is_dir()
     assert not list(node.at("/var/lib/etcd").iterdir())
-    assert node.work()["changes"] == []
+    assert node.run_script()["changes"] == []
 
 
-def test_mount_below_listed_path_is_never_entered(node: Place) -> None:
+def test_mount_below_listed_path_is_never_entered(node: HostFiles) -> None:
     node.write({"/var/lib/etcd/disk/data": "kept", "/etc/kubernetes/deep/disk/data": "kept"})
     node.mount("/var/lib/etcd/disk", "/etc/kubernetes/deep/disk")
-    answer = node.work()
+    response = node.run_script()
     assert node.files() - KEPT == {"/var/lib/etcd/disk/data", "/etc/kubernetes/deep/disk/data"}
-    assert len(answer["left"]) == 2
-    assert answer["failed"] == []
-    again = node.work()
+    assert len(response["left"]) == 2
+    assert response["failed"] == []
+    again = node.run_script()
     assert (again["changes"], again["refused"]) == ([], "")
-    assert reset_host.traces(node.host()) == [], "what must stay is no reason to come again"
+    assert reset_host.find_cluster_paths(node.host()) == [], (
+        "mounts that stay must not trigger another reset"
+    )
 
 
-def test_volumes_of_pods_are_unmounted_before_and_their_data_stays(node: Place) -> None:
+def test_volumes_of_pods_are_unmounted_before_and_their_data_stays(node: HostFiles) -> None:
     points = [
         "/var/lib/kubelet/pods/uid/volumes",
         "/var/lib/kubelet/pods/uid/volumes/x",
@@ -181,50 +183,54 @@ def test_volumes_of_pods_are_unmounted_before_and_their_data_stays(node: Place) 
     ]
     node.mount(*points)
     host = node.host({"umount": (0, "")})
-    reset_host.work(host)
-    assert [line for line in host.called if line.startswith("umount")] == [
+    reset_host.handle_request(host)
+    assert [line for line in host.commands if line.startswith("umount")] == [
         f"umount --no-canonicalize {points[1]}",
         f"umount --no-canonicalize {points[0]}",
     ]
 
 
-def test_volume_that_stays_mounted_is_reported_and_not_wiped(node: Place) -> None:
+def test_volume_that_stays_mounted_is_reported_and_not_wiped(node: HostFiles) -> None:
     node.mount("/var/lib/kubelet/pods/uid/volumes")
-    answer = node.work()
-    assert any("is still mounted" in item for item in answer["failed"])
+    response = node.run_script()
+    assert any("is still mounted" in item for item in response["failed"])
     assert "/var/lib/kubelet/pods/uid/volumes/x" in node.files()
     assert {"/etc/salt/minion", "/etc/systemd/system/kubelet.service"} <= node.files(), (
         "the next run must know this host"
     )
 
 
-def test_the_kubelet_is_stopped_before_its_containers(node: Place) -> None:
+def test_the_kubelet_is_stopped_before_its_containers(node: HostFiles) -> None:
     state = {
         "systemctl show": (0, "ActiveState=active\nUnitFileState=enabled"),
         "systemctl": (0, ""),
     }
     runtime = {"ctr --namespace k8s.io containers list": (0, "a\nb\n"), "ctr": (0, "")}
     host = node.host({**state, **runtime})
-    answer = reset_host.work(host)
-    order = [host.called.index(line) for line in (
+    response = reset_host.handle_request(host)
+    order = [host.commands.index(line) for line in (
         "systemctl disable --now kubelet.service", "ctr --namespace k8s.io containers delete a",
         "systemctl disable --now containerd.service", "systemctl disable --now salt-minion.service",
     )]  # fmt: skip
     assert order == sorted(order)
-    assert "removed 2 containers" in answer["changes"]
-    assert "systemctl daemon-reload" in host.called
+    assert "removed 2 containers" in response["changes"]
+    assert "systemctl daemon-reload" in host.commands
 
 
 def test_process_that_outlives_runtime_is_found_by_control_group() -> None:
-    assert reset_host.is_ours("0::/kubepods.slice/kubepods-burstable.slice/x", "sleep 1 ")
-    assert reset_host.is_ours("1:name=systemd:/system.slice/salt-minion.service", "python ")
-    assert reset_host.is_ours(
+    assert reset_host.is_cluster_process(
+        "0::/kubepods.slice/kubepods-burstable.slice/x", "sleep 1 "
+    )
+    assert reset_host.is_cluster_process(
+        "1:name=systemd:/system.slice/salt-minion.service", "python "
+    )
+    assert reset_host.is_cluster_process(
         "0::/x", "/usr/local/bin/containerd-shim-runc-v2 -namespace k8s.io -id a "
     )
-    assert not reset_host.is_ours(
+    assert not reset_host.is_cluster_process(
         "0::/x", "/usr/bin/containerd-shim-runc-v2 -namespace moby -id a "
     )
-    assert not reset_host.is_ours("0::/user.slice/session-1.scope", "python3 -BIS - ")
+    assert not reset_host.is_cluster_process("0::/user.slice/session-1.scope", "python3 -BIS - ")
 
 
 ROUTES = """10.233.1.0/24 via 192.0.2.1 dev eth0 linkdown
@@ -242,22 +248,22 @@ PORTS = """table ip cni_hostport { # handle 3
 """
 
 
-def test_network_objects_of_the_cluster_are_removed_and_others_stay(node: Place) -> None:
+def test_network_objects_of_the_cluster_are_removed_and_others_stay(node: HostFiles) -> None:
     """The host routes to a network card of its own in the Pod network, and runs Podman."""
     node.write(
         {"/run/flannel/subnet.env": "FLANNEL_NETWORK=10.233.0.0/16\n", "/sys/class/net/cni0/x": ""}
     )
     tables = "table ip kube-proxy\ntable inet filter\ntable ip flannel-ipv4\ntable ip cni_hostport"
-    answers = {
+    outputs = {
         "nft list tables": (0, tables),
         "nft --handle list table ip cni_hostport": (0, PORTS),
         "nft delete": (0, ""),
         "ip -4 -oneline route show root 10.233.0.0/16": (0, ROUTES),
         "ip ": (0, ""),
     }
-    host = node.host(answers)
-    changes = reset_host.work(host)["changes"]
-    assert [line for line in host.called if line.startswith(("ip link", "nft delete"))] == [
+    host = node.host(outputs)
+    changes = reset_host.handle_request(host)["changes"]
+    assert [line for line in host.commands if line.startswith(("ip link", "nft delete"))] == [
         "ip link delete cni0",
         "nft delete table ip kube-proxy",
         "nft delete table ip flannel-ipv4",
@@ -271,7 +277,7 @@ def test_network_objects_of_the_cluster_are_removed_and_others_stay(node: Place)
     assert "removed 1 rules of the table ip cni_hostport" in changes
 
 
-def test_addresses_of_podman_stay(node: Place) -> None:
+def test_addresses_of_podman_stay(node: HostFiles) -> None:
     """Podman and the cluster use the same directories of the CNI plugins."""
     podman = {"/var/lib/cni/networks/podman/10.88.0.7": "e2", "/var/lib/cni/results/podman-e2-eth0": ""}  # fmt: skip
     ours = {
@@ -283,81 +289,81 @@ def test_addresses_of_podman_stay(node: Place) -> None:
     node.write({**podman, **ours})
     by_command_line(node)
     assert node.files() - KEPT == set(podman)
-    assert node.work(mode="look")["traces"] == []
+    assert node.run_script(mode="look")["traces"] == []
 
 
-def test_network_namespace_of_another_runtime_stays(node: Place) -> None:
-    """Podman names its namespaces as the cluster's runtime does; a process of it lives there."""
+def test_network_namespace_of_another_runtime_stays(node: HostFiles) -> None:
+    """Podman names its namespaces as the cluster's runtime does; one of its processes uses this one."""
     names = [f"/run/netns/cni-0f0c7f3e-0000-0000-0000-{number:012}" for number in (1, 2)]
     node.write({**dict.fromkeys(names, ""), "/proc/77/cmdline": "", "/proc/77/ns/x": ""})
     node.at("/proc/77/ns/net").hardlink_to(node.at(names[0]))
     node.mount(*names, "/run/netns/of-the-operator")
     host = node.host({"umount": (0, "")})
-    reset_host.work(host)
-    assert [line for line in host.called if line.startswith("umount")] == [
+    reset_host.handle_request(host)
+    assert [line for line in host.commands if line.startswith("umount")] == [
         f"umount --no-canonicalize {names[1]}"
     ]
 
 
-def test_volumes_below_a_link_are_unmounted(node: Place) -> None:
+def test_volumes_below_a_link_are_unmounted(node: HostFiles) -> None:
     """The kernel lists the mounts below the target of the link."""
     node.at("/data").mkdir()
     node.at("/var/lib/kubelet").rename(node.at("/data/kubelet"))
     node.at("/var/lib/kubelet").symlink_to(node.at("/data/kubelet"))
     node.mount("/data/kubelet/pods/uid/volumes/x", "/data")
     host = node.host({"umount": (0, "")})
-    reset_host.work(host)
-    assert [line for line in host.called if line.startswith("umount")] == [
+    reset_host.handle_request(host)
+    assert [line for line in host.commands if line.startswith("umount")] == [
         "umount --no-canonicalize /data/kubelet/pods/uid/volumes/x"
     ]
 
 
-def test_new_file_system_is_no_trace(place: Place) -> None:
+def test_new_file_system_counts_as_empty(blank: HostFiles) -> None:
     """The operator has mounted a new disk for etcd on a blank host."""
-    place.at("/var/lib/etcd/lost+found").mkdir(parents=True)
-    place.mount("/var/lib/etcd")
-    assert place.work(mode="look")["traces"] == []
-    assert place.work() == {"changes": [], "left": [], "failed": [], "refused": ""}
-    place.write({"/var/lib/etcd/lost+found/#12": "data"})
-    assert place.work(mode="look")["traces"] == ["/var/lib/etcd"]
+    blank.at("/var/lib/etcd/lost+found").mkdir(parents=True)
+    blank.mount("/var/lib/etcd")
+    assert blank.run_script(mode="look")["traces"] == []
+    assert blank.run_script() == {"changes": [], "left": [], "failed": [], "refused": ""}
+    blank.write({"/var/lib/etcd/lost+found/#12": "data"})
+    assert blank.run_script(mode="look")["traces"] == ["/var/lib/etcd"]
 
 
-def by_command_line(place: Place, programs: str = "/nowhere") -> dict[str, Any]:
+def by_command_line(blank: HostFiles, programs: str = "/nowhere") -> dict[str, Any]:
     """Reset the directory with the script as SSH sends it. It finds no program of this machine."""
-    request = json.dumps({"mode": "retire", "node": "w-1", "root": str(place.root)})
-    done = subprocess.run(
+    request = json.dumps({"mode": "retire", "node": "w-1", "root": str(blank.root)})
+    process = subprocess.run(
         [sys.executable, *OPTIONS, request],
         input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], programs),
         capture_output=True, text=True, timeout=GENEROUS_S, check=True,
     )  # fmt: skip
-    found: dict[str, Any] = host_facts.answer(done.stdout, reset_host.MARK)
-    return found
+    result: dict[str, Any] = host_facts.answer(process.stdout, reset_host.MARK)
+    return result
 
 
 @pytest.mark.parametrize("disk", ["/var/lib/etcd", "/data"])
-def test_blank_host_keeps_its_new_disk(place: Place, disk: str) -> None:
-    place.at("/var/lib").mkdir(parents=True)
-    place.at(f"{disk}/lost+found").mkdir(parents=True)
+def test_blank_host_keeps_its_new_disk(blank: HostFiles, disk: str) -> None:
+    blank.at("/var/lib").mkdir(parents=True)
+    blank.at(f"{disk}/lost+found").mkdir(parents=True)
     if disk == "/data":
-        place.at("/var/lib/etcd").symlink_to(place.at(disk))
-    place.write({"/etc/fstab": "/dev/vdb /var/lib/etcd ext4\n"})
-    place.mount(disk)
-    assert by_command_line(place) == {"changes": [], "left": [], "failed": [], "refused": ""}
-    place.write({f"{disk}/member": "data"})
-    assert "it holds /var/lib/etcd" in by_command_line(place)["refused"]
+        blank.at("/var/lib/etcd").symlink_to(blank.at(disk))
+    blank.write({"/etc/fstab": "/dev/vdb /var/lib/etcd ext4\n"})
+    blank.mount(disk)
+    assert by_command_line(blank) == {"changes": [], "left": [], "failed": [], "refused": ""}
+    blank.write({f"{disk}/member": "data"})
+    assert "it holds /var/lib/etcd" in by_command_line(blank)["refused"]
 
 
-def test_volume_below_a_link_that_stays_mounted_is_a_failure(node: Place) -> None:
+def test_volume_below_a_link_that_stays_mounted_is_a_failure(node: HostFiles) -> None:
     node.at("/var/lib/kubelet").rename(node.at("/data"))
     node.at("/var/lib/kubelet").symlink_to(node.at("/data"))
     node.mount("/data/pods/uid/volumes")
     for _ in range(2):
-        answer = by_command_line(node)
-        assert "/data/pods/uid/volumes is still mounted" in answer["failed"][0]
-        assert answer["left"] == [], "who deletes the target deletes the data of the volume"
+        response = by_command_line(node)
+        assert "/data/pods/uid/volumes is still mounted" in response["failed"][0]
+        assert response["left"] == [], "who deletes the target deletes the data of the volume"
 
 
-def test_failed_units_of_others_stay_failed(node: Place) -> None:
+def test_failed_units_of_others_stay_failed(node: HostFiles) -> None:
     node.write({"/programs/systemctl": '#!/bin/sh\necho "$*" >>"$0.given"\n'})
     node.at("/programs/systemctl").chmod(0o755)
     by_command_line(node, str(node.at("/programs")))
@@ -463,13 +469,13 @@ COMMIT
 
 class TestNodeOfMetalk8s:
     @pytest.fixture
-    def rocky(self, place: Place) -> Place:
-        place.write(ROCKY)
-        return place
+    def rocky(self, blank: HostFiles) -> HostFiles:
+        blank.write(ROCKY)
+        return blank
 
-    def test_kept_are_volumes_and_files_of_the_system(self, rocky: Place) -> None:
-        answer = rocky.work(master_key="the master's")
-        assert (answer["refused"], answer["failed"], answer["left"]) == ("", [], [])
+    def test_volumes_and_system_files_are_kept(self, rocky: HostFiles) -> None:
+        response = rocky.run_script(master_key="the master's")
+        assert (response["refused"], response["failed"], response["left"]) == ("", [], [])
         assert rocky.files() == {
             "/etc/hostname",
             "/var/lib/metalk8s/storage/sparse/8f2b",
@@ -481,70 +487,72 @@ class TestNodeOfMetalk8s:
         }
         assert rocky.at("/etc/dnf/plugins/versionlock.list").read_text() == UNLOCKED
         assert rocky.at("/etc/salt/grains").read_text() == "site: north\n"
-        assert rocky.work()["changes"] == []
+        assert rocky.run_script()["changes"] == []
 
     @pytest.mark.parametrize("flags", [True, False])
     def test_name_is_in_the_flags_of_the_kubelet_and_in_the_minion(
-        self, rocky: Place, flags: bool
+        self, rocky: HostFiles, flags: bool
     ) -> None:
         if not flags:
             rocky.at(reset_host.KUBELET_FLAGS).unlink()
         else:
-            rocky.at(reset_host.MINION_OF_METALK8S).unlink()
-        assert rocky.work(mode="look")["names"] == ["w-1"]
-        assert "this host is w-1, not w-2" in rocky.work(node="w-2")["refused"]
+            rocky.at(reset_host.METALK8S_MINION_CONFIG).unlink()
+        assert rocky.run_script(mode="look")["names"] == ["w-1"]
+        assert "this host is w-1, not w-2" in rocky.run_script(node="w-2")["refused"]
 
-    def test_interrupted_wipe_is_recognized_by_the_minion(self, rocky: Place) -> None:
+    def test_interrupted_wipe_is_recognized_by_the_minion(self, rocky: HostFiles) -> None:
         rocky.mount("/run/containerd/x")
-        assert rocky.work()["failed"]
+        assert rocky.run_script()["failed"]
         assert "/etc/salt/minion.d/99-metalk8s.conf" in rocky.files()
         rocky.mount()
-        assert rocky.work()["failed"] == []
-        assert rocky.work(mode="look")["names"] == []
+        assert rocky.run_script()["failed"] == []
+        assert rocky.run_script(mode="look")["names"] == []
 
     def test_file_that_cannot_be_written_is_a_failure_and_the_host_stays_known(
-        self, rocky: Place
+        self, rocky: HostFiles
     ) -> None:
         rocky.at("/etc/salt/grains.new").mkdir()
-        answer = rocky.work()
-        assert answer["failed"] == ["/etc/salt/grains: Is a directory"]
+        response = rocky.run_script()
+        assert response["failed"] == ["/etc/salt/grains: Is a directory"]
         assert "/etc/salt/minion.d/99-metalk8s.conf" in rocky.files()
         rocky.at("/etc/salt/grains.new").rmdir()
-        assert rocky.work()["failed"] == []
+        assert rocky.run_script()["failed"] == []
 
-    def test_packages_that_stay_are_named(self, rocky: Place) -> None:
+    def test_packages_that_stay_are_named(self, rocky: HostFiles) -> None:
         host = rocky.host({"rpm": (0, "kubelet\ncontainerd.io")})
-        left = reset_host.work(host)["left"]
+        left = reset_host.handle_request(host)["left"]
         assert left == [
             "the packages containerd.io kubelet; to remove them: dnf remove containerd.io kubelet"
         ]
 
     @pytest.mark.parametrize("manager", ["rpm", "dpkg"])
-    def test_directories_of_packages_are_emptied_and_kept(self, rocky: Place, manager: str) -> None:
+    def test_directories_of_packages_are_emptied_and_kept(
+        self, rocky: HostFiles, manager: str
+    ) -> None:
         owned = ["/etc/kubernetes/manifests", "/var/lib/kubelet", "/etc/salt/pki/minion"]
         listing = "\n".join([*owned, "/etc/salt/minion", "/usr/bin/kubelet"])
-        answers = {"rpm --query --all --list": (0, listing)} if manager == "rpm" else {}
+        outputs = {"rpm --query --all --list": (0, listing)} if manager == "rpm" else {}
         if manager == "dpkg":
             rocky.write({"/var/lib/dpkg/info/kubelet.list": listing})
         rocky.write({"/etc/kubernetes/pki/etcd/peer.key": "secret"})
 
-        assert rocky.work(answers=answers)["failed"] == []
+        assert rocky.run_script(outputs=outputs)["failed"] == []
 
         assert [list(rocky.at(path).iterdir()) for path in owned] == [[], [], []]
         assert not rocky.at("/etc/kubernetes/pki").exists()
-        inventory = rocky.work(answers=answers, mode="look")
+        inventory = rocky.run_script(outputs=outputs, mode="look")
         assert (inventory["names"], inventory["traces"]) == ([], [])
-        again = rocky.work(answers=answers)
+        again = rocky.run_script(outputs=outputs)
         assert (again["changes"], again["refused"]) == ([], "")
 
-    def test_manifests_directory_is_kept_if_rpm_fails(self, rocky: Place) -> None:
-        rocky.work(answers={"rpm": (1, "error: cannot open Packages database")})
+    def test_manifests_directory_is_kept_if_rpm_fails(self, rocky: HostFiles) -> None:
+        rocky.run_script(outputs={"rpm": (1, "error: cannot open Packages database")})
         assert list(rocky.at(reset_host.MANIFESTS).iterdir()) == []
 
-    def test_image_cache_units_stop_before_containerd(self, rocky: Place) -> None:
+    def test_image_cache_units_stop_before_containerd(self, rocky: HostFiles) -> None:
         host = rocky.host({"systemctl show": (0, "ActiveState=active"), "systemctl": (0, "")})
-        reset_host.work(host)
-        stopped = [line.split()[-1] for line in host.called if "disable --now" in line]
+        reset_host.handle_request(host)
+        stopped = [line.split()[-1] for line in host.commands if "disable --now" in line]
         assert stopped[: stopped.index("containerd.service")] == [
             "containerd-image-preload.timer",
             "containerd-image-preload-boot.service",
@@ -552,16 +560,18 @@ class TestNodeOfMetalk8s:
             "kubelet.service",
         ]
 
-    def test_backup_on_a_host_without_a_node_name_is_reported_and_kept(self, place: Place) -> None:
+    def test_backup_on_a_host_without_a_node_name_is_reported_and_kept(
+        self, blank: HostFiles
+    ) -> None:
         """The operator may have copied it there to restore the bootstrap node."""
         files = {f"{reset_host.BACKUPS}/1.tar.gz": "kept", "/var/lib/image-cache/x": "kept"}
-        place.write(files)
-        answer = place.work()
-        assert (answer["refused"], answer["changes"]) == ("", [])
-        assert [reset_host.BACKUPS in item for item in answer["left"]] == [True]
-        assert set(files) <= place.files()
+        blank.write(files)
+        response = blank.run_script()
+        assert (response["refused"], response["changes"]) == ("", [])
+        assert [reset_host.BACKUPS in item for item in response["left"]] == [True]
+        assert set(files) <= blank.files()
 
-    def test_network_of_calico_is_removed(self, rocky: Place) -> None:
+    def test_network_of_calico_is_removed(self, rocky: HostFiles) -> None:
         rocky.mount("/run/calico/cgroup")
         host = rocky.host(
             {
@@ -573,29 +583,29 @@ class TestNodeOfMetalk8s:
             },
             pod_networks=["10.233.0.0/16"],
         )
-        reset_host.work(host)
-        assert "umount --no-canonicalize /run/calico/cgroup" in host.called
-        assert "ip -4 address flush dev tunl0 to 10.233.0.0/16" in host.called
-        assert [line for line in host.called if "destroy" in line] == [
+        reset_host.handle_request(host)
+        assert "umount --no-canonicalize /run/calico/cgroup" in host.commands
+        assert "ip -4 address flush dev tunl0 to 10.233.0.0/16" in host.commands
+        assert [line for line in host.commands if "destroy" in line] == [
             "ipset destroy cali40all-ipam-pools"
         ]
 
-    def test_routes_of_the_host_itself_stay(self, rocky: Place) -> None:
+    def test_routes_of_the_host_itself_stay(self, rocky: HostFiles) -> None:
         """The host's own BIRD marks its routes as Calico does: only the network tells them apart."""
         host = rocky.host({"ip ": (0, "192.0.2.0/24 via 192.0.2.1 proto bird")})
-        reset_host.work(host)
-        assert [line for line in host.called if line.startswith("ip")] == [
+        reset_host.handle_request(host)
+        assert [line for line in host.commands if line.startswith("ip")] == [
             "iptables-save",
             "ip6tables-save",
             "ipset list -name",
         ]
 
-    def test_tunnel_of_a_host_without_calico_stays(self, node: Place) -> None:
+    def test_tunnel_of_a_host_without_calico_stays(self, node: HostFiles) -> None:
         host = node.host({"ip ": (0, "something")}, pod_networks=["10.233.0.0/16"])
-        reset_host.work(host)
-        assert [line for line in host.called if "tunl0" in line] == []
+        reset_host.handle_request(host)
+        assert [line for line in host.commands if "tunl0" in line] == []
 
-    def test_rules_of_the_cluster_are_removed_one_by_one(self, rocky: Place) -> None:
+    def test_rules_of_the_cluster_are_removed_one_by_one(self, rocky: HostFiles) -> None:
         """The programs warn on stderr, in the middle of a line of the rules."""
         programs = rocky.root / "programs"
         programs.mkdir()
@@ -609,14 +619,14 @@ class TestNodeOfMetalk8s:
             (programs / name).write_text(f"#!/bin/sh\nPATH=/usr/bin:/bin\n{script}\n")
             (programs / name).chmod(0o755)
         request = json.dumps({"mode": "retire", "node": "w-1", "root": str(rocky.root)})
-        done = subprocess.run(
+        process = subprocess.run(
             [sys.executable, *OPTIONS, request],
             input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], str(programs)),
             capture_output=True, text=True, timeout=GENEROUS_S, check=False,
         )  # fmt: skip
-        answer = host_facts.answer(done.stdout, reset_host.MARK)
-        assert answer["failed"] == []
-        assert "removed 8 rules of iptables" in answer["changes"]
+        response = host_facts.answer(process.stdout, reset_host.MARK)
+        assert response["failed"] == []
+        assert "removed 8 rules of iptables" in response["changes"]
         assert (programs / "iptables-restore.given").read_text() == DELETIONS
 
 
@@ -632,7 +642,7 @@ RULE = st.tuples(CHAINS, NOTES, TARGETS).map(lambda rule: f"-A {rule[0]}{rule[1]
 def test_no_rule_of_others_is_deleted(rules: list[str]) -> None:
     """A rule belongs to the cluster by its chain, its target or its comment."""
     declared = [f":{chain} - [0:0]" for chain in ("KUBE-A", "cali-B", "CNI-DN-1", "site")]
-    deletions, _ = reset_host.rules_to_delete(["*filter", *declared, *rules, "COMMIT"])
+    deletions, _ = reset_host.build_iptables_deletions(["*filter", *declared, *rules, "COMMIT"])
     for line in deletions:
         if line.startswith("-D"):
             assert any(words in line for words in ("-j KUBE-", "-j cali-", '"cali:', "cbr0")), line
@@ -664,80 +674,80 @@ def test_no_rule_of_others_is_deleted(rules: list[str]) -> None:
 )
 @pytest.mark.parametrize("mode", ["retire", "withdraw"])
 def test_refused_host_is_not_changed(
-    node: Place, files: dict[str, str], request_: dict[str, Any], words: str, mode: str
+    node: HostFiles, files: dict[str, str], request_: dict[str, Any], words: str, mode: str
 ) -> None:
     node.write(files)
     before = node.files()
-    answer = node.work(**{"mode": mode, **request_})
-    assert words in answer["refused"]
-    assert (answer["changes"], node.files()) == ([], before)
+    response = node.run_script(**{"mode": mode, **request_})
+    assert words in response["refused"]
+    assert (response["changes"], node.files()) == ([], before)
 
 
-def test_epoch_file_outlives_the_wipe(node: Place) -> None:
-    node.work(epoch=7, master_key="the master's")
-    assert node.at(reset_host.EPOCH).read_text() == "7\n"
-    assert oct(node.at(reset_host.EPOCH).stat().st_mode & 0o777) == "0o600"
-    assert node.work(epoch=6)["refused"]
-    assert node.work(epoch=8)["refused"] == ""
+def test_epoch_file_outlives_the_wipe(node: HostFiles) -> None:
+    node.run_script(epoch=7, master_key="the master's")
+    assert node.at(reset_host.EPOCH_FILE).read_text() == "7\n"
+    assert oct(node.at(reset_host.EPOCH_FILE).stat().st_mode & 0o777) == "0o600"
+    assert node.run_script(epoch=6)["refused"]
+    assert node.run_script(epoch=8)["refused"] == ""
 
 
-def test_concurrent_calls_are_refused(node: Place) -> None:
-    with node.at(reset_host.TURN).open("w") as turn:
-        fcntl.flock(turn, fcntl.LOCK_EX)
-        assert "still running" in node.work(seconds=0.4)["refused"]
+def test_concurrent_calls_are_refused(node: HostFiles) -> None:
+    with node.at(reset_host.LOCK_FILE).open("w") as lock_file:
+        fcntl.flock(lock_file, fcntl.LOCK_EX)
+        assert "still running" in node.run_script(seconds=0.4)["refused"]
 
 
 def listening(port: int) -> str:
     return f"  sl  local_address rem_address   st\n   0: 00000000:{port:04X} 00000000:0000 0A 00000000\n"
 
 
-def test_withdraw_waits_until_the_port_is_closed(node: Place) -> None:
+def test_api_server_stop_waits_until_the_port_is_closed(node: HostFiles) -> None:
     node.write({"/proc/net/tcp": listening(6443)})
     host = node.host(
         {"systemctl show": (0, "ActiveState=active")}, mode="withdraw", seconds=GENEROUS_S
     )
     closing = threading.Timer(0.3, lambda: node.write({"/proc/net/tcp": listening(22)}))
     closing.start()
-    answer = reset_host.work(host)
+    response = reset_host.handle_request(host)
     closing.join()
-    assert answer["changes"] == [
+    assert response["changes"] == [
         "removed /etc/kubernetes/manifests/kube-apiserver.yaml",
         "the API server has stopped",
     ]
     assert "/etc/kubernetes/manifests/etcd.yaml" in node.files()
-    assert node.work(mode="withdraw")["changes"] == []
+    assert node.run_script(mode="withdraw")["changes"] == []
 
 
-def test_withdraw_stops_container_without_kubelet(node: Place) -> None:
+def test_api_server_container_is_stopped_without_kubelet(node: HostFiles) -> None:
     node.write({"/proc/net/tcp": listening(6443)})
     host = node.host({"ctr --namespace k8s.io containers list": (0, "a")}, mode="withdraw")
-    answer = reset_host.work(host)
+    response = reset_host.handle_request(host)
     assert (
         'ctr --namespace k8s.io containers list --quiet labels."io.kubernetes.container.name"==kube-apiserver'
-        in host.called
+        in host.commands
     )
-    assert answer["failed"] == ["a process still serves port 6443"]
+    assert response["failed"] == ["a process still serves port 6443"]
 
 
-def test_look_reports_identity_and_changes_nothing(node: Place) -> None:
+def test_inspection_reports_identity_and_changes_nothing(node: HostFiles) -> None:
     node.write({"/etc/machine-id": "m\n"})
     before = node.files()
-    found = node.work(mode="look")
-    assert (found["names"], found["machine_id"], found["master_key"]) == (
+    result = node.run_script(mode="look")
+    assert (result["names"], result["machine_id"], result["master_key"]) == (
         ["w-1"],
         "m",
         "the master's",
     )
-    assert (found["authority"], found["api_server"]) == (False, True)
-    assert "/etc/kubernetes" in found["traces"]
+    assert (result["authority"], result["api_server"]) == (False, True)
+    assert "/etc/kubernetes" in result["traces"]
     assert node.files() == before
 
 
-def test_a_blank_host_has_no_trace(place: Place) -> None:
-    for path in reset_host.DIRECTORIES:
-        place.at(path).mkdir(parents=True)
-    found = place.work(mode="look")
-    assert (found["names"], found["traces"], found["services"], found["containers"]) == (
+def test_a_blank_host_has_no_cluster_paths(blank: HostFiles) -> None:
+    for path in reset_host.DATA_DIRECTORIES:
+        blank.at(path).mkdir(parents=True)
+    result = blank.run_script(mode="look")
+    assert (result["names"], result["traces"], result["services"], result["containers"]) == (
         [],
         [],
         [],
@@ -755,19 +765,19 @@ def interpreters() -> list[str]:
 
 
 @pytest.mark.parametrize("python", interpreters())
-def test_script_runs_as_sent_over_ssh(python: str, node: Place) -> None:
+def test_script_runs_as_sent_over_ssh(python: str, node: HostFiles) -> None:
     request = {"mode": "look", "node": "w-1", "root": str(node.root)}
     command = [python, *OPTIONS, json.dumps(request)]
-    done = subprocess.run(
+    process = subprocess.run(
         command, input=SOURCE, capture_output=True, text=True, timeout=GENEROUS_S, check=False
     )
-    assert (done.returncode, done.stderr) == (0, "")
-    assert host_facts.answer("noise\n" + done.stdout, reset_host.MARK)["names"] == ["w-1"]
+    assert (process.returncode, process.stderr) == (0, "")
+    assert host_facts.answer("noise\n" + process.stdout, reset_host.MARK)["names"] == ["w-1"]
     assert host_facts.answer("noise", reset_host.MARK) is None
     assert host_facts.answer(reset_host.MARK + "no JSON", reset_host.MARK) is None
 
 
-def test_directory_of_another_device_is_not_entered(node: Place) -> None:
+def test_directory_of_another_device_is_not_entered(node: HostFiles) -> None:
     """The mount table lists neither a Btrfs subvolume nor a mount made during the wipe."""
     node.write({"/var/lib/kubelet/subvolume/data": "kept", "/var/lib/kubelet/layer": "wiped"})
     real_stat = os.stat
@@ -779,14 +789,14 @@ def test_directory_of_another_device_is_not_entered(node: Place) -> None:
         return os.stat_result((*status[:2], status.st_dev + 1, *status[3:]))
 
     with mock.patch.object(os, "stat", stat_on_other_device):
-        result = node.work()
+        result = node.run_script()
 
     assert result["left"] == [f"{node.at('/var/lib/kubelet/subvolume')} is a mount point"]
     assert node.files() - KEPT == {"/var/lib/kubelet/subvolume/data"}
 
 
-def test_real_mounts_are_never_entered(node: Place) -> None:
-    """Of another device and of the same one, of a directory and of a file, and one at a listed path."""
+def test_real_mounts_are_never_entered(node: HostFiles) -> None:
+    """Covers another device and the same one, directory and file mounts, and a listed path."""
     node.write({"/disk/data": "kept", "/disk/file": "kept", "/disk/etcd/member": "taken"})
     for path in ("/etc/kubernetes/bound", "/var/lib/cni/flannel/tmpfs", "/run/flannel"):
         node.at(path).mkdir(parents=True)
@@ -806,15 +816,15 @@ def test_real_mounts_are_never_entered(node: Place) -> None:
     if subprocess.run(["unshare", "--mount", "true"], check=False, capture_output=True).returncode:
         pytest.skip("mounts need root")
     empty = {"PATH": "/usr/bin:/bin"}
-    done = subprocess.run(
+    process = subprocess.run(
         ["unshare", "--mount", "sh", "-c", script.replace("exec ", "PATH=/nowhere exec "), sys.executable, request],
         input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], "/nowhere"),
         capture_output=True, text=True, timeout=GENEROUS_S, check=False, env=empty,
     )  # fmt: skip
-    found = host_facts.answer(done.stdout, reset_host.MARK)
-    assert found is not None, done.stderr
-    assert found["refused"] == ""
-    assert sorted(item.rpartition(str(node.root))[2] for item in found["left"]) == [
+    result = host_facts.answer(process.stdout, reset_host.MARK)
+    assert result is not None, process.stderr
+    assert result["refused"] == ""
+    assert sorted(item.rpartition(str(node.root))[2] for item in result["left"]) == [
         "/etc/kubernetes/bound is a mount point",
         "/etc/salt/pki/minion/file is a mount point",
         "/var/lib/cni/flannel/tmpfs is a mount point",
