@@ -1,14 +1,16 @@
-"""What a removal finds of a node."""
+"""Responses of ``remote/reset_host.py`` to an inspection."""
 
 from __future__ import annotations
 
 from typing import Any
 
+# A running control-plane node.
 LIVES: dict[str, Any] = {
     "machine_id": "m", "names": ["cp-1"], "master_key": "key", "authority": False, "api_server": True,
     "services": ["kubelet"], "traces": ["/etc/kubernetes"], "containers": 4,
 }  # fmt: skip
 
+# The same machine after a reset.
 BLANK = {
     **LIVES,
     "names": [],

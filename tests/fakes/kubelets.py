@@ -33,7 +33,9 @@ class KubeWithKubelets(FakeKube):
     def evicted(self):
         """The names of the evicted Pods, sorted."""
         prefix = "evict "
-        return sorted(item.removeprefix(prefix) for item in self.writes if item.startswith(prefix))
+        return sorted(
+            write.removeprefix(prefix) for write in self.writes if write.startswith(prefix)
+        )
 
     def answer(self, method, path, body, query=None, timeout=None):
         name = body["metadata"]["name"]
@@ -57,9 +59,8 @@ class KubeWithKubelets(FakeKube):
         grace_s = pod["spec"].get("terminationGracePeriodSeconds", 30)
         metadata["deletionTimestamp"] = format_micro_time(self.clock.now() + grace_s)
         metadata["deletionGracePeriodSeconds"] = grace_s
-        self._stops_at[metadata["uid"]] = self.clock.now() + self.shutdown_s.get(
-            metadata["name"], 0
-        )
+        shutdown_s = self.shutdown_s.get(metadata["name"], 0)
+        self._stops_at[metadata["uid"]] = self.clock.now() + shutdown_s
 
     def _renew_leases(self):
         super()._renew_leases()

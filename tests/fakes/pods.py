@@ -1,4 +1,4 @@
-"""Pods and volumes of a Node as the API returns them."""
+"""Pods and Pod volumes, as the Kubernetes API returns them."""
 
 from __future__ import annotations
 
@@ -8,6 +8,10 @@ from typing import Any
 def pod(
     name: str = "p", owner: str = "ReplicaSet", *volumes: dict[str, Any], **changes: Any
 ) -> dict[str, Any]:
+    """Return a running Pod. ``owner`` is the kind of its controller, or empty for a bare Pod.
+
+    ``changes`` are added to its status, except for ``metadata``, which is added to its metadata.
+    """
     owners = [{"kind": owner, "name": "o", "controller": True}] if owner else []
     metadata = {
         "name": name,

@@ -1,4 +1,4 @@
-"""A removal as its etcd steps see it, without a lock."""
+"""A minimal stand-in for ``Removal``, with only what its etcd steps use."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.etcd.members import Member
 
 
-def nothing() -> None:
-    """Permit the change."""
+def _allow_change() -> None:
+    """Stand in for a lock check that passes."""
 
 
-def removal_of(etcd: Any, name: str, admit: Callable[[], None] = nothing) -> Any:
-    """Return the removal of the member of this name; ``admit`` is called before each change."""
+def removal_of(etcd: Any, name: str, admit: Callable[[], None] = _allow_change) -> Any:
+    """Return a removal of the member with this name. ``admit`` replaces the lock check."""
 
-    def own(members: Sequence[Member]) -> Member | None:
+    def find_member(members: Sequence[Member]) -> Member | None:
         return next((member for member in members if member.name == name), None)
 
     run = SimpleNamespace(
@@ -34,6 +34,6 @@ def removal_of(etcd: Any, name: str, admit: Callable[[], None] = nothing) -> Any
         settings=None,
         snapshot=None,
         inventory=SimpleNamespace(is_identified=True),
-        etcd=lambda: etcd,
-        member=own,
+        connect_to_etcd=lambda: etcd,
+        find_member=find_member,
     )

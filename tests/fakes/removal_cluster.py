@@ -1,4 +1,4 @@
-"""A cluster in memory from which the runner function ``remove_node`` removes nodes.
+"""An in-memory cluster from which the runner function ``remove_node`` removes nodes.
 
 The runner plugin, the lock, the journal and the request to the host are the real ones.
 """
@@ -88,8 +88,13 @@ class FakeHost:
     """The machine at one address."""
 
     def __init__(self, name=None, has_api_server=False, machine_id="m"):
-        own = {**LIVES, "names": [name], "master_key": MASTER_KEY, "api_server": has_api_server}
-        self.facts = {**(own if name else BLANK), "machine_id": machine_id}
+        node_facts = {
+            **LIVES,
+            "names": [name],
+            "master_key": MASTER_KEY,
+            "api_server": has_api_server,
+        }
+        self.facts = {**(node_facts if name else BLANK), "machine_id": machine_id}
         # The cause with which SSH fails.
         self.ssh_failure = None
         self.user = "root"
@@ -139,7 +144,7 @@ class RemovalCluster:
             for number, name in enumerate(("cp-1", "boot", "cp-2"), 1)
         ]
         self.etcd = FakeEtcd(*members, clock=clock)
-        # What the member of a node reports instead if it is among the endpoints of a client.
+        # By node name: an outdated view of etcd, which a client gets if that node is an endpoint.
         self.stale_etcd = {}
         self.hosts = {address: FakeHost(name, name != "w-1") for name, address in ADDRESSES.items()}
         self.host("boot").facts["authority"] = True
@@ -169,7 +174,7 @@ class RemovalCluster:
         }
         self.context = FakeCluster(self.opts, self.kube, self.etcd, salt=self.minions)
         self._runner = load_runner(self.opts, self._create_context)
-        self._replace_outside_world()
+        self._patch_external_systems()
 
     def remove(self, name, **arguments):
         """Call the runner function and return its result."""
@@ -198,7 +203,7 @@ class RemovalCluster:
         return self.kube.nodes_by_name[name]
 
     def stop_kubelet(self, name, ready="Unknown"):
-        """Let a kubelet die; ``ready`` is what the node controller has made of that so far."""
+        """Stop a kubelet. ``ready`` is the status that the node controller has set so far."""
         self.kube.put_lease(name, "1970-01-01T00:00:00.000000Z")
         self.kube.dead_kubelets.add(name)
         if name in self.kube.nodes_by_name:
@@ -275,7 +280,7 @@ class RemovalCluster:
             self.operator,
         )  # fmt: skip
 
-    def _replace_outside_world(self):
+    def _patch_external_systems(self):
         replacements = (
             (CommandContext, "settings", lambda ctx: self._settings()),
             (host_reset, "run_script", self._run_script),

@@ -1,13 +1,16 @@
-"""The reasons to refuse the removal of a node. All are reported together, before any change."""
+"""Find the blockers of a removal: the reasons to reject it before anything is changed.
+
+All blockers are reported together. Their messages are part of the plan's digest.
+"""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import Enum
 
 from metalk8s_expand.console.names import format_first_names
+from metalk8s_expand.enums import StrEnum
 from metalk8s_expand.errors import (
     ConflictError,
     ExpandError,
@@ -26,8 +29,8 @@ from metalk8s_expand.removal.inventory import NodeInventory
 VOLUME_RESOURCE = "volumes.storage.metalk8s.scality.com"
 
 
-class BlockerCode(str, Enum):
-    """Why a removal is refused, the most serious first. The values are part of the JSON output."""
+class BlockerCode(StrEnum):
+    """The kinds of blocker, most serious first. The values are part of the JSON output."""
 
     OTHER_OPERATION = "other-operation"
     QUORUM = "quorum"
@@ -45,14 +48,14 @@ class BlockerCode(str, Enum):
 
 @dataclass(frozen=True)
 class Blocker:
-    """A reason to refuse the removal."""
+    """A reason to reject the removal."""
 
     code: BlockerCode
-    text: str
-    # The error, and so the exit code, if this is the most serious blocker.
-    error: type[ExpandError] = ConflictError
-    # The arguments of remove_node that lift this blocker; empty if the operator must fix something.
-    lifted_by: Mapping[str, bool] = field(default_factory=dict)
+    message: str
+    # Determines the error, and so the exit code, if this is the most serious blocker.
+    error_class: type[ExpandError] = ConflictError
+    # The remove_node arguments that override this blocker; empty if the operator must fix it.
+    overridden_by: Mapping[str, bool] = field(default_factory=dict)
 
 
 def find_blockers(
@@ -68,154 +71,175 @@ def find_blockers(
             SettingsError,
         )
         return
-    yield from _indispensable_blockers(inventory)
+    yield from _find_indispensable_blockers(inventory)
     yield from find_guard_blockers(inventory)
-    yield from _host_blockers(inventory, force)
-    # force is rejected for a host that responds, so report what the retry without it will meet.
-    will_drain = not inventory.is_blank and (inventory.said or not force)
-    if inventory.node and will_drain:
-        for obstacle in find_obstacles(inventory.pods, allowed, inventory.local_claims):
-            yield Blocker(BlockerCode.PODS, str(obstacle), lifted_by={obstacle.option: True})
+    yield from _find_host_blockers(inventory, force)
+    yield from _find_pod_blockers(inventory, force, allowed)
     if inventory.exists:
-        yield from _volume_blockers(inventory, allowed)
+        yield from _find_volume_blockers(inventory, allowed)
     if inventory.snapshot_problem:
         yield Blocker(BlockerCode.SNAPSHOT, inventory.snapshot_problem, PreflightError)
 
 
-def _indispensable_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
-    """Refuse the Salt master's node and the CA's node."""
+def _find_indispensable_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
+    """Yield a blocker if the node runs the Salt master or holds the CA."""
     name = inventory.name
-    holds_ca_key = (inventory.host.said or {}).get("authority") and not inventory.mistaken
-    if roles.BOOTSTRAP in inventory.roles or inventory.is_salt_master or holds_ca_key:
-        text = f"{name} is the bootstrap node: it runs the Salt master and holds the CA"
-        yield Blocker(BlockerCode.INDISPENSABLE, text)
+    report = inventory.host_report
+    has_ca_key = report is not None and report.has_ca_key
+    if roles.BOOTSTRAP in inventory.roles or inventory.is_salt_master or has_ca_key:
+        message = f"{name} is the bootstrap node: it runs the Salt master and holds the CA"
+        yield Blocker(BlockerCode.INDISPENSABLE, message)
     elif inventory.is_ca:
-        text = f"{name} holds the CA: its minion signs the cluster's certificates"
-        yield Blocker(BlockerCode.INDISPENSABLE, text)
+        message = f"{name} holds the CA: its minion signs the cluster's certificates"
+        yield Blocker(BlockerCode.INDISPENSABLE, message)
 
 
 def find_guard_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
-    """Yield why the cluster would not work without this node."""
+    """Yield the reasons why the Kubernetes API or etcd would not work without this node."""
     is_master = roles.MASTER in inventory.roles and (inventory.node or inventory.member)
-    if is_master and not inventory.masters:
-        text = f"no other Node with an API server is Ready: {inventory.name} is the last one"
-        yield Blocker(BlockerCode.INDISPENSABLE, text)
-    for problem in _etcd_problems(inventory):
+    if is_master and not inventory.other_masters:
+        message = f"no other Node with an API server is Ready: {inventory.name} is the last one"
+        yield Blocker(BlockerCode.INDISPENSABLE, message)
+    for problem in _find_etcd_problems(inventory):
         yield Blocker(BlockerCode.QUORUM, problem, QuorumError)
 
 
-def _etcd_problems(inventory: NodeInventory) -> list[str]:
+def _find_etcd_problems(inventory: NodeInventory) -> list[str]:
     if inventory.member:
         return quorum.find_remove_problems(inventory.members, inventory.member.id)
-    # With an alarm, etcd accepts none of the removal's writes.
+    # While an alarm is active, etcd accepts none of the removal's writes.
     problems = quorum.find_alarm_problems(inventory.members)
     if roles.ETCD in inventory.roles and not inventory.is_blank:
-        problems += [
-            f"etcd has no member at the address of {inventory.name}, and the member"
-            f" {member.title} is at the address of no known node: if it is the one of"
-            f" {inventory.name}, etcd would count it after the removal. Declare that address"
-            f" for its node, or remove the member: etcdctl member remove {member.id:x}"
-            for member in inventory.unclaimed
-        ]
+        for member in inventory.unclaimed_members:
+            problems.append(
+                f"etcd has no member at the address of {inventory.name}, and the member"
+                f" {member.title} is at the address of no known node: if it is the one of"
+                f" {inventory.name}, etcd would count it after the removal. Declare that address"
+                f" for its node, or remove the member: etcdctl member remove {member.id:x}"
+            )
     return problems
 
 
-def _host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Blocker]:
-    """Require that the node's own host can be reset, or that it is certainly off.
+def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Blocker]:
+    """Yield a blocker unless the node's host can be reset or is certainly off.
 
-    The state of the host selects the advice, and ``force`` does not. So the advice never sends the
-    operator back and forth between a removal with and without it.
+    The advice depends on the state of the host, not on ``force``. That way it never sends the
+    operator back and forth between running with and without ``force``.
     """
     host = inventory.host
     # Exit code 4 tells programs that the host was needed and could not be reached.
-    error = UnreachableError if host.said is None and not force else ConflictError
+    error_class = UnreachableError if host.report is None and not force else ConflictError
     if inventory.signs_of_life and not inventory.is_identified:
-        yield Blocker(BlockerCode.NODE_IS_ALIVE, _describe_live_node(inventory), error)
-    elif inventory.said:
+        yield Blocker(BlockerCode.NODE_IS_ALIVE, _describe_live_node(inventory), error_class)
+    elif inventory.host_report:
         if force and not inventory.is_blank:
-            text = "force is for a host that is off, but its host answers over SSH"
-            yield Blocker(BlockerCode.HOST_IS_ON, text, lifted_by={"force": False})
+            message = "force is for a host that is off, but its host answers over SSH"
+            yield Blocker(BlockerCode.HOST_IS_ON, message, overridden_by={"force": False})
     elif not inventory.exists:
         return
-    elif host.answers and not inventory.mistaken:
-        yield Blocker(BlockerCode.LOGIN_FAILED, _describe_failed_login(inventory), error)
+    elif host.responds and not inventory.host_mismatch:
+        yield Blocker(BlockerCode.LOGIN_FAILED, _describe_failed_login(inventory), error_class)
     elif not force:
-        text = (
-            f"the removal cannot reset its host: {_describe_host(inventory)}."
-            f" {_how_to_reach(inventory)}; or use force=True if you know that the node's own host"
-            " is permanently off"
+        message = (
+            f"the removal cannot reset its host: {_describe_host_problem(inventory)}."
+            f" {_suggest_how_to_reach(inventory)}; or use force=True if you know that the node's"
+            " own host is permanently off"
         )
-        yield Blocker(BlockerCode.HOST_IS_MISSING, text, error, {"force": True})
+        yield Blocker(BlockerCode.HOST_IS_MISSING, message, error_class, {"force": True})
 
 
 def _describe_live_node(inventory: NodeInventory) -> str:
     return (
         f"the node is alive ({', '.join(inventory.signs_of_life)}), but the removal cannot reach"
-        f" its host: {_describe_host(inventory)}. {_how_to_reach(inventory)}; or switch the"
-        " node's host off, and then use force=True"
+        f" its host: {_describe_host_problem(inventory)}. {_suggest_how_to_reach(inventory)};"
+        " or switch the node's host off, and then use force=True"
     )
 
 
 def _describe_failed_login(inventory: NodeInventory) -> str:
-    name = inventory.name
-    forget_address = ["delete the node from the declaration"] if inventory.declared else []
-    if inventory.node:
-        forget_address.append(f"run kubectl annotate node {name} {ssh_annotations.HOST}-")
-    if inventory.contact_file:
-        forget_address.append(f"run rm {shlex.quote(inventory.contact_file)}")
-    text = (
-        f"a machine answers at its address, and may be its host: {inventory.host.silence}."
-        f" {_how_to_reach(inventory)}; or switch it off, and then use force=True"
+    message = (
+        f"a machine answers at its address, and may be its host: {inventory.host.failure}."
+        f" {_suggest_how_to_reach(inventory)}; or switch it off, and then use force=True"
     )
-    if forget_address:
-        text += (
-            f". If it is an unrelated machine, {' and '.join(forget_address)}, and then use"
-            " force=True"
+    # The operator has to delete the address from every source that discovery reads.
+    actions = []
+    if inventory.declared:
+        actions.append("delete the node from the declaration")
+    if inventory.node:
+        actions.append(f"run kubectl annotate node {inventory.name} {ssh_annotations.HOST}-")
+    if inventory.contact_file:
+        actions.append(f"run rm {shlex.quote(inventory.contact_file)}")
+    if actions:
+        message += (
+            f". If it is an unrelated machine, {' and '.join(actions)}, and then use force=True"
         )
-    return text
+    return message
 
 
-def _describe_host(inventory: NodeInventory) -> str:
-    if inventory.host.said is None:
-        return "; ".join(filter(None, (inventory.mistaken, inventory.host.silence)))
-    mismatch = inventory.mistaken or inventory.machine_id_conflict
+def _describe_host_problem(inventory: NodeInventory) -> str:
+    """Explain why the machine at the node's address cannot be reset as this node."""
+    if inventory.host.report is None:
+        reasons = (inventory.host_mismatch, inventory.host.failure)
+        return "; ".join(reason for reason in reasons if reason)
+    mismatch = inventory.host_mismatch or inventory.machine_id_conflict
     return mismatch or "the machine at its address is not a node of this cluster"
 
 
-def _how_to_reach(inventory: NodeInventory) -> str:
-    address = get_internal_ip(inventory.node or {})
-    if inventory.said.get("names"):
+def _suggest_how_to_reach(inventory: NodeInventory) -> str:
+    """Tell the operator how to let the removal reach and identify the node's host."""
+    report = inventory.host_report
+    if report is not None and report.names:
         return "If you have changed the machine ID, restart the kubelet"
+
+    ssh_hint = inventory.host.hint
+    address = get_internal_ip(inventory.node or {})
     if inventory.contact and address == inventory.contact.address:
-        if inventory.host.hint:
-            return f"If that is its host, make it reachable: {inventory.host.hint}"
+        if ssh_hint:
+            return f"If that is its host, make it reachable: {ssh_hint}"
         return "If its host has moved, declare the node with its new address"
-    reported = f" (its kubelet last reported {address})" if address else ""
-    advice = f"Declare the node with the address of its own host{reported}"
-    return f"{advice}, or fix SSH: {inventory.host.hint}" if inventory.host.hint else advice
+
+    advice = "Declare the node with the address of its own host"
+    if address:
+        advice += f" (its kubelet last reported {address})"
+    if ssh_hint:
+        advice += f", or fix SSH: {ssh_hint}"
+    return advice
 
 
-def _volume_blockers(inventory: NodeInventory, allowed: AllowedLosses) -> Iterator[Blocker]:
-    # The PersistentVolume of a Volume has its name, and the option volumes covers both.
-    pinned = [item for item in inventory.pinned_volumes if item.name not in inventory.volumes]
+def _find_pod_blockers(
+    inventory: NodeInventory, force: bool, allowed: AllowedLosses
+) -> Iterator[Blocker]:
+    """Yield a blocker for each Pod that the drain may not evict without the operator's consent."""
+    if not inventory.node or inventory.is_blank:
+        return
+    # force skips the drain. But it is rejected for a host that responds, so in that case report
+    # what a retry without it will run into.
+    if force and inventory.host_report is None:
+        return
+    for obstacle in find_obstacles(inventory.pods, allowed, inventory.local_claims):
+        yield Blocker(BlockerCode.PODS, str(obstacle), overridden_by={obstacle.option: True})
+
+
+def _find_volume_blockers(inventory: NodeInventory, allowed: AllowedLosses) -> Iterator[Blocker]:
+    """Yield blockers for storage that would become unavailable without the node."""
+    # An operator Volume and its PersistentVolume share a name, and volumes=True covers both.
+    pinned = [volume for volume in inventory.pinned_volumes if volume.name not in inventory.volumes]
     if pinned and not allowed.delete_local_volumes:
-        titles = [f"{item.name} (claim {'/'.join(item.claim)})" for item in pinned]
+        labels = [f"{volume.name} (claim {'/'.join(volume.claim)})" for volume in pinned]
         yield Blocker(
             BlockerCode.LOCAL_VOLUMES,
-            f"no other node can serve the PersistentVolumes {format_first_names(titles)}:"
-            " move their data"
-            " and delete their claims, or use delete_local_volumes=True",
-            lifted_by={"delete_local_volumes": True},
+            f"no other node can serve the PersistentVolumes {format_first_names(labels)}:"
+            " move their data and delete their claims, or use delete_local_volumes=True",
+            overridden_by={"delete_local_volumes": True},
         )
     if inventory.volumes and not allowed.volumes:
         yield Blocker(
             BlockerCode.OPERATOR_VOLUMES,
             f"the storage operator has the Volumes {format_first_names(inventory.volumes)} on"
-            " its disks:"
-            f" move their data and delete them with kubectl delete {VOLUME_RESOURCE}"
+            f" its disks: move their data and delete them with kubectl delete {VOLUME_RESOURCE}"
             f" {' '.join(inventory.volumes)}, or use volumes=True, which keeps the Volumes and"
             f" their disks as they are. {describe_orphaned_volumes(inventory.volumes)}",
-            lifted_by={"volumes": True},
+            overridden_by={"volumes": True},
         )
 
 

@@ -12,7 +12,7 @@ from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import roles
 
 # Privileges of a certificate's holder that go beyond the identity of this node.
-POWERS: Mapping[str, str] = {
+CERTIFICATE_PRIVILEGES: Mapping[str, str] = {
     "kubelet-client": "it may register the Node again and read the data for this node",
     "etcd-server": "it may read and write all of etcd",
     "etcd-peer": "it may read and write all of etcd",
@@ -22,17 +22,19 @@ POWERS: Mapping[str, str] = {
     "controller-manager": "it has the permissions of the controller manager",
     "scheduler": "it has the permissions of the scheduler",
 }
-CERTIFICATES = (
+REVOCATION_NOTE = (
     "Kubernetes and etcd cannot revoke certificates: each of these is valid until it expires, so"
     " wipe or destroy the disk. If another person may have read it, replace the CAs"
 )
 
 
 def list_credentials(node_roles: Sequence[str]) -> Iterator[str]:
-    """Yield every credential that a node of these roles received, one sentence each."""
+    """Yield a description of every credential that a node with these roles has received."""
     for name, purpose in signing_policies.list_purposes(node_roles).items():
-        power = f": {POWERS[name]}" if name in POWERS else ""
-        yield f"the certificate {name} of {purpose.ca}{power}"
+        description = f"the certificate {name} of {purpose.ca}"
+        if name in CERTIFICATE_PRIVILEGES:
+            description += f": {CERTIFICATE_PRIVILEGES[name]}"
+        yield description
     if roles.MASTER in node_roles:
         yield (
             f"{signing_policies.PKI}/sa.key: its holder can create tokens of every service"
@@ -55,12 +57,14 @@ def list_credentials(node_roles: Sequence[str]) -> Iterator[str]:
 
 
 def advise_on_credentials(name: str, node_roles: Sequence[str]) -> list[str]:
-    """Return the sentences of the report about a host that is permanently off."""
-    again = (
+    """Return the report's notes about the credentials on a host that could not be wiped."""
+    restart_note = (
         f"if the host of {name} starts again, the other etcd members refuse its member, but its"
         " kubelet may register the Node again: then run"
-        f" {format_command('remove_node', name)} again,"
-        " without force, to wipe the host"
+        f" {format_command('remove_node', name)} again, without force, to wipe the host"
     )
-    listed = [f"the host of {name} still holds {item}" for item in list_credentials(node_roles)]
-    return [*listed, CERTIFICATES, again]
+    notes = [
+        f"the host of {name} still holds {credential}"
+        for credential in list_credentials(node_roles)
+    ]
+    return [*notes, REVOCATION_NOTE, restart_note]

@@ -1,12 +1,13 @@
-"""Read everything that exists of one node: Node, etcd member, key, Pods, volumes and host."""
+"""Build a node's inventory by querying the Kubernetes API, etcd, the Salt master and its host."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, JsonObject
+from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.clients.kubernetes.types import NodeObject, PodObject
@@ -33,6 +34,7 @@ from metalk8s_expand.removal.drain.api import (
 )
 from metalk8s_expand.removal.drain.rules import Claim, list_claims, select_pods_to_evict
 from metalk8s_expand.removal.drain.volumes import (
+    PersistentVolumeObject,
     PinnedVolume,
     find_pinned,
     infer_deleted_node,
@@ -43,18 +45,21 @@ from metalk8s_expand.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.removal.registry.api import list_archives
 from metalk8s_expand.runs.journal_reader import read_journal
 from metalk8s_expand.runs.journal_record import UNDONE
+from metalk8s_expand.sanitize import sanitize
 
-# A report names the removed node under this key.
-REMOVED = "removed"
+log = logging.getLogger(__name__)
+
+# The report of a successful removal has the name of the node under this key.
+REMOVED_NODE_KEY = "removed"
 
 
 def discover_node(
     cluster: ClusterContext, settings: Settings, name: str, clock: Clock
 ) -> NodeInventory:
-    """Return the inventory. Raises UnreachableError when the API or etcd does not answer."""
+    """Return a node's inventory. Raises UnreachableError if the API or etcd does not respond."""
     kube = cluster.kube
     nodes = kube.nodes()
-    node = next((item for item in nodes if get_name(item) == name), None)
+    node = _find_node(nodes, name)
     contact = _find_contact(cluster, settings, name, node)
     contact_file = former_hosts.locate(cluster.opts, name)
     host = host_reset.inspect_host(cluster, settings, contact)
@@ -67,56 +72,62 @@ def discover_node(
         declared=settings.nodes.get(name),
         node=node,
         members=tuple(etcd.members()) if etcd else (),
-        others=other_addresses,
-        leader=etcd.leader() if etcd else 0,
-        key=(cluster.keys().public_key(name) or ("",))[0],
+        other_addresses=other_addresses,
+        leader_id=etcd.leader() if etcd else 0,
+        key_directory=_find_key_directory(cluster, name),
         contact=contact,
         contact_file=str(contact_file) if contact_file.exists() else None,
         host=host,
         pods=tuple(pods),
         local_claims=find_local_claims(kube, name, pods, nodes),
-        masters=list_other_masters(nodes, name),
+        other_masters=list_other_masters(nodes, name),
         volumes=tuple(list_storage_volumes(kube, name)),
-        recorded=has_record(kube, name),
+        has_ownership_record=has_record(kube, name),
         is_salt_master=get_master_node(cluster.opts) == name,
         is_ca=settings.ca_minion == name,
         master_key=read_master_key(cluster.opts),
     )
     if not inventory.is_known:
-        return replace(inventory, removed=_was_removed(cluster, name))
+        return replace(inventory, was_removed=_was_removed(cluster, name))
     inventory = _add_pinned_volumes(kube, inventory, nodes)
     inventory = _add_registry(kube, inventory, nodes)
-    warnings = metalk8s_references.warn_about_ingress_address(cluster, inventory)
+    warnings = metalk8s_references.find_ingress_address_warnings(cluster, inventory)
     inventory = replace(inventory, warnings=(*inventory.warnings, *warnings))
-    if inventory.member and (error := predict_failure(settings.etcd_snapshot, inventory.members)):
-        inventory = replace(inventory, snapshot_problem=f"{error.message}: {error.hint}")
+    if inventory.member:
+        error = predict_failure(settings.etcd_snapshot, inventory.members)
+        if error:
+            inventory = replace(inventory, snapshot_problem=f"{error.message}: {error.hint}")
     # Watching the kubelet takes time, and a host that identifies itself is reset either way.
     if not inventory.is_identified:
         kubelet = KubeletMonitor(kube, name, clock)
+        log.debug("the host of %s is not identified: watching its kubelet's Lease", sanitize(name))
         is_alive = kubelet.wait_for_renewal()
+        log.debug("the kubelet of %s is %s", sanitize(name), "alive" if is_alive else "dead")
         inventory = replace(inventory, kubelet_is_alive=is_alive, last_renewal=kubelet.last_renewal)
     return inventory
 
 
 def refresh_control_plane(cluster: ClusterContext, inventory: NodeInventory) -> NodeInventory:
-    """Return the inventory with the current API servers and etcd members."""
+    """Return a copy of the inventory with up-to-date API servers and etcd members."""
     name = inventory.name
     etcd = connect_to_remaining_members(cluster, name)
     masters = cluster.kube.nodes(roles.format_label_key(roles.MASTER))
     members = tuple(etcd.members()) if etcd else ()
-    return replace(inventory, members=members, masters=list_other_masters(masters, name))
+    return replace(inventory, members=members, other_masters=list_other_masters(masters, name))
 
 
 def connect_to_remaining_members(
     cluster: ClusterContext, name: str, nodes: Sequence[NodeObject] | None = None
 ) -> Etcd | None:
-    """Return a client of etcd without the leaving member.
+    """Return an etcd client whose endpoints exclude the member of the node that is being removed.
 
-    Its answers do not count once it is no part of the cluster.
+    That member's responses cannot be trusted once it has left the cluster. If no other Node runs
+    etcd, fall back to the cluster's regular client.
     """
-    members = cluster.kube.nodes(roles.format_label_key(roles.ETCD)) if nodes is None else nodes
-    others = [item for item in members if get_name(item) != name]
-    return build_access(cluster.kube, others).etcd or cluster.access().etcd
+    if nodes is None:
+        nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
+    other_nodes = [node for node in nodes if get_name(node) != name]
+    return build_access(cluster.kube, other_nodes).etcd or cluster.access().etcd
 
 
 def list_other_masters(nodes: Sequence[NodeObject], name: str) -> tuple[str, ...]:
@@ -138,13 +149,15 @@ def find_local_claims(
     nodes: Sequence[NodeObject] | None = None,
 ) -> frozenset[Claim]:
     """Return the claims of these Pods whose data cannot follow them to another node."""
-    claims = {claim for pod in select_pods_to_evict(pods) for claim in list_claims(pod)}
+    claims: set[Claim] = set()
+    for pod in select_pods_to_evict(pods):
+        claims.update(list_claims(pod))
     volumes = get_bound_volumes(kube, claims)
     if not volumes:
         return frozenset()
-    local = {claim for claim, volume in volumes.items() if is_on_local_disk(volume)}
+    local_claims = {claim for claim, volume in volumes.items() if is_on_local_disk(volume)}
     pinned = _find_pinned(volumes.values(), name, nodes or kube.nodes())
-    return frozenset(local | {volume.claim for volume in pinned})
+    return frozenset(local_claims | {volume.claim for volume in pinned})
 
 
 def _add_pinned_volumes(
@@ -154,7 +167,7 @@ def _add_pinned_volumes(
     try:
         volumes = list_persistent_volumes(kube)
     except UnreachableError as error:
-        # The role of an earlier release lacks this permission, and removals must keep working.
+        # The RBAC role of an earlier release lacks this permission, and removals must keep working.
         if error.cause != FORBIDDEN:
             raise
         warning = f"only volumes in use by its Pods were checked: {error.message}; {error.hint}"
@@ -165,9 +178,9 @@ def _add_pinned_volumes(
 def _add_registry(
     kube: Kube, inventory: NodeInventory, nodes: Sequence[NodeObject]
 ) -> NodeInventory:
-    """Add the node's part in MetalK8s's registry. Its archives may outlive its label."""
+    """Add the node's registry archives, which may still exist after its role label is removed."""
     label = roles.format_label_key(roles.REGISTRY)
-    registry_nodes = [get_name(item) for item in nodes if label in get_labels(item)]
+    registry_nodes = [get_name(node) for node in nodes if label in get_labels(node)]
     return replace(
         inventory,
         archives=list_archives(kube, inventory.name),
@@ -175,18 +188,31 @@ def _add_registry(
     )
 
 
+def _find_node(nodes: Iterable[NodeObject], name: str) -> NodeObject | None:
+    return next((node for node in nodes if get_name(node) == name), None)
+
+
+def _find_key_directory(cluster: ClusterContext, name: str) -> str | None:
+    """Return the directory of the master's PKI that contains the minion's key, if any."""
+    key = cluster.keys().public_key(name)
+    return key[0] if key else None
+
+
 def _find_pinned(
-    volumes: Collection[JsonObject], name: str, nodes: Sequence[NodeObject]
+    volumes: Collection[PersistentVolumeObject], name: str, nodes: Sequence[NodeObject]
 ) -> list[PinnedVolume]:
-    node = next((item for item in nodes if get_name(item) == name), None)
-    other_nodes = [item for item in nodes if item is not node]
+    node = _find_node(nodes, name)
+    other_nodes = [other for other in nodes if other is not node]
     return find_pinned(volumes, node or infer_deleted_node(name, volumes), other_nodes)
 
 
 def _find_contact(
     cluster: ClusterContext, settings: Settings, name: str, node: NodeObject | None
 ) -> NodeSpec | None:
-    """Return the node's address and SSH settings, or None if they are unknown."""
+    """Return the node's address and SSH settings, or None if they are unknown.
+
+    They come from the pillar, else from the Node, else from what an earlier run has saved.
+    """
     if name in settings.nodes:
         return settings.nodes[name]
     contact = _parse_contact(node) or _parse_contact(former_hosts.recall(cluster.opts, name))
@@ -208,9 +234,12 @@ def _parse_contact(node: NodeObject | None) -> NodeSpec | None:
 
 def _was_removed(cluster: ClusterContext, name: str) -> bool:
     """Return whether an earlier run has removed this node, even if it could not report so."""
-    # A run that was killed, or that gave up on a finalizer, may still have deleted the Node.
+    # A run that was killed, or that timed out on a finalizer, may still have deleted the Node.
     record = read_journal(cluster.kube)
     if record and record.unfinished.get(name) == UNDONE:
         return True
-    reports = filter(None, map(cache.load_report, reversed(cache.list_reports(cluster.opts))))
-    return any(report.get(REMOVED) == name and report.get("ok") for report in reports)
+    for path in reversed(cache.list_reports(cluster.opts)):
+        report = cache.load_report(path)
+        if report and report.get(REMOVED_NODE_KEY) == name and report.get("ok"):
+            return True
+    return False

@@ -14,57 +14,71 @@ from metalk8s_expand.runs.steps import StepName
 
 
 def build_final_notes(removal: Removal, result: NodeReport) -> list[str]:
-    """Return notes for the operator, and the nodes that do not know of the removal yet."""
-    name, plan = removal.name, removal.plan
-    if plan.empty:
+    """Update the API proxies if a master was removed, and return notes for the operator."""
+    name = removal.name
+    plan = removal.plan
+    if plan.is_empty:
         notes = [f"{name} does not exist: nothing to do"]
         if roles.MASTER in removal.inventory.roles:
             # An earlier run may have been killed right after it deleted the Node.
             notes += removal.run.update_proxies_of_metalk8s()
         return notes
-    if not result.ok and all(step.name == StepName.GUARD for step in result.steps):
-        return [f"this run has not changed {name}: run the same command again"]
     if not result.ok:
-        reached_cordon = any(
-            step.name not in (StepName.GUARD, StepName.LEAVE_REGISTRY) for step in result.steps
-        )
-        state = "is partly removed and stays cordoned" if reached_cordon else "is partly removed"
-        note = f"{name} {state}: run the same command again"
-        # A Node that is being deleted cannot be kept.
-        was_terminating = termination.is_terminating(removal.inventory.node)
-        may_be_deleted = was_terminating or any(step.name == StepName.NODE for step in result.steps)
-        if name in removal.settings.nodes and not may_be_deleted:
-            note += f", or add the node again: {format_command('expand', name)}"
-        return [note]
-    notes = advise_on_credentials(name, plan.roles) if plan.given_up else []
+        return [_describe_failed_removal(removal, result)]
+
+    notes = []
+    if plan.host_abandoned:
+        notes += advise_on_credentials(name, plan.roles)
     if name in removal.settings.nodes:
         notes.append(
             f"the pillar still declares {name}: the next expand adds it again; to prevent that,"
             " remove it from the pillar"
         )
     if roles.MASTER in plan.roles:
-        notes += _update_own_proxies(removal) + removal.run.update_proxies_of_metalk8s()
+        notes += _update_standalone_proxies(removal)
+        notes += removal.run.update_proxies_of_metalk8s()
     return notes
 
 
-def _update_own_proxies(removal: Removal) -> list[str]:
-    """Let this project's API proxies forget the node; return which still list it, and why.
+def _describe_failed_removal(removal: Removal, result: NodeReport) -> str:
+    """Describe the state in which a failed removal left the node, and how to continue."""
+    name = removal.name
+    started_steps = {step.name for step in result.steps}
+    if started_steps <= {StepName.GUARD}:
+        return f"this run has not changed {name}: run the same command again"
 
-    This is best effort: the proxies skip unhealthy servers. They list declared servers too.
+    if started_steps <= {StepName.GUARD, StepName.LEAVE_REGISTRY}:
+        note = f"{name} is partly removed: run the same command again"
+    else:
+        note = f"{name} is partly removed and stays cordoned: run the same command again"
+    # The deletion of a Node cannot be undone once it has started.
+    was_terminating = termination.is_terminating(removal.inventory.node)
+    may_be_deleted = was_terminating or StepName.NODE in started_steps
+    if name in removal.settings.nodes and not may_be_deleted:
+        note += f", or add the node again: {format_command('expand', name)}"
+    return note
+
+
+def _update_standalone_proxies(removal: Removal) -> list[str]:
+    """Remove the node from the API proxies of standalone nodes. Return notes if any still list it.
+
+    This is best effort, because the proxies skip unhealthy servers. They also list every server
+    that the pillar declares.
     """
-    world, name = removal.run.cluster, removal.name
-    skip = "they skip it while it does not answer"
+    cluster = removal.run.cluster
+    name = removal.name
+    reassurance = "they skip it while it does not respond"
     try:
-        nodes = standalone_proxies.select_standalone_nodes(world, world.kube.nodes())
+        nodes = standalone_proxies.select_standalone_nodes(cluster, cluster.kube.nodes())
         if nodes and name in removal.settings.nodes:
-            return [f"the API proxies list {name} as long as the pillar does; {skip}"]
-        result = standalone_proxies.update(world, nodes)
+            return [f"the API proxies list {name} as long as the pillar does; {reassurance}"]
+        result = standalone_proxies.update(cluster, nodes)
     except ExpandError as error:
-        return [f"the API proxies may still list {name}: {error.message}; {skip}"]
+        return [f"the API proxies may still list {name}: {error.message}; {reassurance}"]
     if not result.behind:
         return []
-    names = format_first_names(result.behind)
+    stale_nodes = format_first_names(result.behind)
     return [
-        f"these API proxies may still list {name}: {names}; {skip}; start their minions, and the"
-        " next expand updates them"
+        f"these API proxies may still list {name}: {stale_nodes}; {reassurance}; start their"
+        " minions, and the next expand updates them"
     ]

@@ -1,4 +1,4 @@
-"""Reset or inspect the host of a node with one self-contained script in one SSH call."""
+"""Inspect or reset a node's host by running ``remote/reset_host.py`` in a single SSH call."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import logging
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TypedDict, cast
 
 from metalk8s_expand.clients.salt.master import read_master_key
 from metalk8s_expand.clients.ssh.command import build_no_output_error, run_script
@@ -27,36 +27,26 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.parsing.schema import Schema, find_schema_error
 from metalk8s_expand.preflight.ssh import check_ssh
 from metalk8s_expand.remote import host_facts, reset_host
-from metalk8s_expand.removal.inventory import HostInventory
-from metalk8s_expand.sanitize import sanitize_json
+from metalk8s_expand.removal.inventory import HostInventory, HostReport
+from metalk8s_expand.sanitize import sanitize, sanitize_json
 
 log = logging.getLogger(__name__)
 
-
+# The script's modes. This one inspects the host and changes nothing.
 LOOK = "look"
-WITHDRAW = "withdraw"
+# Stops the API server.
+STOP_API_SERVER = "withdraw"
+# Stops all cluster services and wipes their files.
 RETIRE = "retire"
-# A kubelet may need time to end an API server, and a disk to delete an etcd.
-SECONDS: Mapping[str, float] = {LOOK: 15.0, WITHDRAW: 90.0, RETIRE: 240.0}
-# The shape of the answers.
-CHANGED: Schema = {"changes": [str], "left": [str], "failed": [str], "refused": str}
-ANSWERS: Mapping[str, Schema] = {
-    LOOK: {
-        "machine_id": str,
-        "names": [str],
-        "master_key": str,
-        "authority": bool,
-        "api_server": bool,
-        "services": [str],
-        "traces": [str],
-        "containers": int,
-    },
-    WITHDRAW: CHANGED,
-    RETIRE: CHANGED,
-}
-# These failures do not show that any machine is running at the host's address. A proxy that cannot
-# reach the host reports ssh-failed, and the last two occur before a connection is attempted.
-NO_SIGN_OF_LIFE = (
+
+# The kubelet may be slow to stop an API server, and a disk may be slow to delete etcd's data.
+SCRIPT_TIMEOUTS_S: Mapping[str, float] = {LOOK: 15.0, STOP_API_SERVER: 90.0, RETIRE: 240.0}
+# How much longer than the connection and script timeouts the whole SSH call may take.
+SSH_MARGIN_S = 30
+
+# These SSH failures do not prove that any machine is running at the host's address. A proxy that
+# cannot reach the host reports ssh-failed, and the last two occur before a connection is attempted.
+NO_RESPONSE_CAUSES = (
     "no-route",
     "time-out",
     "name-does-not-resolve",
@@ -66,108 +56,180 @@ NO_SIGN_OF_LIFE = (
 )
 
 
-def build_target(world: ClusterContext, settings: Settings, node: NodeSpec) -> Target:
-    return roster.build_ssh_targets([node], roster.build_access(world.opts, settings))[0]
+class InspectionResponse(TypedDict, total=False):
+    """The script's response to an inspection. ``HostReport`` documents the fields."""
+
+    machine_id: str
+    names: list[str]
+    master_key: str
+    authority: bool
+    api_server: bool
+    services: list[str]
+    traces: list[str]
+    containers: int
 
 
-def inspect_host(world: ClusterContext, settings: Settings, node: NodeSpec | None) -> HostInventory:
-    """Return the inventory of the host, or why it is unknown."""
+class ChangeResponse(TypedDict):
+    """The script's response in the modes that change the host."""
+
+    changes: list[str]
+    # What the script deliberately left in place.
+    left: list[str]
+    # What the script tried to do but could not.
+    failed: list[str]
+    # Why the script rejected the request; empty if it accepted it.
+    refused: str
+
+
+_INSPECTION_SCHEMA: Schema = {
+    "machine_id": str,
+    "names": [str],
+    "master_key": str,
+    "authority": bool,
+    "api_server": bool,
+    "services": [str],
+    "traces": [str],
+    "containers": int,
+}
+_CHANGE_SCHEMA: Schema = {"changes": [str], "left": [str], "failed": [str], "refused": str}
+# Completes the sentence "the host could not ...".
+_ACTIONS = {STOP_API_SERVER: "stop its API server", RETIRE: "complete the reset"}
+
+
+def build_target(cluster: ClusterContext, settings: Settings, node: NodeSpec) -> Target:
+    """Return the SSH connection settings for a node's host."""
+    access = roster.build_access(cluster.opts, settings)
+    return roster.build_ssh_targets([node], access)[0]
+
+
+def inspect_host(
+    cluster: ClusterContext, settings: Settings, node: NodeSpec | None
+) -> HostInventory:
+    """Inspect a node's host. An SSH failure is part of the result, not an error."""
     if node is None:
-        return HostInventory(silence="neither the pillar nor a Node has its address")
+        return HostInventory(failure="neither the pillar nor a Node has its address")
     try:
-        return HostInventory(run_action(world, settings, node, LOOK))
+        response = run_action(cluster, settings, node, LOOK)
     except UnreachableError as error:
+        log.debug("cannot inspect the host of %s: cause %s", sanitize(node.name), error.cause)
         return HostInventory(
-            silence=error.message,
-            hint=error.hint or "",
-            answers=error.cause not in NO_SIGN_OF_LIFE,
+            failure=error.message,
+            hint=error.hint,
+            responds=error.cause not in NO_RESPONSE_CAUSES,
             has_new_host_key=error.cause == "host-key-changed",
         )
+    return HostInventory(parse_host_report(cast("InspectionResponse", response)))
 
 
-def run_action(
-    world: ClusterContext, settings: Settings, node: NodeSpec, mode: str, epoch: int | None = None
-) -> dict[str, Any]:
-    """Run the script once. Raises UnreachableError when there is no answer."""
-    seconds = SECONDS[mode]
-    key = read_master_key(world.opts)
-    request = {
-        "mode": mode,
-        "node": node.name,
-        "epoch": epoch,
-        "master_key": key,
-        "pod_networks": _pod_networks(world, settings) if mode == RETIRE else [],
-        "seconds": seconds,
-    }
-    source = Path(reset_host.__file__).read_text(encoding="utf-8")
-    timeout = settings.ssh_timeout + seconds + 30
-    host = build_target(world, settings, node)
-    answer = run_script(host, source, json.dumps(request), timeout)
-    marked = host_facts.answer(answer.stdout, reset_host.MARK)  # type: ignore[no-untyped-call]
-    result: dict[str, Any] | None = marked
-    if result is None:
-        # The cause and the remedy are those of every other command that uses SSH.
-        checked = check_ssh([host], settings.ssh_timeout)[host.name]
-        if isinstance(checked, ExpandError):
-            raise checked
-        hint = (
-            "find out why with: salt-run metalk8s_expand.check_ssh; then run the same command again"
-        )
-        what = f"the host gave no answer to {mode}, its command"
-        raise build_no_output_error(node.name, what, answer, hint)
-    if problem := find_schema_error(result, ANSWERS[mode], "its answer"):
-        raise UnreachableError(
-            f"the answer of the host to {mode} cannot be used: {problem}",
-            node=node.name,
-            hint="log in by hand, and find the program that replaces python3 or its output",
-        )
-    # A key has several lines; the rest is shown to the operator.
-    return {
-        key: value if key == "master_key" else sanitize_json(value) for key, value in result.items()
-    }
-
-
-def _pod_networks(world: ClusterContext, settings: Settings) -> list[str]:
-    """Return the network of all Pods, as far as it is known.
-
-    It separates the routes to Pods from the host's own. A host with flannel knows it, too.
-    """
-    if settings.pod_cidr:
-        return [settings.pod_cidr]
-    try:
-        known = read_cluster_configuration(world.opts).single(cluster_values.POD)
-    except SettingsError as error:
-        log.warning("the network of the Pods is unknown: %s", error)
-        return []
-    return [known] if known else []
+def parse_host_report(response: InspectionResponse) -> HostReport:
+    """Convert the script's response to an inspection into a ``HostReport``."""
+    return HostReport(
+        machine_id=response.get("machine_id", ""),
+        names=tuple(response.get("names", ())),
+        master_key=response.get("master_key", ""),
+        has_ca_key=response.get("authority", False),
+        has_api_server=response.get("api_server", False),
+        services=tuple(response.get("services", ())),
+        cluster_paths=tuple(response.get("traces", ())),
+        container_count=response.get("containers", 0),
+    )
 
 
 def apply_action(
-    world: ClusterContext, settings: Settings, node: NodeSpec, mode: str, epoch: int | None
+    cluster: ClusterContext, settings: Settings, node: NodeSpec, mode: str, epoch: int | None
 ) -> tuple[list[str], list[str]]:
-    """Return what was changed, and what was left on purpose.
+    """Change the host. Return what was changed, and what was deliberately left in place.
 
-    Raises when the host refuses, or could not do all of it.
+    Raises ConflictError if the script rejects the request, and DeployError if it partly fails.
     """
     try:
-        result = run_action(world, settings, node, mode, epoch)
+        response = cast("ChangeResponse", run_action(cluster, settings, node, mode, epoch))
     except ExpandError as error:
         error.hint = f"make the host reachable and run the same command again; {error.hint}"
         raise
-    if result["refused"]:
+    if response["refused"]:
         raise ConflictError(
-            f"the host refuses to {mode}: {result['refused']}",
+            f"the host rejected the request to {_ACTIONS[mode]}: {response['refused']}",
+            code="host-rejected-request",
             node=node.name,
             hint="check that host; nothing was changed there",
         )
-    if result["failed"]:
+    if response["failed"]:
         raise DeployError(
-            f"the host could not {mode} everything",
+            f"the host could not {_ACTIONS[mode]}",
+            code="host-reset-failed",
             node=node.name,
-            problems=result["failed"],
+            problems=response["failed"],
             hint=(
                 "fix it on the host and run the same command again, which skips what is done; if"
                 " the host is beyond repair, switch it off and use force=True"
             ),
         )
-    return list(result["changes"]), list(result["left"])
+    return list(response["changes"]), list(response["left"])
+
+
+def run_action(
+    cluster: ClusterContext, settings: Settings, node: NodeSpec, mode: str, epoch: int | None = None
+) -> Mapping[str, object]:
+    """Run the script once, and return its validated and sanitized response.
+
+    ``epoch`` is the lock's fencing token, with which the host rejects requests from older runs.
+    Raises UnreachableError if there is no valid response.
+    """
+    script_timeout_s = SCRIPT_TIMEOUTS_S[mode]
+    request = {
+        "mode": mode,
+        "node": node.name,
+        "epoch": epoch,
+        "master_key": read_master_key(cluster.opts),
+        "pod_networks": _read_pod_networks(cluster, settings) if mode == RETIRE else [],
+        "seconds": script_timeout_s,
+    }
+    source = Path(reset_host.__file__).read_text(encoding="utf-8")
+    timeout_s = settings.ssh_timeout + script_timeout_s + SSH_MARGIN_S
+    target = build_target(cluster, settings, node)
+
+    log.debug("running reset_host.py on %s: mode %s, epoch %s", sanitize(node.name), mode, epoch)
+    result = run_script(target, source, json.dumps(request), timeout_s)
+    response = host_facts.answer(result.stdout, reset_host.MARK)  # type: ignore[no-untyped-call]
+    if response is None:
+        # Diagnose the failure like every other command that uses SSH.
+        ssh_result = check_ssh([target], settings.ssh_timeout)[target.name]
+        if isinstance(ssh_result, ExpandError):
+            raise ssh_result
+        hint = (
+            "find out why with: salt-run metalk8s_expand.check_ssh; then run the same command again"
+        )
+        description = f"the host gave no answer to {mode}, its command"
+        raise build_no_output_error(node.name, description, result, hint)
+
+    schema = _INSPECTION_SCHEMA if mode == LOOK else _CHANGE_SCHEMA
+    problem = find_schema_error(response, schema, "its answer")
+    if problem:
+        raise UnreachableError(
+            f"the answer of the host to {mode} cannot be used: {problem}",
+            code="invalid-host-response",
+            node=node.name,
+            hint="log in by hand, and find the program that replaces python3 or its output",
+        )
+    # The master's key has several lines and is only compared. The other fields are displayed.
+    return {
+        field: value if field == "master_key" else sanitize_json(value)
+        for field, value in response.items()
+    }
+
+
+def _read_pod_networks(cluster: ClusterContext, settings: Settings) -> list[str]:
+    """Return the cluster's Pod CIDR as a list, which is empty if the CIDR is unknown.
+
+    The script uses it to tell routes to Pods from the host's own routes. On a host with flannel,
+    the script can also read it locally.
+    """
+    if settings.pod_cidr:
+        return [settings.pod_cidr]
+    try:
+        pod_cidr = read_cluster_configuration(cluster.opts).single(cluster_values.POD)
+    except SettingsError as error:
+        log.warning("cannot determine the Pod network: %s", error)
+        return []
+    return [pod_cidr] if pod_cidr else []

@@ -1,10 +1,9 @@
-"""Inventory of a node to remove: its roles, Node, etcd member, minion key, Pods and host."""
+"""The inventory of a node to remove: its roles, Node, etcd member, minion key, Pods and host."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels
 from metalk8s_expand.clients.kubernetes.types import NodeObject, PodObject
@@ -16,172 +15,213 @@ from metalk8s_expand.removal.drain.rules import Claim
 from metalk8s_expand.removal.drain.volumes import PinnedVolume
 from metalk8s_expand.sanitize import sanitize
 
-Object = Mapping[str, Any]
-
 MAX_MACHINE_ID_LENGTH = 64
 
 
 @dataclass(frozen=True)
-class HostInventory:
-    """What the machine at the node's address reported over SSH, or why it did not."""
+class HostReport:
+    """What ``remote/reset_host.py`` reports when it inspects a machine."""
 
-    said: Mapping[str, Any] | None = None
-    # Why there is no report, and how to get one.
-    silence: str = ""
-    hint: str = ""
-    # Whether a machine responds at the address, even though the login fails.
-    answers: bool = False
-    # Whether that machine has another SSH host key than the node had.
+    # The content of /etc/machine-id.
+    machine_id: str = ""
+    # The node name and the minion ID that are configured on the machine.
+    names: tuple[str, ...] = ()
+    # The public key of the Salt master that the machine's minion trusts.
+    master_key: str = ""
+    # Whether the private key of the Kubernetes CA is on the machine.
+    has_ca_key: bool = False
+    # Whether the API server's manifest exists, or a process listens on its port.
+    has_api_server: bool = False
+    # The cluster's systemd services that are running or enabled.
+    services: tuple[str, ...] = ()
+    # The paths that contain cluster files, which a reset would wipe.
+    cluster_paths: tuple[str, ...] = ()
+    # The number of containers in containerd's Kubernetes namespace.
+    container_count: int = 0
+
+
+@dataclass(frozen=True)
+class HostInventory:
+    """The result of inspecting the machine at the node's address over SSH."""
+
+    # None if the inspection failed.
+    report: HostReport | None = None
+    # Why the inspection failed.
+    failure: str | None = None
+    # How the operator can fix that failure.
+    hint: str | None = None
+    # Whether a machine responds at the address even though the login fails.
+    responds: bool = False
+    # Whether that machine's SSH host key differs from the one known for the node.
     has_new_host_key: bool = False
 
 
 @dataclass(frozen=True)
 class NodeInventory:
-    """Everything that exists of one node."""
+    """Everything that the cluster, the Salt master and the host know about one node."""
 
     name: str
+    # The node's entry in the pillar.
     declared: NodeSpec | None = None
+    # The Node object in the Kubernetes API.
     node: NodeObject | None = None
+    # All members of the etcd cluster, including this node's.
     members: tuple[Member, ...] = ()
-    # The addresses of the other nodes, as ``health.node_addresses`` returns them.
-    others: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    leader: int = 0
-    # The directory in which the master has the minion's key; empty without a key.
-    key: str = ""
-    # The address and SSH settings with which the host was contacted.
+    # For every other node: its declared address (or ""), followed by those its kubelet reports.
+    other_addresses: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    # The member ID of the etcd leader, or 0 if there is none.
+    leader_id: int = 0
+    # The directory of the master's PKI that contains the minion's key, or None without a key.
+    key_directory: str | None = None
+    # The address and SSH settings that were used to contact the host.
     contact: NodeSpec | None = None
-    # The file in which an earlier run has saved these settings; None without one.
+    # The file in which an earlier run saved those settings, if there is one.
     contact_file: str | None = None
     host: HostInventory = field(default_factory=HostInventory)
-    # Whether the kubelet renewed its Lease during the discovery, and the last renewal that was
-    # seen. Both are read only if the host has not identified itself as this node.
+    # Whether the kubelet renewed its Lease during discovery. Only checked if the host has not
+    # identified itself as this node.
     kubelet_is_alive: bool = False
+    # The last Lease renewal seen during that check.
     last_renewal: str = ""
+    # The Pods that are bound to the node.
     pods: tuple[PodObject, ...] = ()
-    # The claims of these Pods whose volumes are on the node's disks.
+    # The claims of those Pods whose volumes are on the node's disks.
     local_claims: Collection[Claim] = frozenset()
+    # The bound PersistentVolumes that no other node can serve.
     pinned_volumes: tuple[PinnedVolume, ...] = ()
-    # The names of the storage operator's Volumes on its disks.
+    # The names of the MetalK8s storage operator's Volumes on the node's disks.
     volumes: tuple[str, ...] = ()
-    # The names of its copies of the registry's archives; None if the master may not list them.
+    # The names of the node's registry archives, or None if the master may not list them.
     archives: tuple[str, ...] | None = ()
-    # Whether no other Node has the role registry.
+    # Whether this is the only Node with the registry role.
     is_last_registry: bool = False
-    # The other Ready Nodes with an API server.
-    masters: tuple[str, ...] = ()
-    # Whether the node has an ownership record.
-    recorded: bool = False
-    # Whether an earlier run removed a node of this name.
-    removed: bool = False
+    # The names of the other Ready Nodes that run an API server.
+    other_masters: tuple[str, ...] = ()
+    has_ownership_record: bool = False
+    # Whether an earlier run removed a node with this name.
+    was_removed: bool = False
     is_salt_master: bool = False
-    # Whether its minion signs the cluster's certificates.
+    # Whether the node's minion signs the cluster's certificates.
     is_ca: bool = False
+    # The public key of this Salt master.
     master_key: str = ""
-    # Whether the operator has confirmed that the host is permanently off.
-    given_up: bool = False
+    # Whether the operator has confirmed, with ``force``, that the host is permanently off.
+    host_abandoned: bool = False
     # Why no snapshot can be saved before the node's etcd member is removed.
     snapshot_problem: str | None = None
-    # What the discovery could not check.
+    # Warnings from discovery, such as checks that it had to skip.
     warnings: tuple[str, ...] = ()
 
     @property
-    def member(self) -> Member | None:
-        """The node's etcd member; see ``quorum.member_of``."""
-        return find_by_node(self.members, self.name, self.addresses)
+    def exists(self) -> bool:
+        """Whether the node has a Node, an etcd member, a minion key or an ownership record."""
+        return bool(self.node or self.member or self.key_directory or self.has_ownership_record)
 
     @property
-    def unclaimed(self) -> list[Member]:
-        """The etcd members with the address and the name of no other node."""
-        free = find_unclaimed(self.members, self.others)
-        return [member for member in free if member.name not in self.others]
-
-    @property
-    def leads(self) -> bool:
-        return self.member is not None and self.member.id == self.leader
+    def is_known(self) -> bool:
+        """Whether the name belongs to a current or former node, rather than being a typo."""
+        return self.exists or self.was_removed or bool(self.declared or self.contact)
 
     @property
     def roles(self) -> tuple[str, ...]:
         """The union of the roles from the Node's labels, the declaration and the etcd member."""
-        known = set(roles.parse_roles(get_labels(self.node or {})))
-        for described in filter(None, (self.declared, self.contact)):
-            known.update(described.roles)
+        node_roles = set(roles.parse_roles(get_labels(self.node or {})))
+        for spec in (self.declared, self.contact):
+            if spec:
+                node_roles.update(spec.roles)
         if self.member:
-            known.add(roles.ETCD)
-        return tuple(role for role in roles.KNOWN if role in known)
+            node_roles.add(roles.ETCD)
+        return tuple(role for role in roles.KNOWN if role in node_roles)
 
     @property
     def has_registry_label(self) -> bool:
         return roles.format_label_key(roles.REGISTRY) in get_labels(self.node or {})
 
     @property
-    def said(self) -> Mapping[str, Any]:
-        """What the host reported; empty if the host at the address is not this node's."""
-        return self.host.said if self.host.said is not None and not self.mistaken else {}
+    def finalizers(self) -> list[str]:
+        """The finalizers of the Node."""
+        if self.node is None:
+            return []
+        metadata = self.node.get("metadata") or {}
+        return list(metadata.get("finalizers") or ())
 
     @property
-    def mistaken(self) -> str:
-        """Why the machine that answered is not this node's host; empty if it may be."""
-        if self.host.said is None:
-            return self._describe_successor()
-        return self._describe_mismatch(self.host.said)
-
-    def _describe_mismatch(self, answer: Mapping[str, Any]) -> str:
-        """Return how a machine's report contradicts what the cluster knows of this node."""
-        others = [name for name in answer.get("names") or () if name != self.name]
-        ours = _without_spaces(self.master_key)
-        theirs = _without_spaces(answer.get("master_key") or "")
-        if others:
-            return f"the host at its address is {', '.join(others)}"
-        if ours and theirs and ours != theirs:
-            return "the minion of the host at its address has another Salt master"
-        # A host that has the node's name and trusts this master may just have a new machine ID.
-        if not answer.get("names") and self.machine_id_conflict:
-            return self.machine_id_conflict
-        if not answer.get("names") and answer.get("traces"):
-            return (
-                f"the host at its address does not report the name {self.name}, "
-                f"but it holds {answer['traces'][0]}"
-            )
-        reported = list_internal_ips(self.node or {})
+    def addresses(self) -> dict[str, Sequence[str]]:
+        """The addresses of all nodes including this one, in the format of ``other_addresses``."""
         declared = self.declared.address if self.declared else ""
-        # Clones of a template share their machine ID, so only the address tells them apart.
-        if not answer.get("names") and declared and reported and declared not in reported:
-            return f"the machine at {declared} is not a node, and the Node has another address"
-        return ""
+        reported = list_internal_ips(self.node or {})
+        if self.contact and not self.declared:
+            reported.append(self.contact.address)
+        member_names = {member.name for member in self.members}
+        addresses_by_node = {}
+        for name, addresses in self.other_addresses.items():
+            other_declared, *other_reported = addresses
+            is_only_declared = not other_reported and name not in member_names
+            # A declaration at this node's address is a rename, which must not hide the member.
+            is_rename = is_only_declared and other_declared in reported
+            if not is_rename:
+                addresses_by_node[name] = addresses
+        addresses_by_node[self.name] = [declared, *reported]
+        return addresses_by_node
 
-    def _describe_successor(self) -> str:
-        """Return why a machine that rejects the login is not this node's host, if that is known."""
-        if self.host.has_new_host_key:
-            return "the machine at its address has another SSH host key"
-        if not self.host.answers or self.contact is None:
-            return ""
-        # A declaration alone proves nothing, because the operator may have renamed the node.
-        for name, (_declared, *reported) in self.others.items():
-            if self.contact.address in reported:
-                return f"its address now belongs to Node {name}"
-        return ""
+    # etcd
 
     @property
-    def machine_id_conflict(self) -> str:
-        """How the ID of the machine that answered differs from the Node's; empty if it does not."""
-        node_info = ((self.node or {}).get("status") or {}).get("nodeInfo") or {}
-        expected = node_info.get("machineID")
-        actual = (self.host.said or {}).get("machine_id")
-        if not expected or not actual or expected == actual:
-            return ""
-        return (
-            f"the host at its address is the machine {actual}, but its kubelet reports the machine"
-            f" {sanitize(expected, MAX_MACHINE_ID_LENGTH)}"
-        )
+    def member(self) -> Member | None:
+        """The node's etcd member, if it has one."""
+        return find_by_node(self.members, self.name, self.addresses)
+
+    @property
+    def unclaimed_members(self) -> list[Member]:
+        """The etcd members that match no other node, either by address or by name."""
+        unclaimed = find_unclaimed(self.members, self.other_addresses)
+        return [member for member in unclaimed if member.name not in self.other_addresses]
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether the node's etcd member is the leader."""
+        return self.member is not None and self.member.id == self.leader_id
+
+    # The host
+
+    @property
+    def host_report(self) -> HostReport | None:
+        """The report of this node's host. None without a report, or if another machine sent it."""
+        return None if self.host_mismatch else self.host.report
 
     @property
     def is_identified(self) -> bool:
-        """Whether the machine at the node's address is beyond doubt the one that runs the node."""
-        return bool(self.said.get("names")) and not self.machine_id_conflict
+        """Whether the machine at the node's address is certainly the one that runs the node."""
+        report = self.host_report
+        return report is not None and bool(report.names) and not self.machine_id_conflict
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether the host reports no cluster services, files or containers.
+
+        In that case its Pods are gone, even if the API still lists them.
+        """
+        return self.host_report is not None and self.host_contents is None
+
+    @property
+    def host_contents(self) -> str | None:
+        """A summary of the cluster's services, paths and containers on the host, if it has any."""
+        report = self.host_report
+        if report is None:
+            return None
+        counts = {
+            "services": len(report.services),
+            "paths": len(report.cluster_paths),
+            "containers": report.container_count,
+        }
+        parts = [f"{count} {noun}" for noun, count in counts.items() if count]
+        if not parts:
+            return None
+        return f"its host has {', '.join(parts)} of the cluster"
 
     @property
     def signs_of_life(self) -> list[str]:
-        """What shows that the node is running, whichever machine has its address."""
+        """The evidence that the node is running, regardless of which machine has its address."""
         signs = []
         if self.kubelet_is_alive:
             signs.append("its kubelet renews its Lease")
@@ -190,56 +230,73 @@ class NodeInventory:
         return signs
 
     @property
-    def finalizers(self) -> list[str]:
-        """The finalizers of its Node."""
-        return list(((self.node or {}).get("metadata") or {}).get("finalizers") or ())
+    def machine_id_conflict(self) -> str | None:
+        """A message if the inspected machine's ID differs from the one the kubelet reports."""
+        if self.node is None or self.host.report is None:
+            return None
+        status = self.node.get("status") or {}
+        node_info = status.get("nodeInfo") or {}
+        expected = node_info.get("machineID")
+        actual = self.host.report.machine_id
+        if not expected or not actual or expected == actual:
+            return None
+        return (
+            f"the host at its address is the machine {actual}, but its kubelet reports the machine"
+            f" {sanitize(expected, MAX_MACHINE_ID_LENGTH)}"
+        )
 
     @property
-    def traces(self) -> str | None:
-        """The counts of services, paths and containers of the cluster on the host, or None."""
-        counted = [
-            (len(self.said.get("services") or ()), "services"),
-            (len(self.said.get("traces") or ()), "paths"),
-            (int(self.said.get("containers") or 0), "containers"),
-        ]
-        words = [f"{count} {what}" for count, what in counted if count]
-        return f"its host has {', '.join(words)} of the cluster" if words else None
+    def host_mismatch(self) -> str | None:
+        """Why the machine at the node's address is not its host, or None if it may be."""
+        if self.host.report is None:
+            return self._find_mismatch_without_login()
+        return self._find_mismatch_in_report(self.host.report)
 
-    @property
-    def is_blank(self) -> bool:
-        """Whether the host reports that nothing of the cluster is there.
+    def _find_mismatch_in_report(self, report: HostReport) -> str | None:
+        """Return how a machine's report contradicts what the cluster knows about this node."""
+        other_names = [name for name in report.names if name != self.name]
+        if other_names:
+            return f"the host at its address is {', '.join(other_names)}"
 
-        Its Pods are gone then, even if the API still lists them.
-        """
-        return bool(self.said) and self.traces is None
+        our_key = _remove_whitespace(self.master_key)
+        trusted_key = _remove_whitespace(report.master_key)
+        if our_key and trusted_key and our_key != trusted_key:
+            return "the minion of the host at its address has another Salt master"
 
-    @property
-    def exists(self) -> bool:
-        """Whether the cluster, the master or the records still know the node."""
-        return bool(self.node or self.member or self.key or self.recorded)
+        if report.names:
+            # A host that has the node's name and trusts this master may just have a new machine ID.
+            return None
+        return self._find_mismatch_of_unnamed_host(report)
 
-    @property
-    def is_known(self) -> bool:
-        """Whether the name belongs to a node now or did so before, rather than being a typo."""
-        return self.exists or self.removed or bool(self.declared or self.contact)
+    def _find_mismatch_of_unnamed_host(self, report: HostReport) -> str | None:
+        """Return why a machine without a node name cannot be this node's host after a reset."""
+        if self.machine_id_conflict:
+            return self.machine_id_conflict
+        if report.cluster_paths:
+            return (
+                f"the host at its address does not report the name {self.name}, "
+                f"but it holds {report.cluster_paths[0]}"
+            )
 
-    @property
-    def addresses(self) -> dict[str, Sequence[str]]:
-        """The addresses of every known node, as ``health.node_addresses`` returns them."""
-        declared = self.declared.address if self.declared else ""
+        # Clones of a template share their machine ID, so only the address tells them apart.
         reported = list_internal_ips(self.node or {})
-        if self.contact and not self.declared:
-            reported.append(self.contact.address)
-        member_names = {member.name for member in self.members}
-        others = {}
-        for name, addresses in self.others.items():
-            other_declared, *other_reported = addresses
-            is_only_declared = not other_reported and name not in member_names
-            # A declaration at this node's address is a rename, which must not hide the member.
-            if not (is_only_declared and other_declared in reported):
-                others[name] = addresses
-        return {**others, self.name: [declared, *reported]}
+        declared = self.declared.address if self.declared else None
+        if declared and reported and declared not in reported:
+            return f"the machine at {declared} is not a node, and the Node has another address"
+        return None
+
+    def _find_mismatch_without_login(self) -> str | None:
+        """Return why a machine that rejects the login is not this node's host, if that is known."""
+        if self.host.has_new_host_key:
+            return "the machine at its address has another SSH host key"
+        if not self.host.responds or self.contact is None:
+            return None
+        # A declaration alone proves nothing, because the operator may have renamed the node.
+        for name, (_declared, *reported) in self.other_addresses.items():
+            if self.contact.address in reported:
+                return f"its address now belongs to Node {name}"
+        return None
 
 
-def _without_spaces(text: object) -> str:
-    return "".join(str(text).split())
+def _remove_whitespace(text: str) -> str:
+    return "".join(text.split())

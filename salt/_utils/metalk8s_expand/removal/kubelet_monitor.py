@@ -1,8 +1,8 @@
-"""Tell from its Lease whether the kubelet of a node is alive.
+"""Determine whether a node's kubelet is alive by watching for a renewal of its Lease.
 
-The Ready condition cannot: it stays True for a while after the kubelet has died, and a live kubelet
-reports False when its container runtime fails. Nor can the age of the Lease, because the node's
-clock may be wrong. So the monitor watches for a renewal.
+The Ready condition is not enough: it stays True for a while after the kubelet has died, and a live
+kubelet reports False when its container runtime fails. The age of the Lease is not enough either,
+because the node's clock may be wrong.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ class KubeletMonitor:
         self._name = name
         self._clock = clock
         self._last_poll = -math.inf
-        self._silent_since = 0.0
+        self._unchanged_since = 0.0
+        # The Lease's renewal time at the last poll; empty if there was none.
         self.last_renewal = ""
 
     def is_dead(self) -> bool:
@@ -42,14 +43,14 @@ class KubeletMonitor:
         now = self._clock.monotonic()
         # A long gap may have been an outage of the API server, in which no kubelet could renew.
         if renewal != self.last_renewal or now - self._last_poll > RENEWAL_TIMEOUT_S:
-            self._silent_since = now
+            self._unchanged_since = now
         self.last_renewal = renewal
         self._last_poll = now
         if not renewal and not is_ready:
             return True
         # Overrule a Ready condition no sooner than the node controller would.
         timeout = LEASE_DURATION_S if is_ready else RENEWAL_TIMEOUT_S
-        return now - self._silent_since >= timeout
+        return now - self._unchanged_since >= timeout
 
     def wait_for_renewal(self) -> bool:
         """Return True as soon as the kubelet renews its Lease, or False once it counts as dead.
@@ -60,14 +61,20 @@ class KubeletMonitor:
             return False
         first_renewal = self.last_renewal
 
-        def attempt() -> bool | Pending:
+        def poll() -> bool | Pending:
             if self.is_dead():
                 return False
             if self.last_renewal != first_renewal:
                 return True
-            # Only gaps between the polls can keep the question open until the timeout.
+            # Only gaps between the polls can leave the result undecided until the timeout.
             return Pending(("the API server is slow",))
 
         timeout = 5 * LEASE_DURATION_S
-        wait = Wait("the Lease of its kubelet", timeout, POLL_INTERVAL_S, node=self._name)
-        return retry_until(wait, attempt, self._clock)
+        wait = Wait(
+            "the Lease of its kubelet",
+            timeout,
+            POLL_INTERVAL_S,
+            node=self._name,
+            code="kubelet-state-unknown",
+        )
+        return retry_until(wait, poll, self._clock)

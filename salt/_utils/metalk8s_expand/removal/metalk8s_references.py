@@ -16,9 +16,7 @@ from urllib.parse import urlsplit
 from metalk8s_expand.clients.clock import Pending, Wait, poll_until
 from metalk8s_expand.clients.kubernetes.client import Kube, explain_forbidden
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
-from metalk8s_expand.clients.kubernetes.types import (
-    PodObject,
-)
+from metalk8s_expand.clients.kubernetes.types import PodObject
 from metalk8s_expand.clients.salt import orchestration_result, orchestrations, saltenv
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
@@ -48,8 +46,9 @@ ORCHESTRATION_TIMEOUT_S = 300.0
 
 @dataclass(frozen=True)
 class NodeList:
-    """An object in which MetalK8s lists nodes."""
+    """A Kubernetes object in which MetalK8s lists nodes."""
 
+    # Names the object in notes for the operator.
     description: str
     # The SLS that rewrites the object from the existing Nodes.
     sls: str
@@ -60,13 +59,15 @@ class NodeList:
 def find_stale_ingress_addresses(kube: Kube, settings: Settings) -> list[str]:
     """Return the addresses in the control-plane ingress Service that belong to no master."""
     # The first one is the ingress address, which may be a virtual IP or that of a load balancer.
-    listed = _read_ingress_addresses(kube)[1:]
-    if not listed:
+    external_ips = _read_ingress_addresses(kube)[1:]
+    if not external_ips:
         return []
     masters = kube.nodes(roles.format_label_key(roles.MASTER))
     addresses = collect_node_addresses(settings.nodes, masters)
-    current = {address for master in masters for address in addresses[get_name(master)]}
-    return [address for address in listed if address not in current]
+    master_addresses: set[str] = set()
+    for master in masters:
+        master_addresses.update(addresses[get_name(master)])
+    return [address for address in external_ips if address not in master_addresses]
 
 
 def find_stale_peers(kube: Kube, _settings: Settings) -> list[str]:
@@ -79,8 +80,10 @@ def find_stale_peers(kube: Kube, _settings: Settings) -> list[str]:
         return []
     existing = {get_name(node) for node in kube.nodes()}
     stale = []
-    for line in (config_map.get("data") or {}).get("peers", "").splitlines():
-        fields = line.partition("#")[0].split()
+    data = config_map.get("data") or {}
+    for line in data.get("peers", "").splitlines():
+        entry, _, _comment = line.partition("#")
+        fields = entry.split()
         if fields and fields[0] not in existing:
             stale.append(sanitize(fields[0]))
     return stale
@@ -100,22 +103,22 @@ NODE_LISTS = (
 )
 
 
-def warn_about_ingress_address(cluster: ClusterContext, node: NodeInventory) -> list[str]:
+def find_ingress_address_warnings(cluster: ClusterContext, node: NodeInventory) -> list[str]:
     """Return a warning if the control-plane ingress is reached at one of a node's addresses."""
     name = node.name
     try:
         version = _find_metalk8s_version(cluster)
         if version is None or not _has_sls(cluster, saltenv.CONTROL_PLANE_INGRESS, version):
             return []
-        listed = _read_ingress_addresses(cluster.kube)
+        external_ips = _read_ingress_addresses(cluster.kube)
     except ExpandError as error:
         return [f"cannot tell whether {name} has the ingress address: {error.as_problem}"]
-    if not listed or listed[0] not in _find_released_addresses(node):
+    if not external_ips or external_ips[0] not in _find_released_addresses(node):
         return []
     return [
-        f"{listed[0]}, the address of {name}, is the address of the control-plane ingress: the"
-        " MetalK8s UI, Grafana and OIDC logins do not work without this node. To move it, follow"
-        " 'Changing the Control Plane Ingress IP' in the MetalK8s documentation: change"
+        f"{external_ips[0]}, the address of {name}, is the address of the control-plane ingress:"
+        " the MetalK8s UI, Grafana and OIDC logins do not work without this node. To move it,"
+        " follow 'Changing the Control Plane Ingress IP' in the MetalK8s documentation: change"
         " spec.controlPlane.ingress of the ClusterConfig main, and finish with"
         f" {_format_command(saltenv.CHANGE_INGRESS_ADDRESS, version)}"
     ]
@@ -135,13 +138,13 @@ def clean_up(run: RunContext, settings: Settings, node: NodeInventory) -> list[s
         if _has_sls(cluster, node_list.sls, version):
             notes += _update_list(run, settings, node_list, version)
     addresses = _find_released_addresses(node)
-    return notes + _report_etcd_endpoints(cluster.kube, node.name, addresses, version)
+    return notes + _describe_stale_etcd_endpoints(cluster.kube, node.name, addresses, version)
 
 
 def _find_released_addresses(node: NodeInventory) -> set[str]:
     """Return the addresses of a node, except those that another Node's kubelet now reports."""
-    addresses = set(filter(None, node.addresses[node.name]))
-    for _declared, *reported in node.others.values():
+    addresses = {address for address in node.addresses[node.name] if address}
+    for _declared, *reported in node.other_addresses.values():
         addresses.difference_update(reported)
     return addresses
 
@@ -156,6 +159,7 @@ def _update_list(
         stale = node_list.find_stale_entries(kube, settings)
         if not stale:
             return []
+        log.debug("%s has %d stale entries", node_list.description, len(stale))
         problems = _find_upgrade_problems(kube, version)
         if not problems:
             run.progress("", "references", f"updating {node_list.description}")
@@ -170,8 +174,7 @@ def _update_list(
         reason = "; ".join(problems) or f"{node_list.sls} succeeded but did not change that"
         return [
             f"{node_list.description} still lists {format_first_names(remaining)}: {reason}."
-            " To update"
-            f" it, fix the cause and run {command}"
+            f" To update it, fix the cause and run {command}"
         ]
     notes = [f"{node_list.description} no longer lists {format_first_names(stale)}"]
     if problems:
@@ -180,20 +183,20 @@ def _update_list(
 
 
 def _find_upgrade_problems(kube: Kube, version: str) -> list[str]:
-    """Return a problem during an upgrade or downgrade, whose order the SLS would disturb.
+    """Return a problem if an upgrade or downgrade is unfinished.
 
-    Each SLS deploys its add-on in the version of its saltenv.
+    Each SLS deploys its add-on in the version of its saltenv, which would disturb the order of the
+    upgrade.
     """
-    lagging = [
+    outdated_nodes = [
         get_name(node)
         for node in kube.nodes()
         if health.is_deployed(node) and get_labels(node).get(VERSION_LABEL, version) != version
     ]
-    if not lagging:
+    if not outdated_nodes:
         return []
-    return [
-        f"the upgrade or downgrade of {format_first_names(lagging)} to {version} is not finished"
-    ]
+    names = format_first_names(outdated_nodes)
+    return [f"the upgrade or downgrade of {names} to {version} is not finished"]
 
 
 def _orchestrate(run: RunContext, sls: str, version: str) -> list[str]:
@@ -213,12 +216,13 @@ def _orchestrate(run: RunContext, sls: str, version: str) -> list[str]:
     log.debug("starting %s as job %s", sls, job)
     try:
         jobs.start(job, sls, saltenv.format_saltenv(version), {})
-        return poll_until(Wait(sls, ORCHESTRATION_TIMEOUT_S), read_failures, run.patient_clock)
+        wait = Wait(sls, ORCHESTRATION_TIMEOUT_S, code="orchestration-timeout")
+        return poll_until(wait, read_failures, run.patient_clock)
     finally:
         jobs.forget_states(job)
 
 
-def _report_etcd_endpoints(
+def _describe_stale_etcd_endpoints(
     kube: Kube, name: str, addresses: Collection[str], version: str
 ) -> list[str]:
     """Return a note about API servers that still have the node among their etcd endpoints.
@@ -226,23 +230,22 @@ def _report_etcd_endpoints(
     Changing the flag restarts every API server, so the operator chooses the time.
     """
     try:
-        listed = kube.listed(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
+        pods = kube.listed(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
     except ExpandError as error:
         return [f"the API servers may still list {name} as an etcd endpoint: {error.as_problem}"]
-    nodes = [
-        sanitize(pod["spec"].get("nodeName", ""))
-        for pod in cast("list[PodObject]", listed)
-        if any(host in addresses for host in _parse_etcd_hosts(pod))
-    ]
-    # The mirror Pod of the removed node may outlive its Node for a minute.
-    nodes = [node for node in nodes if node != name]
+    nodes = []
+    for pod in cast("list[PodObject]", pods):
+        pod_node = sanitize(pod["spec"].get("nodeName", ""))
+        lists_removed_node = any(host in addresses for host in _parse_etcd_hosts(pod))
+        # The mirror Pod of the removed node may outlive its Node for a minute.
+        if lists_removed_node and pod_node != name:
+            nodes.append(pod_node)
     if not nodes:
         return []
     return [
         f"the API servers of {format_first_names(nodes)} still list {name} in --etcd-servers."
-        " They use"
-        " the other members, and updating the flag restarts them one after another. To update it,"
-        f" run {_format_command(saltenv.API_SERVERS, version)}"
+        " They use the other members, and updating the flag restarts them one after another."
+        f" To update it, run {_format_command(saltenv.API_SERVERS, version)}"
     ]
 
 
@@ -264,15 +267,16 @@ def _read_ingress_addresses(kube: Kube) -> list[str]:
     )
     if service is None:
         return []
-    return [canonicalize(sanitize(address)) for address in service["spec"].get("externalIPs") or ()]
+    external_ips = service["spec"].get("externalIPs") or ()
+    return [canonicalize(sanitize(address)) for address in external_ips]
 
 
 def _find_metalk8s_version(cluster: ClusterContext) -> str | None:
     """Return the cluster's version, or None if MetalK8s's own states do not deploy its nodes."""
-    value = cluster.version()
-    if value is None:
+    cluster_version = cluster.version()
+    if cluster_version is None:
         return None
-    version = value.items[0]
+    version = cluster_version.items[0]
     return version if cluster.is_of_metalk8s(version) else None
 
 

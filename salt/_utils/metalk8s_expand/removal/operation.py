@@ -22,31 +22,37 @@ NOTHING_TO_DO = "already done"
 class Removal(Operation):
     """The removal of one node."""
 
-    # What existed of the node when the run began.
+    # The node's inventory at the start of the run.
     inventory: NodeInventory = field(kw_only=True)
     options: RemovalOptions = field(kw_only=True)
     plan: RemovalPlan = field(kw_only=True)
     # The Pods that made the drain fail.
     blocked_pods: list[BlockedPod] = field(default_factory=list)
+    # The last reason that ``report_wait`` displayed.
     _last_progress: str = field(default="", init=False)
 
     @property
     def name(self) -> str:
         return self.plan.name
 
-    def etcd(self) -> Etcd:
-        """Return a client of the other members."""
+    def connect_to_etcd(self) -> Etcd:
+        """Return a client for the etcd members of the other nodes."""
         etcd = discovery.connect_to_remaining_members(self.run.cluster, self.name)
         if etcd is None:
-            raise QuorumError("no reachable etcd member is known", node=self.name)
+            raise QuorumError(
+                "no reachable etcd member is known", code="etcd-unreachable", node=self.name
+            )
         return etcd
 
-    def member(self, members: Sequence[Member]) -> Member | None:
-        """Return the node's own member among these."""
+    def find_member(self, members: Sequence[Member]) -> Member | None:
+        """Return the member that belongs to the node, if there is one."""
         return find_by_node(members, self.name, self.inventory.addresses)
 
-    def show_wait(self, step: str, reason: str) -> None:
-        """Show once what a step waits for, renew the lock, and heed a request to stop."""
+    def report_wait(self, step: str, reason: str) -> None:
+        """Report what a step is waiting for, unless that is unchanged.
+
+        This also renews the lock, and raises StoppedError if a stop was requested.
+        """
         self.run.ensure_not_stopped()
         if reason != self._last_progress:
             self._last_progress = reason

@@ -1,147 +1,212 @@
-"""The plan of a node's removal: its steps and their reasons, built from the inventory alone."""
+"""The options and the plan of a node's removal, and the plan's JSON format."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import asdict, dataclass, field
+from typing import Any, TypedDict
 
 from metalk8s_expand.errors import ExpandError
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.removal.blockers import Blocker, BlockerCode
-from metalk8s_expand.removal.drain.blocked_pods import BlockedPod
+from metalk8s_expand.removal.drain.blocked_pods import BlockedPod, BlockedPodData
 from metalk8s_expand.removal.drain.rules import AllowedLosses
 from metalk8s_expand.runs.plans import build_rejection, compute_digest
 from metalk8s_expand.runs.steps import PlannedStep, StepName
 
 
+class StepData(TypedDict):
+    """A planned step, as it appears in JSON output."""
+
+    name: str
+    reason: str
+
+
+class ToleranceChangeData(TypedDict):
+    """etcd's fault tolerance with and without the node's member: see ``compute_tolerance``."""
+
+    before: Mapping[str, object]
+    after: Mapping[str, object]
+
+
+class GuardData(TypedDict):
+    """The result of checking that the cluster keeps working without the node."""
+
+    # Whether the check passed.
+    agrees: bool
+    problems: list[str]
+    # None if the node has no etcd member.
+    etcd: ToleranceChangeData | None
+    # The other Ready Nodes that run an API server.
+    api_servers: list[str]
+
+
+class RemovalPlanData(TypedDict):
+    """A ``RemovalPlan``, as it appears in JSON output and in reports."""
+
+    node: str
+    roles: list[str]
+    # Whether the host is permanently off, and so is not contacted.
+    given_up: bool
+    steps: list[StepData]
+    # The message of each blocker.
+    refused: list[str]
+    guard: GuardData | None
+    digest: str
+    # The code of each blocker, in the order of ``refused``.
+    refusal_codes: list[str]
+    next_command: str | None
+    warnings: list[str]
+    blocked_pods: list[BlockedPodData]
+
+
 @dataclass(frozen=True)
 class RemovalOptions:
-    """The operator's options. ``force`` confirms that the host is permanently off."""
+    """The arguments of ``remove_node`` that control how the node is removed."""
 
+    # The operator confirms that the host is permanently off.
     force: bool = False
     allowed: AllowedLosses = field(default_factory=AllowedLosses)
     drain_timeout_s: float = 600.0
 
-    def arguments(self) -> dict[str, object]:
-        """Return the arguments of ``remove_node`` that are not its defaults."""
-        flags = {"force": self.force, **vars(self.allowed)}
-        given: dict[str, object] = {name: True for name, value in flags.items() if value}
-        if self.drain_timeout_s != RemovalOptions.drain_timeout_s:
-            given["drain_timeout_s"] = self.drain_timeout_s
-        return given
+    def format_command(self, node: str, **overrides: object) -> str:
+        """Return the command line that removes a node with these options.
 
-    def command(self, node: str, **changes: object) -> str:
-        """Return the command line that removes a node. A change to False or 0 omits an argument."""
-        arguments = {**self.arguments(), **changes}
-        given = {name: value for name, value in arguments.items() if value}
-        return format_command("remove_node", node, **given)
+        ``overrides`` add or replace arguments. An override of False or 0 omits the argument.
+        """
+        arguments = {**self._collect_non_default_arguments(), **overrides}
+        arguments = {name: value for name, value in arguments.items() if value}
+        return format_command("remove_node", node, **arguments)
+
+    def _collect_non_default_arguments(self) -> dict[str, object]:
+        flags = {"force": self.force, **asdict(self.allowed)}
+        arguments: dict[str, object] = {name: True for name, value in flags.items() if value}
+        if self.drain_timeout_s != RemovalOptions.drain_timeout_s:
+            arguments["drain_timeout_s"] = self.drain_timeout_s
+        return arguments
 
 
 @dataclass(frozen=True)
 class RemovalPlan:
-    """The steps of a node's removal in order.
+    """The steps that remove a node, or the reasons why it cannot be removed."""
 
-    The plan has no steps if the removal is refused or the node is already gone. ``given_up`` means
-    that the run does not contact the host, because it is permanently off. ``guard`` is None if the
-    node is already gone.
-    """
-
+    # The name of the node.
     name: str
     roles: tuple[str, ...] = ()
+    # The steps in order. There are none if the removal is blocked or the node is already gone.
     steps: tuple[PlannedStep, ...] = ()
-    refused: tuple[Blocker, ...] = ()
-    given_up: bool = False
-    guard: Mapping[str, Any] | None = None
+    blockers: tuple[Blocker, ...] = ()
+    # Whether the host is permanently off, so that the run does not contact it.
+    host_abandoned: bool = False
+    # None if the node is already gone.
+    guard: GuardData | None = None
     options: RemovalOptions = field(default_factory=RemovalOptions)
     warnings: tuple[str, ...] = ()
-    # Only a preview asks the API server which evictions it would reject.
+    # The Pods that would hold up the drain. Only a preview asks the API server about them.
     blocked_pods: tuple[BlockedPod, ...] = ()
 
-    def has(self, step: str) -> bool:
-        return any(planned.name == step for planned in self.steps)
+    def has_step(self, name: str) -> bool:
+        return any(step.name == name for step in self.steps)
 
     @property
-    def empty(self) -> bool:
-        return not self.steps and not self.refused
+    def is_empty(self) -> bool:
+        """Whether the node is already gone, so that there is nothing to do or to reject."""
+        return not self.steps and not self.blockers
 
-    def command(self, **changes: bool) -> str:
+    def format_command(self, **overrides: bool) -> str:
         """Return the command line of this removal, with some flags set or cleared."""
-        return self.options.command(self.name, **changes)
+        return self.options.format_command(self.name, **overrides)
 
     @property
     def shown_by(self) -> str:
-        return self.command(dry_run=True)
+        """The command line that displays this plan."""
+        return self.format_command(dry_run=True)
 
     @property
     def next_command(self) -> str | None:
-        """The command that lifts all blockers; None without any, or if one needs a repair."""
-        if not self.refused or not all(blocker.lifted_by for blocker in self.refused):
+        """The command line that overrides all blockers.
+
+        None if there are no blockers, or if one of them cannot be overridden.
+        """
+        if not self.blockers:
             return None
-        changes: dict[str, bool] = {}
-        for blocker in self.refused:
-            changes.update(blocker.lifted_by)
-        return self.command(**changes)
+        overrides: dict[str, bool] = {}
+        for blocker in self.blockers:
+            if not blocker.overridden_by:
+                return None
+            overrides.update(blocker.overridden_by)
+        return self.format_command(**overrides)
 
     @property
-    def refusal(self) -> ExpandError | None:
-        """The error with all blockers; the most serious one selects its class."""
-        if not self.refused:
+    def rejection(self) -> ExpandError | None:
+        """An error that lists all blockers, if any. The most serious one determines its class."""
+        if not self.blockers:
             return None
-        most_serious = min(self.refused, key=lambda blocker: list(BlockerCode).index(blocker.code))
-        problems = [blocker.text for blocker in self.refused]
-        error = build_rejection(self.shown_by, most_serious.error, self.name, problems)
+        severity_order = list(BlockerCode)
+        most_serious = min(self.blockers, key=lambda blocker: severity_order.index(blocker.code))
+        problems = [blocker.message for blocker in self.blockers]
+        error = build_rejection(self.shown_by, most_serious.error_class, self.name, problems)
         if self.next_command:
             error.hint = f"fix these problems, or accept the consequences: {self.next_command}"
         return error
 
     def differences(self, before: Mapping[str, Any]) -> list[str]:
-        """Return what has changed since a plan of the removal was made, one sentence each."""
-        sentences = []
-        was, now = [", ".join(plan["roles"]) or "none" for plan in (before, self._content())]
-        if was != now:
-            sentences.append(f"roles: {was}, and now {now}")
-        if before["given_up"] != self.given_up:
-            states = ("is not contacted", "is contacted")
-            was, now = states if before["given_up"] else reversed(states)
-            sentences.append(f"its host {was}, and now {now}")
-        old = {step["name"]: step["reason"] for step in before["steps"]}
-        new = {step.name: step.reason for step in self.steps}
+        """Return one message for each difference from an earlier result of ``as_dict``."""
+        messages = []
+        old_roles = ", ".join(before["roles"]) or "none"
+        new_roles = ", ".join(self.roles) or "none"
+        if old_roles != new_roles:
+            messages.append(f"roles: {old_roles}, and now {new_roles}")
+
+        if before["given_up"] and not self.host_abandoned:
+            messages.append("its host is not contacted, and now is contacted")
+        elif self.host_abandoned and not before["given_up"]:
+            messages.append("its host is contacted, and now is not contacted")
+
+        old_reasons = {step["name"]: step["reason"] for step in before["steps"]}
+        new_reasons = {step.name: step.reason for step in self.steps}
         for name in StepName:
-            was, now = (steps.get(name, "not necessary") for steps in (old, new))
-            only_counts = name == StepName.RETIRE and name in old and name in new
-            if was != now and not only_counts:
-                sentences.append(f"step {name}: {was}, and now {now}")
-        return sentences
+            if name == StepName.RETIRE and name in old_reasons and name in new_reasons:
+                continue  # Its reason only has counts, which the digest ignores too.
+            old_reason = old_reasons.get(name, "not necessary")
+            new_reason = new_reasons.get(name, "not necessary")
+            if old_reason != new_reason:
+                messages.append(f"step {name}: {old_reason}, and now {new_reason}")
+        return messages
 
     @property
     def digest(self) -> str:
         """The digest that identifies this plan.
 
-        It omits the counts of what is on the host: containers come and go by themselves.
+        It omits the reason of the ``retire`` step, which counts what is on the host: containers
+        come and go by themselves.
         """
-        content = self._content()
-        for step in content["steps"]:
-            if step["name"] == StepName.RETIRE:
-                del step["reason"]
+        steps = []
+        for step in self.steps:
+            if step.name == StepName.RETIRE:
+                steps.append({"name": step.name})
+            else:
+                steps.append({"name": step.name, "reason": step.reason})
+        content = {
+            "node": self.name,
+            "roles": list(self.roles),
+            "given_up": self.host_abandoned,
+            "steps": steps,
+            "refused": [blocker.message for blocker in self.blockers],
+        }
         return compute_digest(content)
 
-    def as_dict(self) -> dict[str, Any]:
-        return {
-            **self._content(),
-            "guard": self.guard,
-            "digest": self.digest,
-            "refusal_codes": [blocker.code.value for blocker in self.refused],
-            "next_command": self.next_command,
-            "warnings": list(self.warnings),
-            "blocked_pods": [pod.as_dict() for pod in self.blocked_pods],
-        }
-
-    def _content(self) -> dict[str, Any]:
+    def as_dict(self) -> RemovalPlanData:
         return {
             "node": self.name,
             "roles": list(self.roles),
-            "given_up": self.given_up,
-            "steps": [step.as_dict() for step in self.steps],
-            "refused": [refusal.text for refusal in self.refused],
+            "given_up": self.host_abandoned,
+            "steps": [{"name": step.name, "reason": step.reason} for step in self.steps],
+            "refused": [blocker.message for blocker in self.blockers],
+            "guard": self.guard,
+            "digest": self.digest,
+            "refusal_codes": [blocker.code.value for blocker in self.blockers],
+            "next_command": self.next_command,
+            "warnings": list(self.warnings),
+            "blocked_pods": [pod.as_dict() for pod in self.blocked_pods],
         }

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
 
 from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.etcd import quorum
@@ -14,70 +13,73 @@ from metalk8s_expand.removal.blockers import (
     find_guard_blockers,
 )
 from metalk8s_expand.removal.inventory import NodeInventory
-from metalk8s_expand.removal.plan import RemovalOptions, RemovalPlan
-from metalk8s_expand.removal.registry.rules import find_warnings
+from metalk8s_expand.removal.plan import GuardData, RemovalOptions, RemovalPlan, ToleranceChangeData
+from metalk8s_expand.removal.registry.rules import find_registry_warnings
 from metalk8s_expand.removal.step_table import REMOVAL_STEPS
-from metalk8s_expand.runs.steps import select_steps
+from metalk8s_expand.runs.steps import PlannedStep, select_steps
 from metalk8s_expand.sanitize import sanitize
 
 
 def build_removal_plan(inventory: NodeInventory, options: RemovalOptions) -> RemovalPlan:
-    refused = tuple(find_blockers(inventory, options.force, options.allowed))
-    found = replace(inventory, given_up=options.force and not inventory.is_blank)
+    """Return the plan: either the blockers of the removal, or its steps and warnings."""
+    blockers = tuple(find_blockers(inventory, options.force, options.allowed))
+    inventory = replace(inventory, host_abandoned=options.force and not inventory.is_blank)
+    steps: tuple[PlannedStep, ...] = ()
+    warnings: tuple[str, ...] = ()
+    if not blockers:
+        steps = select_steps(REMOVAL_STEPS, inventory)
+        warnings = tuple(_collect_warnings(inventory))
     return RemovalPlan(
-        inventory.name,
-        inventory.roles,
-        () if refused else select_steps(REMOVAL_STEPS, found),
-        refused,
-        found.given_up,
-        _guard(inventory) if inventory.exists else None,
-        options,
-        () if refused else tuple(_warnings(found)),
+        name=inventory.name,
+        roles=inventory.roles,
+        steps=steps,
+        blockers=blockers,
+        host_abandoned=inventory.host_abandoned,
+        guard=_evaluate_guard(inventory) if inventory.exists else None,
+        options=options,
+        warnings=warnings,
     )
 
 
-def _guard(inventory: NodeInventory) -> dict[str, Any]:
-    """Return whether the cluster works without the node, and what etcd tolerates before and after.
-
-    ``etcd`` is None if the node has no member. ``api_servers`` are the other Nodes whose API server
-    is Ready.
-    """
-    problems = [blocker.text for blocker in find_guard_blockers(inventory)]
-    etcd = None
-    if member := inventory.member:
-        staying = [other for other in inventory.members if other.id != member.id]
-        etcd = {
+def _evaluate_guard(inventory: NodeInventory) -> GuardData:
+    """Return whether the cluster works without the node, and how etcd's fault tolerance changes."""
+    problems = [blocker.message for blocker in find_guard_blockers(inventory)]
+    tolerance: ToleranceChangeData | None = None
+    member = inventory.member
+    if member:
+        remaining_members = [other for other in inventory.members if other.id != member.id]
+        tolerance = {
             "before": quorum.compute_tolerance(inventory.members),
-            "after": quorum.compute_tolerance(staying),
+            "after": quorum.compute_tolerance(remaining_members),
         }
     return {
         "agrees": not problems,
         "problems": problems,
-        "etcd": etcd,
-        "api_servers": list(inventory.masters),
+        "etcd": tolerance,
+        "api_servers": list(inventory.other_masters),
     }
 
 
-def _warnings(inventory: NodeInventory) -> Iterator[str]:
-    """Yield what the removal leaves behind, or may have to wait for."""
+def _collect_warnings(inventory: NodeInventory) -> Iterator[str]:
+    """Yield warnings about what the removal leaves behind or may have to wait for."""
     name = inventory.name
     yield from inventory.warnings
-    yield from find_warnings(inventory)
+    yield from find_registry_warnings(inventory)
     if not inventory.exists:
-        if inventory.mistaken:
+        if inventory.host_mismatch:
             yield (
-                f"the host of {name} was not wiped, because {inventory.mistaken}. To wipe a host,"
-                " declare it under the name that it has"
+                f"the host of {name} was not wiped, because {inventory.host_mismatch}. To wipe a"
+                " host, declare it under the name that it has"
             )
-        elif inventory.contact and inventory.host.said is None:
-            reason = f"{inventory.host.silence}; {inventory.host.hint}"
+        elif inventory.contact and inventory.host.report is None:
+            reason = f"{inventory.host.failure}; {inventory.host.hint or ''}"
             yield f"the host of {name} could not be checked, and may not be wiped: {reason}"
         return
     if inventory.finalizers:
         finalizers = sanitize(", ".join(inventory.finalizers))
         yield f"the deletion of Node {name} waits for its finalizers: {finalizers}"
     if inventory.pinned_volumes:
-        claims = format_first_names(["/".join(item.claim) for item in inventory.pinned_volumes])
+        claims = format_first_names(["/".join(volume.claim) for volume in inventory.pinned_volumes])
         yield (
             f"these claims stay bound to volumes that only {name} can serve: {claims}. Their Pods"
             " stay Pending until you add the node again or delete the claims"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 
 from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
@@ -19,18 +20,24 @@ from metalk8s_expand.removal.plan_builder import build_removal_plan
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.journal_reader import describe_current_run, read_journal
 from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.sanitize import sanitize
 
-# How often, and how far apart, etcd is read before a missing quorum refuses the removal.
-QUORUM_ATTEMPTS = 4
-QUORUM_RETRY_S = 2.0
-# The limit for all those reads together. One read of a cluster that responds takes seconds.
-DISCOVERY_S = 900.0
+log = logging.getLogger(__name__)
+
+# How many times etcd is read before a missing quorum blocks the removal.
+MAX_QUORUM_ATTEMPTS = 4
+QUORUM_RETRY_INTERVAL_S = 2.0
+# The time limit for all those reads together. In a responsive cluster, each takes seconds.
+QUORUM_TIMEOUT_S = 900.0
 
 
 def discover_and_plan(
     cluster: ClusterContext, settings: Settings, name: str, options: RemovalOptions, clock: Clock
 ) -> tuple[NodeInventory, RemovalPlan]:
-    """Return the inventory and the plan; an etcd election at this moment is no reason to refuse."""
+    """Return the node's inventory and the plan to remove it.
+
+    A missing quorum is checked a few times, so that a brief etcd election does not block the plan.
+    """
     inventory = discovery.discover_node(cluster, settings, name, clock)
     attempts = 0
 
@@ -40,13 +47,26 @@ def discover_and_plan(
             inventory = discovery.refresh_control_plane(cluster, inventory)
         attempts += 1
         plan = build_removal_plan(inventory, options)
-        lacks_quorum = any(blocker.code is BlockerCode.QUORUM for blocker in plan.refused)
-        if lacks_quorum and attempts < QUORUM_ATTEMPTS:
+        lacks_quorum = any(blocker.code is BlockerCode.QUORUM for blocker in plan.blockers)
+        if lacks_quorum and attempts < MAX_QUORUM_ATTEMPTS:
+            log.debug("the quorum check failed on attempt %d, retrying", attempts)
             return Pending(("etcd has no healthy quorum at the moment",))
         return plan
 
-    wait = Wait("etcd to be healthy", DISCOVERY_S, interval=QUORUM_RETRY_S, node=name)
+    wait = Wait(
+        "etcd to be healthy",
+        QUORUM_TIMEOUT_S,
+        interval=QUORUM_RETRY_INTERVAL_S,
+        node=name,
+        code="etcd-unhealthy",
+    )
     plan = poll_until(wait, attempt, clock)
+    log.debug(
+        "planned the removal of %s: steps %s, blockers %s",
+        sanitize(name),
+        [step.name for step in plan.steps],
+        [blocker.code.value for blocker in plan.blockers],
+    )
     return inventory, plan
 
 
@@ -55,29 +75,30 @@ def preview(
 ) -> RemovalPlan:
     """Return the plan with everything that would stop the removal now. Nothing is changed."""
     inventory, plan = discover_and_plan(cluster, settings, node, options, clock)
-    operations = running_operations.list_operations(
-        cluster, _find_harmless_jobs(cluster, plan, clock)
-    )
+    ignored_jobs = _find_harmless_jobs(cluster, plan, clock)
+    operations = running_operations.list_operations(cluster, ignored_jobs)
     if operations:
-        text = f"{'; '.join(operations)}: {running_operations.HINT}"
-        blocker = Blocker(BlockerCode.OTHER_OPERATION, text, LockedError)
-        return replace(plan, steps=(), refused=(blocker, *plan.refused))
-    if not plan.has(StepName.DRAIN):
+        message = f"{'; '.join(operations)}: {running_operations.HINT}"
+        blocker = Blocker(BlockerCode.OTHER_OPERATION, message, LockedError)
+        return replace(plan, steps=(), blockers=(blocker, *plan.blockers))
+    if not plan.has_step(StepName.DRAIN):
         return plan
-    timeout_s = options.drain_timeout_s
-    blocked = predict_blocked_pods(cluster.kube, inventory, timeout_s, clock)
+    blocked = predict_blocked_pods(cluster.kube, inventory, options.drain_timeout_s, clock)
     return replace(plan, blocked_pods=tuple(blocked))
 
 
 def _find_harmless_jobs(cluster: ClusterContext, plan: RemovalPlan, clock: Clock) -> set[str]:
-    """Return the jobs of our own runs that would not prevent this removal."""
+    """Return the IDs of this extension's Salt jobs that would not prevent the removal."""
     kube = cluster.kube
     record = read_journal(kube)
     if record is None:
         return set()
-    # The jobs of an active run have ended by the time the removal gets the lock.
-    current = describe_current_run(kube, cluster.leases(), clock.now())
-    if (current and current["alive"]) or roles.ETCD not in plan.roles:
+    current_run = describe_current_run(kube, cluster.leases(), clock.now())
+    if current_run and current_run["alive"]:
+        # The jobs of an active run will have finished by the time the removal gets the lock.
         return record.jobs
-    others = orphaned_jobs.select_etcd_nodes(kube, record.nodes.keys() - {plan.name})
-    return record.jobs - {record.nodes[name].job for name in others}
+    if roles.ETCD not in plan.roles:
+        return record.jobs
+    # A job on another etcd node may change the membership while this member is being removed.
+    other_etcd_nodes = orphaned_jobs.select_etcd_nodes(kube, record.nodes.keys() - {plan.name})
+    return record.jobs - {record.nodes[name].job for name in other_etcd_nodes}

@@ -1,7 +1,7 @@
 """Decide which steps the removal of a node needs.
 
 Each ``reason_to_*`` function returns the reason that the plan shows, or None if the step is not
-needed.
+needed. The reasons are part of the plan's digest, so rewording one changes the digest.
 """
 
 from __future__ import annotations
@@ -11,48 +11,58 @@ from metalk8s_expand.removal.drain.rules import select_pods_to_evict
 from metalk8s_expand.removal.inventory import NodeInventory
 
 
-def reason_to_leave_registry(node: NodeInventory) -> str | None:
-    if node.has_registry_label:
+def reason_to_leave_registry(inventory: NodeInventory) -> str | None:
+    if inventory.has_registry_label:
         return "it has the role registry"
-    # An interrupted removal has already taken the label off.
-    return "the registry still has archives on it" if node.node and node.archives else None
+    # An interrupted removal may already have removed the label.
+    if inventory.node and inventory.archives:
+        return "the registry still has archives on it"
+    return None
 
 
-def reason_to_cordon(node: NodeInventory) -> str | None:
-    free = node.node and not health.find_cordon_problems(node.node)
-    return "the scheduler may still place Pods on it" if free else None
+def reason_to_cordon(inventory: NodeInventory) -> str | None:
+    is_schedulable = inventory.node and not health.find_cordon_problems(inventory.node)
+    return "the scheduler may still place Pods on it" if is_schedulable else None
 
 
-def reason_to_drain(node: NodeInventory) -> str | None:
-    if not node.node or node.given_up or node.is_blank:
+def reason_to_drain(inventory: NodeInventory) -> str | None:
+    if not inventory.node or inventory.host_abandoned or inventory.is_blank:
         return None
-    pods = select_pods_to_evict(node.pods)
+    pods = select_pods_to_evict(inventory.pods)
+    if pods:
+        return f"{len(pods)} Pods must move"
     # The scheduler may bind a Pod at any time until the Node is cordoned.
-    return f"{len(pods)} Pods must move" if pods else "Pods may arrive before the cordon"
+    return "Pods may arrive before the cordon"
 
 
-def reason_to_transfer_leadership(node: NodeInventory) -> str | None:
-    return "its member is etcd's leader" if node.leads else None
+def reason_to_transfer_leadership(inventory: NodeInventory) -> str | None:
+    return "its member is etcd's leader" if inventory.is_leader else None
 
 
-def reason_to_stop_api_server(node: NodeInventory) -> str | None:
-    runs = node.said.get("api_server") and not node.given_up
-    return "its API server runs" if runs else None
+def reason_to_stop_api_server(inventory: NodeInventory) -> str | None:
+    report = inventory.host_report
+    if inventory.host_abandoned or report is None or not report.has_api_server:
+        return None
+    return "its API server runs"
 
 
-def reason_to_remove_member(node: NodeInventory) -> str | None:
-    return f"etcd has the member {node.member.title}" if node.member else None
+def reason_to_remove_member(inventory: NodeInventory) -> str | None:
+    member = inventory.member
+    return f"etcd has the member {member.title}" if member else None
 
 
-def reason_to_retire_host(node: NodeInventory) -> str | None:
-    return None if node.given_up else node.traces
+def reason_to_reset_host(inventory: NodeInventory) -> str | None:
+    return None if inventory.host_abandoned else inventory.host_contents
 
 
-def reason_to_delete_minion_key(node: NodeInventory) -> str | None:
-    return f"the master has its key in {node.key}" if node.key else None
+def reason_to_delete_minion_key(inventory: NodeInventory) -> str | None:
+    directory = inventory.key_directory
+    return f"the master has its key in {directory}" if directory else None
 
 
-def reason_to_delete_node(node: NodeInventory) -> str | None:
-    if node.node:
+def reason_to_delete_node(inventory: NodeInventory) -> str | None:
+    if inventory.node:
         return "a Node of this name exists"
-    return "ConfigMaps still record the node" if node.recorded else None
+    if inventory.has_ownership_record:
+        return "ConfigMaps still record the node"
+    return None

@@ -1,12 +1,12 @@
 """The steps of a removal, in order.
 
-Each component goes before the ones it depends on. The Node goes last: while it exists, the removal
-is known to be unfinished, and no StatefulSet starts a second copy of a Pod.
+Each component is removed before the ones it depends on. The Node is deleted last: while it exists,
+the removal is known to be unfinished, and no StatefulSet starts a second copy of a Pod.
 """
 
 from __future__ import annotations
 
-from metalk8s_expand.removal import step_reasons, steps
+from metalk8s_expand.removal import etcd_steps, safety_checks, step_reasons, steps
 from metalk8s_expand.removal.drain.steps import cordon_node, drain_node
 from metalk8s_expand.removal.registry.steps import leave_registry
 from metalk8s_expand.runs.steps import Step, StepName
@@ -15,7 +15,7 @@ REMOVAL_STEPS = (
     Step(
         name=StepName.GUARD,
         purpose="etcd keeps its quorum, and an API server remains",
-        run=steps.guard_cluster,
+        run=safety_checks.guard_cluster,
         reason_if_changed="the cluster must keep working without the node",
         changes=False,
     ),
@@ -41,7 +41,7 @@ REMOVAL_STEPS = (
         name=StepName.LEADERSHIP,
         purpose="another etcd member is the leader",
         reason=step_reasons.reason_to_transfer_leadership,
-        run=steps.transfer_leadership,
+        run=etcd_steps.transfer_leadership,
     ),
     Step(
         name=StepName.API_SERVER,
@@ -51,25 +51,25 @@ REMOVAL_STEPS = (
     ),
     Step(
         name=StepName.MEMBER,
-        purpose="etcd no longer counts its member",
+        purpose="its member is removed from etcd",
         reason=step_reasons.reason_to_remove_member,
-        run=steps.remove_member,
+        run=etcd_steps.remove_member,
     ),
     Step(
         name=StepName.RETIRE,
-        purpose="its host runs nothing of the cluster and keeps none of its files",
-        reason=step_reasons.reason_to_retire_host,
-        run=steps.retire_host,
+        purpose="the cluster's services are stopped on its host, and their files are wiped",
+        reason=step_reasons.reason_to_reset_host,
+        run=steps.reset_host,
     ),
     Step(
         name=StepName.KEY,
-        purpose="the master no longer knows its minion",
+        purpose="its minion key is deleted from the Salt master",
         reason=step_reasons.reason_to_delete_minion_key,
         run=steps.delete_minion_key,
     ),
     Step(
         name=StepName.NODE,
-        purpose="the cluster no longer knows the node",
+        purpose="its Node and its ownership record are deleted",
         reason=step_reasons.reason_to_delete_node,
         run=steps.delete_node,
     ),

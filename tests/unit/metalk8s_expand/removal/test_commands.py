@@ -16,7 +16,7 @@ from metalk8s_expand.errors import (
 from metalk8s_expand.nodes import manifest
 from metalk8s_expand.nodes.cordon import is_cordoned
 from metalk8s_expand.removal import discovery, host_reset
-from metalk8s_expand.removal.inventory import HostInventory, NodeInventory
+from metalk8s_expand.removal.inventory import HostInventory, HostReport, NodeInventory
 from metalk8s_expand.runs.lock import acquire
 from metalk8s_expand.runs.lock_holder import describe_this_process
 from tests.fakes.etcd_members import voter
@@ -30,12 +30,11 @@ from tests.fakes.runner_scenarios import (
 
 
 def test_remove_node_dry_run_returns_steps(make_runner: MakeRunner) -> None:
-    state = NodeInventory(
-        "w-1", key="minions", host=HostInventory({"names": ["w-1"], "traces": ["/etc/salt/minion"]})
-    )
-    with mock.patch.object(discovery, "discover_node", return_value=state):
-        call = make_runner(node("w-1"))
-        assert [step["name"] for step in call.remove_node("w-1", dry_run=True)["steps"]] == [
+    report = HostReport(names=("w-1",), cluster_paths=("/etc/salt/minion",))
+    inventory = NodeInventory("w-1", key_directory="minions", host=HostInventory(report))
+    with mock.patch.object(discovery, "discover_node", return_value=inventory):
+        runner = make_runner(node("w-1"))
+        assert [step["name"] for step in runner.remove_node("w-1", dry_run=True)["steps"]] == [
             "guard",
             "retire",
             "key",
@@ -48,12 +47,12 @@ def test_remove_node_dry_run_returns_steps(make_runner: MakeRunner) -> None:
 
 def test_refused_removal_has_the_same_exit_code_as_dry_run(make_runner: MakeRunner) -> None:
     with mock.patch.object(discovery, "discover_node", return_value=NodeInventory("w-9")):
-        call = make_runner(node("w-1"))
-        shown = call.remove_node("w-9", dry_run=True)
-        assert shown["refused"]
+        runner = make_runner(node("w-1"))
+        preview = runner.remove_node("w-9", dry_run=True)
+        assert preview["refused"]
         with pytest.raises(ExpandError) as refused:
-            call.remove_node("w-9")
-    assert shown["retcode"] == refused.value.retcode != 0
+            runner.remove_node("w-9")
+    assert preview["retcode"] == refused.value.retcode != 0
 
 
 @pytest.mark.parametrize(
@@ -67,47 +66,48 @@ def test_remove_node_with_invalid_arguments_is_refused(
 
 
 def test_remove_node_holds_the_lock(make_runner: MakeRunner) -> None:
-    call = make_runner(node("w-1"))
-    acquire(call.cluster.leases(), describe_this_process("other", "expand"), clock=call.clock)
+    runner = make_runner(node("w-1"))
+    acquire(runner.cluster.leases(), describe_this_process("other", "expand"), clock=runner.clock)
     with (
         mock.patch.object(
-            discovery, "discover_node", lambda *_: pytest.fail("it must not even look")
+            discovery, "discover_node", lambda *_: pytest.fail("discovery must not start")
         ),
         pytest.raises(LockedError),
     ):
-        call.remove_node("w-1")
+        runner.remove_node("w-1")
 
 
 def test_rolled_back_node_can_be_removed_without_its_declaration(make_runner, jobs_of):
-    call = make_runner()
-    jobs_of(call).returns["w-9"] = FAILURE
-    call.add_node("w-9", profile="worker", address="192.0.2.99")
-    assert "w-9" not in call.cluster.kube.nodes_by_name
+    runner = make_runner()
+    jobs_of(runner).returns["w-9"] = FAILURE
+    runner.add_node("w-9", profile="worker", address="192.0.2.99")
+    assert "w-9" not in runner.cluster.kube.nodes_by_name
 
-    [result] = call.remove_node("w-9")["nodes"]
+    [result] = runner.remove_node("w-9")["nodes"]
 
     assert [step["name"] for step in result["steps"]] == ["guard", "retire"]
     assert host_reset.apply_action.call_args.args[2].ssh.host == "192.0.2.99"
 
 
-def test_member_that_is_ill_for_a_while_costs_a_removal_no_lock(
+def test_removal_keeps_its_lock_while_waiting_for_an_unhealthy_member(
     make_runner: MakeRunner, jobs_of: Any
 ) -> None:
-    """The member of cp-1 falls ill after the guard, for longer than the lock lasts."""
+    """The member of cp-1 becomes unhealthy after the guard, for longer than the Lease duration."""
     member = manifest.build_manifest(config_settings.parse(CONTROL_PLANE).node("e-1"))
     member["metadata"]["uid"] = "uid-e-1"
-    call = make_runner(member, pillar=NO_SNAPSHOT)
-    jobs_of(call)
-    etcd, until = call.cluster.etcd, call.clock.now() + 57
+    runner = make_runner(member, pillar=NO_SNAPSHOT)
+    jobs_of(runner)
+    etcd = runner.cluster.etcd
+    recovers_at = runner.clock.now() + 57
     etcd.put(voter(9, name="e-1"))
-    listed = etcd.members
+    list_members = etcd.members
 
     def members() -> Any:
-        begun = is_cordoned(call.cluster.kube.node("e-1") or {})
-        etcd.put(voter(2, not begun or call.clock.now() > until, name="cp-1"))
-        return listed()
+        has_started = is_cordoned(runner.cluster.kube.node("e-1") or {})
+        etcd.put(voter(2, not has_started or runner.clock.now() > recovers_at, name="cp-1"))
+        return list_members()
 
     etcd.members = members
-    [found] = call.remove_node("e-1")["nodes"]
-    assert (found["error"], etcd.changed) == (None, ["remove 9"])
-    assert call.clock.now() > until
+    [result] = runner.remove_node("e-1")["nodes"]
+    assert (result["error"], etcd.changed) == (None, ["remove 9"])
+    assert runner.clock.now() > recovers_at

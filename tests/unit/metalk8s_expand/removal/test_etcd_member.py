@@ -1,4 +1,4 @@
-"""Tests of a member's removal from an etcd that refuses, loses replies or has it as leader."""
+"""Test removing a member when etcd rejects requests, loses responses, or has it as leader."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.errors import QuorumError, UnreachableError
-from metalk8s_expand.removal import operation, steps
+from metalk8s_expand.removal import etcd_steps, operation
 from metalk8s_expand.runs.lock_rules import LockLostError
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import FakeEtcd, voter
@@ -22,12 +22,12 @@ def etcd(clock: FakeClock) -> FakeEtcd:
 
 
 def moved(etcd: FakeEtcd) -> bool:
-    return steps.transfer_leadership(removal_of(etcd, "m1")) != operation.NOTHING_TO_DO
+    return etcd_steps.transfer_leadership(removal_of(etcd, "m1")) != operation.NOTHING_TO_DO
 
 
 def removed(etcd: FakeEtcd) -> bool:
     etcd.led_by = 2
-    return steps.remove_member(removal_of(etcd, "m1")) != operation.NOTHING_TO_DO
+    return etcd_steps.remove_member(removal_of(etcd, "m1")) != operation.NOTHING_TO_DO
 
 
 def test_most_current_voter_becomes_leader(etcd: FakeEtcd) -> None:
@@ -51,11 +51,11 @@ def test_leadership_without_candidate_is_refused(etcd: FakeEtcd) -> None:
 
 def test_missing_leader_is_awaited(etcd: FakeEtcd) -> None:
     etcd.led_by = 9
-    with pytest.raises(QuorumError, match="no member leads"):
+    with pytest.raises(QuorumError, match="etcd has no leader"):
         moved(etcd)
 
 
-def test_lost_reply_of_transfer_is_read_again(etcd: FakeEtcd) -> None:
+def test_lost_response_of_transfer_is_read_again(etcd: FakeEtcd) -> None:
     etcd.lost_replies = ["move"]
     assert moved(etcd)
     assert etcd.changed == ["move 2"]
@@ -67,7 +67,7 @@ def test_member_is_removed_once(etcd: FakeEtcd) -> None:
     assert not removed(etcd)
 
 
-def test_lost_reply_of_removal_is_read_again(etcd: FakeEtcd) -> None:
+def test_lost_response_of_removal_is_read_again(etcd: FakeEtcd) -> None:
     etcd.lost_replies = ["remove"]
     assert removed(etcd)
     assert etcd.changed == ["remove 1"]
@@ -81,7 +81,7 @@ def test_guard_refuses_removal(etcd: FakeEtcd) -> None:
 
 
 @pytest.mark.parametrize("changed", [moved, removed])
-def test_single_bad_answer_decides_nothing(
+def test_transient_failure_is_retried(
     etcd: FakeEtcd, clock: FakeClock, changed: Callable[[FakeEtcd], bool]
 ) -> None:
     etcd.down_until = clock.time + 10
@@ -93,7 +93,7 @@ def test_dead_member_is_removed_while_others_are_healthy(etcd: FakeEtcd) -> None
     assert removed(etcd)
 
 
-@pytest.mark.parametrize("step", [steps.transfer_leadership, steps.remove_member])
+@pytest.mark.parametrize("step", [etcd_steps.transfer_leadership, etcd_steps.remove_member])
 def test_run_that_lost_the_lock_changes_nothing(etcd: FakeEtcd, step: Any) -> None:
     def lost() -> None:
         raise LockLostError("lost")
@@ -103,7 +103,7 @@ def test_run_that_lost_the_lock_changes_nothing(etcd: FakeEtcd, step: Any) -> No
     assert etcd.changed == []
 
 
-def test_etcd_without_answer_is_an_error(etcd: FakeEtcd, clock: FakeClock) -> None:
+def test_unresponsive_etcd_is_an_error(etcd: FakeEtcd, clock: FakeClock) -> None:
     etcd.down_until = clock.time + 1000
     with pytest.raises((QuorumError, UnreachableError)):
         removed(etcd)

@@ -11,7 +11,7 @@ import pytest
 from metalk8s_expand.clients.ssh.command import CommandResult
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.errors import ConflictError, DeployError, UnreachableError
+from metalk8s_expand.errors import ConflictError, DeployError, ExpandError, UnreachableError
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.removal import host_reset
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
@@ -21,43 +21,42 @@ SETTINGS = Settings(pod_cidr="10.233.0.0/16")
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> ClusterContext:
+def cluster(tmp_path: Path) -> ClusterContext:
     return ClusterContext(
         {"id": "lab_master", "cachedir": str(tmp_path), "pki_dir": str(tmp_path)}, None
     )  # type: ignore[arg-type]
 
 
-def test_inventory_over_ssh(world: ClusterContext, sshd: Sshd) -> None:
+def test_inventory_over_ssh(cluster: ClusterContext, sshd: Sshd) -> None:
     with mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()):
-        host = host_reset.inspect_host(world, SETTINGS, NODE)
-        assert host.said is not None, host.silence
-        assert host.said["authority"] is False
-        assert set(host.said) == {
-            "machine_id", "names", "master_key", "authority", "api_server", "services", "traces", "containers",
-        }  # fmt: skip
+        host = host_reset.inspect_host(cluster, SETTINGS, NODE)
+        response = host_reset.run_action(cluster, SETTINGS, NODE, host_reset.LOOK)
+    assert host.report is not None, host.failure
+    assert host.report.has_ca_key is False
+    assert set(response) == set(host_reset.InspectionResponse.__annotations__)
 
 
-def test_closed_port_is_an_answer(world: ClusterContext, sshd: Sshd) -> None:
+def test_closed_port_shows_that_a_machine_is_running(cluster: ClusterContext, sshd: Sshd) -> None:
     with mock.patch.object(host_reset, "build_target", lambda *_: sshd.target(port=free_port())):
-        host = host_reset.inspect_host(world, SETTINGS, NODE)
-        assert (host.said, host.answers) == (None, True)
-        assert host.silence
+        host = host_reset.inspect_host(cluster, SETTINGS, NODE)
+        assert (host.report, host.responds) == (None, True)
+        assert host.failure
 
 
-def test_silent_host_may_be_off(world: ClusterContext, sshd: Sshd) -> None:
+def test_unresolvable_host_may_be_off(cluster: ClusterContext, sshd: Sshd) -> None:
     with mock.patch.object(
         host_reset, "build_target", lambda *_: sshd.target(host="does-not-exist.invalid")
     ):
-        assert not host_reset.inspect_host(world, SETTINGS, NODE).answers
+        assert not host_reset.inspect_host(cluster, SETTINGS, NODE).responds
 
 
-def test_host_without_description_is_unknown(world: ClusterContext) -> None:
-    host = host_reset.inspect_host(world, SETTINGS, None)
-    assert (host.said, host.answers) == (None, False)
-    assert "has its address" in host.silence
+def test_host_without_address_is_not_inspected(cluster: ClusterContext) -> None:
+    host = host_reset.inspect_host(cluster, SETTINGS, None)
+    assert (host.report, host.responds) == (None, False)
+    assert "has its address" in host.failure
 
 
-def test_silence_is_no_answer(world: ClusterContext, sshd: Sshd) -> None:
+def test_script_without_output_reports_its_stderr(cluster: ClusterContext, sshd: Sshd) -> None:
     with (
         mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()),
         mock.patch.object(
@@ -67,20 +66,27 @@ def test_silence_is_no_answer(world: ClusterContext, sshd: Sshd) -> None:
         ),
         pytest.raises(UnreachableError, match="a password is required"),
     ):
-        host_reset.run_action(world, SETTINGS, NODE, host_reset.RETIRE, 7)
+        host_reset.run_action(cluster, SETTINGS, NODE, host_reset.RETIRE, 7)
 
 
 @pytest.mark.parametrize(
-    ("said", "error", "words"),
+    ("fields", "error_class", "code", "cause"),
     [
-        ({"refused": "this host is w-2"}, ConflictError, "this host is w-2"),
-        ({"failed": ["/var/lib/etcd: busy"]}, DeployError, "everything"),
+        ({"refused": "this host is w-2"}, ConflictError, "host-rejected-request", "host is w-2"),
+        ({"failed": ["/var/lib/etcd: busy"]}, DeployError, "host-reset-failed", "etcd: busy"),
     ],
 )
-def test_answer_of_host_is_result_or_error(
-    world: ClusterContext, said: dict[str, Any], error: type[Exception], words: str
+def test_rejection_or_failure_on_the_host_is_an_error(
+    cluster: ClusterContext,
+    fields: dict[str, Any],
+    error_class: type[ExpandError],
+    code: str,
+    cause: str,
 ) -> None:
-    answer = {"changes": [], "left": [], "failed": [], "refused": "", **said}
-    asked = mock.patch.object(host_reset, "run_action", return_value=answer)
-    with asked, pytest.raises(error, match=words):
-        host_reset.apply_action(world, SETTINGS, NODE, host_reset.RETIRE, 7)
+    response = {"changes": [], "left": [], "failed": [], "refused": "", **fields}
+    with (
+        mock.patch.object(host_reset, "run_action", return_value=response),
+        pytest.raises(error_class, match=cause) as raised,
+    ):
+        host_reset.apply_action(cluster, SETTINGS, NODE, host_reset.RETIRE, 7)
+    assert raised.value.code == code

@@ -8,7 +8,7 @@ import pytest
 
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.removal.registry.api import AGENT, ARCHIVES
+from metalk8s_expand.removal.registry.api import AGENT_APP_NAME, ARCHIVES
 from tests.fakes.pods import pod
 from tests.fakes.removal_cluster import ADDRESSES, FakeHost, RemovalCluster, error_of, step_names
 
@@ -129,7 +129,7 @@ def test_without_permission_the_agents_pod_is_awaited(registry: RemovalCluster) 
 
     registry.kube.fail = forbid
     agent = pod("agent", "StatefulSet")
-    agent["metadata"]["labels"] = {"app.kubernetes.io/name": AGENT}
+    agent["metadata"]["labels"] = {"app.kubernetes.io/name": AGENT_APP_NAME}
     registry.kube.put_pod(agent, "w-1")
 
     report = registry.remove("w-1", drain_timeout_s=20)

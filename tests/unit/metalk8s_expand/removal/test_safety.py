@@ -209,7 +209,7 @@ class TestLiveNodeElsewhere:
         assert cluster.remove("w-1", force=True)["retcode"] == 5
 
     @pytest.mark.parametrize("outage_s", [8, 30])
-    def test_api_outage_does_not_count_as_silence_of_the_kubelet(self, cluster, outage_s):
+    def test_api_outage_does_not_count_as_a_dead_kubelet(self, cluster, outage_s):
         cluster.host("w-1").ssh_failure = "time-out"
         cluster.stop_kubelet("w-1", ready="False")
         cluster.after(1, lambda: setattr(cluster.kube, "down_until", cluster.clock.time + outage_s))

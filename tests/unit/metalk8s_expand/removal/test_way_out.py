@@ -69,7 +69,7 @@ def follow_advice(cluster, name, command, result):
     if "kubectl patch node" in text:
         del cluster.node(name)["metadata"]["finalizers"]
         return command
-    suggested = [item for item in COMMAND.findall(error["hint"]) if "dry_run" not in item]
+    suggested = [line for line in COMMAND.findall(error["hint"]) if "dry_run" not in line]
     if suggested:
         return suggested[0]
     assert re.search("switch (it|the node's host) off, and then use force=True", text), text
@@ -218,7 +218,7 @@ class TestAddressOfAnotherNode:
 
 
 @pytest.mark.parametrize("cause", ["host-key-changed", "no-sudo", "time-out"])
-def test_advice_for_a_live_node_includes_the_remedy_for_ssh(cluster, cause):
+def test_advice_for_a_live_node_includes_the_hint_for_ssh(cluster, cause):
     cluster.host("w-1").ssh_failure = cause
 
     [problem] = error_of(cluster.remove("w-1"))["problems"]
@@ -227,7 +227,7 @@ def test_advice_for_a_live_node_includes_the_remedy_for_ssh(cluster, cause):
     assert "make it reachable: fix SSH" in problem
 
 
-def test_own_host_with_a_new_machine_id_is_wiped_rather_than_given_up(cluster):
+def test_own_host_with_a_new_machine_id_is_wiped_rather_than_abandoned(cluster):
     cluster.host("w-1").facts["machine_id"] = "new"
     assert "restart the kubelet" in error_of(cluster.remove("w-1"))["problems"][0]
     cluster.stop_kubelet("w-1")

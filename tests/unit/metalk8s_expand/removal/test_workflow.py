@@ -200,12 +200,12 @@ class TestFailure:
 
         assert (report["retcode"], step_names(report)[-1]) == (5, "key")
 
-    def test_defect_is_reported(self, cluster):
+    def test_unexpected_exception_is_reported(self, cluster):
         cluster.before_step("key", lambda: 1 / 0)
 
         assert "ZeroDivisionError" in error_of(cluster.remove("w-1"))["message"]
 
-    def test_no_step_begins_after_a_stop_request(self, cluster):
+    def test_no_step_starts_after_a_stop_request(self, cluster):
         cluster.before_step("cordon", cluster.request_stop)
 
         report = cluster.remove("w-1")
@@ -315,14 +315,14 @@ class TestForce:
 
 
 class TestConfirmation:
-    def test_shown_plan_is_executed(self, cluster):
+    def test_confirmed_plan_is_executed(self, cluster):
         operator = FakeOperator("yes")
 
         assert cluster.confirm("w-1", operator)["ok"] is True
         assert cluster.is_removed("w-1")
-        [shown] = operator.asked
-        assert shown.startswith("Removal of w-1, plan ")
-        assert shown.endswith("Plan: 1 node to remove")
+        [prompt] = operator.asked
+        assert prompt.startswith("Removal of w-1, plan ")
+        assert prompt.endswith("Plan: 1 node to remove")
 
     def test_caller_without_a_terminal_is_not_asked(self, cluster):
         assert cluster.remove("w-1", confirm=True)["retcode"] == 2
@@ -383,7 +383,7 @@ class TestConfirmation:
 
 
 class TestDryRun:
-    """Budgets and volumes are in test_drain.py and test_volumes.py."""
+    """Budgets and volumes are in drain/test_steps.py and test_volumes.py."""
 
     def assert_predicted(self, cluster, name, retcode, code):
         plan = cluster.remove(name, dry_run=True)
@@ -456,7 +456,7 @@ class TestApiProxies:
     def _failing_minion(self, cluster):
         cluster.minions.answers["cp-2"] = {"state": {"result": False}}
 
-    def test_own_proxies_drop_an_undeclared_master(self, cluster):
+    def test_standalone_proxies_drop_an_undeclared_master(self, cluster):
         del cluster.pillar["nodes"]["cp-1"]
 
         report = cluster.remove("cp-1")
@@ -468,7 +468,7 @@ class TestApiProxies:
         assert [note for note in report["notes"] if "may still list cp-1: cp-2;" in note]
         assert manifest.STALE_PROXY_LABEL in cluster.node("cp-2")["metadata"]["labels"]
 
-    def test_own_proxies_keep_a_declared_master(self, cluster):
+    def test_standalone_proxies_keep_a_declared_master(self, cluster):
         assert cluster.remove("cp-1")["retcode"] == 0
         assert cluster.minions.asked == []
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass
@@ -10,20 +11,22 @@ from typing import cast
 from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
 from metalk8s_expand.clients.kubernetes.timestamps import parse_timestamp
-from metalk8s_expand.clients.kubernetes.types import (
-    PodObject,
-)
+from metalk8s_expand.clients.kubernetes.types import PodObject
 from metalk8s_expand.errors import ConflictError, UnreachableError
 from metalk8s_expand.removal.drain.rules import Claim
+from metalk8s_expand.removal.drain.volumes import PersistentVolumeObject
+
+log = logging.getLogger(__name__)
 
 PODS = "/api/v1/pods"
 PERSISTENT_VOLUMES = "/api/v1/persistentvolumes"
 ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
-# The storage operator of MetalK8s makes its Volumes on disks of one node.
+# The custom resource of MetalK8s's storage operator. Each Volume is on a disk of one node.
 VOLUMES = "/apis/storage.metalk8s.scality.com/v1alpha1/volumes"
 # The API server waits up to 30 s for a webhook, and may then allow the eviction without it.
 EVICTION_TIMEOUT_S = 40.0
-PARALLEL_EVICTIONS = 10
+MAX_PARALLEL_EVICTIONS = 10
+# How often ``evict_all`` checks whether it may continue.
 _CHECK_INTERVAL_S = 0.5
 
 
@@ -31,7 +34,7 @@ _CHECK_INTERVAL_S = 0.5
 class EvictionResult:
     """The API server's response to an eviction."""
 
-    # None if there was no response.
+    # The HTTP status, or None if there was no response.
     status: int | None
     message: str
 
@@ -40,6 +43,7 @@ class EvictionResult:
         return self.status is not None and self.status < 300
 
 
+# The result of an eviction that was still pending, or not yet sent, when the drain timed out.
 UNFINISHED = EvictionResult(None, "the drain timed out before its eviction got a response")
 
 
@@ -50,7 +54,7 @@ def list_pods(kube: Kube, node: str) -> list[PodObject]:
 
 
 def evict(kube: Kube, pod: PodObject, dry_run: bool = False) -> EvictionResult:
-    """Request the eviction of the Pod with this UID. A failed request is a result, not an error.
+    """Request the eviction of a Pod, provided its UID still matches. A failure is not raised.
 
     A dry run consults disruption budgets and admission webhooks, but changes nothing.
     """
@@ -71,9 +75,10 @@ def evict(kube: Kube, pod: PodObject, dry_run: bool = False) -> EvictionResult:
     }
     path = f"/api/v1/namespaces/{namespace}/pods/{name}/eviction"
     try:
-        return EvictionResult(*kube.answer("POST", path, body, query, EVICTION_TIMEOUT_S))
+        status, message = kube.answer("POST", path, body, query, EVICTION_TIMEOUT_S)
     except UnreachableError as error:
         return EvictionResult(None, error.message)
+    return EvictionResult(status, message)
 
 
 def evict_all(
@@ -87,14 +92,18 @@ def evict_all(
     ``may_continue`` is called before the first request and while requests are pending. Once it
     returns False or raises, no further request is sent.
     """
-    pool = futures.ThreadPoolExecutor(PARALLEL_EVICTIONS, thread_name_prefix="evict")
+    pool = futures.ThreadPoolExecutor(MAX_PARALLEL_EVICTIONS, thread_name_prefix="evict")
     try:
         if not may_continue():
             return [UNFINISHED] * len(pods)
         requests = [pool.submit(evict, kube, pod, dry_run) for pod in pods]
-        while futures.wait(requests, _CHECK_INTERVAL_S).not_done and may_continue():
-            pass
-        return [request.result() if request.done() else UNFINISHED for request in requests]
+        while futures.wait(requests, _CHECK_INTERVAL_S).not_done:
+            if not may_continue():
+                break
+        results = [request.result() if request.done() else UNFINISHED for request in requests]
+        accepted_count = sum(result.accepted for result in results)
+        log.debug("%d of %d evictions accepted (dry run: %s)", accepted_count, len(pods), dry_run)
+        return results
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
 
@@ -111,7 +120,8 @@ def list_attachments(kube: Kube, node: str) -> list[str]:
     for attachment in kube.listed(ATTACHMENTS):
         spec = attachment.get("spec") or {}
         if spec.get("nodeName") == node:
-            volume = (spec.get("source") or {}).get("persistentVolumeName")
+            source = spec.get("source") or {}
+            volume = source.get("persistentVolumeName")
             volumes.append(str(volume or "a volume without a name"))
     return sorted(volumes)
 
@@ -119,7 +129,7 @@ def list_attachments(kube: Kube, node: str) -> list[str]:
 def list_storage_volumes(kube: Kube, node: str) -> list[str]:
     """Return the names of the storage operator's Volumes on the disks of a Node, sorted.
 
-    A cluster without the operator has none. Raises UnreachableError when the API refuses the list.
+    A cluster without the operator has none. Raises UnreachableError if the request fails.
     """
     try:
         volumes = kube.listed(VOLUMES)
@@ -129,28 +139,34 @@ def list_storage_volumes(kube: Kube, node: str) -> list[str]:
             f" volumes.storage.metalk8s.scality.com; {error.hint}"
         )
         raise
-    return sorted(
-        str(volume["metadata"]["name"])
-        for volume in volumes
-        if (volume.get("spec") or {}).get("nodeName") == node
-    )
+    names = []
+    for volume in volumes:
+        spec = volume.get("spec") or {}
+        if spec.get("nodeName") == node:
+            names.append(str(volume["metadata"]["name"]))
+    return sorted(names)
 
 
-def list_persistent_volumes(kube: Kube) -> list[JsonObject]:
+def list_persistent_volumes(kube: Kube) -> list[PersistentVolumeObject]:
     """Return all PersistentVolumes. The API cannot select them by node."""
-    return explain_forbidden(
+    volumes = explain_forbidden(
         "list PersistentVolumes", lambda: kube.listed(PERSISTENT_VOLUMES, slim=drop_managed_fields)
     )
+    return cast("list[PersistentVolumeObject]", volumes)
 
 
-def get_bound_volumes(kube: Kube, claims: Collection[Claim]) -> dict[Claim, JsonObject]:
+def get_bound_volumes(kube: Kube, claims: Collection[Claim]) -> dict[Claim, PersistentVolumeObject]:
     """Return the PersistentVolume of each of these claims that has one."""
     volumes = {}
     for namespace, name in claims:
         claim = kube.get(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}") or {}
-        volume_name = (claim.get("spec") or {}).get("volumeName")
-        if volume_name and (volume := kube.get(f"{PERSISTENT_VOLUMES}/{volume_name}")):
-            volumes[namespace, name] = volume
+        spec = claim.get("spec") or {}
+        volume_name = spec.get("volumeName")
+        if not volume_name:
+            continue
+        volume = kube.get(f"{PERSISTENT_VOLUMES}/{volume_name}")
+        if volume:
+            volumes[namespace, name] = cast("PersistentVolumeObject", volume)
     return volumes
 
 
@@ -162,5 +178,8 @@ def cordon(kube: Kube, name: str, uid: str, annotations: Mapping[str, str]) -> N
     }
     if kube.merge_patch_node(name, patch) is None:
         raise ConflictError(
-            "the Node was deleted at the same time", node=name, hint="run the same command again"
+            "the Node was deleted at the same time",
+            code="node-deleted",
+            node=name,
+            hint="run the same command again",
         )

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from enum import Enum
-from typing import Any
+from typing import TypedDict
 
 from metalk8s_expand.clients.kubernetes.types import PodObject
+from metalk8s_expand.enums import StrEnum
 from metalk8s_expand.nodes.termination import CLEAR_FINALIZERS
 from metalk8s_expand.removal.drain.rules import format_pod_name, has_finished
 from metalk8s_expand.sanitize import sanitize
-
-Object = Mapping[str, Any]
-
 
 DEFAULT_GRACE_PERIOD_S = 30
 # The Job controller removes this finalizer as soon as the Pod has terminated.
 _JOB_TRACKING_FINALIZER = "batch.kubernetes.io/job-tracking"
 
 
-class Cause(str, Enum):
+class Cause(StrEnum):
     """Why a Pod is still on the node. The values are part of the JSON output."""
 
     DISRUPTION_BUDGET = "disruption-budget"
@@ -34,20 +30,31 @@ class Cause(str, Enum):
     NOT_TERMINATED = "not-terminated"
 
 
+class BlockedPodData(TypedDict):
+    """A ``BlockedPod``, as it appears in JSON output."""
+
+    pod: str
+    cause: str
+    detail: str
+    hint: str
+
+
 @dataclass(frozen=True)
 class BlockedPod:
     """A Pod that the drain is waiting for, or would wait for."""
 
-    # namespace/name
+    # The Pod as namespace/name.
     pod: str
     cause: Cause
+    # The cause in words, with the API server's message if there is one.
     detail: str
+    # What the operator can do about it.
     hint: str
 
     def __str__(self) -> str:
         return f"Pod {self.pod} is blocked: {self.detail}"
 
-    def as_dict(self) -> dict[str, str]:
+    def as_dict(self) -> BlockedPodData:
         return {
             "pod": self.pod,
             "cause": self.cause.value,
@@ -63,26 +70,27 @@ def explain_rejection(pod: PodObject, status: int | None, message: str) -> Block
     for overlapping budgets, an unreachable webhook and an etcd election alike.
     """
     cause = _classify_rejection(message)
-    list_budgets = f"kubectl --namespace {_namespace(pod)} get poddisruptionbudgets"
-    list_webhooks = "kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations"
+    budgets_command = f"kubectl --namespace {_get_namespace(pod)} get poddisruptionbudgets"
+    webhooks_command = "kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations"
     hints = {
-        Cause.DISRUPTION_BUDGET: f"add healthy replicas or relax the budget: {list_budgets}",
-        Cause.OVERLAPPING_BUDGETS: f"let only one budget select the Pod: {list_budgets}",
-        Cause.WEBHOOK_UNAVAILABLE: f"repair the webhook or delete it: {list_webhooks}",
+        Cause.DISRUPTION_BUDGET: f"add healthy replicas or relax the budget: {budgets_command}",
+        Cause.OVERLAPPING_BUDGETS: f"let only one budget select the Pod: {budgets_command}",
+        Cause.WEBHOOK_UNAVAILABLE: f"repair the webhook or delete it: {webhooks_command}",
         Cause.ADMISSION_DENIED: "ask the owner of that admission webhook or policy",
         Cause.NAMESPACE_TERMINATING: (
             "find out what delays the deletion of its namespace:"
-            f" kubectl describe namespace {_namespace(pod)}"
+            f" kubectl describe namespace {_get_namespace(pod)}"
         ),
         Cause.API_ERROR: "check the API server's log and the permissions of the Salt master",
     }
-    message = message.rstrip(".")
-    detail = message if status is None else f"its eviction failed with status {status}: {message}"
+    detail = message.rstrip(".")
+    if status is not None:
+        detail = f"its eviction failed with status {status}: {detail}"
     return BlockedPod(format_pod_name(pod), cause, detail, hints[cause])
 
 
 def _classify_rejection(message: str) -> Cause:
-    # The first three come first, because they quote text that may mention budgets.
+    # Admission errors are matched first, because they quote text that may mention budgets.
     markers = (
         ("failed calling webhook", Cause.WEBHOOK_UNAVAILABLE),
         ("admission webhook", Cause.ADMISSION_DENIED),
@@ -92,7 +100,10 @@ def _classify_rejection(message: str) -> Cause:
         ("disruption budget", Cause.DISRUPTION_BUDGET),
         ("poddisruptionbudget", Cause.DISRUPTION_BUDGET),
     )
-    return next((cause for marker, cause in markers if marker in message), Cause.API_ERROR)
+    for marker, cause in markers:
+        if marker in message:
+            return cause
+    return Cause.API_ERROR
 
 
 def explain_termination(pod: PodObject, grace_left_s: float) -> BlockedPod:
@@ -101,50 +112,53 @@ def explain_termination(pod: PodObject, grace_left_s: float) -> BlockedPod:
     # The kubelet sets the grace period to zero once the containers have stopped.
     has_stopped = metadata.get("deletionGracePeriodSeconds") == 0 or has_finished(pod)
     if metadata.get("finalizers") and has_stopped:
-        return _blocked_by_finalizers(pod, metadata["finalizers"])
+        return _explain_finalizers(pod, metadata["finalizers"])
     if grace_left_s > 0:
         detail = f"it is shutting down, and {grace_left_s:.0f} s of its grace period are left"
-        return _blocked_by_grace_period(pod, detail)
-    node = sanitize((pod.get("spec") or {}).get("nodeName", ""))
+        return _explain_grace_period(pod, detail)
+    spec = pod.get("spec") or {}
+    node = sanitize(spec.get("nodeName", ""))
     return BlockedPod(
         format_pod_name(pod),
         Cause.NOT_TERMINATED,
         "its grace period is over, but the kubelet has not terminated it",
         f"read journalctl --unit kubelet on {node}; to leave the Pod to the reset of the host:"
-        f" {_kubectl('delete', pod)} --force",
+        f" {_format_kubectl('delete', pod)} --force",
     )
 
 
 def predict_slow_termination(pod: PodObject, timeout_s: float) -> BlockedPod | None:
-    """Return what may keep a Pod beyond the timeout even though its eviction is allowed."""
+    """Return why a Pod may outlast the drain timeout although its eviction is allowed, or None."""
     finalizers = pod["metadata"].get("finalizers") or ()
     custom_finalizers = [name for name in finalizers if name != _JOB_TRACKING_FINALIZER]
     if custom_finalizers:
-        return _blocked_by_finalizers(pod, custom_finalizers)
-    grace_s = (pod.get("spec") or {}).get("terminationGracePeriodSeconds", DEFAULT_GRACE_PERIOD_S)
+        return _explain_finalizers(pod, custom_finalizers)
+    spec = pod.get("spec") or {}
+    grace_s = spec.get("terminationGracePeriodSeconds", DEFAULT_GRACE_PERIOD_S)
     if grace_s > timeout_s and not has_finished(pod):
-        return _blocked_by_grace_period(pod, f"it may take {grace_s} s to shut down")
+        return _explain_grace_period(pod, f"it may take {grace_s} s to shut down")
     return None
 
 
-def _blocked_by_finalizers(pod: PodObject, finalizers: list[str]) -> BlockedPod:
+def _explain_finalizers(pod: PodObject, finalizers: list[str]) -> BlockedPod:
     return BlockedPod(
         format_pod_name(pod),
         Cause.FINALIZER,
         f"its deletion waits for the finalizers {sanitize(', '.join(finalizers))}",
         "check the controller that owns them; if it no longer exists:"
-        f" {_kubectl('patch', pod)} {CLEAR_FINALIZERS}",
+        f" {_format_kubectl('patch', pod)} {CLEAR_FINALIZERS}",
     )
 
 
-def _blocked_by_grace_period(pod: PodObject, detail: str) -> BlockedPod:
-    hint = f"increase drain_timeout_s, or stop it now: {_kubectl('delete', pod)} --grace-period=1"
+def _explain_grace_period(pod: PodObject, detail: str) -> BlockedPod:
+    delete_command = _format_kubectl("delete", pod)
+    hint = f"increase drain_timeout_s, or stop it now: {delete_command} --grace-period=1"
     return BlockedPod(format_pod_name(pod), Cause.GRACE_PERIOD, detail, hint)
 
 
-def _kubectl(verb: str, pod: PodObject) -> str:
-    return f"kubectl --namespace {_namespace(pod)} {verb} pod {pod['metadata']['name']}"
+def _format_kubectl(verb: str, pod: PodObject) -> str:
+    return f"kubectl --namespace {_get_namespace(pod)} {verb} pod {pod['metadata']['name']}"
 
 
-def _namespace(pod: PodObject) -> str:
+def _get_namespace(pod: PodObject) -> str:
     return str(pod["metadata"]["namespace"])

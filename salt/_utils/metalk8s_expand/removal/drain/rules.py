@@ -7,34 +7,36 @@ keeps data on the Node's disk, loses the Pod or its data permanently.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
 
-from metalk8s_expand.clients.kubernetes.types import PodObject
+from metalk8s_expand.clients.kubernetes.types import (
+    ObjectMeta,
+    OwnerReference,
+    PodObject,
+    PodVolume,
+)
 from metalk8s_expand.sanitize import sanitize
 
-Object = Mapping[str, Any]
-Pod = TypeVar("Pod", bound=Object)
-
-# Namespace and name of a claim.
+# The namespace and name of a PersistentVolumeClaim.
 Claim = tuple[str, str]
 
-MIRROR = "kubernetes.io/config.mirror"
+MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
 CORDON_TAINT = "node.kubernetes.io/unschedulable"
 FINISHED_PHASES = ("Succeeded", "Failed")
 
 
 @dataclass(frozen=True)
 class AllowedLosses:
-    """The losses that the operator allows, each by its own option.
+    """The losses that the operator accepts. Each field is an argument of ``remove_node``."""
 
-    ``volumes`` allows the removal of a node that has Volumes of the storage operator.
-    """
-
+    # Evict Pods that have emptyDir volumes.
     delete_emptydir_data: bool = False
+    # Evict Pods that no controller would recreate.
     delete_bare_pods: bool = False
+    # Remove the node even though some PersistentVolumes are only available on it.
     delete_local_volumes: bool = False
+    # Remove the node even though it has Volumes of MetalK8s's storage operator.
     volumes: bool = False
 
 
@@ -51,93 +53,91 @@ class Obstacle:
 
 
 def select_pods_to_evict(pods: Iterable[PodObject]) -> list[PodObject]:
-    """Return the Pods that a drain must evict."""
-    return [
-        pod
-        for pod in pods
-        if MIRROR not in (_metadata(pod).get("annotations") or {})
-        and (has_finished(pod) or get_controller_kind(pod) != "DaemonSet")
-    ]
+    """Return the Pods that a drain must evict: all but mirror Pods and live DaemonSet Pods."""
+    return [pod for pod in pods if _must_be_evicted(pod)]
+
+
+def _must_be_evicted(pod: PodObject) -> bool:
+    annotations = _get_metadata(pod).get("annotations") or {}
+    if MIRROR_ANNOTATION in annotations:
+        return False
+    return has_finished(pod) or _get_controller_kind(pod) != "DaemonSet"
 
 
 def find_obstacles(
     pods: Iterable[PodObject], allowed: AllowedLosses, local_claims: Collection[Claim] = ()
 ) -> list[Obstacle]:
-    """Return why these Pods may not be evicted. A Pod that is already terminating is no obstacle.
+    """Return the reasons why these Pods may not be evicted. Terminating Pods are skipped.
 
-    ``local_claims`` are the claims whose volumes are on disks of this node.
+    ``local_claims`` are the claims whose volumes are on this node's disks.
     """
-    problems = []
+    obstacles = []
     for pod in select_pods_to_evict(pods):
         if is_terminating(pod):
             continue
-        if not (allowed.delete_bare_pods or has_finished(pod) or get_controller_kind(pod)):
-            reason = f"Pod {format_pod_name(pod)} has no controller that would create it again"
-            problems.append(Obstacle(reason, "delete_bare_pods"))
-        volumes = [
-            str(volume.get("name", ""))
-            for volume in _volumes(pod)
-            if volume.get("emptyDir") is not None
-        ]
-        if volumes and not (allowed.delete_emptydir_data or has_finished(pod)):
-            reason = f"Pod {format_pod_name(pod)} has data in emptyDir {', '.join(volumes)}"
-            problems.append(Obstacle(reason, "delete_emptydir_data"))
-        local = [claim[1] for claim in list_claims(pod) if claim in local_claims]
-        if local and not allowed.delete_local_volumes:
-            reason = (
-                f"Pod {format_pod_name(pod)} uses the claim {', '.join(local)} on a disk of this"
-                " node"
-            )
-            problems.append(Obstacle(reason, "delete_local_volumes"))
-    return problems
+        pod_name = format_pod_name(pod)
+        is_active = not has_finished(pod)
+
+        if is_active and not _get_controller_kind(pod) and not allowed.delete_bare_pods:
+            reason = f"Pod {pod_name} has no controller that would create it again"
+            obstacles.append(Obstacle(reason, "delete_bare_pods"))
+
+        empty_dirs = _list_empty_dirs(pod)
+        if is_active and empty_dirs and not allowed.delete_emptydir_data:
+            reason = f"Pod {pod_name} has data in emptyDir {', '.join(empty_dirs)}"
+            obstacles.append(Obstacle(reason, "delete_emptydir_data"))
+
+        claims = [name for namespace, name in list_claims(pod) if (namespace, name) in local_claims]
+        if claims and not allowed.delete_local_volumes:
+            reason = f"Pod {pod_name} uses the claim {', '.join(claims)} on a disk of this node"
+            obstacles.append(Obstacle(reason, "delete_local_volumes"))
+    return obstacles
 
 
 def list_claims(pod: PodObject) -> list[Claim]:
-    """Return the PersistentVolumeClaims of a Pod.
-
-    The claim of a generic ephemeral volume is named after the Pod and the volume.
-    """
-    namespace = str(_metadata(pod).get("namespace", ""))
-    own = _metadata(pod).get("name", "")
-    pod_claims = []
-    for volume in _volumes(pod):
+    """Return the PersistentVolumeClaims of a Pod, including those of ephemeral volumes."""
+    metadata = _get_metadata(pod)
+    namespace = metadata.get("namespace", "")
+    claims = []
+    for volume in _get_volumes(pod):
         if volume.get("persistentVolumeClaim"):
-            name = str(volume["persistentVolumeClaim"].get("claimName", ""))
-            pod_claims.append((namespace, name))
+            claim_name = volume["persistentVolumeClaim"].get("claimName", "")
+            claims.append((namespace, claim_name))
         elif volume.get("ephemeral"):
-            pod_claims.append((namespace, f"{own}-{volume.get('name', '')}"))
-    return pod_claims
+            # The claim of a generic ephemeral volume is named after the Pod and the volume.
+            claim_name = f"{metadata.get('name', '')}-{volume.get('name', '')}"
+            claims.append((namespace, claim_name))
+    return claims
 
 
 def format_pod_name(pod: PodObject) -> str:
-    return f"{_metadata(pod).get('namespace', '')}/{_metadata(pod).get('name', '')}"
+    """Return ``namespace/name``."""
+    metadata = _get_metadata(pod)
+    return f"{metadata.get('namespace', '')}/{metadata.get('name', '')}"
 
 
 def get_pod_identity(pod: PodObject) -> str:
-    """Return the UID of a Pod (or its title), because a new Pod can have the name of an old one."""
-    return str(_metadata(pod).get("uid") or format_pod_name(pod))
+    """Return a Pod's UID, which a replacement does not reuse. Fall back to ``namespace/name``."""
+    return _get_metadata(pod).get("uid") or format_pod_name(pod)
 
 
 def is_terminating(pod: PodObject) -> bool:
-    return bool(_metadata(pod).get("deletionTimestamp"))
-
-
-def get_controller_kind(pod: PodObject) -> str:
-    """Return the kind of the controller that would recreate the Pod; empty if there is none."""
-    return str(_controller_reference(pod).get("kind", ""))
+    return bool(_get_metadata(pod).get("deletionTimestamp"))
 
 
 def describe_owner(pod: PodObject) -> str:
     """Return the kind and name of the Pod's controller, or of the Pod if it has none."""
-    reference = _controller_reference(pod)
-    if not reference:
+    controller = _find_controller(pod)
+    if controller is None:
         return f"Pod {format_pod_name(pod)}"
-    return sanitize(f"{reference['kind']} {_metadata(pod)['namespace']}/{reference['name']}")
+    namespace = _get_metadata(pod)["namespace"]
+    return sanitize(f"{controller['kind']} {namespace}/{controller['name']}")
 
 
 def tolerates_cordon(pod: PodObject) -> bool:
     """Return whether the scheduler may bind the Pod to a cordoned Node."""
-    for toleration in (pod.get("spec") or {}).get("tolerations") or ():
+    spec = pod.get("spec") or {}
+    for toleration in spec.get("tolerations") or ():
         key = toleration.get("key")
         matches_key = key == CORDON_TAINT or (not key and toleration.get("operator") == "Exists")
         if matches_key and toleration.get("effect") in (None, "", "NoSchedule"):
@@ -146,17 +146,33 @@ def tolerates_cordon(pod: PodObject) -> bool:
 
 
 def has_finished(pod: PodObject) -> bool:
-    return (pod.get("status") or {}).get("phase") in FINISHED_PHASES
+    status = pod.get("status") or {}
+    return status.get("phase") in FINISHED_PHASES
 
 
-def _controller_reference(pod: PodObject) -> Object:
-    owners: Sequence[Object] = _metadata(pod).get("ownerReferences") or ()
-    return next((owner for owner in owners if owner.get("controller")), {})
+def _get_controller_kind(pod: PodObject) -> str | None:
+    controller = _find_controller(pod)
+    return controller.get("kind") if controller else None
 
 
-def _volumes(pod: PodObject) -> Sequence[Object]:
-    return (pod.get("spec") or {}).get("volumes") or ()
+def _find_controller(pod: PodObject) -> OwnerReference | None:
+    """Return the owner that would recreate the Pod, if there is one."""
+    for owner in _get_metadata(pod).get("ownerReferences") or ():
+        if owner.get("controller"):
+            return owner
+    return None
 
 
-def _metadata(pod: PodObject) -> Object:
+def _list_empty_dirs(pod: PodObject) -> list[str]:
+    """Return the names of a Pod's emptyDir volumes."""
+    volumes = _get_volumes(pod)
+    return [volume.get("name", "") for volume in volumes if volume.get("emptyDir") is not None]
+
+
+def _get_volumes(pod: PodObject) -> Sequence[PodVolume]:
+    spec = pod.get("spec") or {}
+    return spec.get("volumes") or ()
+
+
+def _get_metadata(pod: PodObject) -> ObjectMeta:
     return pod.get("metadata") or {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
 from metalk8s_expand.clients.clock import (
@@ -42,25 +43,27 @@ from metalk8s_expand.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.removal.operation import NOTHING_TO_DO, Removal
 from metalk8s_expand.runs.steps import StepName
 
+log = logging.getLogger(__name__)
+
 POLL_INTERVAL_S = 1.0
 # kubectl retries a rejected eviction at this interval, too.
-EVICTION_RETRY_S = 5.0
+EVICTION_RETRY_INTERVAL_S = 5.0
 # How long after its grace period a Pod may take to disappear from a Node that is not Ready.
 TERMINATION_MARGIN_S = 30.0
-# A controller detaches a volume within seconds after its Pod has ended. A volume of a DaemonSet
+# A controller detaches a volume within seconds after its Pod has exited. A volume of a DaemonSet
 # stays attached as long as its Node exists.
 DETACH_TIMEOUT_S = 90.0
 RETRY_HINT = "resolve what blocks the Pods and run the same command again; the node stays cordoned"
 
 
 class PodsRefusedError(ConflictError):
-    """A retry is useless: only the operator can accept the loss of the data that a Pod holds."""
+    """Evicting a Pod would lose data. Retrying does not help: the operator must accept the loss."""
 
     retry = False
 
 
 def cordon_node(removal: Removal) -> str:
-    """Cordon the Node with the extension's mark, so that a later ``expand`` can undo it."""
+    """Cordon the Node and annotate it, so that a later ``expand`` knows it may uncordon it."""
     kube = removal.run.cluster.kube
     node = kube.node(removal.name)
     if node is None or is_cordoned(node):
@@ -75,24 +78,26 @@ def drain_node(removal: Removal) -> str:
     Raises DeadlineError with the remaining Pods and what blocks them, DeployError when waiting is
     useless, and PodsRefusedError when a Pod has appeared that may not be evicted.
     """
-    progress = _Drain(removal)
+    drain = _Drain(removal)
     wait = Wait(
         f"the Pods of {removal.name} to move to other nodes",
         removal.options.drain_timeout_s,
         interval=POLL_INTERVAL_S,
         node=removal.name,
         hint=RETRY_HINT,
+        code="drain-timeout",
     )
     try:
-        retry_until(wait, progress.advance, removal.run.clock)
+        retry_until(wait, drain.advance, removal.run.clock)
     except (DeadlineError, DeployError):
-        removal.blocked_pods = progress.blocked
+        removal.blocked_pods = drain.blocked
         raise
-    removal.notes += progress.describe_remaining_pods()
+    removal.notes += drain.describe_remaining_pods()
     # Without a kubelet nothing unmounts the volumes before the reset does.
-    if not progress.abandoned:
+    if not drain.abandoned:
         _wait_for_volumes(removal)
-    return f"{len(progress.selected) - len(progress.abandoned)} Pods have left"
+    evicted_count = len(drain.selected) - len(drain.abandoned)
+    return f"{evicted_count} Pods have left"
 
 
 def predict_blocked_pods(
@@ -102,25 +107,31 @@ def predict_blocked_pods(
     pods = select_pods_to_evict(inventory.pods)
     running = [pod for pod in pods if not is_terminating(pod)]
     results = evict_all(kube, running, dry_run=True)
-    rejected = [
-        blocked_pods.explain_rejection(pod, result.status, result.message)
-        for pod, result in zip(running, results, strict=True)
+    rejected = []
+    for pod, result in zip(running, results, strict=True):
         # 404 means that the Pod has disappeared since it was listed.
-        if not result.accepted and result.status != 404
-    ]
-    rejected_titles = {item.pod for item in rejected}
-    evictable = [pod for pod in pods if format_pod_name(pod) not in rejected_titles]
-    predictions = (_predict_termination(pod, timeout_s, clock.now()) for pod in evictable)
-    slow = list(filter(None, predictions))
+        if not result.accepted and result.status != 404:
+            rejected.append(blocked_pods.explain_rejection(pod, result.status, result.message))
+
+    rejected_names = {blocked.pod for blocked in rejected}
+    slow = []
+    for pod in pods:
+        if format_pod_name(pod) in rejected_names:
+            continue
+        prediction = _predict_termination(pod, timeout_s, clock.now())
+        if prediction:
+            slow.append(prediction)
+
     # The drain does not wait for a dead kubelet, nor beyond the grace period on a broken node.
     if not slow or not KubeletMonitor(kube, inventory.name, clock).wait_for_renewal():
         return rejected
     if health.find_ready_problems(inventory.node or {}):
-        slow = [item for item in slow if item.cause is Cause.GRACE_PERIOD]
+        slow = [blocked for blocked in slow if blocked.cause is Cause.GRACE_PERIOD]
     return [*rejected, *slow]
 
 
 def _predict_termination(pod: PodObject, timeout_s: float, now: float) -> BlockedPod | None:
+    """Return why a Pod may take longer than the drain timeout to terminate, or None."""
     if not is_terminating(pod):
         return blocked_pods.predict_slow_termination(pod, timeout_s)
     grace_left_s = compute_grace_left_s(pod, now)
@@ -142,39 +153,47 @@ class _Drain:
         self._kube = removal.run.cluster.kube
         self._clock = removal.run.clock
         self._kubelet = KubeletMonitor(self._kube, removal.name, self._clock)
+        # How many more times the drain may add newly found Pods to ``selected``.
         self._selections_left = 2
         self._next_eviction = self._clock.monotonic()
         self._deadline = self._clock.monotonic() + removal.options.drain_timeout_s
+        # Why the last eviction of a Pod was rejected, by UID.
         self._rejections: dict[str, BlockedPod] = {}
+        # The evictable Pods on the node at the last poll.
         self._pods: list[PodObject] = []
         # The Pods to evict, by UID.
         self.selected: dict[str, PodObject] = {}
         # The UIDs of terminating Pods that the kubelet cannot stop. The reset of the host will.
         self.abandoned: set[str] = set()
+        # The selected Pods that were still on the node at the last poll, with the cause.
         self.blocked: list[BlockedPod] = []
 
     def advance(self) -> bool | Pending:
-        """Do what is possible now; return True once no selected Pod is left."""
+        """Poll the Pods once and send the evictions that are due. Return True when all are gone."""
         self._removal.run.ensure_not_stopped()
-        self._list_pods()
+        self._refresh_pods()
         self._abandon_unstoppable_pods()
-        while self._selections_left and not self._pending_pods():
+        while self._selections_left and not self._get_pending_pods():
             self._select_new_pods()
-            if self._selections_left and not self._pending_pods():
+            if self._selections_left and not self._get_pending_pods():
                 # The node is empty. Give a binding that is under way the time to arrive.
                 self._clock.sleep(POLL_INTERVAL_S)
-                self._list_pods()
-        pending = self._pending_pods()
+                self._refresh_pods()
+        pending = self._get_pending_pods()
         if not pending:
             return True
         self._evict_if_due([pod for pod in pending if not is_terminating(pod)])
-        self.blocked = [blocked for pod in pending if (blocked := self._explain(pod))]
-        self._show_progress(len(pending))
-        problems = [f"{item}. To resolve it, {item.hint}" for item in self.blocked]
-        overlapping = [item for item in self.blocked if item.cause is Cause.OVERLAPPING_BUDGETS]
+        explanations = [self._explain_delay(pod) for pod in pending]
+        self.blocked = [blocked for blocked in explanations if blocked]
+        self._report_progress(len(pending))
+        problems = [f"{blocked}. To resolve it, {blocked.hint}" for blocked in self.blocked]
+        overlapping = [
+            blocked for blocked in self.blocked if blocked.cause is Cause.OVERLAPPING_BUDGETS
+        ]
         if len(overlapping) == len(pending):
             raise DeployError(
                 "the remaining Pods can never be evicted",
+                code="overlapping-budgets",
                 node=self._removal.name,
                 problems=problems,
                 hint=RETRY_HINT,
@@ -186,72 +205,82 @@ class _Drain:
         name = self._removal.name
         notes = []
         if self.abandoned:
-            titles = sorted(format_pod_name(self.selected[uid]) for uid in self.abandoned)
+            pod_names = sorted(format_pod_name(self.selected[uid]) for uid in self.abandoned)
             notes.append(
                 f"the kubelet of {name} could not stop these Pods, so they were left to the reset"
-                f" of the host: {format_first_names(titles)}"
+                f" of the host: {format_first_names(pod_names)}"
             )
-        returned = [pod for pod in self._pods if get_pod_identity(pod) not in self.selected]
-        if returned:
-            owners = sorted({describe_owner(pod) for pod in returned})
+        replacements = [pod for pod in self._pods if get_pod_identity(pod) not in self.selected]
+        if replacements:
+            owners = sorted({describe_owner(pod) for pod in replacements})
             notes.append(
                 f"Pods came back to {name} despite the cordon, and stop with its host:"
                 f" {format_first_names(owners)}; check their tolerations and nodeName"
             )
         return notes
 
-    def _list_pods(self) -> None:
+    def _refresh_pods(self) -> None:
         self._pods = select_pods_to_evict(list_pods(self._kube, self._removal.name))
 
-    def _pending_pods(self) -> list[PodObject]:
+    def _get_pending_pods(self) -> list[PodObject]:
+        """Return the selected Pods that the drain is still waiting for."""
         awaited = self.selected.keys() - self.abandoned
         return [pod for pod in self._pods if get_pod_identity(pod) in awaited]
 
     def _select_new_pods(self) -> None:
-        """Select new Pods, except replacements that tolerate the cordon. Check the data guards."""
+        """Add new Pods to those to evict, except replacements that tolerate the cordon.
+
+        Raises PodsRefusedError if the operator has not accepted the loss of one of them.
+        """
         evicted_owners = {describe_owner(pod) for pod in self.selected.values()}
 
-        def has_come_back(pod: PodObject) -> bool:
+        def is_persistent_replacement(pod: PodObject) -> bool:
             is_replacement = describe_owner(pod) in evicted_owners
             return is_replacement and tolerates_cordon(pod)
 
         new_pods = [
             pod
             for pod in self._pods
-            if get_pod_identity(pod) not in self.selected and not has_come_back(pod)
+            if get_pod_identity(pod) not in self.selected and not is_persistent_replacement(pod)
         ]
         _ensure_evictable(self._removal, new_pods)
         self.selected.update({get_pod_identity(pod): pod for pod in new_pods})
+        log.debug("selected %d more Pods for eviction", len(new_pods))
         self._selections_left -= 1
         self._next_eviction = self._clock.monotonic()
 
     def _abandon_unstoppable_pods(self) -> None:
         """Stop waiting for Pods whose termination a broken node will never confirm."""
-        terminating = list(filter(is_terminating, self._pending_pods()))
+        terminating = [pod for pod in self._get_pending_pods() if is_terminating(pod)]
         if not terminating:
             return
         if self._kubelet.is_dead():
-            self.abandoned.update(map(get_pod_identity, terminating))
+            log.debug("the kubelet is dead: no longer waiting for %d Pods", len(terminating))
+            self.abandoned.update(get_pod_identity(pod) for pod in terminating)
             return
         overdue = [
             pod
             for pod in terminating
             if compute_grace_left_s(pod, self._clock.now()) < -TERMINATION_MARGIN_S
         ]
-        # The kubelet lives, but its container runtime may not.
-        if overdue and health.find_ready_problems(self._kube.node(self._removal.name) or {}):
-            self.abandoned.update(map(get_pod_identity, overdue))
+        if not overdue:
+            return
+        # The kubelet is alive, but its container runtime may be down.
+        node = self._kube.node(self._removal.name) or {}
+        if health.find_ready_problems(node):
+            log.debug("the Node is not Ready: no longer waiting for %d overdue Pods", len(overdue))
+            self.abandoned.update(get_pod_identity(pod) for pod in overdue)
 
     def _evict_if_due(self, pods: Sequence[PodObject]) -> None:
         if not pods or self._clock.monotonic() < self._next_eviction:
             return
         results = evict_all(self._kube, pods, may_continue=self._may_evict)
-        self._next_eviction = self._clock.monotonic() + EVICTION_RETRY_S
+        self._next_eviction = self._clock.monotonic() + EVICTION_RETRY_INTERVAL_S
         for pod, result in zip(pods, results, strict=True):
             uid = get_pod_identity(pod)
             if result.accepted:
                 self._rejections.pop(uid, None)
-            # A request that the timeout has cut short says less than an earlier response.
+            # A request that the timeout has cut short is less informative than an earlier response.
             elif result is not api.UNFINISHED or uid not in self._rejections:
                 blocked = blocked_pods.explain_rejection(pod, result.status, result.message)
                 self._rejections[uid] = blocked
@@ -262,18 +291,20 @@ class _Drain:
         self._removal.run.ensure_not_stopped()
         return self._clock.monotonic() < self._deadline
 
-    def _explain(self, pod: PodObject) -> BlockedPod | None:
+    def _explain_delay(self, pod: PodObject) -> BlockedPod | None:
         """Return why a Pod is still there, or None if its eviction has just been accepted."""
         if not is_terminating(pod):
             return self._rejections.get(get_pod_identity(pod))
         grace_left_s = compute_grace_left_s(pod, self._clock.now())
         return blocked_pods.explain_termination(pod, grace_left_s)
 
-    def _show_progress(self, pending_count: int) -> None:
-        text = f"{pending_count} of {len(self.selected)} Pods are left"
+    def _report_progress(self, pending_count: int) -> None:
+        message = f"{pending_count} of {len(self.selected)} Pods are left"
         # A Pod within its grace period is normal, and its countdown would flood the log.
-        unusual = [item for item in self.blocked if item.cause is not Cause.GRACE_PERIOD]
-        self._removal.show_wait(StepName.DRAIN, f"{text}: {unusual[0]}" if unusual else text)
+        unusual = [blocked for blocked in self.blocked if blocked.cause is not Cause.GRACE_PERIOD]
+        if unusual:
+            message += f": {unusual[0]}"
+        self._removal.report_wait(StepName.DRAIN, message)
 
 
 def _ensure_evictable(removal: Removal, pods: Sequence[PodObject]) -> None:
@@ -285,24 +316,26 @@ def _ensure_evictable(removal: Removal, pods: Sequence[PodObject]) -> None:
         options = dict.fromkeys((obstacle.option for obstacle in obstacles), True)
         raise PodsRefusedError(
             "there are Pods that may not be evicted",
+            code="eviction-not-allowed",
             node=removal.name,
-            problems=list(map(str, obstacles)),
+            problems=[str(obstacle) for obstacle in obstacles],
             hint=(
                 "the node stays cordoned; move them and run the same command again, or accept"
-                f" their loss: {removal.plan.command(**options)}"
+                f" their loss: {removal.plan.format_command(**options)}"
             ),
         )
 
 
 def _wait_for_volumes(removal: Removal) -> None:
-    """Wait, for a limited time, until no volume is attached to the Node; note those that stay."""
+    """Wait for the Node's volumes to detach. A timeout only adds a note to the report."""
     run = removal.run
 
     def attempt() -> bool | Pending:
         attached = collect_problems(lambda: list_attachments(run.cluster.kube, removal.name))
-        if attached:
-            run.ensure_not_stopped()
-        return Pending(attached) if attached else True
+        if not attached:
+            return True
+        run.ensure_not_stopped()
+        return Pending(attached)
 
     try:
         wait = Wait("its volumes to detach", DETACH_TIMEOUT_S, interval=POLL_INTERVAL_S)

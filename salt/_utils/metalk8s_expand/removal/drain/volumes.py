@@ -2,18 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any
+from typing import TypedDict
 
 from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.kubernetes.types import (
+    ApiObject,
     NodeObject,
+    NodeSelector,
+    NodeSelectorTerm,
 )
 from metalk8s_expand.nodes.selectors import matches_any_term
 from metalk8s_expand.nodes.termination import is_terminating
 
-Object = Mapping[str, Any]
+
+class ClaimReference(TypedDict, total=False):
+    namespace: str
+    name: str
+
+
+class VolumeNodeAffinity(TypedDict, total=False):
+    required: NodeSelector
+
+
+class PersistentVolumeSpec(TypedDict, total=False):
+    claimRef: ClaimReference
+    hostPath: dict[str, str]
+    local: dict[str, str]
+    nodeAffinity: VolumeNodeAffinity
+
+
+class PersistentVolumeStatus(TypedDict, total=False):
+    phase: str
+
+
+class PersistentVolumeObject(ApiObject, total=False):
+    """The fields of a PersistentVolume that a removal reads."""
+
+    spec: PersistentVolumeSpec
+    status: PersistentVolumeStatus
 
 
 @dataclass(frozen=True)
@@ -30,54 +58,57 @@ class PinnedVolume:
         return self.claim_namespace, self.claim_name
 
 
-def is_on_local_disk(volume: Object) -> bool:
+def is_on_local_disk(volume: PersistentVolumeObject) -> bool:
     """Return whether a PersistentVolume is a disk or directory of the node that mounts it."""
     spec = volume.get("spec") or {}
     return bool(spec.get("local") or spec.get("hostPath"))
 
 
 def find_pinned(
-    volumes: Iterable[Object], node: NodeObject, other_nodes: Iterable[NodeObject]
+    volumes: Iterable[PersistentVolumeObject], node: NodeObject, other_nodes: Iterable[NodeObject]
 ) -> list[PinnedVolume]:
     """Return the bound volumes whose node affinity matches this Node and no other.
 
     The affinity decides, not the kind of volume: CSI drivers such as TopoLVM also use local disks.
     """
-    staying = [other for other in other_nodes if not is_terminating(other)]
+    remaining_nodes = [other for other in other_nodes if not is_terminating(other)]
     pinned = []
     for volume in volumes:
-        terms = _affinity_terms(volume)
+        terms = _get_affinity_terms(volume)
         if not _is_bound(volume) or not matches_any_term(node, terms):
             continue
-        if not any(matches_any_term(other, terms) for other in staying):
+        if not any(matches_any_term(other, terms) for other in remaining_nodes):
             claim = volume["spec"]["claimRef"]
             namespace = claim.get("namespace", "")
             pinned.append(PinnedVolume(get_name(volume), namespace, claim.get("name", "")))
-    return sorted(pinned, key=lambda item: item.name)
+    return sorted(pinned, key=lambda volume: volume.name)
 
 
-def infer_deleted_node(name: str, volumes: Iterable[Object]) -> NodeObject:
+def infer_deleted_node(name: str, volumes: Iterable[PersistentVolumeObject]) -> NodeObject:
     """Return a stand-in for a deleted Node, with the labels by which volumes select its name.
 
     Drivers of local storage label each Node with its own name, under a key of their choice.
     """
-    labels = {
-        requirement["key"]: name
-        for volume in volumes
-        for term in _affinity_terms(volume)
-        for requirement in term.get("matchExpressions") or ()
-        if name in (requirement.get("values") or ())
-    }
+    labels = {}
+    for volume in volumes:
+        for term in _get_affinity_terms(volume):
+            for requirement in term.get("matchExpressions") or ():
+                if name in (requirement.get("values") or ()):
+                    labels[requirement["key"]] = name
     return {"metadata": {"name": name, "labels": labels}}
 
 
-def _affinity_terms(volume: Object) -> list[Object]:
-    affinity = (volume.get("spec") or {}).get("nodeAffinity") or {}
-    return list((affinity.get("required") or {}).get("nodeSelectorTerms") or ())
+def _get_affinity_terms(volume: PersistentVolumeObject) -> list[NodeSelectorTerm]:
+    spec = volume.get("spec") or {}
+    affinity = spec.get("nodeAffinity") or {}
+    selector = affinity.get("required") or {}
+    return selector.get("nodeSelectorTerms") or []
 
 
-def _is_bound(volume: Object) -> bool:
+def _is_bound(volume: PersistentVolumeObject) -> bool:
     # A volume keeps its claimRef after the claim has been deleted.
-    is_released = (volume.get("status") or {}).get("phase") in ("Released", "Failed")
-    claim = (volume.get("spec") or {}).get("claimRef")
-    return bool(claim) and not is_released
+    status = volume.get("status") or {}
+    if status.get("phase") in ("Released", "Failed"):
+        return False
+    spec = volume.get("spec") or {}
+    return bool(spec.get("claimRef"))

@@ -1,4 +1,4 @@
-"""What the operator has to know about the removal of a node of MetalK8s's registry."""
+"""Rules and warnings for removing a node that is part of MetalK8s's registry."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.sanitize import sanitize
 
 
-def can_agent_run(node_obj: NodeObject | None, host_is_gone: bool) -> bool:
+def can_agent_run(node: NodeObject | None, host_is_gone: bool) -> bool:
     """Return whether the registry agent of a node may still release its archives."""
-    return node_obj is not None and not host_is_gone and not health.find_ready_problems(node_obj)
+    return node is not None and not host_is_gone and not health.find_ready_problems(node)
 
 
-def format_cleanup(archives: Sequence[str]) -> str:
+def format_cleanup_commands(archives: Sequence[str]) -> str:
     """Return the commands that delete archive objects without their agent."""
     objects = shlex.join(["nodesolutionarchives", *map(sanitize, archives)])
     return (
@@ -26,15 +26,17 @@ def format_cleanup(archives: Sequence[str]) -> str:
     )
 
 
-def describe_left_archives(node: str, archives: Sequence[str]) -> str:
+def describe_orphaned_archives(node: str, archives: Sequence[str]) -> str:
+    """Explain how to delete archives whose agent can no longer remove their finalizers."""
+    commands = format_cleanup_commands(archives)
     return (
         f"the registry agent of {node} cannot release its archives, and the registry operator"
-        f" waits for them forever. Delete them after the removal: {format_cleanup(archives)}"
+        f" waits for them forever. Delete them after the removal: {commands}"
     )
 
 
-def find_warnings(inventory: NodeInventory) -> Iterator[str]:
-    """Yield what the removal does to the registry, and what it leaves there."""
+def find_registry_warnings(inventory: NodeInventory) -> Iterator[str]:
+    """Yield warnings about how the removal affects the registry, and about archives it orphans."""
     name = inventory.name
     if inventory.is_last_registry:
         yield (
@@ -46,6 +48,6 @@ def find_warnings(inventory: NodeInventory) -> Iterator[str]:
             f"whether {name} leaves registry archives behind is unknown, because the master may not"
             f" list them; to allow it: kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"
         )
-    host_is_gone = inventory.given_up or inventory.is_blank
+    host_is_gone = inventory.host_abandoned or inventory.is_blank
     if inventory.archives and not can_agent_run(inventory.node, host_is_gone):
-        yield describe_left_archives(name, inventory.archives)
+        yield describe_orphaned_archives(name, inventory.archives)

@@ -13,38 +13,41 @@ from metalk8s_expand.removal.operation import NOTHING_TO_DO, Removal
 from metalk8s_expand.removal.registry.api import list_agents, list_archives
 from metalk8s_expand.removal.registry.rules import (
     can_agent_run,
-    describe_left_archives,
-    format_cleanup,
+    describe_orphaned_archives,
+    format_cleanup_commands,
 )
 from metalk8s_expand.runs.steps import StepName
 
-POLL_S = 2.0
+POLL_INTERVAL_S = 2.0
 
 
 def leave_registry(removal: Removal) -> str:
     """Remove the role's label, and wait until the agent has released the node's archives."""
-    done = ["label removed"] if _remove_label(removal) else []
+    outcomes = []
+    if _remove_label(removal):
+        outcomes.append("label removed")
     _wait_for_agent(removal)
     archives = list_archives(removal.run.cluster.kube, removal.name)
     if archives:
-        note = describe_left_archives(removal.name, archives)
+        note = describe_orphaned_archives(removal.name, archives)
         # The plan has the same warning if the node was already down.
         if note not in removal.notes:
             removal.notes.append(note)
-        done.append("archives left")
+        outcomes.append("archives left")
     elif archives is not None and removal.inventory.archives:
-        done.append("archives released")
-    return "; ".join(done) or NOTHING_TO_DO
+        outcomes.append("archives released")
+    return "; ".join(outcomes) or NOTHING_TO_DO
 
 
 def _remove_label(removal: Removal) -> bool:
+    """Remove the registry role's label from the Node. Return whether it had the label."""
     kube = removal.run.cluster.kube
     label = roles.format_label_key(roles.REGISTRY)
-    node_obj = kube.node(removal.name)
-    if node_obj is None or label not in get_labels(node_obj):
+    node = kube.node(removal.name)
+    if node is None or label not in get_labels(node):
         return False
     removal.run.lock.check()
-    patch = {"metadata": {"uid": get_uid(node_obj), "labels": {label: None}}}
+    patch = {"metadata": {"uid": get_uid(node), "labels": {label: None}}}
     return kube.merge_patch_node(removal.name, patch) is not None
 
 
@@ -52,10 +55,10 @@ def _wait_for_agent(removal: Removal) -> None:
     """Wait until nothing is left for the agent to do, or until it cannot run."""
     kube = removal.run.cluster.kube
     name = removal.name
-    host_is_gone = removal.plan.given_up or removal.inventory.is_blank
+    host_is_gone = removal.plan.host_abandoned or removal.inventory.is_blank
 
     def find_remaining() -> list[str]:
-        removal.show_wait(
+        removal.report_wait(
             StepName.LEAVE_REGISTRY, "waits for the registry agent to release its archives"
         )
         if not can_agent_run(kube.node(name), host_is_gone):
@@ -68,13 +71,14 @@ def _wait_for_agent(removal: Removal) -> None:
 
     hint = "check the registry operator and the node's agent, then run the same command again"
     if removal.inventory.archives:
-        cleanup = format_cleanup(removal.inventory.archives)
+        cleanup = format_cleanup_commands(removal.inventory.archives)
         hint += f". To do without the agent: {cleanup}"
     wait = Wait(
         "the registry agent to release the node's archives",
         removal.options.drain_timeout_s,
-        interval=POLL_S,
+        interval=POLL_INTERVAL_S,
         node=name,
+        code="registry-archives-not-released",
         hint=hint,
         log="the Pods of the namespace metalk8s-registry",
     )

@@ -1,4 +1,4 @@
-"""Tests of evictions and related calls against a fake API with fixed answers."""
+"""Tests of evictions and related calls against a fake API with fixed responses."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ POD = {"metadata": {"name": "p", "namespace": "ns", "uid": "u"}}
 
 
 class FakeApi:
-    """A fake API that answers by path and records the requests."""
+    """A fake API that responds by path and records the requests."""
 
     def __init__(
         self, objects: dict[str, Any] | None = None, status: int = 201, reason: str = ""

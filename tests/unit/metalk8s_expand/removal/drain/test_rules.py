@@ -22,7 +22,7 @@ HOST_PATH = {"name": "host", "hostPath": {"path": "/var/log"}}
 
 
 @pytest.mark.parametrize(
-    ("found", "words"),
+    ("candidate", "expected_message"),
     [
         (pod(), ""),
         (pod("p", ""), "delete_bare_pods"),
@@ -31,17 +31,21 @@ HOST_PATH = {"name": "host", "hostPath": {"path": "/var/log"}}
         (pod("p", "ReplicaSet", EPHEMERAL), "p-tmp on a disk"),
         (pod("p", "ReplicaSet", HOST_PATH), ""),
         (pod("p", "DaemonSet", EMPTY, CLAIM), ""),
-        (pod("p", "", EMPTY, metadata={"annotations": {drain_rules.MIRROR: "x"}}), ""),
+        (pod("p", "", EMPTY, metadata={"annotations": {drain_rules.MIRROR_ANNOTATION: "x"}}), ""),
         (pod("p", "", EMPTY, phase="Succeeded"), ""),
         (pod("p", "", EMPTY, phase="Failed"), ""),
     ],
 )
-def test_obstacle_names_pod_and_option_that_allows_it(found: dict[str, Any], words: str) -> None:
-    problems = find_obstacles([found], AllowedLosses(), {("ns", "data"), ("ns", "p-tmp")})
-    assert len(problems) == bool(words)
-    assert all(words in str(problem) and "ns/p" in str(problem) for problem in problems)
+def test_obstacle_names_pod_and_option_that_allows_it(
+    candidate: dict[str, Any], expected_message: str
+) -> None:
+    problems = find_obstacles([candidate], AllowedLosses(), {("ns", "data"), ("ns", "p-tmp")})
+    assert len(problems) == bool(expected_message)
+    assert all(expected_message in str(problem) and "ns/p" in str(problem) for problem in problems)
     assert (
-        find_obstacles([found], AllowedLosses(True, True, True), {("ns", "data"), ("ns", "p-tmp")})
+        find_obstacles(
+            [candidate], AllowedLosses(True, True, True), {("ns", "data"), ("ns", "p-tmp")}
+        )
         == []
     )
 
@@ -57,9 +61,12 @@ def test_obstacles_of_all_pods_are_returned_together() -> None:
 
 
 def test_drain_leaves_out_static_and_daemonset_pods() -> None:
-    mirror = pod("mirror", "Node", metadata={"annotations": {drain_rules.MIRROR: "x"}})
+    mirror = pod("mirror", "Node", metadata={"annotations": {drain_rules.MIRROR_ANNOTATION: "x"}})
     pods = [pod("a"), pod("ds", "DaemonSet"), mirror, pod("done", "DaemonSet", phase="Failed")]
-    assert [format_pod_name(item) for item in select_pods_to_evict(pods)] == ["ns/a", "ns/done"]
+    assert [format_pod_name(selected) for selected in select_pods_to_evict(pods)] == [
+        "ns/a",
+        "ns/done",
+    ]
 
 
 def test_pod_with_deletion_timestamp_is_terminating() -> None:

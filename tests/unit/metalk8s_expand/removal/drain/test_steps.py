@@ -50,7 +50,7 @@ def add_pod(cluster, name, owner="ReplicaSet", *volumes, **changes):
 
 
 def causes(result):
-    return {item["pod"]: item["cause"] for item in result["blocked_pods"]}
+    return {blocked["pod"]: blocked["cause"] for blocked in result["blocked_pods"]}
 
 
 def drain_step(report):

@@ -1,0 +1,161 @@
+"""The removal steps that change etcd: transferring leadership and removing the member.
+
+A request may succeed even though its response is lost, so each step polls etcd until it shows the
+change.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+
+from metalk8s_expand.clients.clock import Pending, Wait, retry_until
+from metalk8s_expand.errors import DeployError, ExpandError, PreflightError, QuorumError
+from metalk8s_expand.etcd import quorum
+from metalk8s_expand.etcd.members import Member
+from metalk8s_expand.removal import discovery
+from metalk8s_expand.removal.operation import NOTHING_TO_DO, Removal
+from metalk8s_expand.removal.safety_checks import CHECK_TIMEOUT_S, ensure_safe_to_continue
+
+log = logging.getLogger(__name__)
+
+LEADERSHIP_TIMEOUT_S = 30.0
+MEMBER_REMOVAL_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 0.3
+ETCD_LOG = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes"
+
+
+def transfer_leadership(removal: Removal) -> str:
+    """Transfer etcd leadership to the most up-to-date other voter, which avoids an election.
+
+    Raises QuorumError if no other voter can become the leader.
+    """
+    etcd = removal.connect_to_etcd()
+    was_requested = False
+
+    def attempt() -> bool | Pending:
+        nonlocal was_requested
+        members = etcd.members()
+        member = removal.find_member(members)
+        leader_id = etcd.leader()
+        if member is None:
+            return True
+        if not leader_id:
+            return Pending(("etcd has no leader at the moment",))
+        if leader_id != member.id:
+            return True
+        voters = quorum.list_healthy_voters(members)
+        candidates = [voter for voter in voters if voter.id != member.id and voter.name]
+        if not candidates:
+            return Pending(("no other voter is healthy",))
+        successor = max(candidates, key=lambda voter: voter.raft_index or 0)
+        removal.run.lock.check()
+        was_requested = True
+        log.debug("transferring etcd leadership from %x to %x", member.id, successor.id)
+        etcd.move_leader(member.id, successor.id)
+        return Pending(("etcd does not report another leader yet",))
+
+    wait = _build_wait(
+        removal, "another etcd member to lead", LEADERSHIP_TIMEOUT_S, code="leader-transfer-failed"
+    )
+    retry_until(wait, attempt, removal.run.clock)
+    return "another member leads" if was_requested else NOTHING_TO_DO
+
+
+def remove_member(removal: Removal) -> str:
+    """Remove the node's etcd member. Raises QuorumError if the others would have no quorum."""
+    if read_member(removal) is None:
+        return NOTHING_TO_DO
+    save_snapshot(removal)
+    ensure_safe_to_continue(removal)
+    etcd = removal.connect_to_etcd()
+
+    def attempt() -> bool | Pending:
+        members = etcd.members()
+        member = removal.find_member(members)
+        if member is None:
+            return True
+        problems = quorum.find_remove_problems(members, member.id)
+        if problems:
+            return Pending(problems)
+        if etcd.leader() == member.id:
+            # The member has won an election since the plan was built.
+            transfer_leadership(removal)
+            return Pending(("its member was the leader",))
+        removal.run.lock.check()
+        log.debug("removing etcd member %x", member.id)
+        etcd.remove(member.id)
+        return Pending(("etcd still lists the removed member",))
+
+    wait = _build_wait(
+        removal,
+        f"etcd to remove the member of {removal.name}",
+        MEMBER_REMOVAL_TIMEOUT_S,
+        code="member-removal-failed",
+    )
+    retry_until(wait, attempt, removal.run.clock)
+    # The member is gone, so a failure to write this note must not fail the step.
+    with suppress(ExpandError):
+        voter_count = len(quorum.list_voters(etcd.members()))
+        quorum_size = quorum.compute_quorum(voter_count)
+        removal.notes.append(f"etcd has {voter_count} voters now, and needs {quorum_size} of them")
+    return "removed"
+
+
+def read_member(removal: Removal) -> Member | None:
+    """Query etcd for the node's member, retrying on temporary errors."""
+    wait = _build_wait(
+        removal, "an etcd member to respond", CHECK_TIMEOUT_S, code="etcd-unreachable"
+    )
+    members = retry_until(wait, lambda: removal.connect_to_etcd().members(), removal.run.clock)
+    return removal.find_member(members)
+
+
+def ensure_no_member(removal: Removal) -> None:
+    """Raise QuorumError if etcd may still rely on the data that the reset is about to wipe."""
+    known_ids = {member.id for member in removal.inventory.members}
+
+    def attempt() -> bool | Pending:
+        inventory = discovery.refresh_control_plane(removal.run.cluster, removal.inventory)
+        members = [inventory.member] if inventory.member else []
+        # A new member that has not started has no name, and perhaps an unexpected address.
+        members += [member for member in inventory.unclaimed_members if member.id not in known_ids]
+        problems = [f"etcd has the member {member.title}" for member in members]
+        return Pending(problems) if problems else True
+
+    wait = Wait(
+        "etcd to have no member on the host",
+        CHECK_TIMEOUT_S,
+        node=removal.name,
+        hint="the host was not wiped; run the same command again",
+        log=ETCD_LOG,
+        error=QuorumError,
+        code="member-still-present",
+    )
+    retry_until(wait, attempt, removal.run.clock)
+
+
+def save_snapshot(removal: Removal) -> None:
+    """Take the run's etcd snapshot, unless an earlier step has already taken it."""
+    if removal.snapshot is not None:
+        return
+    try:
+        removal.snapshot = removal.run.save_etcd(removal.settings)
+    except PreflightError as error:
+        # The exit code of PreflightError promises that nothing was changed, which is no longer so.
+        raise DeployError(
+            error.message, code="snapshot-failed", node=removal.name, hint=error.hint
+        ) from error
+
+
+def _build_wait(removal: Removal, description: str, timeout_s: float, code: str) -> Wait:
+    return Wait(
+        description,
+        timeout_s,
+        interval=POLL_INTERVAL_S,
+        node=removal.name,
+        hint="make every other etcd member healthy, then run the same command again",
+        log=ETCD_LOG,
+        error=QuorumError,
+        code=code,
+    )

@@ -1,0 +1,65 @@
+"""The checks that a removal repeats before its destructive steps.
+
+A drain may take minutes, so the plan can be out of date by the time those steps run.
+"""
+
+from __future__ import annotations
+
+from metalk8s_expand.clients.clock import Pending, Wait, retry_until
+from metalk8s_expand.cluster import running_operations
+from metalk8s_expand.errors import ConflictError, QuorumError, UnreachableError
+from metalk8s_expand.nodes.heartbeats import read_renewal
+from metalk8s_expand.removal import discovery
+from metalk8s_expand.removal.blockers import find_guard_blockers
+from metalk8s_expand.removal.operation import Removal
+
+# How long a failing check is retried.
+CHECK_TIMEOUT_S = 30.0
+
+
+def guard_cluster(removal: Removal) -> str:
+    """Check that the Kubernetes API and etcd will keep working without the node.
+
+    The check is retried, so a transient failure does not stop the removal.
+    """
+    wait = Wait(
+        "the rest of the cluster to work without it",
+        CHECK_TIMEOUT_S,
+        node=removal.name,
+        hint="repair the other nodes first",
+        error=QuorumError,
+    )
+
+    def attempt() -> bool | Pending:
+        removal.run.ensure_not_stopped()
+        inventory = discovery.refresh_control_plane(removal.run.cluster, removal.inventory)
+        problems = [blocker.message for blocker in find_guard_blockers(inventory)]
+        return Pending(problems) if problems else True
+
+    retry_until(wait, attempt, removal.run.clock)
+    return "the rest of the cluster works without it"
+
+
+def ensure_safe_to_continue(removal: Removal) -> None:
+    """Raise if the lock is lost, another operation has started, or a dead node has come back."""
+    run = removal.run
+    run.lock.check()
+    # MetalK8s's user interface and upgrade script do not take our lock.
+    running_operations.ensure_none(run.cluster, run.earlier_jobs, "the removal has stopped")
+    if removal.inventory.is_identified:
+        return
+    wait = Wait(
+        "the Lease of its kubelet",
+        CHECK_TIMEOUT_S,
+        node=removal.name,
+        error=UnreachableError,
+        code="kubelet-state-unknown",
+    )
+    renewal = retry_until(wait, lambda: read_renewal(run.cluster.kube, removal.name), run.clock)
+    if renewal and renewal != removal.inventory.last_renewal:
+        raise ConflictError(
+            "its kubelet has started to renew its Lease again, so its host is not off",
+            code="node-is-alive",
+            node=removal.name,
+            hint=f"drain the node and wipe its host: {removal.plan.format_command(force=False)}",
+        )
