@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from bundle import build
-from tests import first_release, old_python
+from tests import old_python, releases
 from tests.functional import bootstrap_host, metalk8s_tree
 from tests.functional.bootstrap_host import NEXT, VERSION, BootstrapHost
 
@@ -220,7 +220,7 @@ def option(host: BootstrapHost, key: str) -> object:
 
 def lay_out_release(host: BootstrapHost, directory: Path, commit: str) -> str:
     """Build the archive of an earlier commit by its own program; return its installer."""
-    archive = first_release.lay_out(directory, commit)
+    archive = releases.lay_out(directory, commit)
     shutil.copy(archive, host.path("/root/earlier.tar.gz"))
     host.path(f"/root/{commit}").mkdir()
     host.run("tar", "xf", "/root/earlier.tar.gz", "-C", f"/root/{commit}")
@@ -251,7 +251,7 @@ def test_upgrade_of_first_release_keeps_what_an_operator_wrote(
 ) -> None:
     shutil.rmtree(host.path(PILLAR), ignore_errors=True)
     shutil.rmtree(host.path(BASE), ignore_errors=True)
-    first = lay_out_release(host, tmp_path, first_release.COMMIT)
+    first = lay_out_release(host, tmp_path, releases.FIRST)
     assert "is installed" in host.run(first, timeout=900).stdout
     node = {"profile": "worker", "address": "192.0.2.7"}
     declared = host.path(f"{BASE}/pillar/metalk8s_expand.sls")

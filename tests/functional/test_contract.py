@@ -1,8 +1,8 @@
-"""Hold what programs and stored data rely on: a later release may add to it, and drops nothing.
+"""Everything that an earlier release offered is still there: a release may only add to it.
 
-``tests/contract/interface.json`` lists the interface of the first release, read by Salt's own loader:
-functions with their arguments, pillar keys, SLS, errors with their exit codes. ``UPDATE_CONTRACT=1``
-adds what is new, and never takes anything away.
+``tests/contract/COMMIT/interface.json`` lists the interface of a release as Salt's loader sees it:
+functions and their arguments, pillar keys, SLS, errors with their exit codes, and the values that
+programs compare with. ``RECORD_CONTRACT=COMMIT`` records the current interface under that name.
 """
 
 from __future__ import annotations
@@ -13,15 +13,17 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests import extension
+from metalk8s_expand.clients.ssh.failures import HINTS
+from metalk8s_expand.config.check_names import CHECK_NAMES
+from metalk8s_expand.nodes.roles import PROFILES
+from metalk8s_expand.runs.steps import StepName
+from tests import extension, releases
+from tests.extension import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
-INTERFACE = ROOT / "tests" / "contract" / "interface.json"
 KINDS = ("modules", "output", "pillar", "roster", "runners", "states", "utils")
 SERVED = ("metalk8s_expand", "orchestrate", "reactor", "roles")
 
@@ -68,7 +70,7 @@ print(json.dumps({"functions": functions, "errors": codes}))
 
 
 @pytest.fixture(scope="module")
-def found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+def current(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     """Return the interface of this tree."""
     base = tmp_path_factory.mktemp("synced")
     ignored = shutil.ignore_patterns("__pycache__")
@@ -87,61 +89,78 @@ def found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         for path in extension.served(tree).rglob("*.sls")
     ]
     interface = json.loads(done.stdout.splitlines()[-1])
-    return {**interface, "pillar": sorted(set(keys(schema, schema["$defs"]))), "sls": sorted(sls)}
+    interface["pillar"] = sorted(set(list_keys(schema, schema["$defs"])))
+    interface["sls"] = sorted(sls)
+    interface["values"] = {
+        "checks": sorted(CHECK_NAMES),
+        "profiles": sorted(PROFILES),
+        "ssh_causes": sorted(HINTS),
+        "steps": sorted(name.value for name in StepName),
+    }
+    if commit := os.environ.get("RECORD_CONTRACT"):
+        path = releases.CONTRACTS / commit / "interface.json"
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(json.dumps(interface, indent=1, sort_keys=True) + "\n")
+    return interface
 
 
-def keys(schema: Mapping[str, Any], known: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+def list_keys(
+    schema: Mapping[str, Any], known: Mapping[str, Any], prefix: str = ""
+) -> Iterator[str]:
     """Yield the path of each key that a schema allows; ``*`` is a name that an operator chooses."""
     if "$ref" in schema:
-        yield from keys(known[schema["$ref"].rpartition("/")[2]], known, prefix)
+        yield from list_keys(known[schema["$ref"].rpartition("/")[2]], known, prefix)
     for name in ("allOf", "anyOf", "oneOf"):
         for part in schema.get(name, ()):
-            yield from keys(part, known, prefix)
+            yield from list_keys(part, known, prefix)
     inner = dict(schema.get("properties", {}))
     if isinstance(schema.get("additionalProperties"), Mapping):
         inner["*"] = schema["additionalProperties"]
     if isinstance(schema.get("items"), Mapping):
-        yield from keys(schema["items"], known, f"{prefix}[]")
+        yield from list_keys(schema["items"], known, f"{prefix}[]")
     for name, part in inner.items():
         path = f"{prefix}:{name}" if prefix else name
         yield path
-        yield from keys(part, known, path)
+        yield from list_keys(part, known, path)
 
 
-@pytest.fixture(scope="module")
-def released(found: dict[str, Any]) -> dict[str, Any]:
-    """Return the interface of earlier releases."""
-    known = json.loads(INTERFACE.read_text()) if INTERFACE.exists() else {}
-    if os.environ.get("UPDATE_CONTRACT"):
-        for part in ("functions", "errors"):
-            known[part] = {**found[part], **known.get(part, {})}
-        for part in ("pillar", "sls"):
-            known[part] = sorted({*known.get(part, ()), *found[part]})
-        INTERFACE.write_text(json.dumps(known, indent=1, sort_keys=True) + "\n")
-    return dict(known)
+@pytest.fixture(params=releases.RELEASES)
+def released(request: pytest.FixtureRequest) -> dict[str, Any]:
+    """Return the interface of an earlier release."""
+    return json.loads((releases.CONTRACTS / request.param / "interface.json").read_text())
 
 
 def test_functions_keep_names_and_arguments(
-    found: dict[str, Any], released: dict[str, Any]
+    current: dict[str, Any], released: dict[str, Any]
 ) -> None:
     """A caller may give arguments by position, so new ones come last."""
     broken = []
     for name, arguments in released["functions"].items():
-        now = found["functions"].get(name)
+        now = current["functions"].get(name)
         given = [item for item in arguments if not item.startswith("**")]
         if now is None or now[: len(given)] != given:
             broken.append(f"{name}({', '.join(arguments)}) is now {now}")
         elif len(given) < len(arguments) and not any(item.startswith("**") for item in now):
-            broken.append(f"{name} takes no further keywords any longer")
+            broken.append(f"{name} no longer accepts other keywords")
     assert broken == []
 
 
-def test_errors_keep_names_and_exit_codes(found: dict[str, Any], released: dict[str, Any]) -> None:
-    assert {name: found["errors"].get(name) for name in released["errors"]} == released["errors"]
+def test_errors_keep_names_and_exit_codes(
+    current: dict[str, Any], released: dict[str, Any]
+) -> None:
+    assert {name: current["errors"].get(name) for name in released["errors"]} == released["errors"]
 
 
 @pytest.mark.parametrize("part", ["pillar", "sls"])
-def test_declared_keys_and_sls_stay(
-    found: dict[str, Any], released: dict[str, Any], part: str
+def test_pillar_keys_and_sls_still_exist(
+    current: dict[str, Any], released: dict[str, Any], part: str
 ) -> None:
-    assert sorted(set(released[part]) - set(found[part])) == []
+    assert sorted(set(released[part]) - set(current[part])) == []
+
+
+@pytest.mark.parametrize("kind", ["checks", "profiles", "ssh_causes", "steps"])
+def test_values_that_programs_compare_with_still_exist(current: dict[str, Any], kind: str) -> None:
+    released = json.loads(
+        (releases.CONTRACTS / releases.RELEASES[-1] / "interface.json").read_text()
+    )
+    assert sorted(set(released["values"][kind]) - set(current["values"][kind])) == []

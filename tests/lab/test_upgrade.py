@@ -1,7 +1,7 @@
-"""Upgrade the archive of the first release, in a lab of its own that this release has made.
+"""Upgrade the archive of each earlier release, in a lab whose nodes that release has deployed.
 
-The SLS of the deployment stay those of the first release, as MetalK8s's do when an operator
-upgrades the archive. Each test continues from the state that the test before it leaves.
+The SLS of the deployment stay those of the earlier release, as MetalK8s's do when an operator
+upgrades the archive. Each test continues from the state that the previous test leaves.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from typing import Any
 
 import pytest
 
-from tests import first_release
-from tests.lab import archive
+from tests import releases
+from tests.lab import archive, contract_recorder, recorder
 from tests.lab.hosts import (
     ENVIRONMENT,
     REPOSITORY,
@@ -44,7 +44,7 @@ LABEL = "      labels: {example.com/rack: r7}\n"
 
 @dataclass(frozen=True)
 class Stored:
-    """What the first release has stored: the report of worker-1, and the plan of infra-1."""
+    """What the earlier release has stored: the report of worker-1, and the plan of infra-1."""
 
     report: dict[str, Any]
     digest: str
@@ -61,9 +61,9 @@ def doing(name: str) -> dict[str, Any]:
     return dict((running() or {}).get("nodes", {}).get(name, {}))
 
 
-def make_lab_of_first_release(tree: Path) -> None:
+def create_lab_of_release(commit: str, tree: Path) -> None:
     """Make a cluster with the release's Salt tree, and install its archive there."""
-    old = first_release.lay_out(tree)
+    old = releases.lay_out(tree, commit)
     # Today's lab needs no programs that the cache lacks.
     shutil.rmtree(tree / "lab")
     shutil.copytree(REPOSITORY / "lab", tree / "lab")
@@ -89,17 +89,29 @@ def kill_run_of(name: str) -> None:
     on("bootstrap", "salt-master-container", "wait", timeout=150)
 
 
-@pytest.fixture(scope="module")
-def stored(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stored]:
+@pytest.fixture(scope="module", params=releases.RELEASES)
+def stored(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Stored]:
+    contract = releases.CONTRACTS / request.param
+    is_recording = os.environ.get("RECORD_CONTRACT") == request.param
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(ENVIRONMENT, "METALK8S_LAB_NAME", "metalk8s-upgrade")
-        make_lab_of_first_release(tmp_path_factory.mktemp("first"))
+        create_lab_of_release(request.param, tmp_path_factory.mktemp(request.param))
+        if is_recording:
+            recorder.start()
         text = on("bootstrap", "cat", DECLARATION).stdout
         labelled = text.replace("    worker-1:\n", f"    worker-1:\n{LABEL}")
         on("bootstrap", "tee", DECLARATION, stdin=labelled)
         report = succeeded("expand", "worker-1")
+        if is_recording:
+            contract_recorder.record_results(contract)
+            contract_recorder.record_events(contract)
         digest = succeeded("plan", "infra-1")["digest"]
         kill_run_of("cp-1")
+        if is_recording:
+            succeeded("request", "cp-2")
+            contract_recorder.record_stored_data(contract)
         yield Stored(report, digest)
         if not os.environ.get("KEEP_LAB"):
             lab("destroy")
@@ -137,7 +149,7 @@ def test_killed_run_is_resumed_and_the_old_node_is_left_alone() -> None:
 
 
 @pytest.mark.usefixtures("stored")
-def test_label_that_the_first_release_has_set_is_taken_away() -> None:
+def test_label_that_the_earlier_release_has_set_is_removed() -> None:
     kubectl("label", "node", "worker-1", "example.com/owner=others")
     text = on("bootstrap", "cat", DECLARATION).stdout
     assert "example.com/rack" in get("node", "worker-1")["metadata"]["labels"]
@@ -148,6 +160,6 @@ def test_label_that_the_first_release_has_set_is_taken_away() -> None:
 
 
 @pytest.mark.usefixtures("stored")
-def test_node_of_the_first_release_is_removed() -> None:
+def test_node_of_the_earlier_release_is_removed() -> None:
     succeeded("remove_node", "worker-1")
     assert names(get("nodes")) == ["bootstrap", "cp-1", "infra-1"]

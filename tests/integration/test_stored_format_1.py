@@ -1,7 +1,7 @@
 """What the first release has stored opens in this one: lock, journal, queue, reports, plans and the
 labels that registrations have set.
 
-``tests/contract/stored`` has the data of a cluster of the lab on which a run was killed.
+``tests/contract/211ce0a/stored`` has the data of a cluster of the lab on which a run was killed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.integration.apiserver import ApiServer
 from tests.integration.master import ROOT, Master
 from tests.timing import eventually
 
-STORED = ROOT / "tests" / "contract" / "stored"
+STORED = ROOT / "tests" / "contract" / "211ce0a" / "stored"
 API = {"ConfigMap": "/api/v1", "Lease": "/apis/coordination.k8s.io/v1"}
 RUN = "20261219003103"
 

@@ -1,0 +1,30 @@
+"""Earlier releases: their source from the Git history, and their recorded contracts."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.extension import ROOT
+
+FIRST = "211ce0a"
+# The commit of each release that introduced a stored format, oldest first.
+RELEASES = (FIRST, "b8444001")
+# One directory for each release, with what it offered and stored.
+CONTRACTS = ROOT / "tests" / "contract"
+
+
+def lay_out(directory: Path, commit: str) -> Path:
+    """Write the source of a release to a directory, and return the archive that it builds."""
+    source = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
+    if source.returncode:
+        pytest.skip(f"this clone does not have the commit {commit}")
+    subprocess.run(["tar", "x", "-C", str(directory)], input=source.stdout, check=True)
+    [program] = [*directory.glob("bundle/build.py"), *directory.glob("packaging/bundle/build.py")]
+    build = [sys.executable, str(program), str(directory / "dist")]
+    subprocess.run(build, cwd=directory, check=True)
+    [archive] = (directory / "dist").glob("*.tar.gz")
+    return archive
