@@ -1,6 +1,6 @@
-"""Client of etcd's gRPC gateway (JSON over HTTPS).
+"""A client for etcd's gRPC gateway (JSON over HTTPS).
 
-It uses the standard library only, so that it works on a fresh minion.
+It depends only on the standard library, so it works on a freshly installed minion.
 """
 
 from __future__ import annotations
@@ -8,91 +8,82 @@ from __future__ import annotations
 import base64
 import http.client
 import json
-import re
+import logging
 import ssl
+import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from http import HTTPStatus
+from typing import TypeVar, cast
 from urllib.parse import urlsplit
 
 from metalk8s_expand.errors import ConflictError, ExpandError, UnreachableError
-from metalk8s_expand.etcd.members import CLIENT_PORT, Alarm, Member, format_client_url
-from metalk8s_expand.parsing.addresses import canonicalize_url
-from metalk8s_expand.sanitize import sanitize
+from metalk8s_expand.etcd import responses
+from metalk8s_expand.etcd.members import CLIENT_PORT, Member, format_client_url
+from metalk8s_expand.etcd.responses import MemberList, Response, quote
 
-Object = Mapping[str, Any]
+__all__ = ["Credentials", "Etcd", "MemberList"]
+
+log = logging.getLogger(__name__)
+
 T = TypeVar("T")
-
+RequestBody = Mapping[str, object]
 
 PKI = "/etc/kubernetes/pki/etcd"
-LIST = "/v3/cluster/member/list"
-STATUS = "/v3/maintenance/status"
-# Learners refuse a linearizable list, and so does a voter that has lost its leader.
-SERIALIZABLE = {"linearizable": False}
-# gRPC codes of a member that is up but cannot serve (no leader, a learner, stopping, too slow):
-# they count as unreachable.
-UNAVAILABLE = (4, 14)
-# The longest answer that is read, and the longest text of it that is shown.
-MAX_RESPONSE_BYTES = 4 << 20
-SHOWN = 300
+MEMBER_LIST_PATH = "/v3/cluster/member/list"
+STATUS_PATH = "/v3/maintenance/status"
+# Learners reject a linearizable member list, and so does a voter that has lost its leader.
+SERIALIZABLE_READ = {"linearizable": False}
+# The gRPC codes DEADLINE_EXCEEDED and UNAVAILABLE. The member is running but cannot serve the
+# request (it has no leader, is a learner, is stopping or is too slow), so it counts as unreachable.
+UNAVAILABLE_CODES = (4, 14)
+MAX_RESPONSE_BYTES = 4 * 1024 * 1024
+MAX_PARALLEL_REQUESTS = 8
 
 
 @dataclass(frozen=True)
 class Credentials:
-    """Paths of a client certificate that etcd accepts."""
+    """The paths of etcd's CA certificate, and of a client certificate and its key."""
 
     ca: str = f"{PKI}/ca.crt"
     cert: str = f"{PKI}/healthcheck-client.crt"
     key: str = f"{PKI}/healthcheck-client.key"
 
 
-@dataclass(frozen=True)
-class MemberList:
-    """The list of one member, and the ID of its cluster; 0 if it is unknown."""
-
-    cluster_id: int
-    members: tuple[Member, ...]
-
-    @property
-    def identities(self) -> set[tuple[int, bool]]:
-        """The ID of each member, and whether it is a learner."""
-        return {(member.id, member.learner) for member in self.members}
-
-
 class Etcd:
-    """The members behind some client URLs.
-
-    Voters return the list of members (learners refuse it), and every member returns its status.
-    """
+    """A client for one etcd cluster. It tries the endpoints in ``urls`` in order."""
 
     def __init__(
         self, urls: Sequence[str], credentials: Credentials | None = None, timeout: float = 5.0
     ) -> None:
         self.urls = tuple(urls)
         self.timeout = timeout
-        self._paths = credentials or Credentials()
+        # A cache for members(). Clients that are given the same list query etcd only once.
+        self.member_cache: list[Member] | None = None
+        self._credentials = credentials or Credentials()
         self._context: ssl.SSLContext | None = None
-        # The cluster whose members the caller has judged last; 0 if it is unknown.
+        # The cluster that members() last described, or 0. The caller's decisions are based on that
+        # result, so changes are sent only to endpoints of the same cluster.
         self._cluster_id = 0
-        # If it is a list, the clients that share it ask for the members once.
-        self.shared: list[Member] | None = None
 
     def members(self) -> list[Member]:
-        """Return every member with its health; ``healthy`` is None when the member does not answer.
+        """Return all members with their health. ``healthy`` is None for an unresponsive member.
 
-        Each voter returns its own list as well. A voter whose list differs from the first one, or
-        that belongs to another cluster, is not healthy.
+        Every voter is also asked for its own member list. A voter is unhealthy if its list differs
+        from the first one received, or if it belongs to another cluster.
         """
-        if self.shared:
-            return list(self.shared)
-        listed = self._listed()
-        self._cluster_id = listed.cluster_id
-        with ThreadPoolExecutor(max_workers=8) as pool:
-            members = list(pool.map(lambda one: self._with_status(one, listed), listed.members))
-        if self.shared is not None:
-            self.shared[:] = members
+        if self.member_cache:
+            return list(self.member_cache)
+        member_list = self._listed()
+        self._cluster_id = member_list.cluster_id
+        with ThreadPoolExecutor(max_workers=MAX_PARALLEL_REQUESTS) as pool:
+            members = list(
+                pool.map(lambda member: self._with_status(member, member_list), member_list.members)
+            )
+        if self.member_cache is not None:
+            self.member_cache[:] = members
         return members
 
     def list_members(self) -> list[Member]:
@@ -102,218 +93,213 @@ class Etcd:
     def without(self, peer_url: str) -> Etcd:
         """Return a client that does not use the member at this peer URL as an endpoint.
 
-        A member that is still copying the database accepts connections and does not respond.
+        A member that is still copying the database accepts connections but does not respond.
         """
-        host = urlsplit(peer_url).hostname
-        urls = [url for url in self.urls if url != format_client_url(host or "")]
-        return Etcd(urls, self._paths, self.timeout)
+        excluded_url = format_client_url(urlsplit(peer_url).hostname or "")
+        urls = [url for url in self.urls if url != excluded_url]
+        return Etcd(urls, self._credentials, self.timeout)
 
     def add_learner(self, peer_url: str) -> int:
-        """Add a learner and return its ID. Raises ConflictError when etcd refuses."""
+        """Add a learner and return its ID. Raises ConflictError if etcd rejects it."""
+        log.debug("etcd: adding a learner at %s", quote(peer_url))
         body = {"peerURLs": [peer_url], "isLearner": True}
-        return self._any("/v3/cluster/member/add", body, lambda answer: int(answer["member"]["ID"]))
+        member_id = self._request_any(
+            "/v3/cluster/member/add", body, responses.parse_added_member_id
+        )
+        log.debug("etcd: added learner %x", member_id)
+        return member_id
 
     def promote(self, member_id: int) -> None:
-        """Make a learner a voter. Raises ConflictError while etcd finds it not in sync."""
-        self._any("/v3/cluster/member/promote", {"ID": str(member_id)}, dict)
+        """Promote a learner to a voter. Raises ConflictError if it has not caught up yet."""
+        log.debug("etcd: promoting learner %x", member_id)
+        self._request_any("/v3/cluster/member/promote", {"ID": str(member_id)}, dict)
+        log.debug("etcd: promoted member %x", member_id)
 
     def remove(self, member_id: int) -> None:
-        self._any("/v3/cluster/member/remove", {"ID": str(member_id)}, dict)
+        """Remove a member. Raises ConflictError if etcd rejects the removal."""
+        log.debug("etcd: removing member %x", member_id)
+        self._request_any("/v3/cluster/member/remove", {"ID": str(member_id)}, dict)
+        log.debug("etcd: removed member %x", member_id)
 
     def catch_up(self, url: str) -> None:
-        """Return when this member has all acknowledged writes; it must ask the leader.
+        """Block until the member at this URL has applied all acknowledged writes.
 
-        Raises UnreachableError when it cannot, because etcd has no quorum.
+        This is a linearizable read, so it raises UnreachableError if etcd has no quorum.
         """
         self._post(url, "/v3/kv/range", {"key": base64.b64encode(b"health").decode()})
 
     def leader(self) -> int:
-        """Return the leader's ID from the first voter that knows it; 0 when no voter does."""
+        """Return the leader's ID according to the first voter that has a leader, or 0."""
         for member in self._listed().members:
-            if member.client_url and not member.learner:
-                with suppress(ExpandError):
-                    if leader := self._ask(member.client_url, STATUS, {}, _leader):
-                        return leader
+            if member.learner or not member.client_url:
+                continue
+            with suppress(ExpandError):
+                leader_id = self._request(
+                    member.client_url, STATUS_PATH, {}, responses.parse_leader_id
+                )
+                if leader_id:
+                    return leader_id
         return 0
 
     def move_leader(self, leader_id: int, target_id: int) -> None:
-        """Transfer leadership to another voter; only the leader itself can do this.
+        """Ask the leader to transfer leadership to another voter.
 
-        Raises ConflictError when the member is no longer the leader.
+        Raises ConflictError if ``leader_id`` is no longer the leader.
         """
+        log.debug("etcd: transferring leadership from %x to %x", leader_id, target_id)
         for member in self._listed().members:
             if member.id == leader_id and member.client_url:
                 body = {"targetID": str(target_id)}
                 self._post(member.client_url, "/v3/maintenance/transfer-leadership", body)
                 return
         raise ConflictError(
-            f"etcd has no started member {leader_id:x} that can transfer the leadership"
+            f"etcd has no started member {leader_id:x} that can transfer the leadership",
+            code="etcd-leader-not-found",
         )
-
-    def _listed(self) -> MemberList:
-        return self._any(LIST, SERIALIZABLE, _member_list)
-
-    def _with_status(self, member: Member, listed: MemberList) -> Member:
-        if not member.client_url:
-            return replace(member, error="it has not started: it has no client URL")
-        url = member.client_url
-        try:
-            observed = self._ask(url, STATUS, {}, lambda answer: _observed(member, answer))
-            own = listed if member.learner else self._ask(url, LIST, SERIALIZABLE, _member_list)
-        except ExpandError as exc:
-            return replace(member, error=exc.message)
-        if listed.cluster_id and observed.cluster_id != listed.cluster_id:
-            error = f"it belongs to another etcd cluster, {observed.cluster_id:x}"
-        elif own.identities != listed.identities:
-            error = "its member list differs from that of the first voter that was asked"
-        else:
-            return observed
-        return replace(observed, healthy=False, error=error)
-
-    def _any(self, path: str, body: Object, read: Callable[[Object], T]) -> T:
-        """Return what ``read`` makes of the first answer of any endpoint.
-
-        A refusal is not final: a learner refuses a request that the next voter serves. Raises
-        ConflictError when every endpoint that answered refused, UnreachableError when none
-        answered.
-        """
-        refusals: list[str] = []
-        problems: list[str] = []
-        for url in self.urls:
-            try:
-                if path != LIST:
-                    self._ensure_same_cluster(url)
-                return self._ask(url, path, body, read)
-            except ConflictError as exc:
-                refusals.append(exc.message)
-            except UnreachableError as exc:
-                problems.append(exc.message)
-        if refusals:
-            raise ConflictError("; ".join([*refusals, *problems]))
-        raise UnreachableError(
-            f"no etcd member answers {path}: " + ("; ".join(problems) or "no endpoint is known"),
-            hint="check the etcd Pods on the control-plane nodes",
-            log="/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes",
-        )
-
-    def _ensure_same_cluster(self, url: str) -> None:
-        """Raise UnreachableError for a member of another cluster, as one from before a restore."""
-        if self._cluster_id:
-            found = self._ask(url, STATUS, {}, lambda status: int(status["header"]["cluster_id"]))
-            if found != self._cluster_id:
-                raise UnreachableError(f"etcd at {url} belongs to another cluster, {found:x}")
-
-    def _ask(self, url: str, path: str, body: Object, read: Callable[[Object], T]) -> T:
-        """Return what ``read`` makes of the answer of one endpoint.
-
-        Raises UnreachableError if the answer is not that of etcd.
-        """
-        answer = self._post(url, path, body)
-        try:
-            return read(answer)
-        except (KeyError, ValueError, TypeError, AttributeError, OverflowError) as exc:
-            text = sanitize(json.dumps(answer), SHOWN)
-            raise UnreachableError(f"etcd at {url} answers {path} with {text}") from exc
-
-    def _post(self, url: str, path: str, body: Object) -> dict[str, Any]:
-        try:
-            # A kubelet may report any text as its address.
-            parts = urlsplit(url)
-            connection = http.client.HTTPSConnection(
-                parts.hostname or "",
-                parts.port or CLIENT_PORT,
-                timeout=self.timeout,
-                context=self.tls(),
-            )
-            try:
-                connection.request(
-                    "POST", path, json.dumps(body), {"Content-Type": "application/json"}
-                )
-                response = connection.getresponse()
-                text = response.read(MAX_RESPONSE_BYTES).decode("utf-8", "replace")
-            finally:
-                connection.close()
-        except (OSError, ValueError, http.client.HTTPException) as exc:
-            raise UnreachableError(f"etcd at {url} does not answer: {exc}") from exc
-        try:
-            value = json.loads(text)
-        except (ValueError, RecursionError):
-            value = {}
-        if response.status == 200 and isinstance(value, dict):
-            return value
-        told = value.get("message") if isinstance(value, dict) else None
-        reason = _text(told or text)
-        if not isinstance(value, dict) or value.get("code") in UNAVAILABLE:
-            raise UnreachableError(f"etcd at {url} cannot serve {path}: {reason}")
-        raise ConflictError(f"etcd at {url} refuses {path}: {reason}")
 
     def tls(self) -> ssl.SSLContext:
+        """Return the TLS context that all requests share. It is created on first use."""
         if self._context is None:
             self._context = self.create_tls_context()
         return self._context
 
     def create_tls_context(self) -> ssl.SSLContext:
         """Return a new context with the client certificate, which the caller may modify."""
-        context = ssl.create_default_context(cafile=self._paths.ca)
-        context.load_cert_chain(self._paths.cert, self._paths.key)
+        context = ssl.create_default_context(cafile=self._credentials.ca)
+        context.load_cert_chain(self._credentials.cert, self._credentials.key)
         return context
 
+    def _listed(self) -> MemberList:
+        """Fetch the member list from the first endpoint that serves it."""
+        return self._request_any(MEMBER_LIST_PATH, SERIALIZABLE_READ, responses.parse_member_list)
 
-def _member_list(answer: Object) -> MemberList:
-    """Return the members as the list describes them, of unknown health."""
-    members = []
-    for item in answer.get("members") or ():
-        client_urls = item.get("clientURLs") or [""]
-        member = Member(
-            id=int(item["ID"]),
-            name=_text(item.get("name") or ""),
-            peer_urls=tuple(canonicalize_url(_text(url)) for url in item.get("peerURLs") or ()),
-            learner=item.get("isLearner", False) is True,
-            client_url=_text(client_urls[0]),
-        )
-        members.append(member)
-    return MemberList(int((answer.get("header") or {}).get("cluster_id", 0)), tuple(members))
+    def _with_status(self, member: Member, reference: MemberList) -> Member:
+        """Query one member's health, and check that it agrees with the ``reference`` list."""
+        url = member.client_url
+        if not url:
+            return replace(member, error="it has not started: it has no client URL")
+        try:
+            observed = self._request(
+                url, STATUS_PATH, {}, lambda status: responses.apply_status(member, status)
+            )
+            if member.learner:
+                # Learners do not serve the member list.
+                reported = reference
+            else:
+                reported = self._request(
+                    url, MEMBER_LIST_PATH, SERIALIZABLE_READ, responses.parse_member_list
+                )
+        except ExpandError as exc:
+            return replace(member, error=exc.message)
 
-
-def _text(value: object) -> str:
-    return sanitize(value, SHOWN)
-
-
-def _leader(status: Object) -> int:
-    return int(status.get("leader", 0))
-
-
-# A member lists the alarms of the cluster among its errors, as the text of the protobuf message.
-# The endpoint for alarms is no replacement: it needs the quorum.
-_ALARM = re.compile(r"\s*memberID:\s*(\d+)\s+alarm:\s*(\w+)\s*")
-
-
-def _observed(member: Member, status: Object) -> Member:
-    errors: list[str] = []
-    alarms: list[Alarm] = []
-    for item in status.get("errors") or ():
-        alarm = _ALARM.fullmatch(str(item))
-        if alarm:
-            alarms.append(Alarm(int(alarm[1]), alarm[2]))
+        if reference.cluster_id and observed.cluster_id != reference.cluster_id:
+            error = f"it belongs to another etcd cluster, {observed.cluster_id:x}"
+        elif reported.identities != reference.identities:
+            error = "its member list differs from that of the first voter that was asked"
         else:
-            errors.append(_text(item))
-    leader = _leader(status)
-    if not leader:
-        errors.append("it has no leader")
-    header = status["header"]
-    answered_by = int(header.get("member_id", member.id))
-    if answered_by != member.id:
-        errors.append(f"the member {answered_by:x} answers at its address")
-    return replace(
-        member,
-        answered_by=answered_by,
-        healthy=not errors,
-        learner=bool(status.get("isLearner", member.learner)),
-        cluster_id=int(header["cluster_id"]),
-        leads=leader == member.id,
-        db_size=int(status["dbSize"]) if "dbSize" in status else None,
-        raft_index=int(status.get("raftIndex", 0)),
-        applied_index=int(status.get("raftAppliedIndex", 0)),
-        error="; ".join(errors) or None,
-        alarms=tuple(alarms),
-    )
+            return observed
+        return replace(observed, healthy=False, error=error)
+
+    def _request_any(self, path: str, body: RequestBody, parse: Callable[[Response], T]) -> T:
+        """Send a request to each endpoint in turn, and parse the first successful response.
+
+        A rejection is not final, because a learner rejects requests that a voter would serve.
+        Raises ConflictError if every endpoint that responded rejected the request, and
+        UnreachableError if none responded.
+        """
+        rejections: list[str] = []
+        failures: list[str] = []
+        for url in self.urls:
+            try:
+                if path != MEMBER_LIST_PATH:
+                    self._ensure_same_cluster(url)
+                return self._request(url, path, body, parse)
+            except ConflictError as exc:
+                rejections.append(exc.message)
+            except UnreachableError as exc:
+                failures.append(exc.message)
+        if rejections:
+            raise ConflictError("; ".join(rejections + failures), code="etcd-request-rejected")
+        reasons = "; ".join(failures) or "no endpoint is known"
+        raise UnreachableError(
+            f"no etcd member answers {path}: {reasons}",
+            code="etcd-unreachable",
+            hint="check the etcd Pods on the control-plane nodes",
+            log="/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes",
+        )
+
+    def _ensure_same_cluster(self, url: str) -> None:
+        """Raise UnreachableError if the endpoint is in another cluster, as after a restore."""
+        if not self._cluster_id:
+            return
+        cluster_id = self._request(url, STATUS_PATH, {}, responses.parse_cluster_id)
+        if cluster_id != self._cluster_id:
+            raise UnreachableError(
+                f"etcd at {url} belongs to another cluster, {cluster_id:x}",
+                code="etcd-cluster-mismatch",
+            )
+
+    def _request(self, url: str, path: str, body: RequestBody, parse: Callable[[Response], T]) -> T:
+        """Send a request to one endpoint. Raises UnreachableError for a malformed response."""
+        response = self._post(url, path, body)
+        try:
+            return parse(response)
+        except responses.PARSE_ERRORS as exc:
+            raise UnreachableError(
+                f"etcd at {url} answers {path} with {quote(json.dumps(response))}",
+                code="etcd-invalid-response",
+            ) from exc
+
+    def _post(self, url: str, path: str, body: RequestBody) -> Response:
+        """Send a request to one endpoint and decode the JSON response.
+
+        Raises ConflictError if etcd rejects the request, and UnreachableError if it is unavailable.
+        """
+        started = time.monotonic()
+        try:
+            status, text = self._send(url, path, body)
+        except (OSError, ValueError, http.client.HTTPException) as exc:
+            elapsed = time.monotonic() - started
+            log.debug("etcd: POST %s%s failed in %.3f s: %s", quote(url), path, elapsed, quote(exc))
+            raise UnreachableError(
+                f"etcd at {url} does not answer: {exc}", code="etcd-unreachable"
+            ) from exc
+        elapsed = time.monotonic() - started
+        log.debug("etcd: POST %s%s returned %s in %.3f s", quote(url), path, status, elapsed)
+
+        try:
+            payload = json.loads(text)
+        except (ValueError, RecursionError):
+            payload = {}
+        if not isinstance(payload, dict):
+            raise UnreachableError(
+                f"etcd at {url} cannot serve {path}: {quote(text)}", code="etcd-invalid-response"
+            )
+        if status == HTTPStatus.OK:
+            return cast(Response, payload)
+        reason = quote(payload.get("message") or text)
+        if payload.get("code") in UNAVAILABLE_CODES:
+            raise UnreachableError(
+                f"etcd at {url} cannot serve {path}: {reason}", code="etcd-unreachable"
+            )
+        raise ConflictError(f"etcd at {url} refuses {path}: {reason}", code="etcd-request-rejected")
+
+    def _send(self, url: str, path: str, body: RequestBody) -> tuple[int, str]:
+        """Return the HTTP status and the body of the response.
+
+        Raises ValueError for a malformed URL: a kubelet can report any string as its address.
+        """
+        endpoint = urlsplit(url)
+        connection = http.client.HTTPSConnection(
+            endpoint.hostname or "",
+            endpoint.port or CLIENT_PORT,
+            timeout=self.timeout,
+            context=self.tls(),
+        )
+        try:
+            connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
+            response = connection.getresponse()
+            text = response.read(MAX_RESPONSE_BYTES).decode("utf-8", "replace")
+        finally:
+            connection.close()
+        return response.status, text

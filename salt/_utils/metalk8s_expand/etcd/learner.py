@@ -1,8 +1,11 @@
-"""Add and promote an etcd learner under the quorum guard, for both kinds of deployment.
+"""Add and promote etcd learners under the quorum guard, in MetalK8s and standalone clusters.
 
-Each function is one attempt, and reads the members first. A run may have been killed between any
-two lines, and the response to a change may have been lost although etcd applied it.
-``before_change`` is called right before the change, and raises if the run may no longer make it.
+Each function makes one attempt, and returns ``Pending`` if the caller should retry. Every attempt
+starts by reading the members: an earlier run may have been killed at any point, and etcd may have
+applied a change whose response was lost.
+
+``before_change`` is called immediately before the change is sent to etcd. It should raise if the
+run is no longer allowed to make the change, for example because it has lost the lock.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ GUARD_HINT = "make every etcd member healthy, then run the same command again"
 def try_add(
     etcd: Etcd, name: str, peer_url: str, before_change: Callable[[], object]
 ) -> bool | Pending:
-    """Add the learner unless it is a member already or the guard refuses."""
+    """Add a learner if it is safe. Return True once a member has this peer URL."""
     members = etcd.members()
     if find_by_peer_url(members, peer_url) is not None:
         return True
@@ -44,9 +47,9 @@ def try_promote(
     max_lag: int = quorum.MAX_LAG,
     validate: Callable[[Sequence[Member], Member], object] = lambda members, member: None,
 ) -> bool | Pending:
-    """Promote the learner unless the guard refuses. Return True when etcd lists it as a voter.
+    """Promote a learner if it is safe. Return True once etcd lists it as a started voter.
 
-    ``validate`` gets all members and this one, and raises if waiting cannot help.
+    ``validate`` is called with all members and the learner. It should raise if a retry is useless.
     """
     members = etcd.members()
     member = find_by_peer_url(members, peer_url)

@@ -1,54 +1,72 @@
-"""etcd members and their URLs, and which node each belongs to."""
+"""etcd members, their URLs, and how to match members with nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from metalk8s_expand.parsing.addresses import format_url
 
 CLIENT_PORT = 2379
 PEER_PORT = 2380
+# The page of the documentation that explains how to recover from an alarm.
+ALARM_GUIDE = "docs/troubleshooting.md"
+
+# The addresses of all known nodes, by node name. The first entry is the declared address, or "" for
+# an undeclared node. The remaining entries are the addresses that the node's kubelet reports.
+NodeAddresses = Mapping[str, Sequence[str]]
 
 
 @dataclass(frozen=True)
 class Alarm:
-    """An alarm of the cluster, raised by one member; ``kind`` is a name such as NOSPACE."""
+    """A cluster-wide etcd alarm."""
 
+    # The member that raised the alarm.
     member_id: int
+    # The alarm type, such as NOSPACE.
     kind: str
+    # Where to read about recovery. The client resolves this to the installed copy of the page.
+    guide: str = field(default=ALARM_GUIDE, compare=False)
 
 
 @dataclass(frozen=True)
 class Member:
-    """An etcd member from the voters' member list and its own Status; None means unknown.
+    """An entry of etcd's member list, combined with the member's own status response.
 
-    A member without a name was added and has never started. ``db_size`` is the size of its store
-    on disk in bytes. ``answered_by`` is the ID of the member whose data the process at its address
-    has. ``alarms`` are those of the cluster, which every member reports; they do not
-    make the member unhealthy.
+    Fields that come from the status are None if the member was not queried or did not respond.
     """
 
     id: int
+    # Empty if the member was added but has never started.
     name: str
     peer_urls: tuple[str, ...] = ()
     learner: bool = False
     healthy: bool | None = None
     cluster_id: int | None = None
+    # The last Raft log entry that the member knows to be committed.
     raft_index: int | None = None
+    # The last Raft log entry that the member has applied.
     applied_index: int | None = None
+    # Why the member is unhealthy, or why its health is unknown.
     error: str | None = None
+    # Empty if the member has never started.
     client_url: str = ""
+    # Whether the member is the leader.
     leads: bool = False
+    # The size of the database on disk, in bytes.
     db_size: int | None = None
+    # The cluster's alarms. Every member reports them, and they do not make it unhealthy.
     alarms: tuple[Alarm, ...] = ()
+    # The member ID in the status response. It differs from ``id`` if the process at this address
+    # runs with another member's data.
     answered_by: int | None = None
 
     @property
     def title(self) -> str:
-        return (
-            f"{self.name or 'unnamed'} ({self.id:x}, {', '.join(self.peer_urls) or 'no peer URL'})"
-        )
+        """The member's name, ID and peer URLs, for use in messages."""
+        name = self.name or "unnamed"
+        peer_urls = ", ".join(self.peer_urls) or "no peer URL"
+        return f"{name} ({self.id:x}, {peer_urls})"
 
 
 def format_peer_url(address: str) -> str:
@@ -60,54 +78,62 @@ def format_client_url(address: str) -> str:
 
 
 def find_by_peer_url(members: Iterable[Member], url: str) -> Member | None:
-    """Return the member with this peer URL, which is unique; None without such a member."""
+    """Return the member with this peer URL, or None. Peer URLs are unique within a cluster."""
     return next((member for member in members if url in member.peer_urls), None)
 
 
-def find_by_node(
-    members: Sequence[Member], name: str, addresses: Mapping[str, Sequence[str]]
-) -> Member | None:
-    """Return the member of the node ``name``: the one with the peer URL of the node.
+def find_by_node(members: Sequence[Member], name: str, addresses: NodeAddresses) -> Member | None:
+    """Return the etcd member that belongs to the node ``name``, or None.
 
-    A member may have any name, and has none before it starts. ``addresses`` has all known nodes:
-    the declared address of each, empty without one, then those that its kubelet reports.
+    Members are matched mainly by peer URL, because a member can have any name and has none until
+    it starts. Addresses can be wrong too: an operator may mistype one or rename a node in the
+    pillar, and a kubelet may report another node's address. The rules are, in order:
 
-    Either kind of address may be wrong: an operator may mistype a declaration or rename a node in
-    it, and a kubelet may report the address of another node. A member whose name and reported
-    address both belong to one node is therefore that node's, whatever is declared. Otherwise the
-    declared address decides, then a reported one that no other node has. The name alone decides
-    last, and only for a member at an address that no other node has: the member that a node has
-    left behind when it got another address.
+    1. A member whose name and address both match what another node reports is never returned.
+    2. The member at the node's declared address.
+    3. The member that has the node's name and one of its reported addresses.
+    4. The member at one of the node's reported addresses, if no other node has that address.
+    5. The member with the node's name, if no other node has that member's address. This finds the
+       member that a node left behind when its address changed.
     """
-    members = [item for item in members if _confirmed_owner(item, addresses) in (None, name)]
-    declared, *reported = addresses.get(name) or ("",)
-    if declared and (member := find_by_peer_url(members, format_peer_url(declared))):
-        return member
-    if member := next((item for item in members if _confirmed_owner(item, addresses)), None):
-        return member
-    urls = [format_peer_url(address) for address in reported]
-    if not any(item.name == name or set(urls).intersection(item.peer_urls) for item in members):
-        # Most nodes of a fleet have no member, and to compare all addresses for each takes minutes.
-        return None
-    free = find_unclaimed(members, {**addresses, name: ()})
-    for url in urls:
-        if member := find_by_peer_url(free, url):
+    candidates = [
+        member for member in members if _find_confirmed_owner(member, addresses) in (None, name)
+    ]
+    declared_address, *reported_addresses = addresses.get(name) or ("",)
+    if declared_address:
+        member = find_by_peer_url(candidates, format_peer_url(declared_address))
+        if member:
             return member
-    return next((member for member in free if member.name == name), None)
+    for member in candidates:
+        if _find_confirmed_owner(member, addresses):
+            return member
+
+    reported_urls = [format_peer_url(address) for address in reported_addresses]
+    has_name_match = any(member.name == name for member in candidates)
+    has_url_match = any(find_by_peer_url(candidates, url) for url in reported_urls)
+    if not has_name_match and not has_url_match:
+        # Most nodes have no member. In a large cluster, comparing each of them with the addresses
+        # of all other nodes would take minutes.
+        return None
+    unclaimed = find_unclaimed(candidates, {**addresses, name: ()})
+    for url in reported_urls:
+        member = find_by_peer_url(unclaimed, url)
+        if member:
+            return member
+    return next((member for member in unclaimed if member.name == name), None)
 
 
-def _confirmed_owner(member: Member, addresses: Mapping[str, Sequence[str]]) -> str | None:
+def find_unclaimed(members: Iterable[Member], addresses: NodeAddresses) -> list[Member]:
+    """Return the members whose peer URLs match no address of any node."""
+    claimed_urls: set[str] = set()
+    for node_addresses in addresses.values():
+        claimed_urls.update(format_peer_url(address) for address in node_addresses if address)
+    return [member for member in members if claimed_urls.isdisjoint(member.peer_urls)]
+
+
+def _find_confirmed_owner(member: Member, addresses: NodeAddresses) -> str | None:
     """Return the node that has the member's name and reports its address, if there is one."""
-    reported = addresses.get(member.name, ())[1:]
-    is_confirmed = any(format_peer_url(address) in member.peer_urls for address in reported)
-    return member.name if is_confirmed else None
-
-
-def find_unclaimed(
-    members: Iterable[Member], addresses: Mapping[str, Sequence[str]]
-) -> list[Member]:
-    """Return the members whose peer URL is that of no node; ``addresses`` as in ``member_of``."""
-    taken = {
-        format_peer_url(address) for known in addresses.values() for address in known if address
-    }
-    return [member for member in members if not taken.intersection(member.peer_urls)]
+    reported_addresses = addresses.get(member.name, ())[1:]
+    if any(format_peer_url(address) in member.peer_urls for address in reported_addresses):
+        return member.name
+    return None

@@ -1,40 +1,57 @@
-"""Guard etcd's quorum: decide whether a membership change is safe from the members' own status.
+"""The quorum guard: decide from the members' status whether a membership change is safe.
 
-The rule is Cluster API's: healthy voters ≥ ⌊projected voters / 2⌋ + 1, where the new member counts
-as a voter that is not healthy yet. The only exception is growth from one voter to two, since
-otherwise no cluster could grow. A member of unknown health is not healthy.
+The rule is the one that Cluster API uses: healthy voters ≥ ⌊projected voters / 2⌋ + 1, where a new
+member counts as a voter that is not healthy yet. The only exception is growing from one voter to
+two, because otherwise no cluster could ever grow. A member of unknown health counts as unhealthy.
+
+Each ``find_*_problems`` function returns messages for the operator, and none if the check passes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
+from typing import TypedDict
 
-from metalk8s_expand.documentation import locate_document
-from metalk8s_expand.etcd.members import Member
+from metalk8s_expand.etcd.members import Alarm, Member
 from metalk8s_expand.hints import format_command
 
-# etcd promotes a learner at 90 % of the leader's index. On a long log that is far behind, so this
-# limits the number of entries as well.
+# The number of Raft log entries by which a learner may trail when it is promoted. etcd itself
+# requires only 90% of the leader's index, which is far behind if the log is long.
 MAX_LAG = 1000
-MANUAL_PAGE = "docs/troubleshooting.md"
 
-# What an alarm means, and its remedy. etcd keeps an alarm until an operator disarms it.
-ALARMS = {
+# What each alarm means and how to fix it. etcd keeps an alarm until an operator disarms it.
+ALARM_HINTS = {
     "NOSPACE": (
         "a store has reached its quota, so etcd accepts no write; run etcdctl compact REVISION,"
-        f" etcdctl defrag --cluster and etcdctl alarm disarm, see {locate_document(MANUAL_PAGE)}"
+        " etcdctl defrag --cluster and etcdctl alarm disarm"
     ),
     "CORRUPT": (
         "the data of this member differs from that of the others, so etcd serves no request;"
-        f" replace the member, then run etcdctl alarm disarm, see {locate_document(MANUAL_PAGE)}"
+        " replace the member, then run etcdctl alarm disarm"
     ),
 }
-UNKNOWN_ALARM = "read etcd's documentation of this alarm, then run etcdctl alarm disarm"
+UNKNOWN_ALARM_HINT = "read etcd's documentation of this alarm, then run etcdctl alarm disarm"
 
 
-def format_replace_commands(name: str, add: str = "") -> str:
-    """Return the commands that replace a member. ``add`` adds a node that the pillar lacks."""
-    return f"{format_command('remove_node', name)}, then {add or format_command('expand', name)}"
+class FaultTolerance(TypedDict):
+    """How close a cluster is to losing quorum, as it appears in JSON output."""
+
+    voters: int
+    # The number of healthy voters.
+    healthy: int
+    # The number of voters that make a quorum.
+    needed: int
+    # How many more voters can fail. It is negative if quorum is already lost.
+    failures: int
+
+
+def format_replace_commands(name: str, add_command: str | None = None) -> str:
+    """Return the commands that replace a node's member: remove the node, then add it again.
+
+    Pass ``add_command`` for a node that is not in the pillar, which ``expand`` cannot add.
+    """
+    add_command = add_command or format_command("expand", name)
+    return f"{format_command('remove_node', name)}, then {add_command}"
 
 
 def list_voters(members: Iterable[Member]) -> tuple[Member, ...]:
@@ -45,22 +62,20 @@ def list_healthy_voters(members: Iterable[Member]) -> tuple[Member, ...]:
     return tuple(member for member in list_voters(members) if member.healthy is True)
 
 
-def compute_quorum(count: int) -> int:
-    return count // 2 + 1
+def compute_quorum(voters: int) -> int:
+    return voters // 2 + 1
 
 
-def compute_tolerance(members: Sequence[Member]) -> dict[str, int]:
-    """Return the voters, and how many more ``failures`` they survive, negative without quorum.
-
-    Learners have no vote and count nowhere.
-    """
-    count, healthy = len(list_voters(members)), len(list_healthy_voters(members))
-    needed = compute_quorum(count)
-    return {"voters": count, "healthy": healthy, "needed": needed, "failures": healthy - needed}
+def compute_tolerance(members: Sequence[Member]) -> FaultTolerance:
+    """Count the voters and the failures that the cluster can survive. Learners do not count."""
+    voters = len(list_voters(members))
+    healthy = len(list_healthy_voters(members))
+    needed = compute_quorum(voters)
+    return {"voters": voters, "healthy": healthy, "needed": needed, "failures": healthy - needed}
 
 
 def compute_lag(members: Iterable[Member], member: Member) -> int | None:
-    """Return how many log entries a member is behind the most advanced healthy voter.
+    """Return by how many log entries a member trails the most advanced healthy voter.
 
     Return None if either index is unknown.
     """
@@ -72,30 +87,28 @@ def compute_lag(members: Iterable[Member], member: Member) -> int | None:
     return max(0, max(indexes) - member.applied_index)
 
 
-def find_add_problems(
-    members: Sequence[Member], newcomer_name: str, newcomer_peer_url: str
-) -> list[str]:
-    """Return the reasons why this new member may not be added; empty if it may.
+def find_add_problems(members: Sequence[Member], name: str, peer_url: str) -> list[str]:
+    """Check whether a member with this name and peer URL can be added safely.
 
-    A learner with the new member's own peer URL is no obstacle: an interrupted run added it.
+    An existing learner at the same peer URL is not a problem: an interrupted run added it.
     """
-    others = [member for member in members if newcomer_peer_url not in member.peer_urls]
+    others = [member for member in members if peer_url not in member.peer_urls]
     return [
         *find_cluster_problems(members),
-        *_foreign_problems(others),
-        *_taken_problems(members, newcomer_name, newcomer_peer_url),
-        *_growth_problems(members, newcomer_name),
+        *_find_unfinished_additions(others),
+        *_find_duplicates(members, name, peer_url),
+        *_find_growth_problems(members, name),
     ]
 
 
 def find_promote_problems(
     members: Sequence[Member], learner_id: int, max_lag: int = MAX_LAG
 ) -> list[str]:
-    """Return the reasons why this learner may not become a voter; empty if it may.
+    """Check whether a learner can be promoted safely.
 
-    A member that is already a voter is no problem: the reply to an earlier promote may be lost.
+    A member that is already a voter passes: the response to its promotion may have been lost.
     """
-    learner = _by_id(members, learner_id)
+    learner = _find_by_id(members, learner_id)
     if learner is None:
         return [f"etcd has no member {learner_id:x}: nothing to promote; add it again"]
     if not learner.learner:
@@ -103,186 +116,196 @@ def find_promote_problems(
     others = [member for member in members if member.id != learner_id]
     return [
         *find_cluster_problems(members),
-        *_foreign_problems(others),
+        *_find_unfinished_additions(others),
         *find_readiness_problems(members, learner, max_lag),
-        *_growth_problems(members, learner.title),
+        *_find_growth_problems(members, learner.title),
     ]
 
 
 def find_remove_problems(members: Sequence[Member], member_id: int) -> list[str]:
-    """Return the reasons why this member may not be removed; empty if it may.
+    """Check whether a member can be removed safely.
 
-    While the addition of another member is unfinished, only an unfinished member may be removed.
-    This allows cleaning up an unfinished addition. A member that answers for another cluster may
-    be removed if the others are one cluster.
+    While another member is still joining, only a learner or an unstarted member may be removed,
+    which allows a failed addition to be cleaned up. A member that reports a different cluster ID
+    may be removed if the remaining members agree on theirs.
     """
-    leaving = _by_id(members, member_id)
+    leaving = _find_by_id(members, member_id)
     if leaving is None:
         return [f"etcd has no member {member_id:x}: nothing to remove"]
-    staying = [member for member in members if member.id != member_id]
-    return [
-        *find_alarm_problems(members),
-        *find_identity_problems(staying if list_voters(staying) else members),
-        *_shrink_problems(members, staying, leaving),
-        *([] if _unfinished(leaving) else _foreign_problems(staying)),
-    ]
+    remaining = [member for member in members if member.id != member_id]
+    problems = find_alarm_problems(members)
+    problems += find_identity_problems(remaining if list_voters(remaining) else members)
+    problems += _find_shrink_problems(members, remaining, leaving)
+    if not _is_joining(leaving):
+        problems += _find_unfinished_additions(remaining)
+    return problems
 
 
 def find_restart_problems(members: Sequence[Member], member: Member) -> list[str]:
-    """Return why this member may not be restarted: the quorum needs its vote."""
-    healthy = list_healthy_voters(members)
-    count = len(list_voters(members))
-    if member not in healthy or len(healthy) - 1 >= compute_quorum(count):
+    """Check whether the cluster keeps its quorum while this member restarts."""
+    healthy_voters = list_healthy_voters(members)
+    voters = len(list_voters(members))
+    needed = compute_quorum(voters)
+    remaining = len(healthy_voters) - 1
+    if member not in healthy_voters or remaining >= needed:
         return []
     return [
-        f"etcd needs {compute_quorum(count)} of its {count} voters, and only"
-        f" {len(healthy) - 1} would be"
-        f" left while {member.title} restarts ({_blame(members)})"
+        f"etcd needs {needed} of its {voters} voters, and only {remaining} would be left while"
+        f" {member.title} restarts ({_summarize_unhealthy_voters(members)})"
     ]
 
 
 def find_cluster_problems(members: Sequence[Member]) -> list[str]:
-    """Return why no member may be added, promoted or removed: an alarm, no voter, two clusters."""
+    """Check for what blocks every membership change: alarms, no voters, or mixed cluster IDs."""
     return find_alarm_problems(members) + find_identity_problems(members)
 
 
 def find_alarm_problems(members: Sequence[Member]) -> list[str]:
-    """Return each alarm of the cluster once, with its remedy. An alarm is no fault of one node."""
+    """Describe each alarm and its fix once. An alarm concerns the cluster, not a single node."""
     names = {member.id: member.name for member in members}
-    alarms = dict.fromkeys(alarm for member in members for alarm in member.alarms)
-    return [
-        f"etcd has the alarm {alarm.kind} of member {names.get(alarm.member_id) or 'unnamed'}"
-        f" ({alarm.member_id:x}): {ALARMS.get(alarm.kind, UNKNOWN_ALARM)}"
-        for alarm in alarms
-    ]
+    alarms: list[Alarm] = []
+    for member in members:
+        alarms.extend(member.alarms)
+    problems = []
+    for alarm in dict.fromkeys(alarms):
+        name = names.get(alarm.member_id) or "unnamed"
+        problems.append(
+            f"etcd has the alarm {alarm.kind} of member {name} ({alarm.member_id:x}):"
+            f" {_format_alarm_hint(alarm)}"
+        )
+    return problems
 
 
 def find_identity_problems(members: Sequence[Member]) -> list[str]:
-    """Return why the member list is no basis for a decision: no voter, or several clusters."""
+    """Check that the members include a voter and all report the same cluster ID."""
     if not list_voters(members):
         return [
             "no voting etcd member is known: read the member list of the existing members first"
         ]
-    ids = sorted({member.cluster_id for member in members if member.cluster_id is not None})
-    if len(ids) < 2:
+    cluster_ids = {member.cluster_id for member in members if member.cluster_id is not None}
+    if len(cluster_ids) < 2:
         return []
-    answers = [
+    reported_ids = ", ".join(
         f"{member.name or member.id}: {member.cluster_id:x}"
         for member in members
         if member.cluster_id is not None
-    ]
+    )
     return [
-        f"etcd members answer with different cluster IDs ({', '.join(answers)}): they belong to"
+        f"etcd members answer with different cluster IDs ({reported_ids}): they belong to"
         " different clusters"
     ]
 
 
 def find_health_problems(members: Sequence[Member]) -> list[str]:
-    """Return the problems of a finished cluster: an alarm, a learner, an unhealthy voter, two
-    cluster IDs.
-    """
-    return [
-        *find_alarm_problems(members),
-        *(f"etcd member {member.title} is still a learner" for member in members if member.learner),
-        *(_unhealthy(member) for member in members if member.healthy is not True),
-        *find_identity_problems(members),
-    ]
+    """Check that the cluster has no alarms, only healthy voters, and a single cluster ID."""
+    problems = find_alarm_problems(members)
+    for member in members:
+        if member.learner:
+            problems.append(f"etcd member {member.title} is still a learner")
+    for member in members:
+        if member.healthy is not True:
+            problems.append(_describe_unhealthy(member))
+    return problems + find_identity_problems(members)
 
 
 def find_steady_state_problems(members: Sequence[Member]) -> list[str]:
-    """Return the problems of a cluster whose membership stays the same during a run.
+    """Check the cluster before a run that does not change its membership.
 
-    A voter may be down, since the run may be the one that repairs it.
+    A minority of voters may be down, because the run may be the one that repairs them.
     """
-    problems = find_cluster_problems(members) + [
-        f"etcd member {member.title} is a learner or has never started: finish its addition or"
-        " remove it first"
-        for member in members
-        if _unfinished(member)
-    ]
-    count, healthy = len(list_voters(members)), len(list_healthy_voters(members))
-    if count and healthy < compute_quorum(count):
-        ill = "; ".join(
+    problems = find_cluster_problems(members)
+    for member in members:
+        if _is_joining(member):
+            problems.append(
+                f"etcd member {member.title} is a learner or has never started: finish its"
+                " addition or remove it first"
+            )
+    voters = len(list_voters(members))
+    healthy = len(list_healthy_voters(members))
+    if voters and healthy < compute_quorum(voters):
+        errors = "; ".join(
             f"{member.title}: {member.error or 'no answer'}"
             for member in list_voters(members)
             if not member.healthy
         )
-        problems.append(f"etcd has no quorum: {healthy} of {count} voters are healthy ({ill})")
+        problems.append(f"etcd has no quorum: {healthy} of {voters} voters are healthy ({errors})")
     return problems
 
 
 def find_readiness_problems(
     members: Sequence[Member], member: Member, max_lag: int = MAX_LAG
 ) -> list[str]:
-    """Return the reasons why this member, learner or voter, is not started, healthy and current."""
+    """Check that a learner or voter has started, is healthy and has caught up."""
     if not member.name:
         return [f"etcd member {member.title} has never started"]
     if member.healthy is not True:
-        return [_unhealthy(member)]
-    behind = compute_lag(members, member)
-    if behind is None:
+        return [_describe_unhealthy(member)]
+    lag = compute_lag(members, member)
+    if lag is None:
         return [f"the lag of etcd member {member.title} is unknown"]
-    if behind <= max_lag:
+    if lag <= max_lag:
+        return []
+    return [f"etcd member {member.title} lags {lag} entries behind, at most {max_lag} are allowed"]
+
+
+def _find_growth_problems(members: Sequence[Member], new_member: str) -> list[str]:
+    """Check that the healthy voters alone would be a quorum after one more voter is added."""
+    voters = len(list_voters(members))
+    healthy = len(list_healthy_voters(members))
+    needed = compute_quorum(voters + 1)
+    is_single_healthy_voter = voters == healthy == 1
+    if healthy >= needed or is_single_healthy_voter:
         return []
     return [
-        f"etcd member {member.title} lags {behind} entries behind, at most {max_lag} are allowed"
+        f"etcd would have {voters + 1} voters with {new_member} and need {needed} of the current"
+        f" {voters} healthy: {healthy} are ({_summarize_unhealthy_voters(members)}); repair the"
+        " other members first"
     ]
 
 
-def _growth_problems(members: Sequence[Member], newcomer: str) -> list[str]:
-    count, healthy = len(list_voters(members)), len(list_healthy_voters(members))
-    if healthy >= compute_quorum(count + 1) or count == healthy == 1:
-        return []
-    return [
-        f"etcd would have {count + 1} voters with {newcomer} and need"
-        f" {compute_quorum(count + 1)} of the"
-        f" current {count} healthy: {healthy} are ({_blame(members)}); repair the other members"
-        " first"
-    ]
-
-
-def _shrink_problems(
-    members: Sequence[Member], staying: Sequence[Member], leaving: Member
-) -> Iterator[str]:
-    count, healthy = len(list_voters(members)), len(list_healthy_voters(members))
-    if healthy < compute_quorum(count):
-        yield (
-            f"etcd has no quorum: {healthy} of {count} voters healthy ({_blame(members)}); repair a"
-            " member first"
+def _find_shrink_problems(
+    members: Sequence[Member], remaining: Sequence[Member], leaving: Member
+) -> list[str]:
+    """Check that the cluster has quorum both before and after the removal."""
+    problems = []
+    before = compute_tolerance(members)
+    if before["healthy"] < before["needed"]:
+        problems.append(
+            f"etcd has no quorum: {before['healthy']} of {before['voters']} voters healthy"
+            f" ({_summarize_unhealthy_voters(members)}); repair a member first"
         )
-    count, healthy = len(list_voters(staying)), len(list_healthy_voters(staying))
-    if not leaving.learner and (not count or healthy < compute_quorum(count)):
-        yield (
-            f"without {leaving.title} etcd would have {count} voters and need"
-            f" {compute_quorum(count)}"
-            f" healthy: {healthy} are ({_blame(staying)})"
+    after = compute_tolerance(remaining)
+    if not leaving.learner and (not after["voters"] or after["healthy"] < after["needed"]):
+        problems.append(
+            f"without {leaving.title} etcd would have {after['voters']} voters and need"
+            f" {after['needed']} healthy: {after['healthy']} are"
+            f" ({_summarize_unhealthy_voters(remaining)})"
         )
+    return problems
 
 
-def _foreign_problems(others: Iterable[Member]) -> list[str]:
-    return [
-        f"etcd has {'a learner' if member.learner else 'an unstarted member'} from another run,"
-        f" {member.title}: finish or remove it first"
-        for member in others
-        if _unfinished(member)
-    ]
-
-
-def _unfinished(member: Member) -> bool:
-    """Return whether the member is a learner or has never started."""
-    return member.learner or not member.name
-
-
-def _taken_problems(members: Sequence[Member], name: str, peer_url: str) -> list[str]:
+def _find_unfinished_additions(members: Iterable[Member]) -> list[str]:
     problems = []
     for member in members:
-        own_url = peer_url in member.peer_urls
-        if own_url and not member.learner:
+        if _is_joining(member):
+            kind = "a learner" if member.learner else "an unstarted member"
+            problems.append(
+                f"etcd has {kind} from another run, {member.title}: finish or remove it first"
+            )
+    return problems
+
+
+def _find_duplicates(members: Sequence[Member], name: str, peer_url: str) -> list[str]:
+    """Check that no voter has the new member's peer URL, and no other member has its name."""
+    problems = []
+    for member in members:
+        has_same_url = peer_url in member.peer_urls
+        if has_same_url and not member.learner:
             problems.append(
                 f"etcd member {member.title} is already a voter at {peer_url}: if its data is lost,"
                 f" replace it: {format_replace_commands(name)}"
             )
-        elif member.name == name and not own_url:
+        elif member.name == name and not has_same_url:
             problems.append(
                 f"etcd member {member.title} has the name {name} at another peer URL: replace"
                 f" it: {format_replace_commands(name)}"
@@ -290,19 +313,30 @@ def _taken_problems(members: Sequence[Member], name: str, peer_url: str) -> list
     return problems
 
 
-def _unhealthy(member: Member) -> str:
+def _is_joining(member: Member) -> bool:
+    """Return whether the member is a learner or has never started."""
+    return member.learner or not member.name
+
+
+def _format_alarm_hint(alarm: Alarm) -> str:
+    if alarm.kind not in ALARM_HINTS:
+        return UNKNOWN_ALARM_HINT
+    return f"{ALARM_HINTS[alarm.kind]}, see {alarm.guide}"
+
+
+def _describe_unhealthy(member: Member) -> str:
     state = "unhealthy" if member.healthy is False else "of unknown health"
     return f"etcd member {member.title} is {state}: {member.error or 'no answer'}"
 
 
-def _blame(members: Iterable[Member]) -> str:
-    unhealthy = [
+def _summarize_unhealthy_voters(members: Iterable[Member]) -> str:
+    errors = [
         f"{member.name or member.id}: {member.error or 'not healthy'}"
         for member in list_voters(members)
         if member.healthy is not True
     ]
-    return ", ".join(unhealthy) or "all healthy"
+    return ", ".join(errors) or "all healthy"
 
 
-def _by_id(members: Iterable[Member], member_id: int) -> Member | None:
+def _find_by_id(members: Iterable[Member], member_id: int) -> Member | None:
     return next((member for member in members if member.id == member_id), None)

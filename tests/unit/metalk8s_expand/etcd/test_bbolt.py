@@ -27,7 +27,11 @@ def leaf(number: int, key: bytes, value: bytes) -> bytes:
 def meta(number: int, page_size: int = PAGE, root: int = 2, pages: int = 4) -> bytes:
     """Return a meta page of bbolt with a valid hash."""
     body = struct.pack("<IIIIQQQQQ", MAGIC, VERSION, page_size, 0, root, 0, 9, pages, number)
-    return struct.pack("<QHHI", number, META, 0, 0) + body + struct.pack("<Q", bbolt._fnv(body))
+    return (
+        struct.pack("<QHHI", number, META, 0, 0)
+        + body
+        + struct.pack("<Q", bbolt._compute_fnv1a(body))
+    )
 
 
 def store(*metas: bytes) -> bytes:

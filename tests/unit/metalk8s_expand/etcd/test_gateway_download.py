@@ -170,7 +170,7 @@ def test_something_else(received: Callable[..., bytes], text: bytes) -> None:
 
 
 def test_an_endless_line_is_not_kept(received: Callable[..., bytes]) -> None:
-    with mock.patch.object(gateway_download, "_LONGEST", 100_000):
+    with mock.patch.object(gateway_download, "_MAX_LINE_BYTES", 100_000):
 
         def answer(handler: Handler) -> None:
             handler.start()

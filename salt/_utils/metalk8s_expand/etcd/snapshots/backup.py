@@ -1,17 +1,19 @@
-"""Take a snapshot of etcd before a run changes its membership for the first time.
+"""Take an etcd snapshot before a run makes its first membership change.
 
-The operator restores the cluster from it if everything else fails. A snapshot that cannot be
-restored is worthless, so the run stops before the change if none can be taken and verified.
+The snapshot is the operator's last resort for restoring the cluster. One that cannot be restored
+is worthless, so the run stops before the change unless a snapshot was both saved and verified.
 
-The functions here may run in a forked child process: they open their own connections, keep no
-global state, and leave no thread running.
+These functions may run in a forked child process. They open their own connections, keep no global
+state and leave no threads running.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.errors import ConflictError, PreflightError, QuorumError, UnreachableError
@@ -24,233 +26,308 @@ from metalk8s_expand.etcd.snapshots.directory import SnapshotDirectory, read_chu
 from metalk8s_expand.etcd.snapshots.gateway_download import is_local
 from metalk8s_expand.etcd.snapshots.snapshot_policy import SnapshotSettings, format_size
 
+log = logging.getLogger(__name__)
+
+# The step name in progress messages.
 STEP = "snapshot"
-# Seconds to verify and copy a snapshot, in addition to the time to take it.
+# The time allowed for verifying and copying a snapshot, in addition to the download timeout.
 COPY_TIMEOUT_S = 300.0
+# The pillar path of the snapshot settings.
 SWITCH = "metalk8s_expand:etcd_snapshot"
-LOG = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes"
+LOG_LOCATION = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes"
+
+# Called with the node name ("" for the whole cluster), the step name and a message.
 ProgressCallback = Callable[[str, str, str], object]
 
 
+class _OptionalReportFields(TypedDict, total=False):
+    # Present if the copy is on the root file system because its mount is missing.
+    warning: str
+
+
+class SnapshotReport(_OptionalReportFields):
+    """A saved snapshot, as it appears in JSON output and in reports."""
+
+    path: str
+    bytes: int
+    sha256: str
+    # The revision of the last write that the snapshot contains.
+    revision: int
+    # The member that it was downloaded from. Empty if the run reused the snapshot it took earlier.
+    member: str
+    # The path of the second copy, if ``copy_to`` is set.
+    copied_to: str | None
+
+
+def ignore_progress(node: str, step: str, message: str) -> None:
+    """Discard a progress message."""
+
+
 def predict_failure(settings: SnapshotSettings, members: Sequence[Member]) -> PreflightError | None:
-    """Return why a snapshot of these members could not be saved now. Nothing is changed."""
+    """Check the snapshot directories without changing them, and return the first error."""
     cluster_ids = [member.cluster_id for member in members if member.cluster_id is not None]
     size = snapshot_policy.estimate_size(members)
     if not settings.enabled or not cluster_ids or size is None:
         return None
-    files = SnapshotDirectory(settings.directory, "directory")
+    cluster_id = cluster_ids[0]
+    storage = SnapshotDirectory(settings.directory, "directory")
     try:
-        existing = files.nearest_existing()
-        saved = []
-        if existing.directory == files.directory:
-            files.prepare(create=True)
-            saved = files.names()
-        _check_room(existing, cluster_ids[0], size, snapshot_policy.SPARE_BYTES)
+        existing = storage.nearest_existing()
+        file_names = []
+        if existing.directory == storage.directory:
+            storage.prepare(create=True)
+            file_names = storage.list_names()
+        _ensure_snapshot_would_fit(existing, cluster_id, size, snapshot_policy.SPARE_BYTES)
         if settings.copy_to:
-            earlier = snapshot_policy.select_expired(saved, cluster_ids[0], 1, "")
-            copies, _ = _open_copy_directory(existing, settings, earlier)
-            _check_room(copies, cluster_ids[0], size, 0)
+            earlier = snapshot_policy.select_expired(file_names, cluster_id, keep=1, newest="")
+            copy_storage, _ = _open_copy_directory(existing, settings, earlier)
+            _ensure_snapshot_would_fit(copy_storage, cluster_id, size, spare=0)
     except PreflightError as error:
         return error
     return None
 
 
-def _check_room(files: SnapshotDirectory, cluster: int, size: int, spare: int) -> None:
-    """Raise PreflightError unless a snapshot fits once the partial files have been deleted."""
-    files.ensure_writable()
-    partial_files = snapshot_policy.select_partial_files(files.names(), cluster)
-    _check_space(files, size, spare, files.total_size(partial_files))
-
-
 def take_snapshot(
     etcd: Etcd,
     settings: SnapshotSettings,
-    run: str,
+    run_id: str,
     clock: Clock,
-    tell: ProgressCallback = lambda node, step, what: None,
-) -> dict[str, Any]:
-    """Take a snapshot and verify the written file, or return a valid one of the same run.
+    progress: ProgressCallback = ignore_progress,
+) -> SnapshotReport:
+    """Save and verify a snapshot, copy it if configured, and delete expired ones.
 
-    Its ``member`` is empty when an earlier call of the same run took the snapshot. Raises
-    PreflightError when there is no space for it, UnreachableError when no member delivers a valid
-    snapshot, QuorumError when the members are not one cluster.
+    If this run has already saved a valid snapshot, that one is reused.
+
+    Raises PreflightError if the snapshot cannot be stored, UnreachableError if no member provides
+    a valid one, and QuorumError if etcd has an alarm or its members are not a single cluster.
     """
     members = etcd.members()
     problems = quorum.find_cluster_problems(members)
     if problems:
-        raise QuorumError("cannot take a snapshot of etcd", problems=problems, log=LOG)
+        raise QuorumError("cannot take a snapshot of etcd", problems=problems, log=LOG_LOCATION)
     sources = snapshot_policy.rank_sources(members, is_local)
     if not sources or sources[0].cluster_id is None:
-        ill = [
-            f"{item.title}: {item.error or 'not healthy'}" for item in quorum.list_voters(members)
-        ]
-        raise UnreachableError(
-            "no voting etcd member is healthy, so no snapshot can be taken", problems=ill, log=LOG
-        )
-    cluster = sources[0].cluster_id
-    files = SnapshotDirectory(settings.directory, "directory")
-    files.prepare(create=True)
-    files.remove(snapshot_policy.select_partial_files(files.names(), cluster))
-    name = snapshot_policy.format_snapshot_name(cluster, run)
-    found, member = _kept(files, name), ""
-    if found is None:
-        size = snapshot_policy.estimate_size(members)
-        if size is None:
-            raise UnreachableError(
-                "no etcd member reports the size of its store, so the free space for a snapshot"
-                " cannot be checked",
-                log=LOG,
-            )
-        _check_space(files, size, snapshot_policy.SPARE_BYTES)
+        raise _build_no_source_error(members)
+    cluster_id = sources[0].cluster_id
+
+    storage = SnapshotDirectory(settings.directory, "directory")
+    storage.prepare(create=True)
+    storage.remove(snapshot_policy.select_partial_files(storage.list_names(), cluster_id))
+    name = snapshot_policy.format_snapshot_name(cluster_id, run_id)
+    snapshot = _kept(storage, name)
+    source_name = ""
+    if snapshot is None:
+        _ensure_free_space(storage, _require_size(members), snapshot_policy.SPARE_BYTES)
         deadline = clock.monotonic() + settings.timeout_s
-        found, member = _first_sound(etcd, sources, files, name, deadline, clock, tell)
-    copy = _copied(files, name, found, settings, cluster, tell) if settings.copy_to else {}
-    files.remove(snapshot_policy.select_expired(files.names(), cluster, settings.keep, name))
-    return {
-        "path": str(files.path(name)),
-        "bytes": found.size,
-        "sha256": found.sha256,
-        "revision": found.revision,
-        "member": member,
+        download = _Download(etcd, storage, name, deadline, clock, progress)
+        snapshot, source_name = download.try_members(sources)
+    else:
+        log.debug("etcd snapshot: reusing %s", storage.path(name))
+
+    report: SnapshotReport = {
+        "path": str(storage.path(name)),
+        "bytes": snapshot.size,
+        "sha256": snapshot.sha256,
+        "revision": snapshot.revision,
+        "member": source_name,
         "copied_to": None,
-        **copy,
     }
+    if settings.copy_to:
+        copy_path, warning = _copy_snapshot(storage, name, snapshot, settings, cluster_id, progress)
+        report["copied_to"] = str(copy_path)
+        if warning:
+            report["warning"] = warning
+    _remove_expired(storage, cluster_id, settings.keep, name)
+    return report
 
 
-def _kept(files: SnapshotDirectory, name: str) -> VerifiedSnapshot | None:
-    """Return the snapshot in a file; None if it is not there or not sound, and to be replaced."""
-    if name not in files.names():
+@dataclass(frozen=True)
+class _Download:
+    """The download of one snapshot file, which may be attempted from several members."""
+
+    etcd: Etcd
+    storage: SnapshotDirectory
+    file_name: str
+    # The monotonic time by which all attempts together must finish.
+    deadline: float
+    clock: Clock
+    progress: ProgressCallback
+
+    def try_members(self, sources: Sequence[Member]) -> tuple[VerifiedSnapshot, str]:
+        """Return the first snapshot that passes verification, and the name of its member."""
+        path = self.storage.path(self.file_name)
+        problems = []
+        for member in sources:
+            if self._compute_time_left() <= 0:
+                problems.append(f"{member.title}: was not asked because the time limit was reached")
+                continue
+            self.progress("", STEP, f"saving a snapshot of etcd member {member.name} to {path}")
+            try:
+                snapshot = self._save_from(member.client_url)
+            except (UnreachableError, ConflictError) as exc:
+                log.debug("etcd snapshot: member %x failed with %s", member.id, exc.code)
+                problems.append(f"{member.title}: {exc.message}")
+            else:
+                log.debug("etcd snapshot: saved %s bytes from member %x", snapshot.size, member.id)
+                return snapshot, member.name
+        raise UnreachableError(
+            "no etcd member delivers a valid snapshot, so no member is added or removed",
+            code="snapshot-failed",
+            problems=problems,
+            hint=f"fix these problems; to continue without a snapshot, set {SWITCH}:enabled: false",
+            log=LOG_LOCATION,
+        )
+
+    def _save_from(self, url: str) -> VerifiedSnapshot:
+        """Save and verify one member's snapshot. Use gRPC, and fall back to the JSON gateway.
+
+        The gateway is slower, but it needs only HTTP/1.1 and reports etcd's errors as text.
+        """
+        self.etcd.catch_up(url)
+        try:
+            chunks = grpc_download.download(self.etcd, url, self._compute_time_left(), self.clock)
+            return self.storage.save(self.file_name, chunks, verify_snapshot)
+        except (UnreachableError, ConflictError) as exc:
+            if self._compute_time_left() <= 0:
+                raise
+            self.progress("", STEP, f"retrying through etcd's slower JSON gateway: {exc.message}")
+        # If the member hangs, this fails within seconds, which leaves time for the other members.
+        self.etcd.catch_up(url)
+        chunks = gateway_download.download(self.etcd, url, self._compute_time_left(), self.clock)
+        return self.storage.save(self.file_name, chunks, verify_snapshot)
+
+    def _compute_time_left(self) -> float:
+        return self.deadline - self.clock.monotonic()
+
+
+def _build_no_source_error(members: Sequence[Member]) -> UnreachableError:
+    problems = [
+        f"{voter.title}: {voter.error or 'not healthy'}" for voter in quorum.list_voters(members)
+    ]
+    return UnreachableError(
+        "no voting etcd member is healthy, so no snapshot can be taken",
+        code="snapshot-no-healthy-member",
+        problems=problems,
+        log=LOG_LOCATION,
+    )
+
+
+def _require_size(members: Sequence[Member]) -> int:
+    """Return the estimated snapshot size in bytes. Raises UnreachableError if it is unknown."""
+    size = snapshot_policy.estimate_size(members)
+    if size is None:
+        raise UnreachableError(
+            "no etcd member reports the size of its store, so the free space for a snapshot"
+            " cannot be checked",
+            code="snapshot-size-unknown",
+            log=LOG_LOCATION,
+        )
+    return size
+
+
+def _kept(storage: SnapshotDirectory, name: str) -> VerifiedSnapshot | None:
+    """Verify an existing snapshot file. Return None if it is missing or invalid."""
+    if name not in storage.list_names():
         return None
     try:
-        return verify_snapshot(files.path(name))
+        return verify_snapshot(storage.path(name))
     except (ConflictError, OSError):
         return None
 
 
-def _check_space(files: SnapshotDirectory, size: int, spare: int, reclaimable: int = 0) -> None:
-    free = files.free() + reclaimable
-    if free < size + spare:
-        raise PreflightError(
-            f"{files.directory} has {format_size(free)} free, but the snapshot of etcd needs"
-            f" {format_size(size)}"
-            + (f", and {format_size(spare)} must stay free" if spare else ""),
-            hint=(
-                f"free space there, name another directory in {SWITCH}:{files.setting}, or keep"
-                f" fewer ({SWITCH}:keep)"
-            ),
-        )
+def _ensure_snapshot_would_fit(
+    storage: SnapshotDirectory, cluster_id: int, size: int, spare: int
+) -> None:
+    """Raise PreflightError unless a snapshot can be written once partial files are deleted."""
+    storage.ensure_writable()
+    partial_files = snapshot_policy.select_partial_files(storage.list_names(), cluster_id)
+    _ensure_free_space(storage, size, spare, reclaimable=storage.total_size(partial_files))
 
 
-def _first_sound(
-    etcd: Etcd,
-    sources: Sequence[Member],
-    files: SnapshotDirectory,
-    name: str,
-    deadline: float,
-    clock: Clock,
-    tell: ProgressCallback,
-) -> tuple[VerifiedSnapshot, str]:
-    """Return the first snapshot that verifies, and its member. The deadline is for all members."""
-    problems = []
-    for member in sources:
-        if clock.monotonic() >= deadline:
-            problems.append(f"{member.title}: was not asked because the time limit was reached")
-            continue
-        tell("", STEP, f"saving a snapshot of etcd member {member.name} to {files.path(name)}")
-        try:
-            snapshot = _download(etcd, member.client_url, files, name, deadline, clock, tell)
-            return snapshot, member.name
-        except (UnreachableError, ConflictError) as exc:
-            problems.append(f"{member.title}: {exc.message}")
-    raise UnreachableError(
-        "no etcd member delivers a valid snapshot, so no member is added or removed",
-        problems=problems,
-        hint=f"fix these problems; to continue without a snapshot, set {SWITCH}:enabled: false",
-        log=LOG,
+def _ensure_free_space(
+    storage: SnapshotDirectory, size: int, spare: int, reclaimable: int = 0
+) -> None:
+    """Raise PreflightError unless ``spare`` bytes stay free after ``size`` bytes are written."""
+    available = storage.free() + reclaimable
+    if available >= size + spare:
+        return
+    message = (
+        f"{storage.directory} has {format_size(available)} free, but the snapshot of etcd needs"
+        f" {format_size(size)}"
+    )
+    if spare:
+        message += f", and {format_size(spare)} must stay free"
+    raise PreflightError(
+        message,
+        code="snapshot-no-space",
+        hint=(
+            f"free space there, name another directory in {SWITCH}:{storage.setting}, or keep"
+            f" fewer ({SWITCH}:keep)"
+        ),
     )
 
 
-def _download(
-    etcd: Etcd,
-    url: str,
-    files: SnapshotDirectory,
-    name: str,
-    deadline: float,
-    clock: Clock,
-    tell: ProgressCallback,
-) -> VerifiedSnapshot:
-    """Save and verify the snapshot of one member: through gRPC, or else through the JSON gateway.
-
-    The gateway is slower, but it needs only HTTP/1.1 and reports etcd's errors as text.
-    """
-    etcd.catch_up(url)
-    try:
-        pieces = grpc_download.download(etcd, url, deadline - clock.monotonic(), clock)
-        return files.save(name, pieces, verify_snapshot)
-    except (UnreachableError, ConflictError) as exc:
-        if clock.monotonic() >= deadline:
-            raise
-        tell("", STEP, f"retrying through etcd's slower JSON gateway: {exc.message}")
-    # A member that has hung fails this within seconds, which leaves time for the other members.
-    etcd.catch_up(url)
-    pieces = gateway_download.download(etcd, url, deadline - clock.monotonic(), clock)
-    return files.save(name, pieces, verify_snapshot)
+def _remove_expired(storage: SnapshotDirectory, cluster_id: int, keep: int, newest: str) -> None:
+    storage.remove(snapshot_policy.select_expired(storage.list_names(), cluster_id, keep, newest))
 
 
-def _copied(
-    files: SnapshotDirectory,
+def _copy_snapshot(
+    storage: SnapshotDirectory,
     name: str,
     original: VerifiedSnapshot,
     settings: SnapshotSettings,
-    cluster: int,
-    tell: ProgressCallback,
-) -> dict[str, str]:
-    """Copy the file to the second directory and verify the copy; return its data for the report."""
-    earlier = snapshot_policy.select_expired(files.names(), cluster, 1, name)
-    place, warning = _open_copy_directory(files, settings, earlier)
-    copy = {"copied_to": str(place.path(name))}
-    if warning:
-        copy["warning"] = warning
-    place.remove(snapshot_policy.select_partial_files(place.names(), cluster))
-    if _kept(place, name) != original:
-        tell("", STEP, f"copying the snapshot to {place.directory}")
-        _check_space(place, original.size, 0)
-        place.save(name, read_chunks(files.path(name)), lambda path: _same(path, original))
-    place.remove(snapshot_policy.select_expired(place.names(), cluster, settings.keep, name))
-    return copy
+    cluster_id: int,
+    progress: ProgressCallback,
+) -> tuple[Path, str | None]:
+    """Copy a snapshot to ``copy_to`` and verify the copy. Return its path and any warning."""
+    earlier = snapshot_policy.select_expired(storage.list_names(), cluster_id, keep=1, newest=name)
+    destination, warning = _open_copy_directory(storage, settings, earlier)
+    destination.remove(snapshot_policy.select_partial_files(destination.list_names(), cluster_id))
+    if _kept(destination, name) != original:
+        progress("", STEP, f"copying the snapshot to {destination.directory}")
+        _ensure_free_space(destination, original.size, spare=0)
+        chunks = read_chunks(storage.path(name))
+        destination.save(name, chunks, lambda path: _verify_copy(path, original))
+    _remove_expired(destination, cluster_id, settings.keep, name)
+    return destination.path(name), warning
 
 
 def _open_copy_directory(
-    files: SnapshotDirectory, settings: SnapshotSettings, earlier: Sequence[str]
+    storage: SnapshotDirectory, settings: SnapshotSettings, earlier: Sequence[str]
 ) -> tuple[SnapshotDirectory, str | None]:
-    """Validate the directory for copies; return it, and a warning if its mount is missing.
+    """Validate the ``copy_to`` directory. Return it, with a warning if its mount is missing.
 
-    ``earlier`` are the names of the snapshots of earlier runs, oldest first.
+    ``earlier`` lists the snapshot files of earlier runs, oldest first.
     """
-    place = SnapshotDirectory(settings.copy_to or "", "copy_to")
-    place.prepare(create=False)
-    if place.is_beside(files):
+    destination = SnapshotDirectory(settings.copy_to or "", "copy_to")
+    destination.prepare(create=False)
+    if destination.is_beside(storage):
         raise PreflightError(
-            f"{place.directory} is on the same file system as {settings.directory}, "
-            "so a copy there protects from nothing",
+            f"{destination.directory} is on the same file system as {settings.directory}, "
+            "so a copy there gives no protection",
+            code="snapshot-copy-same-filesystem",
             hint=f"mount another file system there, or set {SWITCH}:copy_to to another directory",
         )
-    if not (settings.copy_to_is_mount and place.is_on_root()):
-        return place, None
-    problem = f"{place.directory} is on the root file system: its mount is missing"
+    is_mount_missing = settings.copy_to_is_mount and destination.is_on_root()
+    if not is_mount_missing:
+        return destination, None
+
+    problem = f"{destination.directory} is on the root file system: its mount is missing"
     hint = (
         f"mount it. If a plain directory is what you want: set {SWITCH}:copy_to_is_mount to false"
     )
-    # A declaration that is older than the setting may mean the plain directory that has its
-    # newest earlier snapshot. It may as well have filled a bare mount point.
-    if not earlier or earlier[-1] not in place.names():
-        raise PreflightError(problem, hint=hint)
-    return place, f"{problem}, so the copy is lost with this host; {hint}"
+    # If the previous snapshot was copied here too, the pillar may predate copy_to_is_mount and
+    # intend a plain directory, so the run continues. It still warns, because that copy may just as
+    # well have been written to an empty mount point.
+    if not earlier or earlier[-1] not in destination.list_names():
+        raise PreflightError(problem, code="snapshot-copy-not-mounted", hint=hint)
+    return destination, f"{problem}, so the copy is lost with this host; {hint}"
 
 
-def _same(path: Path, original: VerifiedSnapshot) -> None:
+def _verify_copy(path: Path, original: VerifiedSnapshot) -> None:
     if verify_snapshot(path) != original:
         raise ConflictError(
             f"{path} differs from the snapshot that was copied there",
+            code="snapshot-copy-mismatch",
             hint="check the file system there",
         )

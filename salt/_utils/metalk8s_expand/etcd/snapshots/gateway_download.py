@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import http.client
 import json
+import logging
 import socket
 from collections.abc import Iterator
 from urllib.parse import urlsplit
@@ -14,51 +15,74 @@ from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.etcd.client import Etcd
 from metalk8s_expand.etcd.members import CLIENT_PORT
 from metalk8s_expand.parsing.addresses import is_ipv6
+from metalk8s_expand.sanitize import escape_control_chars
 
-PATH = "/v3/maintenance/snapshot"
-# Seconds for which a member may send nothing.
+log = logging.getLogger(__name__)
+
+SNAPSHOT_PATH = "/v3/maintenance/snapshot"
+# The download fails if the member sends no data for this long.
 READ_TIMEOUT_S = 30.0
-_READ = 64 * 1024
-# etcd sends pieces of 32 KiB.
-_LONGEST = 4 * 1024 * 1024
+_READ_BYTES = 64 * 1024
+# Each line of the response carries one chunk, and etcd's chunks are only 32 KiB.
+_MAX_LINE_BYTES = 4 * 1024 * 1024
 
 
 def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[bytes]:
-    """Yield the snapshot of the member at this URL in order, with its SHA-256 at the end.
+    """Stream the snapshot of the member at this URL. The last chunk is its SHA-256.
 
-    Raises UnreachableError when the stream breaks off, is no snapshot, or has not ended after
-    ``timeout`` seconds. The caller must then discard the received pieces. Only the hash shows
-    whether the snapshot is complete.
+    Raises UnreachableError if the stream is interrupted, is malformed, or takes longer than
+    ``timeout`` seconds. The caller must then discard what it has received. Otherwise it must still
+    verify the hash, which is the only proof that the snapshot is complete.
     """
+    log.debug("etcd: POST %s%s", escape_control_chars(url), SNAPSHOT_PATH)
     deadline = clock.monotonic() + timeout
-    place = urlsplit(url)
-    silence = max(1.0, min(READ_TIMEOUT_S, timeout))
+    endpoint = urlsplit(url)
     connection = http.client.HTTPSConnection(
-        place.hostname or "", place.port or CLIENT_PORT, timeout=silence, context=etcd.tls()
+        endpoint.hostname or "",
+        endpoint.port or CLIENT_PORT,
+        timeout=compute_socket_timeout(timeout),
+        context=etcd.tls(),
     )
-    remaining = 1
+    # Not zero, so that an empty response counts as incomplete.
+    remaining_bytes = 1
     try:
-        for line in _lines(connection, url, deadline, clock):
-            piece, remaining = _decoded(line, url)
-            yield piece
+        for line in _read_lines(connection, url, deadline, clock):
+            chunk, remaining_bytes = _decode_line(line, url)
+            yield chunk
     except (OSError, http.client.HTTPException) as exc:
         raise UnreachableError(
-            f"etcd at {url} aborts its snapshot: {exc or type(exc).__name__}"
+            f"etcd at {url} aborts its snapshot: {exc or type(exc).__name__}",
+            code="snapshot-interrupted",
         ) from exc
     finally:
         connection.close()
-    if remaining:
+    if remaining_bytes:
         raise UnreachableError(
-            f"etcd at {url} ends its snapshot early: {remaining} bytes are missing"
+            f"etcd at {url} ends its snapshot early: {remaining_bytes} bytes are missing",
+            code="snapshot-interrupted",
+        )
+
+
+def compute_socket_timeout(download_timeout: float) -> float:
+    """Return the timeout for each socket operation of a download, in seconds."""
+    return max(1.0, min(READ_TIMEOUT_S, download_timeout))
+
+
+def check_deadline(url: str, deadline: float, clock: Clock) -> None:
+    """Raise UnreachableError if the download from this URL has run past its deadline."""
+    if clock.monotonic() > deadline:
+        raise UnreachableError(
+            f"etcd at {url} did not complete its snapshot in time",
+            code="snapshot-timeout",
+            hint="raise etcd_snapshot:timeout_s",
         )
 
 
 def is_local(url: str) -> bool:
-    """Return whether the host of a URL is an address of this host."""
+    """Return whether the URL points to an address of this host, by trying to bind to it."""
     host = urlsplit(url).hostname or ""
-    with socket.socket(
-        socket.AF_INET6 if is_ipv6(host) else socket.AF_INET, socket.SOCK_DGRAM
-    ) as probe:
+    family = socket.AF_INET6 if is_ipv6(host) else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:
             probe.bind((host, 0))
         except OSError:
@@ -66,42 +90,45 @@ def is_local(url: str) -> bool:
         return True
 
 
-def _lines(
+def _read_lines(
     connection: http.client.HTTPSConnection, url: str, deadline: float, clock: Clock
 ) -> Iterator[bytes]:
-    connection.request("POST", PATH, "{}", {"Content-Type": "application/json"})
+    """Request the snapshot and yield the non-empty lines of the response."""
+    connection.request("POST", SNAPSHOT_PATH, "{}", {"Content-Type": "application/json"})
     response = connection.getresponse()
     if response.status != 200:
         text = response.read(300).decode("utf-8", "replace")
-        raise UnreachableError(f"etcd at {url} delivers no snapshot: {response.status} {text}")
-    rest = b""
-    while chunk := response.read1(_READ):
-        *lines, rest = (rest + chunk).split(b"\n")
+        raise UnreachableError(
+            f"etcd at {url} delivers no snapshot: {response.status} {text}", code="snapshot-failed"
+        )
+    partial_line = b""
+    while data := response.read1(_READ_BYTES):
+        *lines, partial_line = (partial_line + data).split(b"\n")
         yield from filter(None, lines)
-        if clock.monotonic() > deadline:
+        check_deadline(url, deadline, clock)
+        if len(partial_line) > _MAX_LINE_BYTES:
             raise UnreachableError(
-                f"etcd at {url} did not complete its snapshot in time",
-                hint="raise etcd_snapshot:timeout_s",
+                f"etcd at {url} does not answer with a snapshot", code="etcd-invalid-response"
             )
-        if len(rest) > _LONGEST:
-            raise UnreachableError(f"etcd at {url} does not answer with a snapshot")
-    if rest:
-        yield rest
+    if partial_line:
+        yield partial_line
 
 
-def _decoded(line: bytes, url: str) -> tuple[bytes, int]:
-    """Return the piece of one object and the number of bytes that remain."""
+def _decode_line(line: bytes, url: str) -> tuple[bytes, int]:
+    """Return the chunk in one JSON message, and the number of bytes still to come."""
     try:
-        answer = json.loads(line)
-        if "error" in answer:
-            error = answer["error"]
+        message = json.loads(line)
+        if "error" in message:
+            error = message["error"]
             raise UnreachableError(
-                f"etcd at {url} aborts its snapshot: {error.get('message', error)}"
+                f"etcd at {url} aborts its snapshot: {error.get('message', error)}",
+                code="snapshot-interrupted",
             )
-        result = answer["result"]
-        piece = base64.b64decode(result.get("blob", ""), validate=True)
-        return piece, int(result.get("remaining_bytes", 0))
+        result = message["result"]
+        chunk = base64.b64decode(result.get("blob", ""), validate=True)
+        return chunk, int(result.get("remaining_bytes", 0))
     except (ValueError, KeyError, TypeError, AttributeError) as exc:
         raise UnreachableError(
-            f"etcd at {url} does not answer with a snapshot: {line[:100]!r}"
+            f"etcd at {url} does not answer with a snapshot: {line[:100]!r}",
+            code="etcd-invalid-response",
         ) from exc

@@ -6,8 +6,10 @@ several times as much CPU time.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from urllib.parse import urlsplit
 
 from metalk8s_expand.clients.clock import Clock
@@ -17,6 +19,9 @@ from metalk8s_expand.etcd.members import CLIENT_PORT
 from metalk8s_expand.etcd.snapshots import gateway_download
 from metalk8s_expand.etcd.snapshots.bbolt import HASH_BYTES
 from metalk8s_expand.etcd.snapshots.grpc_stream import ProtocolError, read_messages
+from metalk8s_expand.sanitize import escape_control_chars
+
+log = logging.getLogger(__name__)
 
 METHOD = "/etcdserverpb.Maintenance/Snapshot"
 # Field numbers of etcdserverpb.SnapshotResponse.
@@ -29,31 +34,27 @@ _MAX_VARINT_BYTES = 10
 
 
 def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[bytes]:
-    """Yield the snapshot of the member at this URL in order, with its SHA-256 at the end.
+    """Stream the snapshot of the member at this URL. The last chunk is its SHA-256.
 
-    Raises UnreachableError when the stream is incomplete, is not understood, or takes longer than
+    Raises UnreachableError when the stream is incomplete, is malformed, or takes longer than
     ``timeout`` seconds. The caller must then discard what it has received. Otherwise it must still
     verify the hash.
     """
+    log.debug("etcd: gRPC call %s%s", escape_control_chars(url), METHOD)
     deadline = clock.monotonic() + timeout
-
-    def check_deadline() -> None:
-        if clock.monotonic() > deadline:
-            raise UnreachableError(
-                f"etcd at {url} did not complete its snapshot in time",
-                hint="raise etcd_snapshot:timeout_s",
-            )
-
+    check_deadline = partial(gateway_download.check_deadline, url, deadline, clock)
     endpoint = urlsplit(url)
     address = (endpoint.hostname or "", endpoint.port or CLIENT_PORT)
-    socket_timeout = max(1.0, min(gateway_download.READ_TIMEOUT_S, timeout))
+    socket_timeout = gateway_download.compute_socket_timeout(timeout)
     try:
         context = etcd.create_tls_context()
         messages = read_messages(address, context, METHOD, socket_timeout, check_deadline)
         with closing(messages):
             yield from _extract_blobs(messages)
     except (OSError, ProtocolError) as exc:
-        raise UnreachableError(f"the gRPC snapshot of etcd at {url} failed: {exc}") from exc
+        raise UnreachableError(
+            f"the gRPC snapshot of etcd at {url} failed: {exc}", code="snapshot-interrupted"
+        ) from exc
 
 
 def _extract_blobs(messages: Iterator[bytes]) -> Iterator[bytes]:

@@ -21,7 +21,7 @@ from metalk8s_expand.parsing.addresses import join_host_port
 # The default limit of gRPC clients.
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 MAX_FRAME_BYTES = 1024 * 1024
-# The server may send this much ahead. The excess waits in TCP buffers, not in our memory.
+# The HTTP/2 flow-control window. Unread data waits in TCP buffers, not in this process.
 WINDOW_BYTES = 32 * 1024 * 1024
 
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -132,7 +132,7 @@ class _Call:
             yield _strip_padding(payload) if flags & _PADDED else payload
 
     def _handle_control_frame(self, kind: int, flags: int, payload: bytes) -> None:
-        """Acknowledge what needs it. HTTP/2 requires that unknown frame types are ignored."""
+        """Acknowledge SETTINGS and PING frames. Unknown types are ignored, as HTTP/2 requires."""
         if kind == _Frame.SETTINGS and not flags & _ACK:
             self._send(_Frame.SETTINGS, _ACK, _CONNECTION, b"")
         elif kind == _Frame.PING and not flags & _ACK:

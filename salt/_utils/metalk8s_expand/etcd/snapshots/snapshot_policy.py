@@ -1,4 +1,4 @@
-"""Policy of the etcd snapshot before a membership change: settings, source, name, retention."""
+"""The settings of etcd snapshots, and the rules for their source, file name and retention."""
 
 from __future__ import annotations
 
@@ -15,34 +15,31 @@ from metalk8s_expand.parsing.reader import Reader
 # is not in etcd's data directory, which is deleted with the member, and not in the master's cache,
 # /var/cache/salt/master, which may be cleared.
 DIRECTORY = "/var/cache/salt/metalk8s-expand/snapshots"
-ETCD_DATA = "/var/lib/etcd"
-PARTIAL = ".partial"
+ETCD_DATA_DIRECTORY = "/var/lib/etcd"
+PARTIAL_SUFFIX = ".partial"
 MIB = 1024 * 1024
-# This space stays free, because etcd often writes to the same file system.
+# A snapshot must leave this much space free, because etcd often writes to the same file system.
 SPARE_BYTES = 512 * MIB
 
 
 @dataclass(frozen=True)
 class SnapshotSettings:
-    """Settings of snapshots.
-
-    ``keep`` counts snapshots of one cluster. ``timeout_s`` limits the attempts on all members
-    together. Without ``copy_to_is_mount``, ``copy_to`` may be a directory of the root file system.
-    """
+    """The ``etcd_snapshot`` section of the pillar."""
 
     enabled: bool = True
     directory: str = DIRECTORY
+    # How many snapshots to retain for each cluster.
     keep: int = 5
+    # The timeout for the download, shared by the attempts on all members.
     timeout_s: int = 600
+    # A directory on another file system that receives a second copy.
     copy_to: str | None = None
+    # Whether to reject a ``copy_to`` on the root file system, which suggests a missing mount.
     copy_to_is_mount: bool = True
 
 
 def parse_settings(reader: Reader) -> SnapshotSettings:
-    """Return the settings in the mapping ``etcd_snapshot``, with defaults for absent keys.
-
-    The reader notes its problems.
-    """
+    """Parse the ``etcd_snapshot`` section. Validation errors are collected in ``reader``."""
     settings = SnapshotSettings(
         enabled=reader.take("enabled", scalars.boolean, True),
         directory=reader.take("directory", scalars.absolute_path, DIRECTORY),
@@ -53,35 +50,38 @@ def parse_settings(reader: Reader) -> SnapshotSettings:
     )
     reader.finish()
     for key, path in (("directory", settings.directory), ("copy_to", settings.copy_to)):
-        if path and _is_inside(path, ETCD_DATA):
+        if path and _is_inside(path, ETCD_DATA_DIRECTORY):
             reader.refuse(
-                key, "is inside etcd's data directory", f"write a path outside {ETCD_DATA}"
+                key,
+                "is inside etcd's data directory",
+                f"write a path outside {ETCD_DATA_DIRECTORY}",
             )
     if settings.copy_to and (
         _is_inside(settings.copy_to, settings.directory)
         or _is_inside(settings.directory, settings.copy_to)
     ):
-        remedy = "write a directory on another file system, such as an NFS mount"
-        reader.refuse("copy_to", "is inside directory, or contains it", remedy)
+        hint = "write a directory on another file system, such as an NFS mount"
+        reader.refuse("copy_to", "is inside directory, or contains it", hint)
     return settings
 
 
-def format_snapshot_name(cluster_id: int, run: str) -> str:
+def format_snapshot_name(cluster_id: int, run_id: str) -> str:
     """Return the file name of a run's snapshot.
 
-    The name contains the cluster ID, since several clusters may copy to the same directory.
+    The name contains the cluster ID, because several clusters may copy to the same directory.
     """
-    return f"etcd-{cluster_id:016x}-{run}.db"
+    return f"etcd-{cluster_id:016x}-{run_id}.db"
 
 
 def select_expired(names: Iterable[str], cluster_id: int, keep: int, newest: str) -> list[str]:
-    """Return the files to delete: snapshots of this cluster except the newest ``keep``.
+    """Return this cluster's snapshot files that exceed the retention limit, oldest first.
 
-    ``newest`` is one of those to keep.
+    The file ``newest`` is always retained, and counts toward ``keep``.
     """
     pattern = re.compile(rf"etcd-{cluster_id:016x}-[0-9A-Za-z_.-]+\.db")
     older = sorted(name for name in names if pattern.fullmatch(name) and name != newest)
-    return older[: max(0, len(older) - (keep - 1))]
+    expired_count = max(0, len(older) + 1 - keep)
+    return older[:expired_count]
 
 
 def select_partial_files(names: Iterable[str], cluster_id: int) -> list[str]:
@@ -90,34 +90,34 @@ def select_partial_files(names: Iterable[str], cluster_id: int) -> list[str]:
     Only one run writes snapshots at a time, so no other process is writing these files.
     """
     prefix = f".etcd-{cluster_id:016x}-"
-    return [name for name in names if name.startswith(prefix) and name.endswith(PARTIAL)]
+    return [name for name in names if name.startswith(prefix) and name.endswith(PARTIAL_SUFFIX)]
 
 
-def format_partial_name(file: str) -> str:
-    """Return the name of a file that is not complete yet."""
-    return f".{file}{PARTIAL}"
+def format_partial_name(name: str) -> str:
+    """Return the temporary name that a file has while it is being written."""
+    return f".{name}{PARTIAL_SUFFIX}"
 
 
 def rank_sources(members: Sequence[Member], is_local: Callable[[str], bool]) -> list[Member]:
-    """Return the healthy voters to take the snapshot from, the best first.
+    """Return the healthy voters that can provide a snapshot, in order of preference.
 
-    The leader is last because it has the most load. A voter on this host is preferred.
+    The leader comes last because it has the most load. A voter on this host comes first.
     """
     reachable = [voter for voter in quorum.list_healthy_voters(members) if voter.client_url]
     return sorted(reachable, key=lambda voter: (voter.leads, not is_local(voter.client_url)))
 
 
 def estimate_size(members: Iterable[Member]) -> int | None:
-    """Return the size of the largest store in bytes plus a tenth; None if all are unknown.
+    """Estimate a snapshot's size in bytes. Return None if no member reports its database size.
 
-    The tenth is for data that clients write during the snapshot.
+    The estimate is the largest database plus 10% for data written in the meantime.
     """
-    sizes = [item.db_size for item in members if item.db_size is not None]
+    sizes = [member.db_size for member in members if member.db_size is not None]
     return max(sizes) * 11 // 10 if sizes else None
 
 
-def format_size(count: float) -> str:
-    return f"{count / MIB:.1f} MiB"
+def format_size(size_bytes: float) -> str:
+    return f"{size_bytes / MIB:.1f} MiB"
 
 
 def _is_inside(path: str, directory: str) -> bool:
