@@ -1,7 +1,7 @@
-"""Advice for a new node whose host or address belongs to an existing Node of another name.
+"""Hints for a new node whose host or address already belongs to a Node with another name.
 
-The host is either that node, renamed in the declaration, or a new installation at the address of
-a dead node. The plan and the preflight give the same advice.
+There are two common causes: the node was renamed in the pillar, or a freshly installed host has
+taken over the address of a dead node. The plan and the preflight share these hints.
 """
 
 from __future__ import annotations
@@ -18,9 +18,11 @@ from metalk8s_expand.nodes.spec import NodeSpec
 
 @dataclass(frozen=True)
 class Termination:
-    """The statement that a Node is terminating, and how to finish its deletion."""
+    """The message for a Node that is being deleted."""
 
+    # Says that the Node is terminating, and names its finalizers.
     problem: str
+    # How to finish the deletion.
     advice: str
 
     def __str__(self) -> str:
@@ -29,38 +31,40 @@ class Termination:
 
 @dataclass(frozen=True)
 class Owner:
-    """The existing Node that has the host or the address."""
+    """The existing Node that the host or the address belongs to."""
 
     name: str
     ready: bool = True
+    # Whether the pillar declares a node with this name.
     declared: bool = False
+    # Whether it is the bootstrap node.
     bootstrap: bool = False
+    # Set if the Node is being deleted.
     termination: Termination | None = None
 
     @classmethod
-    def from_node(cls, node_obj: NodeObject, declared: Collection[str]) -> Owner:
-        """Return the state of a Node object. ``declared`` are the names in the declaration."""
+    def from_node(cls, node_obj: NodeObject, declared_names: Collection[str]) -> Owner:
         deletion = None
         if termination.is_terminating(node_obj):
             deletion = Termination(termination.describe(node_obj), termination.advise(node_obj))
         return cls(
             name=get_name(node_obj),
             ready=not health.find_ready_problems(node_obj),
-            declared=get_name(node_obj) in declared,
+            declared=get_name(node_obj) in declared_names,
             bootstrap=roles.format_label_key(roles.BOOTSTRAP) in get_labels(node_obj),
             termination=deletion,
         )
 
     @property
     def may_be_replaced(self) -> bool:
-        """Whether a blank host at its address means that the node's installation is gone."""
+        """Whether a freshly installed host at this Node's address can be taken as its successor."""
         if self.bootstrap or self.declared:
             return False
         return not self.ready or self.termination is not None
 
 
 def advise_rename(node: NodeSpec, owner: Owner, has_moved: bool = False) -> str:
-    """Return the advice for a host that is the existing node, perhaps at a new address."""
+    """Return the hint for a host that already runs as ``owner``, possibly at a new address."""
     if owner.bootstrap:
         return f"{owner.name} is the bootstrap node: correct the address of {node.name}"
     if has_moved:
@@ -75,13 +79,12 @@ def advise_rename(node: NodeSpec, owner: Owner, has_moved: bool = False) -> str:
     return (
         f"a node cannot be renamed in place, so remove {owner.name} first with"
         f" {format_command('remove_node', owner.name)} and then run {node.command()}; if"
-        f" {node.name}"
-        " is meant to be another host, correct its address"
+        f" {node.name} is meant to be another host, correct its address"
     )
 
 
 def advise_replacement(node: NodeSpec, owner: Owner) -> str:
-    """Return the advice for a blank host at the address of a dead node."""
+    """Return the hint for a freshly installed host at the address of a dead node."""
     if owner.termination:
         return f"{owner.termination}; then run {node.command()}"
     return (
@@ -92,7 +95,10 @@ def advise_replacement(node: NodeSpec, owner: Owner) -> str:
 
 
 def explain_refusal(node: NodeSpec, owner: Owner, is_blank: bool | None) -> str:
-    """Return why the plan refuses the node. ``is_blank`` is None if the host was not inspected."""
+    """Explain the address conflict that keeps the node out of the plan, and how to resolve it.
+
+    ``is_blank`` says whether the host is freshly installed. It is None if it was not inspected.
+    """
     conflict = f"the address {node.address} of {node.name} belongs to Node {owner.name}"
     if owner.declared and not owner.termination:
         return (

@@ -1,79 +1,85 @@
-"""Tell whether a Node is cordoned, and by whom."""
+"""Determine whether a Node is cordoned, and by whom."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
-from metalk8s_expand.clients.kubernetes.metadata import FIELD_MANAGER, get_mapping
+from metalk8s_expand.clients.kubernetes.metadata import FIELD_MANAGER, get_annotations
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.sanitize import sanitize
 
-Object = Mapping[str, Any]
+# Marks a Node that this project has cordoned.
 CORDON_ANNOTATION = "metalk8s-expand.scality.com/cordoned"
-
-# The manager of fields that Python's Kubernetes client writes, which MetalK8s's states use.
+# The default field manager of the Python Kubernetes client, which MetalK8s's states use.
 METALK8S_MANAGER = "OpenAPI-Generator"
 
 
-def is_cordoned_by_us(observed: NodeObject) -> bool:
-    """Return whether our registration cordoned the Node; a cordon of an operator is not ours.
+def is_cordoned(node_obj: NodeObject) -> bool:
+    """Return whether the Node is marked unschedulable."""
+    spec = node_obj.get("spec") or {}
+    return spec.get("unschedulable") is True
 
-    Our mark alone is not proof: an operator may have uncordoned the Node and cordoned it later for
-    another reason. The API server records the manager of each field, so the cordon is ours if
-    managedFields names no other manager of it.
+
+def has_our_cordon_mark(node_obj: NodeObject) -> bool:
+    """Return whether the Node has our cordon annotation, which outlasts ``kubectl uncordon``."""
+    return get_annotations(node_obj).get(CORDON_ANNOTATION) == "true"
+
+
+def is_cordoned_by_us(node_obj: NodeObject) -> bool:
+    """Return whether the Node's current cordon was set by this project.
+
+    The annotation alone is no proof: an operator may have uncordoned the Node and cordoned it again
+    for another reason. The API server records who manages each field, so the cordon is ours only if
+    managedFields lists no other manager for ``spec.unschedulable``.
     """
-    others = set(_cordoned_by(observed)) - {FIELD_MANAGER}
-    return is_cordoned(observed) and has_our_cordon_mark(observed) and not others
+    if not is_cordoned(node_obj) or not has_our_cordon_mark(node_obj):
+        return False
+    return not _find_other_managers(node_obj)
 
 
-def is_cordoned_by_deployment(observed: NodeObject) -> bool:
-    """Return whether a deployment cordoned the Node: our registration, or MetalK8s's states."""
-    others = set(_cordoned_by(observed)) - {FIELD_MANAGER}
-    return is_cordoned_by_us(observed) or (is_cordoned(observed) and others == {METALK8S_MANAGER})
+def is_cordoned_by_deployment(node_obj: NodeObject) -> bool:
+    """Return whether this project or MetalK8s's deployment states cordoned the Node."""
+    if is_cordoned_by_us(node_obj):
+        return True
+    return is_cordoned(node_obj) and set(_find_other_managers(node_obj)) == {METALK8S_MANAGER}
 
 
-def describe_external_cordon(observed: NodeObject) -> str:
-    """Return in words who cordoned the Node, and when.
+def describe_external_cordon(node_obj: NodeObject) -> str | None:
+    """Say who cordoned the Node and when, for example "kubectl cordon at 2026-01-01T00:00:00Z".
 
-    The text is empty if the Node is schedulable or our registration cordoned it.
+    Return None if the Node is schedulable or this project cordoned it.
     """
-    if not is_cordoned(observed) or is_cordoned_by_us(observed):
-        return ""
-    others = []
-    for manager, moment in sorted(_cordoned_by(observed).items()):
-        if manager in ("", FIELD_MANAGER):
+    if not is_cordoned(node_obj) or is_cordoned_by_us(node_obj):
+        return None
+    descriptions = []
+    for manager, timestamp in sorted(_find_other_managers(node_obj).items()):
+        if not manager:
             continue
-        client = f"the client {manager}"
-        if manager == METALK8S_MANAGER:
-            client = "MetalK8s's deployment"
-        elif manager.partition("-")[0] == "kubectl":
-            # Some versions and commands of kubectl add the command to the name.
-            client = manager.replace("-", " ")
-        others.append(client + (f" at {moment}" if moment else ""))
-    return " and ".join(others) or "another client"
+        description = _describe_manager(manager)
+        if timestamp:
+            description += f" at {timestamp}"
+        descriptions.append(description)
+    return " and ".join(descriptions) or "another client"
 
 
-def is_cordoned(observed: NodeObject) -> bool:
-    """Return whether the Node takes no new Pods."""
-    return get_mapping(observed, "spec").get("unschedulable") is True
+def _describe_manager(manager: str) -> str:
+    if manager == METALK8S_MANAGER:
+        return "MetalK8s's deployment"
+    if manager.partition("-")[0] == "kubectl":
+        # Some versions and commands of kubectl append the subcommand, as in "kubectl-cordon".
+        return manager.replace("-", " ")
+    return f"the client {manager}"
 
 
-def has_our_cordon_mark(observed: NodeObject) -> bool:
-    """Return whether the Node has the mark of our cordon; an operator may have uncordoned it."""
-    return (
-        get_mapping(get_mapping(observed, "metadata"), "annotations").get(CORDON_ANNOTATION)
-        == "true"
-    )
-
-
-def _cordoned_by(observed: NodeObject) -> dict[str, str]:
-    """Return the managers of the cordon, and when each last wrote.
+def _find_other_managers(node_obj: NodeObject) -> dict[str, str]:
+    """Map each manager of ``spec.unschedulable``, except this project, to its last write time.
 
     One manager may have several entries in managedFields.
     """
+    metadata = node_obj.get("metadata") or {}
     managers = {}
-    for entry in get_mapping(observed, "metadata").get("managedFields") or ():
-        if "f:unschedulable" in get_mapping(get_mapping(entry, "fieldsV1"), "f:spec"):
-            managers[sanitize(entry.get("manager") or "")] = sanitize(entry.get("time") or "")
+    for entry in metadata.get("managedFields") or ():
+        fields = entry.get("fieldsV1") or {}
+        spec_fields = fields.get("f:spec") or {}
+        manager = sanitize(entry.get("manager") or "")
+        if "f:unschedulable" in spec_fields and manager != FIELD_MANAGER:
+            managers[manager] = sanitize(entry.get("time") or "")
     return managers

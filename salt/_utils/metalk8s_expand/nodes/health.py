@@ -1,11 +1,7 @@
-"""Check the health of a deployed node in the answers of the Kubernetes API and etcd. No I/O.
+"""Evaluate the health of a deployed node from Kubernetes API objects. This module does no I/O.
 
-Each ``*_problems`` function returns sentences, none if the check passes. An absent or unknown
-value is a problem.
-
-A kubelet renews its Lease four times in the duration of the Lease, which tells whether a Node's
-Ready condition is fresh. Times of the Leases are compared with each other: the clocks of the
-master and of a node may differ.
+Each ``find_*_problems`` function returns messages for the operator, and none if the check passes.
+A missing or unknown value counts as a problem.
 """
 
 from __future__ import annotations
@@ -13,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from metalk8s_expand.clients.kubernetes.metadata import get_name
-from metalk8s_expand.clients.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import Condition, NodeObject, PodObject
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import manifest, pod_network
 from metalk8s_expand.nodes.cordon import (
@@ -27,187 +23,216 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.parsing.addresses import canonicalize
 from metalk8s_expand.sanitize import sanitize
 
-Object = Mapping[str, Any]
-
+JsonMapping = Mapping[str, Any]
 
 NAMESPACE = "kube-system"
+# The static Pods that each role runs.
 STATIC_PODS: Mapping[str, tuple[str, ...]] = {
     MASTER: ("kube-apiserver", "kube-controller-manager", "kube-scheduler"),
     ETCD: ("etcd",),
 }
 
-# On each node of MetalK8s one Pod of these runs: the proxy to the API servers, and the Pod network.
+# Agents are the Pods that every node needs. This label identifies them.
 AGENT_LABEL = "k8s-app"
+# On MetalK8s, they are the proxy to the API servers and the Pod network.
 METALK8S_AGENTS = ("apiserver-proxy", "calico-node")
-# This project's deployment writes the configuration of its Pod network itself, so a Node is Ready
-# while flannel fails.
+# The standalone deployment writes the CNI configuration itself, so a Node can be Ready while
+# flannel is failing.
 AGENTS = (*METALK8S_AGENTS, "flannel")
 AGENT_SELECTOR = f"{AGENT_LABEL} in ({','.join(AGENTS)})"
-# A Node with one of these conditions stays Ready, and gets no new Pod.
-NO_PODS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")
-# What only a new Pod shows.
+# A Node with one of these conditions stays Ready, but no new Pods are scheduled on it.
+BLOCKING_CONDITIONS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")
+# What these checks cannot establish without starting a Pod.
 UNTESTED = (
     "whether the nodes start new Pods; test it on workers with"
     f" {format_command('expand', probe=True)}"
 )
 
 
-def find_node_problems(node: NodeSpec, observed: NodeObject | None) -> list[str]:
-    """Return problems unless the Node is Ready and has the declared roles, labels and taints.
+def is_deployed(node_obj: NodeObject) -> bool:
+    """Return whether a kubelet has ever reported the status of this Node."""
+    status = node_obj.get("status") or {}
+    node_info = status.get("nodeInfo") or {}
+    return bool(node_info.get("kubeletVersion"))
+
+
+def find_node_problems(node: NodeSpec, node_obj: NodeObject | None) -> list[str]:
+    """Check that the Node is Ready and has the declared roles, labels and taints.
 
     Only the labels and taints that this project owns are compared.
     """
-    if observed is None:
+    if node_obj is None:
         return [f"Node {node.name} is not registered"]
-    return find_ready_problems(observed) + [
-        f"Node {node.name}: {change.path} is {_shown(change.found)},"
-        f" declared {_shown(change.wanted)}"
-        for change in manifest.find_drift(node, observed)
-        if not change.path.startswith("metadata.annotations")
-    ]
+    problems = find_ready_problems(node_obj)
+    for change in manifest.find_drift(node, node_obj):
+        if not change.path.startswith("metadata.annotations"):
+            problems.append(
+                f"Node {node.name}: {change.path} is {_format_value(change.found)},"
+                f" declared {_format_value(change.wanted)}"
+            )
+    return problems
 
 
-def find_ready_problems(observed: NodeObject | PodObject) -> list[str]:
-    """Return a problem unless the Node's Ready condition is True."""
-    return _condition_problems(f"Node {get_name(observed)}", observed)
+def find_ready_problems(node_obj: NodeObject | PodObject) -> list[str]:
+    """Check that the Node's Ready condition is True."""
+    return _check_ready_condition(f"Node {get_name(node_obj)}", node_obj)
 
 
-def find_admission_problems(observed: NodeObject) -> list[str]:
-    """Return a problem for each condition of the Node that keeps new Pods away or cuts them off."""
-    return pod_network.find_problems(observed) + [
-        f"Node {get_name(observed)} has {condition['type']} and takes no Pods:"
-        f" {sanitize(condition.get('message') or 'no reason given')}"
-        for condition in (observed.get("status") or {}).get("conditions") or ()
-        if condition.get("type") in NO_PODS and condition.get("status") == "True"
-    ]
+def find_admission_problems(node_obj: NodeObject) -> list[str]:
+    """Check for conditions that keep new Pods off the Node or disconnect them from the network."""
+    problems = pod_network.find_problems(node_obj)
+    for condition in _get_conditions(node_obj):
+        if condition.get("type") in BLOCKING_CONDITIONS and condition.get("status") == "True":
+            reason = sanitize(condition.get("message") or "no reason given")
+            problems.append(
+                f"Node {get_name(node_obj)} has {condition['type']} and takes no Pods: {reason}"
+            )
+    return problems
 
 
 def observe_pod_network(nodes: Iterable[NodeObject]) -> pod_network.PodNetwork | None:
-    """Return the state of the Pod network between the Ready ones of these Nodes, if monitored."""
+    """Return the state of the Pod network among the Ready Nodes, or None if it is not monitored."""
     return pod_network.observe(node for node in nodes if not find_ready_problems(node))
 
 
-def find_cordon_problems(observed: NodeObject, declared: bool = True) -> list[str]:
-    """Return a problem if the Node is cordoned, with who cordoned it and the command that helps.
+def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[str]:
+    """Check that the Node is schedulable. The message says who cordoned it and what to run next.
 
-    This project cordons a node that is not declared to remove it, or to add it by arguments.
+    ``declared`` says whether the node is in the pillar. If it is not, a cordon set by this project
+    comes from an unfinished ``remove_node``, or from an ``add_node`` that was given arguments.
     """
-    if not is_cordoned(observed):
+    if not is_cordoned(node_obj):
         return []
-    name, other = get_name(observed), describe_external_cordon(observed)
-    if not other and not declared:
-        remedy = (
+    name = get_name(node_obj)
+    cordoned_by = describe_external_cordon(node_obj)
+    if cordoned_by is None and not declared:
+        cordoned_by = "this project until its addition or removal has ended"
+        hint = (
             f"repeat its add_node, or {format_command('remove_node', name)}, or to keep the node:"
             f" kubectl uncordon {name}"
         )
-        other = "this project until its addition or removal has ended"
-    elif not other:
-        remedy = format_command("expand", name)
-        other = "this project until its deployment has succeeded"
-    elif is_cordoned_by_deployment(observed):
-        first = "" if declared else "declare the node and "
+    elif cordoned_by is None:
+        cordoned_by = "this project until its deployment has succeeded"
+        hint = format_command("expand", name)
+    elif is_cordoned_by_deployment(node_obj):
+        prerequisite = "" if declared else "declare the node and "
         command = format_command("expand", name, redeploy=True)
-        remedy = f"if it has failed, {first}finish it with {command}"
+        hint = f"if it has failed, {prerequisite}finish it with {command}"
     else:
-        remedy = f"kubectl uncordon {name}"
-    return [f"Node {name} is cordoned by {other}: {remedy}"]
+        hint = f"kubectl uncordon {name}"
+    return [f"Node {name} is cordoned by {cordoned_by}: {hint}"]
 
 
 def list_static_pod_components(node: NodeSpec) -> tuple[str, ...]:
-    return tuple(pod for role in node.roles for pod in STATIC_PODS.get(role, ()))
+    """Return the components that the node's roles run as static Pods, such as "etcd"."""
+    components: list[str] = []
+    for role in node.roles:
+        components.extend(STATIC_PODS.get(role, ()))
+    return tuple(components)
 
 
 def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[str, list[str]]:
-    """Return the problems of each static Pod of the node's roles that is not Ready, by its name."""
-    pods_by_name = {
-        get_name(pod): pod
-        for pod in pods
-        if (pod.get("metadata") or {}).get("namespace", NAMESPACE) == NAMESPACE
-    }
-    down = {}
+    """Return the problems of the node's static Pods that are missing or not Ready, by Pod name."""
+    pods_by_name = {}
+    for pod in pods:
+        metadata = pod.get("metadata") or {}
+        if metadata.get("namespace", NAMESPACE) == NAMESPACE:
+            pods_by_name[get_name(pod)] = pod
+    unready = {}
     for component in list_static_pod_components(node):
         name = f"{component}-{node.name}"
         if name not in pods_by_name:
-            down[name] = [f"Pod {NAMESPACE}/{name} does not exist"]
-        elif found := _condition_problems(f"Pod {name}", pods_by_name[name]):
-            down[name] = found
-    return down
+            unready[name] = [f"Pod {NAMESPACE}/{name} does not exist"]
+        elif problems := _check_ready_condition(f"Pod {name}", pods_by_name[name]):
+            unready[name] = problems
+    return unready
 
 
 def find_agent_problems(pods: Iterable[PodObject]) -> list[str]:
-    """Return a problem for each Pod of the agents that is not Ready.
+    """Check that the agent Pods (API proxy and Pod network) among these Pods are Ready.
 
-    A node without such a Pod has no problem here: which agents it needs depends on its
-    deployment. A Pod that a newer one replaces does not count.
+    A missing agent is not reported, because the required agents depend on how the node was
+    deployed. Terminating Pods are skipped, because newer ones are replacing them.
     """
     problems = []
     for pod in pods:
         metadata = pod.get("metadata") or {}
-        agent = (metadata.get("labels") or {}).get(AGENT_LABEL)
-        if agent in AGENTS and not metadata.get("deletionTimestamp"):
-            place = (pod.get("spec") or {}).get("nodeName")
-            problems += _condition_problems(f"Pod {get_name(pod)} on {place}", pod)
+        if get_labels(pod).get(AGENT_LABEL) in AGENTS and not metadata.get("deletionTimestamp"):
+            spec = pod.get("spec") or {}
+            subject = f"Pod {get_name(pod)} on {spec.get('nodeName')}"
+            problems += _check_ready_condition(subject, pod)
     return problems
 
 
-def find_deployment_problems(deployment: Object | None, minimum: int = 1) -> list[str]:
-    """Return a problem unless all replicas, and at least ``minimum``, are available."""
+def find_deployment_problems(deployment: JsonMapping | None, minimum: int = 1) -> list[str]:
+    """Check that all of a Deployment's replicas, and at least ``minimum``, are available."""
     if deployment is None:
         return ["the Deployment does not exist"]
-    spec, status = deployment.get("spec") or {}, deployment.get("status") or {}
-    wanted = max(minimum, spec.get("replicas", 1))
-    available = status.get("availableReplicas") or 0
-    if available >= wanted:
+    desired, available = count_replicas(deployment)
+    desired = max(minimum, desired)
+    if available >= desired:
         return []
-    return [f"Deployment {get_name(deployment)}: {available} of {wanted} replicas available"]
+    return [f"Deployment {get_name(deployment)}: {available} of {desired} replicas available"]
 
 
-def find_endpoint_problems(wanted: Sequence[str], endpoints: Object | None) -> list[str]:
-    """Return a problem for each address that is not ready.
+def count_replicas(deployment: JsonMapping) -> tuple[int, int]:
+    """Return a Deployment's numbers of desired and available replicas."""
+    spec = deployment.get("spec") or {}
+    status = deployment.get("status") or {}
+    return int(spec.get("replicas", 1)), status.get("availableReplicas") or 0
 
-    ``endpoints`` is an Endpoints, an EndpointSlice or a list of slices.
+
+def find_endpoint_problems(addresses: Sequence[str], endpoints: JsonMapping | None) -> list[str]:
+    """Check that each address is a ready endpoint of a Service.
+
+    ``endpoints`` is an Endpoints object, an EndpointSlice or an EndpointSliceList.
     """
-    ready = set(list_ready_addresses(endpoints or {}))
-    title = get_name(endpoints or {}) or "of the Service"
-    shown = ", ".join(sorted(ready)) or "none"
+    endpoints = endpoints or {}
+    ready_addresses = set(list_ready_addresses(endpoints))
+    name = get_name(endpoints) or "of the Service"
+    ready_list = ", ".join(sorted(ready_addresses)) or "none"
     return [
-        f"endpoints {title} lack {address}: the ready addresses are {shown}"
-        for address in map(canonicalize, wanted)
-        if address not in ready
+        f"endpoints {name} lack {address}: the ready addresses are {ready_list}"
+        for address in map(canonicalize, addresses)
+        if address not in ready_addresses
     ]
 
 
-def list_ready_addresses(endpoints: Object) -> Iterator[str]:
-    """Yield the ready addresses.
+def list_ready_addresses(endpoints: JsonMapping) -> Iterator[str]:
+    """Yield the ready addresses of an Endpoints object, an EndpointSlice or a list of slices.
 
-    An absent ready condition in a slice counts as ready, as Kubernetes defines it.
+    As the EndpointSlice API specifies, an endpoint without a ready condition counts as ready.
     """
-    for item in endpoints.get("items") or ():
-        yield from list_ready_addresses(item)
+    for endpoint_slice in endpoints.get("items") or ():
+        yield from list_ready_addresses(endpoint_slice)
     for subset in endpoints.get("subsets") or ():
-        yield from (canonicalize(address["ip"]) for address in subset.get("addresses") or ())
+        for address in subset.get("addresses") or ():
+            yield canonicalize(address["ip"])
     for endpoint in endpoints.get("endpoints") or ():
-        if (endpoint.get("conditions") or {}).get("ready") is not False:
+        conditions = endpoint.get("conditions") or {}
+        if conditions.get("ready") is not False:
             yield from map(canonicalize, endpoint.get("addresses") or ())
 
 
-def _condition_problems(title: str, observed: NodeObject | PodObject) -> list[str]:
-    conditions = (observed.get("status") or {}).get("conditions") or ()
+def _get_conditions(obj: NodeObject | PodObject) -> Sequence[Condition]:
+    status = obj.get("status")
+    if not status:
+        return ()
+    return status.get("conditions") or ()
+
+
+def _check_ready_condition(subject: str, obj: NodeObject | PodObject) -> list[str]:
+    """Return a message that starts with ``subject`` unless the Ready condition is True."""
+    conditions = _get_conditions(obj)
     ready = next((condition for condition in conditions if condition.get("type") == "Ready"), None)
     if ready is None:
-        return [f"{title} is not Ready: it has never reported its status"]
+        return [f"{subject} is not Ready: it has never reported its status"]
     if ready.get("status") == "True":
         return []
-    reasons = [sanitize(ready[key]) for key in ("reason", "message") if ready.get(key)]
-    reason = ": ".join(reasons) or "no reason given"
-    return [f"{title} is not Ready: {sanitize(ready.get('status'))}, {reason}"]
+    details = [sanitize(text) for text in (ready.get("reason"), ready.get("message")) if text]
+    reason = ": ".join(details) or "no reason given"
+    return [f"{subject} is not Ready: {sanitize(ready.get('status'))}, {reason}"]
 
 
-def _shown(value: str | None) -> str:
+def _format_value(value: str | None) -> str:
     return "absent" if value is None else repr(value)
-
-
-def is_deployed(observed: NodeObject) -> bool:
-    """Return whether a kubelet has ever reported the status of this Node."""
-    info = (observed.get("status") or {}).get("nodeInfo") or {}
-    return bool(info.get("kubeletVersion"))

@@ -1,71 +1,92 @@
-"""Decide from their Leases which kubelets have stopped reporting."""
+"""Decide from their Leases which kubelets have stopped sending heartbeats.
+
+A kubelet renews its Lease four times per Lease duration. Renewal times are compared with each
+other instead of with the current time, because the clocks of the master and the nodes may differ.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-# A kubelet that is this part of the duration behind the newest Lease has missed a renewal.
-MISSED = 0.375
+# A kubelet has missed a renewal if its Lease trails the newest one by more than this fraction of
+# the Lease duration. That is one and a half renewal intervals.
+MAX_DELAY_FRACTION = 0.375
 
 
 @dataclass(frozen=True)
 class Heartbeat:
-    """The last renewal of a kubelet's Lease.
+    """The last renewal of a kubelet's Lease."""
 
-    ``renewed`` is the time as the API has it, ``seconds`` the same since the epoch. ``duration`` is
-    that of the Lease, in seconds.
-    """
-
+    # The Lease's renewTime, exactly as the API returned it.
     renewed: str
+    # The same time in seconds since the epoch.
     seconds: float
+    # The Lease duration in seconds.
     duration: float
 
 
+# The last heartbeat of each kubelet, by node name.
 Heartbeats = Mapping[str, Heartbeat]
 
 
 def restore_heartbeat(name: str, renewed: str) -> Heartbeats:
-    """Return the heartbeat of one kubelet from its remembered time, which is empty if it had none.
+    """Rebuild one kubelet's heartbeat from a saved renewTime, which is "" if it had no Lease.
 
-    Only its time can be compared.
+    The result has only the ``renewed`` field, so it is useful only as a baseline for
+    ``find_unrenewed``.
     """
-    return {name: Heartbeat(renewed, 0.0, 0.0)} if renewed else {}
+    if not renewed:
+        return {}
+    return {name: Heartbeat(renewed, seconds=0.0, duration=0.0)}
 
 
-def find_overdue(beats: Heartbeats, names: Iterable[str]) -> set[str]:
-    """Return the nodes whose kubelet has no Lease, or has missed a renewal."""
-    newest = max((beat.seconds for beat in beats.values()), default=0.0)
+def find_overdue(heartbeats: Heartbeats, names: Iterable[str]) -> set[str]:
+    """Return the nodes whose kubelet has no Lease or has missed a renewal."""
+    newest = _find_newest_renewal(heartbeats)
+    overdue = set()
+    for name in names:
+        heartbeat = heartbeats.get(name)
+        if not heartbeat or newest - heartbeat.seconds > heartbeat.duration * MAX_DELAY_FRACTION:
+            overdue.add(name)
+    return overdue
+
+
+def find_stale(
+    heartbeats: Heartbeats, names: Iterable[str], max_age_s: float, now: float
+) -> set[str]:
+    """Return the nodes whose Lease trails the newest one by more than ``max_age_s``.
+
+    The newest renewal is capped at ``now``, the master's time, because a host's clock may be fast.
+    """
+    cutoff = min(now, _find_newest_renewal(heartbeats))
     return {
         name
         for name in names
-        if name not in beats or newest - beats[name].seconds > beats[name].duration * MISSED
+        if name in heartbeats and cutoff - heartbeats[name].seconds > max_age_s
     }
 
 
-def find_stale(beats: Heartbeats, names: Iterable[str], seconds: float, now: float) -> set[str]:
-    """Return the nodes whose kubelet has a Lease that is this far behind the newest one.
-
-    The newest counts up to ``now``, the time of the master: the clock of one host may be ahead.
-    """
-    newest = min(now, max((beat.seconds for beat in beats.values()), default=0.0))
-    return {name for name in names if name in beats and newest - beats[name].seconds > seconds}
-
-
-def find_unrenewed(first: Heartbeats, now: Heartbeats, names: Iterable[str]) -> list[str]:
-    """Return the nodes whose kubelet has not renewed its Lease since the first look."""
-    return [
-        name
-        for name in names
-        if name not in now or (name in first and now[name].renewed == first[name].renewed)
-    ]
+def find_unrenewed(baseline: Heartbeats, current: Heartbeats, names: Iterable[str]) -> list[str]:
+    """Return the nodes whose Lease is missing or has not been renewed since the baseline."""
+    unrenewed = []
+    for name in names:
+        before = baseline.get(name)
+        after = current.get(name)
+        if after is None or (before is not None and after.renewed == before.renewed):
+            unrenewed.append(name)
+    return unrenewed
 
 
-def describe_missing_renewal(name: str, beats: Heartbeats) -> str:
-    beat = beats.get(name)
-    if beat is None:
+def describe_missing_renewal(name: str, heartbeats: Heartbeats) -> str:
+    heartbeat = heartbeats.get(name)
+    if heartbeat is None:
         return f"Node {name} is not Ready: its kubelet has no Lease in kube-node-lease"
     return (
         f"Node {name} is not Ready: its kubelet does not renew its Lease in kube-node-lease, last"
-        f" at {beat.renewed}"
+        f" at {heartbeat.renewed}"
     )
+
+
+def _find_newest_renewal(heartbeats: Heartbeats) -> float:
+    return max((heartbeat.seconds for heartbeat in heartbeats.values()), default=0.0)

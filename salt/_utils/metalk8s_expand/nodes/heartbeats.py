@@ -5,6 +5,7 @@ The Ready condition is not enough: it stays True for 40 seconds or more after a 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
@@ -23,117 +24,133 @@ from metalk8s_expand.nodes.heartbeat_rules import (
     restore_heartbeat,
 )
 
+log = logging.getLogger(__name__)
+
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
-# The duration that a kubelet writes by default.
+# The kubelet's default Lease duration.
 LEASE_DURATION_S = 40.0
+# Describes the missing RBAC permission if the API server responds with 403.
 PERMISSION = "read the Leases of kubelets, which show whether a Node is Ready now"
-# Seconds within which a live kubelet renews its Lease: twice its usual interval.
+# A running kubelet renews its Lease within this time, which is twice its default interval.
 RENEWAL_TIMEOUT_S = 20.0
-# Seconds between two looks, and between two looks at all Leases of a fleet.
-POLL_S = 1.0
-FLEET_POLL_S = 5.0
-# The most kubelets of a fleet whose Leases are read one by one, and the nodes of a fleet.
+POLL_INTERVAL_S = 1.0
+# Listing all Leases is expensive in clusters with at least this many nodes. There, lists are
+# polled less often, and up to MAX_SINGLE_READS Leases are read individually instead.
+LARGE_CLUSTER_NODES = 500
+LARGE_LIST_POLL_INTERVAL_S = 5.0
 MAX_SINGLE_READS = 20
-FLEET_SIZE = 500
 
 
 def list_heartbeats(kube: Kube) -> dict[str, Heartbeat]:
-    """Return the last renewal of each kubelet by the name of its Node, in one list request.
+    """Return the last heartbeat of every kubelet by node name, using one list request.
 
-    Raises UnreachableError, with its remedy if the role of the master lacks this right.
+    Raises UnreachableError with a hint if the master lacks the RBAC permission.
     """
     leases = explain_forbidden(PERMISSION, lambda: kube.listed(LEASES, slim=drop_managed_fields))
-    return {get_name(lease): beat for lease in leases if (beat := _heartbeat(lease))}
+    heartbeats = {}
+    for lease in leases:
+        heartbeat = _parse_heartbeat(lease)
+        if heartbeat:
+            heartbeats[get_name(lease)] = heartbeat
+    return heartbeats
 
 
 def get_heartbeat(kube: Kube, name: str) -> dict[str, Heartbeat]:
-    """Return the last renewal of one kubelet by the name of its Node, as ``heartbeats``."""
+    """Like ``list_heartbeats``, but read only one node's Lease. The result is empty without it."""
     lease = explain_forbidden(PERMISSION, lambda: kube.get(f"{LEASES}/{name}"))
-    beat = _heartbeat(lease) if lease else None
-    return {} if beat is None else {name: beat}
+    heartbeat = _parse_heartbeat(lease) if lease else None
+    return {name: heartbeat} if heartbeat else {}
 
 
 def read_renewal(kube: Kube, name: str) -> str:
-    """Return the time at which a kubelet last renewed its Lease; empty if it has none."""
+    """Return the renewTime of a kubelet's Lease, or "" if it has no Lease."""
     heartbeat = get_heartbeat(kube, name).get(name)
     return heartbeat.renewed if heartbeat else ""
 
 
-def _heartbeat(lease: JsonObject) -> Heartbeat | None:
-    """Return the renewal that a Lease shows, or None if no kubelet has renewed it yet."""
+def _parse_heartbeat(lease: JsonObject) -> Heartbeat | None:
+    """Return the last renewal of a Lease, or None if no kubelet has renewed it yet."""
     spec = lease.get("spec") or {}
     renewed = str(spec.get("renewTime") or "")
     try:
         seconds = parse_timestamp(renewed)
     except ValueError:
         return None
-    return Heartbeat(renewed, seconds, float(spec.get("leaseDurationSeconds") or LEASE_DURATION_S))
+    duration = float(spec.get("leaseDurationSeconds") or LEASE_DURATION_S)
+    return Heartbeat(renewed, seconds, duration)
 
 
 @dataclass(frozen=True)
 class HeartbeatWatch:
-    """The first look at the Leases; each later look is compared with it."""
+    """Detects running kubelets by comparing their Leases with an earlier reading."""
 
     kube: Kube
+    # The baseline: the heartbeats at the time the watch started.
     first: Heartbeats
 
     def problems(self, name: str) -> list[str]:
-        """Return a problem unless this kubelet has renewed its Lease since the first look."""
-        now = get_heartbeat(self.kube, name)
-        silent = find_unrenewed(self.first, now, [name])
-        return [describe_missing_renewal(name, now) for name in silent]
+        """Return a problem unless this kubelet has renewed its Lease since the watch started."""
+        current = get_heartbeat(self.kube, name)
+        if find_unrenewed(self.first, current, [name]):
+            return [describe_missing_renewal(name, current)]
+        return []
 
     def silent(self, names: Sequence[str]) -> dict[str, str]:
-        """Return the problem of each of these kubelets that has not renewed its Lease since."""
-        now: dict[str, Heartbeat] = {}
-        if self._needs_list(names):
-            now = list_heartbeats(self.kube)
+        """Return a problem for each node whose Lease was not renewed since the watch started."""
+        current: dict[str, Heartbeat] = {}
+        if self._should_list(names):
+            current = list_heartbeats(self.kube)
         else:
             for name in names:
-                now.update(get_heartbeat(self.kube, name))
-        silent = find_unrenewed(self.first, now, names)
-        return {name: describe_missing_renewal(name, now) for name in silent}
+                current.update(get_heartbeat(self.kube, name))
+        unrenewed = find_unrenewed(self.first, current, names)
+        return {name: describe_missing_renewal(name, current) for name in unrenewed}
 
     def wait(self, names: Sequence[str], clock: Clock) -> dict[str, str]:
-        """Wait until these kubelets have renewed their Leases, at most ``RENEWAL_S`` seconds.
+        """Wait up to ``RENEWAL_TIMEOUT_S`` for these kubelets to renew their Leases.
 
-        Returns the problem of each that has not.
+        Return a problem for each node whose kubelet has not done so.
         """
-        silent = {name: describe_missing_renewal(name, self.first) for name in names}
+        log.debug("waiting for %s kubelets to renew their Leases", len(names))
+        pending = {name: describe_missing_renewal(name, self.first) for name in names}
 
-        def look() -> list[str]:
-            nonlocal silent
-            # A kubelet that has renewed its Lease is not asked again.
-            silent = self.silent(list(silent))
-            return list(silent.values())
+        def poll_pending() -> list[str]:
+            nonlocal pending
+            # A Lease that was renewed is not checked again.
+            pending = self.silent(list(pending))
+            return list(pending.values())
 
-        is_fleet = len(self.first) >= FLEET_SIZE
+        def choose_interval() -> float:
+            if self._is_large_cluster() and self._should_list(pending):
+                return LARGE_LIST_POLL_INTERVAL_S
+            return POLL_INTERVAL_S
 
-        def pause() -> float:
-            return FLEET_POLL_S if is_fleet and self._needs_list(silent) else POLL_S
-
+        wait = Wait("kubelets to renew their Leases", RENEWAL_TIMEOUT_S, choose_interval)
         try:
-            wait_until(
-                Wait("kubelets to renew their Leases", RENEWAL_TIMEOUT_S, pause), look, clock
-            )
+            wait_until(wait, poll_pending, clock)
         except DeadlineError:
-            return silent
+            log.debug("%s kubelets did not renew their Leases", len(pending))
+            return pending
         return {}
 
-    def _needs_list(self, names: Collection[str]) -> bool:
-        """Return whether one list costs less than a request for each of these names."""
-        return len(self.first) < FLEET_SIZE or len(names) > MAX_SINGLE_READS
+    def _is_large_cluster(self) -> bool:
+        return len(self.first) >= LARGE_CLUSTER_NODES
+
+    def _should_list(self, names: Collection[str]) -> bool:
+        """Return whether one list request is cheaper than one request for each of these nodes."""
+        return not self._is_large_cluster() or len(names) > MAX_SINGLE_READS
 
 
 def watch_heartbeats(kube: Kube) -> HeartbeatWatch:
-    """Return a watch that begins now."""
+    """Start watching all kubelets, with their current Leases as the baseline."""
     return HeartbeatWatch(kube, list_heartbeats(kube))
 
 
 def watch_kubelet(kube: Kube, name: str, renewed: str | None = None) -> HeartbeatWatch:
-    """Return a watch of one kubelet that begins now, or at the renewal ``renewed``.
+    """Start watching one kubelet.
 
-    An empty ``renewed`` says that it had no Lease: its first one is a renewal.
+    The baseline is its current Lease, or else ``renewed``, an earlier result of ``read_renewal``.
+    If that is "", the kubelet had no Lease, and creating one counts as a renewal.
     """
     if renewed is None:
         return HeartbeatWatch(kube, get_heartbeat(kube, name))
@@ -141,11 +158,13 @@ def watch_kubelet(kube: Kube, name: str, renewed: str | None = None) -> Heartbea
 
 
 def find_unresponsive_kubelets(kube: Kube, names: Sequence[str], clock: Clock) -> dict[str, str]:
-    """Return the problem of each of these nodes whose kubelet does not renew its Lease.
+    """Return a problem for each of these nodes whose kubelet has stopped renewing its Lease.
 
-    One look suffices if no kubelet has missed a renewal. Otherwise the function waits for those
-    that have, at most ``RENEWAL_S`` seconds.
+    This takes one request if no kubelet has missed a renewal. Otherwise it waits up to
+    ``RENEWAL_TIMEOUT_S`` for the overdue ones.
     """
     watch = watch_heartbeats(kube)
-    late = find_overdue(watch.first, names)
-    return watch.wait(sorted(late), clock) if late else {}
+    overdue = find_overdue(watch.first, names)
+    if not overdue:
+        return {}
+    return watch.wait(sorted(overdue), clock)

@@ -1,12 +1,15 @@
-"""Build the Node object of a declaration, and the smallest patch for an existing Node.
+"""Build the Node object for a declared node, and the smallest patch for an existing Node.
 
-This project owns these fields by their keys: the SSH annotations, the version label, and the
-labels and NoSchedule taints of the core roles. It owns every other label or taint while it is
-declared, and later if a registration set it (``Owned``). A registration adds and removes only the
-fields that this project owns and never changes the other fields of a Node.
+Registration changes only the fields that this project owns:
 
-Like MetalK8s's template, the Node always has ssh-key-path and ssh-host. The other SSH annotations
-are written only if they are not the default.
+- always: the SSH annotations, the version label, and the labels and NoSchedule taints of the core
+  roles;
+- any other label or taint that is declared;
+- any label or taint that an earlier registration set (see ``OwnedFields``), so that it is removed
+  once it is no longer declared.
+
+As in MetalK8s's Node template, the ssh-key-path and ssh-host annotations are always present. The
+other SSH annotations are written only if they differ from the default.
 """
 
 from __future__ import annotations
@@ -15,28 +18,32 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from metalk8s_expand.clients.kubernetes.metadata import get_mapping, get_uid
-from metalk8s_expand.clients.kubernetes.types import NodeObject
+from metalk8s_expand.clients.kubernetes.metadata import get_annotations, get_labels, get_uid
+from metalk8s_expand.clients.kubernetes.types import NodeObject, NodeObjectSpec, TaintData
 from metalk8s_expand.nodes import roles, ssh_annotations
 from metalk8s_expand.nodes.cordon import CORDON_ANNOTATION, has_our_cordon_mark
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.sanitize import sanitize
 
-Object = Mapping[str, Any]
-
-
 VERSION_LABEL = "metalk8s.scality.com/version"
+# The annotation that marks a Node as created by this project.
 OWNED = "metalk8s-expand.scality.com/owned"
-# A label, so that one request finds the Nodes whose API proxy does not list every API server.
+# Marks a Node whose API proxy has an outdated list of API servers. It is a label so that one
+# request can find all such Nodes.
 STALE_PROXY_LABEL = "metalk8s-expand.scality.com/api-proxy-behind"
-# A kubelet writes these two when it registers. Without them, no Pod that selects its node by name
-# starts, and no volume is attached.
+# A kubelet sets this label and this annotation when it creates its own Node. Without them, Pods
+# that select the node by hostname do not start, and volumes are not attached.
 HOSTNAME = "kubernetes.io/hostname"
-ATTACHED = "volumes.kubernetes.io/controller-managed-attach-detach"
+ATTACH_DETACH_ANNOTATION = "volumes.kubernetes.io/controller-managed-attach-detach"
+# The label that excludes a Node from the node controller's count of unhealthy Nodes.
 EXCLUDE_DISRUPTION = "node.kubernetes.io/exclude-disruption"
-# MetalK8s sets it on a Node when its deployment begins, and removes it at the end.
+# MetalK8s sets this on a Node when its deployment starts, and removes it at the end.
 IN_PROGRESS_ANNOTATION = "metalk8s.scality.com/version-in-progress"
+
+# A taint's key and effect, which together identify it on a Node.
 Identity = tuple[str, str]
+# New values for labels or annotations, by key. None removes the key.
+_Updates = dict[str, str | None]
 
 _SSH_ANNOTATIONS = frozenset(ssh_annotations.KEYS)
 _ROLE_LABELS = frozenset(roles.format_label_keys(roles.CORE))
@@ -45,20 +52,21 @@ _ROLE_TAINTS = frozenset((taint.key, taint.effect) for taint in roles.build_tain
 
 @dataclass(frozen=True)
 class OwnedFields:
-    """Labels and taints that earlier registrations set on the Node with this UID.
+    """The custom labels and taints that earlier registrations set on one Node.
 
-    Those that this project owns by their keys are not in it. A taint is its key and effect. The
-    UID is empty if a registration was interrupted while it created the Node.
+    The fields that this project always owns, such as role labels, are not recorded.
     """
 
+    # Label keys.
     labels: frozenset[str] = frozenset()
     taints: frozenset[Identity] = frozenset()
+    # The Node's UID. Empty if the registration was interrupted while it was creating the Node.
     uid: str = ""
 
-    def of(self, observed: NodeObject) -> OwnedFields:
-        """Return the record, or NOTHING if the observed Node is another Node of the same name."""
-        meant = get_uid(observed) == self.uid if self.uid else is_created_by_us(observed)
-        return self if meant else NOTHING_OWNED
+    def of(self, node_obj: NodeObject) -> OwnedFields:
+        """Return this record, or an empty one if it describes an earlier Node of the same name."""
+        is_same_node = get_uid(node_obj) == self.uid if self.uid else is_created_by_us(node_obj)
+        return self if is_same_node else NOTHING_OWNED
 
 
 NOTHING_OWNED = OwnedFields()
@@ -66,14 +74,17 @@ NOTHING_OWNED = OwnedFields()
 
 @dataclass(frozen=True)
 class Change:
-    """One difference between the Node and its declaration; None means absent."""
+    """One field in which a Node differs from its declaration."""
 
+    # For example "metadata.labels[KEY]" or "spec.taints[KEY:EFFECT]".
     path: str
+    # The value on the Node, or None if the field is absent.
     found: str | None
+    # The declared value, or None if the field should be removed.
     wanted: str | None
 
     def __post_init__(self) -> None:
-        # An annotation of a Node may hold any text.
+        # These come from the Node, whose annotations can hold arbitrary text.
         object.__setattr__(self, "path", sanitize(self.path))
         if self.found is not None:
             object.__setattr__(self, "found", sanitize(self.found))
@@ -82,167 +93,175 @@ class Change:
         return {"path": self.path, "found": self.found, "wanted": self.wanted}
 
 
-def build_manifest(node: NodeSpec) -> dict[str, Any]:
-    """Return the Node of MetalK8s's template; its YAML or JSON is valid input for kubectl."""
-    metadata = {
-        "name": node.name,
-        "annotations": ssh_annotations.build_annotations(node.ssh, node.name),
-        "labels": build_desired_labels(node),
+def build_manifest(node: NodeSpec) -> NodeObject:
+    """Build the Node that MetalK8s's template describes. kubectl accepts it as YAML or JSON."""
+    node_obj: NodeObject = {
+        "apiVersion": "v1",
+        "kind": "Node",
+        "metadata": {
+            "name": node.name,
+            "annotations": ssh_annotations.build_annotations(node.ssh, node.name),
+            "labels": build_desired_labels(node),
+        },
     }
-    spec = {"spec": {"taints": [taint.as_dict() for taint in node.taints]}} if node.taints else {}
-    return {"apiVersion": "v1", "kind": "Node", "metadata": metadata, **spec}
+    if node.taints:
+        node_obj["spec"] = {"taints": [taint.as_dict() for taint in node.taints]}
+    return node_obj
 
 
-def build_registration(node: NodeSpec) -> dict[str, Any]:
-    """Return the manifest plus fields that make the Node safe until its kubelet runs.
+def build_registration(node: NodeSpec) -> NodeObject:
+    """Build the manifest, plus the fields that make the Node safe until its kubelet runs.
 
-    The Node is cordoned, marked as created by this project and excluded from disruption counts. A
-    kubelet that already runs never registers, so the Node has what Pods and volumes need of that.
+    The Node is cordoned, marked as created by this project and excluded from disruption counts. It
+    also gets the fields that a kubelet sets on registration, because a kubelet that is already
+    running does not register again.
     """
-    body = build_manifest(node)
-    body["metadata"]["annotations"] |= {OWNED: "true", CORDON_ANNOTATION: "true", ATTACHED: "true"}
-    body["metadata"]["labels"] |= {EXCLUDE_DISRUPTION: "", HOSTNAME: node.name}
-    body["spec"] = {"unschedulable": True, **body.get("spec", {})}
-    return body
+    node_obj = build_manifest(node)
+    metadata = node_obj["metadata"]
+    metadata["annotations"][OWNED] = "true"
+    metadata["annotations"][CORDON_ANNOTATION] = "true"
+    metadata["annotations"][ATTACH_DETACH_ANNOTATION] = "true"
+    metadata["labels"][EXCLUDE_DISRUPTION] = ""
+    metadata["labels"][HOSTNAME] = node.name
+    spec: NodeObjectSpec = {"unschedulable": True}
+    spec.update(node_obj.get("spec", {}))
+    node_obj["spec"] = spec
+    return node_obj
 
 
 def build_desired_labels(node: NodeSpec) -> dict[str, str]:
-    return {
-        VERSION_LABEL: node.version,
-        **dict.fromkeys(roles.format_label_keys(node.roles), ""),
-        **node.labels,
-    }
+    """Return the version label, the role labels and the custom labels of a declared node."""
+    role_labels = dict.fromkeys(roles.format_label_keys(node.roles), "")
+    return {VERSION_LABEL: node.version, **role_labels, **node.labels}
 
 
 def find_drift(
-    node: NodeSpec, observed: NodeObject, owned: OwnedFields = NOTHING_OWNED
+    node: NodeSpec, node_obj: NodeObject, owned: OwnedFields = NOTHING_OWNED
 ) -> tuple[Change, ...]:
-    """Return the differences in the fields that this project owns; () if the Node matches."""
-    metadata = get_mapping(observed, "metadata")
-    changes = [
-        Change(f"metadata.{section}[{key}]", get_mapping(metadata, section).get(key), wanted)
-        for section, to_set in _metadata_to_set(node, observed, owned).items()
-        for key, wanted in to_set.items()
-    ]
-    return (*changes, *_taint_changes(node, observed, owned.of(observed)))
+    """Compare a Node with its declaration, considering only the fields that this project owns."""
+    owned = owned.of(node_obj)
+    changes = []
+    annotations = get_annotations(node_obj)
+    for key, desired in _diff_annotations(node, node_obj).items():
+        changes.append(Change(f"metadata.annotations[{key}]", annotations.get(key), desired))
+    labels = get_labels(node_obj)
+    for key, desired in _diff_labels(node, node_obj, owned).items():
+        changes.append(Change(f"metadata.labels[{key}]", labels.get(key), desired))
+    changes += _diff_taints(node, node_obj, owned)
+    return tuple(changes)
 
 
 def build_merge_patch(
-    node: NodeSpec, observed: NodeObject, owned: OwnedFields = NOTHING_OWNED
+    node: NodeSpec, node_obj: NodeObject, owned: OwnedFields = NOTHING_OWNED
 ) -> dict[str, Any] | None:
-    """Return the JSON merge patch of the metadata (None removes a key); None if no change."""
-    sections = _metadata_to_set(node, observed, owned)
-    changed = {section: keys for section, keys in sections.items() if keys}
-    return {"metadata": changed} if changed else None
+    """Build a JSON merge patch for the annotations and labels. Return None if they match."""
+    metadata = {}
+    if annotations := _diff_annotations(node, node_obj):
+        metadata["annotations"] = annotations
+    if labels := _diff_labels(node, node_obj, owned.of(node_obj)):
+        metadata["labels"] = labels
+    return {"metadata": metadata} if metadata else None
 
 
 def build_taints_patch(
-    node: NodeSpec, observed: NodeObject, owned: OwnedFields = NOTHING_OWNED
+    node: NodeSpec, node_obj: NodeObject, owned: OwnedFields = NOTHING_OWNED
 ) -> list[dict[str, Any]] | None:
-    """Return the JSON Patch of the taints; None if no change.
+    """Build a JSON Patch for the taints. Return None if they match.
 
-    Taints are one atomic list that controllers write too. The patch therefore starts with a test
-    of the observed list, where null means that the Node has no taints.
+    Taints are one atomic list that controllers also write to. The patch therefore first tests that
+    the list is unchanged, where null means that the Node has no taints.
     """
-    known = owned.of(observed)
-    if not _taint_changes(node, observed, known):
+    owned = owned.of(node_obj)
+    if not _diff_taints(node, node_obj, owned):
         return None
-    observed_taints = get_mapping(observed, "spec").get("taints")
-    declared = _declared_taints(node)
-    wanted = [
-        *(taint for taint in observed_taints or () if not _is_ours(taint, declared, known)),
-        *(taint.as_dict() for taint in node.taints),
-    ]
-    test = {"op": "test", "path": "/spec/taints", "value": observed_taints}
-    change = (
-        {"op": "add", "path": "/spec/taints", "value": wanted}
-        if wanted
-        else {"op": "remove", "path": "/spec/taints"}
-    )
-    return [test, change]
+    current = _get_taints(node_obj)
+    declared = _index_declared_taints(node)
+    desired = [taint for taint in current or () if not _is_owned_taint(taint, declared, owned)]
+    desired += [taint.as_dict() for taint in node.taints]
+    test = {"op": "test", "path": "/spec/taints", "value": current}
+    if desired:
+        return [test, {"op": "add", "path": "/spec/taints", "value": desired}]
+    return [test, {"op": "remove", "path": "/spec/taints"}]
 
 
-def is_self_registered(observed: NodeObject) -> bool:
-    """Return whether only a kubelet has made this Node: it has neither a version nor a role.
+def is_self_registered(node_obj: NodeObject) -> bool:
+    """Return whether a kubelet created this Node by itself, so it has no version or role label.
 
-    A kubelet does that whose first deployment has failed and was rolled back, or whose Node was
-    deleted.
+    This happens if a running kubelet's Node is deleted, as in the rollback of a failed deployment.
     """
-    labels = get_mapping(get_mapping(observed, "metadata"), "labels")
+    labels = get_labels(node_obj)
     return VERSION_LABEL not in labels and not roles.parse_roles(labels)
 
 
-def is_created_by_us(observed: NodeObject) -> bool:
-    return get_mapping(get_mapping(observed, "metadata"), "annotations").get(OWNED) == "true"
+def is_created_by_us(node_obj: NodeObject) -> bool:
+    return get_annotations(node_obj).get(OWNED) == "true"
 
 
-def _metadata_to_set(
-    node: NodeSpec, observed: NodeObject, owned: OwnedFields
-) -> dict[str, dict[str, str | None]]:
-    """Return the annotations and labels that differ, with their new values."""
-    labels = get_mapping(get_mapping(observed, "metadata"), "labels")
-    ours = _ROLE_LABELS | owned.of(observed).labels
-    return {
-        "annotations": _annotations_to_set(node, observed),
-        "labels": _to_set(labels, build_desired_labels(node), ours),
-    }
+def _diff_labels(node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> _Updates:
+    removable = _ROLE_LABELS | owned.labels
+    return _diff_mapping(get_labels(node_obj), build_desired_labels(node), removable)
 
 
-def _annotations_to_set(node: NodeSpec, observed: NodeObject) -> dict[str, str | None]:
-    annotations = get_mapping(get_mapping(observed, "metadata"), "annotations")
-    wanted = ssh_annotations.build_annotations(node.ssh, node.name)
-    changed = _to_set(annotations, wanted, _SSH_ANNOTATIONS)
-    if ssh_annotations.HOST not in annotations:
-        return changed
-    # An existing Node may leave a default out or state it, as MetalK8s's UI does.
-    different = {
+def _diff_annotations(node: NodeSpec, node_obj: NodeObject) -> _Updates:
+    current = get_annotations(node_obj)
+    desired = ssh_annotations.build_annotations(node.ssh, node.name)
+    differences = _diff_mapping(current, desired, removable=_SSH_ANNOTATIONS)
+    if ssh_annotations.HOST not in current:
+        return differences
+    # An existing Node may omit a default value or spell it out, as MetalK8s's UI does.
+    updates = {
         key: value
-        for key, value in changed.items()
-        if not ssh_annotations.are_equivalent(key, annotations.get(key), value)
+        for key, value in differences.items()
+        if not ssh_annotations.are_equivalent(key, current.get(key), value)
     }
-    # Earlier versions registered Nodes with the text ``false``, which MetalK8s takes as yes. It is
-    # removed before the deployment or with another change: a healthy node is not changed for it.
-    if is_created_by_us(observed) and (different or has_our_cordon_mark(observed)):
-        different |= {key: None for key in changed if key == ssh_annotations.SUDO}
-    return different
+    # Earlier releases wrote ssh-sudo: "false", which MetalK8s treats as true. Remove it before the
+    # deployment or along with another change, but do not modify a healthy node just for this.
+    may_clean_up = is_created_by_us(node_obj) and (updates or has_our_cordon_mark(node_obj))
+    if may_clean_up and ssh_annotations.SUDO in differences:
+        updates[ssh_annotations.SUDO] = None
+    return updates
 
 
-def _to_set(
-    current: Object, wanted: Mapping[str, str], ours: frozenset[str]
-) -> dict[str, str | None]:
-    """Return the new value of each key that differs; None removes a key that is not wanted.
-
-    Only keys in ``ours`` are removed.
-    """
-    dropped = (ours & current.keys()) - wanted.keys()
-    changed: dict[str, str | None] = {
-        key: value for key, value in wanted.items() if current.get(key) != value
-    }
-    return changed | dict.fromkeys(sorted(dropped))
+def _diff_mapping(
+    current: Mapping[str, str], desired: Mapping[str, str], removable: frozenset[str]
+) -> _Updates:
+    """Return the updates that apply ``desired`` and delete leftover keys in ``removable``."""
+    updates: _Updates = {key: value for key, value in desired.items() if current.get(key) != value}
+    for key in sorted(removable):
+        if key in current and key not in desired:
+            updates[key] = None
+    return updates
 
 
-def _taint_changes(node: NodeSpec, observed: NodeObject, owned: OwnedFields) -> list[Change]:
-    wanted = _declared_taints(node)
-    current = {
-        _identity(taint): taint.get("value") or ""
-        for taint in get_mapping(observed, "spec").get("taints") or ()
-        if _is_ours(taint, wanted, owned)
-    }
-    return [
-        Change(f"spec.taints[{':'.join(identity)}]", current.get(identity), wanted.get(identity))
-        for identity in {**current, **wanted}
-        if current.get(identity) != wanted.get(identity)
-    ]
+def _diff_taints(node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> list[Change]:
+    desired = _index_declared_taints(node)
+    current = {}
+    for taint in _get_taints(node_obj) or ():
+        if _is_owned_taint(taint, desired, owned):
+            current[_identify_taint(taint)] = taint.get("value") or ""
+    changes = []
+    for identity in current | desired:
+        if current.get(identity) != desired.get(identity):
+            key, effect = identity
+            path = f"spec.taints[{key}:{effect}]"
+            changes.append(Change(path, current.get(identity), desired.get(identity)))
+    return changes
 
 
-def _declared_taints(node: NodeSpec) -> dict[Identity, str]:
+def _get_taints(node_obj: NodeObject) -> list[TaintData] | None:
+    spec = node_obj.get("spec") or {}
+    return spec.get("taints")
+
+
+def _index_declared_taints(node: NodeSpec) -> dict[Identity, str]:
+    """Map the key and effect of each declared taint to its value."""
     return {(taint.key, taint.effect): taint.value for taint in node.taints}
 
 
-def _is_ours(taint: Object, declared: Mapping[Identity, str], owned: OwnedFields) -> bool:
-    identity = _identity(taint)
+def _is_owned_taint(taint: TaintData, declared: Mapping[Identity, str], owned: OwnedFields) -> bool:
+    identity = _identify_taint(taint)
     return identity in _ROLE_TAINTS or identity in declared or identity in owned.taints
 
 
-def _identity(taint: Object) -> Identity:
+def _identify_taint(taint: TaintData) -> Identity:
     return str(taint.get("key")), str(taint.get("effect"))

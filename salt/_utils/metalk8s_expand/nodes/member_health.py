@@ -1,26 +1,22 @@
-"""Check the etcd member of a node."""
+"""Evaluate the health of a node's etcd member, and explain when it has to be replaced."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
 
 from metalk8s_expand.clients.kubernetes.metadata import get_name
-from metalk8s_expand.clients.kubernetes.types import PodObject
+from metalk8s_expand.clients.kubernetes.types import ContainerStatus, PodObject
 from metalk8s_expand.etcd import members as etcd_members
 from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.nodes.spec import NodeSpec
 
-Object = Mapping[str, Any]
-
-
-# The exit code of a Go program that panics. etcd ends with 1 if its configuration is wrong.
+# The exit code of a Go program that panics. etcd exits with 1 if its configuration is invalid.
 PANIC = 2
 
 
-def find_address_change(member: Member, node: NodeSpec) -> str:
-    """Return why a node with another address needs a new member, and the commands for that."""
+def describe_address_change(member: Member, node: NodeSpec) -> str:
+    """Explain that the member is not at the node's declared address, and how to replace it."""
     return (
         f"the etcd member of {node.name}, {member.title}, is not at {node.address}, the declared"
         " address: if the host has got this address, replace the member:"
@@ -28,8 +24,8 @@ def find_address_change(member: Member, node: NodeSpec) -> str:
     )
 
 
-def find_data_mismatch(member: Member, node: NodeSpec) -> str:
-    """Return why a member whose process has the data of another one needs a replacement."""
+def describe_data_mismatch(member: Member, node: NodeSpec) -> str:
+    """Explain that the node's etcd runs with another member's data, and how to fix that."""
     return (
         f"the etcd at the address of {node.name} has the data of another etcd member"
         f" ({member.answered_by or 0:x}), not that of {member.title}. Correct the address or the"
@@ -38,7 +34,7 @@ def find_data_mismatch(member: Member, node: NodeSpec) -> str:
 
 
 def describe_panic(member: Member, node: NodeSpec) -> str:
-    """Return why a member that panics at its start needs a replacement, and the commands for it."""
+    """Explain that the member panics on startup, and how to replace it."""
     return (
         f"the etcd member of {node.name}, {member.title}, panics at each start: its data is"
         " damaged, or older than what it has acknowledged, as after the rollback of a VM to a"
@@ -46,31 +42,34 @@ def describe_panic(member: Member, node: NodeSpec) -> str:
     )
 
 
-def has_panicked(pods: Iterable[PodObject], name: str) -> bool:
-    """Return whether the etcd of a node panicked when it ran last, and does not run now.
+def has_panicked(pods: Iterable[PodObject], node_name: str) -> bool:
+    """Return whether the node's etcd container is stopped and its last run ended in a panic.
 
-    The Pod of a host that is off shows the state of its last report, which is mostly ``running``.
+    If the host is powered off, its Pod keeps the last reported state, which is usually ``running``.
     """
     for pod in pods:
-        if get_name(pod) != f"etcd-{name}":
+        if get_name(pod) != f"etcd-{node_name}":
             continue
-        for container in (pod.get("status") or {}).get("containerStatuses") or ():
-            now, before = container.get("state") or {}, container.get("lastState") or {}
-            end = now.get("terminated") or before.get("terminated") or {}
-            if (
-                "running" not in now
-                and container.get("restartCount")
-                and end.get("exitCode") == PANIC
-            ):
-                return True
+        status = pod.get("status") or {}
+        if any(map(_has_container_panicked, status.get("containerStatuses") or ())):
+            return True
     return False
 
 
-def find_member_problems(node: NodeSpec, members: Sequence[Member]) -> list[str]:
-    """Return problems unless the etcd member of an etcd node is ready.
+def _has_container_panicked(container: ContainerStatus) -> bool:
+    state = container.get("state") or {}
+    if "running" in state or not container.get("restartCount"):
+        return False
+    last_state = container.get("lastState") or {}
+    terminated = state.get("terminated") or last_state.get("terminated") or {}
+    return terminated.get("exitCode") == PANIC
 
-    It must be a started, healthy and up-to-date voter of the one cluster. Alarms concern the
-    cluster as a whole: see ``quorum.alarm_problems``.
+
+def find_member_problems(node: NodeSpec, members: Sequence[Member]) -> list[str]:
+    """Check that an etcd node's member is a healthy, up-to-date voter in the same cluster.
+
+    Alarms are not checked here, because they affect the whole cluster. See
+    ``quorum.find_alarm_problems``.
     """
     if not node.is_etcd:
         return []
@@ -80,9 +79,7 @@ def find_member_problems(node: NodeSpec, members: Sequence[Member]) -> list[str]
     member = find_by_peer_url(members, url)
     if member is None:
         return [f"etcd has no member at {url}, the address of {node.name}"]
-    learner = [f"etcd member {member.title} is still a learner"] if member.learner else []
-    return [
-        *quorum.find_identity_problems(members),
-        *learner,
-        *quorum.find_readiness_problems(members, member),
-    ]
+    problems = quorum.find_identity_problems(members)
+    if member.learner:
+        problems.append(f"etcd member {member.title} is still a learner")
+    return problems + quorum.find_readiness_problems(members, member)

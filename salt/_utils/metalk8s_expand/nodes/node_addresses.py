@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.kubernetes.types import NodeObject
@@ -11,32 +10,32 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.parsing.addresses import canonicalize
 from metalk8s_expand.sanitize import sanitize
 
-Object = Mapping[str, Any]
 
-
-def list_internal_ips(observed: NodeObject) -> list[str]:
-    """Return the InternalIPs that the Node's kubelet reports, the primary one first."""
-    reported = (observed.get("status") or {}).get("addresses") or ()
+def list_internal_ips(node_obj: NodeObject) -> list[str]:
+    """Return the InternalIP addresses that the Node's kubelet reports, the primary one first."""
+    status = node_obj.get("status") or {}
     return [
         canonicalize(sanitize(entry.get("address", "")))
-        for entry in reported
+        for entry in status.get("addresses") or ()
         if entry.get("type") == "InternalIP"
     ]
 
 
-def get_internal_ip(observed: NodeObject) -> str:
-    """Return the primary InternalIP of the Node; empty until its kubelet reports one."""
-    return next(iter(list_internal_ips(observed)), "")
+def get_internal_ip(node_obj: NodeObject) -> str:
+    """Return the Node's primary InternalIP, or "" if its kubelet has not reported one yet."""
+    addresses = list_internal_ips(node_obj)
+    return addresses[0] if addresses else ""
 
 
 def collect_node_addresses(
     declared: Mapping[str, NodeSpec], nodes: Iterable[NodeObject]
 ) -> dict[str, list[str]]:
-    """Return the addresses of each node: the declared one or an empty text, then the reported ones.
+    """Return each node's addresses in the form that ``etcd.members.find_by_node`` expects.
 
-    ``quorum.member_of`` finds the etcd member of a node with them.
+    The first is the declared address, or "" for an undeclared node. The reported ones follow.
     """
-    known = {name: [node.address] for name, node in declared.items()}
-    for item in nodes:
-        known.setdefault(get_name(item), [""]).extend(list_internal_ips(item))
-    return known
+    addresses = {name: [node.address] for name, node in declared.items()}
+    for node_obj in nodes:
+        node_addresses = addresses.setdefault(get_name(node_obj), [""])
+        node_addresses.extend(list_internal_ips(node_obj))
+    return addresses

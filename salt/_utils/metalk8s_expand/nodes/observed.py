@@ -11,16 +11,15 @@ from metalk8s_expand.nodes.spec import NodeSpec
 
 
 def infer_spec(node_obj: NodeObject) -> NodeSpec:
-    """Return the node that an undeclared Node object describes: its role labels and SSH
-    annotations.
-    """
+    """Build a NodeSpec from a Node's role labels, role taints and SSH annotations."""
     metadata = node_obj["metadata"]
     labels = metadata.get("labels") or {}
+    spec = node_obj.get("spec") or {}
     ssh = ssh_annotations.parse_annotations(metadata["name"], metadata.get("annotations"))
     taints = [
-        Taint(item["key"], item.get("effect", ""), item.get("value", ""))
-        for item in (node_obj.get("spec") or {}).get("taints") or ()
-        if roles.is_role_key(item.get("key"))
+        Taint(taint["key"], taint.get("effect", ""), taint.get("value", ""))
+        for taint in spec.get("taints") or ()
+        if roles.is_role_key(taint.get("key"))
     ]
     return NodeSpec(
         name=metadata["name"],

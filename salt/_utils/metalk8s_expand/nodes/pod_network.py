@@ -9,10 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_name
-from metalk8s_expand.clients.kubernetes.types import NodeObject
+from metalk8s_expand.clients.kubernetes.types import Condition, NodeObject
 from metalk8s_expand.sanitize import sanitize
 
 CONDITION = "PodNetworkUnavailable"
@@ -29,10 +28,11 @@ class PodNetwork:
     problems: Mapping[str, str]
 
     def includes(self, name: str) -> bool:
+        """Return whether this node was among the Ready nodes that were observed."""
         return name in self.connected or name in self.problems
 
     def is_outnumbered_by(self, new_nodes: int) -> bool:
-        """Return whether the connected nodes would be a minority if none of the others worked."""
+        """Return whether the connected nodes would be a minority if all new nodes were isolated."""
         return new_nodes + len(self.problems) > len(self.connected)
 
 
@@ -41,22 +41,26 @@ def observe(ready_nodes: Iterable[NodeObject]) -> PodNetwork | None:
     nodes = list(ready_nodes)
     if not any(map(has_report, nodes)):
         return None
+    connected = set()
     problems = {}
     for node in nodes:
+        name = get_name(node)
         if not has_report(node):
-            problems[get_name(node)] = f"Node {get_name(node)} has not reported {CONDITION} yet"
-        elif found := find_problems(node):
-            problems[get_name(node)] = "; ".join(found)
-    return PodNetwork(frozenset(map(get_name, nodes)).difference(problems), problems)
+            problems[name] = f"Node {name} has not reported {CONDITION} yet"
+        elif node_problems := find_problems(node):
+            problems[name] = "; ".join(node_problems)
+        else:
+            connected.add(name)
+    return PodNetwork(frozenset(connected), problems)
 
 
 def has_report(node: NodeObject) -> bool:
-    """Return whether the Node has the condition. It has none until its first check has run."""
+    """Return whether the Node has the condition. It appears after the first network check."""
     return _find_condition(node) is not None
 
 
 def find_problems(node: NodeObject) -> list[str]:
-    """Return the problems that the condition and the taint of this Node show."""
+    """Check the Node for the condition and the taint that indicate a broken Pod network."""
     problems = []
     condition = _find_condition(node)
     if condition is not None and condition.get("status") != "False":
@@ -66,12 +70,16 @@ def find_problems(node: NodeObject) -> list[str]:
             f" {sanitize(condition.get('message') or 'no reason given')}; check its workload-plane"
             " network and firewall"
         )
-    taints = (node.get("spec") or {}).get("taints") or ()
+    spec = node.get("spec") or {}
+    taints = spec.get("taints") or ()
     if any(taint.get("key") == TAINT for taint in taints):
         problems.append(f"Node {get_name(node)} has the taint {TAINT}, which evicts its Pods")
     return problems
 
 
-def _find_condition(node: NodeObject) -> Mapping[str, Any] | None:
-    conditions = (node.get("status") or {}).get("conditions") or ()
-    return next((each for each in conditions if each.get("type") == CONDITION), None)
+def _find_condition(node: NodeObject) -> Condition | None:
+    status = node.get("status") or {}
+    for condition in status.get("conditions") or ():
+        if condition.get("type") == CONDITION:
+            return condition
+    return None

@@ -1,9 +1,11 @@
-"""Roles, their labels and taints: the combinations of MetalK8s and its documentation."""
+"""Node roles, their labels and taints, and the role combinations that MetalK8s documents."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+
+from metalk8s_expand.clients.kubernetes.types import TaintData
 
 LABEL_PREFIX = "node-role.kubernetes.io/"
 BOOTSTRAP = "bootstrap"
@@ -12,7 +14,7 @@ ETCD = "etcd"
 INFRA = "infra"
 NODE = "node"
 REGISTRY = "registry"
-# Every deployment has these roles. Their labels and taints belong to the declaration.
+# These roles exist in every cluster. This project manages their labels and taints.
 CORE = (BOOTSTRAP, MASTER, ETCD, INFRA, NODE)
 # Only some versions of MetalK8s have these. They install nothing on the host beyond the role node:
 # an operator in the cluster acts on the label. A deployed node can therefore gain one, and a label
@@ -29,15 +31,16 @@ EFFECTS = (NO_SCHEDULE, "PreferNoSchedule", "NoExecute")
 
 @dataclass(frozen=True)
 class Taint:
-    """A Kubernetes taint; key and effect together are its identity."""
+    """A Kubernetes taint. Its key and effect together identify it on a Node."""
 
     key: str
     effect: str = NO_SCHEDULE
     value: str = ""
 
-    def as_dict(self) -> dict[str, str]:
-        value = {"value": self.value} if self.value else {}
-        return {"key": self.key, **value, "effect": self.effect}
+    def as_dict(self) -> TaintData:
+        if self.value:
+            return {"key": self.key, "value": self.value, "effect": self.effect}
+        return {"key": self.key, "effect": self.effect}
 
 
 @dataclass(frozen=True)
@@ -59,7 +62,7 @@ def format_label_keys(roles: Iterable[str]) -> tuple[str, ...]:
 
 
 def build_taints(roles: Iterable[str]) -> tuple[Taint, ...]:
-    """Return one NoSchedule taint per role with the key of the role's label."""
+    """Return a NoSchedule taint for each role. Its key is the role's label key."""
     return tuple(Taint(format_label_key(role)) for role in roles)
 
 
@@ -69,22 +72,22 @@ def parse_roles(labels: Mapping[str, object]) -> tuple[str, ...]:
 
 
 def select_core_roles(roles: Iterable[str]) -> frozenset[str]:
-    """Return those of the roles that cannot change once a node is deployed."""
+    """Return the core roles among these. They cannot change once a node is deployed."""
     return frozenset(roles).intersection(CORE)
 
 
 def is_role_key(key: object) -> bool:
-    """Return whether the label or taint key is of a core role.
+    """Return whether the label or taint key belongs to a core role.
 
-    ``node-role.kubernetes.io/gpu``, for example, is not: it belongs to the user.
+    ``node-role.kubernetes.io/gpu``, for example, does not: the user manages it.
     """
     return key in _CORE_KEYS
 
 
 _CORE_KEYS = frozenset(format_label_keys(CORE))
 
-# A Pod must tolerate every taint of a node, so a profile with several planes has only the taint
-# of its most permissive plane.
+# A Pod must tolerate every taint of a node, so a profile that combines several kinds of node has
+# only the taints of the most permissive kind.
 PROFILES: Mapping[str, Profile] = {
     profile.name: profile
     for profile in (

@@ -4,41 +4,47 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
-from metalk8s_expand.clients.kubernetes.types import NodeObject
-
-Object = Mapping[str, Any]
-
+from metalk8s_expand.clients.kubernetes.types import (
+    NodeObject,
+    NodeSelectorRequirement,
+    NodeSelectorTerm,
+)
 
 _COMPARISONS = {"Gt": operator.gt, "Lt": operator.lt}
 
 
-def matches_any_term(node: NodeObject, terms: Iterable[Object]) -> bool:
+def matches_any_term(node: NodeObject, terms: Iterable[NodeSelectorTerm]) -> bool:
+    """Return whether the Node matches at least one of a NodeSelector's terms."""
     return any(_matches_term(node, term) for term in terms)
 
 
-def _matches_term(node: NodeObject, term: Object) -> bool:
-    """Evaluate a NodeSelectorTerm as the scheduler does; an empty term matches no Node."""
-    fields = {"metadata.name": get_name(node)}
-    results = [_satisfies(get_labels(node), item) for item in term.get("matchExpressions") or ()]
-    results += [_satisfies(fields, item) for item in term.get("matchFields") or ()]
+def _matches_term(node: NodeObject, term: NodeSelectorTerm) -> bool:
+    """Return whether the Node meets all of a term's requirements. An empty term matches no Node."""
+    results = []
+    for requirement in term.get("matchExpressions") or ():
+        results.append(_satisfies(get_labels(node), requirement))
+    for requirement in term.get("matchFields") or ():
+        results.append(_satisfies({"metadata.name": get_name(node)}, requirement))
     return bool(results) and all(results)
 
 
-def _satisfies(labels: Mapping[str, str], requirement: Object) -> bool:
-    actual = labels.get(requirement["key"])
-    values = list(requirement.get("values") or ())
-    name = requirement["operator"]
-    if name in _COMPARISONS:
+def _satisfies(attributes: Mapping[str, str], requirement: NodeSelectorRequirement) -> bool:
+    """Evaluate one requirement against a Node's labels or fields."""
+    actual = attributes.get(requirement["key"])
+    values = requirement.get("values") or []
+    operator_name = requirement["operator"]
+    if operator_name in _COMPARISONS:
+        compare = _COMPARISONS[operator_name]
         try:
-            return bool(_COMPARISONS[name](int(actual or ""), int(values[0])))
+            return bool(compare(int(actual or ""), int(values[0])))
         except (ValueError, IndexError):
             return False
-    return {
+    result_by_operator = {
         "In": actual in values,
         "NotIn": actual not in values,  # codespell:ignore notin
         "Exists": actual is not None,
         "DoesNotExist": actual is None,
-    }.get(name, False)
+    }
+    return result_by_operator.get(operator_name, False)

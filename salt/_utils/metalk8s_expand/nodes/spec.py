@@ -1,4 +1,4 @@
-"""A node as all modules share it: its declaration, its name, and the command that adds it."""
+"""The desired state of a node, as the operator declares it."""
 
 from __future__ import annotations
 
@@ -15,35 +15,35 @@ KEY_NAME = "salt-bootstrap"
 
 @dataclass(frozen=True)
 class SshSpec:
-    """SSH access from the master to a host.
-
-    ``host_key`` is the expected public key (``ssh-ed25519 AAAA…``), if declared.
-    """
+    """How the Salt master connects to a host over SSH."""
 
     host: str
     port: int = 22
     user: str = "root"
+    # The path of the private key on the master.
     key_path: str = f"{DEFAULT_KEY_DIRECTORY}/{KEY_NAME}"
     sudo: bool = False
+    # The public key that the host must present (``ssh-ed25519 AAAA…``), if one is declared.
     host_key: str | None = None
 
 
 @dataclass(frozen=True)
 class NodeSpec:
-    """One declared node.
-
-    ``address`` is its control-plane IP, ``profile`` the name of its declared profile, if any.
-    ``arguments`` are those of ``add_node`` if they declare it in place of the pillar.
-    """
+    """A node as declared in the pillar or by the arguments of ``add_node``."""
 
     name: str
+    # The MetalK8s version, which selects the saltenv that deploys the node.
     version: str
     roles: tuple[str, ...]
     taints: tuple[Taint, ...]
+    # Custom labels, in addition to the version and role labels.
     labels: Mapping[str, str] = field(default_factory=dict)
     ssh: SshSpec = field(default_factory=lambda: SshSpec(""))
+    # The node's IP address on the control-plane network.
     address: str = ""
+    # The name of the profile that the node was declared with, if any.
     profile: str | None = None
+    # The ``add_node`` arguments that declared the node. Empty if the pillar declares it.
     arguments: Mapping[str, object] = field(default_factory=dict, compare=False)
 
     @property
@@ -59,10 +59,13 @@ class NodeSpec:
         return MASTER in self.roles
 
     def command(self, **options: object) -> str:
-        """Return the command that adds or repairs it: ``expand`` knows the pillar's nodes alone."""
+        """Return the command line that adds or repairs this node, for use in hints.
+
+        ``expand`` handles only nodes in the pillar, so other nodes need ``add_node``.
+        """
         function = "add_node" if self.arguments else "expand"
         return format_command(function, self.name, **self.arguments, **options)
 
     def replace_commands(self) -> str:
-        """Return the commands that give it a new etcd member."""
+        """Return the command lines that replace this node's etcd member, for use in hints."""
         return format_replace_commands(self.name, self.command())

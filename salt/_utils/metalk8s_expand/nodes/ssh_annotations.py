@@ -25,8 +25,8 @@ HOST_KEY = f"{PREFIX}ssh-host-key"
 # This project owns all of them: a registration removes each one that is not declared.
 KEYS = (HOST, PORT, USER, KEY_PATH, SUDO, HOST_KEY)
 
-# How annotations are parsed that have several texts for one value, and their default.
-_DEFAULTS: Mapping[str, tuple[Callable[[object], object], object]] = {
+# The parser and the default of each annotation whose value can be spelled in several ways.
+_PARSERS_AND_DEFAULTS: Mapping[str, tuple[Callable[[object], object], object]] = {
     HOST: (scalars.host, None),
     PORT: (scalars.port_text, SshSpec.port),
     USER: (scalars.user, SshSpec.user),
@@ -35,51 +35,51 @@ _DEFAULTS: Mapping[str, tuple[Callable[[object], object], object]] = {
 
 
 def build_annotations(ssh: SshSpec, node_name: str) -> dict[str, str]:
-    """Return the annotations for this SSH access.
+    """Return the Node annotations that describe how to reach the host over SSH.
 
-    Key and host are always set, as in MetalK8s's template; the rest only if not default.
-    MetalK8s's roster takes every text of the annotation for sudo as yes, ``false`` included.
+    The key path and the host are always set, as in MetalK8s's template. The others are set only if
+    they differ from the default. This matters for sudo: MetalK8s's roster treats any value of that
+    annotation as true, including "false".
     """
-    optional = {
-        SUDO: "true" if ssh.sudo else None,
-        PORT: str(ssh.port) if ssh.port != SshSpec.port else None,
-        USER: ssh.user if ssh.user != SshSpec.user else None,
-        HOST_KEY: ssh.host_key,
-    }
-    return {
-        KEY_PATH: ssh.key_path,
-        HOST: ssh.host or node_name,
-        **{key: value for key, value in optional.items() if value is not None},
-    }
+    annotations = {KEY_PATH: ssh.key_path, HOST: ssh.host or node_name}
+    if ssh.sudo:
+        annotations[SUDO] = "true"
+    if ssh.port != SshSpec.port:
+        annotations[PORT] = str(ssh.port)
+    if ssh.user != SshSpec.user:
+        annotations[USER] = ssh.user
+    if ssh.host_key is not None:
+        annotations[HOST_KEY] = ssh.host_key
+    return annotations
 
 
-def are_equivalent(key: str, current: object, wanted: object) -> bool:
-    """Return whether two values of an annotation mean the same; None is an absent annotation.
+def are_equivalent(key: str, current: object, desired: object) -> bool:
+    """Return whether two values of an annotation have the same meaning. None means absent.
 
-    MetalK8s's UI also writes the values that are the default without an annotation. They mean the
-    same to this project.
+    MetalK8s's UI writes default values explicitly, which is equivalent to omitting them.
     """
-    if key not in _DEFAULTS:
-        return current == wanted
-    parse, default = _DEFAULTS[key]
+    if key not in _PARSERS_AND_DEFAULTS:
+        return current == desired
+    parse, default = _PARSERS_AND_DEFAULTS[key]
     try:
-        known = default if current is None else parse(current)
-        return known == (default if wanted is None else parse(wanted))
+        current_value = default if current is None else parse(current)
+        desired_value = default if desired is None else parse(desired)
     except scalars.InvalidValueError:
         return False
+    return current_value == desired_value
 
 
 def parse_annotations(
     name: str, annotations: object, key_directory: str = DEFAULT_KEY_DIRECTORY
 ) -> SshSpec:
-    """Return the SSH access that the annotations of this Node describe.
+    """Parse the SSH annotations of the Node ``name``.
 
-    Raise SettingsError that lists all problems of the annotations.
+    Raises a SettingsError that lists every missing or invalid annotation.
     """
     problems: list[InvalidField] = []
     values = annotations if isinstance(annotations, Mapping) else {}
 
-    def take(key: str, parse: Callable[[object], _T], default: _T) -> _T:
+    def parse_value(key: str, parse: Callable[[object], _T], default: _T) -> _T:
         if key not in values:
             return default
         try:
@@ -89,19 +89,24 @@ def parse_annotations(
             return default
 
     if HOST not in values:
-        remedy = f"kubectl annotate node {name} {HOST}=ADDRESS, or declare the node in the pillar"
-        found = sorted(map(str, annotations)) if isinstance(annotations, Mapping) else annotations
-        problems.append(InvalidField(f"{name}:{HOST}", found, "is missing", remedy))
+        hint = f"kubectl annotate node {name} {HOST}=ADDRESS, or declare the node in the pillar"
+        actual = sorted(map(str, values)) if isinstance(annotations, Mapping) else annotations
+        problems.append(InvalidField(f"{name}:{HOST}", actual, "is missing", hint))
     ssh = SshSpec(
-        host=take(HOST, scalars.host, name),
-        port=take(PORT, scalars.port_text, SshSpec.port),
-        user=take(USER, scalars.user, SshSpec.user),
-        key_path=take(KEY_PATH, scalars.key_path(key_directory), f"{key_directory}/{KEY_NAME}"),
-        sudo=take(SUDO, scalars.boolean, False),
-        host_key=take(HOST_KEY, scalars.host_key, None),
+        host=parse_value(HOST, scalars.host, name),
+        port=parse_value(PORT, scalars.port_text, SshSpec.port),
+        user=parse_value(USER, scalars.user, SshSpec.user),
+        key_path=parse_value(
+            KEY_PATH, scalars.key_path(key_directory), f"{key_directory}/{KEY_NAME}"
+        ),
+        sudo=parse_value(SUDO, scalars.boolean, False),
+        host_key=parse_value(HOST_KEY, scalars.host_key, None),
     )
     if problems:
         raise SettingsError(
-            "the SSH annotations of the Node are invalid", node=name, problems=problems
+            "the SSH annotations of the Node are invalid",
+            code="invalid-ssh-annotations",
+            node=name,
+            problems=problems,
         )
     return ssh

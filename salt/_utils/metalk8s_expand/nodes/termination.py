@@ -15,9 +15,11 @@ from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.sanitize import sanitize
 
-# The state in ``status`` and in reports, and the ``cause`` of an error.
+# The node's state in ``status`` and in reports.
 STATE = "terminating"
+# The ``cause`` of an error about a terminating Node.
 CAUSE = "node-terminating"
+# The arguments of ``kubectl patch`` that remove all finalizers.
 CLEAR_FINALIZERS = """--type=merge --patch '{"metadata":{"finalizers":null}}'"""
 # The longest qualified name that the API server accepts.
 MAX_FINALIZER_LENGTH = 317
@@ -25,12 +27,14 @@ MAX_FINALIZER_LENGTH = 317
 
 def is_terminating(node_obj: ApiObject | None) -> bool:
     """Return whether the Node exists and has a deletion timestamp."""
-    metadata = (node_obj or {}).get("metadata") or {}
+    if node_obj is None:
+        return False
+    metadata = node_obj.get("metadata") or {}
     return bool(metadata.get("deletionTimestamp"))
 
 
 def describe(node_obj: NodeObject) -> str:
-    """Return the statement that the Node is terminating, with its finalizers."""
+    """Return a message that says that the Node is terminating and lists its finalizers."""
     finalizers = node_obj["metadata"].get("finalizers") or ()
     names = format_first_names([sanitize(name, MAX_FINALIZER_LENGTH) for name in finalizers])
     return f"Node {get_name(node_obj)} is terminating (finalizers: {names or 'none'})"
@@ -45,16 +49,18 @@ def advise(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
             "it is the bootstrap node, so save it and create it again once it is gone:"
             f" kubectl get node {name} --output yaml"
         )
-    advice = (
+    hint = (
         f"finish its removal with {format_command('remove_node', name)}; if the Node remains, check"
         " the finalizer's controller or, if that no longer exists, run"
         f" kubectl patch node {name} {CLEAR_FINALIZERS}"
     )
-    return f"{advice}; then add the node again with {declared.command()}" if declared else advice
+    if declared:
+        hint += f"; then add the node again with {declared.command()}"
+    return hint
 
 
 def explain(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
-    """Return the problem of a terminating Node and the advice in one line."""
+    """Return one line that says that the Node is terminating and what to do about it."""
     return f"{describe(node_obj)}: {advise(node_obj, declared)}"
 
 
@@ -69,9 +75,10 @@ def ensure_not_terminating(
 def build_error(
     node_obj: NodeObject, operation: str, declared: NodeSpec | None = None
 ) -> ConflictError:
-    """Return the error of an operation on a terminating Node."""
+    """Build the error for an operation that is rejected because the Node is terminating."""
     error = ConflictError(
         f"cannot {operation} the node: {describe(node_obj)}",
+        code="node-terminating",
         node=get_name(node_obj),
         hint=advise(node_obj, declared),
         retry=False,

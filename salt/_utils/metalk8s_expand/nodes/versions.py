@@ -1,4 +1,4 @@
-"""Keep an expansion out of the way of MetalK8s's upgrades.
+"""Prevent an expansion from interfering with a MetalK8s upgrade.
 
 The version label selects the saltenv from which every later state run configures the node. Only an
 upgrade may change it on a deployed node, because only an upgrade installs that version in the right
@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from metalk8s_expand.clients.kubernetes.metadata import get_labels
+from metalk8s_expand.clients.kubernetes.metadata import get_annotations, get_labels
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.nodes import health, manifest
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.sanitize import sanitize
 
-# Newer versions of MetalK8s record here the last version whose deployment has completed.
+# The annotation in which newer MetalK8s releases record the last fully deployed version.
 APPLIED = "metalk8s.scality.com/version-applied"
 
 
@@ -25,9 +25,9 @@ def format_upgrade_command(version: str) -> str:
 
 
 def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> str | None:
-    """Return why this Node is refused if its declaration would change its version label.
+    """Return a message if the declaration would change a deployed Node's version label.
 
-    A label that is missing, or that belongs to a Node without a kubelet, may be set.
+    Setting the label is allowed if it is missing, or if no kubelet has reported yet.
     """
     label = get_labels(node_obj).get(manifest.VERSION_LABEL)
     if not label or label == node.version or not health.is_deployed(node_obj):
@@ -37,27 +37,29 @@ def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> str | None:
         f" {node.version}, and only an upgrade changes the version of a node. If an upgrade to"
         f" {node.version} was interrupted, resume it on the bootstrap node:"
         f" {format_upgrade_command(node.version)}. Otherwise correct the version in the"
-        " declaration, or"
-        f" the label {manifest.VERSION_LABEL} if it was edited"
+        f" declaration, or the label {manifest.VERSION_LABEL} if it was edited"
     )
 
 
 def explain_interrupted_upgrade(
     node: NodeSpec, node_obj: NodeObject, control_plane: Iterable[NodeObject]
 ) -> str | None:
-    """Return why this deployed Node is refused if an upgrade stopped at it.
+    """Return a message if a MetalK8s upgrade was interrupted at this deployed Node.
 
-    Such a Node already has the new label, and looks like one whose first deployment is unfinished.
-    What differs is the version that it ran before. Older versions of MetalK8s do not record it, so
-    the kubelet's version is compared with those of the ``control_plane`` Nodes.
+    Such a Node already has the new version label, so it resembles a Node whose first deployment is
+    unfinished. The difference is that it ran another version before. Older MetalK8s releases do not
+    record that version, so the kubelet version is compared with the ``control_plane`` Nodes.
     """
-    annotations = (node_obj.get("metadata") or {}).get("annotations") or {}
+    annotations = get_annotations(node_obj)
     target = annotations.get(manifest.IN_PROGRESS_ANNOTATION) or node.version
     if applied := annotations.get(APPLIED):
         is_upgrade = applied != target
     else:
-        kubelets = {_kubelet_version(item) for item in control_plane if health.is_deployed(item)}
-        is_upgrade = bool(kubelets - {_kubelet_version(node_obj)})
+        control_plane_versions = {
+            _get_kubelet_version(other) for other in control_plane if health.is_deployed(other)
+        }
+        node_version = _get_kubelet_version(node_obj)
+        is_upgrade = any(version != node_version for version in control_plane_versions)
     if not is_upgrade:
         return None
     return (
@@ -66,5 +68,5 @@ def explain_interrupted_upgrade(
     )
 
 
-def _kubelet_version(node_obj: NodeObject) -> str:
+def _get_kubelet_version(node_obj: NodeObject) -> str:
     return str(node_obj["status"]["nodeInfo"]["kubeletVersion"])

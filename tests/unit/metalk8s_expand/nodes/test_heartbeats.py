@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.nodes.heartbeats import (
-    FLEET_SIZE,
+    LARGE_CLUSTER_NODES,
     LEASES,
     RENEWAL_TIMEOUT_S,
     find_unresponsive_kubelets,
@@ -80,7 +80,7 @@ def test_only_late_kubelets_cost_a_wait(clock: FakeClock) -> None:
 
 def test_late_kubelet_of_fleet_costs_no_list_for_each_look(clock: FakeClock) -> None:
     kube = cluster("b")
-    names = [f"w-{number}" for number in range(FLEET_SIZE)]
+    names = [f"w-{number}" for number in range(LARGE_CLUSTER_NODES)]
     for name in names:
         kube.put_lease(name, NEW)
     asked: list[str] = []
