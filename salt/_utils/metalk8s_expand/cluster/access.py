@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -14,31 +15,41 @@ from metalk8s_expand.etcd.members import Member, format_client_url
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.node_addresses import get_internal_ip
 
+log = logging.getLogger(__name__)
+
 
 @dataclass(frozen=True)
 class ClusterAccess:
-    """The clients that verification uses, and the path of the cluster's CA certificate."""
+    """The clients for checking the state of a cluster."""
 
     kube: Kube
+    # None if no Node with the etcd role has reported an address.
     etcd: Etcd | None
+    # The path of the cluster's CA certificate, for connecting to individual API servers.
     authority: str = "/etc/kubernetes/pki/ca.crt"
 
 
 def build_access(
     kube: Kube, nodes: Sequence[NodeObject], credentials: Credentials | None = None
 ) -> ClusterAccess:
-    """Return access to a cluster with these Node objects.
-
-    The etcd client uses every Node of the role etcd that has an address.
-    """
-    etcd_nodes = [item for item in nodes if roles.format_label_key(roles.ETCD) in get_labels(item)]
-    urls = [format_client_url(ip) for item in etcd_nodes if (ip := get_internal_ip(item))]
-    return ClusterAccess(kube, Etcd(urls, credentials) if urls else None)
+    """Build the clients. Each of these Nodes with the etcd role and an address is an endpoint."""
+    etcd_urls = []
+    for node_obj in nodes:
+        if roles.format_label_key(roles.ETCD) not in get_labels(node_obj):
+            continue
+        address = get_internal_ip(node_obj)
+        if address:
+            etcd_urls.append(format_client_url(address))
+    etcd = Etcd(etcd_urls, credentials) if etcd_urls else None
+    return ClusterAccess(kube, etcd)
 
 
 def list_members(access: ClusterAccess) -> list[Member] | None:
-    """Return the members of etcd, or None if it does not answer."""
+    """Return etcd's members with their health, or None if etcd is unavailable."""
+    if access.etcd is None:
+        return None
     try:
-        return access.etcd.members() if access.etcd else None
-    except ExpandError:
+        return access.etcd.members()
+    except ExpandError as error:
+        log.debug("etcd: the members are unknown (%s)", error.code)
         return None

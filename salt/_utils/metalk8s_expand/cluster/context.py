@@ -13,7 +13,7 @@ from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
-from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.metadata import get_annotations, get_labels, get_name
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import saltenv
 from metalk8s_expand.clients.salt.file_server import FileServer
@@ -38,55 +38,72 @@ from metalk8s_expand.sanitize import sanitize
 log = logging.getLogger(__name__)
 
 
-# MetalK8s writes the version of the cluster here.
+# MetalK8s records the cluster's version in this annotation of this Namespace.
 NAMESPACE = "kube-system"
 VERSION_ANNOTATION = "metalk8s.scality.com/cluster-version"
 
 
 @dataclass(frozen=True)
 class ClusterContext:
-    """The master's configuration and the API that it reaches."""
+    """The entry point to a cluster: its declaration, and clients for Kubernetes, etcd and Salt."""
 
+    # The Salt master's configuration.
     opts: Mapping[str, Any]
     kube: Kube
-    # The members of etcd that each open block of ``one_look`` has seen.
-    _looks: list[list[Member]] = field(default_factory=list, init=False, compare=False)
+    # One cache of etcd members for each active ``one_look`` block, the innermost last.
+    _member_caches: list[list[Member]] = field(default_factory=list, init=False, compare=False)
 
     @classmethod
     def from_opts(cls, opts: Mapping[str, Any]) -> ClusterContext:
-        """Return the context with the kubeconfig of the master's configuration."""
+        """Connect to the cluster with the kubeconfig that the master's configuration names."""
         return cls(opts, find_kubeconfig(opts).connect())
 
     def settings(self) -> Settings:
-        """Return the declaration, completed with the cluster's values."""
+        """Return the pillar's declaration, with omitted values taken from the cluster."""
         return read_complete_declaration(self.opts, self.version)
 
     def node(self, name: str) -> NodeSpec:
-        """Return the declared node, or an undeclared node as its Node object describes it."""
+        """Return a node's spec from the pillar, or infer it from the Node if it is not declared."""
         pillar = read_master_pillar(self.opts)
         declared = settings.parse(pillar.get(PILLAR_KEY))
         if name in declared.nodes:
-            known = read_cluster_configuration(self.opts, pillar)
-            return complete_settings(declared, known, self.version).nodes[name]
+            configuration = read_cluster_configuration(self.opts, pillar)
+            return complete_settings(declared, configuration, self.version).nodes[name]
         node_obj = self.kube.node(name)
         if node_obj is None:
             raise SettingsError(
                 "the pillar does not declare this node, and no Node of this name exists",
+                code="node-not-found",
                 node=name,
                 hint="check the name",
             )
         return infer_spec(node_obj)
 
     def version(self, nodes: Sequence[NodeObject] | None = None) -> SourcedValue | None:
-        """Return the version of the cluster and its source, or None if the API does not tell it.
+        """Return the cluster's version and where it was found, or None if it is not recorded.
 
-        The annotation of MetalK8s precedes the label of the bootstrap Node, and this that of
-        another control-plane Node. ``nodes`` are the Nodes if the caller has them.
+        The sources are, in order: MetalK8s's annotation on kube-system, the bootstrap Node's label,
+        and the label of any other control-plane Node. Pass ``nodes`` to avoid listing them again.
         """
+        annotated = self._read_version_annotation()
+        if annotated:
+            source = f"annotation {VERSION_ANNOTATION} of Namespace {NAMESPACE}"
+            return SourcedValue((sanitize(annotated),), source)
+        for role_label in roles.format_label_keys((roles.BOOTSTRAP, roles.MASTER)):
+            candidates = self.kube.nodes(role_label) if nodes is None else nodes
+            for node_obj in candidates:
+                labels = get_labels(node_obj)
+                version = labels.get(VERSION_LABEL)
+                if version and role_label in labels:
+                    source = f"label {VERSION_LABEL} of Node {get_name(node_obj)}"
+                    return SourcedValue((str(version),), source)
+        return None
+
+    def _read_version_annotation(self) -> str | None:
         try:
-            namespace = self.kube.namespace(NAMESPACE) or {}
+            namespace = self.kube.namespace(NAMESPACE)
         except UnreachableError as error:
-            # A role that was applied for an earlier version of this project lacks the right.
+            # The RBAC role of an earlier release of this project lacks this permission.
             if error.cause != FORBIDDEN:
                 raise
             log.warning(
@@ -95,35 +112,25 @@ class ClusterContext:
                 error.message,
                 locate_document("expand-rbac.yaml.j2"),
             )
-            namespace = {}
-        metadata = namespace.get("metadata") or {}
-        stated = (metadata.get("annotations") or {}).get(VERSION_ANNOTATION)
-        if stated:
-            source = f"annotation {VERSION_ANNOTATION} of Namespace {NAMESPACE}"
-            return SourcedValue((sanitize(stated),), source)
-        for role in map(roles.format_label_key, (roles.BOOTSTRAP, roles.MASTER)):
-            for item in self.kube.nodes(role) if nodes is None else nodes:
-                label = get_labels(item).get(VERSION_LABEL, "")
-                if label and role in get_labels(item):
-                    return SourcedValue(
-                        (str(label),), f"label {VERSION_LABEL} of Node {get_name(item)}"
-                    )
-        return None
+            return None
+        if namespace is None:
+            return None
+        return get_annotations(namespace).get(VERSION_ANNOTATION)
 
     @cached_property
     def files(self) -> FileServer:
-        """The files that the master serves. It keeps which SLS it has found."""
+        """The master's file server. One instance is reused because it caches SLS lookups."""
         return FileServer(self.opts)
 
     def is_of_metalk8s(self, version: str) -> bool:
-        """Return whether MetalK8s's own states, not this project's, deploy nodes of a version.
+        """Return whether nodes of this version are deployed by MetalK8s, not the standalone states.
 
-        Raises UnreachableError if the master's files cannot be read.
+        Raises UnreachableError if the master's file server cannot be read.
         """
         return saltenv.uses_metalk8s(self.files.has, saltenv.format_saltenv(version))
 
     def leases(self) -> LeaseClient:
-        """Return the client of the Lease that one run holds at a time."""
+        """Return a client for the Lease that keeps two runs from overlapping."""
         return LeaseClient(self.kube)
 
     def minions(self) -> Minions:
@@ -133,21 +140,23 @@ class ClusterContext:
         return Keys(self.opts)
 
     def access(self) -> ClusterAccess:
-        access = build_access(self.kube, self.kube.nodes(roles.format_label_key(roles.ETCD)))
-        if access.etcd and self._looks:
-            access.etcd.shared = self._looks[-1]
+        """Return the Kubernetes client, and an etcd client for the current etcd Nodes."""
+        etcd_nodes = self.kube.nodes(roles.format_label_key(roles.ETCD))
+        access = build_access(self.kube, etcd_nodes)
+        if access.etcd and self._member_caches:
+            access.etcd.member_cache = self._member_caches[-1]
         return access
 
     @contextmanager
     def one_look(self) -> Iterator[None]:
-        """Ask once for each list of Nodes, and once for etcd's members, in this block.
+        """Cache Node lists and etcd's members for the duration of the block.
 
-        The block changes neither and waits for neither. A member that hangs costs seconds each
-        time. The guard of a change asks again.
+        This saves seconds per query if an etcd member hangs. The block must not change Nodes or
+        members, or wait for them to change. The quorum guard queries etcd again before each change.
         """
-        self._looks.append([])
+        self._member_caches.append([])
         try:
             with self.kube.one_list():
                 yield
         finally:
-            self._looks.pop()
+            self._member_caches.pop()

@@ -12,16 +12,20 @@ from metalk8s_expand.etcd.snapshots.backup import ProgressCallback
 
 
 def take_etcd_snapshot(
-    world: ClusterContext,
-    declared: Settings,
-    run: str,
+    cluster: ClusterContext,
+    settings: Settings,
+    run_id: str,
     clock: Clock,
-    tell: ProgressCallback = lambda node, step, what: None,
+    progress: ProgressCallback = backup.ignore_progress,
 ) -> dict[str, Any] | None:
-    """Return a verified snapshot of the cluster's etcd, as data for the report.
+    """Save and verify a snapshot of the cluster's etcd, and return its ``SnapshotReport``.
 
-    Returns None when the declaration disables snapshots, or there is no etcd yet. Raises what
-    ``take`` raises.
+    Return None if snapshots are disabled or the cluster has no etcd yet. See
+    ``backup.take_snapshot`` for the errors.
     """
-    etcd = world.access().etcd if declared.etcd_snapshot.enabled else None
-    return backup.take_snapshot(etcd, declared.etcd_snapshot, run, clock, tell) if etcd else None
+    if not settings.etcd_snapshot.enabled:
+        return None
+    etcd = cluster.access().etcd
+    if etcd is None:
+        return None
+    return dict(backup.take_snapshot(etcd, settings.etcd_snapshot, run_id, clock, progress))

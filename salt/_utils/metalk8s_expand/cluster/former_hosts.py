@@ -13,9 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
 
-from metalk8s_expand.clients.kubernetes.types import (
-    NodeObject,
-)
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.nodes import manifest
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -24,21 +22,22 @@ log = logging.getLogger(__name__)
 
 
 def remember(opts: Mapping[str, Any], node: NodeSpec) -> None:
-    """Store the manifest of a node. A failure is logged: declaring the node works as well."""
+    """Save a node's manifest. A failure is only logged: the operator can declare the node later."""
     path = locate(opts, node.name)
+    content = json.dumps(manifest.build_manifest(node))
     try:
-        cache.store_file(str(path.parent), path.name, json.dumps(manifest.build_manifest(node)))
+        cache.store_file(str(path.parent), path.name, content)
     except OSError as error:
         log.warning("the address of %s was not saved in %s: %s", node.name, path, error.strerror)
 
 
 def recall(opts: Mapping[str, Any], name: str) -> NodeObject | None:
-    """Return the stored manifest of a node, or None."""
+    """Return the saved manifest of a node, or None if there is none."""
     return cast("NodeObject | None", cache.load_report(locate(opts, name)))
 
 
 def forget(opts: Mapping[str, Any], name: str) -> None:
-    """Delete the stored manifest of a node whose host has been wiped."""
+    """Delete the saved manifest of a node whose host has been wiped."""
     with suppress(OSError):
         locate(opts, name).unlink()
 

@@ -1,21 +1,22 @@
-"""Keep the lists of MetalK8s's API proxies up to date.
+"""Keep the list of API servers in each of MetalK8s's API proxies up to date.
 
-MetalK8s writes the list of a proxy only when it deploys the node. So the nodes that were there
-before the second API server would lose the API with the first. Each run compares the lists with
-the API servers that exist, and applies MetalK8s's own state where they differ.
+MetalK8s writes a proxy's list only when it deploys the node. Nodes that were deployed before the
+second API server would therefore lose API access when the first one fails. Each run compares the
+lists with the existing API servers, and applies MetalK8s's own state where they differ.
 
-The state restarts the proxy, and meanwhile the node has no API. Therefore the run restarts one
-proxy after another, for a limited time. This is best effort: the next run compares again.
+That state restarts the proxy, which cuts the node off from the API for a moment. Proxies are
+therefore restarted one at a time, within a time budget. This is best effort: the next run
+compares the lists again.
 """
 
 from __future__ import annotations
 
+import logging
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
-from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.metadata import get_annotations, get_labels, get_name
 from metalk8s_expand.clients.kubernetes.readiness import API_PORT, find_api_problems
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import minions, orchestration_result, saltenv
@@ -30,31 +31,33 @@ from metalk8s_expand.nodes.manifest import IN_PROGRESS_ANNOTATION, STALE_PROXY_L
 from metalk8s_expand.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.parsing.addresses import join_host_port
 
-CONFIGURATION = "/var/lib/metalk8s/apiserver-proxy.conf"
-# A function of Salt itself: the minions of a node may lack this project's modules.
-READ = "file.grep"
-_SERVER = re.compile(r"\bserver\s+([^\s;{]+:\d+)")
+log = logging.getLogger(__name__)
+
+CONFIG_PATH = "/var/lib/metalk8s/apiserver-proxy.conf"
+# A built-in Salt function reads the file, because a minion may not have this project's modules.
+READ_FUNCTION = "file.grep"
+_SERVER_PATTERN = re.compile(r"\bserver\s+([^\s;{]+:\d+)")
 
 # MetalK8s's state gives the kubelet 10 s to restart the proxy, and the proxy 300 s to be healthy.
-RESTART_S = 330.0
-# The most seconds of one run for all restarts. One takes some 20 s, so this is enough for about
-# forty nodes, however many the cluster has. The nodes that list the fewest existing API servers
-# come first. All later nodes list a second API server already, and can wait for the next runs.
-ALL_RESTARTS_S = 900.0
-# After this number of failures the run restarts no further proxy: their cause would take the API
-# from every node.
-FAILURES = 2
-# The most seconds of an update: the last restart may begin just before the end of all restarts.
-LIMIT_S = ALL_RESTARTS_S + 3 * RESTART_S
+RESTART_TIMEOUT_S = 330.0
+# The time that one run may spend on restarts. One takes about 20 s, so this covers about forty
+# nodes regardless of the cluster's size. Nodes that list the fewest existing API servers go first.
+# The later ones already list a second API server, and can wait for the next runs.
+RESTART_BUDGET_S = 900.0
+# Stop restarting proxies after this many failures. Their cause could cut every node off the API.
+MAX_FAILURES = 2
+# The longest that an update can take: the last restart may start just before the budget runs out.
+LIMIT_S = RESTART_BUDGET_S + 3 * RESTART_TIMEOUT_S
 
-Nodes = Mapping[str, NodeObject]
-MayRestart = Callable[[str], bool]
+NodesByName = Mapping[str, NodeObject]
+# Called with a node's name before its proxy is restarted. Returns whether to go ahead.
+RestartGuard = Callable[[str], bool]
 
 
 def update_stale(
-    cluster: ClusterContext, clock: Clock, may_restart: MayRestart, failed: Collection[str] = ()
+    cluster: ClusterContext, clock: Clock, may_restart: RestartGuard, failed: Collection[str] = ()
 ) -> list[str]:
-    """Update the proxies that are behind, and return notes for the report; an error is a note."""
+    """Call ``update`` and return notes for the report. An error becomes a note too."""
     try:
         result = update(cluster, clock, may_restart, failed)
     except ExpandError as error:
@@ -67,64 +70,69 @@ def update_stale(
         notes.append(standalone_proxies.describe_stale(result.behind))
     failures = list(orchestration_result.find_minion_failures(result.answers))
     if failures:
-        shown = "; ".join(orchestration_result.truncate_failures(failures))
-        notes.append(f"{saltenv.METALK8S_PROXY} failed {shown}")
+        summary = "; ".join(orchestration_result.truncate_failures(failures))
+        notes.append(f"{saltenv.METALK8S_PROXY} failed {summary}")
     return notes
 
 
 def update(
-    cluster: ClusterContext, clock: Clock, may_restart: MayRestart, failed: Collection[str] = ()
+    cluster: ClusterContext, clock: Clock, may_restart: RestartGuard, failed: Collection[str] = ()
 ) -> ProxyUpdate:
-    """Restart the proxies whose list differs from the API servers that exist.
+    """Reconfigure and restart the proxies whose list of API servers is outdated.
 
-    ``may_restart`` is called with the name of each node before. If it returns False, the other
-    nodes stay behind; its errors end the update. A proxy may list an API server that does not
-    serve, or that of a ``failed`` node, but is not restarted to get it. Raises UnreachableError
-    without a Salt master or the API.
+    If ``may_restart`` returns False, the remaining proxies stay stale. If it raises, the update is
+    aborted. A proxy may list an API server that is not ready or is on a ``failed`` node, but it is
+    not restarted just to add one.
+
+    Raises UnreachableError if the Salt master or the API is unavailable.
     """
-    nodes = _nodes(cluster)
-    if not nodes:
+    all_nodes = _list_metalk8s_nodes(cluster)
+    if not all_nodes:
         return ProxyUpdate()
-    known, complete = _api_servers(nodes)
-    servers = _serving_api_servers(cluster, nodes, failed)
+    existing_servers, all_known = _list_api_servers(all_nodes)
+    ready_servers = _list_ready_api_servers(cluster, all_nodes, failed)
     # MetalK8s still lists the API server of a terminating Node, but its own proxy is left alone.
-    nodes = {name: item for name, item in nodes.items() if not termination.is_terminating(item)}
+    nodes = {name: obj for name, obj in all_nodes.items() if not termination.is_terminating(obj)}
 
-    def is_right(found: frozenset[str]) -> bool:
-        return servers <= found and (found <= known or not complete)
+    def is_current(servers: frozenset[str]) -> bool:
+        has_removed_server = all_known and not servers <= existing_servers
+        return ready_servers <= servers and not has_removed_server
 
-    def rank(name: str) -> tuple[bool, int, int, str]:
-        # The run reaches the API through the proxy of the master's node: others prove the state.
-        place = 2 - _has(nodes[name], roles.MASTER) * 2 + _has(nodes[name], roles.BOOTSTRAP)
-        return is_right(listed[name]), place, len(servers & listed[name]), name
-
-    master = minions.Minions(cluster.opts)
+    client = minions.Minions(cluster.opts)
     ready = [name for name, node_obj in nodes.items() if not health.find_ready_problems(node_obj)]
-    listed = dict(_listed(master, ready))
-    outdated = {name for name, found in listed.items() if not is_right(found)}
+    servers_by_node = _read_proxy_servers(client, ready)
+
+    def restart_order(name: str) -> tuple[bool, int, int, str]:
+        servers = servers_by_node[name]
+        return is_current(servers), _rank_by_role(nodes[name]), len(ready_servers & servers), name
+
+    outdated = {name for name, servers in servers_by_node.items() if not is_current(servers)}
     marked = {name for name, node_obj in nodes.items() if STALE_PROXY_LABEL in get_labels(node_obj)}
-    # A marked node may have the right file, and a proxy that did not restart.
-    due = sorted(outdated | (marked & listed.keys()), key=rank)
-    answers = _restarted(cluster, {name: nodes[name] for name in due}, clock, may_restart)
-    done = [name for name, answer in answers.items() if standalone_proxies.has_succeeded(answer)]
-    updated = [name for name, found in _listed(master, done) if is_right(found)]
-    behind = [name for name in due if name not in updated]
+    # A marked node may have a current configuration file but a proxy that has not restarted.
+    to_restart = sorted(outdated | (marked & servers_by_node.keys()), key=restart_order)
+    log.debug("API proxies: %s of %s need a restart", len(to_restart), len(nodes))
+    returns = _restart_proxies(
+        cluster, {name: nodes[name] for name in to_restart}, clock, may_restart
+    )
+
+    restarted = [name for name in returns if standalone_proxies.has_succeeded(returns[name])]
+    servers_after = _read_proxy_servers(client, restarted)
+    updated = [name for name, servers in servers_after.items() if is_current(servers)]
+    stale = [name for name in to_restart if name not in updated]
     if outdated:
-        # The API servers have changed, perhaps since the other nodes were reached.
-        behind += [
-            name
-            for name, node_obj in nodes.items()
-            if health.is_deployed(node_obj) and name not in listed
-        ]
-    # There may be thousands of nodes, so only those are changed whose mark is wrong.
-    standalone_proxies.mark_stale(cluster.kube, set(behind) - marked)
-    standalone_proxies.mark_stale(cluster.kube, marked.intersection(updated), behind=False)
-    said = {name: answers[name] for name in behind if name in answers}
-    return ProxyUpdate(tuple(updated), tuple(behind), said)
+        # The API servers have changed, so proxies that could not be read may be outdated too.
+        for name, node_obj in nodes.items():
+            if health.is_deployed(node_obj) and name not in servers_by_node:
+                stale.append(name)
+    # There may be thousands of nodes, so patch only those whose label is wrong.
+    standalone_proxies.mark_stale(cluster.kube, set(stale) - marked)
+    standalone_proxies.unmark_stale(cluster.kube, marked.intersection(updated))
+    stale_returns = {name: returns[name] for name in stale if name in returns}
+    return ProxyUpdate(tuple(updated), tuple(stale), stale_returns)
 
 
-def _nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
-    """Return the Nodes that have MetalK8s's proxy, by name."""
+def _list_metalk8s_nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
+    """Return the Nodes that run MetalK8s's proxy, by name."""
     nodes = {}
     for env in cluster.files.saltenvs():
         version = env.removeprefix(saltenv.PREFIX)
@@ -134,71 +142,102 @@ def _nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
     return nodes
 
 
-def _api_servers(nodes: Nodes) -> tuple[frozenset[str], bool]:
-    """Return address and port of each API server, and whether these are all.
+def _list_api_servers(nodes: NodesByName) -> tuple[frozenset[str], bool]:
+    """Return the host:port of each API server, and whether all of their addresses are known.
 
     MetalK8s may list a control-plane node whose kubelet has not reported its address yet.
     """
-    masters = [node_obj for node_obj in nodes.values() if _has(node_obj, roles.MASTER)]
-    addresses = [address for item in masters if (address := get_internal_ip(item))]
-    servers = frozenset(join_host_port(address, API_PORT) for address in addresses)
-    return servers, len(addresses) == len(masters)
+    addresses = [get_internal_ip(obj) for obj in nodes.values() if _has_role(obj, roles.MASTER)]
+    servers = frozenset(join_host_port(address, API_PORT) for address in addresses if address)
+    return servers, all(addresses)
 
 
-def _serving_api_servers(
-    cluster: ClusterContext, nodes: Nodes, failed: Collection[str]
+def _list_ready_api_servers(
+    cluster: ClusterContext, nodes: NodesByName, failed: Collection[str]
 ) -> frozenset[str]:
-    """Return address and port of each ready API server on a fully deployed node."""
-    ready = set(health.list_ready_addresses({"items": cluster.kube.kubernetes_endpoints()}))
+    """Return the host:port of each ready API server on a fully deployed node."""
+    endpoint_slices = cluster.kube.kubernetes_endpoints()
+    ready_addresses = set(health.list_ready_addresses({"items": endpoint_slices}))
     usable = {
         name: node_obj
         for name, node_obj in nodes.items()
         if name not in failed
-        and IN_PROGRESS_ANNOTATION not in (node_obj["metadata"].get("annotations") or {})
-        and get_internal_ip(node_obj) in ready
+        and IN_PROGRESS_ANNOTATION not in get_annotations(node_obj)
+        and get_internal_ip(node_obj) in ready_addresses
     }
-    servers, _ = _api_servers(usable)
+    servers, _ = _list_api_servers(usable)
     return servers
 
 
-def _listed(master: Minions, names: Sequence[str]) -> Iterator[tuple[str, frozenset[str]]]:
-    """Yield each node whose minion answers, with the API servers that its proxy lists."""
+def _read_proxy_servers(client: Minions, names: Sequence[str]) -> dict[str, frozenset[str]]:
+    """Return the API servers in the proxy configuration of each node whose minion responds."""
+    servers_by_node = {}
     for start in range(0, len(names), BATCH_SIZE):
-        chosen = names[start : start + BATCH_SIZE]
-        lines = [CONFIGURATION, f":{API_PORT}"]
-        answers = master.ask(chosen, READ, lines, standalone_proxies.RESPONSE_TIMEOUT_S)
-        for name, found in answers.items():
-            yield name, frozenset(_SERVER.findall(str(found)))
+        batch = names[start : start + BATCH_SIZE]
+        arguments = [CONFIG_PATH, f":{API_PORT}"]
+        returns = client.ask(batch, READ_FUNCTION, arguments, standalone_proxies.RESPONSE_TIMEOUT_S)
+        for name, grep_output in returns.items():
+            servers_by_node[name] = frozenset(_SERVER_PATTERN.findall(str(grep_output)))
+    return servers_by_node
 
 
-def _restarted(
-    cluster: ClusterContext, nodes: Nodes, clock: Clock, may_restart: MayRestart
-) -> dict[str, Any]:
-    """Apply MetalK8s's state to one node after another; return the answers, None for nothing."""
-    master = minions.Minions(cluster.opts)
-    answers: dict[str, Any] = {}
-    ends = clock.monotonic() + ALL_RESTARTS_S
+def _rank_by_role(node_obj: NodeObject) -> int:
+    """Order restarts by role: API servers, then the bootstrap node, then all other nodes.
+
+    The run reaches the API through the bootstrap node's proxy, so the state is tried out on other
+    nodes first.
+    """
+    rank = 0 if _has_role(node_obj, roles.MASTER) else 2
+    if _has_role(node_obj, roles.BOOTSTRAP):
+        rank += 1
+    return rank
+
+
+def _restart_proxies(
+    cluster: ClusterContext, nodes: NodesByName, clock: Clock, may_restart: RestartGuard
+) -> dict[str, object]:
+    """Apply MetalK8s's proxy state to one node at a time.
+
+    Return the job return of each node that was attempted, or None if its minion did not respond.
+    """
+    client = minions.Minions(cluster.opts)
+    returns: dict[str, object] = {}
+    deadline = clock.monotonic() + RESTART_BUDGET_S
     failures = 0
     for name, node_obj in nodes.items():
-        own = _has(node_obj, roles.BOOTSTRAP)
-        if own and failures:
+        is_bootstrap = _has_role(node_obj, roles.BOOTSTRAP)
+        if is_bootstrap and failures:
             continue
-        if failures == FAILURES or clock.monotonic() >= ends or not may_restart(name):
+        if failures == MAX_FAILURES or clock.monotonic() >= deadline or not may_restart(name):
+            log.debug("API proxies: stopping before %s, after %s failures", name, failures)
             break
+        log.debug("API proxies: restarting the proxy of %s", name)
         env = saltenv.format_saltenv(get_labels(node_obj)[VERSION_LABEL])
-        sls = [saltenv.METALK8S_PROXY, {"__kwarg__": True, "saltenv": env}]
-        answer = master.ask([name], "state.sls", sls, RESTART_S).get(name)
-        answers[name] = answer
-        # A text or a list is an error from before the first state, such as another state run.
-        if answer is None or (
-            isinstance(answer, Mapping) and not standalone_proxies.has_succeeded(answer)
-        ):
+        arguments = [saltenv.METALK8S_PROXY, {"__kwarg__": True, "saltenv": env}]
+        returns[name] = client.ask([name], "state.sls", arguments, RESTART_TIMEOUT_S).get(name)
+        if _may_have_broken_proxy(returns[name]):
             failures += 1
-        if own:
-            wait = Wait("the API behind the restarted proxy", RESTART_S, node=name)
+        if is_bootstrap:
+            wait = Wait(
+                "the API behind the restarted proxy",
+                RESTART_TIMEOUT_S,
+                node=name,
+                code="api-proxy-not-ready",
+            )
             wait_until(wait, lambda: find_api_problems(cluster.kube), clock)
-    return answers
+    return returns
 
 
-def _has(node_obj: NodeObject, role: str) -> bool:
+def _may_have_broken_proxy(job_return: object) -> bool:
+    """Return whether a state failed or the minion did not respond.
+
+    A string or a list is an error from before the first state ran, such as a concurrent state run,
+    so the proxy is untouched.
+    """
+    if job_return is None:
+        return True
+    return isinstance(job_return, Mapping) and not standalone_proxies.has_succeeded(job_return)
+
+
+def _has_role(node_obj: NodeObject, role: str) -> bool:
     return roles.format_label_key(role) in get_labels(node_obj)

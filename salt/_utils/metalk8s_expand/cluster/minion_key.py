@@ -1,7 +1,8 @@
-"""Accept a minion's key only if the host shows the same key over SSH."""
+"""Accept a minion's key only if it matches the key that is read from the host over SSH."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Generator
 from dataclasses import replace
 
@@ -14,43 +15,49 @@ from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import ConflictError, DeadlineError, DeployError, UnreachableError
 from metalk8s_expand.hints import format_command
 
-# The command returns before the minion has stopped and started.
-RESTART = ("systemctl", "--no-block", "restart", "salt-minion")
-# Seconds that a minion may take to start and to answer.
-RECONNECT_S = 120.0
-# Seconds that a minion may take to answer after systemd has reported its start. A master with two
-# cores needs more than 90 if thirty minions are new.
+log = logging.getLogger(__name__)
+
+# With --no-block, the command returns before the minion has restarted.
+RESTART_COMMAND = ("systemctl", "--no-block", "restart", "salt-minion")
+# How long a restarted minion may take to start and respond.
+RECONNECT_TIMEOUT_S = 120.0
+# How long a new minion may take to respond after systemd reports it as started. With thirty new
+# minions, a master with two cores needs more than 90 seconds.
 RESPONSE_TIMEOUT_S = 240.0
-# Seconds after which a minion that has presented no key is restarted.
-PRESENTED_S = 20.0
-PUBLIC_KEY = "/etc/salt/pki/minion/minion.pub"
+# A minion that has not sent its key to the master within this time is restarted.
+KEY_ARRIVAL_TIMEOUT_S = 20.0
+PUBLIC_KEY_PATH = "/etc/salt/pki/minion/minion.pub"
+# The directories in which the master stores accepted and pending keys.
 ACCEPTED = "minions"
 PENDING = "minions_pre"
 LOG = "/var/log/salt/minion and journalctl --unit salt-minion on the node; /var/log/salt/master"
-HINT = "check that salt-minion runs on the node and reaches the master on ports 4505 and 4506"
+CONNECTION_HINT = (
+    "check that salt-minion runs on the node and reaches the master on ports 4505 and 4506"
+)
 
 
-def on_host(target: Target) -> str:
-    """Return the fingerprint of the key on the host.
+def read_fingerprint(target: Target) -> str:
+    """Read the minion's public key over SSH and return its fingerprint.
 
-    Raises UnreachableError if it cannot be read.
+    Raises UnreachableError if the key cannot be read.
     """
-    answer = ssh_command.run(target, ["cat", PUBLIC_KEY])
-    if answer.returncode or not answer.stdout.strip():
+    result = ssh_command.run(target, ["cat", PUBLIC_KEY_PATH])
+    if result.returncode or not result.stdout.strip():
+        reason = result.stderr.strip() or f"{PUBLIC_KEY_PATH} is empty"
         raise UnreachableError(
-            "the minion's public key cannot be read over SSH:"
-            f" {answer.stderr.strip() or PUBLIC_KEY + ' is empty'}",
+            f"the minion's public key cannot be read over SSH: {reason}",
+            code="minion-key-unreadable",
             node=target.name,
             hint="check that salt-minion runs on the host",
             log=LOG,
         )
-    return compute_fingerprint(answer.stdout)
+    return compute_fingerprint(result.stdout)
 
 
-def predict_change(keys: Keys, minion: str) -> str | None:
-    """Return the change that ``accept`` would make, for test=True."""
-    stored = keys.public_key(minion)
-    if stored is not None and stored[0] == ACCEPTED:
+def predict_change(keys: Keys, name: str) -> str | None:
+    """Describe what ``accept`` would change, for test=True. Return None if nothing."""
+    stored_key = keys.public_key(name)
+    if stored_key is not None and stored_key[0] == ACCEPTED:
         return None
     return "the key will be accepted if its fingerprint matches the key on the host, read over SSH"
 
@@ -58,108 +65,115 @@ def predict_change(keys: Keys, minion: str) -> str | None:
 def accept(
     keys: Keys, minions: Minions, target: Target, timeout: float, clock: Clock
 ) -> dict[str, str]:
-    """Wait for the minion's key, compare it with the host's, accept it, wait for the minion's
-    answer.
+    """Wait for the minion's key, verify it over SSH, accept it, and wait for the minion to respond.
 
-    Returns the changes made. Raises ConflictError when the key on the master is not the host's: it
-    belongs to an impostor, or to an earlier installation of the host. Accepting is repeated until
-    the minion answers: a master that is just handling the minion's next request may write the key
-    back as pending (seen with Salt 3008.3).
+    Return the ``changes`` of the Salt state. Raises ConflictError if the key on the master is not
+    the host's, which means that it belongs to an impostor or to an earlier installation.
+
+    The key is accepted again on each attempt until the minion responds. A master that is handling
+    the minion's next request at that moment may write it back as pending (seen with Salt 3008.3).
     """
     name = target.name
-    what = "the minion to present its key to the master"
-    wait = Wait(what, timeout, node=name, hint=HINT, log=LOG)
-    _wait_for_key(keys, target, wait, clock)
-    # The key on the master may be an impostor's that arrived before the minion made its own.
-    made = replace(wait, what="the minion to create its key", interval=2.0, error=UnreachableError)
-    shown = retry_until(made, lambda: on_host(target), clock)
-    before = _directory(keys, name, shown)
-    answer = replace(wait, what="the minion to answer")
-    retry_until(answer, lambda: _accept_and_ping(keys, minions, name, shown), clock)
-    return {} if before == ACCEPTED else {"accepted": shown}
+    key_arrival = Wait(
+        "the minion to present its key to the master",
+        timeout,
+        node=name,
+        hint=CONNECTION_HINT,
+        log=LOG,
+        code="minion-key-missing",
+    )
+    _wait_for_key(keys, target, key_arrival, clock)
+
+    # The key on the master may be an impostor's that arrived before the minion created its own.
+    key_creation = replace(
+        key_arrival,
+        what="the minion to create its key",
+        interval=2.0,
+        error=UnreachableError,
+        code="minion-key-unreadable",
+    )
+    fingerprint = retry_until(key_creation, lambda: read_fingerprint(target), clock)
+    was_accepted = _verify_stored_key(keys, name, fingerprint) == ACCEPTED
+
+    response = replace(key_arrival, what="the minion to answer", code="minion-unresponsive")
+    retry_until(response, lambda: _accept_and_ping(keys, minions, name, fingerprint), clock)
+    return {} if was_accepted else {"accepted": fingerprint}
 
 
 def admit(keys: Keys, name: str, public_key: str) -> bool:
-    """Accept the key that the host has shown over SSH, before the minion presents it.
+    """Accept a key that was read over SSH, without waiting for the minion to send it.
 
-    Return whether it was not accepted before. Raises ConflictError when the master has another key
-    of this name: it belongs to an impostor, or to an earlier installation of the host.
+    Return whether the key was newly accepted. Raises ConflictError if it has been rejected or
+    denied, or if the master has a different key for this name, which belongs to an impostor or to
+    an earlier installation.
     """
     if keys.public_key(name) is None:
+        log.debug("minion %s: adding its key as accepted", name)
         keys.add(name, public_key)
         return True
-    directory = _directory(keys, name, compute_fingerprint(public_key))
-    if directory == PENDING:
-        keys.accept(name)
-    elif directory != ACCEPTED:
+    directory = _verify_stored_key(keys, name, compute_fingerprint(public_key))
+    if directory == ACCEPTED:
+        return False
+    if directory != PENDING:
         raise ConflictError(
             f"the minion's key is in {directory} and not accepted",
+            code="minion-key-rejected",
             node=name,
             hint=f"check whose decision that was, then: salt-key --delete {name}",
             log="/var/log/salt/master",
         )
-    return directory != ACCEPTED
+    log.debug("minion %s: accepting its pending key", name)
+    keys.accept(name)
+    return True
 
 
 def wait_for_response(
     keys: Keys, minions: Minions, name: str, public_key: str, clock: Clock
 ) -> None:
-    """Wait until the minion answers; accept its key again if the master made it pending once more.
+    """Wait until the minion responds, accepting its key again if it reverts to pending.
 
-    Raises DeployError after ANSWER_S seconds.
+    Raises DeployError after ``RESPONSE_TIMEOUT_S``.
     """
     wait = Wait(
         "the minion to answer",
         RESPONSE_TIMEOUT_S,
         interval=0.2,
         node=name,
-        hint=HINT,
+        hint=CONNECTION_HINT,
         log=LOG,
         error=DeployError,
+        code="minion-unresponsive",
     )
-    shown = compute_fingerprint(public_key)
-    retry_until(wait, lambda: _accept_and_ping(keys, minions, name, shown), clock)
-
-
-def _wait_for_key(keys: Keys, target: Target, wait: Wait, clock: Clock) -> None:
-    """Wait until the master has a key of this name.
-
-    A minion whose key was deleted while it ran presents it again only when it starts.
-    """
-
-    def problems() -> list[str]:
-        return [] if keys.public_key(target.name) else ["no key of this name has arrived"]
-
-    try:
-        wait_until(replace(wait, timeout=min(PRESENTED_S, wait.timeout)), problems, clock)
-    except DeadlineError:
-        restart(target)
-        wait_until(replace(wait, timeout=max(0.0, wait.timeout - PRESENTED_S)), problems, clock)
+    fingerprint = compute_fingerprint(public_key)
+    retry_until(wait, lambda: _accept_and_ping(keys, minions, name, fingerprint), clock)
 
 
 def reconnect(
     keys: Keys, minions: Minions, target: Target, clock: Clock
 ) -> Generator[float, None, None]:
-    """Restart the minion, accept its key if the host shows the same, and poll until it answers.
+    """Restart the minion, accept its key if it matches the host's, and poll until it responds.
 
-    Yield the seconds to pause between two attempts. A minion whose key was deleted presents it
-    again when it starts. Raises ConflictError when the key on the master is not the host's, and
-    DeployError when the minion cannot be started or does not answer.
+    The restart makes a minion whose key was deleted send it again. The generator yields the number
+    of seconds to sleep between attempts.
+
+    Raises ConflictError if the key on the master is not the host's, and DeployError if the minion
+    cannot be started or does not respond.
     """
     restart(target)
     wait = Wait(
         "the minion to answer",
-        RECONNECT_S,
+        RECONNECT_TIMEOUT_S,
         interval=2.0,
         node=target.name,
-        hint=_redeploy(target.name),
+        hint=_format_redeploy_hint(target.name),
         log=LOG,
         error=DeployError,
+        code="minion-unresponsive",
     )
 
     def attempt() -> Pending | None:
         try:
-            return _accept_and_ping(keys, minions, target.name, on_host(target))
+            return _accept_and_ping(keys, minions, target.name, read_fingerprint(target))
         except UnreachableError as error:
             return Pending([error.summary])
 
@@ -167,44 +181,75 @@ def reconnect(
 
 
 def restart(target: Target) -> None:
-    """Restart the minion of a host over SSH, or start it.
+    """Start or restart the minion over SSH.
 
-    Raises DeployError if the host refuses it, for example because it has no minion.
+    Raises DeployError if the command fails, for example because the minion is not installed.
     """
-    answer = ssh_command.run(target, RESTART)
-    if answer.returncode:
-        reason = answer.stderr.strip() or "no reason given"
+    log.debug("minion %s: restarting it over SSH", target.name)
+    result = ssh_command.run(target, RESTART_COMMAND)
+    if result.returncode:
+        reason = result.stderr.strip() or "no reason given"
         raise DeployError(
             f"the minion cannot be restarted over SSH: {reason}",
+            code="minion-restart-failed",
             node=target.name,
-            hint=_redeploy(target.name),
+            hint=_format_redeploy_hint(target.name),
             log=LOG,
         )
 
 
-def _redeploy(name: str) -> str:
+def _wait_for_key(keys: Keys, target: Target, wait: Wait, clock: Clock) -> None:
+    """Wait until the master has a key for this minion, restarting the minion once if necessary.
+
+    A running minion whose key was deleted does not send it again until it restarts.
+    """
+
+    def check_key() -> list[str]:
+        return [] if keys.public_key(target.name) else ["no key of this name has arrived"]
+
+    before_restart = replace(wait, timeout=min(KEY_ARRIVAL_TIMEOUT_S, wait.timeout))
+    after_restart = replace(wait, timeout=max(0.0, wait.timeout - KEY_ARRIVAL_TIMEOUT_S))
+    try:
+        wait_until(before_restart, check_key, clock)
+    except DeadlineError:
+        restart(target)
+        wait_until(after_restart, check_key, clock)
+
+
+def _format_redeploy_hint(name: str) -> str:
     command = format_command("expand", name, redeploy=True)
     return f"declare the node if the pillar lacks it; deploy the node again: {command}"
 
 
-def _accept_and_ping(keys: Keys, minions: Minions, name: str, shown: str) -> Pending | None:
-    directory = _directory(keys, name, shown)
-    if directory != ACCEPTED and not (directory == PENDING and keys.accept(name)):
+def _accept_and_ping(keys: Keys, minions: Minions, name: str, fingerprint: str) -> Pending | None:
+    """Accept the key if it is pending, then ping the minion. Return None once it responds."""
+    directory = _verify_stored_key(keys, name, fingerprint)
+    is_accepted = directory == ACCEPTED
+    if directory == PENDING:
+        log.debug("minion %s: accepting its pending key", name)
+        is_accepted = keys.accept(name)
+    if not is_accepted:
         return Pending(
             [f"its key is in {directory} and not accepted; show it with: salt-key --print {name}"]
         )
-    return None if minions.ping(name) else Pending(["the minion does not answer test.ping"])
+    if not minions.ping(name):
+        return Pending(["the minion does not answer test.ping"])
+    return None
 
 
-def _directory(keys: Keys, name: str, shown: str) -> str:
-    """Return the directory of the key, after comparing the key with the one that the host shows."""
+def _verify_stored_key(keys: Keys, name: str, host_fingerprint: str) -> str:
+    """Raise ConflictError if the master's key for this minion differs from the host's.
+
+    Return the directory that holds the key, or "no directory" if the master has no key.
+    """
     directory, public_key = keys.public_key(name) or ("no directory", "")
-    offered = compute_fingerprint(public_key)
-    if not public_key or offered == shown:
+    stored_fingerprint = compute_fingerprint(public_key)
+    if not public_key or stored_fingerprint == host_fingerprint:
         return directory
     raise ConflictError(
-        f"the key in {directory} has the fingerprint {offered}, but the host shows {shown}"
-        " over SSH",
+        f"the key in {directory} has the fingerprint {stored_fingerprint}, but the host shows"
+        f" {host_fingerprint} over SSH",
+        code="minion-key-mismatch",
         node=name,
         hint=(
             f"if the host was reinstalled: salt-key --delete {name}, then run the same command"

@@ -1,18 +1,17 @@
-"""The hosts that salt-ssh may reach: declared nodes by the pillar, other Nodes by their
-annotations.
+"""Build the salt-ssh roster: declared nodes from the pillar, other Nodes from their annotations.
 
-A Node that cannot be used does not affect the others, but it is an error if it is named exactly:
-for an empty set of targets salt-ssh would connect to any host that has that name, with default
-credentials.
+A Node with unusable SSH settings is left out and does not affect the others. If it is targeted by
+its exact name, however, that is an error: given an empty roster, salt-ssh would connect to any
+host of that name with default credentials.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
@@ -31,166 +30,201 @@ from metalk8s_expand.nodes.spec import DEFAULT_KEY_DIRECTORY, NodeSpec, SshSpec
 
 log = logging.getLogger(__name__)
 
-
 KNOWN_HOSTS = "known_hosts"
-PRE_FLIGHT = "ssh-preflight.sh"
-STRICT = {settings.KNOWN: "yes", settings.ACCEPT_NEW: "accept-new"}
+PRE_FLIGHT_SCRIPT = "ssh-preflight.sh"
+# The value of OpenSSH's StrictHostKeyChecking for each host key policy in the pillar.
+STRICT_HOST_KEY_CHECKING = {settings.KNOWN: "yes", settings.ACCEPT_NEW: "accept-new"}
 
-Entries = dict[str, dict[str, Any]]
+
+class _OptionalEntryFields(TypedDict, total=False):
+    ssh_pre_flight: str
+    ssh_pre_flight_args: str
+
+
+class RosterEntry(_OptionalEntryFields):
+    """The connection settings of one host, in salt-ssh's roster format."""
+
+    host: str
+    port: int
+    user: str
+    # The path of the private key.
+    priv: str
+    sudo: bool
+    ssh_options: list[str]
 
 
 @dataclass(frozen=True)
 class RosterAccess:
-    """The common settings of all roster entries.
+    """The settings that all roster entries share."""
 
-    ``declared_keys`` is the directory for the declared host keys. ``accepted_keys`` is the file for
-    the keys of first contacts; if it is empty, they are written to ``known_hosts``. ``pre_flight``
-    is the path of the script that salt-ssh runs first on each host.
-    """
-
+    # The directory of the master's private SSH keys.
     key_directory: str = DEFAULT_KEY_DIRECTORY
     known_hosts: str = f"{DEFAULT_KEY_DIRECTORY}/{KNOWN_HOSTS}"
+    # The host key policy: whether to accept the key of a host that is not in ``known_hosts``.
     host_keys: str = settings.KNOWN
+    # The directory to which host keys from the pillar are written, for OpenSSH to read.
     declared_keys: str = ""
+    # The file that receives host keys accepted on first contact. If empty, ``known_hosts`` does.
     accepted_keys: str = ""
+    # The path of the script that salt-ssh runs first on each host, or "" if there is none.
     pre_flight: str = ""
+    # The nodegroups in the master's configuration.
     nodegroups: Mapping[str, Any] = field(default_factory=dict)
-
-
-def build_entries(
-    kube: Callable[[], Kube],
-    declared: Settings,
-    tgt: str | Iterable[str],
-    tgt_type: str,
-    access: RosterAccess,
-) -> Entries:
-    """Return the roster entries of these targets.
-
-    The function requests only what it needs from the API: nothing when all are declared, one Node
-    when one is missing. Raises SettingsError when an exactly named one cannot be reached.
-    """
-    exact = salt_targets.list_literal_names(tgt, tgt_type)
-    missing = [name for name in exact if name not in declared.nodes]
-    nodes: list[NodeObject] = []
-    if len(missing) == 1:
-        found = kube().node(missing[0])
-        nodes = [] if found is None else [found]
-    elif missing or not exact:
-        nodes = kube().nodes()
-    observed = {get_name(item): item for item in nodes}
-    known = {name: roles.parse_roles(get_labels(item)) for name, item in observed.items()}
-    known.update({name: node.roles for name, node in declared.nodes.items()})
-    chosen = {}
-    for name in salt_targets.match_target(tgt, tgt_type, known, access.nodegroups):
-        try:
-            ssh = _ssh(name, observed, declared.nodes, access.key_directory)
-        except SettingsError as error:
-            if name in exact:
-                raise
-            log.warning("left out of the roster: %s", error)
-        else:
-            chosen[name] = build_entry(name, ssh, access)
-    return chosen
-
-
-def _ssh(
-    name: str,
-    observed: Mapping[str, NodeObject],
-    declared: Mapping[str, NodeSpec],
-    key_directory: str,
-) -> SshSpec:
-    if name in declared:
-        return declared[name].ssh
-    if name not in observed:
-        raise SettingsError(
-            "no Node of this name exists, and the pillar does not declare it",
-            node=name,
-            hint="check the name with: kubectl get nodes",
-        )
-    annotations = observed[name]["metadata"].get("annotations")
-    return ssh_annotations.parse_annotations(name, annotations, key_directory)
 
 
 def resolve_entries(
     opts: Mapping[str, Any], tgt: str | Iterable[str], tgt_type: str = "glob"
-) -> Entries:
-    """Return the entries, with the master's pillar and the API that its configuration names."""
+) -> dict[str, RosterEntry]:
+    """Return the roster entries for a Salt target, using the master's pillar and kubeconfig."""
     for warning in find_host_key_warnings(opts):
         log.warning("%s", warning)
     declared, problems = settings.parse_valid(read_declared_pillar(opts))
     for problem in problems:
         log.warning("%s", problem)
-    wanted = salt_targets.list_literal_names(tgt, tgt_type)
-    # The path of such a problem is metalk8s_expand:nodes:NAME and the key.
-    own = [problem for problem in problems if "".join(problem.path.split(":")[2:3]) in wanted]
-    settings.raise_problems("the declaration of this node is invalid", own, ", ".join(wanted))
+    names = salt_targets.list_literal_names(tgt, tgt_type)
+    target_problems = [problem for problem in problems if _parse_node_name(problem.path) in names]
+    settings.raise_problems(
+        "the declaration of this node is invalid", target_problems, ", ".join(names)
+    )
     access = build_access(opts, declared)
     return build_entries(lambda: find_kubeconfig(opts).connect(), declared, tgt, tgt_type, access)
 
 
+def build_entries(
+    connect: Callable[[], Kube],
+    declared: Settings,
+    tgt: str | Iterable[str],
+    tgt_type: str,
+    access: RosterAccess,
+) -> dict[str, RosterEntry]:
+    """Return the roster entries for a Salt target, by node name.
+
+    ``connect`` is called only if the Kubernetes API is needed. Raises SettingsError if a node that
+    is targeted by its exact name does not exist or has invalid SSH settings.
+    """
+    literal_names = salt_targets.list_literal_names(tgt, tgt_type)
+    nodes = {get_name(obj): obj for obj in _fetch_nodes(connect, declared, literal_names)}
+    roles_by_node = {name: roles.parse_roles(get_labels(obj)) for name, obj in nodes.items()}
+    for name, node in declared.nodes.items():
+        roles_by_node[name] = node.roles
+
+    entries = {}
+    for name in salt_targets.match_target(tgt, tgt_type, roles_by_node, access.nodegroups):
+        try:
+            ssh = _resolve_ssh(name, nodes, declared.nodes, access.key_directory)
+        except SettingsError as error:
+            if name in literal_names:
+                raise
+            log.warning("left out of the roster: %s", error)
+        else:
+            entries[name] = build_entry(name, ssh, access)
+    log.debug("roster: the target matches %s hosts", len(entries))
+    return entries
+
+
+def _fetch_nodes(
+    connect: Callable[[], Kube], declared: Settings, literal_names: Sequence[str]
+) -> list[NodeObject]:
+    """Fetch the Nodes that a target may need: none, a single one, or all of them."""
+    undeclared = [name for name in literal_names if name not in declared.nodes]
+    if literal_names and not undeclared:
+        return []
+    if len(undeclared) == 1:
+        node_obj = connect().node(undeclared[0])
+        return [] if node_obj is None else [node_obj]
+    return connect().nodes()
+
+
+def _resolve_ssh(
+    name: str,
+    nodes: Mapping[str, NodeObject],
+    declared: Mapping[str, NodeSpec],
+    key_directory: str,
+) -> SshSpec:
+    """Return a node's SSH settings from the pillar, or else from its Node's annotations."""
+    if name in declared:
+        return declared[name].ssh
+    if name not in nodes:
+        raise SettingsError(
+            "no Node of this name exists, and the pillar does not declare it",
+            code="node-not-found",
+            node=name,
+            hint="check the name with: kubectl get nodes",
+        )
+    annotations = nodes[name]["metadata"].get("annotations")
+    return ssh_annotations.parse_annotations(name, annotations, key_directory)
+
+
+def _parse_node_name(pillar_path: str) -> str | None:
+    """Return NAME from a pillar path of the form ``metalk8s_expand:nodes:NAME:KEY``."""
+    parts = pillar_path.split(":")
+    return parts[2] if len(parts) > 2 else None
+
+
 def build_access(opts: Mapping[str, Any], declared: Settings) -> RosterAccess:
-    """Return the common roster settings from the master's configuration and the declaration."""
+    """Build the shared roster settings from the master's configuration and the pillar."""
     known_hosts = opts.get("known_hosts_file") or f"{declared.key_directory}/{KNOWN_HOSTS}"
-    groups = {**(opts.get("nodegroups") or {}), **(opts.get("ssh_list_nodegroups") or {})}
-    accepted = ""
+    nodegroups = dict(opts.get("nodegroups") or {})
+    nodegroups.update(opts.get("ssh_list_nodegroups") or {})
+    accepted_keys = ""
     if declared.host_keys == settings.ACCEPT_NEW and not opts.get("known_hosts_file"):
         # MetalK8s mounts the key directory read-only into its Salt master.
-        accepted = str(cache.locate_configuration_directory(opts) / KNOWN_HOSTS)
+        accepted_keys = str(cache.locate_configuration_directory(opts) / KNOWN_HOSTS)
     return RosterAccess(
-        declared.key_directory,
-        str(known_hosts),
-        declared.host_keys,
-        str(cache.locate_directory(opts) / "host_keys"),
-        accepted,
-        locate_pre_flight_script(opts),
-        groups,
+        key_directory=declared.key_directory,
+        known_hosts=str(known_hosts),
+        host_keys=declared.host_keys,
+        declared_keys=str(cache.locate_directory(opts) / "host_keys"),
+        accepted_keys=accepted_keys,
+        pre_flight=locate_pre_flight_script(opts),
+        nodegroups=nodegroups,
     )
 
 
 def locate_pre_flight_script(opts: Mapping[str, Any]) -> str:
-    """Return the path of MetalK8s's script that installs a Python for salt-ssh, or "".
+    """Return the path of MetalK8s's script that installs Python for salt-ssh, or "" if absent.
 
-    MetalK8s 134 and newer put it beside the configuration of their Salt master.
+    MetalK8s 134 and newer put it next to the Salt master's configuration file.
     """
-    script = Path(opts.get("conf_file") or "/etc/salt/master").parent / PRE_FLIGHT
+    script = Path(opts.get("conf_file") or "/etc/salt/master").parent / PRE_FLIGHT_SCRIPT
     return str(script) if script.is_file() else ""
 
 
 def build_ssh_targets(nodes: Iterable[NodeSpec], access: RosterAccess) -> list[Target]:
-    """Return the SSH targets of declared nodes, from their roster entries."""
+    """Return SSH targets that connect to these nodes the same way that salt-ssh would."""
     return [
         Target.from_roster(node.name, build_entry(node.name, node.ssh, access)) for node in nodes
     ]
 
 
-def build_entry(name: str, ssh: SshSpec, access: RosterAccess) -> dict[str, Any]:
-    """Return the salt-ssh roster entry of one host.
+def build_entry(name: str, ssh: SshSpec, access: RosterAccess) -> RosterEntry:
+    """Return the roster entry of one host.
 
-    A changed host key is refused, and an unknown one unless the declaration accepts it.
+    A changed host key is always rejected. An unknown one is rejected unless the pillar allows it.
     """
-    fields: dict[str, Any] = {
+    entry: RosterEntry = {
         "host": ssh.host,
         "port": ssh.port,
         "user": ssh.user,
         "priv": ssh.key_path,
         "sudo": ssh.sudo,
-        "ssh_options": _host_key_options(name, ssh, access),
+        "ssh_options": _build_host_key_options(name, ssh, access),
     }
     if access.pre_flight:
-        # The script calls sudo itself, if its argument says so.
-        fields["ssh_pre_flight"] = access.pre_flight
-        fields["ssh_pre_flight_args"] = "sudo" if ssh.sudo else ""
-    return fields
+        entry["ssh_pre_flight"] = access.pre_flight
+        # The script calls sudo itself if it gets this argument.
+        entry["ssh_pre_flight_args"] = "sudo" if ssh.sudo else ""
+    return entry
 
 
-def _host_key_options(name: str, ssh: SshSpec, access: RosterAccess) -> list[str]:
-    """Return the options that verify the host key, first in order.
+def _build_host_key_options(name: str, ssh: SshSpec, access: RosterAccess) -> list[str]:
+    """Return the OpenSSH options that verify the host key. A declared key is written to a file.
 
-    OpenSSH uses the first value of an option, and Salt may have named its own UserKnownHostsFile
-    before.
+    OpenSSH uses the first value of an option, and Salt may already have set UserKnownHostsFile.
+    A declared key is therefore passed in GlobalKnownHostsFile.
     """
     if not ssh.host_key:
-        strict = f"StrictHostKeyChecking={STRICT[access.host_keys]}"
+        strict = f"StrictHostKeyChecking={STRICT_HOST_KEY_CHECKING[access.host_keys]}"
         if not access.accepted_keys:
             return [strict, f"UserKnownHostsFile={access.known_hosts}"]
         return [
@@ -199,20 +233,20 @@ def _host_key_options(name: str, ssh: SshSpec, access: RosterAccess) -> list[str
             f"GlobalKnownHostsFile={access.known_hosts}",
         ]
     alias = DECLARED + name
-    expected = cache.store_file(access.declared_keys, name, f"{alias} {ssh.host_key}\n")
+    key_file = cache.store_file(access.declared_keys, name, f"{alias} {ssh.host_key}\n")
     return [
         "StrictHostKeyChecking=yes",
         "UserKnownHostsFile=/dev/null",
-        f"GlobalKnownHostsFile={expected}",
+        f"GlobalKnownHostsFile={key_file}",
         f"HostKeyAlias={alias}",
     ]
 
 
 def find_host_key_warnings(opts: Mapping[str, Any], nodes: Iterable[NodeSpec] = ()) -> list[str]:
-    """Return the master options that prevent salt-ssh from verifying host keys.
+    """Return a warning for each master option that stops salt-ssh from verifying host keys.
 
-    Their values precede those of the roster. The preflight verifies the keys of these nodes before
-    salt-ssh connects, so there is no warning if each of them declares its key.
+    These options override the roster. There is no warning if all of ``nodes`` declare a host key,
+    because the preflight verifies those keys before salt-ssh connects.
     """
     declared = list(nodes)
     if declared and all(node.ssh.host_key for node in declared):

@@ -1,10 +1,11 @@
-"""Other operations of MetalK8s that run on this master."""
+"""Detect MetalK8s orchestrations that are running on this master, such as an upgrade."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Sequence
 
-from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.kubernetes.metadata import get_annotations, get_name
 from metalk8s_expand.clients.salt import running_jobs
 from metalk8s_expand.clients.salt.running_jobs import Runner
 from metalk8s_expand.cluster.context import ClusterContext
@@ -12,81 +13,100 @@ from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import LockedError, raise_if_error
 from metalk8s_expand.nodes import manifest
 
-OPERATIONS = "metalk8s.orchestrate."
-ORCHESTRATE = ("state.orchestrate", "state.orch", "state.sls")
-# Salt gives these names to the process of an orchestration that another process has started.
-STARTED = ("fun=state.orchestrate", "fun=state.orch")
-EARLIER = "an orchestration of an earlier metalk8s_expand run"
-# Before Salt 3008 nothing on the master shows the SLS. MetalK8s's user interface deploys nodes so,
-# and newer versions mark the Node meanwhile.
-UNKNOWN = "an orchestration, started through Salt's API, as by MetalK8s's user interface,"
+log = logging.getLogger(__name__)
 
-NOT_STARTED = "nothing was started"
-# Before Salt 3008 no runner lists them: jobs.active has what they do on the minions.
+METALK8S_SLS_PREFIX = "metalk8s.orchestrate."
+# The names of the runner function that starts an orchestration.
+ORCHESTRATE_FUNCTIONS = ("state.orchestrate", "state.orch", "state.sls")
+# Salt puts one of these in the process title of an orchestration that another process started.
+PROCESS_TITLES = ("fun=state.orchestrate", "fun=state.orch")
+
+EARLIER_RUN_DESCRIPTION = "an orchestration of an earlier metalk8s_expand run"
+# Before Salt 3008, nothing on the master reveals the SLS of such an orchestration. MetalK8s's UI
+# deploys nodes this way, and newer MetalK8s releases annotate the Node during the deployment.
+UNKNOWN_SLS_DESCRIPTION = (
+    "an orchestration, started through Salt's API, as by MetalK8s's user interface,"
+)
+
+DEFAULT_CONSEQUENCE = "nothing was started"
+# Before Salt 3008, no runner lists orchestrations. jobs.active shows their jobs on the minions.
 HINT = (
     "wait until it ends: salt-run jobs.active shows what it does; to stop it, end its process where"
     " salt-master runs: kill PROCESS"
 )
 
 
-def list_operations(world: ClusterContext, known: Collection[str] = ()) -> list[str]:
-    """Return the orchestrations of MetalK8s that run on this master, except the caller's own.
+def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ()) -> list[str]:
+    """Describe the orchestrations running on this master, except the caller's own.
 
-    ``known`` are jobs that the caller already takes into account.
+    ``ignored_jobs`` are the IDs of jobs that the caller already knows about.
     """
     descriptions = []
-    for runner in running_jobs.list_runners(world.opts):
-        title = _operation(runner)
-        if not title or any(runner.does(job) for job in known):
+    for runner in running_jobs.list_runners(cluster.opts):
+        operation = _identify_operation(runner)
+        if operation is None or any(runner.does(job) for job in ignored_jobs):
             continue
-        description = f"{title} runs on this master, process {runner.pid}"
+        description = f"{operation} runs on this master, process {runner.pid}"
         if runner.job:
             description += f", job {runner.job}"
-        if title == UNKNOWN:
-            nodes = [
-                get_name(item)
-                for item in world.kube.nodes()
-                if manifest.IN_PROGRESS_ANNOTATION in (item["metadata"].get("annotations") or {})
-            ]
-            description += f"; MetalK8s deploys {format_first_names(nodes)}" if nodes else ""
+        if operation == UNKNOWN_SLS_DESCRIPTION:
+            deploying = _list_deploying_nodes(cluster)
+            if deploying:
+                description += f"; MetalK8s deploys {format_first_names(deploying)}"
         descriptions.append(description)
+    log.debug("%s other orchestrations are running on this master", len(descriptions))
     return descriptions
 
 
 def ensure_none(
-    world: ClusterContext, known: Collection[str] = (), consequence: str = NOT_STARTED
+    cluster: ClusterContext,
+    ignored_jobs: Collection[str] = (),
+    consequence: str = DEFAULT_CONSEQUENCE,
 ) -> None:
-    """Raise LockedError if another operation than these jobs runs on this cluster."""
-    raise_if_error(build_error(list_operations(world, known), consequence))
+    """Raise LockedError if an orchestration other than ``ignored_jobs`` is running."""
+    raise_if_error(build_error(list_operations(cluster, ignored_jobs), consequence))
 
 
-def build_error(running: Sequence[str], consequence: str = NOT_STARTED) -> LockedError | None:
+def build_error(
+    running: Sequence[str], consequence: str = DEFAULT_CONSEQUENCE
+) -> LockedError | None:
+    """Build the error for a result of ``list_operations``. Return None if nothing is running."""
     if not running:
         return None
     message = f"another operation runs on this cluster, so {consequence}"
-    return LockedError(message, problems=running, hint=HINT)
+    return LockedError(message, code="orchestration-running", problems=running, hint=HINT)
 
 
-def is_ours(runner: Runner, jobs: Collection[str]) -> bool:
-    """Return whether a run of ``expand`` started this orchestration;
+def is_ours(runner: Runner, journal_jobs: Collection[str]) -> bool:
+    """Return whether an ``expand`` run started this orchestration.
 
-    ``jobs`` are those of its journal.
+    ``journal_jobs`` are the job IDs in that run's journal.
     """
-    return _operation(runner) == EARLIER or any(runner.does(job) for job in jobs)
+    if _identify_operation(runner) == EARLIER_RUN_DESCRIPTION:
+        return True
+    return any(runner.does(job) for job in journal_jobs)
 
 
-def _operation(runner: Runner) -> str:
-    """Return the name of the orchestration, or nothing.
+def _list_deploying_nodes(cluster: ClusterContext) -> list[str]:
+    return [
+        get_name(node_obj)
+        for node_obj in cluster.kube.nodes()
+        if manifest.IN_PROGRESS_ANNOTATION in get_annotations(node_obj)
+    ]
 
-    The name omits the arguments: a pillar may be among them.
+
+def _identify_operation(runner: Runner) -> str | None:
+    """Return the SLS or a description of a runner's orchestration, or None if it is unrelated.
+
+    The result omits the runner's arguments, because they may include pillar data.
     """
     words = [word.removeprefix("mods=") for word in runner.words]
-    sls = next((word for word in words if word.startswith(OPERATIONS)), "")
-    if sls and any(word in ORCHESTRATE for word in words):
+    sls = next((word for word in words if word.startswith(METALK8S_SLS_PREFIX)), None)
+    if sls and any(word in ORCHESTRATE_FUNCTIONS for word in words):
         return sls
-    if any(word in STARTED for word in words):
-        if any(word.startswith("metalk8s_expand.") for word in words):
-            return EARLIER
-        # A command line with other words names its own SLS.
-        return UNKNOWN if len(words) == 1 else ""
-    return ""
+    if not any(word in PROCESS_TITLES for word in words):
+        return None
+    if any(word.startswith("metalk8s_expand.") for word in words):
+        return EARLIER_RUN_DESCRIPTION
+    # If there are further words, they name an SLS that has nothing to do with MetalK8s.
+    return UNKNOWN_SLS_DESCRIPTION if len(words) == 1 else None

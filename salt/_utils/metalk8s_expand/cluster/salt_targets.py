@@ -1,6 +1,6 @@
-"""Match Salt targets with nodes: whole names, and roles as nodegroups.
+"""Match Salt targets against node names. Each role can be targeted as a nodegroup.
 
-salt-ssh has no compound targets.
+Compound targets are not supported, because salt-ssh does not support them.
 """
 
 from __future__ import annotations
@@ -13,70 +13,87 @@ from typing import Any, TypeAlias
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.nodes import roles
 
-WILDCARDS = re.compile(r"[*?\[]")
+_GLOB_CHARACTERS = re.compile(r"[*?\[]")
+_COMPOUND_CHARACTERS = re.compile(r"[\s()@]")
 
 Target: TypeAlias = str | Iterable[str]
-# Maps the name of each known node to its roles.
-Known: TypeAlias = Mapping[str, tuple[str, ...]]
+RolesByNode: TypeAlias = Mapping[str, tuple[str, ...]]
 
 
 def list_literal_names(tgt: Target, tgt_type: str) -> tuple[str, ...]:
-    """Return the literal names of the target; () for a pattern."""
+    """Return the names that the target spells out. The result is empty for a pattern or a group."""
     if tgt_type == "list":
-        return tuple(dict.fromkeys(_items(tgt)))
-    literal = tgt_type == "glob" and isinstance(tgt, str) and not WILDCARDS.search(tgt)
-    return (str(tgt),) if literal else ()
+        return tuple(dict.fromkeys(_split_names(tgt)))
+    if tgt_type == "glob" and isinstance(tgt, str) and not _GLOB_CHARACTERS.search(tgt):
+        return (str(tgt),)
+    return ()
 
 
-def match_target(tgt: Target, tgt_type: str, known: Known, groups: Mapping[str, Any]) -> list[str]:
-    """Return the names that a target selects, literal names even if unknown.
+def match_target(
+    tgt: Target, tgt_type: str, roles_by_node: RolesByNode, nodegroups: Mapping[str, Any]
+) -> list[str]:
+    """Return the names that a target selects. Literal names are returned even if they are unknown.
 
-    Raise SettingsError if the target is invalid.
+    Raises SettingsError if the target is invalid.
     """
-    if tgt_type == "list" or list_literal_names(tgt, tgt_type):
-        return list(list_literal_names(tgt, tgt_type))
-    text = str(tgt)
+    literal_names = list_literal_names(tgt, tgt_type)
+    if tgt_type == "list" or literal_names:
+        return list(literal_names)
+    expression = str(tgt)
     if tgt_type == "glob":
-        return [name for name in known if fnmatch.fnmatchcase(name, text)]
+        return [name for name in roles_by_node if fnmatch.fnmatchcase(name, expression)]
     if tgt_type == "nodegroup":
-        group = _group(text, known, groups)
-        return [name for name in known if name in group]
+        group = _resolve_nodegroup(expression, roles_by_node, nodegroups)
+        return [name for name in roles_by_node if name in group]
     if tgt_type != "pcre":
-        hint = "use glob, list, pcre or nodegroup"
-        raise SettingsError(f"the roster cannot match {text!r} as {tgt_type!r}", hint=hint)
+        raise SettingsError(
+            f"the roster cannot match {expression!r} as {tgt_type!r}",
+            code="invalid-target",
+            hint="use glob, list, pcre or nodegroup",
+        )
     try:
-        pattern = re.compile(text)
+        pattern = re.compile(expression)
     except re.error as error:
         raise SettingsError(
-            f"the target {text!r} is not a regular expression: {error}",
+            f"the target {expression!r} is not a regular expression: {error}",
+            code="invalid-target",
             hint="correct the expression",
         ) from error
     # Salt's -E anchors a pattern at the start only.
-    return [name for name in known if pattern.match(name)]
+    return [name for name in roles_by_node if pattern.match(name)]
 
 
-def _group(tgt: str, known: Known, groups: Mapping[str, Any]) -> set[str]:
-    """Return the nodes of a nodegroup, or of the role with that name.
+def _resolve_nodegroup(
+    group_name: str, roles_by_node: RolesByNode, nodegroups: Mapping[str, Any]
+) -> set[str]:
+    """Return the nodes in a nodegroup, or else the nodes that have the role of that name.
 
-    A nodegroup of the master's configuration (a list, or 'L@a,b') takes precedence.
+    A nodegroup in the master's configuration must be a list, or a string such as "L@a,b".
     """
-    if tgt in groups:
-        group = groups[tgt]
-        items = _items(group.removeprefix("L@") if isinstance(group, str) else group)
-        compound = [item for item in items if re.search(r"[\s()@]", item)]
-        if compound:
-            hint = "salt-ssh supports only lists: write names into ssh_list_nodegroups"
-            raise SettingsError(
-                f"the nodegroup {tgt!r} is a compound expression: {compound[0]!r}", hint=hint
-            )
-        return set(items)
-    if tgt not in roles.KNOWN:
-        hint = f"add it to ssh_list_nodegroups, or use a role: {', '.join(roles.KNOWN)}"
-        raise SettingsError(f"there is no nodegroup {tgt!r}", hint=hint)
-    return {name for name, own in known.items() if tgt in own}
+    if group_name in nodegroups:
+        definition = nodegroups[group_name]
+        if isinstance(definition, str):
+            definition = definition.removeprefix("L@")
+        names = _split_names(definition)
+        for name in names:
+            if _COMPOUND_CHARACTERS.search(name):
+                raise SettingsError(
+                    f"the nodegroup {group_name!r} is a compound expression: {name!r}",
+                    code="invalid-target",
+                    hint="salt-ssh supports only lists: write names into ssh_list_nodegroups",
+                )
+        return set(names)
+    if group_name not in roles.KNOWN:
+        raise SettingsError(
+            f"there is no nodegroup {group_name!r}",
+            code="invalid-target",
+            hint=f"add it to ssh_list_nodegroups, or use a role: {', '.join(roles.KNOWN)}",
+        )
+    return {name for name, node_roles in roles_by_node.items() if group_name in node_roles}
 
 
-def _items(names: Target) -> list[str]:
-    items = names.split(",") if isinstance(names, str) else names
-    stripped = (str(item).strip() for item in items)
-    return [name for name in stripped if name]
+def _split_names(target: Target) -> list[str]:
+    """Return the non-empty names in a list or a comma-separated string."""
+    entries = target.split(",") if isinstance(target, str) else target
+    names = (str(entry).strip() for entry in entries)
+    return [name for name in names if name]

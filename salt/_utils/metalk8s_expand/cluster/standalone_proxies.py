@@ -1,13 +1,15 @@
-"""Update this project's API proxies on other nodes, and remember the nodes whose proxy is behind.
+"""Update the API proxies of a standalone cluster, and track the nodes whose proxy is stale.
 
-This is best effort and takes one job, whatever the number of minions that are down. A proxy that
-lacks a new API server uses the others, and it skips a deleted one. A Node that could not be updated
-gets a label, so that the next run finds it with one request. ``metalk8s_proxies`` has MetalK8s's
-proxies, which need a restart.
+Updates are best effort, and take a single job no matter how many minions are down. A stale proxy
+still works: it uses the API servers that it knows, and skips any that were removed. A Node that
+could not be updated gets a label, so that the next run finds it with one request.
+
+MetalK8s's proxies need a restart instead. See ``metalk8s_proxies``.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Container, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -29,147 +31,164 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.parsing import scalars
 from metalk8s_expand.parsing.addresses import join_host_port
 
-SERVERS = "metalk8s_expand_host.apiserver_proxy"
-# Seconds to wait for the proxies: the state takes a few, and a minion that hangs has no answer.
+log = logging.getLogger(__name__)
+
+# The execution function that returns the API servers of a minion's proxy, by node name.
+LIST_SERVERS_FUNCTION = "metalk8s_expand_host.apiserver_proxy"
+# The proxy state takes a few seconds. This timeout limits the wait for minions that hang.
 RESPONSE_TIMEOUT_S = 30.0
 
 
 @dataclass(frozen=True)
 class ProxyUpdate:
-    """The names of the nodes whose proxy was updated, and of those that are behind.
+    """The result of updating API proxies."""
 
-    ``answers`` has what the minions of the nodes that are behind have returned, None for nothing.
-    """
-
+    # The nodes whose proxy was updated.
     updated: tuple[str, ...] = ()
+    # The nodes whose proxy is still stale.
     behind: tuple[str, ...] = ()
+    # The job returns of the stale nodes, by name. None if a minion did not respond.
     answers: Mapping[str, Any] = field(default_factory=dict, compare=False)
 
 
 def update(
-    cluster: ClusterContext, nodes: Sequence[NodeObject], silent: Container[str] = ()
+    cluster: ClusterContext, nodes: Sequence[NodeObject], unresponsive: Container[str] = ()
 ) -> ProxyUpdate:
-    """Update the proxies of these Nodes; one job per version.
+    """Update the proxies of these Nodes, with one job per version.
 
-    A Node that is not Ready or is ``silent`` is behind: its minion is not asked. Nodes whose proxy
-    is behind are marked, the others are unmarked. Terminating Nodes are left alone. Raises
-    UnreachableError without a Salt master or the API.
+    Nodes that are not Ready or are listed in ``unresponsive`` are not contacted and count as stale.
+    Stale Nodes get the stale label and updated Nodes lose it. Terminating Nodes are skipped.
+
+    Raises UnreachableError if the Salt master or the API is unavailable.
     """
     nodes = [node_obj for node_obj in nodes if not termination.is_terminating(node_obj)]
-    master = minions.Minions(cluster.opts)
-    ready: dict[str, list[str]] = {}
-    updated: list[str] = []
-    behind: list[str] = []
-    answers: dict[str, Any] = {}
+    client = minions.Minions(cluster.opts)
+    names_by_saltenv: dict[str, list[str]] = {}
+    stale: list[str] = []
     for node_obj in nodes:
-        if get_name(node_obj) in silent or health.find_ready_problems(node_obj):
-            behind.append(get_name(node_obj))
+        name = get_name(node_obj)
+        if name in unresponsive or health.find_ready_problems(node_obj):
+            stale.append(name)
         else:
-            version = get_labels(node_obj).get(VERSION_LABEL, "")
+            version = get_labels(node_obj).get(VERSION_LABEL)
             env = saltenv.format_saltenv(version) if version else "base"
-            ready.setdefault(env, []).append(get_name(node_obj))
-    for env, names in sorted(ready.items()):
+            names_by_saltenv.setdefault(env, []).append(name)
+
+    updated: list[str] = []
+    returns: dict[str, object] = {}
+    for env, names in sorted(names_by_saltenv.items()):
         keywords = {"__kwarg__": True, "saltenv": env, "concurrent": True}
-        returned = master.ask(
-            names, "state.sls", [saltenv.APISERVER_PROXY, keywords], RESPONSE_TIMEOUT_S
-        )
+        arguments = [saltenv.APISERVER_PROXY, keywords]
+        job_returns = client.ask(names, "state.sls", arguments, RESPONSE_TIMEOUT_S)
+        returns.update(job_returns)
         for name in names:
-            (updated if has_succeeded(returned.get(name)) else behind).append(name)
-        answers.update(returned)
-    mark_stale(cluster.kube, behind)
+            if has_succeeded(job_returns.get(name)):
+                updated.append(name)
+            else:
+                stale.append(name)
+    log.debug("API proxies: %s updated, %s stale", len(updated), len(stale))
+
+    mark_stale(cluster.kube, stale)
     marked = [get_name(node_obj) for node_obj in nodes if STALE_PROXY_LABEL in get_labels(node_obj)]
-    mark_stale(cluster.kube, [name for name in marked if name in updated], behind=False)
-    said = {name: answers.get(name) for name in behind}
-    return ProxyUpdate(tuple(updated), tuple(behind), said)
+    unmark_stale(cluster.kube, [name for name in marked if name in updated])
+    stale_returns = {name: returns.get(name) for name in stale}
+    return ProxyUpdate(tuple(updated), tuple(stale), stale_returns)
 
 
 def select_standalone_nodes(
     cluster: ClusterContext, nodes: Iterable[NodeObject]
 ) -> list[NodeObject]:
-    """Return the Nodes that have this project's proxy."""
+    """Return the Nodes that run the standalone deployment's proxy instead of MetalK8s's."""
     return [
-        item
-        for item in nodes
-        if not cluster.is_of_metalk8s(get_labels(item).get(VERSION_LABEL, ""))
+        node_obj
+        for node_obj in nodes
+        if not cluster.is_of_metalk8s(get_labels(node_obj).get(VERSION_LABEL, ""))
     ]
 
 
-def announce_api_server(cluster: ClusterContext, new: NodeSpec) -> ProxyUpdate:
-    """Update the proxies of the other deployed Nodes that do not list this new API server.
+def announce_api_server(cluster: ClusterContext, new_node: NodeSpec) -> ProxyUpdate:
+    """Add a new API server to the proxies of all other deployed Nodes.
 
-    A proxy lists a declared server beforehand. So the minions are first asked for the servers of
-    their proxies, which takes a fraction of a state run. Errors as of update().
+    Proxies list declared API servers in advance, so many need no update. The minions are therefore
+    queried first, which is much faster than a state run. Raises the same errors as ``update``.
     """
-    others = {
+    to_update = {
         get_name(node_obj): node_obj
         for node_obj in cluster.kube.nodes()
-        if get_name(node_obj) != new.name and health.is_deployed(node_obj)
+        if get_name(node_obj) != new_node.name and health.is_deployed(node_obj)
     }
-    # A marked Node may list the server in its file alone, after a reload that failed.
-    asked = [
+    # Marked Nodes are always updated: after a failed reload, only the file lists the server.
+    queried = [
         name
-        for name, node_obj in others.items()
+        for name, node_obj in to_update.items()
         if STALE_PROXY_LABEL not in get_labels(node_obj)
         and not health.find_ready_problems(node_obj)
     ]
-    answers = minions.Minions(cluster.opts).ask(asked, SERVERS, [], RESPONSE_TIMEOUT_S)
-    endpoint = join_host_port(new.address, API_PORT)
-    for name, servers in answers.items():
-        if isinstance(servers, Mapping) and servers.get(new.name) == endpoint:
-            del others[name]
-    return update(cluster, list(others.values()), silent=set(asked).difference(answers))
+    client = minions.Minions(cluster.opts)
+    servers_by_node = client.ask(queried, LIST_SERVERS_FUNCTION, [], RESPONSE_TIMEOUT_S)
+    endpoint = join_host_port(new_node.address, API_PORT)
+    for name, servers in servers_by_node.items():
+        if isinstance(servers, Mapping) and servers.get(new_node.name) == endpoint:
+            del to_update[name]
+    unresponsive = set(queried).difference(servers_by_node)
+    return update(cluster, list(to_update.values()), unresponsive)
 
 
-def mark_stale(kube: Kube, names: Iterable[str], behind: bool = True) -> None:
-    """Mark these Nodes, so that the next run updates their proxies, or remove the mark.
+def mark_stale(kube: Kube, names: Iterable[str]) -> None:
+    """Label these Nodes so that the next run updates their proxies. Missing Nodes are ignored."""
+    _set_stale_label(kube, names, "true")
 
-    A missing Node is no error.
-    """
-    patch = {"metadata": {"labels": {STALE_PROXY_LABEL: "true" if behind else None}}}
 
-    def label(name: str) -> None:
-        # The names may come from the return of a job.
+def unmark_stale(kube: Kube, names: Iterable[str]) -> None:
+    """Remove the label that ``mark_stale`` sets. Missing Nodes are ignored."""
+    _set_stale_label(kube, names, None)
+
+
+def _set_stale_label(kube: Kube, names: Iterable[str], value: str | None) -> None:
+    patch = {"metadata": {"labels": {STALE_PROXY_LABEL: value}}}
+
+    def patch_node(name: str) -> None:
+        # The names may come from a job return, so skip any that is not a valid Node name.
         with suppress(scalars.InvalidValueError):
             kube.merge_patch_node(scalars.node_name(name), patch)
 
     with ThreadPoolExecutor(CONNECTIONS) as pool:
-        list(pool.map(label, names))
+        # Consume the results, so that errors are raised.
+        list(pool.map(patch_node, names))
 
 
-def update_stale(cluster: ClusterContext, besides: Container[str] = ()) -> list[str]:
-    """Update the marked proxies and return notes for the report; an error is a note.
+def update_stale(cluster: ClusterContext, excluded: Container[str] = ()) -> list[str]:
+    """Update the proxies of the Nodes with the stale label, except the ``excluded`` names.
 
-    ``besides`` are names of Nodes that are not asked.
+    Return notes for the report. An error becomes a note too.
     """
     try:
-        marked = [
-            node for node in cluster.kube.nodes(STALE_PROXY_LABEL) if get_name(node) not in besides
-        ]
-        result = update(cluster, select_standalone_nodes(cluster, marked))
+        marked = cluster.kube.nodes(STALE_PROXY_LABEL)
+        selected = [node_obj for node_obj in marked if get_name(node_obj) not in excluded]
+        result = update(cluster, select_standalone_nodes(cluster, selected))
     except ExpandError as error:
         return [f"the API proxies that are behind were not updated: {error.message}"]
     notes = []
     if result.updated:
-        notes.append(
-            f"the API proxies of {format_first_names(result.updated)} list every API server again"
-        )
+        names = format_first_names(result.updated)
+        notes.append(f"the API proxies of {names} list every API server again")
     if result.behind:
         notes.append(describe_stale(result.behind))
     return notes
 
 
 def describe_stale(names: Sequence[str]) -> str:
-    """Return the note on nodes whose proxy is behind."""
+    """Return the report's note about nodes whose proxy is stale."""
     return (
-        f"the API proxies of {format_first_names(names)} lack the current list of API"
-        " servers: they use"
-        " those that answer; the next expand updates the proxies whose minions answer"
+        f"the API proxies of {format_first_names(names)} lack the current list of API servers:"
+        " they use those that answer; the next expand updates the proxies whose minions answer"
     )
 
 
-def has_succeeded(answer: Any) -> bool:
-    """Return whether this is the answer of a minion whose states have all succeeded."""
-    states = list(answer.values()) if isinstance(answer, Mapping) else []
-    return bool(states) and all(
-        isinstance(state, Mapping) and state.get("result") is True for state in states
+def has_succeeded(job_return: object) -> bool:
+    """Return whether a minion's job return is a state run in which every state succeeded."""
+    if not isinstance(job_return, Mapping) or not job_return:
+        return False
+    return all(
+        isinstance(state, Mapping) and state.get("result") is True for state in job_return.values()
     )

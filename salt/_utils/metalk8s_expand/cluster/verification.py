@@ -1,4 +1,8 @@
-"""Check a node against its declaration: in the API, at every etcd voter, at its own API server."""
+"""Verify nodes and the cluster by querying the Kubernetes API, etcd and individual API servers.
+
+Each ``find_*_problems`` function returns messages for the operator, and none if the check passes.
+The rules themselves are in ``nodes.health``, ``nodes.member_health`` and ``etcd.quorum``.
+"""
 
 from __future__ import annotations
 
@@ -20,18 +24,19 @@ from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.client import Etcd
 from metalk8s_expand.etcd.members import Member, find_by_node
 from metalk8s_expand.nodes import health, roles, termination
+from metalk8s_expand.nodes.cordon import is_cordoned
 from metalk8s_expand.nodes.heartbeats import watch_kubelet
 from metalk8s_expand.nodes.member_health import (
+    describe_address_change,
+    describe_data_mismatch,
     describe_panic,
-    find_address_change,
-    find_data_mismatch,
     find_member_problems,
     has_panicked,
 )
 from metalk8s_expand.nodes.node_addresses import collect_node_addresses, get_internal_ip
 from metalk8s_expand.nodes.spec import NodeSpec
 
-# The Deployment of the cluster's DNS.
+# The namespace and name of the cluster's DNS Deployment.
 NAMESPACE = "kube-system"
 COREDNS = "coredns"
 LOG = "journalctl --unit kubelet, --unit containerd and /var/log/pods on the node"
@@ -44,33 +49,44 @@ def find_node_problems(
     observed: NodeObject | None = None,
     later: Collection[str] = (),
 ) -> list[str]:
-    """Return every deviation from the declaration, one sentence each.
+    """Check that a node is healthy and matches its declaration. A failed query is a problem too.
 
-    A query that fails is a problem as well. A caller that gives ``members`` reports the alarms of
-    etcd itself; otherwise they are problems of an etcd node. A caller that gives ``observed``
-    checks the agents and kubelets of all nodes together, with ``agent_problems`` and
-    ``kubelet_problems``. A static Pod of the components ``later`` has to exist, and may restart.
-    Raises ConflictError if the Node is terminating, because no wait makes it healthy.
+    A caller that verifies many nodes can pass what it has already fetched:
+
+    - With ``members``, etcd's alarms are not reported. The caller must report them once.
+    - With ``observed``, the Node object, the agent Pods and the kubelet's port are not checked. The
+      caller must use ``find_agent_problems`` and ``find_kubelet_problems`` for all nodes together.
+
+    ``later`` names components whose static Pod must exist but may still be restarting.
+
+    Raises ConflictError if the Node is terminating, because waiting will not make it healthy.
     """
     node_obj = observed or access.kube.node(node.name)
     termination.ensure_not_terminating(node_obj, "verify", node)
     problems = health.find_node_problems(node, node_obj)
     if observed is None:
         problems += find_agent_problems(access, [node.name])
-    problems += _component_problems(access, node, members, later)
+    problems += _find_component_problems(access, node, members, later)
     if observed is None and node_obj and not problems:
         problems = find_kubelet_problems([node_obj])[node.name]
     return problems
 
 
 def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[str]]:
-    """Return for each Ready node why it takes no Pods, and why its kubelet is not reached.
+    """Check that each Ready node accepts Pods and that its kubelet's port is reachable.
 
-    A kubelet reports its status by itself, so its Node is Ready behind a firewall, too.
+    A kubelet pushes its status to the API server, so a Node is Ready even if a firewall blocks that
+    port. Return the problems by node name.
     """
-    ready = [item for item in nodes if not health.find_ready_problems(item)]
-    addresses = {get_name(item): address for item in ready if (address := get_internal_ip(item))}
-    problems = {get_name(item): health.find_admission_problems(item) for item in ready}
+    problems = {}
+    addresses = {}
+    for node_obj in nodes:
+        if health.find_ready_problems(node_obj):
+            continue
+        name = get_name(node_obj)
+        problems[name] = health.find_admission_problems(node_obj)
+        if address := get_internal_ip(node_obj):
+            addresses[name] = address
     for name, reason in find_unreachable_kubelets(addresses).items():
         problems[name].append(
             f"the API server does not reach the kubelet of {name} at {reason}; kubectl logs and"
@@ -80,130 +96,103 @@ def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[str]]:
 
 
 def find_agent_problems(access: ClusterAccess, names: Sequence[str]) -> list[str]:
-    """Return the Pods of the agents that are not Ready on these nodes, from one request."""
+    """Check that the API proxy and network Pods on these nodes are Ready, using one request."""
     query = {"labelSelector": health.AGENT_SELECTOR}
     if len(names) == 1:
         query["fieldSelector"] = f"spec.nodeName={names[0]}"
-    chosen = set(names)
-    pods = access.kube.pods(health.NAMESPACE, query)
-    return health.find_agent_problems(
-        [pod for pod in pods if (pod.get("spec") or {}).get("nodeName") in chosen]
-    )
+    selected_names = set(names)
+    selected_pods = []
+    for pod in access.kube.pods(health.NAMESPACE, query):
+        spec = pod.get("spec") or {}
+        if spec.get("nodeName") in selected_names:
+            selected_pods.append(pod)
+    return health.find_agent_problems(selected_pods)
 
 
 def find_running_problems(access: ClusterAccess, name: str) -> list[str]:
-    """Return the components of a registered Node that do not run.
+    """Check that a Node is Ready and runs the components that its role labels call for.
 
-    Its own role labels and address count, not its declaration. Raises ConflictError if the Node
-    is terminating.
+    The declaration is not consulted. Raises ConflictError if the Node is terminating.
     """
-    observed = access.kube.node(name)
-    termination.ensure_not_terminating(observed, "verify")
-    if observed is None:
+    node_obj = access.kube.node(name)
+    termination.ensure_not_terminating(node_obj, "verify")
+    if node_obj is None:
         return [f"Node {name} is not registered"]
-    return health.find_ready_problems(observed) + _component_problems(
-        access, _observed_node(observed)
-    )
+    problems = health.find_ready_problems(node_obj)
+    return problems + _find_component_problems(access, _build_actual_spec(node_obj))
 
 
 def find_restarting_pods(kube: Kube, besides: Collection[str] = ()) -> dict[str, list[str]]:
-    """Return the problems of each static Pod that is not Ready on a Ready node with an API server.
+    """Find the static Pods and agent Pods that are not Ready on Ready nodes with an API server.
 
-    The nodes ``besides`` are left out, because the caller judges them itself.
-    The keys are the names of the Pods. Those of the agents have one key for each node.
+    ``besides`` names nodes to skip, because the caller checks them itself. Return the problems by
+    Pod name. The agent Pods of one node share the key "agents of NODE".
     """
-    down = {}
-    for observed in kube.nodes(roles.format_label_key(roles.MASTER)):
-        if termination.is_terminating(observed):
+    problems = {}
+    for node_obj in kube.nodes(roles.format_label_key(roles.MASTER)):
+        name = get_name(node_obj)
+        if name in besides or termination.is_terminating(node_obj):
             continue
-        if get_name(observed) not in besides and not health.find_ready_problems(observed):
-            pods = kube.pods_of(get_name(observed))
-            down.update(health.find_unready_static_pods(_observed_node(observed), pods))
-            if agents := health.find_agent_problems(pods):
-                down[f"agents of {get_name(observed)}"] = agents
-    return down
-
-
-def _observed_node(observed: NodeObject) -> NodeSpec:
-    """Return a registered node with the roles and the address that it has, not its declaration."""
-    node_roles = roles.parse_roles(get_labels(observed))
-    return NodeSpec(get_name(observed), "", node_roles, (), address=get_internal_ip(observed))
-
-
-def _component_problems(
-    access: ClusterAccess,
-    node: NodeSpec,
-    members: Sequence[Member] | None = None,
-    later: Collection[str] = (),
-) -> list[str]:
-    problems: list[str] = []
-    if node.is_control_plane:
-        pods = access.kube.pods_of(node.name)
-        there = {f"{component}-{node.name}" for component in later} & set(map(get_name, pods))
-        for name, found in health.find_unready_static_pods(node, pods).items():
-            problems += [] if name in there else found
-    if node.is_etcd:
-        problems += _member_problems(access, node, members)
-    if node.is_master:
-        problems += find_api_server_problems(node.address, access.authority)
-        slices = access.kube.kubernetes_endpoints()
-        problems += health.find_endpoint_problems([node.address], {"items": slices})
+        if health.find_ready_problems(node_obj):
+            continue
+        pods = kube.pods_of(name)
+        problems.update(health.find_unready_static_pods(_build_actual_spec(node_obj), pods))
+        if agent_problems := health.find_agent_problems(pods):
+            problems[f"agents of {name}"] = agent_problems
     return problems
 
 
 def find_addon_problems(
     access: ClusterAccess, nodes: Iterable[NodeObject] | None = None
 ) -> list[str]:
-    """Check that CoreDNS has its replicas, or one for each node that may run it if they are fewer.
+    """Check that enough CoreDNS replicas are available.
 
-    Replicas may share a node, as with MetalK8s's soft anti-affinity. ``nodes`` are all Nodes, if
-    they are known.
+    That means all of them, or one per schedulable infra node if there are fewer such nodes.
+    Replicas may share a node, as MetalK8s's soft anti-affinity allows. Pass all ``nodes`` to avoid
+    listing them again.
     """
-    infra = roles.format_label_key(roles.INFRA)
-    hosts = [
-        item
-        for item in (access.kube.nodes(infra) if nodes is None else nodes)
-        if infra in get_labels(item) and not health.find_cordon_problems(item)
+    infra_label = roles.format_label_key(roles.INFRA)
+    if nodes is None:
+        nodes = access.kube.nodes(infra_label)
+    infra_nodes = [
+        node_obj
+        for node_obj in nodes
+        if infra_label in get_labels(node_obj) and not is_cordoned(node_obj)
     ]
     deployment = access.kube.deployment(NAMESPACE, COREDNS)
     if deployment is None:
         return health.find_deployment_problems(None)
-    wanted = min(len(hosts), int((deployment.get("spec") or {}).get("replicas", 1)))
-    available = (deployment.get("status") or {}).get("availableReplicas") or 0
-    return (
-        [] if available >= wanted else [f"CoreDNS: {available} of {wanted} replicas are available"]
-    )
+    desired, available = health.count_replicas(deployment)
+    required = min(len(infra_nodes), desired)
+    if available >= required:
+        return []
+    return [f"CoreDNS: {available} of {required} replicas are available"]
 
 
 def wait_until_healthy(
     access: ClusterAccess, node: NodeSpec, timeout: float, clock: Clock, renewed: str | None = None
 ) -> float:
-    """Wait until the node matches its declaration and return the seconds that it took.
+    """Wait until the node is healthy and matches its declaration. Return the elapsed seconds.
 
-    Its kubelet must renew its Lease in this time, or have renewed it since ``renewed``. Raises
-    DeployError with the remaining problems after ``timeout``.
+    The kubelet must also renew its Lease during the wait, or have renewed it since the renewTime
+    ``renewed``. Raises DeployError with the remaining problems after ``timeout`` seconds.
     """
     watch = watch_kubelet(access.kube, node.name, renewed)
     return wait_until(
-        _wait("the node to match its declaration", timeout, node.name),
+        _build_wait("the node to match its declaration", timeout, node.name),
         lambda: find_node_problems(access, node) + watch.problems(node.name),
         clock,
     )
 
 
 def wait_until_running(access: ClusterAccess, name: str, timeout: float, clock: Clock) -> float:
-    """Wait until the components of a registered Node run on it, as ``wait_until_healthy``."""
+    """Like ``wait_until_healthy``, but go by the Node's role labels instead of a declaration."""
     watch = watch_kubelet(access.kube, name)
     return wait_until(
-        _wait("the node to become healthy", timeout, name),
+        _build_wait("the node to become healthy", timeout, name),
         lambda: find_running_problems(access, name) + watch.problems(name),
         clock,
     )
-
-
-def _wait(what: str, timeout: float, node: str) -> Wait:
-    hint = "read the kubelet's and the Pods' logs on the node, then run the same command again"
-    return Wait(what, timeout, node=node, hint=hint, log=LOG, error=DeployError)
 
 
 def find_broken_members(
@@ -212,39 +201,42 @@ def find_broken_members(
     declared: Mapping[str, NodeSpec],
     members: Sequence[Member] | None = None,
 ) -> dict[str, str]:
-    """Return by node why only a new etcd member helps it, with the commands for that.
+    """Find the nodes whose etcd member cannot recover and must be replaced.
 
-    ``declared`` are all declared nodes, whose addresses show whose a member is. ``members`` are
-    etcd's, if they are known.
+    Return a message with the necessary commands for each, by node name. ``declared`` must contain
+    all declared nodes, because members are matched with nodes by address. Pass ``members`` to avoid
+    querying etcd again.
     """
     etcd_nodes = [node for node in nodes if node.is_etcd]
-    if etcd_nodes and members is None:
-        members = list_members(access)
-    if not etcd_nodes or not members:
+    if not etcd_nodes:
         return {}
-    addresses = collect_node_addresses(
-        declared, access.kube.nodes(roles.format_label_key(roles.ETCD))
-    )
+    if members is None:
+        members = list_members(access)
+    if not members:
+        return {}
+    registered = access.kube.nodes(roles.format_label_key(roles.ETCD))
+    addresses = collect_node_addresses(declared, registered)
     broken = {}
     for node in etcd_nodes:
         member = find_by_node(members, node.name, addresses)
         if member is None or member.healthy is True:
             continue
         if etcd_members.format_peer_url(node.address) not in member.peer_urls:
-            broken[node.name] = find_address_change(member, node)
+            broken[node.name] = describe_address_change(member, node)
         elif member.answered_by not in (None, member.id):
-            broken[node.name] = find_data_mismatch(member, node)
+            broken[node.name] = describe_data_mismatch(member, node)
         elif has_panicked(access.kube.pods_of(node.name), node.name):
             broken[node.name] = describe_panic(member, node)
     return broken
 
 
 def ensure_no_alarm(access: ClusterAccess) -> None:
-    """Raise QuorumError with the remedy if etcd has an alarm, which prevents every write."""
+    """Raise QuorumError if etcd has an alarm, because an alarm blocks all writes."""
     problems = quorum.find_alarm_problems(list_members(access) or ())
     if problems:
         raise QuorumError(
             "etcd has an alarm, so nothing was started",
+            code="etcd-alarm",
             problems=problems,
             hint="follow the remedy of the alarm, then run the same command again",
         )
@@ -253,21 +245,72 @@ def ensure_no_alarm(access: ClusterAccess) -> None:
 def find_cluster_problems(
     access: ClusterAccess, members: Sequence[Member] | None = None
 ) -> list[str]:
-    """Return the problems of the API and of etcd. ``members`` are etcd's, if they are known."""
+    """Check the health of the API and of etcd. Pass ``members`` to avoid querying etcd again."""
+    problems = find_api_problems(access.kube)
     if access.etcd is None:
-        return [*find_api_problems(access.kube), "no Node has the etcd role"]
-    return find_api_problems(access.kube) + find_etcd_problems(access.etcd, members)
+        return [*problems, "no Node has the etcd role"]
+    return problems + find_etcd_problems(access.etcd, members)
 
 
 def find_etcd_problems(etcd: Etcd, members: Sequence[Member] | None = None) -> list[str]:
-    """Return the problems of etcd as a whole; see ``quorum.health_problems``."""
-    try:
-        return quorum.find_health_problems(etcd.members() if members is None else members)
-    except ExpandError as exc:
-        return [exc.message]
+    """Check the health of etcd as a whole. Pass ``members`` to avoid querying it again."""
+    if members is None:
+        try:
+            members = etcd.members()
+        except ExpandError as exc:
+            return [exc.message]
+    return quorum.find_health_problems(members)
 
 
-def _member_problems(
+def _build_wait(what: str, timeout: float, node_name: str) -> Wait:
+    return Wait(
+        what,
+        timeout,
+        node=node_name,
+        hint="read the kubelet's and the Pods' logs on the node, then run the same command again",
+        log=LOG,
+        error=DeployError,
+        code="node-unhealthy",
+    )
+
+
+def _build_actual_spec(node_obj: NodeObject) -> NodeSpec:
+    """Build a minimal NodeSpec from a Node's role labels and reported address."""
+    return NodeSpec(
+        name=get_name(node_obj),
+        version="",
+        roles=roles.parse_roles(get_labels(node_obj)),
+        taints=(),
+        address=get_internal_ip(node_obj),
+    )
+
+
+def _find_component_problems(
+    access: ClusterAccess,
+    node: NodeSpec,
+    members: Sequence[Member] | None = None,
+    restarting_components: Collection[str] = (),
+) -> list[str]:
+    """Check the node's static Pods, etcd member and API server, as far as its roles have them."""
+    problems: list[str] = []
+    if node.is_control_plane:
+        pods = access.kube.pods_of(node.name)
+        existing_pods = {get_name(pod) for pod in pods}
+        restarting_pods = {f"{component}-{node.name}" for component in restarting_components}
+        tolerated_pods = restarting_pods & existing_pods
+        for pod_name, pod_problems in health.find_unready_static_pods(node, pods).items():
+            if pod_name not in tolerated_pods:
+                problems += pod_problems
+    if node.is_etcd:
+        problems += _find_etcd_member_problems(access, node, members)
+    if node.is_master:
+        problems += find_api_server_problems(node.address, access.authority)
+        endpoint_slices = access.kube.kubernetes_endpoints()
+        problems += health.find_endpoint_problems([node.address], {"items": endpoint_slices})
+    return problems
+
+
+def _find_etcd_member_problems(
     access: ClusterAccess, node: NodeSpec, members: Sequence[Member] | None
 ) -> list[str]:
     if members is not None:

@@ -70,7 +70,7 @@ class Site(FakeMinions):
     ) -> dict[str, Any]:
         names = [name for name in minions if name in self.files]
         self.asked.append((names, function, list(arguments)))
-        if function == metalk8s_proxies.READ:
+        if function == metalk8s_proxies.READ_FUNCTION:
             path, pattern = arguments
             assert path == "/var/lib/metalk8s/apiserver-proxy.conf"
             return {name: self.grep(name, pattern) for name in names}
@@ -192,7 +192,7 @@ def test_restarts_are_limited_and_go_on_with_next_run(site: Any) -> None:
     workers = [node(f"w-{number:03}", number, "node") for number in range(4, 104)]
     found = site(BOOT, CP_1, *workers)
     found.catch_up()
-    assert found.clock.time - 1000.0 <= metalk8s_proxies.ALL_RESTARTS_S + 20.0
+    assert found.clock.time - 1000.0 <= metalk8s_proxies.RESTART_BUDGET_S + 20.0
     done = len(found.restarted)
     assert 40 <= done < 50
     assert len(found.marked) == 102 - done

@@ -272,12 +272,12 @@ def test_foreign_key_is_not_accepted_by_a_reconnection(live: Sshd, clock: FakeCl
 
 def test_minion_that_does_not_return_needs_a_deployment(live: Sshd, clock: FakeClock) -> None:
     # Each attempt is a real login.
-    with mock.patch.object(minion_key, "RECONNECT_S", 8.0):
+    with mock.patch.object(minion_key, "RECONNECT_TIMEOUT_S", 8.0):
         keys = key_of(clock)
         with pytest.raises(DeployError, match=r"does not answer test\.ping") as error:
             reconnect(keys, minions_of(keys, answers=1000), live, clock)
         assert "expand w-1 redeploy=True" in str(error.value.hint)
-        assert clock.time - 1000 == pytest.approx(minion_key.RECONNECT_S, abs=1)
+        assert clock.time - 1000 == pytest.approx(minion_key.RECONNECT_TIMEOUT_S, abs=1)
 
 
 def test_host_without_minion_needs_a_deployment(sshd: Sshd, clock: FakeClock) -> None:
@@ -289,7 +289,7 @@ def test_host_without_minion_needs_a_deployment(sshd: Sshd, clock: FakeClock) ->
 
 
 def test_acceptance_restarts_a_minion_that_presents_no_key(live: Sshd, clock: FakeClock) -> None:
-    keys = key_of(clock, arrives=minion_key.PRESENTED_S + 5)
+    keys = key_of(clock, arrives=minion_key.KEY_ARRIVAL_TIMEOUT_S + 5)
     assert "accepted" in accept(keys, minions_of(keys), live)
     assert restarts(live) == 1
 

@@ -97,7 +97,7 @@ def test_proxy_that_lists_the_server_is_left_alone(
     minions.answers = {"a": answer}
     tell_of_new(FakeKube(node("a")))
     assert [function for _, function, _ in minions.asked] == [
-        standalone_proxies.SERVERS,
+        standalone_proxies.LIST_SERVERS_FUNCTION,
         *(["state.sls"] if told else []),
     ]
 
@@ -116,7 +116,7 @@ def test_marked_node_is_updated_even_if_its_file_lists_the_server(minions: FakeM
     kube = FakeKube(node("a", behind=True))
     assert tell_of_new(kube) == ProxyUpdate(("a",))
     assert [(names, function) for names, function, _ in minions.asked] == [
-        ([], standalone_proxies.SERVERS),
+        ([], standalone_proxies.LIST_SERVERS_FUNCTION),
         (["a"], "state.sls"),
     ]
     assert marked(kube) == []
