@@ -28,4 +28,4 @@ def take_etcd_snapshot(
     etcd = cluster.access().etcd
     if etcd is None:
         return None
-    return dict(backup.take_snapshot(etcd, settings.etcd_snapshot, run_id, clock, progress))
+    return backup.take_snapshot(etcd, settings.etcd_snapshot, run_id, clock, progress)

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypedDict
+from typing import Any, TypedDict
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.errors import ConflictError, PreflightError, QuorumError, UnreachableError
@@ -93,10 +93,11 @@ def take_snapshot(
     run_id: str,
     clock: Clock,
     progress: ProgressCallback = ignore_progress,
-) -> SnapshotReport:
+) -> dict[str, Any]:
     """Save and verify a snapshot, copy it if configured, and delete expired ones.
 
-    If this run has already saved a valid snapshot, that one is reused.
+    Return the fields of a ``SnapshotReport``. If this run has already saved a valid snapshot, that
+    one is reused.
 
     Raises PreflightError if the snapshot cannot be stored, UnreachableError if no member provides
     a valid one, and QuorumError if etcd has an alarm or its members are not a single cluster.
@@ -138,7 +139,7 @@ def take_snapshot(
         if warning:
             report["warning"] = warning
     _remove_expired(storage, cluster_id, settings.keep, name)
-    return report
+    return dict(report)
 
 
 @dataclass(frozen=True)
