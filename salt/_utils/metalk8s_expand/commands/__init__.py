@@ -1,1 +1,1 @@
-"""What all runner functions share: argument parsing, the call context, and the exclusive run."""
+"""Code shared by all runner functions: argument parsing, the call context and locking."""

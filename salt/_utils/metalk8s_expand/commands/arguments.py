@@ -8,67 +8,86 @@ from typing import Any
 from metalk8s_expand.config.settings import WRONG_ARGUMENTS
 from metalk8s_expand.errors import InvalidField, SettingsError
 
+# Node or profile names: a comma-separated string, a list, or None for all.
 Names = str | Iterable[str] | None
-# No wait of an operator is longer than this many seconds, some thirty years.
-LONGEST_S = 1e9
+# About thirty years.
+MAX_DURATION_S = 1e9
 
 
-def parse_all(*readers: Callable[[], Any]) -> list[Any]:
-    """Return what each reader of arguments returns.
+def parse_all(*parsers: Callable[[], Any]) -> list[Any]:
+    """Call each argument parser and return the results in order.
 
-    Raise one SettingsError with the problems of all, so that an operator corrects them at once.
+    Raises one SettingsError that combines the problems of all parsers, so that the operator can fix
+    them all at once.
     """
-    values, errors = [], []
-    for read in readers:
+    values = []
+    errors = []
+    for parse in parsers:
         try:
-            values.append(read())
+            values.append(parse())
         except SettingsError as error:
             errors.append(error)
     if len(errors) == 1:
         raise errors[0]
     if errors:
-        problems = [item for error in errors for item in error.problems or (error.summary,)]
-        hints = dict.fromkeys(error.hint for error in errors if error.hint)
-        raise SettingsError(WRONG_ARGUMENTS, problems=problems, hint="; ".join(hints) or None)
+        raise _combine_errors(errors)
     return values
 
 
+def _combine_errors(errors: Iterable[SettingsError]) -> SettingsError:
+    problems: list[InvalidField | str] = []
+    hints = []
+    for error in errors:
+        problems.extend(error.problems or [error.summary])
+        if error.hint and error.hint not in hints:
+            hints.append(error.hint)
+    return SettingsError(
+        WRONG_ARGUMENTS, code="invalid-argument", problems=problems, hint="; ".join(hints) or None
+    )
+
+
 def parse_seconds(name: str, value: float) -> float:
+    """Return the argument if it is a non-negative number of seconds, or raise SettingsError."""
     if (
         isinstance(value, bool)
         or not isinstance(value, (int, float))
-        or not 0 <= value <= LONGEST_S
+        or not 0 <= value <= MAX_DURATION_S
     ):
-        raise SettingsError(f"{name} is {value!r}", hint="write a number of seconds, 0 or more")
+        raise SettingsError(
+            f"{name} is {value!r}",
+            code="invalid-argument",
+            hint="write a number of seconds, 0 or more",
+        )
     return value
 
 
-def parse_count(name: str, value: object, most: int) -> int:
-    """Return a number from 1 to ``most``. Raises SettingsError that names the argument."""
-    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= most:
-        problem = InvalidField(name, value, f"is no number from 1 to {most}")
-        raise SettingsError(WRONG_ARGUMENTS, problems=[problem])
+def parse_count(name: str, value: object, maximum: int) -> int:
+    """Return the argument if it is an integer from 1 to ``maximum``, or raise SettingsError."""
+    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= maximum:
+        problem = InvalidField(name, value, f"is not a number from 1 to {maximum}")
+        raise SettingsError(WRONG_ARGUMENTS, code="invalid-argument", problems=[problem])
     return value
 
 
-def validate_flags(**given: object) -> None:
-    """Raise SettingsError that names each value that is neither true nor false.
-
-    A quoted ``no`` must not mean yes.
-    """
-    problems = find_flag_problems(given)
-    if problems:
-        words = any(isinstance(value, str) for value in given.values())
+def validate_flags(**flags: object) -> None:
+    """Raise SettingsError unless every flag is a boolean. A quoted ``no`` must not mean true."""
+    problems = find_flag_problems(flags)
+    if not problems:
+        return
+    hint = None
+    if any(isinstance(value, str) for value in flags.values()):
+        # A second node name on the command line ends up in the next positional parameter.
         hint = (
             "write several nodes as one argument, separated by commas; quote a glob, or the shell"
             " expands it"
         )
-        raise SettingsError(WRONG_ARGUMENTS, problems=problems, hint=hint if words else None)
+    raise SettingsError(WRONG_ARGUMENTS, code="invalid-argument", problems=problems, hint=hint)
 
 
-def find_flag_problems(given: Mapping[str, object]) -> list[str]:
+def find_flag_problems(flags: Mapping[str, object]) -> list[str]:
+    """Return a message for each flag that is not a boolean."""
     return [
         f"{name} is {value!r}: write True or False"
-        for name, value in given.items()
+        for name, value in flags.items()
         if not isinstance(value, bool)
     ]

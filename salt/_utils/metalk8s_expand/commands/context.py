@@ -1,6 +1,7 @@
-"""What a runner command works with: the master's options, the cluster, clock and output.
+"""The dependencies of a runner command: the master's options, the cluster, the clock and output.
 
-A command that changes the cluster gets lock, journal, signals and events from ``exclusive_run``.
+Commands that change the cluster also use ``exclusive_run``, which adds the lock, the journal,
+signal handling and events.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from metalk8s_expand.errors import SettingsError, StoppedError
 from metalk8s_expand.runs.progress import Progress
 from metalk8s_expand.sanitize import escape_lines
 
+# What a runner function returns to Salt. The keys depend on the command.
 Result = dict[str, Any]
 Connect = Callable[[Mapping[str, Any]], ClusterContext]
 QUESTION = "Do you want to perform these actions? Only 'yes' is accepted: "
@@ -35,14 +37,20 @@ YES = "yes"
 
 @dataclass(frozen=True)
 class CommandContext:
-    """What one call of a runner function uses. ``opts`` is the configuration of the master."""
+    """The dependencies of one call of a runner function."""
 
+    # The Salt master's configuration.
     opts: Mapping[str, Any]
     clock: Clock
+    # Reports progress on stderr.
     progress: Progress
+    # The master's event bus.
     bus: EventBus
+    # Runs Salt functions on minions.
     minions: Minions
+    # Creates the cluster clients from ``opts``. Use the ``cluster`` property instead.
     connect: Connect
+    # The terminal on which ``confirm=True`` prompts.
     operator: OperatorTerminal = field(default_factory=OperatorTerminal)
 
     @classmethod
@@ -59,66 +67,70 @@ class CommandContext:
 
     @cached_property
     def cluster(self) -> ClusterContext:
-        """Return the cluster. Connects on first use, so pillar errors need no API server."""
+        """Return the cluster. It connects on first use, so pillar errors need no API server."""
         return self.connect(self.opts)
 
     def declaration(self) -> Settings:
-        """Return the declaration as the operator states it, without a request to the API."""
+        """Return the parsed declaration without the cluster's defaults. Makes no API request."""
         return self.written_declaration()[0]
 
     def written_declaration(self) -> tuple[Settings, dict[str, Any]]:
-        """Return the declaration, and what the operator has written about each node, by name."""
+        """Return the parsed declaration, and the raw pillar entry of each node by name."""
         return read_raw_declaration(self.opts)
 
     def settings(self) -> Settings:
-        """Return the declaration, completed with the cluster's values.
+        """Return the declaration, with omitted values filled in from the cluster.
 
-        Raises SettingsError with all its problems, and when it contradicts the cluster.
+        Raises SettingsError if the declaration is invalid or contradicts the cluster.
         """
-        # The declaration's own mistakes come before a request to the API.
+        # The lambda delays connecting, so that mistakes in the declaration are reported first.
         declared = read_complete_declaration(self.opts, lambda: self.cluster.version())  # noqa: PLW0108
-        ensure_families_supported(self._is_of_metalk8s, declared)
+        ensure_families_supported(self._is_deployed_by_metalk8s, declared)
         return declared
 
     def resolve(self, request: ExpandRequest) -> tuple[Settings, tuple[str, ...] | None]:
-        """Return the settings for a request and the node names; None means all of them."""
+        """Return the settings for a request and the selected node names (None for all)."""
         settings, names = request.resolve(self.settings())
-        ensure_families_supported(self._is_of_metalk8s, settings)
+        ensure_families_supported(self._is_deployed_by_metalk8s, settings)
         return settings, names
 
-    def _is_of_metalk8s(self, version: str) -> bool:
+    def _is_deployed_by_metalk8s(self, version: str) -> bool:
         return self.cluster.is_of_metalk8s(version)
 
     @property
     def for_people(self) -> bool:
+        """Return whether the result should be rendered as text instead of returned as data."""
         return prints_for_terminal(self.opts)
 
-    def ensure_can_ask(self, remedy: str) -> None:
-        """Raise SettingsError with this remedy unless an operator at a terminal can answer.
+    def ensure_can_ask(self, hint: str) -> None:
+        """Raise SettingsError with this hint unless an operator can be prompted on a terminal.
 
-        A reaction, an orchestration, the master's schedule and a job have no operator, even if
-        their process has inherited a terminal.
+        Reactors, orchestrations, scheduled calls and jobs have no operator, even if their process
+        has inherited a terminal.
         """
         obstacle = self.operator.missing()
         if not is_called_by_operator(self.opts):
-            obstacle = "no operator has called this function with salt-run"
+            obstacle = "this function was not called directly with salt-run"
         if obstacle:
             raise SettingsError(
                 f"confirm=True asks on the terminal, and {obstacle}, so nothing was changed",
-                hint=f"{remedy}; or give the command a terminal, with kubectl exec --stdin --tty",
+                code="no-terminal",
+                hint=f"{hint}; or give the command a terminal, with kubectl exec --stdin --tty",
             )
 
-    def ask(self, command: str, shown: Sequence[Block]) -> None:
-        """Show what the command will do and ask. Raise StoppedError unless the answer is ``yes``.
+    def ask(self, command: str, plan: Sequence[Block]) -> None:
+        """Show the plan and prompt for confirmation. Raise StoppedError unless the reply is
+        ``yes``.
 
-        The run must not hold the lock yet: an operator may leave the terminal. The time until the
-        answer is not part of the run.
+        Call this before acquiring the lock, because the operator may walk away. The time spent at
+        the prompt does not count toward the run's duration.
         """
         width = min(self.operator.columns, terminal.MAX_WIDTH)
-        text = render_with_colors(self.opts, shown, width)
+        text = render_with_colors(self.opts, plan, width)
         if self.operator.ask(text, QUESTION) != YES:
             raise StoppedError(
                 f"{command} was not confirmed, so nothing was changed",
+                code="not-confirmed",
                 hint=f"to perform it, run the same command again and answer {YES}",
             )
         self.progress.restart()
@@ -129,15 +141,17 @@ class CommandContext:
         data: Result,
         exit_code: bool = True,
     ) -> Result:
-        """Return ``data`` for programs, or the rendered text with its exit code for people.
+        """Return ``data`` as it is for programs, or rendered as text for an operator.
 
-        A renderer returns a document, or the lines of a file as a text that keeps its width.
+        ``renderer`` returns either blocks to lay out, or a string that is printed without wrapping.
+        With ``exit_code=False``, rendered output exits with 0 whatever ``data`` says.
         """
         if not self.for_people:
             return data
         retcode = int(data.get("retcode", 0)) if exit_code else 0
         content = renderer(data)
-        # Also a report that is read back from a file reaches the terminal here.
-        content = escape_lines(content) if isinstance(content, str) else content
-        shown = build_printable_result(self.opts, "text", content)
-        return {"retcode": retcode, **shown} if retcode else shown
+        if isinstance(content, str):
+            # This may be a report read back from a file, so it cannot be trusted.
+            content = escape_lines(content)
+        printable = build_printable_result(self.opts, "text", content)
+        return {"retcode": retcode, **printable} if retcode else printable

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import platform
 import sys
 from collections.abc import Callable, Collection, Iterator
@@ -22,10 +23,12 @@ from metalk8s_expand.runs.lock import FOLLOW_HINT, Lock, acquire
 from metalk8s_expand.runs.lock_holder import describe_this_process
 from metalk8s_expand.runs.progress import Progress
 
-# A declaration that was read longer ago than this is read again under the lock.
-FRESH_S = 0.2
-# Other nodes wait for a node with a job of an earlier run until this time after the job's start.
-OTHERS_WAIT_S = 600.0
+log = logging.getLogger(__name__)
+
+# If starting the run takes longer than this, the declaration is read again under the lock.
+MAX_DECLARATION_AGE_S = 0.2
+# How long a job left by an earlier run may hold up the other nodes, counted from the job's start.
+BUSY_NODE_TIMEOUT_S = 600.0
 
 
 @contextmanager
@@ -39,38 +42,41 @@ def exclusive_run(
     changes_members: bool = False,
     while_waiting: Callable[[RunContext], None] = lambda run: None,
 ) -> Iterator[RunContext]:
-    """Hold the lock for one run, and yield after jobs of earlier runs on its nodes have ended.
+    """Hold the cluster-wide lock for one run, so that no other run changes the cluster meanwhile.
 
-    No other run changes the cluster while this one holds the lock. ``wait_s`` limits the wait for
-    the lock, ``jobs_timeout_s`` that for the jobs. With ``gives_up`` the run then begins without
-    the busy nodes. A run that ``changes_members`` of etcd also waits for jobs on other etcd nodes.
-    ``while_waiting`` is called twice a second during the wait for jobs.
+    Waits up to ``wait_s`` for the lock. Then waits up to ``jobs_timeout_s`` for Salt jobs that
+    earlier runs left on ``nodes``, calling ``while_waiting`` twice a second. With ``gives_up``, the
+    run starts without the nodes that are still busy after that. Set ``changes_members`` if the run
+    changes etcd membership: it then also waits for jobs on other etcd nodes.
 
-    Raises LockedError if a wait expires, StoppedError if a signal ends it, and QuorumError if etcd
-    has an alarm: the run could not even write its Lease.
+    Raises LockedError if a wait times out, StoppedError if a signal interrupts it, and QuorumError
+    if etcd has an active alarm, in which case even the Lease could not be written.
     """
     verification.ensure_no_alarm(ctx.cluster.access())
-    progress, began = ctx.progress, ctx.clock.monotonic()
-    request = _StopRequest(progress)
+    progress = ctx.progress
+    started_at = ctx.clock.monotonic()
+    stop_notice = _StopNotice(progress)
     with (
-        signals.handle_signals(request.acknowledge) as signal,
-        _lock(ctx, command, wait_s, signal) as lock,
+        signals.handle_signals(stop_notice.announce) as signal,
+        _acquire_lock(ctx, command, wait_s, signal) as lock,
     ):
         progress.run = lock.run
-        new = JournalRecord(lock.run, command, platform.node(), lock.epoch, ctx.clock.now())
-        journal = JournalWriter(ctx.cluster.kube, new, ctx.clock)
-        progress.listener, progress.bus = journal.log_line, ctx.bus.fire
-        request.doing = lambda: [
+        log.debug("Run %s holds the lock (epoch %s)", lock.run, lock.epoch)
+        record = JournalRecord(lock.run, command, platform.node(), lock.epoch, ctx.clock.now())
+        journal = JournalWriter(ctx.cluster.kube, record, ctx.clock)
+        progress.listener = journal.log_line
+        progress.bus = ctx.bus.fire
+        stop_notice.list_active_steps = lambda: [
             f"{step.step} of {name}" for name, step in journal.now.doing_now.items()
         ]
         run = RunContext(
             ctx.cluster,
-            # Any wait of a step may last longer than the lock.
+            # Renew the lock during every wait, since any of them may outlast the Lease.
             TickingClock(ctx.clock, lock.tick),
             progress,
             lock,
             journal,
-            lambda: signal.name or request.noticed(lock.stop),
+            lambda: signal.name or stop_notice.announce_once(lock.stop),
             signal=signal,
         )
         outcome = "failed"
@@ -81,10 +87,11 @@ def exclusive_run(
             if changes_members:
                 unfinished = orphaned_jobs.select_etcd_nodes(ctx.cluster.kube, journal.now.nodes)
                 nodes = {*nodes, *unfinished}
-            waiting = replace(run, clock=TickingClock(run.clock, lambda: while_waiting(run)))
-            busy = _wait_for_earlier_jobs(waiting, nodes, jobs_timeout_s, gives_up)
+            waiting_clock = TickingClock(run.clock, lambda: while_waiting(run))
+            waiting_run = replace(run, clock=waiting_clock)
+            busy = _wait_for_earlier_jobs(waiting_run, nodes, jobs_timeout_s, gives_up)
             lock.check()
-            waited = ctx.clock.monotonic() - began > FRESH_S
+            waited = ctx.clock.monotonic() - started_at > MAX_DECLARATION_AGE_S
             jobs = frozenset(journal.now.jobs)
             yield replace(run, busy=busy, earlier_jobs=jobs, waited=waited)
             outcome = "ended"
@@ -92,66 +99,81 @@ def exclusive_run(
             outcome = "been interrupted"
             raise
         finally:
+            log.debug("Run %s has %s", lock.run, outcome)
             progress.close()
             journal.close(outcome)
             _publish_end(run, command, outcome, sys.exc_info()[1])
 
 
 @dataclass
-class _StopRequest:
-    """The one line that acknowledges a request to stop, as soon as the run knows of it."""
+class _StopNotice:
+    """Tells the operator that a request to stop the run has been received."""
 
     progress: Progress
-    doing: Callable[[], list[str]] = list
-    shown: bool = field(default=False, init=False)
+    # Returns a description of each step in progress.
+    list_active_steps: Callable[[], list[str]] = list
+    is_announced: bool = field(default=False, init=False)
 
-    def noticed(self, source: str) -> str:
-        """Return who requested the stop through the Lease, and acknowledge it once."""
-        if source and not self.shown:
-            self.acknowledge(source)
-        return source
+    def announce_once(self, requester: str) -> str:
+        """Announce a new stop request from the Lease, if any, and return ``requester``."""
+        if requester and not self.is_announced:
+            self.announce(requester)
+        return requester
 
-    def acknowledge(self, source: str) -> None:
-        """Show what ends now, what is finished first, and how to follow it."""
-        self.shown = True
-        doing = ", ".join(self.doing())
-        text = f"{source}: the run ends now"
-        if doing:
-            text = (
-                f"{source}: no further step starts, and the run ends after {doing}; follow it:"
-                f" {FOLLOW_HINT}; a second signal ends this command alone, its jobs continue"
+    def announce(self, requester: str) -> None:
+        """Print which steps will finish before the run stops, and how to follow them."""
+        self.is_announced = True
+        active_steps = ", ".join(self.list_active_steps())
+        message = f"{requester}: the run ends now"
+        if active_steps:
+            message = (
+                f"{requester}: no further step starts, and the run ends after {active_steps};"
+                f" follow it: {FOLLOW_HINT}; a second signal exits this command, but its jobs"
+                " continue"
             )
-        self.progress("", "stop", text)
+        self.progress("", "stop", message)
 
 
 def _wait_for_earlier_jobs(
     run: RunContext, nodes: Collection[str], timeout_s: float, gives_up: bool
 ) -> dict[str, str]:
-    """Wait for the jobs of earlier runs on these nodes; return those that still run, by node.
+    """Wait for jobs that earlier runs left on these nodes. Return those still running, by node.
 
-    The wait is shorter, and gives up, if other nodes of the run have no such job.
+    If only some of the nodes have such a job, they must not hold up the rest for long: the wait is
+    shortened, and the run then continues without them.
     """
-    recorded = run.journal.now.nodes
-    begun = [step.since for name, step in recorded.items() if name in nodes]
-    if begun and not gives_up and not recorded.keys() >= set(nodes):
+    unfinished_steps = run.journal.now.nodes
+    start_times = [step.since for name, step in unfinished_steps.items() if name in nodes]
+    has_idle_nodes = any(name not in unfinished_steps for name in nodes)
+    if start_times and has_idle_nodes and not gives_up:
         now = run.clock.now()
-        left = max(min(since, now) for since in begun) + OTHERS_WAIT_S - now
-        timeout_s, gives_up = min(timeout_s, max(0.0, left)), True
+        # Another host's clock may have recorded a start in the future.
+        latest_start = min(max(start_times), now)
+        remaining_s = max(0.0, latest_start + BUSY_NODE_TIMEOUT_S - now)
+        timeout_s = min(timeout_s, remaining_s)
+        gives_up = True
+    log.debug(
+        "%d nodes have unfinished steps from earlier runs; waiting up to %.0f s for their jobs",
+        len(start_times),
+        timeout_s,
+    )
     busy = orphaned_jobs.wait_for_jobs(run, timeout_s, nodes, gives_up)
-    run.journal.reset({*busy, *recorded.keys() - set(nodes)})
+    unselected_nodes = unfinished_steps.keys() - set(nodes)
+    run.journal.reset({*busy, *unselected_nodes})
     return busy
 
 
 def _publish_end(run: RunContext, command: str, outcome: str, error: BaseException | None) -> None:
-    """Publish the end of the run. The exit code comes from the report, if there is one."""
-    progress, retcode = run.progress, run.exit_code.get("retcode")
+    """Publish the run's end event, with the exit code of its report if it has one."""
+    progress = run.progress
+    retcode = run.exit_code.get("retcode")
     if retcode is None:
         retcode = getattr(error, "retcode", 1) if error else 0
     elapsed = progress.elapsed()
     progress.event(events.build_end_event(progress.run, command, outcome, elapsed, retcode, error))
 
 
-def _lock(ctx: CommandContext, command: str, wait_s: float, signal: SignalFlag) -> Lock:
+def _acquire_lock(ctx: CommandContext, command: str, wait_s: float, signal: SignalFlag) -> Lock:
     """Acquire the Lease, which only one run holds at a time."""
 
     def ensure_no_signal() -> None:
@@ -159,6 +181,7 @@ def _lock(ctx: CommandContext, command: str, wait_s: float, signal: SignalFlag) 
             raise StoppedError(
                 f"the run was stopped while it waited for the lock ({signal.name}), so nothing was"
                 " changed",
+                code="stopped-before-start",
                 hint="run the same command again",
             )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypedDict
 
 from metalk8s_expand.commands.arguments import parse_all, validate_flags
 from metalk8s_expand.config import selection, settings
@@ -13,19 +13,29 @@ from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import SettingsError
 
 
+class SavedRequest(TypedDict):
+    """The part of a saved plan that records the request."""
+
+    # The selected node names, or None for all declared nodes.
+    asked: tuple[str, ...] | None
+    max_parallel: object
+    # See ``ExpandRequest.overrides``.
+    declaration: dict[str, Any]
+    redeploy: bool
+
+
 @dataclass(frozen=True)
 class ExpandRequest:
-    """The nodes and settings that a caller requests for a plan or an expansion.
-
-    ``overrides`` declare the one named node if the pillar does not declare it.
-    ``max_parallel`` applies to this run only. ``redeploy`` deploys also nodes that are as declared.
-    ``saved`` is the saved plan that the caller names, if any.
-    """
+    """The nodes and per-run settings that a caller requests for a plan or an expansion."""
 
     selection: Selection = field(default_factory=Selection)
+    # The declaration of the one selected node, if it comes from arguments instead of the pillar.
     overrides: Mapping[str, Any] = field(default_factory=dict)
-    max_parallel: Any = None
+    # Overrides the declared ``max_parallel`` for this run. It is validated by ``resolve``.
+    max_parallel: object = None
+    # Whether to deploy nodes even if they already match their declaration.
     redeploy: bool = False
+    # The saved plan that the caller refers to by digest, if any.
     saved: Mapping[str, Any] | None = field(default=None, compare=False)
 
     @classmethod
@@ -36,7 +46,7 @@ class ExpandRequest:
         overrides: Mapping[str, Any] | None = None,
         max_parallel: object = None,
     ) -> ExpandRequest:
-        """Return the request that a runner's arguments describe. Raises SettingsError."""
+        """Build a request from a runner function's arguments. Raises SettingsError."""
         selected, _ = parse_all(
             lambda: selection.parse_selection(nodes, profiles),
             lambda: settings.with_max_parallel(Settings(), max_parallel),
@@ -44,22 +54,25 @@ class ExpandRequest:
         return cls(selected, overrides or {}, max_parallel)
 
     def with_redeploy(self, redeploy: object) -> ExpandRequest:
-        """Return this request with the flag ``redeploy``.
+        """Return a copy with ``redeploy`` set.
 
-        Raises SettingsError if it is no flag, or set without a selection of nodes.
+        Raises SettingsError if the value is not a boolean, or is true although no nodes are
+        selected.
         """
         validate_flags(redeploy=redeploy)
         if redeploy and self.selection == Selection():
             raise SettingsError(
-                "redeploy=True deploys nodes again that are as declared, and needs their names",
+                "redeploy=True deploys up-to-date nodes again, so it needs their names",
+                code="invalid-argument",
                 hint="name the nodes, or select them with profiles",
             )
         return replace(self, redeploy=bool(redeploy))
 
     def with_saved_plan(self, saved: Mapping[str, Any] | None) -> ExpandRequest:
-        """Return this request, completed from a saved plan where a value is missing.
+        """Return a copy in which omitted arguments are taken from a saved plan.
 
-        The nodes are those of the saved plan, not those that a glob matches now.
+        If no nodes are selected, the request gets the nodes that the plan was made for, not those
+        that its globs would match now.
         """
         if saved is None:
             return self
@@ -73,14 +86,13 @@ class ExpandRequest:
         return replace(request, redeploy=redeploy, saved=saved)
 
     def resolve(self, declared: Settings) -> tuple[Settings, tuple[str, ...] | None]:
-        """Return the settings for this request and the node names; None means all of them."""
-        resolved = settings.with_max_parallel(
-            add_undeclared_node(declared, self.selection.single, self.overrides), self.max_parallel
-        )
-        return resolved, self.selection.resolved(resolved)
+        """Return the settings for this request and the selected node names (None for all)."""
+        resolved = add_undeclared_node(declared, self.selection.single, self.overrides)
+        resolved = settings.with_max_parallel(resolved, self.max_parallel)
+        return resolved, self.selection.resolve(resolved)
 
-    def to_saved(self, names: tuple[str, ...] | None) -> dict[str, Any]:
-        """Return the data that a saved plan keeps of this request, for ``with_saved_plan``."""
+    def to_saved(self, names: tuple[str, ...] | None) -> SavedRequest:
+        """Return what to store with a plan so that ``with_saved_plan`` can restore the request."""
         return {
             "asked": names,
             "max_parallel": self.max_parallel,
@@ -92,24 +104,25 @@ class ExpandRequest:
 def build_single_node_request(
     node: object, overrides: Mapping[str, Any] | None = None
 ) -> ExpandRequest:
-    """Return the request for one named node. Raise SettingsError for no name, a glob or a list."""
+    """Build a request for exactly one node. Raises SettingsError for a glob or several names."""
     return ExpandRequest(selection.select_single_node(node), overrides or {})
 
 
 def parse_node_name(node: object) -> str:
-    """Return the name of one node, as ``one`` reads it."""
+    """Return the ``node`` argument as one name. Raises SettingsError for anything else."""
     return str(build_single_node_request(node).selection.single)
 
 
 def add_undeclared_node(
     declared: Settings, name: str | None, overrides: Mapping[str, Any]
 ) -> Settings:
-    """Return the settings with the node that the arguments, not the pillar, declare, if any."""
+    """Add the node that ``overrides`` declare to the settings. Without overrides, do nothing."""
     if not overrides:
         return declared
     if name is None:
         hint = "name one node, or leave them out"
         if "profile" in overrides:
             hint += f"; select declared nodes with profiles={overrides['profile']}"
-        raise SettingsError("these arguments describe one node: " + ", ".join(overrides), hint=hint)
+        message = f"these arguments describe one node: {', '.join(overrides)}"
+        raise SettingsError(message, code="invalid-argument", hint=hint)
     return settings.with_node(declared, name, overrides)

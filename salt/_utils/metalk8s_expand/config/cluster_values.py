@@ -1,7 +1,7 @@
-"""Read what the cluster's own configuration says, and from which source each value is.
+"""Parse the cluster's own configuration, and remember where each value came from.
 
-MetalK8s keeps its configuration in the file BootstrapConfiguration and serves it in the pillar. A
-master that stands alone has a description in its pillar.
+MetalK8s stores it in the BootstrapConfiguration file and also serves it in the pillar. A standalone
+master describes its cluster in the pillar key ``metalk8s:cluster``.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import ipaddress
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypedDict
 
 from metalk8s_expand.sanitize import sanitize
 
@@ -35,18 +35,27 @@ KEYS = (
 
 KIND = "BootstrapConfiguration"
 API_VERSIONS = ("metalk8s.scality.com/v1alpha2", "metalk8s.scality.com/v1alpha3")
-# The networks of a cluster whose BootstrapConfiguration names none.
-DEFAULTS = {POD: "10.233.0.0/16", SERVICE: "10.96.0.0/12"}
+# What MetalK8s uses if the BootstrapConfiguration does not set these.
+DEFAULT_NETWORKS = {POD: "10.233.0.0/16", SERVICE: "10.96.0.0/12"}
 DEFAULT_MTU = "1460"
-# User and password of a proxy's URL.
+# The user name and password in a proxy URL.
 _CREDENTIALS = re.compile(r"//[^/@\s]*@")
+
+
+class SourcedValueData(TypedDict):
+    """A configuration value as it appears in JSON output."""
+
+    value: list[str]
+    source: str
 
 
 @dataclass(frozen=True)
 class SourcedValue:
-    """The items of one key, at least one, and where they were read."""
+    """A configuration value and its origin."""
 
+    # Never empty. Some values, such as networks, can be lists.
     items: tuple[str, ...]
+    # The file or pillar that the value was read from, phrased to follow "from".
     source: str
 
     def __str__(self) -> str:
@@ -55,25 +64,24 @@ class SourcedValue:
 
 @dataclass(frozen=True)
 class ClusterConfiguration:
-    """The known values by their key of ``KEYS``; an unknown key is missing.
+    """What is known about the cluster's configuration."""
 
-    Networks are CIDRs in their canonical form. URLs of proxies have no password. ``problems``
-    are sentences about what a source has and this project cannot use.
-    """
-
+    # Indexed by the constants in ``KEYS``; unknown values are absent. Networks are canonical CIDRs,
+    # and proxy URLs have their credentials masked.
     values: Mapping[str, SourcedValue] = field(default_factory=dict)
+    # A message for each source or value that could not be used.
     problems: tuple[str, ...] = ()
 
     def items(self, key: str) -> tuple[str, ...]:
-        """Return the items of a key; empty if they are unknown."""
+        """Return all values of a key, or an empty tuple if it is unknown."""
         return self.values[key].items if key in self.values else ()
 
     def single(self, key: str) -> str:
-        """Return the first item of a key, or an empty string."""
+        """Return the first value of a key, or an empty string if it is unknown."""
         return next(iter(self.items(key)), "")
 
     def with_fallback(self, other: ClusterConfiguration) -> ClusterConfiguration:
-        """Return this configuration with the values of ``other`` for the keys it lacks."""
+        """Return a copy in which missing keys are filled in from ``other``."""
         values = {**other.values, **self.values}
         ordered = {key: values[key] for key in KEYS if key in values}
         return ClusterConfiguration(ordered, (*self.problems, *other.problems))
@@ -81,8 +89,7 @@ class ClusterConfiguration:
     def with_value(self, key: str, value: SourcedValue) -> ClusterConfiguration:
         return ClusterConfiguration({key: value}).with_fallback(self)
 
-    def as_dict(self) -> dict[str, Any]:
-        """Return the values for JSON: ``{KEY: {"value": [ITEM], "source": TEXT}}``."""
+    def as_dict(self) -> dict[str, SourcedValueData]:
         return {
             key: {"value": list(value.items), "source": value.source}
             for key, value in self.values.items()
@@ -90,128 +97,141 @@ class ClusterConfiguration:
 
 
 def parse_bootstrap_file(document: object, path: str) -> ClusterConfiguration:
-    """Return the values of a BootstrapConfiguration, v1alpha2 or v1alpha3."""
+    """Parse a BootstrapConfiguration, v1alpha2 or v1alpha3, that was loaded from ``path``."""
     if not isinstance(document, Mapping) or document.get("kind") != KIND:
         return ClusterConfiguration(problems=(f"{path} is not a {KIND}, so it is ignored",))
     version = document.get("apiVersion")
     if version not in API_VERSIONS:
-        known = " and ".join(API_VERSIONS)
-        problem = f"{path} has the apiVersion {sanitize(version)}, and known are {known}"
+        supported = " and ".join(API_VERSIONS)
+        problem = (
+            f"{path} has the apiVersion {sanitize(version)}, but only {supported} are supported"
+        )
         return ClusterConfiguration(problems=(problem,))
-    reader = _Reader(path)
+    reader = _SourceReader(path)
     planes = {"controlPlane": CONTROL_PLANE, "workloadPlane": WORKLOAD_PLANE}
-    reader.networks(document, {**planes, "pods": POD, "services": SERVICE})
-    default = f"{path}, where MetalK8s's default applies"
-    for key, cidr in DEFAULTS.items():
-        reader.values.setdefault(key, SourcedValue((cidr,), default))
+    reader.read_networks(document, {**planes, "pods": POD, "services": SERVICE})
+    default_source = f"{path}, where MetalK8s's default applies"
+    for key, cidr in DEFAULT_NETWORKS.items():
+        reader.values.setdefault(key, SourcedValue((cidr,), default_source))
     if not reader.read_mtu(document, "workloadPlane"):
-        reader.values[WORKLOAD_MTU] = SourcedValue((DEFAULT_MTU,), default)
-    reader.proxies(document)
-    reader.text(CA_MINION, reader.mapping(document, "ca").get("minion"))
-    return reader.result()
+        reader.values[WORKLOAD_MTU] = SourcedValue((DEFAULT_MTU,), default_source)
+    reader.read_proxies(document)
+    reader.read_string(CA_MINION, reader.get_mapping(document, "ca").get("minion"))
+    return reader.build()
 
 
 def parse_pillar(pillar: Mapping[str, Any], minion: str) -> ClusterConfiguration:
-    """Return the values that the pillar of a minion holds in MetalK8s's form."""
-    reader = _Reader(f"the pillar of {minion}")
+    """Parse the configuration that MetalK8s's external pillar provides to a minion."""
+    reader = _SourceReader(f"the pillar of {minion}")
     planes = {"control_plane": CONTROL_PLANE, "workload_plane": WORKLOAD_PLANE}
-    reader.networks(pillar, {**planes, "pod": POD, "service": SERVICE})
+    reader.read_networks(pillar, {**planes, "pod": POD, "service": SERVICE})
     reader.read_mtu(pillar, "workload_plane")
-    reader.proxies(pillar)
-    metalk8s = reader.mapping(pillar, "metalk8s")
-    reader.text(CA_MINION, reader.mapping(metalk8s, "ca").get("minion"))
-    reader.text(VERSION, metalk8s.get("cluster_version"))
-    return reader.result()
+    reader.read_proxies(pillar)
+    metalk8s = reader.get_mapping(pillar, "metalk8s")
+    reader.read_string(CA_MINION, reader.get_mapping(metalk8s, "ca").get("minion"))
+    reader.read_string(VERSION, metalk8s.get("cluster_version"))
+    return reader.build()
 
 
 def parse_description(cluster: Mapping[str, Any], minion: str) -> ClusterConfiguration:
-    """Return the values of ``metalk8s:cluster``, the description on a master without MetalK8s."""
-    reader = _Reader(f"metalk8s:cluster in the pillar of {minion}")
-    reader.networks(cluster, {"pod": POD, "service": SERVICE})
-    reader.text(CA_MINION, reader.mapping(cluster, "bootstrap").get("name"))
-    return reader.result()
+    """Parse ``metalk8s:cluster``, which describes the cluster on a master without MetalK8s."""
+    reader = _SourceReader(f"metalk8s:cluster in the pillar of {minion}")
+    reader.read_networks(cluster, {"pod": POD, "service": SERVICE})
+    reader.read_string(CA_MINION, reader.get_mapping(cluster, "bootstrap").get("name"))
+    return reader.build()
 
 
-class _Reader:
-    """Collect the values of one source. A value of a wrong form becomes a problem."""
+class _SourceReader:
+    """Collects the values of one source. A malformed value is skipped and recorded as a problem."""
 
     def __init__(self, source: str) -> None:
         self.source = source
         self.values: dict[str, SourcedValue] = {}
         self.problems: list[str] = []
 
-    def result(self) -> ClusterConfiguration:
+    def build(self) -> ClusterConfiguration:
         return ClusterConfiguration(self.values, tuple(self.problems))
 
-    def mapping(self, parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-        """Return the mapping below a key; empty if it is missing."""
+    def get_mapping(self, parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
+        """Return the mapping under a key, or an empty one if it is missing or malformed."""
         value = parent.get(key)
         if isinstance(value, Mapping):
             return value
         if value is not None:
-            self._note(key, value, "a mapping")
+            self._add_problem(key, value, "a mapping")
         return {}
 
-    def networks(self, document: Mapping[str, Any], keys: Mapping[str, str]) -> None:
-        """Read networks: a CIDR, a list of CIDRs, or a mapping that has either as ``cidr``."""
-        networks = self.mapping(document, "networks")
+    def read_networks(self, document: Mapping[str, Any], keys: Mapping[str, str]) -> None:
+        """Read networks. ``keys`` maps their names in the document to our keys.
+
+        A network is a CIDR, a list of CIDRs, or a mapping that has either under ``cidr``.
+        """
+        networks = self.get_mapping(document, "networks")
         for name, key in keys.items():
-            found = networks.get(name)
-            if isinstance(found, Mapping):
-                found = found.get("cidr")
-            self._take(key, f"networks:{name}", found, _cidr)
+            cidrs = networks.get(name)
+            if isinstance(cidrs, Mapping):
+                cidrs = cidrs.get("cidr")
+            self._read(key, f"networks:{name}", cidrs, _parse_cidr)
 
     def read_mtu(self, document: Mapping[str, Any], name: str) -> bool:
         """Read the MTU of the workload plane. Return whether the document sets one."""
         networks = document.get("networks")
         plane = networks.get(name) if isinstance(networks, Mapping) else None
         mtu = plane.get("mtu") if isinstance(plane, Mapping) else None
-        self._take(WORKLOAD_MTU, f"networks:{name}:mtu", mtu, _mtu)
+        self._read(WORKLOAD_MTU, f"networks:{name}:mtu", mtu, _parse_mtu)
         return mtu is not None
 
-    def proxies(self, document: Mapping[str, Any]) -> None:
-        proxies = self.mapping(document, "proxies")
+    def read_proxies(self, document: Mapping[str, Any]) -> None:
+        proxies = self.get_mapping(document, "proxies")
         for name, key in PROXIES.items():
-            self._take(key, f"proxies:{name}", proxies.get(name), _proxy)
+            self._read(key, f"proxies:{name}", proxies.get(name), _parse_proxy)
 
-    def text(self, key: str, value: object) -> None:
-        self._take(key, key, value, _text)
+    def read_string(self, key: str, value: object) -> None:
+        self._read(key, key, value, _parse_string)
 
-    def _take(self, key: str, name: str, value: object, parse: Callable[[object], str]) -> None:
+    def _read(self, key: str, path: str, value: object, parse: Callable[[object], str]) -> None:
+        """Store a value, or a list of values without duplicates, under ``key``.
+
+        ``parse`` raises a ValueError that says what it expected.
+        """
         if value is None:
             return
-        items: Sequence[object] = value if isinstance(value, (list, tuple)) else (value,)
+        elements: Sequence[object] = value if isinstance(value, (list, tuple)) else (value,)
         try:
-            parsed = tuple(dict.fromkeys(parse(item) for item in items))
+            parsed = tuple(dict.fromkeys(map(parse, elements)))
         except ValueError as error:
-            self._note(name, value, str(error))
+            self._add_problem(path, value, str(error))
             return
         if parsed:
             self.values[key] = SourcedValue(parsed, self.source)
 
-    def _note(self, name: str, value: object, wanted: str) -> None:
-        shown = _CREDENTIALS.sub("//***@", sanitize(value))
-        self.problems.append(f"{name} in {self.source} is {shown}, and not {wanted}")
+    def _add_problem(self, path: str, value: object, expected: str) -> None:
+        actual = _mask_credentials(sanitize(value))
+        self.problems.append(f"{path} in {self.source} is {actual}, and not {expected}")
 
 
-def _cidr(value: object) -> str:
+def _parse_cidr(value: object) -> str:
     try:
-        return str(ipaddress.ip_network(_text(value), strict=False))
+        return str(ipaddress.ip_network(_parse_string(value), strict=False))
     except ValueError:
         raise ValueError("a network such as 10.0.0.0/24") from None
 
 
-def _mtu(value: object) -> str:
+def _parse_mtu(value: object) -> str:
     if not isinstance(value, int) or not 68 <= value <= 65_536:
         raise ValueError("a number of bytes such as 1500")
     return str(value)
 
 
-def _text(value: object) -> str:
+def _parse_string(value: object) -> str:
     if not isinstance(value, str) or not value.strip():
-        raise ValueError("a text")
+        raise ValueError("a string")
     return sanitize(value.strip())
 
 
-def _proxy(value: object) -> str:
-    return _CREDENTIALS.sub("//***@", _text(value))
+def _parse_proxy(value: object) -> str:
+    return _mask_credentials(_parse_string(value))
+
+
+def _mask_credentials(text: str) -> str:
+    return _CREDENTIALS.sub("//***@", text)

@@ -1,4 +1,4 @@
-"""Parse a node, a profile and the defaults, with their roles, taints, labels and check names."""
+"""Parse node entries, profiles and defaults, including their roles, taints and labels."""
 
 from __future__ import annotations
 
@@ -24,42 +24,42 @@ RESERVED_LABELS = (
     "kubernetes.io/arch",
 )
 # Kubernetes' controllers set these taints from Node conditions.
-RESERVED_TAINTS = "node.kubernetes.io/"
+RESERVED_TAINT_PREFIX = "node.kubernetes.io/"
 
 
-def build_name_parser(what: str, names: Iterable[str]) -> scalars.Parser:
-    """Return a parser that accepts the names of these roles or profiles."""
+def _build_name_parser(kind: str, names: Iterable[str]) -> scalars.Parser:
+    """Return a parser that accepts one of these names. ``kind`` is "role" or "profile"."""
     choices = list(names)
 
     def parse(value: object) -> str:
         if scalars.find_word(value, [roles.BOOTSTRAP]):
             raise scalars.InvalidValueError(
-                f"is the bootstrap node's {what}", "remove it: the bootstrap node already exists"
+                f"is the bootstrap node's {kind}", "remove it: the bootstrap node already exists"
             )
         name = scalars.find_word(value, choices)
         if name is None:
-            raise scalars.InvalidValueError(f"is an unknown {what}", suggest(value, choices))
+            raise scalars.InvalidValueError(f"is an unknown {kind}", suggest(value, choices))
         return name
 
     return parse
 
 
-read_role = build_name_parser("role", roles.DECLARABLE)
+_parse_role = _build_name_parser("role", roles.DECLARABLE)
 
 
-def read_check(value: object) -> str:
+def _parse_check_name(value: object) -> str:
     name = scalars.find_word(value, CHECK_NAMES)
     if name is None:
         raise scalars.InvalidValueError("is an unknown check", suggest(value, CHECK_NAMES))
     return name
 
 
-def read_taint(value: object) -> Taint:
+def _parse_taint(value: object) -> Taint:
     """Parse a role's name, or a mapping of key, effect and value, into a taint."""
     if isinstance(value, str):
-        return Taint(roles.format_label_key(read_role(value)))
+        return Taint(roles.format_label_key(_parse_role(value)))
     if isinstance(value, Mapping):
-        value = {key: item for key, item in value.items() if item is not None}
+        value = {key: given for key, given in value.items() if given is not None}
     if (
         not isinstance(value, Mapping)
         or "key" not in value
@@ -70,7 +70,7 @@ def read_taint(value: object) -> Taint:
         )
     key = scalars.label_key(value["key"])
     effect = scalars.find_word(value.get("effect", roles.NO_SCHEDULE), roles.EFFECTS)
-    if key.startswith(RESERVED_TAINTS) or key == roles.format_label_key(roles.BOOTSTRAP):
+    if key.startswith(RESERVED_TAINT_PREFIX) or key == roles.format_label_key(roles.BOOTSTRAP):
         raise scalars.InvalidValueError(
             "is reserved for Kubernetes or the bootstrap node", "use another key"
         )
@@ -81,7 +81,7 @@ def read_taint(value: object) -> Taint:
     return Taint(key, effect, scalars.label_value(value.get("value", "")))
 
 
-def free_label_key(value: object) -> str:
+def _parse_custom_label_key(value: object) -> str:
     """Parse the key of a label that the operator may set."""
     key = scalars.label_key(value)
     if key in roles.format_label_keys((roles.BOOTSTRAP, *roles.INTERNAL)):
@@ -103,7 +103,7 @@ def free_label_key(value: object) -> str:
     return key
 
 
-def own_profile_name(value: object) -> str:
+def _parse_custom_profile_name(value: object) -> str:
     """Parse a profile name that no built-in profile uses."""
     if value == roles.BOOTSTRAP or value in PROFILES:
         raise scalars.InvalidValueError("is the name of a built-in profile", "choose another name")
@@ -112,48 +112,62 @@ def own_profile_name(value: object) -> str:
 
 @dataclass(frozen=True)
 class NodeDefaults:
-    """What the declaration of a node may refer to, and the values of a node that sets none."""
+    """The parts of the declaration that node entries refer to or inherit."""
 
+    # The built-in and custom profiles, by name.
     profiles: Mapping[str, Profile] = field(default_factory=lambda: PROFILES)
+    # The directory that must contain all SSH private keys.
     key_directory: str = DEFAULT_KEY_DIRECTORY
+    # The profile of nodes that set neither a profile nor roles.
     profile: str | None = None
+    # The version of nodes that do not set one.
     version: str | None = None
+    # The default SSH options. The host is always empty.
     ssh: SshSpec = field(default_factory=lambda: SshSpec(""))
 
 
 def parse_defaults(reader: Reader) -> NodeDefaults:
-    directory = reader.take("key_directory", scalars.absolute_path, DEFAULT_KEY_DIRECTORY)
-    profiles, own = dict(PROFILES), reader.section("profiles")
-    for name in own.keys(own_profile_name):
-        entry = own.section(name)
-        labels = _labels(entry.section("labels"))
-        profiles[name] = Profile(name, _roles(entry, required=True), _taints(entry), labels)
+    """Parse the top-level keys ``key_directory``, ``profiles`` and ``defaults``."""
+    key_directory = reader.take("key_directory", scalars.absolute_path, DEFAULT_KEY_DIRECTORY)
+    profiles = {**PROFILES, **_parse_custom_profiles(reader.section("profiles"))}
+    section = reader.section("defaults")
+    profile = section.take("profile", _build_name_parser("profile", profiles), None)
+    version = section.take("version", scalars.version, None)
+    built_in_ssh = SshSpec("", key_path=f"{key_directory}/{KEY_NAME}")
+    ssh = _parse_ssh(section.section("ssh"), built_in_ssh, key_directory)
+    section.finish()
+    return NodeDefaults(profiles, key_directory, profile, version, ssh)
+
+
+def _parse_custom_profiles(reader: Reader) -> dict[str, Profile]:
+    profiles = {}
+    for name in reader.keys(_parse_custom_profile_name):
+        entry = reader.section(name)
+        labels = _parse_labels(entry.section("labels"))
+        profile_roles = _parse_roles(entry, required=True)
+        profiles[name] = Profile(name, profile_roles, _parse_taints(entry), labels)
         entry.finish()
-    defaults = reader.section("defaults")
-    profile = defaults.take("profile", build_name_parser("profile", profiles), None)
-    version = defaults.take("version", scalars.version, None)
-    base = SshSpec("", key_path=f"{directory}/{KEY_NAME}")
-    ssh = _ssh(defaults.section("ssh"), base, directory)
-    defaults.finish()
-    return NodeDefaults(profiles, directory, profile, version, ssh)
+    return profiles
 
 
-def parse_node(reader: Reader, name: str, terms: NodeDefaults) -> tuple[NodeSpec, tuple[str, ...]]:
-    """Return one node, and the preflight checks that its declaration skips.
+def parse_node(
+    reader: Reader, name: str, defaults: NodeDefaults
+) -> tuple[NodeSpec, tuple[str, ...]]:
+    """Parse one node entry. Return the node and the preflight checks that it skips.
 
-    The version is empty if neither the node nor the defaults have one. If the reader notes
-    problems, the caller must not use the node.
+    The version is empty if neither the entry nor the defaults set one. If the reader has recorded
+    problems, the node is incomplete and must not be used.
     """
-    profile = _role_set(reader, terms)
+    profile = _resolve_profile(reader, defaults)
     if "address" not in reader:
         reader.refuse("address", "is missing", "write the node's control-plane IP")
     address = reader.take("address", scalars.address, "")
-    version = reader.take("version", scalars.version, terms.version)
-    labels = {**profile.labels, **_labels(reader.section("labels"))}
-    access = reader.section("ssh")
-    host = access.take("host", scalars.host, address)
-    host_key = access.take("host_key", scalars.host_key, None)
-    ssh = _ssh(access, terms.ssh, terms.key_directory, host, host_key)
+    version = reader.take("version", scalars.version, defaults.version)
+    labels = {**profile.labels, **_parse_labels(reader.section("labels"))}
+    ssh_section = reader.section("ssh")
+    host = ssh_section.take("host", scalars.host, address)
+    host_key = ssh_section.take("host_key", scalars.host_key, None)
+    ssh = _parse_ssh(ssh_section, defaults.ssh, defaults.key_directory, host, host_key)
     preflight = reader.section("preflight")
     skip = parse_skipped_checks(preflight)
     preflight.finish()
@@ -172,34 +186,37 @@ def parse_node(reader: Reader, name: str, terms: NodeDefaults) -> tuple[NodeSpec
 
 
 def parse_skipped_checks(preflight: Reader) -> tuple[str, ...]:
-    """Return the check names below the key ``skip``."""
-    return preflight.take_list("skip", read_check)
+    """Return the check names under the key ``skip``."""
+    return preflight.take_list("skip", _parse_check_name)
 
 
-def _role_set(reader: Reader, terms: NodeDefaults) -> Profile:
-    """Return the node's profile, its own roles and taints, or the default profile."""
-    explicit = "roles" in reader or "taints" in reader
-    own = Profile("", _roles(reader, required="roles" in reader), _taints(reader))
-    name = reader.take("profile", build_name_parser("profile", terms.profiles), None)
-    if explicit and "profile" in reader:
-        remedy = "set either profile, or roles and taints"
-        reader.refuse("profile", "is set together with roles or taints", remedy)
-    if explicit:
+def _resolve_profile(reader: Reader, defaults: NodeDefaults) -> Profile:
+    """Return the node's profile. Roles and taints set on the node form an unnamed profile."""
+    inline_roles = _parse_roles(reader, required="roles" in reader)
+    inline_profile = Profile("", inline_roles, _parse_taints(reader))
+    name = reader.take("profile", _build_name_parser("profile", defaults.profiles), None)
+    if "roles" in reader or "taints" in reader:
+        if "profile" in reader:
+            hint = "set either profile, or roles and taints"
+            reader.refuse("profile", "is set together with roles or taints", hint)
         if "roles" not in reader:
             reader.refuse("roles", "is missing", "set the roles of the node, too")
-        return own
-    chosen = name or terms.profile
-    if chosen is None and "profile" not in reader:
-        remedy = f"write one of {', '.join(terms.profiles)}, or roles and taints"
-        reader.refuse("profile", "is missing", remedy)
-    return terms.profiles[chosen] if chosen else own
+        return inline_profile
+    name = name or defaults.profile
+    if name:
+        return defaults.profiles[name]
+    # An invalid profile name has already been reported.
+    if "profile" not in reader:
+        hint = f"write one of {', '.join(defaults.profiles)}, or roles and taints"
+        reader.refuse("profile", "is missing", hint)
+    return inline_profile
 
 
-def _roles(reader: Reader, required: bool) -> tuple[str, ...]:
-    node_roles = reader.take_list("roles", read_role)
+def _parse_roles(reader: Reader, required: bool) -> tuple[str, ...]:
+    node_roles = reader.take_list("roles", _parse_role)
     if required and reader["roles"] in (None, [], ()):
-        in_every_version = [role for role in roles.DECLARABLE if role in roles.CORE]
-        reader.refuse("roles", "is empty", f"write at least one of {', '.join(in_every_version)}")
+        core_roles = [role for role in roles.DECLARABLE if role in roles.CORE]
+        reader.refuse("roles", "is empty", f"write at least one of {', '.join(core_roles)}")
     if roles.MASTER in node_roles and roles.ETCD not in node_roles:
         reader.refuse(
             "roles",
@@ -209,8 +226,8 @@ def _roles(reader: Reader, required: bool) -> tuple[str, ...]:
     return node_roles
 
 
-def _taints(reader: Reader) -> tuple[Taint, ...]:
-    taints = reader.take_list("taints", read_taint)
+def _parse_taints(reader: Reader) -> tuple[Taint, ...]:
+    taints = reader.take_list("taints", _parse_taint)
     identities = [(taint.key, taint.effect) for taint in taints]
     repeated = {identity for identity in identities if identities.count(identity) > 1}
     for key, effect in repeated:
@@ -218,13 +235,17 @@ def _taints(reader: Reader) -> tuple[Taint, ...]:
     return taints
 
 
-def _labels(reader: Reader) -> dict[str, str]:
-    return {key: reader.take(key, scalars.label_value, "") for key in reader.keys(free_label_key)}
+def _parse_labels(reader: Reader) -> dict[str, str]:
+    return {
+        key: reader.take(key, scalars.label_value, "")
+        for key in reader.keys(_parse_custom_label_key)
+    }
 
 
-def _ssh(
+def _parse_ssh(
     reader: Reader, base: SshSpec, key_directory: str, host: str = "", host_key: str | None = None
 ) -> SshSpec:
+    """Parse an ``ssh`` section. Options that it omits are taken from ``base``."""
     ssh = SshSpec(
         host,
         reader.take("port", scalars.port, base.port),

@@ -19,109 +19,88 @@ from metalk8s_expand.redaction import redact_keys
 NODES = "nodes"
 PROFILES = "profiles"
 NODE = "node"
-# No name contains any of these. A list of names is often the content of a file, one in each line.
-_BETWEEN = re.compile(r"[,\s\ufeff]+")
-HOW = "names, a list or comma separated, each a name or a glob in quotes"
-PROFILES_HOW = "names of profiles, a list or comma separated"
-QUOTING = (
+# Names cannot contain these. Newlines and a byte order mark appear when the list comes from a file.
+_SEPARATORS = re.compile(r"[,\s\ufeff]+")
+_NODES_SYNTAX = "names, a list or comma separated, each a name or a glob in quotes"
+_PROFILES_SYNTAX = "names of profiles, a list or comma separated"
+_QUOTING_HINT = (
     "write the name in two pairs of quotes, as \"'0012'\": Salt reads 0012 as 12, and on as True"
 )
-# A command may name thousands of nodes; the text lists only the first.
-SHOWN = 20
+# A command may name thousands of nodes. Its description lists only this many.
+MAX_LISTED_NODES = 20
 
 
 @dataclass(frozen=True)
 class Selection:
-    """Names, globs and profiles from the command; each narrows the selection unless it is None."""
+    """The ``nodes`` and ``profiles`` arguments of a command. A node must match both."""
 
+    # Node names and globs, or None for any node.
     nodes: tuple[str, ...] | None = None
+    # Profile names, or None for any profile.
     profiles: tuple[str, ...] | None = None
 
     @property
     def single(self) -> str | None:
-        """Return the only name of the selection, declared or not; None for any other selection."""
-        if (
-            self.nodes is None
-            or len(self.nodes) != 1
-            or self.profiles is not None
-            or is_glob(self.nodes[0])
-        ):
+        """Return the name if the selection is exactly one literal name, declared or not."""
+        if self.profiles is not None or self.nodes is None or len(self.nodes) != 1:
             return None
-        return self.nodes[0]
+        [name] = self.nodes
+        return None if is_glob(name) else name
 
-    def resolved(self, declared: Settings) -> tuple[str, ...] | None:
-        """Return the selected names in their declared order; None means all nodes.
+    def resolve(self, declared: Settings) -> tuple[str, ...] | None:
+        """Return the selected names in declaration order, or None if nothing narrows the selection.
 
-        Raise SettingsError that lists every item that selects no node.
+        Raises SettingsError that lists every name, glob and profile that matches no node.
         """
         if self.nodes is None and self.profiles is None:
             return None
         problems = [
-            *_unmatched(self.nodes or (), declared),
-            *_unused(self.profiles or (), declared),
+            *_find_unmatched_patterns(self.nodes or (), declared),
+            *_find_unused_profiles(self.profiles or (), declared),
         ]
         if problems:
-            raise _refusal(problems)
+            raise _build_no_match_error(problems)
         names = match_names(self.nodes, declared.nodes)
         if self.profiles is None:
             return tuple(names)
-        profile_of = {name: declared.nodes[name].profile for name in names}
-        chosen = tuple(name for name in names if profile_of[name] in self.profiles)
-        if not chosen:
-            actual = [
-                f"the profile of {name} is {profile or 'not set'}"
-                for name, profile in profile_of.items()
-            ]
-            wanted = ",".join(self.profiles)
-            message = "is not the profile of any selected node"
-            raise SettingsError(
-                "the profiles select no node",
-                problems=[InvalidField(PROFILES, wanted, message, join_names(actual, "; "))],
-            )
-        return chosen
+        return _filter_by_profile(names, self.profiles, declared)
 
     def arguments(self) -> dict[str, str]:
         """Return the selection as the arguments of a runner function."""
-        given = ((NODES, self.nodes), (PROFILES, self.profiles))
-        return {key: ",".join(items) for key, items in given if items is not None}
+        arguments = {NODES: self.nodes, PROFILES: self.profiles}
+        return {key: ",".join(names) for key, names in arguments.items() if names is not None}
 
     def __str__(self) -> str:
         nodes = self.nodes or ()
-        words = list(nodes[:SHOWN])
-        if len(nodes) > SHOWN:
-            words.append(f"{len(nodes) - SHOWN} more")
-        words += [f"profile {item}" for item in self.profiles or ()]
+        words = list(nodes[:MAX_LISTED_NODES])
+        if len(nodes) > MAX_LISTED_NODES:
+            words.append(f"{len(nodes) - MAX_LISTED_NODES} more")
+        words += [f"profile {profile}" for profile in self.profiles or ()]
         return ", ".join(words) or "all declared nodes"
 
 
 def parse_selection(nodes: object = None, profiles: object = None) -> Selection:
-    """Return the selection from the arguments of a command line or a pillar.
-
-    Raise SettingsError that names each wrong argument.
-    """
+    """Parse the ``nodes`` and ``profiles`` arguments. Raises SettingsError if either is invalid."""
     problems: list[InvalidField] = []
-    node_names = _items(NODES, nodes, HOW, problems)
-    profile_names = _items(PROFILES, profiles, PROFILES_HOW, problems)
+    node_names = _parse_names(NODES, nodes, _NODES_SYNTAX, problems)
+    profile_names = _parse_names(PROFILES, profiles, _PROFILES_SYNTAX, problems)
     if problems:
-        raise SettingsError(WRONG_ARGUMENTS, problems=problems)
+        raise SettingsError(WRONG_ARGUMENTS, code="invalid-argument", problems=problems)
     if profile_names:
-        # Every profile has a name in lower case.
+        # Profile names are always lowercase.
         profile_names = tuple(dict.fromkeys(name.lower() for name in profile_names))
     return Selection(node_names, profile_names)
 
 
 def select_single_node(node: object) -> Selection:
-    """Return the selection from the argument ``node``, which names one node.
-
-    Raise SettingsError for no name, several names, or a glob.
-    """
+    """Parse the ``node`` argument. Raises SettingsError unless it is exactly one literal name."""
     problems: list[InvalidField] = []
-    names = _items(NODE, [node], "the name of one node", problems) or ()
+    names = _parse_names(NODE, [node], "the name of one node", problems) or ()
     if not problems and (len(names) != 1 or is_glob(names[0])):
-        remedy = "write the name of one node; expand takes several names, and globs"
-        problems.append(InvalidField(NODE, node, "is not one name", remedy))
+        hint = "write the name of one node; expand takes several names, and globs"
+        problems.append(InvalidField(NODE, node, "is not one name", hint))
     if problems:
-        raise SettingsError(WRONG_ARGUMENTS, problems=problems)
+        raise SettingsError(WRONG_ARGUMENTS, code="invalid-argument", problems=problems)
     return Selection(names)
 
 
@@ -130,38 +109,39 @@ def is_glob(text: str) -> bool:
     return any(character in text for character in "*?[")
 
 
-def _items(
-    key: str, given: object, how: str, problems: list[InvalidField]
+def _parse_names(
+    key: str, argument: object, syntax: str, problems: list[InvalidField]
 ) -> tuple[str, ...] | None:
-    if given is None:
+    """Split a string or a list of strings into unique names. Append mistakes to ``problems``."""
+    if argument is None:
         return None
-    words: list[str] = []
-    for item in given if isinstance(given, (list, tuple, set)) else [given]:
-        if isinstance(item, str) and redact_keys(item) != item:
-            # Split into words, the key could no longer be recognized and left out.
-            problems.append(InvalidField(key, item, "is not a name", f"write {how}"))
-        elif isinstance(item, str):
-            words += [word for word in _BETWEEN.split(item) if word]
-        elif isinstance(item, (bool, int, float)):
-            # Salt reads ``0012`` as 12, which may be the name of another node.
-            message = "is a number or a truth value to Salt, not a name"
-            problems.append(InvalidField(key, item, message, QUOTING))
+    names: list[str] = []
+    values = argument if isinstance(argument, (list, tuple, set)) else [argument]
+    for value in values:
+        if isinstance(value, (bool, int, float)):
+            # Salt parses ``0012`` as 12, which may be the name of another node.
+            message = "is a number or a boolean to Salt, not a name"
+            problems.append(InvalidField(key, value, message, _QUOTING_HINT))
+        elif not isinstance(value, str) or redact_keys(value) != value:
+            # Never split a pasted private key: its pieces could not be recognized and redacted.
+            problems.append(InvalidField(key, value, "is not a name", f"write {syntax}"))
         else:
-            problems.append(InvalidField(key, item, "is not a name", f"write {how}"))
-    if not words and not problems:
-        more = "" if key == NODE else ", or omit it to select all"
-        problems.append(InvalidField(key, given, "is empty", f"write {how}{more}"))
-    return tuple(dict.fromkeys(words))
+            names += [name for name in _SEPARATORS.split(value) if name]
+    if not names and not problems:
+        alternative = "" if key == NODE else ", or omit it to select all"
+        problems.append(InvalidField(key, argument, "is empty", f"write {syntax}{alternative}"))
+    return tuple(dict.fromkeys(names))
 
 
 def match_names(patterns: Sequence[str] | None, names: Iterable[str]) -> list[str]:
-    """Return the names that match; all without patterns.
+    """Return the names that match any of the patterns, or all names if ``patterns`` is None.
 
-    A command may name thousands of nodes, so only globs are compared with every name.
+    A command may name thousands of nodes, so literal names are looked up in a set.
     """
     if patterns is None:
         return list(names)
-    exact, globs = frozenset(patterns), [pattern for pattern in patterns if is_glob(pattern)]
+    exact = frozenset(patterns)
+    globs = [pattern for pattern in patterns if is_glob(pattern)]
     return [
         name
         for name in names
@@ -169,52 +149,69 @@ def match_names(patterns: Sequence[str] | None, names: Iterable[str]) -> list[st
     ]
 
 
-def _unmatched(patterns: Sequence[str], declared: Settings) -> list[InvalidField]:
+def _find_unmatched_patterns(patterns: Sequence[str], declared: Settings) -> list[InvalidField]:
     path = f"{PILLAR}:nodes"
     unknown = [name for name in patterns if not is_glob(name) and name not in declared.nodes]
-    remedies = suggest_names(unknown, declared.nodes)
-    glob_remedy = f"declared: {join_names(declared.nodes)}"
+    hints = suggest_names(unknown, declared.nodes)
+    glob_hint = f"declared: {join_names(declared.nodes)}"
     problems = []
     for pattern in patterns:
-        if pattern in remedies:
-            problems.append(InvalidField(path, pattern, "is not declared", remedies[pattern]))
+        if pattern in hints:
+            problems.append(InvalidField(path, pattern, "is not declared", hints[pattern]))
         elif is_glob(pattern) and not fnmatch.filter(declared.nodes, pattern):
-            problems.append(InvalidField(path, pattern, "matches no declared node", glob_remedy))
+            problems.append(InvalidField(path, pattern, "matches no declared node", glob_hint))
     return problems
 
 
-def _unused(profiles: Sequence[str], declared: Settings) -> list[InvalidField]:
+def _find_unused_profiles(profiles: Sequence[str], declared: Settings) -> list[InvalidField]:
     used = dict.fromkeys(node.profile for node in declared.nodes.values() if node.profile)
-    known = declared.terms.profiles
     problems = []
-    for item in profiles:
-        if item in used:
+    for profile in profiles:
+        if profile in used:
             continue
-        if item not in known:
-            remedy = suggest(item, known)
-            problems.append(InvalidField(PROFILES, item, "is an unknown profile", remedy))
+        if profile in declared.defaults.profiles:
+            message = "is not used by any declared node"
+            hint = f"used: {', '.join(used) or 'none'}"
         else:
-            remedy = f"used: {', '.join(used) or 'none'}"
-            problems.append(
-                InvalidField(PROFILES, item, "is the profile of no declared node", remedy)
-            )
+            message = "is an unknown profile"
+            hint = suggest(profile, declared.defaults.profiles)
+        problems.append(InvalidField(PROFILES, profile, message, hint))
     return problems
 
 
-def _refusal(problems: Sequence[InvalidField]) -> SettingsError:
-    """Return the error of items that select no node."""
-    unknown = [str(problem.value) for problem in problems if problem.path != PROFILES]
-    if len(unknown) < len(problems):
-        what = "the profiles select no node"
-    elif any(map(is_glob, unknown)):
-        what = "the names match no declared node"
-    else:
-        what = f"the pillar does not declare {'this node' if len(unknown) == 1 else 'these nodes'}"
+def _filter_by_profile(
+    names: Sequence[str], profiles: Sequence[str], declared: Settings
+) -> tuple[str, ...]:
+    """Return the nodes that have one of the profiles. Raises SettingsError if none does."""
+    selected = tuple(name for name in names if declared.nodes[name].profile in profiles)
+    if selected:
+        return selected
+    actual = [
+        f"the profile of {name} is {declared.nodes[name].profile or 'not set'}" for name in names
+    ]
+    message = "is not the profile of any selected node"
+    problem = InvalidField(PROFILES, ",".join(profiles), message, join_names(actual, "; "))
+    raise SettingsError("the profiles select no node", code="no-matching-node", problems=[problem])
+
+
+def _build_no_match_error(problems: Sequence[InvalidField]) -> SettingsError:
+    """Return the error for names, globs and profiles that match no node."""
+    patterns = [str(problem.value) for problem in problems if problem.path != PROFILES]
+    code = "no-matching-node"
     hint = None
-    if len(problems) == len(unknown) == 1 and not is_glob(unknown[0]):
-        command = format_command("add_node", unknown[0], profile="PROFILE", address="ADDRESS")
+    if len(patterns) < len(problems):
+        message = "the profiles select no node"
+    elif any(map(is_glob, patterns)):
+        message = "the names match no declared node"
+    elif len(patterns) > 1:
+        code = "node-not-declared"
+        message = "the pillar does not declare these nodes"
+    else:
+        code = "node-not-declared"
+        message = "the pillar does not declare this node"
+        command = format_command("add_node", patterns[0], profile="PROFILE", address="ADDRESS")
         hint = f"if the name is right, declare the node in the pillar, or by arguments: {command}"
     if any(str(problem.value).endswith((".yaml", ".yml")) for problem in problems):
         hint = "put the glob into quotes, otherwise the shell expands it to file names"
-    node = join_names(unknown) if unknown else None
-    return SettingsError(what, node=node, problems=problems, hint=hint)
+    node = join_names(patterns) if patterns else None
+    return SettingsError(message, code=code, node=node, problems=problems, hint=hint)

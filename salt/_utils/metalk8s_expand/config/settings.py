@@ -1,6 +1,6 @@
-"""Parse the operator's declaration strictly: return valid settings or report all problems.
+"""Parse the operator's declaration strictly, returning valid settings or reporting all problems.
 
-Complete the declaration with what the cluster says, and find contradictions between the two.
+``completion`` then fills in omitted values from the cluster's own configuration.
 """
 
 from __future__ import annotations
@@ -32,8 +32,11 @@ from metalk8s_expand.parsing.suggestions import suggest
 
 PILLAR = "metalk8s_expand"
 WRONG_ARGUMENTS = "the arguments are invalid; nothing was changed"
-# The remedy of a node without a version.
-NO_VERSION = f"set it here or in {PILLAR}:defaults:version: the cluster does not tell its own"
+
+MISSING_VERSION_HINT = (
+    f"set it here or in {PILLAR}:defaults:version: the cluster reports no version"
+)
+_FIX_HINT = "fix these problems, then run the same command again"
 MAX_PARALLEL_LIMIT = 100
 # Policy for a host without a declared host key: known_hosts must contain the key (known), or SSH
 # adds it there at the first connection (accept-new).
@@ -43,115 +46,132 @@ ACCEPT_NEW = "accept-new"
 
 @dataclass(frozen=True)
 class Settings:
-    """The parsed declaration: timeouts in seconds, nodes in their declared order.
+    """The parsed declaration. pillar/metalk8s_expand.schema.json describes each key in full."""
 
-    The version of a node is empty if the operator states none; ``complete`` completes it
-    and sets ``ca_minion``, the minion that signs the cluster's certificates, and ``cluster``, what
-    the master's files say about the cluster.
-    """
-
+    # The nodes by name, in declaration order. Until ``complete_settings`` has run, a node's version
+    # is empty unless the declaration sets one.
     nodes: Mapping[str, NodeSpec] = field(default_factory=dict)
-    terms: NodeDefaults = field(default_factory=NodeDefaults)
+    defaults: NodeDefaults = field(default_factory=NodeDefaults)
+    # How many hosts are prepared, or workers deployed, at a time.
     max_parallel: int = 10
+    # Seconds allowed for deploying one node.
     deploy_timeout: int = 1800
+    # Whether to suppress the disruptive parts of MetalK8s's deploy_node orchestration.
     adjust_deployment: bool = True
+    # Whether one node joins first when the new nodes outnumber the existing ones.
     canary: bool = True
+    # Seconds allowed for one SSH connection.
     ssh_timeout: int = 10
+    # How many hosts are contacted over SSH at a time.
     ssh_parallel: int = 32
+    # KNOWN or ACCEPT_NEW.
     host_keys: str = KNOWN
     pod_cidr: str | None = None
     service_cidr: str | None = None
+    # The minion that signs the cluster's certificates. Set by ``complete_settings``.
     ca_minion: str = ""
+    # The cluster's configuration according to the master's files. Set by ``complete_settings``.
     cluster: ClusterConfiguration | None = None
+    # The image for the Pods of ``probe=True``, or None for one that is already on the nodes.
     probe_image: str | None = None
+    # The preflight checks to skip on all nodes.
     skip: tuple[str, ...] = ()
     thresholds: Thresholds = field(default_factory=Thresholds)
+    # Additional preflight checks to skip, by node name.
     node_skip: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     etcd_snapshot: SnapshotSettings = field(default_factory=SnapshotSettings)
+    # How close to expiry a certificate may get before ``health`` warns or fails.
     certificates: Limits = field(default_factory=Limits)
 
     @property
     def key_directory(self) -> str:
-        return self.terms.key_directory
+        return self.defaults.key_directory
 
     def skipped(self, name: str) -> frozenset[str]:
         """Return the preflight checks that this node skips."""
         return frozenset((*self.skip, *self.node_skip.get(name, ())))
 
     def node(self, name: str) -> NodeSpec:
-        """Return the declared node; raise SettingsError that lists the declared names otherwise."""
+        """Return a declared node. Raises SettingsError if it is not declared."""
         return self.chosen([name])[0]
 
     def chosen(self, names: Iterable[str] | None) -> list[NodeSpec]:
-        """Return the nodes with these names in their declared order; None means all nodes.
+        """Return the named nodes in declaration order, or all nodes if ``names`` is None.
 
-        Raise SettingsError that lists the undeclared names.
+        Raises SettingsError that lists the names that are not declared.
         """
-        wanted = self.nodes.keys() if names is None else dict.fromkeys(names).keys()
-        unknown = [name for name in wanted if name not in self.nodes]
+        if names is None:
+            return list(self.nodes.values())
+        requested = dict.fromkeys(names)
+        unknown = [name for name in requested if name not in self.nodes]
         if unknown:
             problems = [
                 InvalidField(f"{PILLAR}:nodes", name, "is not declared", suggest(name, self.nodes))
                 for name in unknown
             ]
-            what = "this node" if len(unknown) == 1 else "these nodes"
+            subject = "this node" if len(unknown) == 1 else "these nodes"
             raise SettingsError(
-                f"the pillar does not declare {what}", node=", ".join(unknown), problems=problems
+                f"the pillar does not declare {subject}",
+                code="node-not-declared",
+                node=", ".join(unknown),
+                problems=problems,
             )
-        return [node for name, node in self.nodes.items() if name in wanted]
+        return [node for name, node in self.nodes.items() if name in requested]
 
 
 def parse(pillar: object) -> Settings:
-    """Return the settings of the ``metalk8s_expand`` pillar mapping.
+    """Parse the value of the pillar key ``metalk8s_expand``.
 
-    Raise SettingsError that lists all its problems.
+    Raises SettingsError that lists all problems.
     """
     settings, problems = parse_with_problems(pillar)
-    if error := build_error(problems):
+    if error := build_pillar_error(problems):
         raise error
     return settings
 
 
 def parse_valid(pillar: object) -> tuple[Settings, Problems]:
-    """Return the settings with the nodes whose own declaration is valid, and all problems.
+    """Parse the declaration and drop the nodes that are invalid. Also return all problems.
 
-    This is for what must work while a mistake is in the pillar: a mistake in one entry says
-    nothing about the others. Two nodes at one address are both left out.
+    This is for commands that must work despite a mistake in the pillar, since one bad entry says
+    nothing about the others. Two nodes with the same address are both dropped.
     """
     settings, problems = parse_with_problems(pillar)
     if not problems:
         return settings, problems
-    wrong = {tuple(problem.path.split(":")[1:3]) for problem in problems}
-    places = Counter(node.address for node in settings.nodes.values())
-    valid = {
-        name: node
-        for name, node in settings.nodes.items()
-        if places[node.address] == 1
-        and wrong.isdisjoint({("nodes", name), ("profiles", node.profile)})
-    }
+    # The second and third parts of a path identify the entry, for example ("nodes", "worker-1").
+    invalid_entries = {tuple(problem.path.split(":")[1:3]) for problem in problems}
+    address_counts = Counter(node.address for node in settings.nodes.values())
+    valid = {}
+    for name, node in settings.nodes.items():
+        if ("nodes", name) in invalid_entries or ("profiles", node.profile) in invalid_entries:
+            continue
+        if address_counts[node.address] == 1:
+            valid[name] = node
     return dataclasses.replace(settings, nodes=valid), problems
 
 
 def parse_with_problems(pillar: object) -> tuple[Settings, Problems]:
-    """Return the settings and all problems; with problems, some values are not as stated."""
+    """Return the settings and all problems. Invalid values are replaced with defaults."""
     problems: Problems = []
     reader = Reader(pillar, PILLAR, problems)
-    terms = parse_defaults(reader)
-    networks = _networks(reader.section("networks"))
+    defaults = parse_defaults(reader)
+    pod_cidr, service_cidr = _parse_networks(reader.section("networks"))
     entries = reader.section("nodes")
-    declared = {
-        name: parse_node(entries.section(name), name, terms)
-        for name in entries.keys(scalars.node_name)
-    }
+    nodes = {}
+    node_skip = {}
+    for name in entries.keys(scalars.node_name):
+        node, skipped_checks = parse_node(entries.section(name), name, defaults)
+        nodes[name] = node
+        if skipped_checks:
+            node_skip[name] = skipped_checks
     preflight = reader.section("preflight")
-    skip, limits = (
-        parse_skipped_checks(preflight),
-        thresholds.parse_thresholds(preflight.section("thresholds")),
-    )
+    skip = parse_skipped_checks(preflight)
+    limits = thresholds.parse_thresholds(preflight.section("thresholds"))
     preflight.finish()
     settings = Settings(
-        nodes={name: node for name, (node, _) in declared.items()},
-        terms=terms,
+        nodes=nodes,
+        defaults=defaults,
         max_parallel=reader.take(
             "max_parallel", scalars.integer(1, MAX_PARALLEL_LIMIT), Settings.max_parallel
         ),
@@ -165,59 +185,61 @@ def parse_with_problems(pillar: object) -> tuple[Settings, Problems]:
         ssh_timeout=reader.take("ssh_timeout", scalars.integer(1, 600), Settings.ssh_timeout),
         ssh_parallel=reader.take("ssh_parallel", scalars.integer(1, 256), Settings.ssh_parallel),
         host_keys=reader.take("host_keys", scalars.one_of(KNOWN, ACCEPT_NEW), KNOWN),
-        pod_cidr=networks["pod_cidr"],
-        service_cidr=networks["service_cidr"],
+        pod_cidr=pod_cidr,
+        service_cidr=service_cidr,
         probe_image=reader.take("probe_image", scalars.text, None),
         skip=skip,
         thresholds=limits,
-        node_skip={name: skipped for name, (_, skipped) in declared.items() if skipped},
+        node_skip=node_skip,
         etcd_snapshot=snapshot_policy.parse_settings(reader.section("etcd_snapshot")),
         certificates=expiry.parse_limits(reader.section("certificates")),
     )
     reader.finish()
-    _check_places(settings, f"{PILLAR}:nodes", settings.nodes, problems)
+    _validate_addresses(settings, f"{PILLAR}:nodes", settings.nodes, problems)
     return settings, problems
 
 
 def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) -> Settings:
-    """Return the settings plus one node that the pillar does not declare.
+    """Return the settings with an additional node that is declared by command arguments.
 
-    The arguments are the keys of a node in the pillar. Arguments that are None are ignored. A
-    declared node without any argument keeps its declaration.
+    ``overrides`` has the same keys as a node entry in the pillar, and None values are ignored. If
+    the pillar already declares the node, passing any override raises SettingsError.
     """
     given = {key: value for key, value in overrides.items() if value is not None}
     if name in settings.nodes and not given:
         return settings
     problems: Problems = []
     reader = Reader(given, f"add_node:{name}", problems)
-    reader.attempt("add_node", name, scalars.node_name, "")
-    node, skip = parse_node(reader, name, settings.terms)
+    reader.try_parse("add_node", name, scalars.node_name, "")
+    node, skip = parse_node(reader, name, settings.defaults)
     if not node.version and "version" not in reader:
-        reader.refuse("version", "is missing", NO_VERSION)
+        reader.refuse("version", "is missing", MISSING_VERSION_HINT)
     if name in settings.nodes:
-        remedy = "change it there, or omit the arguments"
-        twice = InvalidField(f"{PILLAR}:nodes", name, "is declared in the pillar", remedy)
-        # The pillar has the values that the arguments lack. What they have may be a typo.
-        typed = [problem for problem in problems if problem.value is not None]
-        raise_problems(WRONG_ARGUMENTS, [twice, *typed], name)
-    wider = dataclasses.replace(
+        hint = "change it there, or omit the arguments"
+        duplicate = InvalidField(f"{PILLAR}:nodes", name, "is declared in the pillar", hint)
+        # Do not report missing keys, which the pillar provides. Invalid ones may be typos.
+        invalid_arguments = [problem for problem in problems if problem.value is not None]
+        raise_problems(
+            WRONG_ARGUMENTS, [duplicate, *invalid_arguments], name, code="node-already-declared"
+        )
+    extended = dataclasses.replace(
         settings,
         nodes={**settings.nodes, name: dataclasses.replace(node, arguments=given)},
         node_skip={**settings.node_skip, name: skip},
     )
-    _check_places(wider, "add_node", [name], problems)
-    raise_problems(WRONG_ARGUMENTS, problems, name)
-    return wider
+    _validate_addresses(extended, "add_node", [name], problems)
+    raise_problems(WRONG_ARGUMENTS, problems, name, code="invalid-argument")
+    return extended
 
 
 def with_max_parallel(settings: Settings, value: object) -> Settings:
-    """Return the settings with another ``max_parallel`` for one run; None keeps the declared."""
+    """Return the settings with ``max_parallel`` overridden for one run, unless it is None."""
     if value is None:
         return settings
     problems: Problems = []
     reader = Reader({}, "max_parallel", problems)
-    number = reader.attempt(reader.path, value, scalars.integer(1, MAX_PARALLEL_LIMIT), 1)
-    raise_problems(WRONG_ARGUMENTS, problems)
+    number = reader.try_parse(reader.path, value, scalars.integer(1, MAX_PARALLEL_LIMIT), 1)
+    raise_problems(WRONG_ARGUMENTS, problems, code="invalid-argument")
     return dataclasses.replace(settings, max_parallel=number)
 
 
@@ -236,71 +258,69 @@ def warn_about_even_members(existing_members: int, settings: Settings) -> str | 
     )
 
 
-def _networks(reader: Reader) -> dict[str, str | None]:
-    networks = {key: reader.take(key, scalars.cidr, None) for key in ("pod_cidr", "service_cidr")}
-    pod, service = networks["pod_cidr"], networks["service_cidr"]
-    if pod and service and addresses.get_family(pod) != addresses.get_family(service):
-        reader.note(
-            reader.at("service_cidr"),
-            service,
-            f"is {addresses.get_family(service)}, but pod_cidr {pod} is"
-            f" {addresses.get_family(pod)}",
-            "write networks of one family",
-        )
+def _parse_networks(reader: Reader) -> tuple[str | None, str | None]:
+    """Return the declared Pod network and Service network."""
+    pod_cidr = reader.take("pod_cidr", scalars.cidr, None)
+    service_cidr = reader.take("service_cidr", scalars.cidr, None)
+    if pod_cidr and service_cidr:
+        pod_family = addresses.get_family(pod_cidr)
+        service_family = addresses.get_family(service_cidr)
+        if pod_family != service_family:
+            message = f"is {service_family}, but pod_cidr {pod_cidr} is {pod_family}"
+            hint = "write networks of one family"
+            reader.note(reader.at("service_cidr"), service_cidr, message, hint)
     reader.finish()
-    return networks
+    return pod_cidr, service_cidr
 
 
-def _check_places(settings: Settings, path: str, names: Iterable[str], problems: Problems) -> None:
-    """Check that each node has its own addresses and that none is inside a cluster network."""
-    chosen = set(names)
-    addresses_of = {name: node.address for name, node in settings.nodes.items()}
-    # An SSH host that is the node's address is not a second place.
-    ssh_places = {
+def _validate_addresses(
+    settings: Settings, path: str, names: Iterable[str], problems: Problems
+) -> None:
+    """Check that the named nodes have unique addresses outside the cluster's networks."""
+    names_to_check = set(names)
+    node_addresses = {name: node.address for name, node in settings.nodes.items()}
+    # An SSH host that equals the node's address is already covered by the address check.
+    ssh_endpoints = {
         name: f"{node.ssh.host} port {node.ssh.port}"
         for name, node in settings.nodes.items()
         if node.ssh.host != node.address
     }
-    for key, places in (("address", addresses_of), ("ssh:host", ssh_places)):
-        first: dict[str, str] = {}
-        for name, place in places.items():
-            owner = first.setdefault(place, name)
-            if owner != name and name in chosen and place:
-                remedy = f"{owner} already uses it: give each node its own"
-                problems.append(
-                    InvalidField(f"{path}:{name}:{key}", place, "is not unique", remedy)
-                )
+    for key, values in (("address", node_addresses), ("ssh:host", ssh_endpoints)):
+        first_user: dict[str, str] = {}
+        for name, value in values.items():
+            owner = first_user.setdefault(value, name)
+            if value and owner != name and name in names_to_check:
+                hint = f"{owner} already uses it: give each node its own"
+                problems.append(InvalidField(f"{path}:{name}:{key}", value, "is not unique", hint))
     for name, node in settings.nodes.items():
-        if name in chosen:
+        if name in names_to_check:
             problems.extend(find_network_problems(settings, f"{path}:{name}:address", node))
 
 
 def find_network_problems(settings: Settings, path: str, node: NodeSpec) -> Iterator[InvalidField]:
-    """Yield a problem for each cluster network of another family, or around the address."""
-    for title, network in (("Pod", settings.pod_cidr), ("Service", settings.service_cidr)):
+    """Yield a problem if the node's address is in a cluster network or of a different family."""
+    for label, network in (("Pod", settings.pod_cidr), ("Service", settings.service_cidr)):
         if not network or not node.address:
             continue
-        if problem := addresses.find_family_problem(node.address, title, network):
-            remedy = "use the host's address of that family, or correct metalk8s_expand:networks"
-            yield InvalidField(path, node.address, problem, remedy)
+        if problem := addresses.find_family_problem(node.address, label, network):
+            hint = "use the host's address of that family, or correct metalk8s_expand:networks"
+            yield InvalidField(path, node.address, problem, hint)
         if ipaddress.ip_address(node.address) in ipaddress.ip_network(network):
-            message = f"is inside the {title} network {network}"
+            message = f"is inside the {label} network {network}"
             yield InvalidField(path, node.address, message, "use the host's control-plane address")
 
 
-def raise_problems(message: str, problems: Problems, node: str | None = None) -> None:
-    """Raise SettingsError with the problems, if there are any."""
-    if error := build_error(problems, message, node):
-        raise error
+def raise_problems(
+    message: str, problems: Problems, node: str | None = None, *, code: str | None = None
+) -> None:
+    """Raise SettingsError if there are any problems."""
+    if problems:
+        raise SettingsError(message, code=code, node=node, problems=problems, hint=_FIX_HINT)
 
 
-def build_error(
-    problems: Problems,
-    message: str = "the pillar is invalid; nothing was changed",
-    node: str | None = None,
-) -> SettingsError | None:
-    """Return the error of these problems, or None without a problem."""
+def build_pillar_error(problems: Problems) -> SettingsError | None:
+    """Return the error for these problems in the pillar, or None if there are none."""
     if not problems:
         return None
-    hint = "fix these problems, then run the same command again"
-    return SettingsError(message, node=node, problems=problems, hint=hint)
+    message = "the pillar is invalid; nothing was changed"
+    return SettingsError(message, code="invalid-declaration", problems=problems, hint=_FIX_HINT)

@@ -6,6 +6,7 @@ BootstrapConfiguration, and ``metalk8s:cluster`` in the pillar of a master witho
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,8 @@ from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.sanitize import sanitize
 
+log = logging.getLogger(__name__)
+
 # MetalK8s mounts its BootstrapConfiguration read-only into its Salt master.
 DEFAULT_BOOTSTRAP_FILE = "/etc/metalk8s/bootstrap.yaml"
 # The external pillar of MetalK8s that serves this file; its argument is the path.
@@ -28,24 +31,29 @@ EXT_PILLAR = "metalk8s"
 def read_cluster_configuration(
     opts: Mapping[str, Any], pillar: Mapping[str, Any] | None = None
 ) -> ClusterConfiguration:
-    """Return what the files of this master say, without a request to the API.
+    """Read the cluster's configuration from this master's pillar and files, without the API.
 
-    ``pillar`` is the pillar of the master if the caller has it already.
+    Pass the master's ``pillar`` if it is already compiled.
     """
-    name = get_pillar_id(opts)
-    own = read_master_pillar(opts) if pillar is None else pillar
-    found = cluster_values.parse_pillar(own, name).with_fallback(_bootstrap_configuration(opts))
-    description = (own.get("metalk8s") or {}).get("cluster")
+    pillar_id = get_pillar_id(opts)
+    if pillar is None:
+        pillar = read_master_pillar(opts)
+    configuration = cluster_values.parse_pillar(pillar, pillar_id)
+    configuration = configuration.with_fallback(_read_bootstrap_file(_locate_bootstrap_file(opts)))
+    description = (pillar.get("metalk8s") or {}).get("cluster")
     if isinstance(description, Mapping):
-        found = found.with_fallback(cluster_values.parse_description(description, name))
-    return found
+        standalone = cluster_values.parse_description(description, pillar_id)
+        configuration = configuration.with_fallback(standalone)
+    log.debug(
+        "Read the cluster's configuration: keys %s, %d problems",
+        list(configuration.values),
+        len(configuration.problems),
+    )
+    return configuration
 
 
-def _bootstrap_configuration(opts: Mapping[str, Any]) -> ClusterConfiguration:
-    """Return what the file says that the external pillar names, or the one in the usual place."""
-    import yaml
-
-    path = DEFAULT_BOOTSTRAP_FILE
+def _locate_bootstrap_file(opts: Mapping[str, Any]) -> str:
+    """Return the path that MetalK8s's external pillar is configured with, or the default."""
     for entry in opts.get("ext_pillar") or ():
         argument = entry.get(EXT_PILLAR) if isinstance(entry, Mapping) else None
         if isinstance(argument, Mapping):
@@ -53,32 +61,44 @@ def _bootstrap_configuration(opts: Mapping[str, Any]) -> ClusterConfiguration:
         if isinstance(argument, list) and argument:
             argument = argument[0]
         if isinstance(argument, str) and argument:
-            path = argument
-            break
+            return argument
+    return DEFAULT_BOOTSTRAP_FILE
+
+
+def _read_bootstrap_file(path: str) -> ClusterConfiguration:
+    """Read a BootstrapConfiguration. A missing or empty file is not a problem."""
+    import yaml
+
+    log.debug("Reading the BootstrapConfiguration from %s", sanitize(path))
     try:
         document = yaml.safe_load(Path(path).read_text(encoding="utf-8"))
     except FileNotFoundError:
         return ClusterConfiguration()
     except yaml.YAMLError as error:
+        # The parser's own message would quote the line, which may contain a password.
         mark = getattr(error, "problem_mark", None)
-        # The message of the parser would quote the line, which may hold a password.
-        reason: object = "it is not YAML" + (f" at line {mark.line + 1}" if mark else "")
-    except (OSError, ValueError) as error:
-        reason = error.strerror if isinstance(error, OSError) else error
-    else:
-        if document is None:
-            return ClusterConfiguration()
-        return cluster_values.parse_bootstrap_file(document, path)
+        location = f" at line {mark.line + 1}" if mark else ""
+        return _describe_unreadable_file(path, f"it is not YAML{location}")
+    except OSError as error:
+        return _describe_unreadable_file(path, error.strerror)
+    except ValueError as error:
+        return _describe_unreadable_file(path, error)
+    if document is None:
+        return ClusterConfiguration()
+    return cluster_values.parse_bootstrap_file(document, path)
+
+
+def _describe_unreadable_file(path: str, reason: object) -> ClusterConfiguration:
     return ClusterConfiguration(problems=(f"{path} cannot be read: {sanitize(reason)}",))
 
 
 def read_raw_declaration(opts: Mapping[str, Any]) -> tuple[Settings, dict[str, Any]]:
-    """Return the declaration, and what the operator has written about each node, by its name.
+    """Return the parsed declaration, and the raw pillar entry of each node by name.
 
-    Raises SettingsError with all problems, or when there is no declaration.
+    Raises SettingsError if the declaration is missing or invalid.
     """
     pillar = read_master_pillar(opts)
-    declared = _parsed(pillar, opts)
+    declared = _parse_declaration(pillar, opts)
     entries = (pillar[PILLAR_KEY] or {}).get("nodes") or {}
     return declared, {str(name): entry for name, entry in entries.items()}
 
@@ -86,37 +106,41 @@ def read_raw_declaration(opts: Mapping[str, Any]) -> tuple[Settings, dict[str, A
 def read_valid_declaration(
     opts: Mapping[str, Any], master_id: str | None = None
 ) -> tuple[Settings, Mapping[str, Any], SettingsError | None]:
-    """Return the valid part of the declaration, the master's pillar, and the error of its mistakes.
+    """Return the valid part of the declaration, the master's pillar, and any error in either.
 
-    For what must work while a mistake is in the pillar.
+    This is for commands that must work despite a mistake in the pillar.
     """
     compiled = compile_pillar(opts, master_id)
     valid, problems = settings.parse_valid(compiled.data.get(PILLAR_KEY))
-    return valid, compiled.data, compiled.error or settings.build_error(problems)
+    return valid, compiled.data, compiled.error or settings.build_pillar_error(problems)
 
 
 def build_missing_declaration_error(opts: Mapping[str, Any]) -> SettingsError:
-    """Return the error of a pillar without the key of the declaration."""
+    """Return the error for a pillar that has no declaration."""
     return SettingsError(
         f"the pillar of {get_pillar_id(opts)} has no key {PILLAR_KEY}",
+        code="declaration-missing",
         hint="declare the nodes there; the example pillar/metalk8s_expand.sls has every key",
     )
 
 
 def read_complete_declaration(
-    opts: Mapping[str, Any], version: Callable[[], SourcedValue | None]
+    opts: Mapping[str, Any], read_version: Callable[[], SourcedValue | None]
 ) -> Settings:
-    """Return the declaration with the cluster's values where the operator states none.
+    """Return the declaration, with omitted values filled in from the cluster.
 
-    ``version`` returns the version that the API tells. Raises SettingsError as
-    ``written_declaration``, and when the declaration contradicts the cluster.
+    ``read_version`` gets the cluster's version from the API. Raises SettingsError if the
+    declaration is missing, is invalid or contradicts the cluster.
     """
     pillar = read_master_pillar(opts)
-    declared, known = _parsed(pillar, opts), read_cluster_configuration(opts, pillar)
-    return complete_settings(declared, known, version)
+    declared = _parse_declaration(pillar, opts)
+    cluster = read_cluster_configuration(opts, pillar)
+    return complete_settings(declared, cluster, read_version)
 
 
-def _parsed(pillar: Mapping[str, Any], opts: Mapping[str, Any]) -> Settings:
+def _parse_declaration(pillar: Mapping[str, Any], opts: Mapping[str, Any]) -> Settings:
     if PILLAR_KEY not in pillar:
         raise build_missing_declaration_error(opts)
-    return settings.parse(pillar[PILLAR_KEY])
+    declared = settings.parse(pillar[PILLAR_KEY])
+    log.debug("The pillar declares %d nodes", len(declared.nodes))
+    return declared

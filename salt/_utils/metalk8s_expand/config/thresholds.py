@@ -1,4 +1,4 @@
-"""Preflight thresholds and time limits: the numbers that an operator can set, with defaults."""
+"""The preflight thresholds and timeouts that an operator can set, with their defaults."""
 
 from __future__ import annotations
 
@@ -10,97 +10,109 @@ from metalk8s_expand.nodes.roles import DECLARABLE, ETCD, INFRA, MASTER, NODE, R
 from metalk8s_expand.parsing import scalars
 from metalk8s_expand.parsing.reader import Reader
 
-LARGE = 1_000_000_000
+MAX_SIZE = 1_000_000_000
 
 
-def _number(default: int, least: int, most: int, meaning: str) -> int:
-    """Define a number that the pillar may set within these limits."""
-    return field(default=default, metadata={"range": (least, most), "meaning": meaning})
+def _define_threshold(default: int, minimum: int, maximum: int, description: str) -> int:
+    """Define a field that the pillar may set to a number in this range."""
+    return field(
+        default=default, metadata={"range": (minimum, maximum), "description": description}
+    )
 
 
-def _by_role(defaults: Mapping[str, int], least: int, most: int, meaning: str) -> Mapping[str, int]:
-    """Define a number for each role. The largest among the node's roles applies."""
+def _define_role_threshold(
+    defaults: Mapping[str, int], minimum: int, maximum: int, description: str
+) -> Mapping[str, int]:
+    """Define a field with one number per role. A node must meet the largest among its roles."""
     return field(
         default_factory=lambda: dict(defaults),
-        metadata={"range": (least, most), "meaning": meaning},
+        metadata={"range": (minimum, maximum), "description": description},
     )
 
 
 @dataclass(frozen=True)
 class Thresholds:
-    """Thresholds by name; the name ends with the unit.
+    """The values under ``preflight:thresholds``. Each name ends with its unit.
 
-    ``docs/generate.py`` writes them into the schema, the example and the reference.
+    ``docs/generate.py`` copies them into the schema, the example pillar and the reference.
     """
 
-    clock_skew_s: int = _number(
+    clock_skew_s: int = _define_threshold(
         5,
         1,
         3_600,
-        "Seconds between the host's clock and the master's, and the median of all hosts.",
+        "Maximum seconds by which a host's clock may differ from the master's, and from the median"
+        " of all hosts.",
     )
-    cpus: Mapping[str, int] = _by_role(
-        {MASTER: 2, ETCD: 2, INFRA: 1, NODE: 1, REGISTRY: 1}, 1, 4_096, "Processors, by role."
+    cpus: Mapping[str, int] = _define_role_threshold(
+        {MASTER: 2, ETCD: 2, INFRA: 1, NODE: 1, REGISTRY: 1}, 1, 4_096, "Minimum CPUs, by role."
     )
-    memory_mb: Mapping[str, int] = _by_role(
+    memory_mb: Mapping[str, int] = _define_role_threshold(
         {MASTER: 1_700, ETCD: 900, INFRA: 900, NODE: 900, REGISTRY: 900},
         0,
-        LARGE,
-        "Megabytes of memory, by role.",
+        MAX_SIZE,
+        "Minimum memory in megabytes, by role.",
     )
-    disk_mb: Mapping[str, int] = _by_role(
+    disk_mb: Mapping[str, int] = _define_role_threshold(
         dict.fromkeys(DECLARABLE, 5_000),
         0,
-        LARGE,
-        "Free megabytes where images, Pods and etcd's data will be, by role.",
+        MAX_SIZE,
+        "Minimum free space in megabytes for images, Pods and etcd data, by role.",
     )
-    disk_inodes: int = _number(50_000, 0, LARGE, "Free inodes, where the file system counts them.")
-    fsync_warning_ms: int = _number(
+    disk_inodes: int = _define_threshold(
+        50_000, 0, MAX_SIZE, "Minimum free inodes, on file systems that report them."
+    )
+    fsync_warning_ms: int = _define_threshold(
         10,
         1,
         60_000,
-        "Milliseconds within which 99 of 100 writes are on the disk. A slower disk is a warning."
-        " etcd advises 10.",
+        "99th percentile of fsync latency, in milliseconds, above which preflight warns."
+        " etcd recommends 10.",
     )
-    fsync_error_ms: int = _number(
+    fsync_error_ms: int = _define_threshold(
         100,
         1,
         60_000,
-        "Milliseconds as above. A slower disk is an error. 100 is the interval of etcd's heartbeat."
-        " Not below `fsync_warning_ms`.",
+        "The same latency above which preflight fails. 100 is etcd's heartbeat interval."
+        " Must be at least `fsync_warning_ms`.",
     )
-    connect_timeout_s: int = _number(
+    connect_timeout_s: int = _define_threshold(
         3,
         1,
         60,
-        "Seconds for one connection: `dns`, `api`, `artifacts`, `salt-master`, `etcd-peers`.",
+        "Timeout in seconds for each connection of the checks `dns`, `api`, `artifacts`,"
+        " `salt-master` and `etcd-peers`.",
     )
-    etcd_window_s: int = _number(
-        10, 1, 60, "Seconds for which a new member listens for the others: `etcd-inbound`."
+    etcd_window_s: int = _define_threshold(
+        10,
+        1,
+        60,
+        "Seconds that a new etcd host listens for the other members in the check `etcd-inbound`.",
     )
-    probe_timeout_s: int = _number(
-        20, 5, 120, "Seconds for the whole probe of a host. Longer than the two before it."
+    probe_timeout_s: int = _define_threshold(
+        20,
+        5,
+        120,
+        "Timeout in seconds for probing one host. Must exceed `connect_timeout_s` and"
+        " `etcd_window_s`.",
     )
 
 
 # The smallest and the largest value that the pillar may set for each number.
 RANGES: Mapping[str, tuple[int, int]] = {
-    item.name: item.metadata["range"] for item in fields(Thresholds)
+    threshold.name: threshold.metadata["range"] for threshold in fields(Thresholds)
 }
 DESCRIPTIONS: Mapping[str, str] = {
-    item.name: item.metadata["meaning"] for item in fields(Thresholds)
+    threshold.name: threshold.metadata["description"] for threshold in fields(Thresholds)
 }
 
 
 def parse_thresholds(reader: Reader) -> Thresholds:
-    """Return the thresholds of ``preflight: thresholds``, with defaults for missing keys.
-
-    The reader notes problems.
-    """
-    plain = Thresholds()
+    """Parse ``preflight:thresholds``, using the defaults for missing keys."""
+    defaults = Thresholds()
     values: dict[str, Any] = {}
     for key, limits in RANGES.items():
-        default = getattr(plain, key)
+        default = getattr(defaults, key)
         if isinstance(default, Mapping):
             section = reader.section(key)
             values[key] = {
@@ -112,21 +124,31 @@ def parse_thresholds(reader: Reader) -> Thresholds:
             values[key] = reader.take(key, scalars.integer(*limits), default)
     reader.finish()
     thresholds = Thresholds(**values)
-    contradictions = []
-    if thresholds.fsync_error_ms < thresholds.fsync_warning_ms:
-        remedy = f"write at least {thresholds.fsync_warning_ms}, the value of fsync_warning_ms"
-        contradictions.append(("fsync_error_ms", "is smaller than fsync_warning_ms", remedy))
-    # The probe must finish its waits early enough to send its answer in time.
-    for key in ("connect_timeout_s", "etcd_window_s"):
-        if getattr(thresholds, key) >= thresholds.probe_timeout_s:
-            remedy = f"write less than {thresholds.probe_timeout_s}, the value of probe_timeout_s"
-            problem = "is not shorter than the time limit of the probe"
-            contradictions.append((key, problem, remedy))
-    for key, problem, remedy in contradictions:
-        reader.note(reader.at(key), getattr(thresholds, key), problem, remedy)
+    _validate_consistency(thresholds, reader)
     return thresholds
 
 
+def _validate_consistency(thresholds: Thresholds, reader: Reader) -> None:
+    """Record a problem for thresholds that contradict each other."""
+    if thresholds.fsync_error_ms < thresholds.fsync_warning_ms:
+        reader.note(
+            reader.at("fsync_error_ms"),
+            thresholds.fsync_error_ms,
+            "is smaller than fsync_warning_ms",
+            f"write at least {thresholds.fsync_warning_ms}, the value of fsync_warning_ms",
+        )
+    # The probe must finish waiting early enough to send its response in time.
+    for key in ("connect_timeout_s", "etcd_window_s"):
+        timeout_s = getattr(thresholds, key)
+        if timeout_s >= thresholds.probe_timeout_s:
+            reader.note(
+                reader.at(key),
+                timeout_s,
+                "is not shorter than the time limit of the probe",
+                f"write less than {thresholds.probe_timeout_s}, the value of probe_timeout_s",
+            )
+
+
 def get_largest(by_role: Mapping[str, int], roles: Iterable[str]) -> int:
-    """Return the largest value among these roles; a role that is not declarable counts as 0."""
+    """Return the largest value among these roles. A role without a value counts as 0."""
     return max((by_role.get(role, 0) for role in roles), default=0)

@@ -1,7 +1,6 @@
-"""Addresses of both families: canonical text, ``host:port``, URLs and comparison.
+"""Parse, compare and format IPv4 and IPv6 addresses, ``host:port`` pairs and URLs.
 
-Every other module builds and compares addresses with these functions, so that an IPv6 address works
-wherever an IPv4 address does.
+All other modules use these functions, so that an IPv6 address works wherever an IPv4 address does.
 """
 
 from __future__ import annotations
@@ -21,10 +20,10 @@ _URL = re.compile(
 
 
 def parse_address(text: object) -> Address | None:
-    """Return the IP address in a text, with or without brackets; None for any other text.
+    """Parse an IP address, with or without brackets. Return None if it is not one.
 
-    An IPv4 address that is written as IPv6 (``::ffff:10.0.0.1``) is the IPv4 address: clients of
-    TLS and the kernel treat both as the same.
+    An IPv4-mapped address (``::ffff:10.0.0.1``) is returned as IPv4, because TLS clients and the
+    kernel treat the two as the same.
     """
     bare = str(text)
     if bare.startswith("[") and bare.endswith("]"):
@@ -37,7 +36,7 @@ def parse_address(text: object) -> Address | None:
 
 
 def canonicalize(host: str) -> str:
-    """Return the canonical text of an IP address without brackets; any other text unchanged.
+    """Return an IP address in canonical form without brackets. Return anything else unchanged.
 
     ``FD00:0::0011`` and ``[fd00::11]`` both become ``fd00::11``.
     """
@@ -50,28 +49,30 @@ def is_ipv6(host: str) -> bool:
 
 
 def get_family(host: str) -> str:
-    """Return ``IPv4`` or ``IPv6`` for an address or a network, an empty text for a name."""
+    """Return ``IPv4`` or ``IPv6`` for an address or network, or an empty string for a hostname."""
     address = parse_address(host.partition("/")[0])
     if address is None:
         return ""
     return IPV6 if address.version == 6 else IPV4
 
 
-def find_family_problem(address: str, title: str, network: str) -> str | None:
-    """Return why a node's address does not fit the Pod or Service network, None if it fits.
+def find_family_problem(address: str, network_label: str, network: str) -> str | None:
+    """Return a message if a node's address and a cluster network differ in IP family.
 
-    An API server refuses to start at an address of another family than the Service network, and
-    kube-proxy serves the family of its node's address only.
+    ``network_label`` is "Pod" or "Service". An API server does not start on an address of a
+    different family than the Service network, and kube-proxy only serves the family of its node's
+    address.
     """
-    own, wanted = get_family(address), get_family(network)
-    if not own or not wanted or own == wanted:
+    address_family = get_family(address)
+    network_family = get_family(network)
+    if not address_family or not network_family or address_family == network_family:
         return None
-    return f"is {own}, but the {title} network {network} is {wanted}"
+    return f"is {address_family}, but the {network_label} network {network} is {network_family}"
 
 
 def join_host_port(host: str, port: int | str) -> str:
     """Return ``host:port``, with brackets around an IPv6 address: ``[fd00::11]:2379``."""
-    return f"{_bracketed(host)}:{port}"
+    return f"{_format_url_host(host)}:{port}"
 
 
 def format_url(scheme: str, host: str, port: int | str) -> str:
@@ -80,13 +81,13 @@ def format_url(scheme: str, host: str, port: int | str) -> str:
 
 
 def canonicalize_url(text: str) -> str:
-    """Return a URL with the canonical text of its address; any other text unchanged."""
+    """Put the IP address in a URL into canonical form. Return anything else unchanged."""
     match = _URL.fullmatch(text)
     if match is None or parse_address(match["host"]) is None:
         return text
-    return f"{match['scheme']}{_bracketed(match['host'])}{match['rest']}"
+    return f"{match['scheme']}{_format_url_host(match['host'])}{match['rest']}"
 
 
-def _bracketed(host: str) -> str:
+def _format_url_host(host: str) -> str:
     bare = canonicalize(host)
     return f"[{bare}]" if ":" in bare else bare

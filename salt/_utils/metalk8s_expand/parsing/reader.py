@@ -1,7 +1,4 @@
-"""Check data of others before any code relies on it, and name each problem by its path.
-
-The data is a mapping of the declaration, or the answer of another machine.
-"""
+"""Read a mapping from the declaration key by key, collecting every problem with its path."""
 
 from __future__ import annotations
 
@@ -16,49 +13,55 @@ from metalk8s_expand.redaction import redact_value
 D = TypeVar("D")
 T = TypeVar("T")
 
-
 Problems = list[InvalidField]
 
 
 class Reader:
-    """A mapping at a path; each key that the caller never takes is an unknown key.
+    """Parses the values of one mapping. Problems are appended to ``problems``, not raised.
 
-    A key without a value is as absent: an editor leaves ``nodes:`` after the removal of the last
-    node.
+    Call ``take``, ``take_list`` or ``section`` for every supported key, then ``finish`` to report
+    the remaining keys as unknown.
+
+    A key whose value is null counts as absent: removing the last node leaves a bare ``nodes:``.
     """
 
     def __init__(self, value: object, path: str, problems: Problems) -> None:
         self.path = path
         self.problems = problems
-        self._items = value if isinstance(value, Mapping) else {}
-        self._known: set[str] = set()
+        self._mapping = value if isinstance(value, Mapping) else {}
+        self._supported_keys: set[str] = set()
         if value is not None and not isinstance(value, Mapping):
             self.note(path, value, "is not a mapping", "write keys and values below it")
 
     def __contains__(self, key: str) -> bool:
-        return self._items.get(key) is not None
+        return self._mapping.get(key) is not None
 
     def __getitem__(self, key: str) -> object:
-        return self._items.get(key)
+        return self._mapping.get(key)
 
     def at(self, key: object) -> str:
+        """Return the full pillar path of a key in this mapping."""
         return f"{self.path}:{key}"
 
-    def note(self, path: str, value: object, message: str, remedy: str) -> None:
-        self.problems.append(InvalidField(path, value, message, remedy))
+    def note(self, path: str, value: object, message: str, hint: str) -> None:
+        """Record a problem at any path."""
+        self.problems.append(InvalidField(path, value, message, hint))
 
-    def refuse(self, key: str, message: str, remedy: str) -> None:
-        """Note a problem of the value of a key; the value is None if the key is absent."""
-        self.note(self.at(key), self._items.get(key), message, remedy)
+    def refuse(self, key: str, message: str, hint: str) -> None:
+        """Record a problem with a key of this mapping, which may be absent."""
+        self.note(self.at(key), self._mapping.get(key), message, hint)
 
     def take(self, key: str, parse: Callable[[object], T], default: D) -> T | D:
-        """Return the parsed value; the default if the key is absent or its value is invalid."""
-        self._known.add(key)
+        """Parse the value of a key. Return ``default`` if it is absent or invalid."""
+        self._supported_keys.add(key)
         if key not in self:
             return default
-        return self.attempt(self.at(key), self._items[key], parse, default)
+        return self.try_parse(self.at(key), self._mapping[key], parse, default)
 
-    def attempt(self, path: str, value: object, parse: Callable[[object], T], default: D) -> T | D:
+    def try_parse(
+        self, path: str, value: object, parse: Callable[[object], T], default: D
+    ) -> T | D:
+        """Parse a value. If it is invalid, record the problem and return ``default``."""
         try:
             return parse(value)
         except InvalidValueError as error:
@@ -66,38 +69,40 @@ class Reader:
             return default
 
     def section(self, key: str) -> Reader:
-        """Return the reader of the mapping below a key; it is empty if the key is absent."""
-        self._known.add(key)
-        return Reader(self._items.get(key), self.at(key), self.problems)
+        """Return a reader for the nested mapping under a key. It is empty if the key is absent."""
+        self._supported_keys.add(key)
+        return Reader(self._mapping.get(key), self.at(key), self.problems)
 
     def keys(self, parse: Callable[[object], str]) -> list[str]:
-        """Return the valid keys of a mapping with free keys."""
-        parsed = [self.attempt(self.at(key), key, parse, None) for key in self._items]
+        """Parse keys that the operator chooses, such as node names. Return the valid ones."""
+        parsed = [self.try_parse(self.at(key), key, parse, None) for key in self._mapping]
         return [key for key in parsed if key is not None]
 
     def take_list(self, key: str, parse: Callable[[object], T]) -> tuple[T, ...]:
-        """Return the parsed items of a list without invalid items; () if the key is absent."""
-        self._known.add(key)
-        items = [] if key not in self else self._items[key]
-        if not isinstance(items, (list, tuple)):
-            self.note(self.at(key), items, "is not a list", "write a list, one item per '-'")
+        """Parse the list under a key and return its valid elements. Duplicates are a problem."""
+        self._supported_keys.add(key)
+        if key not in self:
+            return ()
+        elements = self._mapping[key]
+        if not isinstance(elements, (list, tuple)):
+            self.note(self.at(key), elements, "is not a list", "write a list, one item per '-'")
             return ()
         parsed = [
-            self.attempt(f"{self.at(key)}:{index}", item, parse, None)
-            for index, item in enumerate(items)
+            self.try_parse(f"{self.at(key)}:{index}", element, parse, None)
+            for index, element in enumerate(elements)
         ]
-        for index, item in enumerate(items):
-            # Two spellings of one word are the same item.
+        for index, element in enumerate(elements):
+            # Compare parsed strings too, to catch two spellings of the same word.
             is_same_word = isinstance(parsed[index], str) and parsed[index] in parsed[:index]
-            if is_same_word or item in items[:index]:
-                self.note(self.at(key), item, "appears twice", "keep one of them")
+            if is_same_word or element in elements[:index]:
+                self.note(self.at(key), element, "appears twice", "keep one of them")
         return tuple(value for value in parsed if value is not None)
 
     def finish(self) -> None:
-        """Note a problem for each key that the caller did not take."""
-        for key in self._items:
-            if key not in self._known:
-                # Without a space after its colon, YAML makes a password a part of the key.
-                shown = redact_value(key) if isinstance(key, str) else key
-                remedy = suggest(shown, sorted(self._known))
-                self.note(self.at(shown), shown, "is an unknown key", remedy)
+        """Report each key that was not read as unknown."""
+        for key in self._mapping:
+            if key not in self._supported_keys:
+                # Without a space after the colon, YAML makes a password part of the key.
+                safe_key = redact_value(key) if isinstance(key, str) else key
+                hint = suggest(safe_key, sorted(self._supported_keys))
+                self.note(self.at(safe_key), safe_key, "is an unknown key", hint)

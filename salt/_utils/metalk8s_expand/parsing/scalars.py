@@ -1,4 +1,8 @@
-"""Strict parsers of scalars, shared by the pillar, the arguments and the annotations."""
+"""Strict parsers for scalar values in the pillar, in arguments and in annotations.
+
+Each parser is named for the type that it accepts, so that calls read like a schema:
+``reader.take("port", scalars.port, 22)``. It returns the parsed value or raises InvalidValueError.
+"""
 
 from __future__ import annotations
 
@@ -14,28 +18,28 @@ Parser = Callable[[object], str]
 
 _LABEL = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?"
 _SUBDOMAIN = re.compile(rf"{_LABEL}(\.{_LABEL})*")
-_QUALIFIED = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
-# A host's name may have an underscore, which a node's name may not, and a final dot.
+_QUALIFIED_NAME = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
+# Unlike a node name, a hostname may contain underscores and end with a dot.
 _HOST_LABEL = r"[a-z0-9_]([-a-z0-9_]*[a-z0-9_])?"
 _HOST = re.compile(rf"(?i){_HOST_LABEL}(\.{_HOST_LABEL})*\.?")
-# What ssh accepts as an account: no option, and nothing that the shell of salt-ssh replaces.
+# A user name must not look like an ssh option, or contain anything that salt-ssh's shell expands.
 _USER = re.compile(r"[A-Za-z0-9_.][A-Za-z0-9_.@+-]{0,127}")
 _PATH = re.compile(r"/[A-Za-z0-9._@+-][A-Za-z0-9._/@+-]*")
 _HOST_KEY_TYPE = re.compile(r"ssh-(ed25519|rsa)|ecdsa-sha2-nistp(256|384|521)|sk-[a-z0-9@.-]+")
-# The number of fields of a key, its type included; three for other types.
-_KEY_FIELDS = {"ssh-ed25519": 2, "sk-ecdsa-sha2-nistp256@openssh.com": 4}
+# How many fields a public key has, including its type. All other types have three.
+_KEY_FIELD_COUNTS = {"ssh-ed25519": 2, "sk-ecdsa-sha2-nistp256@openssh.com": 4}
 _TRUE = ("true", "yes", "on")
 _FALSE = ("false", "no", "off")
 # The kubelet writes its name to the label kubernetes.io/hostname, and a label's value has at most
 # 63 characters.
-MAX_NAME = 63
+MAX_NAME_LENGTH = 63
 # Certificates and resolvers already use these names: the certificate of a node with such a name
 # would be valid for the API server too.
 RESERVED_NAMES = ("kubernetes", "localhost")
 
 
 class InvalidValueError(ValueError):
-    """A value that its parser refuses; ``remedy`` states what to write instead."""
+    """A parser rejected a value. ``remedy`` says what to write instead."""
 
     def __init__(self, message: str, remedy: str) -> None:
         super().__init__(message)
@@ -43,26 +47,30 @@ class InvalidValueError(ValueError):
         self.remedy = remedy
 
 
-def _refuse_other_type(value: object, what: str) -> None:
-    """Raise Invalid if YAML has read the plain text of a value as another type.
+def _reject_yaml_conversion(value: object, expected: str) -> None:
+    """Raise InvalidValueError if YAML has turned an unquoted string into another type.
 
-    The text itself is lost by then, so the remedy shows how YAML reads such texts.
+    The original spelling is lost by now, so the hint gives examples of such conversions.
     """
     if isinstance(value, bool):
-        kind, read = "true or false", "on, yes and true as True, and off, no and false as False"
+        actual = "true or false"
+        examples = "on, yes and true as True, and off, no and false as False"
     elif isinstance(value, (int, float)):
-        kind, read = "a number", "010 as 8, 22:22 as 1342 and 1.10 as 1.1"
+        actual = "a number"
+        examples = "010 as 8, 22:22 as 1342 and 1.10 as 1.1"
     elif hasattr(value, "isoformat"):
-        kind, read = "a date", "2026-01-31 as one"
+        actual = "a date"
+        examples = "2026-01-31 as one"
     else:
         return
     raise InvalidValueError(
-        f"is {kind} to YAML, not {what}", f"write it in quotes: YAML reads {read}"
+        f"is {actual} to YAML, not {expected}", f"write it in quotes: YAML reads {examples}"
     )
 
 
 def text(value: object) -> str:
-    _refuse_other_type(value, "a string")
+    """Parse a string that is not blank."""
+    _reject_yaml_conversion(value, "a string")
     if not isinstance(value, str) or not value.strip():
         raise InvalidValueError(
             "is not a string", "write a non-empty string, quoted if it looks like a number"
@@ -80,7 +88,7 @@ def boolean(value: object) -> bool:
 
 
 def integer(low: int, high: int) -> Callable[[object], int]:
-    """Return a parser of whole numbers from ``low`` to ``high``, both included."""
+    """Return a parser for integers from ``low`` to ``high``, inclusive."""
 
     def parse(value: object) -> int:
         if isinstance(value, bool) or not isinstance(value, int):
@@ -95,14 +103,14 @@ def integer(low: int, high: int) -> Callable[[object], int]:
 
 
 def find_word(value: object, words: Iterable[str]) -> str | None:
-    """Return the word of a closed set that the value spells, in any case, or None."""
+    """Return the one of ``words`` that equals the value, ignoring case, or None."""
     if not isinstance(value, str):
         return None
     return next((word for word in words if word.lower() == value.lower()), None)
 
 
 def one_of(*words: str) -> Parser:
-    """Return a parser that accepts only these words, in any case."""
+    """Return a parser that accepts only these words, ignoring case."""
 
     def parse(value: object) -> str:
         word = find_word(value, words)
@@ -125,11 +133,15 @@ def port_text(value: object) -> int:
 
 def node_name(value: object) -> str:
     """Parse a node name as the kubelet registers it: RFC 1123 in lower case, 63 characters."""
-    _refuse_other_type(value, "a node name")
-    if not isinstance(value, str) or len(value) > MAX_NAME or not _SUBDOMAIN.fullmatch(value):
+    _reject_yaml_conversion(value, "a node name")
+    if (
+        not isinstance(value, str)
+        or len(value) > MAX_NAME_LENGTH
+        or not _SUBDOMAIN.fullmatch(value)
+    ):
         raise InvalidValueError(
             "is not a node name",
-            f"use lower-case letters, digits, '-' and '.' (RFC 1123), at most {MAX_NAME}"
+            f"use lower-case letters, digits, '-' and '.' (RFC 1123), at most {MAX_NAME_LENGTH}"
             " characters",
         )
     if value.partition(".")[0] in RESERVED_NAMES:
@@ -140,11 +152,11 @@ def node_name(value: object) -> str:
 
 
 def host(value: object) -> str:
-    """Parse the IP address or DNS name that SSH connects to; an address becomes canonical."""
+    """Parse the IP address or DNS name that SSH connects to. An address is canonicalized."""
     name = text(value)
     if _is_address(name):
         return addresses.canonicalize(name)
-    # Resolvers take a text of digits and dots for an IPv4 address.
+    # Resolvers treat any string of digits and dots as an IPv4 address.
     if len(name) <= 253 and _HOST.fullmatch(name) and not re.fullmatch(r"[0-9.]+", name):
         return name
     raise InvalidValueError(
@@ -155,15 +167,15 @@ def host(value: object) -> str:
 
 def address(value: object) -> str:
     """Parse the control-plane IP of a host and return its canonical form."""
-    _refuse_other_type(value, "an IP address")
-    if _is_several(value):
+    _reject_yaml_conversion(value, "an IP address")
+    if _has_multiple_values(value):
         raise InvalidValueError(
             "names several addresses",
             "write the address in the control-plane network: dual stack is not supported",
         )
-    parsed = (
-        addresses.parse_address(value) if isinstance(value, str) and _is_address(value) else None
-    )
+    parsed = None
+    if isinstance(value, str) and _is_address(value):
+        parsed = addresses.parse_address(value)
     if parsed is None:
         raise InvalidValueError(
             "is not an IP address",
@@ -177,7 +189,8 @@ def address(value: object) -> str:
 
 
 def cidr(value: object) -> str:
-    if _is_several(value):
+    """Parse one network in CIDR notation and return its canonical form."""
+    if _has_multiple_values(value):
         raise InvalidValueError(
             "names several networks", "write one of either family: dual stack is not supported"
         )
@@ -191,57 +204,58 @@ def cidr(value: object) -> str:
         ) from None
 
 
-def _text_of(pattern: re.Pattern[str], what: str, remedy: str) -> Parser:
-    """Return a parser that accepts only texts of this pattern."""
+def _build_pattern_parser(pattern: re.Pattern[str], expected: str, hint: str) -> Parser:
+    """Return a parser that accepts only strings that match the pattern."""
 
     def parse(value: object) -> str:
-        _refuse_other_type(value, what)
+        _reject_yaml_conversion(value, expected)
         if not isinstance(value, str) or not pattern.fullmatch(value):
-            raise InvalidValueError(f"is not {what}", remedy)
+            raise InvalidValueError(f"is not {expected}", hint)
         return value
 
     return parse
 
 
-user = _text_of(
+user = _build_pattern_parser(
     _USER,
     "a user name",
     "write the name of an account, such as root, jane.doe or jane@example.com",
 )
-# It is the value of a label, too.
-version = _text_of(_QUALIFIED, "a version", "write it quoted, as '2.0.0-dev'")
-label_value = _text_of(
-    re.compile(f"({_QUALIFIED.pattern})?"),
+# The version must also be a valid label value.
+version = _build_pattern_parser(_QUALIFIED_NAME, "a version", "write it quoted, as '2.0.0-dev'")
+label_value = _build_pattern_parser(
+    re.compile(f"({_QUALIFIED_NAME.pattern})?"),
     "a label value",
     "write a string of at most 63 letters, digits, '-', '_', '.', in quotes",
 )
 
 
 def host_key(value: object) -> str:
-    """Parse an SSH public key, and drop its comment and what known_hosts has before it.
+    """Parse an SSH public key into ``TYPE BASE64``, dropping its comment and known_hosts prefix.
 
-    An editor may have wrapped the key, and YAML reads the end of a line as a blank.
+    The key may contain spaces: an editor may have wrapped it, and YAML folds line breaks into
+    spaces.
     """
-    remedy = "write the line of /etc/ssh/ssh_host_ed25519_key.pub"
+    hint = "write the line of /etc/ssh/ssh_host_ed25519_key.pub"
     words = value.split() if isinstance(value, str) else []
     while words and not _HOST_KEY_TYPE.fullmatch(words[0]):
         del words[0]
     if len(words) < 2:
-        raise InvalidValueError("is not an SSH public key", remedy)
+        raise InvalidValueError("is not an SSH public key", hint)
     key = ""
     for word in words[1:]:
         key += word
-        if _is_whole_key(words[0], key):
+        if _is_complete_key(words[0], key):
             return f"{words[0]} {key}"
     raise InvalidValueError(
-        "is a part of an SSH public key, or damaged", f"{remedy}, with all characters"
+        "is a part of an SSH public key, or damaged", f"{hint}, with all characters"
     )
 
 
-def _is_whole_key(kind: str, text: str) -> bool:
-    """Return whether a text in Base64 has all fields of a key: each a length and its bytes."""
+def _is_complete_key(key_type: str, encoded: str) -> bool:
+    """Return whether the Base64 data has all the length-prefixed fields of this key type."""
     try:
-        data = base64.b64decode(text, validate=True)
+        data = base64.b64decode(encoded, validate=True)
     except ValueError:
         return False
     fields = []
@@ -251,13 +265,13 @@ def _is_whole_key(kind: str, text: str) -> bool:
             return False
         fields.append(data[4:end])
         data = data[end:]
-    return len(fields) == _KEY_FIELDS.get(kind, 3) and fields[0] == kind.encode()
+    return len(fields) == _KEY_FIELD_COUNTS.get(key_type, 3) and fields[0] == key_type.encode()
 
 
 def key_path(directory: str) -> Callable[[object], str]:
     """Return a parser that accepts only private key paths inside a directory.
 
-    A kubelet can rewrite the annotations of its Node, so paths outside are refused.
+    A kubelet can rewrite its Node's annotations, so it must not be able to point at any other file.
     """
 
     def parse(value: object) -> str:
@@ -273,7 +287,7 @@ def key_path(directory: str) -> Callable[[object], str]:
 
 
 def absolute_path(value: object) -> str:
-    """Parse an absolute path without '..' and '//', so that a comparison of prefixes is safe."""
+    """Parse an absolute path without '..' or '//', so that it is safe to compare by prefix."""
     if (
         not isinstance(value, str)
         or not _PATH.fullmatch(value)
@@ -286,18 +300,19 @@ def absolute_path(value: object) -> str:
 
 
 def label_key(value: object) -> str:
-    _refuse_other_type(value, "a label key")
-    prefix, slash, name = value.rpartition("/") if isinstance(value, str) else ("", "", "")
-    if not _QUALIFIED.fullmatch(name) or (
-        slash and (len(prefix) > 253 or not _SUBDOMAIN.fullmatch(prefix))
-    ):
+    """Parse a Kubernetes label key: ``name`` or ``prefix/name``."""
+    _reject_yaml_conversion(value, "a label key")
+    key = value if isinstance(value, str) else ""
+    prefix, slash, name = key.rpartition("/")
+    is_prefix_valid = not slash or (len(prefix) <= 253 and _SUBDOMAIN.fullmatch(prefix))
+    if not is_prefix_valid or not _QUALIFIED_NAME.fullmatch(name):
         raise InvalidValueError(
             "is not a label key", "write name or prefix/name, in the syntax of Kubernetes"
         )
-    return f"{prefix}{slash}{name}"
+    return key
 
 
-def _is_several(value: object) -> bool:
+def _has_multiple_values(value: object) -> bool:
     return isinstance(value, (list, tuple)) or (isinstance(value, str) and "," in value)
 
 

@@ -8,68 +8,90 @@ from typing import Any
 
 from metalk8s_expand.sanitize import MAX_INTEGER
 
-# A shape is a type, ``[shape]`` for a list, ``(shape, ...)`` for a list of fixed length,
-# ``{key: shape}`` for a mapping with these keys, or ``{None: shape}`` for any keys. A key with a
-# question mark at its end may be missing.
+# A schema is one of:
+#   str, int, float or bool   a value of that type
+#   [schema]                  a list of any length
+#   (schema, schema, ...)     a list of exactly this length
+#   {"key": schema}           a mapping with these keys; "key?" is optional
+#   {None: schema}            a mapping with any keys
 Schema = Any
-ANY_KEY: Mapping[type, str] = {
+
+TYPE_NAMES: Mapping[type, str] = {
     str: "a text",
     int: "an integer",
     float: "a number",
     bool: "a boolean",
 }
+MAX_QUOTE_LENGTH = 40
 
 
-def find_schema_error(value: object, shape: Schema, where: str = "the answer") -> str:
-    """Return the first value that does not have its shape, in words, or an empty string.
+def find_schema_error(value: object, schema: Schema, path: str = "the response") -> str:
+    """Describe the first value that violates the schema. Return an empty string if none does.
 
-    None stands for an unknown value and fits.
+    ``path`` names the value in the message. None means "unknown" and matches every schema.
     """
     if value is None:
         return ""
-    if isinstance(shape, type):
-        return "" if _is_a(value, shape) else f"{where} is not {ANY_KEY[shape]}: {_start(value)}"
-    if isinstance(shape, Mapping):
-        return _misfit_of_mapping(value, shape, where)
+    if isinstance(schema, type):
+        if _has_type(value, schema):
+            return ""
+        return f"{path} is not {TYPE_NAMES[schema]}: {_abbreviate(value)}"
+    if isinstance(schema, Mapping):
+        return _find_mapping_error(value, schema, path)
+    return _find_list_error(value, schema, path)
+
+
+def _find_list_error(value: object, schema: Sequence[Schema], path: str) -> str:
     if not isinstance(value, Sequence) or isinstance(value, str):
-        return f"{where} is not a list: {_start(value)}"
-    shapes = shape * len(value) if isinstance(shape, list) else shape
-    if len(value) != len(shapes):
-        return f"{where} has not {len(shape)} items"
-    pairs = zip(value, shapes, strict=True)
-    return _first((item, one, f"{where}:{index}") for index, (item, one) in enumerate(pairs))
+        return f"{path} is not a list: {_abbreviate(value)}"
+    element_schemas = schema * len(value) if isinstance(schema, list) else schema
+    if len(value) != len(element_schemas):
+        return f"{path} does not have {len(schema)} items"
+    return _find_first_error(
+        (element, element_schemas[index], f"{path}:{index}") for index, element in enumerate(value)
+    )
 
 
-def _misfit_of_mapping(value: object, shape: Mapping[str | None, Schema], where: str) -> str:
+def _find_mapping_error(value: object, schema: Mapping[str | None, Schema], path: str) -> str:
     if not isinstance(value, Mapping):
-        return f"{where} is not a mapping: {_start(value)}"
-    for key in shape:
+        return f"{path} is not a mapping: {_abbreviate(value)}"
+    for key in schema:
         if key is not None and not key.endswith("?") and key not in value:
-            return f"{where} has no {key}"
-    parts = []
-    for key, item in value.items():
-        wanted = shape.get(key, shape.get(f"{key}?", shape.get(None)))
-        parts.append((item, wanted, f"{where}:{str(key)[:40]}"))
-    return _first(parts)
+            return f"{path} has no {key}"
+    return _find_first_error(
+        (child, _get_key_schema(schema, key), f"{path}:{str(key)[:MAX_QUOTE_LENGTH]}")
+        for key, child in value.items()
+    )
 
 
-def _first(parts: Iterable[tuple[object, Schema, str]]) -> str:
-    for value, shape, where in parts:
-        if shape is not None and (problem := find_schema_error(value, shape, where)):
+def _get_key_schema(schema: Mapping[str | None, Schema], key: str) -> Schema:
+    """Return the schema for the value of a key, or None if the key is not described."""
+    for candidate in (key, f"{key}?", None):
+        if candidate in schema:
+            return schema[candidate]
+    return None
+
+
+def _find_first_error(children: Iterable[tuple[object, Schema, str]]) -> str:
+    for value, schema, path in children:
+        if schema is not None and (problem := find_schema_error(value, schema, path)):
             return problem
     return ""
 
 
-def _is_a(value: object, kind: type) -> bool:
-    if kind not in (int, float):
-        return isinstance(value, kind)
-    if isinstance(value, bool) or not isinstance(value, (int, kind)):
+def _has_type(value: object, expected: type) -> bool:
+    """Check the type. An integer is a valid float; booleans, NaN and huge numbers are neither."""
+    if expected not in (int, float):
+        return isinstance(value, expected)
+    if isinstance(value, bool) or not isinstance(value, (int, expected)):
         return False
     return -MAX_INTEGER < value < MAX_INTEGER and math.isfinite(value)
 
 
-def _start(value: object) -> str:
-    """Return the beginning of a value; the text of a large number or a deep list takes too long."""
+def _abbreviate(value: object) -> str:
+    """Return a short form of a value. Formatting a huge number or a deep list would be too slow."""
     if isinstance(value, int) and not -MAX_INTEGER < value < MAX_INTEGER:
         return "a number of too many digits"
-    return repr(value)[:40] if isinstance(value, (str, int, float)) else type(value).__name__
+    if isinstance(value, (str, int, float)):
+        return repr(value)[:MAX_QUOTE_LENGTH]
+    return type(value).__name__

@@ -27,13 +27,15 @@ PILLAR_KEY = "metalk8s_expand"
 ISOLATED_SLS = "metalk8s_expand_isolated"
 MASTER_SUFFIX = "_master"
 BASE = "base"
-# MetalK8s and Salt read these keys. A slip in the indentation or in the first line of a declaration
-# produces them, and would override the cluster's own configuration.
+# MetalK8s and Salt read these keys. A mistake in a declaration's indentation or first line can
+# produce them, which would override the cluster's own configuration.
 RESERVED_KEYS = ("_errors", "certificates", "metalk8s", "networks")
-# These loggers quote the lines around a mistake, which may hold a pasted secret.
+# These loggers quote the lines around a mistake, which may contain a pasted secret.
 QUOTING_LOGGERS = ("salt.pillar", "salt.utils.templates")
 # Aliases may expand a document to this many values, or by this factor if that is more.
-MAX_VALUES, MAX_EXPANSION = 100_000, 50
+MAX_VALUES = 100_000
+MAX_EXPANSION = 50
+# A long string counts as one more value for each of this many characters.
 CHARACTERS_PER_VALUE = 100
 _ANCHOR = re.compile(r"&[\w-]")
 
@@ -52,7 +54,7 @@ def remove_guard(pillar_roots: Mapping[str, Sequence[str]]) -> dict[str, list[st
 
 
 def render_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
-    """Return the valid part of the operator's top file. The master gets the guard's SLS instead."""
+    """Return the valid part of the operator's top file, with the guard's SLS for the master."""
     try:
         top = _read_top(opts, functions)
     except Exception as error:
@@ -61,8 +63,8 @@ def render_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
     if str(opts["id"]).endswith(MASTER_SUFFIX):
         # The declaration may have been listed under one of MetalK8s's saltenvs, which lacks it.
         for targets in top.values():
-            for target, items in targets.items():
-                targets[target] = [*items, {"ignore_missing": True}]
+            for target, sls_entries in targets.items():
+                targets[target] = [*sls_entries, {"ignore_missing": True}]
         top[BASE] = {opts["id"]: [ISOLATED_SLS]}
     return top
 
@@ -70,13 +72,13 @@ def render_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
 def render_pillar(
     opts: Mapping[str, Any], grains: Any, pillar: Any, functions: Any
 ) -> dict[str, Any]:
-    """Return the data of the operator's files. After any error, the declaration is left out.
+    """Render the operator's pillar files. If any of them fails, omit the declaration.
 
     ``pillar`` is what Salt has compiled so far: with ``ext_pillar_first``, the external pillar.
     """
     try:
         # Salt binds this option to the shared functions, so MetalK8s's own files read it too.
-        data, errors = _compile({**opts, "pillar": dict(pillar)}, grains, functions)
+        data, errors = _compile_operator_pillar({**opts, "pillar": dict(pillar)}, grains, functions)
     except Exception as error:
         data, errors = {}, [type(error).__name__]
     if errors:
@@ -124,17 +126,21 @@ def _read_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
     for saltenv, targets in top.items():
         if saltenv in opts["pillar_roots"] and isinstance(targets, Mapping):
             valid[saltenv] = {
-                target: items for target, items in targets.items() if isinstance(items, list)
+                target: sls_entries
+                for target, sls_entries in targets.items()
+                if isinstance(sls_entries, list)
             }
-    # Salt would render included top files without protection, so the master's stay with _compile.
+    # Salt would render included top files without protection. For the master, they are left to
+    # _compile_operator_pillar.
     if isinstance(top.get("include"), list) and not str(opts["id"]).endswith(MASTER_SUFFIX):
         valid["include"] = top["include"]
     return valid
 
 
-def _compile(
+def _compile_operator_pillar(
     opts: Mapping[str, Any], grains: Any, functions: Any
 ) -> tuple[dict[str, Any], list[str]]:
+    """Compile the operator's pillar roots on their own. Return the data and the errors."""
     import salt.pillar
 
     class IsolatedPillar(salt.pillar.Pillar):  # type: ignore[misc]
@@ -162,6 +168,7 @@ def _compile(
 
 
 def _drop_reserved_keys(content: dict[str, Any]) -> None:
+    """Remove top-level keys that would override MetalK8s's or Salt's own."""
     for key in RESERVED_KEYS:
         value = content.get(key)
         # A master without MetalK8s describes its cluster in metalk8s:cluster.
@@ -175,21 +182,21 @@ def suppress_quoted_source() -> Iterator[None]:
     """Drop Salt's own log records about files that this thread fails to render."""
     thread = threading.get_ident()
 
-    def is_kept(record: logging.LogRecord) -> bool:
+    def should_log(record: logging.LogRecord) -> bool:
         return record.thread != thread or record.levelno < logging.ERROR
 
     loggers = [logging.getLogger(name) for name in QUOTING_LOGGERS]
     for logger in loggers:
-        logger.addFilter(is_kept)
+        logger.addFilter(should_log)
     try:
         yield
     finally:
         for logger in loggers:
-            logger.removeFilter(is_kept)
+            logger.removeFilter(should_log)
 
 
 class BoundedRenderers:
-    """Salt's renderers, with a YAML renderer that rejects aliases that expand without bounds."""
+    """Wraps Salt's renderers so that the YAML renderer rejects aliases that expand too far."""
 
     def __init__(self, renderers: Any) -> None:
         self._renderers = renderers
@@ -228,10 +235,10 @@ def check_aliases(text: str) -> None:
 
     def measure(node: Any) -> int:
         if node in sizes:
-            known = sizes[node]
-            if known is None:
+            cached_size = sizes[node]
+            if cached_size is None:
                 raise ValueError(f"line {node.start_mark.line + 1}: a YAML alias contains itself")
-            return known
+            return cached_size
         sizes[node] = None
         if isinstance(node, yaml.MappingNode):
             size = 1 + sum(measure(key) + measure(value) for key, value in node.value)

@@ -14,10 +14,12 @@ from metalk8s_expand.parsing.addresses import canonicalize
 def find_blocker(
     node: NodeSpec, node_obj: NodeObject, known_blocker: str | None = None
 ) -> str | None:
-    """Return why this Node must not be changed, or None.
+    """Return why this Node must not be changed to match its declaration, or None.
 
-    The bootstrap node and a terminating Node are refused. So is a deployed node whose version or
-    roles would change, or which lives at another address: its name is that of another host.
+    The bootstrap node and terminating Nodes are never changed. Neither is a deployed node whose
+    version or roles would change, or that is Ready at another address, which means that its name
+    belongs to a different host. For the address mismatch, ``known_blocker`` replaces the generic
+    message if the caller has a more specific one.
     """
     if roles.BOOTSTRAP in roles.parse_roles(get_labels(node_obj)):
         return f"{node.name} is the bootstrap node: remove it from the declaration"
@@ -33,14 +35,17 @@ def find_blocker(
 def _explain_mismatch(
     node: NodeSpec, node_obj: NodeObject, known_blocker: str | None
 ) -> str | None:
-    """Return why a deployed Node is refused for its address or its roles, or None."""
+    """Return why a deployed Node's address or roles rule out the change, or None."""
     observed_roles = roles.parse_roles(get_labels(node_obj))
-    lives_at = list_internal_ips(node_obj)
-    moved = bool(lives_at and node.address) and canonicalize(node.address) not in lives_at
-    if moved and not health.find_ready_problems(node_obj):
-        # The Node of a host that has moved is Ready for a while; its etcd member shows the move.
+    internal_ips = list_internal_ips(node_obj)
+    has_moved = (
+        bool(internal_ips and node.address) and canonicalize(node.address) not in internal_ips
+    )
+    if has_moved and not health.find_ready_problems(node_obj):
+        # After a host moves, its Node stays Ready for a while. The caller can tell from its etcd
+        # member.
         return known_blocker or (
-            f"{node.name} is deployed and Ready at {', '.join(lives_at)}, but declared at"
+            f"{node.name} is deployed and Ready at {', '.join(internal_ips)}, but declared at"
             f" {node.address}: correct the address, or choose another name for a new node; if its"
             " kubelet has just stopped there, wait a minute until the Node is not Ready"
         )

@@ -1,4 +1,4 @@
-"""Implement ``manifest``, ``register`` and ``declare``: from a declaration to a Node, and back."""
+"""The ``manifest``, ``register`` and ``declare`` commands: from declaration to Node, and back."""
 
 from __future__ import annotations
 
@@ -23,12 +23,18 @@ from metalk8s_expand.registration.description import Description, describe_nodes
 from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection
 
 
+def build_node_manifest(ctx: CommandContext, name: str, overrides: Mapping[str, Any]) -> Result:
+    """Return the Node manifest of a node that the pillar or ``overrides`` declare."""
+    settings = add_undeclared_node(ctx.settings(), name, overrides)
+    return dict(build_manifest(settings.node(name)))
+
+
 def manifest(ctx: CommandContext, name: str, overrides: Mapping[str, Any] | None = None) -> str:
     """Return the Node manifest as YAML."""
     import yaml
 
-    node = add_undeclared_node(ctx.settings(), name, overrides or {}).node(name)
-    return str(yaml.safe_dump(build_manifest(node), sort_keys=False, default_flow_style=False))
+    node_manifest = build_node_manifest(ctx, name, overrides or {})
+    return str(yaml.safe_dump(node_manifest, sort_keys=False, default_flow_style=False))
 
 
 def register(
@@ -37,75 +43,85 @@ def register(
     overrides: Mapping[str, Any] | None = None,
     dry_run: bool = False,
 ) -> Result:
-    """Create or correct the Node object; return its changes."""
+    """Create or patch a node's Node object, and return the changes."""
     arguments.validate_flags(dry_run=dry_run)
     settings = add_undeclared_node(ctx.settings(), name, overrides or {})
     kube = ctx.cluster.kube
-    seen = node_registration.observe(kube, [name])
+    observation = node_registration.observe(kube, [name])
     node = settings.node(name)
-    node_obj = seen.nodes.get(name)
-    blocker = None if node_obj is None else find_blocker(node, node_obj)
-    if blocker:
+    node_obj = observation.nodes.get(name)
+    if node_obj is not None and (blocker := find_blocker(node, node_obj)):
         raise build_rejection(EXPANSION_PLAN_COMMAND, ConflictError, name, [blocker])
     changes = node_registration.register(kube, node, test=dry_run)
-    return {"node": name, "changes": changes, **({"dry_run": True} if dry_run else {})}
+    result: Result = {"node": name, "changes": changes}
+    if dry_run:
+        result["dry_run"] = True
+    return result
 
 
 def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
-    """Return the declaration that describes the Nodes as they are; nothing is changed.
+    """Generate a declaration that matches the existing Nodes. Changes nothing.
 
-    Raises SettingsError for names of no Node, and ConflictError for a Node that the caller names
-    and that no declaration can describe.
+    Raises SettingsError for a name that matches no Node, and ConflictError if a Node that was named
+    explicitly cannot be expressed as a declaration.
     """
-    wanted = selection.parse_selection(nodes)
-    seen = node_registration.observe(ctx.cluster.kube)
-    names = select_names(wanted, seen.nodes)
-    for name in wanted.nodes or ():
-        raise_if_error(seen.damaged.get(name))
-    excluded = {name: seen.damage(name) for name in names if name in seen.damaged}
-    for name in names:
-        if termination.is_terminating(seen.nodes[name]):
-            excluded[name] = termination.explain(seen.nodes[name])
-    chosen = {name: seen.nodes[name] for name in names if name not in excluded}
-    told = ctx.cluster.version(list(seen.nodes.values()))
-    # The profiles and the key directory of the pillar, or the defaults without a pillar.
-    terms = config_settings.parse(read_declared_pillar(ctx.opts)).terms
-    described = describe_nodes(chosen, seen.owned, terms, told.items[0] if told else "")
-    described = replace(described, undescribed={**described.undescribed, **excluded})
-    refused = [name for name in wanted.nodes or () if name in described.undescribed]
-    if refused:
+    selected = selection.parse_selection(nodes)
+    requested_names = selected.nodes or ()
+    observation = node_registration.observe(ctx.cluster.kube)
+    names = select_names(selected, observation.nodes)
+    for name in requested_names:
+        raise_if_error(observation.damaged.get(name))
+    description = _describe_observed_nodes(ctx, observation, names)
+    rejected = [name for name in requested_names if name in description.undescribed]
+    if rejected:
         raise ConflictError(
             "no declaration can describe these Nodes as they are",
-            node=", ".join(refused),
-            problems=[f"{name}: {described.undescribed[name]}" for name in refused],
+            code="node-not-describable",
+            node=", ".join(rejected),
+            problems=[f"{name}: {description.undescribed[name]}" for name in rejected],
             hint="fix these problems, or leave the Nodes out: salt-run metalk8s_expand.declare",
         )
-    text = render_declaration(described, get_pillar_id(ctx.opts))
+    text = render_declaration(description, get_pillar_id(ctx.opts))
     if ctx.for_people:
         return text
     return {
-        "declaration": {PILLAR_KEY: described.pillar},
+        "declaration": {PILLAR_KEY: description.pillar},
         "yaml": text,
-        "undescribed": described.undescribed,
-        "left_out": described.left_out,
+        "undescribed": description.undescribed,
+        "left_out": description.left_out,
     }
 
 
-def render_declaration(described: Description, master_id: str) -> str:
-    """Return the text of a pillar file, with what it does not describe as comments."""
+def _describe_observed_nodes(
+    ctx: CommandContext, observation: node_registration.Observation, names: list[str]
+) -> Description:
+    """Describe the named Nodes, except those that are terminating or have a corrupt record."""
+    excluded = {name: observation.damage(name) for name in names if name in observation.damaged}
+    for name in names:
+        if termination.is_terminating(observation.nodes[name]):
+            excluded[name] = termination.explain(observation.nodes[name])
+    included = {name: observation.nodes[name] for name in names if name not in excluded}
+    api_version = ctx.cluster.version(list(observation.nodes.values()))
+    cluster_version = api_version.items[0] if api_version else ""
+    # Use the pillar's profiles and key directory, or the built-in ones if there is no pillar.
+    defaults = config_settings.parse(read_declared_pillar(ctx.opts)).defaults
+    description = describe_nodes(included, observation.owned, defaults, cluster_version)
+    return replace(description, undescribed={**description.undescribed, **excluded})
+
+
+def render_declaration(description: Description, master_id: str) -> str:
+    """Render a pillar file. Comments at the top list what it does not cover."""
     import yaml
 
-    count = len(described.pillar["nodes"])
-    lines = [
-        f"# {count} Node{'' if count == 1 else 's'} as the cluster has them, for the pillar of"
-        f" {master_id}."
-    ]
-    for name, reason in described.undescribed.items():
+    count = len(description.pillar["nodes"])
+    noun = "Node" if count == 1 else "Nodes"
+    lines = [f"# {count} {noun} as the cluster has them, for the pillar of {master_id}."]
+    for name, reason in description.undescribed.items():
         lines.append(f"# {name} is not described: {reason}")
-    for name, items in described.left_out.items():
-        lines.append(f"# {name} keeps what no declaration can state: {', '.join(items)}")
-    # A long line stays whole, such as a host key.
+    for name, omitted in description.left_out.items():
+        lines.append(f"# {name} keeps what no declaration can state: {', '.join(omitted)}")
+    # The width keeps long values, such as host keys, on one line.
     body = yaml.safe_dump(
-        {PILLAR_KEY: described.pillar}, sort_keys=False, default_flow_style=False, width=10_000
+        {PILLAR_KEY: description.pillar}, sort_keys=False, default_flow_style=False, width=10_000
     )
     return "\n".join([*lines, body]).rstrip("\n")

@@ -2,27 +2,35 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import TypeVar
 
 from metalk8s_expand.errors import ConflictError
 from metalk8s_expand.nodes import termination
 
+log = logging.getLogger(__name__)
+
 ATTEMPTS = 15
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
-def repeat_on_conflict(attempt: Callable[[], Result], name: str) -> Result:
-    """Read and write again after a conflict with another client, a bounded number of times."""
-    for _ in range(ATTEMPTS):
+def retry_on_conflict(attempt: Callable[[], T], name: str) -> T:
+    """Call ``attempt``, which reads and updates the Node ``name``, until it has no conflict.
+
+    Raises ConflictError when the attempts run out, or immediately if the Node is terminating.
+    """
+    for number in range(1, ATTEMPTS + 1):
         try:
             return attempt()
         except ConflictError as error:
             if termination.is_cause_of(error):
                 raise
+            log.debug("Node %s: conflict in attempt %d of %d", name, number, ATTEMPTS)
             conflict = error
     raise ConflictError(
         f"the Node could not be changed in {ATTEMPTS} attempts: {conflict.message}",
+        code="too-many-conflicts",
         node=name,
         hint=(
             f"find out which client writes this Node: kubectl get node {name}"

@@ -1,21 +1,13 @@
-"""Apply the declaration to Node objects with the smallest change; undo a registration's cordon.
+"""Create and patch Node objects to match the declaration, and uncordon them afterward.
 
-Observe, compare, change: the comparison that ``test`` shows is the change that is made without it.
-The labels and taints that only the record identifies as the extension's are recorded
-before they are set, and until they are removed.
-
-The record of what registrations set on Nodes is stored here, too.
-Each Node has its own ConfigMap, so a registration reads and writes no more among thousands of
-Nodes than among ten. The first release had one ConfigMap for all. The next registration that
-changes a Node moves its lines: it creates the ConfigMaps that do not exist yet, then it empties
-the old one. An interrupted move loses nothing, and the next such registration finishes it.
-
-A record without labels and taints stays until its Node leaves. Otherwise a second process that
-moves the same lines at the same time would bring the old one back.
+A dry run and a real run make the same comparison, so the dry run shows exactly what would change.
+Labels and taints that only the ownership record identifies as ours are recorded before they are
+set, and stay recorded until they have been removed.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,84 +23,105 @@ from metalk8s_expand.nodes.manifest import NOTHING_OWNED, OwnedFields
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.registration import ownership_record
 from metalk8s_expand.registration.blockers import find_blocker
-from metalk8s_expand.registration.conflicts import repeat_on_conflict
+from metalk8s_expand.registration.conflicts import retry_on_conflict
 from metalk8s_expand.registration.ownership_record import SHARED
-from metalk8s_expand.registration.ownership_store import migrate_record, read_records, write_record
+from metalk8s_expand.registration.ownership_store import (
+    migrate_legacy_records,
+    read_records,
+    write_record,
+)
 
-Changes = list[dict[str, Any]]
+log = logging.getLogger(__name__)
+
+# The differences between a Node and its declaration, each with ``path``, ``found`` and ``wanted``.
+Changes = list[Mapping[str, Any]]
 
 
 @dataclass(frozen=True)
 class Observation:
-    """The Nodes that exist, what registrations set on them, and damaged records; all by name."""
+    """Existing Nodes and their ownership records, all by node name."""
 
     nodes: Mapping[str, NodeObject]
+    # The labels and taints that registration has set on each Node.
     owned: Mapping[str, OwnedFields]
+    # The error for each record that cannot be parsed.
     damaged: Mapping[str, SettingsError]
 
     def damage(self, name: str) -> str:
-        """Return what is wrong with a damaged record, and the remedy."""
-        return f"{self.damaged[name].message}; {self.damaged[name].hint}"
+        """Describe what is wrong with a Node's corrupt record, and how to fix it."""
+        error = self.damaged[name]
+        return f"{error.message}; {error.hint}"
 
 
 def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
-    """Return the state of these Nodes, or of all Nodes.
+    """Read the named Nodes (None for all) and their ownership records.
 
-    Several Nodes take one list request, a single Node takes one read.
+    A single Node is read directly. Otherwise one request lists all Nodes, and all are returned.
     """
     owned, damaged = read_records(kube, names, kube.config_map(*SHARED))
-    # The Nodes are read last, since many clients write them: fresh data cause fewer conflicts.
+    # Read the Nodes last. Many clients write them, and fresher data causes fewer conflicts.
+    nodes = {}
     if names is None or len(names) != 1:
-        return Observation(
-            {item["metadata"]["name"]: item for item in kube.nodes()}, owned, damaged
-        )
-    node_obj = kube.node(names[0])
-    return Observation({} if node_obj is None else {names[0]: node_obj}, owned, damaged)
+        nodes = {node_obj["metadata"]["name"]: node_obj for node_obj in kube.nodes()}
+    elif (node_obj := kube.node(names[0])) is not None:
+        nodes[names[0]] = node_obj
+    return Observation(nodes, owned, damaged)
 
 
 def register(kube: Kube, node: NodeSpec, test: bool = False) -> Changes:
-    """Create or patch the Node; return the changes made (with ``test``, the changes to make).
+    """Create or patch the Node, and return the changes. With ``test``, only return them.
 
-    The changes are empty when the Node is right already. Raises ConflictError when the Node is
-    terminating, when the version or the roles of a deployed Node differ, or when other clients
-    write it all the time.
+    There are no changes if the Node is up to date. Raises ConflictError if the Node is terminating,
+    if the version or roles of a deployed Node would change, or if other clients keep writing it.
     """
-
-    def attempt() -> tuple[Changes, str | None]:
-        shared = kube.config_map(*SHARED)
-        records, damaged = read_records(kube, [node.name], shared)
-        raise_if_error(damaged.get(node.name))
-        owned = records.get(node.name, NOTHING_OWNED)
-        node_obj = kube.node(node.name)
-        termination.ensure_not_terminating(node_obj, "register", node)
-        outdated, refused = False, None
-        if node_obj is None:
-            changes = [{"path": "Node", "found": None, "wanted": "created and cordoned"}]
-        else:
-            changes = [change.as_dict() for change in manifest.find_drift(node, node_obj, owned)]
-            outdated = ownership_record.is_outdated(node, node_obj, owned)
-            found = roles.parse_roles(node_obj["metadata"].get("labels") or {})
-            if changes and set(found) != set(node.roles):
-                # Components that run there depend on its roles.
-                refused = find_blocker(node, node_obj)
-            refused = refused or versions.explain_relabeling(node, node_obj)
-        if (changes or outdated) and refused is None and not test:
-            _write(kube, node, node_obj, owned, shared)
-        return changes, refused
-
-    changes, refused = repeat_on_conflict(attempt, node.name)
-    # Raised here, since no further attempt would change it.
-    if refused is not None:
-        raise ConflictError(f"the Node was not changed: {refused}", node=node.name)
+    changes, blocker = retry_on_conflict(lambda: _try_register(kube, node, test), node.name)
+    # Raised outside the retry loop, because another attempt would not help.
+    if blocker is not None:
+        raise ConflictError(
+            f"the Node was not changed: {blocker}", code="node-change-blocked", node=node.name
+        )
     return changes
 
 
-def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | None = None) -> bool:
-    """Undo the cordon of a registration, and no other; return whether there was one.
+def _try_register(kube: Kube, node: NodeSpec, test: bool) -> tuple[Changes, str | None]:
+    """Read, compare and write once. Return the changes, and what blocked them, if anything."""
+    shared = kube.config_map(*SHARED)
+    records, record_errors = read_records(kube, [node.name], shared)
+    raise_if_error(record_errors.get(node.name))
+    owned = records.get(node.name, NOTHING_OWNED)
+    node_obj = kube.node(node.name)
+    termination.ensure_not_terminating(node_obj, "register", node)
+    changes: Changes
+    if node_obj is None:
+        changes = [{"path": "Node", "found": None, "wanted": "created and cordoned"}]
+        is_record_outdated = False
+        blocker = None
+    else:
+        changes = [change.as_dict() for change in manifest.find_drift(node, node_obj, owned)]
+        is_record_outdated = ownership_record.is_outdated(node, node_obj, owned)
+        blocker = _find_patch_blocker(node, node_obj, changes)
+    log.debug("Node %s: %d changes needed (dry run: %s)", node.name, len(changes), test)
+    if (changes or is_record_outdated) and blocker is None and not test:
+        _apply(kube, node, node_obj, owned, shared)
+    return changes, blocker
 
-    If another client has undone it, the function still removes what the registration set with it
-    (its mark, the exclusion from disruptions). Raises ConflictError if the Node is terminating;
-    ``declared`` completes the advice of that error.
+
+def _find_patch_blocker(node: NodeSpec, node_obj: NodeObject, changes: Changes) -> str | None:
+    """Return why the Node's roles or version must not be changed, or None."""
+    current_roles = roles.parse_roles(node_obj["metadata"].get("labels") or {})
+    blocker = None
+    if changes and set(current_roles) != set(node.roles):
+        # The components that run on the node depend on its roles.
+        blocker = find_blocker(node, node_obj)
+    return blocker or versions.explain_relabeling(node, node_obj)
+
+
+def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | None = None) -> bool:
+    """Uncordon a Node if registration cordoned it, and return whether it did.
+
+    If another client has already uncordoned the Node, this still removes what registration set
+    along with the cordon: its annotation and the exclude-disruption label. Raises ConflictError if
+    the Node is terminating; ``declared`` makes that error's hint more specific.
     """
 
     def attempt() -> bool:
@@ -116,65 +129,71 @@ def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | Non
         termination.ensure_not_terminating(node_obj, "uncordon", declared)
         if node_obj is None or not has_our_cordon_mark(node_obj):
             return False
-        ours = is_cordoned_by_us(node_obj)
+        was_cordoned_by_us = is_cordoned_by_us(node_obj)
         if not test:
-            patch = {
+            patch: JsonObject = {
                 "metadata": {
-                    **_preconditions(node_obj),
+                    **_build_preconditions(node_obj),
                     "annotations": {CORDON_ANNOTATION: None},
                     "labels": {manifest.EXCLUDE_DISRUPTION: None},
-                },
-                **({"spec": {"unschedulable": None}} if ours else {}),
+                }
             }
-            _still_there(kube.merge_patch_node(name, patch), name)
-        return ours
+            if was_cordoned_by_us:
+                patch["spec"] = {"unschedulable": None}
+            log.debug("Node %s: removing our cordon mark (uncordon: %s)", name, was_cordoned_by_us)
+            _ensure_node_exists(kube.merge_patch_node(name, patch), name)
+        return was_cordoned_by_us
 
-    return repeat_on_conflict(attempt, name)
+    return retry_on_conflict(attempt, name)
 
 
-def _write(
+def _apply(
     kube: Kube,
     node: NodeSpec,
     node_obj: NodeObject | None,
     owned: OwnedFields,
     shared: JsonObject | None,
 ) -> None:
-    """Record what the registration will own, create or patch the Node, and correct the record."""
-    before = ownership_record.build_interim_record(node, node_obj or {}, owned)
-    after = ownership_record.build_final_record(node, node_obj or {}, owned)
+    """Write the interim ownership record, create or patch the Node, then write the final record."""
+    interim = ownership_record.build_interim_record(node, node_obj or {}, owned)
+    final = ownership_record.build_final_record(node, node_obj or {}, owned)
     try:
-        migrate_record(kube, shared)
+        migrate_legacy_records(kube, shared)
     except ExpandError:
-        # The role may lack the right to write records. Not every Node needs one.
-        if not owned == before == after:
+        # RBAC may not allow writing records, which is fine if this Node's record does not change.
+        if not owned == interim == final:
             raise
-    write_record(kube, node.name, owned, before)
+    write_record(kube, node.name, owned, interim)
     if node_obj is None:
-        after = ownership_record.bind_to_uid(
-            after, kube.create_node(manifest.build_registration(node))
-        )
+        created = kube.create_node(manifest.build_registration(node))
+        final = ownership_record.bind_to_uid(final, created)
     else:
-        # Both patches are bound to the compared Node: another Node may have taken its name.
-        uid = node_obj["metadata"]["uid"]
-        taints = manifest.build_taints_patch(node, node_obj, owned)
-        if taints:
-            same = {"op": "test", "path": "/metadata/uid", "value": uid}
-            patched = kube.json_patch_node(node.name, [same, *taints])
-            _still_there(patched, node.name)
-            termination.ensure_not_terminating(patched, "register", node)
-        metadata = manifest.build_merge_patch(node, node_obj, owned)
-        if metadata:
-            patch = {"metadata": {"uid": uid, **metadata["metadata"]}}
-            patched = kube.merge_patch_node(node.name, patch)
-            _still_there(patched, node.name)
-            termination.ensure_not_terminating(patched, "register", node)
-    # A conflict here undoes nothing: another run has acquired the lock, or the record lists more
-    # than the Node has, which the next run finds.
+        _patch_node(kube, node, node_obj, owned)
+    # A conflict here is harmless: either another run now holds the lock, or the record lists more
+    # than the Node has, which the next run corrects.
     with suppress(ConflictError):
-        write_record(kube, node.name, before, after)
+        write_record(kube, node.name, interim, final)
 
 
-def _preconditions(node_obj: NodeObject) -> dict[str, str]:
+def _patch_node(kube: Kube, node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> None:
+    """Patch the Node's taints, then its labels and annotations."""
+    # Both patches require this UID, because another Node may have taken the name meanwhile.
+    uid = node_obj["metadata"]["uid"]
+    taint_operations = manifest.build_taints_patch(node, node_obj, owned)
+    if taint_operations:
+        uid_test = {"op": "test", "path": "/metadata/uid", "value": uid}
+        patched = kube.json_patch_node(node.name, [uid_test, *taint_operations])
+        _ensure_node_exists(patched, node.name)
+        termination.ensure_not_terminating(patched, "register", node)
+    merge_patch = manifest.build_merge_patch(node, node_obj, owned)
+    if merge_patch:
+        metadata = {"uid": uid, **merge_patch["metadata"]}
+        patched = kube.merge_patch_node(node.name, {"metadata": metadata})
+        _ensure_node_exists(patched, node.name)
+        termination.ensure_not_terminating(patched, "register", node)
+
+
+def _build_preconditions(node_obj: NodeObject) -> dict[str, str]:
     """Return the metadata that makes a patch fail if the Node was deleted since it was read.
 
     A terminating Node keeps its UID, so only the resourceVersion shows its deletion.
@@ -183,12 +202,15 @@ def _preconditions(node_obj: NodeObject) -> dict[str, str]:
     return {key: metadata[key] for key in ("uid", "resourceVersion") if key in metadata}
 
 
-def _still_there(answer: NodeObject | None, name: str) -> None:
-    """Raise a conflict if the Node was deleted at the same time.
+def _ensure_node_exists(response: NodeObject | None, name: str) -> None:
+    """Raise ConflictError if a patch found the Node deleted.
 
-    After the next read it is created, or there is nothing to undo.
+    The retry then recreates the Node, or finds nothing to uncordon.
     """
-    if answer is None:
+    if response is None:
         raise ConflictError(
-            "the Node was deleted at the same time", node=name, hint="run the same command again"
+            "the Node was deleted at the same time",
+            code="node-deleted",
+            node=name,
+            hint="run the same command again",
         )

@@ -1,12 +1,12 @@
-"""Record which labels and taints registrations set on Nodes, and update the record.
+"""The ownership record: which labels and taints registration has set on a Node.
 
-A registration removes a label or taint that is no longer declared only if a registration set it.
-The Node itself is no proof of that: its kubelet may rewrite annotations and the managers of
-fields. So each Node that needs it has a ConfigMap of its name with a line:
+When a label or taint is no longer declared, registration removes it only if registration set it.
+The Node itself cannot prove that, because its kubelet may rewrite annotations and field managers.
+So each Node that needs a record has a ConfigMap of the same name, containing one line of JSON:
 ``{"labels": [keys], "taints": ["key:effect"], "uid": UID of the Node}``.
 
-A Node that was deleted and created again has a new UID. No registration set the labels and taints
-of the new Node, except taints that are still declared: its kubelet registers with them for us.
+A Node that is deleted and recreated gets a new UID, and the old record no longer applies to it. The
+exception is taints that are still declared, because the kubelet registers with those on our behalf.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from metalk8s_expand.nodes.manifest import NOTHING_OWNED, Identity, OwnedFields
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.sanitize import sanitize
 
-# A role cannot name the ConfigMaps of future Nodes, so it has a whole namespace for them.
+# An RBAC Role cannot name the ConfigMaps of future Nodes, so they get a namespace of their own.
 NAMESPACE = "metalk8s-expand-owned"
 KEY = "owned"
-# Namespace and name of the ConfigMap in which the first release kept the lines of all Nodes.
+# The namespace and name of the legacy ConfigMap, in which the first release stored all records.
 SHARED = ("kube-system", "metalk8s-expand-owned")
 EMPTY = "{}"
 
 
 def build_final_record(node: NodeSpec, observed: NodeObject, recorded: OwnedFields) -> OwnedFields:
-    """Return the record for the time when the Node matches its declaration.
+    """Return the record to store once the Node matches its declaration.
 
-    Labels and taints that had the declared value before the registration are not in the record.
+    It omits labels and taints that someone else had already set to the declared value.
     """
-    known = recorded.of(observed)
-    ours_again = recorded.taints if recorded.uid else known.taints
+    owned = recorded.of(observed)
+    owned_taints = recorded.taints if recorded.uid else owned.taints
     current_labels = get_labels(observed)
     current_taints = {
         (taint.get("key"), taint.get("effect")): taint.get("value") or ""
@@ -45,43 +45,49 @@ def build_final_record(node: NodeSpec, observed: NodeObject, recorded: OwnedFiel
     labels = [
         key
         for key, value in node.labels.items()
-        if key in known.labels or current_labels.get(key) != value
+        if key in owned.labels or current_labels.get(key) != value
     ]
     taints = []
     for taint in node.taints:
         identity = (taint.key, taint.effect)
-        # The NoSchedule taints of the core roles are ours by their keys.
-        is_free = taint.effect != roles.NO_SCHEDULE or not roles.is_role_key(taint.key)
-        if is_free and (identity in ours_again or current_taints.get(identity) != taint.value):
+        # The NoSchedule taints of the core roles are recognized by their keys and need no record.
+        if taint.effect == roles.NO_SCHEDULE and roles.is_role_key(taint.key):
+            continue
+        if identity in owned_taints or current_taints.get(identity) != taint.value:
             taints.append(identity)
-    return _owned(labels, taints, get_uid(observed))
+    return _build_record(labels, taints, get_uid(observed))
 
 
 def build_interim_record(
     node: NodeSpec, observed: NodeObject, recorded: OwnedFields
 ) -> OwnedFields:
-    """Return the record to write before the change of the Node.
+    """Return the record to store before changing the Node.
 
-    It covers the labels and taints before and after, so an interrupted run loses none.
+    It covers both the old and the new labels and taints, so that an interrupted run loses none.
     """
-    known, then = recorded.of(observed), build_final_record(node, observed, recorded)
-    return _owned(known.labels | then.labels, known.taints | then.taints, get_uid(observed))
+    current = recorded.of(observed)
+    final = build_final_record(node, observed, recorded)
+    return _build_record(
+        current.labels | final.labels, current.taints | final.taints, get_uid(observed)
+    )
 
 
 def is_outdated(node: NodeSpec, observed: NodeObject, recorded: OwnedFields) -> bool:
-    """Return whether the record of a Node that matches its declaration must be written again."""
-    declared = recorded.labels <= node.labels.keys() and recorded.taints <= {
-        (taint.key, taint.effect) for taint in node.taints
-    }
-    return recorded != NOTHING_OWNED and not (declared and recorded.uid == get_uid(observed))
+    """Return whether the record lists something no longer declared, or has another Node's UID."""
+    if recorded == NOTHING_OWNED:
+        return False
+    declared_taints = {(taint.key, taint.effect) for taint in node.taints}
+    is_still_declared = recorded.labels <= node.labels.keys() and recorded.taints <= declared_taints
+    return not is_still_declared or recorded.uid != get_uid(observed)
 
 
 def bind_to_uid(owned: OwnedFields, observed: NodeObject) -> OwnedFields:
     """Return the record with the UID of the created Node."""
-    return _owned(owned.labels, owned.taints, get_uid(observed))
+    return _build_record(owned.labels, owned.taints, get_uid(observed))
 
 
 def serialize(owned: OwnedFields) -> str:
+    """Return the record as one line of JSON."""
     if owned == NOTHING_OWNED:
         return EMPTY
     taints = sorted(f"{key}:{effect}" for key, effect in owned.taints)
@@ -90,44 +96,44 @@ def serialize(owned: OwnedFields) -> str:
 
 
 def parse(name: str, line: str, shared: bool = False) -> OwnedFields:
-    """Return the record in a line; raise SettingsError if a manual edit damaged the line.
+    """Parse the record of the Node ``name``. Raises SettingsError if it is corrupt.
 
-    ``shared`` tells that the line is still in the ConfigMap of the first release.
+    Set ``shared`` if the line comes from the legacy ConfigMap, so that the error points there.
     """
     try:
         fields = json.loads(line)
-        taints = [_identity(taint) for taint in fields.get("taints", [])]
-        return _owned(
-            map(_string, fields.get("labels", [])), taints, _string(fields.get("uid", ""))
-        )
-    except (ValueError, TypeError, AttributeError) as exc:
+        taints = [_parse_taint_identity(taint) for taint in fields.get("taints", [])]
+        labels = [_require_string(label) for label in fields.get("labels", [])]
+        return _build_record(labels, taints, _require_string(fields.get("uid", "")))
+    except (ValueError, TypeError, AttributeError) as error:
         namespace, config_map = SHARED if shared else (NAMESPACE, name)
         verb = "edit" if shared else "delete"
         raise SettingsError(
             f"the entry of this Node in ConfigMap {namespace}/{config_map}, which records the"
             f" labels and taints that were set, cannot be read: {sanitize(line)!r}",
+            code="ownership-record-corrupt",
             node=name,
             hint=(
                 f"delete the entry (kubectl -n {namespace} {verb} configmap {config_map}); the"
                 " labels and taints of the Node then stay"
             ),
-        ) from exc
+        ) from error
 
 
-def _owned(labels: Iterable[str], taints: Iterable[Identity], uid: str) -> OwnedFields:
-    """Return a record; without labels and taints it has no UID, so that it equals NOTHING."""
+def _build_record(labels: Iterable[str], taints: Iterable[Identity], uid: str) -> OwnedFields:
+    """Build a record. Without labels and taints it is ``NOTHING_OWNED``, which has no UID."""
     record = OwnedFields(frozenset(labels), frozenset(taints), uid)
     return record if record.labels or record.taints else NOTHING_OWNED
 
 
-def _identity(taint: object) -> Identity:
-    key, colon, effect = _string(taint).rpartition(":")
+def _parse_taint_identity(taint: object) -> Identity:
+    key, colon, effect = _require_string(taint).rpartition(":")
     if not colon:
         raise ValueError(taint)
     return key, effect
 
 
-def _string(value: object) -> str:
+def _require_string(value: object) -> str:
     if not isinstance(value, str):
         raise TypeError(value)
     return value

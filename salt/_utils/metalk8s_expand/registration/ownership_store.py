@@ -1,7 +1,17 @@
-"""Store the ownership records of Nodes in ConfigMaps, and migrate those of earlier releases."""
+"""Store ownership records in ConfigMaps, and migrate those of the first release.
+
+Each Node has its own ConfigMap, so registering a node costs the same among thousands of Nodes as
+among ten. The first release used one shared ConfigMap. The next registration that changes a Node
+migrates it: it creates the missing per-Node ConfigMaps, then empties the shared one. An interrupted
+migration loses nothing, and the next one finishes it.
+
+An empty record is kept until its Node is removed. Otherwise another process that is migrating at
+the same time could bring the old record back.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -14,51 +24,63 @@ from metalk8s_expand.nodes.manifest import OwnedFields
 from metalk8s_expand.registration import ownership_record
 from metalk8s_expand.registration.ownership_record import EMPTY, KEY, NAMESPACE, SHARED
 
-RECORD_ATTEMPTS = 5
-RIGHT = "read what registrations have set on Nodes"
+log = logging.getLogger(__name__)
+
+MAX_WRITE_ATTEMPTS = 5
+# Explains, in the error for a 403 response, what the permission is needed for.
+_READ_PURPOSE = "read what registrations have set on Nodes"
 
 
 def has_record(kube: Kube, name: str) -> bool:
-    """Return whether a Node has a record, damaged or not."""
-    return any(read_records(kube, [name], kube.config_map(*SHARED)))
+    """Return whether a Node has a record, even a corrupt one."""
+    records, errors = read_records(kube, [name], kube.config_map(*SHARED))
+    return bool(records or errors)
 
 
 def read_records(
     kube: Kube, names: Sequence[str] | None, shared: JsonObject | None
 ) -> tuple[dict[str, OwnedFields], dict[str, SettingsError]]:
-    """Return the records and the errors of damaged ones, also from the first release's ConfigMap.
+    """Return the records of these Nodes (None for all), and an error for each corrupt one.
 
-    The caller has read that one before: the other way round, a move between both reads would hide a
-    record.
+    ``shared`` is the legacy ConfigMap. It has to be read before the per-Node ConfigMaps: in the
+    other order, a migration between the two reads would hide a record.
     """
-    lines, found = _data(shared), _stored(kube, names)
-    records, damaged = {}, {}
-    for name in {**lines, **found} if names is None else names:
+    legacy_lines = _get_data(shared)
+    config_maps = _read_config_maps(kube, names)
+    if names is None:
+        names = list({**legacy_lines, **config_maps})
+    records = {}
+    errors = {}
+    for name in names:
         try:
-            if name in found:
-                records[name] = _parsed(name, found[name])
-            elif name in lines:
-                records[name] = ownership_record.parse(name, lines[name], shared=True)
+            if name in config_maps:
+                records[name] = _parse_config_map(name, config_maps[name])
+            elif name in legacy_lines:
+                records[name] = ownership_record.parse(name, legacy_lines[name], shared=True)
         except SettingsError as error:
-            damaged[name] = error
-    return records, damaged
+            errors[name] = error
+    return records, errors
 
 
 def write_record(kube: Kube, name: str, old: OwnedFields, new: OwnedFields) -> None:
-    """Replace the expected record of a Node by a new one; raise ConflictError if it is another."""
+    """Replace a Node's record. Raises ConflictError if the stored record is not ``old``."""
     if old == new:
         return
-    for _ in range(RECORD_ATTEMPTS):
-        found = _stored(kube, [name]).get(name)
-        if _parsed(name, found) != old:
+    for _ in range(MAX_WRITE_ATTEMPTS):
+        config_map = _read_config_maps(kube, [name]).get(name)
+        if _parse_config_map(name, config_map) != old:
             raise ConflictError(
-                "the record of this Node changed during the registration", node=name
+                "the record of this Node changed during the registration",
+                code="ownership-record-changed",
+                node=name,
             )
         with suppress(ConflictError):
-            _store(kube, name, ownership_record.serialize(new), found)
+            _write_config_map(kube, name, ownership_record.serialize(new), config_map)
+            log.debug("Node %s: updated the ownership record", name)
             return
     raise ConflictError(
-        f"ConfigMap {NAMESPACE}/{name} could not be changed in {RECORD_ATTEMPTS} attempts",
+        f"ConfigMap {NAMESPACE}/{name} could not be changed in {MAX_WRITE_ATTEMPTS} attempts",
+        code="too-many-conflicts",
         hint=(
             f"find out which client writes it: kubectl -n {NAMESPACE} get configmap {name}"
             " --show-managed-fields -o yaml"
@@ -67,25 +89,26 @@ def write_record(kube: Kube, name: str, old: OwnedFields, new: OwnedFields) -> N
 
 
 def delete_record(kube: Kube, name: str) -> None:
-    """Delete the record of a Node that leaves."""
-    migrate_record(kube, kube.config_map(*SHARED))
+    """Delete the record of a Node that is being removed."""
+    migrate_legacy_records(kube, kube.config_map(*SHARED))
     kube.delete_config_map(NAMESPACE, name)
 
 
-def migrate_record(kube: Kube, shared: JsonObject | None) -> None:
-    """Move the lines of the ConfigMap of the first release."""
-    lines = _data(shared)
+def migrate_legacy_records(kube: Kube, shared: JsonObject | None) -> None:
+    """Move the records from the legacy ConfigMap ``shared`` into per-Node ConfigMaps."""
+    lines = _get_data(shared)
     if shared is None or not lines:
         return
-    present = _stored(kube, lines)
+    existing = _read_config_maps(kube, lines)
+    log.debug("Migrating %d ownership records from ConfigMap %s/%s", len(lines), *SHARED)
 
     def copy(name: str) -> None:
-        # A conflict is a copy that another process has just made.
+        # A conflict means that another process has just copied this record.
         with suppress(ConflictError):
-            _store(kube, name, lines[name], None)
+            _write_config_map(kube, name, lines[name], None)
 
     with ThreadPoolExecutor(CONNECTIONS) as pool:
-        list(pool.map(copy, [name for name in lines if name not in present]))
+        list(pool.map(copy, [name for name in lines if name not in existing]))
     version = shared["metadata"]["resourceVersion"]
     # A conflict here means that another process has emptied it.
     with suppress(ConflictError):
@@ -98,35 +121,40 @@ def migrate_record(kube: Kube, shared: JsonObject | None) -> None:
         )
 
 
-def _stored(kube: Kube, names: Collection[str] | None) -> dict[str, JsonObject]:
-    """Return the ConfigMaps of these Nodes: one by a read, several by a list of all."""
+def _read_config_maps(kube: Kube, names: Collection[str] | None) -> dict[str, JsonObject]:
+    """Return ConfigMaps by Node name. Unless exactly one is requested, this lists them all."""
     if names is None or len(names) != 1:
-        items = explain_forbidden(RIGHT, lambda: kube.config_maps(NAMESPACE))
-        return {get_name(item): item for item in items if KEY in _data(item)}
+        config_maps = explain_forbidden(_READ_PURPOSE, lambda: kube.config_maps(NAMESPACE))
+        return {
+            get_name(config_map): config_map
+            for config_map in config_maps
+            if KEY in _get_data(config_map)
+        }
     [name] = names
-    found = explain_forbidden(RIGHT, lambda: kube.config_map(NAMESPACE, name))
-    return {} if found is None else {name: found}
+    config_map = explain_forbidden(_READ_PURPOSE, lambda: kube.config_map(NAMESPACE, name))
+    return {} if config_map is None else {name: config_map}
 
 
-def _store(kube: Kube, name: str, line: str, found: JsonObject | None) -> None:
-    """Store the line of a Node in its ConfigMap, which is created if it was not found."""
+def _write_config_map(kube: Kube, name: str, line: str, config_map: JsonObject | None) -> None:
+    """Store a Node's record. ``config_map`` is the one that was read, or None to create it."""
     data = {KEY: line}
-    if store_config_map(kube, NAMESPACE, name, data, found):
+    if store_config_map(kube, NAMESPACE, name, data, config_map):
         return
-    # The API server answers 404 to the first of all: there is no namespace yet.
+    # The API server responded with 404: this is the first record, so the namespace is missing.
     with suppress(ConflictError):
         kube.create("/api/v1/namespaces", {"metadata": {"name": NAMESPACE}})
-    if not store_config_map(kube, NAMESPACE, name, data, found):
+    if not store_config_map(kube, NAMESPACE, name, data, config_map):
         raise UnreachableError(
             f"the API server does not find the namespace {NAMESPACE}, which was just created",
+            code="namespace-missing",
             node=name,
             hint=f"run the same command again after: kubectl get namespace {NAMESPACE}",
         )
 
 
-def _parsed(name: str, config_map: JsonObject | None) -> OwnedFields:
-    return ownership_record.parse(name, _data(config_map).get(KEY, EMPTY))
+def _parse_config_map(name: str, config_map: JsonObject | None) -> OwnedFields:
+    return ownership_record.parse(name, _get_data(config_map).get(KEY, EMPTY))
 
 
-def _data(config_map: JsonObject | None) -> Mapping[str, str]:
+def _get_data(config_map: JsonObject | None) -> Mapping[str, str]:
     return (config_map or {}).get("data") or {}

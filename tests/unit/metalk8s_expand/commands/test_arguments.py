@@ -98,9 +98,7 @@ def test_max_parallel_for_one_run(number: int) -> None:
         ("w-9", "worker", W_9),
     ],
 )
-def test_the_profile_of_one_node_is_no_choice_of_nodes(
-    nodes: Any, profiles: Any, overrides: Any
-) -> None:
+def test_profile_argument_does_not_select_nodes(nodes: Any, profiles: Any, overrides: Any) -> None:
     with pytest.raises(SettingsError, match="these arguments describe one node: profile") as error:
         ExpandRequest.parse(nodes, profiles, overrides).resolve(DECLARED)
     assert (
@@ -109,12 +107,12 @@ def test_the_profile_of_one_node_is_no_choice_of_nodes(
     )
 
 
-def test_profiles_is_no_argument_of_a_single_node() -> None:
+def test_profiles_is_not_an_argument_of_a_single_node() -> None:
     with pytest.raises(SettingsError, match=r"profiles: is an unknown key .*did you mean profile"):
         build_single_node_request("w-9", {"profiles": "worker"}).resolve(DECLARED)
 
 
-class TestAgain:
+class TestSavedPlan:
     """A request is completed from a saved plan, as JSON returns it."""
 
     def test_request_without_names_takes_those_of_the_saved_plan(self) -> None:

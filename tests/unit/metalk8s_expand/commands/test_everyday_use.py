@@ -1,4 +1,4 @@
-"""Test the runner with pillar files as people save them, and what it calls a success."""
+"""Test the runner with realistic pillar files, and check what it reports as a success."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ PASTED = OTHER.partition("nodes:\n")[2]
 
 @pytest.fixture
 def make(tmp_path: Path, clock: FakeClock) -> Iterator[Make]:
-    """Yield what returns calls on a cluster of these Nodes, with these options of the master."""
+    """Yield a factory for a runner with the given Nodes and master options."""
     files = {
         "pillar/top.sls": {"base": {"lab_master": ["a"]}},
         "pillar/a.sls": {"metalk8s_expand": PILLAR},
@@ -126,14 +126,14 @@ def manifest(make: Make, place: Path, texts: list[str], indent: str = "  ") -> s
         "thin space",
     ],
 )
-def test_no_declared_value_is_lost_without_a_word(
+def test_no_declared_value_is_lost_silently(
     make: Make, tmp_path: Path, texts: list[str], cause: str
 ) -> None:
     with pytest.raises(SettingsError, match=cause):
         manifest(make, tmp_path, texts)
 
 
-def test_empty_key_that_drops_nothing_is_as_absent(make: Make, tmp_path: Path) -> None:
+def test_empty_key_that_drops_nothing_counts_as_absent(make: Make, tmp_path: Path) -> None:
     own = "roles: [node]\n      taints: [{key: site, value: , effect: }]"
     texts = [EMPTY, TEXT.replace("profile: worker", own), OTHER]
     assert "NoSchedule" in manifest(make, tmp_path, texts)
@@ -172,7 +172,7 @@ def test_account_host_and_wrapped_key_are_accepted(make: Make, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("kind", ["DiskPressure", "NetworkUnavailable"])
-def test_ready_node_that_takes_no_pods_is_no_success(make: Make, kind: str) -> None:
+def test_unschedulable_ready_node_is_a_failure(make: Make, kind: str) -> None:
     item = drifted("w-1")
     condition = {"type": kind, "status": "True", "message": "the cause"}
     item["status"]["conditions"] = [*item["status"]["conditions"], condition]
@@ -184,7 +184,7 @@ def test_ready_node_that_takes_no_pods_is_no_success(make: Make, kind: str) -> N
     assert problem in call.health("w-1")["error"]["problems"]
 
 
-def test_node_that_needs_no_change_and_takes_no_pods_is_no_success(make: Make) -> None:
+def test_unchanged_but_unschedulable_node_is_a_failure(make: Make) -> None:
     item = node("w-1")
     item["status"]["conditions"] = [
         *item["status"]["conditions"],
@@ -229,7 +229,7 @@ def test_page_is_written_when_its_compiled_template_is_cut_off(make: Make, kept:
     assert compiled.stat().st_size > 3000
 
 
-def test_damaged_record_refuses_its_node_alone(make: Make) -> None:
+def test_corrupt_record_blocks_only_its_node(make: Make) -> None:
     call = make(drifted("w-1"), drifted("w-2"), node("i-1"))
     record = {"metadata": {"name": "w-1"}, "data": {KEY: "{oops"}}
     call.cluster.kube.put(f"/api/v1/namespaces/{NAMESPACE}/configmaps", record)
@@ -259,7 +259,7 @@ def test_client_of_probe_avoids_node_that_refuses_it(make: Make, cause: str) -> 
     assert [spec["nodeName"] for spec in specs if "nodeName" in spec] == ["other"]
 
 
-def test_advice_for_busy_node_quotes_digits(make: Make, tmp_path: Path) -> None:
+def test_hint_for_busy_node_quotes_digits(make: Make, tmp_path: Path) -> None:
     item = drifted("w-1")
     item["metadata"]["name"] = "0012"
     call = make(item, drifted("w-2"), infra("other"))
@@ -272,14 +272,16 @@ def test_advice_for_busy_node_quotes_digits(make: Make, tmp_path: Path) -> None:
     assert "remove_node \"'0012'\"" in call.expand()["nodes"][0]["error"]["hint"]
 
 
-def test_advice_for_node_of_arguments_needs_no_pillar(make: Make, tmp_path: Path) -> None:
+def test_hint_for_node_declared_by_arguments_needs_no_pillar(make: Make, tmp_path: Path) -> None:
     call = make(node("w-1"), infra("other"))
     (tmp_path / "pillar/a.sls").write_text(OTHER)
     report = call.add_node("w-1", probe=True, **PILLAR["nodes"]["w-1"])
     assert "run the same command again" in report["nodes"][0]["error"]["hint"]
 
 
-def test_command_for_unhealthy_node_of_arguments_has_them(make: Make, tmp_path: Path) -> None:
+def test_command_for_unhealthy_node_declared_by_arguments_has_them(
+    make: Make, tmp_path: Path
+) -> None:
     item = node("w-1")
     item["status"]["conditions"] = [{"type": "Ready", "status": "False"}]
     call = make(item, infra("other"))
@@ -329,12 +331,12 @@ def test_report_that_is_not_stored_leaves_no_part_on_the_disk(make: Make) -> Non
 
 @pytest.mark.parametrize("name", ["opts", "function", "args", "self"])
 @pytest.mark.parametrize("function", ["expand", "status", "health", "stop"])
-def test_unknown_argument_of_any_name_ends_with_2(function: str, name: str) -> None:
+def test_unknown_argument_of_any_name_exits_with_2(function: str, name: str) -> None:
     runner = extension.load("runners", "metalk8s_expand")
     runner.__opts__, runner.__context__ = {}, {}
-    found = getattr(runner, function)(**{name: 1})
-    assert found["retcode"] == runner.__context__["retcode"] == 2
-    assert f"{name}: is an unknown argument" in found["error"]["text"]
+    result = getattr(runner, function)(**{name: 1})
+    assert result["retcode"] == runner.__context__["retcode"] == 2
+    assert f"{name}: is an unknown argument" in result["error"]["text"]
 
 
 @pytest.mark.parametrize(
@@ -382,8 +384,8 @@ def preflight(make: Make, place: Path, changes: dict[str, Any]) -> dict[str, Any
             preflight_hosts, "collect_cluster_facts", return_value=ClusterFacts(version="2.0")
         ),
     ):
-        found: dict[str, Any] = call.preflight("w-1,w-2")
-    return found
+        result: dict[str, Any] = call.preflight("w-1,w-2")
+    return result
 
 
 @pytest.mark.parametrize(
@@ -404,14 +406,14 @@ def preflight(make: Make, place: Path, changes: dict[str, Any]) -> dict[str, Any
 def test_host_that_would_not_work_fails_the_preflight(
     make: Make, tmp_path: Path, changes: dict[str, Any], check: str, words: str
 ) -> None:
-    found = preflight(make, tmp_path, changes)
-    assert (found["retcode"], found["hosts"]) == (3, {"w-1": "passed", "w-2": "failed"})
-    [error] = [item for item in found["findings"] if item["severity"] == "error"]
+    result = preflight(make, tmp_path, changes)
+    assert (result["retcode"], result["hosts"]) == (3, {"w-1": "passed", "w-2": "failed"})
+    [error] = [item for item in result["findings"] if item["severity"] == "error"]
     assert error["check"] == check
     assert words in f"{error['found']} {error['remedy']}"
 
 
-def test_advice_to_remove_options_quotes_the_file(make: Make, tmp_path: Path) -> None:
+def test_hint_to_remove_options_quotes_the_file(make: Make, tmp_path: Path) -> None:
     options = [["/etc/salt/minion.d/vm copy.conf", "id", "template"]]
     findings = preflight(make, tmp_path, {"minion_options": options})["findings"]
     [remedy] = [item["remedy"] for item in findings if item["check"] == "minion-options"]

@@ -29,37 +29,39 @@ def bootstrap(version: str = "v1alpha3", **more: Any) -> dict[str, Any]:
 
 
 def test_file_of_v1alpha3_has_cidrs_as_text_or_list() -> None:
-    found = cluster_values.parse_bootstrap_file(bootstrap(), PATH)
-    assert found.items(cluster_values.CONTROL_PLANE) == ("10.1.0.0/24",)
-    assert found.items(cluster_values.WORKLOAD_PLANE) == ("10.2.0.0/24", "fd00:2::/64")
-    assert found.single(cluster_values.CA_MINION) == "boot"
-    assert found.values[cluster_values.CONTROL_PLANE].source == PATH
-    assert found.problems == ()
+    configuration = cluster_values.parse_bootstrap_file(bootstrap(), PATH)
+    assert configuration.items(cluster_values.CONTROL_PLANE) == ("10.1.0.0/24",)
+    assert configuration.items(cluster_values.WORKLOAD_PLANE) == ("10.2.0.0/24", "fd00:2::/64")
+    assert configuration.single(cluster_values.CA_MINION) == "boot"
+    assert configuration.values[cluster_values.CONTROL_PLANE].source == PATH
+    assert configuration.problems == ()
 
 
 def test_file_of_v1alpha2_has_cidr_in_place_of_mapping() -> None:
     planes = {"controlPlane": "10.1.0.0/24", "workloadPlane": "10.2.0.0/24"}
-    found = cluster_values.parse_bootstrap_file(bootstrap("v1alpha2", networks=planes), PATH)
+    configuration = cluster_values.parse_bootstrap_file(
+        bootstrap("v1alpha2", networks=planes), PATH
+    )
     assert (
-        found.items(cluster_values.CONTROL_PLANE),
-        found.items(cluster_values.WORKLOAD_PLANE),
+        configuration.items(cluster_values.CONTROL_PLANE),
+        configuration.items(cluster_values.WORKLOAD_PLANE),
     ) == (("10.1.0.0/24",), ("10.2.0.0/24",))
 
 
 def test_networks_that_file_omits_have_defaults_of_metalk8s() -> None:
-    found = cluster_values.parse_bootstrap_file(bootstrap(), PATH)
-    assert found.items(cluster_values.POD) == ("10.233.0.0/16",)
-    assert found.items(cluster_values.SERVICE) == ("10.96.0.0/12",)
-    assert str(found.values[cluster_values.POD]) == (
+    configuration = cluster_values.parse_bootstrap_file(bootstrap(), PATH)
+    assert configuration.items(cluster_values.POD) == ("10.233.0.0/16",)
+    assert configuration.items(cluster_values.SERVICE) == ("10.96.0.0/12",)
+    assert str(configuration.values[cluster_values.POD]) == (
         f"10.233.0.0/16, from {PATH}, where MetalK8s's default applies"
     )
 
 
 def test_networks_of_file_precede_defaults() -> None:
     networks = {**PLANES, "pods": "10.244.0.0/16", "services": "10.97.0.0/16"}
-    found = cluster_values.parse_bootstrap_file(bootstrap(networks=networks), PATH)
-    assert str(found.values[cluster_values.POD]) == f"10.244.0.0/16, from {PATH}"
-    assert found.items(cluster_values.SERVICE) == ("10.97.0.0/16",)
+    configuration = cluster_values.parse_bootstrap_file(bootstrap(networks=networks), PATH)
+    assert str(configuration.values[cluster_values.POD]) == f"10.244.0.0/16, from {PATH}"
+    assert configuration.items(cluster_values.SERVICE) == ("10.97.0.0/16",)
 
 
 @pytest.mark.parametrize(
@@ -87,13 +89,13 @@ def test_cidr_with_host_bits_is_shown_as_network() -> None:
 
 def test_password_of_proxy_is_neither_kept_nor_shown() -> None:
     proxies = {"http": "http://ops:s3cret@proxy:3128", "https": ["x", {"a": "//u:s3cret@p"}]}
-    found = cluster_values.parse_bootstrap_file(
+    configuration = cluster_values.parse_bootstrap_file(
         bootstrap(proxies={**proxies, "no_proxy": ["10.0.0.0/8", ".example.com"]}), PATH
     )
-    assert found.items("proxies.http") == ("http://***@proxy:3128",)
-    assert found.items("proxies.no_proxy") == ("10.0.0.0/8", ".example.com")
-    assert "s3cret" not in repr(found)
-    assert found.problems[0].startswith("proxies:https in")
+    assert configuration.items("proxies.http") == ("http://***@proxy:3128",)
+    assert configuration.items("proxies.no_proxy") == ("10.0.0.0/8", ".example.com")
+    assert "s3cret" not in repr(configuration)
+    assert configuration.problems[0].startswith("proxies:https in")
 
 
 @pytest.mark.parametrize(
@@ -107,9 +109,9 @@ def test_password_of_proxy_is_neither_kept_nor_shown() -> None:
     ],
 )
 def test_file_of_unknown_kind_is_ignored_with_reason(document: Any, word: str) -> None:
-    found = cluster_values.parse_bootstrap_file(document, PATH)
-    assert found.values == {}
-    assert [problem.startswith(f"{PATH} {word}") for problem in found.problems] == [True]
+    configuration = cluster_values.parse_bootstrap_file(document, PATH)
+    assert configuration.values == {}
+    assert [problem.startswith(f"{PATH} {word}") for problem in configuration.problems] == [True]
 
 
 @pytest.mark.parametrize(
@@ -139,18 +141,21 @@ def test_pillar_of_metalk8s_is_read_in_its_form() -> None:
         "proxies": {},
         "metalk8s": {"ca": {"minion": "boot"}, "cluster_version": "134.0.1"},
     }
-    found = cluster_values.parse_pillar(pillar, "boot_master")
-    assert found.items(cluster_values.CONTROL_PLANE) == ("10.1.0.0/24",)
-    assert found.items(cluster_values.SERVICE) == ("10.97.0.0/16",)
-    assert str(found.values[cluster_values.VERSION]) == "134.0.1, from the pillar of boot_master"
+    configuration = cluster_values.parse_pillar(pillar, "boot_master")
+    assert configuration.items(cluster_values.CONTROL_PLANE) == ("10.1.0.0/24",)
+    assert configuration.items(cluster_values.SERVICE) == ("10.97.0.0/16",)
+    assert (
+        str(configuration.values[cluster_values.VERSION])
+        == "134.0.1, from the pillar of boot_master"
+    )
 
 
-def test_description_of_master_alone_is_read_in_its_form() -> None:
+def test_standalone_description_is_read_in_its_form() -> None:
     cluster = {"networks": {"pod": "10.244.0.0/16"}, "bootstrap": {"name": "boot"}}
-    found = cluster_values.parse_description(cluster, "boot_master")
-    assert found.items(cluster_values.POD) == ("10.244.0.0/16",)
-    assert found.single(cluster_values.CA_MINION) == "boot"
-    assert found.single(cluster_values.SERVICE) == ""
+    configuration = cluster_values.parse_description(cluster, "boot_master")
+    assert configuration.items(cluster_values.POD) == ("10.244.0.0/16",)
+    assert configuration.single(cluster_values.CA_MINION) == "boot"
+    assert configuration.single(cluster_values.SERVICE) == ""
 
 
 def test_first_source_precedes_the_next_for_each_key() -> None:
@@ -165,12 +170,12 @@ def test_first_source_precedes_the_next_for_each_key() -> None:
         },
         ("two",),
     )
-    found = first.with_fallback(second)
-    assert found.as_dict() == {
+    configuration = first.with_fallback(second)
+    assert configuration.as_dict() == {
         "networks.control_plane": {"value": ["10.3.0.0/16"], "source": "b"},
         "networks.pod": {"value": ["10.1.0.0/16"], "source": "a"},
         "ca.minion": {"value": ["boot"], "source": "b"},
     }
-    assert list(found.values) == ["networks.control_plane", "networks.pod", "ca.minion"]
-    assert found.problems == ("one", "two")
-    json.dumps(found.as_dict())
+    assert list(configuration.values) == ["networks.control_plane", "networks.pod", "ca.minion"]
+    assert configuration.problems == ("one", "two")
+    json.dumps(configuration.as_dict())

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.config import selection, settings
-from metalk8s_expand.config.selection import SHOWN, Selection
+from metalk8s_expand.config.selection import MAX_LISTED_NODES, Selection
 from metalk8s_expand.errors import SettingsError
 
 NODES = {
@@ -33,7 +33,7 @@ DECLARED = settings.parse(
 
 
 def chosen(nodes: Any = None, profiles: Any = None) -> Any:
-    return selection.parse_selection(nodes, profiles).resolved(DECLARED)
+    return selection.parse_selection(nodes, profiles).resolve(DECLARED)
 
 
 @pytest.mark.parametrize(
@@ -93,12 +93,12 @@ def refused(nodes: Any = None, profiles: Any = None) -> SettingsError:
         ("WORKER-*", None, "match no declared node", ["nodes: matches no declared node (found 'WORKER-*'); declared: cp-1, worker-1,"]),
         ("worker-*,db-*,x", None, "match no declared node", ["matches no declared node (found 'db-*')", "is not declared (found 'x')"]),
         (None, "wroker", "select no node", ["profiles: is an unknown profile (found 'wroker'); did you mean worker? known:"]),
-        (None, "worker,idle", "select no node", ["is the profile of no declared node (found 'idle'); used: control-plane, worker, gpu, infra"]),
+        (None, "worker,idle", "select no node", ["is not used by any declared node (found 'idle'); used: control-plane, worker, gpu, infra"]),
         (None, "worker*", "select no node", ["is an unknown profile (found 'worker*')"]),
         ("cp-1,own-1", "worker,gpu", "select no node", ["(found 'worker,gpu'); the profile of cp-1 is control-plane; the profile of own-1 is not set"]),
     ],
 )  # fmt: skip
-def test_selection_of_no_node_is_refused(
+def test_selection_of_no_node_is_rejected(
     nodes: Any, profiles: Any, what: str, problems: list[str]
 ) -> None:
     error = refused(nodes, profiles)
@@ -148,7 +148,7 @@ def test_selection_is_shown_as_text_and_arguments(
 
 def test_selection_of_many_nodes_is_shortened() -> None:
     assert str(Selection(tuple(f"n-{number}" for number in range(1000)))).endswith(
-        f"n-{SHOWN - 1}, {1000 - SHOWN} more"
+        f"n-{MAX_LISTED_NODES - 1}, {1000 - MAX_LISTED_NODES} more"
     )
 
 

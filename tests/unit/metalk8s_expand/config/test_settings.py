@@ -46,20 +46,20 @@ def problems(value: object) -> list[str]:
 
 
 def test_example_matches_architecture_in_metalk8s_docs() -> None:
-    found = settings.parse(EXAMPLE)
-    assert {name: (node.roles, node.address) for name, node in found.nodes.items()} == {
+    parsed = settings.parse(EXAMPLE)
+    assert {name: (node.roles, node.address) for name, node in parsed.nodes.items()} == {
         "cp-1": (("master", "etcd"), "10.200.0.11"),
         "cp-2": (("master", "etcd"), "10.200.0.12"),
         "infra-1": (("infra",), "10.200.0.13"),
         "worker-1": (("node",), "10.200.0.14"),
     }
-    assert settings.warn_about_even_members(1, found) is None
+    assert settings.warn_about_even_members(1, parsed) is None
     SCHEMA.validate(EXAMPLE)
 
 
 def test_example_contains_default_values() -> None:
     plain = settings.Settings()
-    found = settings.parse(EXAMPLE)
+    parsed = settings.parse(EXAMPLE)
     for name in (
         "max_parallel",
         "deploy_timeout",
@@ -72,7 +72,7 @@ def test_example_contains_default_values() -> None:
         "etcd_snapshot",
         "certificates",
     ):
-        assert getattr(found, name) == getattr(plain, name), name
+        assert getattr(parsed, name) == getattr(plain, name), name
 
 
 def test_defaults_of_schema_and_example_are_those_of_the_code() -> None:
@@ -90,11 +90,11 @@ def test_defaults_of_schema_and_example_are_those_of_the_code() -> None:
 
 def test_example_contains_every_key_of_schema() -> None:
     def keys(schema: dict[str, Any]) -> set[str]:
-        found = set(schema.get("properties", {}))
+        parsed = set(schema.get("properties", {}))
         for part in schema.values():
             for inner in part if isinstance(part, list) else [part]:
-                found |= keys(inner) if isinstance(inner, dict) else set()
-        return found
+                parsed |= keys(inner) if isinstance(inner, dict) else set()
+        return parsed
 
     text = (ROOT / "pillar/metalk8s_expand.sls").read_text(encoding="utf-8")
     assert [key for key in keys(SCHEMA.schema) if f"{key}:" not in text] == []
@@ -102,14 +102,14 @@ def test_example_contains_every_key_of_schema() -> None:
 
 def test_node_without_own_values_takes_defaults() -> None:
     ssh = {"port": 2222, "user": "me", "sudo": "yes", "key_path": "/keys/k"}
-    found = settings.parse(
+    parsed = settings.parse(
         {
             "key_directory": "/keys",
             "defaults": {"version": "1.0", "profile": "infra", "ssh": ssh},
             "nodes": {"i-1": {"address": "192.0.2.1", "labels": {"a": "b"}}},
         }
     )
-    assert found.nodes["i-1"] == NodeSpec(
+    assert parsed.nodes["i-1"] == NodeSpec(
         "i-1",
         "1.0",
         ("infra",),
@@ -168,9 +168,11 @@ def test_node_takes_own_profile_or_explicit_roles() -> None:
 
 
 def test_skipped_checks_of_cluster_and_node_are_merged() -> None:
-    found = settings.parse(pillar({"preflight": {"skip": ["disk"]}}, preflight={"skip": ["clock"]}))
-    assert found.skipped("w-1") == {"clock", "disk"}
-    assert found.skipped("other") == {"clock"}
+    parsed = settings.parse(
+        pillar({"preflight": {"skip": ["disk"]}}, preflight={"skip": ["clock"]})
+    )
+    assert parsed.skipped("w-1") == {"clock", "disk"}
+    assert parsed.skipped("other") == {"clock"}
 
 
 N = "metalk8s_expand:nodes:w-1"
@@ -251,7 +253,7 @@ def test_mistakes_are_reported_with_their_paths(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(set(MISTAKES) - BEYOND_SCHEMA))
-def test_schema_refuses_same_mistakes(name: str) -> None:
+def test_schema_rejects_same_mistakes(name: str) -> None:
     assert not SCHEMA.is_valid(MISTAKES[name][0])
 
 
@@ -275,8 +277,8 @@ def test_schema_accepts_snapshot_settings() -> None:
             "copy_to_is_mount": "no",
         }
     )
-    found = settings.parse(value).etcd_snapshot
-    assert (found.enabled, found.directory, found.keep, found.timeout_s, found.copy_to) == (
+    parsed = settings.parse(value).etcd_snapshot
+    assert (parsed.enabled, parsed.directory, parsed.keep, parsed.timeout_s, parsed.copy_to) == (
         False,
         "/srv/s",
         1,
@@ -294,7 +296,7 @@ def paths_of(tree: Any, before: tuple[str, ...] = ()) -> Iterator[tuple[str, ...
 
 
 @pytest.mark.parametrize("path", list(paths_of(EXAMPLE)), ids=":".join)
-def test_key_without_value_is_as_absent(path: tuple[str, ...]) -> None:
+def test_null_key_counts_as_absent(path: tuple[str, ...]) -> None:
     """An editor leaves the key when the last line below it is removed."""
     empty, absent = copy.deepcopy(EXAMPLE), copy.deepcopy(EXAMPLE)
     for tree in (empty, absent):
@@ -336,9 +338,9 @@ def test_mistake_leaves_out_its_own_node_only() -> None:
         profiles={"broken": {"roles": ["nod", "master"]}},
         max_parallel="many",
     )
-    valid, found = settings.parse_valid(wrong)
+    valid, parsed = settings.parse_valid(wrong)
     assert list(valid.nodes) == ["w-1"]
-    assert [problem.path for problem in found] == problems(wrong)
+    assert [problem.path for problem in parsed] == problems(wrong)
 
 
 def test_all_problems_are_reported_at_once() -> None:
@@ -390,7 +392,7 @@ def test_address_and_networks_are_of_one_family(
 
 
 @pytest.mark.parametrize("written", ["fd00::11", "FD00:0::0011", "fd00:0:0:0:0:0:0:11"])
-def test_every_writing_of_an_address_is_the_same_address(written: str) -> None:
+def test_every_spelling_of_an_address_is_the_same_address(written: str) -> None:
     value = pillar({"address": written, "ssh": {"host": written}})
     node = settings.parse(value).nodes["w-1"]
     assert (node.address, node.ssh.host) == ("fd00::11", "fd00::11")
@@ -410,38 +412,40 @@ def test_every_writing_of_an_address_is_the_same_address(written: str) -> None:
         ({"address": "192.0.2.2", "ssh": {"host": "gate", "port": 2}}, []),
     ],
 )
-def test_two_nodes_with_same_address_are_refused(second: dict[str, Any], paths: list[str]) -> None:
+def test_two_nodes_with_same_address_are_rejected(second: dict[str, Any], paths: list[str]) -> None:
     value = pillar({"ssh": {"host": "gate", "port": 1}})
     value["nodes"]["w-2"] = {"profile": "worker", **second}
     assert (problems(value) if paths else settings.parse(value) and []) == paths
 
 
 def test_node_returns_declared_node_by_name() -> None:
-    found = settings.parse(pillar())
-    assert found.node("w-1").name == "w-1"
+    parsed = settings.parse(pillar())
+    assert parsed.node("w-1").name == "w-1"
     with pytest.raises(SettingsError, match="did you mean w-1"):
-        found.node("w-2")
+        parsed.node("w-2")
 
 
 def test_chosen_returns_nodes_in_declared_order() -> None:
     value = pillar()
     value["nodes"]["w-2"] = {"profile": "worker", "address": "192.0.2.2"}
-    found = settings.parse(value)
-    assert [node.name for node in found.chosen(["w-2", "w-1", "w-2"])] == ["w-1", "w-2"]
-    assert found.chosen(None) == list(found.nodes.values())
+    parsed = settings.parse(value)
+    assert [node.name for node in parsed.chosen(["w-2", "w-1", "w-2"])] == ["w-1", "w-2"]
+    assert parsed.chosen(None) == list(parsed.nodes.values())
     with pytest.raises(SettingsError) as caught:
-        found.chosen(["w-3", "w-1", "w-4"])
+        parsed.chosen(["w-3", "w-1", "w-4"])
     assert [problem.value for problem in caught.value.problems] == ["w-3", "w-4"]  # type: ignore[union-attr]
 
 
 def test_undeclared_node_is_built_from_arguments() -> None:
-    found = settings.parse(pillar())
+    parsed = settings.parse(pillar())
     node = settings.with_node(
-        found, "w-9", {"profile": "worker", "address": "192.0.2.9", "ssh": None, "version": None}
+        parsed, "w-9", {"profile": "worker", "address": "192.0.2.9", "ssh": None, "version": None}
     ).node("w-9")
     assert (node.address, node.version, node.roles) == ("192.0.2.9", "2.0.0-dev", ("node",))
     wider = settings.with_node(
-        found, "w-9", {"profile": "worker", "address": "192.0.2.9", "preflight": {"skip": ["disk"]}}
+        parsed,
+        "w-9",
+        {"profile": "worker", "address": "192.0.2.9", "preflight": {"skip": ["disk"]}},
     )
     assert list(wider.nodes) == ["w-1", "w-9"]
     assert wider.skipped("w-9") == {"disk"}
@@ -471,8 +475,8 @@ def test_invalid_arguments_are_reported_with_their_paths(
 
 
 def test_declared_node_without_arguments_is_unchanged() -> None:
-    found = settings.parse(pillar())
-    assert settings.with_node(found, "w-1", {"profile": None}).node("w-1") is found.nodes["w-1"]
+    parsed = settings.parse(pillar())
+    assert settings.with_node(parsed, "w-1", {"profile": None}).node("w-1") is parsed.nodes["w-1"]
 
 
 @pytest.mark.parametrize(
@@ -484,8 +488,8 @@ def test_even_number_of_members_is_a_warning(existing: int, declared: int, warns
         f"c-{n}": {"profile": "control-plane", "address": f"192.0.2.{n + 1}"}
         for n in range(declared)
     }
-    found = settings.parse({"defaults": {"version": "1"}, "nodes": nodes})
-    assert (settings.warn_about_even_members(existing, found) is not None) is warns
+    parsed = settings.parse({"defaults": {"version": "1"}, "nodes": nodes})
+    assert (settings.warn_about_even_members(existing, parsed) is not None) is warns
 
 
 # The full run uses 5000 pillars of each kind.
@@ -539,23 +543,23 @@ CLUSTER = ClusterConfiguration({VERSION: SourcedValue(("134.0.0",), "the cluster
 
 def sound_or_refused(value: Any) -> None:
     try:
-        found = fill_defaults(settings.parse(value), CLUSTER)
+        parsed = fill_defaults(settings.parse(value), CLUSTER)
     except SettingsError as error:
         assert error.problems
         json.dumps(error.as_dict())
         return
-    for name, node in found.nodes.items():
+    for name, node in parsed.nodes.items():
         assert (node.name, bool(node.version), bool(node.roles), bool(node.address)) == (
             name,
             True,
             True,
             True,
         )
-        assert node.ssh.key_path.startswith(found.key_directory)
+        assert node.ssh.key_path.startswith(parsed.key_directory)
 
 
 @given(TREES)
-def test_random_pillars_are_parsed_or_refused(value: Any) -> None:
+def test_random_pillars_are_parsed_or_rejected(value: Any) -> None:
     sound_or_refused(value)
 
 
@@ -566,7 +570,7 @@ def test_random_pillars_are_parsed_or_refused(value: Any) -> None:
         max_size=3,
     )
 )
-def test_mutated_pillars_are_parsed_or_refused(
+def test_mutated_pillars_are_parsed_or_rejected(
     mutations: list[tuple[tuple[Any, ...], Any, Any]],
 ) -> None:
     value = copy.deepcopy(EXAMPLE)

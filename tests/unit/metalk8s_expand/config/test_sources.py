@@ -59,32 +59,34 @@ def node(name: str, version: str, *roles: str) -> dict[str, Any]:
 
 
 def test_networks_come_from_file_of_external_pillar(world: Make, tmp_path: Path) -> None:
-    found = read_cluster_configuration(world().opts)
-    assert found.items(CONTROL_PLANE) == ("10.1.0.0/24",)
-    assert found.items(WORKLOAD_PLANE) == ("10.2.0.0/24",)
-    assert found.values[CA_MINION].source == str(tmp_path / "bootstrap.yaml")
+    configuration = read_cluster_configuration(world().opts)
+    assert configuration.items(CONTROL_PLANE) == ("10.1.0.0/24",)
+    assert configuration.items(WORKLOAD_PLANE) == ("10.2.0.0/24",)
+    assert configuration.values[CA_MINION].source == str(tmp_path / "bootstrap.yaml")
 
 
 def test_pillar_precedes_file(world: Make) -> None:
-    found = read_cluster_configuration(world(pillar={"networks": {"pod": "10.9.0.0/16"}}).opts)
-    assert str(found.values[POD]) == "10.9.0.0/16, from the pillar of boot_master"
-    assert found.items(CONTROL_PLANE) == ("10.1.0.0/24",)
+    configuration = read_cluster_configuration(
+        world(pillar={"networks": {"pod": "10.9.0.0/16"}}).opts
+    )
+    assert str(configuration.values[POD]) == "10.9.0.0/16, from the pillar of boot_master"
+    assert configuration.items(CONTROL_PLANE) == ("10.1.0.0/24",)
 
 
-def test_description_of_master_alone_comes_last(world: Make) -> None:
+def test_standalone_description_comes_last(world: Make) -> None:
     cluster = {"networks": {"pod": "10.8.0.0/16"}, "bootstrap": {"name": "first"}}
     pillar = {"metalk8s": {"cluster": cluster}}
     assert read_cluster_configuration(world(pillar=pillar).opts).single(CA_MINION) == "boot"
 
 
-def test_master_alone_has_its_description_only(world: Make) -> None:
+def test_standalone_master_has_its_description_only(world: Make) -> None:
     cluster = {"networks": {"pod": "10.8.0.0/16"}, "bootstrap": {"name": "first"}}
-    found = read_cluster_configuration(
+    configuration = read_cluster_configuration(
         world(file=None, pillar={"metalk8s": {"cluster": cluster}}).opts
     )
-    assert found.single(POD) == "10.8.0.0/16"
-    assert found.items(CONTROL_PLANE) == ()
-    assert found.problems == ()
+    assert configuration.single(POD) == "10.8.0.0/16"
+    assert configuration.items(CONTROL_PLANE) == ()
+    assert configuration.problems == ()
 
 
 @pytest.mark.parametrize(
@@ -92,9 +94,9 @@ def test_master_alone_has_its_description_only(world: Make) -> None:
     [("password: {hunter2", "it is not YAML"), ("[]", "is not a BootstrapConfiguration")],
 )
 def test_broken_file_is_problem_without_its_lines(world: Make, text: str, reason: str) -> None:
-    found = read_cluster_configuration(world(text).opts)
-    assert [reason in problem for problem in found.problems] == [True]
-    assert "hunter2" not in found.problems[0]
+    configuration = read_cluster_configuration(world(text).opts)
+    assert [reason in problem for problem in configuration.problems] == [True]
+    assert "hunter2" not in configuration.problems[0]
 
 
 def test_unreadable_file_is_problem(world: Make, tmp_path: Path) -> None:
@@ -104,10 +106,12 @@ def test_unreadable_file_is_problem(world: Make, tmp_path: Path) -> None:
 
 
 def test_version_is_the_annotation_of_metalk8s(world: Make) -> None:
-    found = world(FILE, None, node("boot", "133.0.0", "bootstrap"))
+    configuration = world(FILE, None, node("boot", "133.0.0", "bootstrap"))
     annotations = {context.VERSION_ANNOTATION: "134.0.1"}
-    found.kube.put(NAMESPACES, {"metadata": {"name": "kube-system", "annotations": annotations}})
-    assert str(found.version()) == (
+    configuration.kube.put(
+        NAMESPACES, {"metadata": {"name": "kube-system", "annotations": annotations}}
+    )
+    assert str(configuration.version()) == (
         "134.0.1, from annotation metalk8s.scality.com/cluster-version of Namespace kube-system"
     )
 
@@ -130,13 +134,13 @@ def test_annotation_that_may_not_be_read_is_replaced_by_label(
             raise UnreachableError("the API answered 403", cause=FORBIDDEN)
 
     kube.fail = refuse
-    found = ClusterContext({}, kube).version()
-    assert found is not None
-    assert found.items == ("2.0",)
+    cluster_version = ClusterContext({}, kube).version()
+    assert cluster_version is not None
+    assert cluster_version.items == ("2.0",)
     assert "expand-rbac.yaml.j2" in caplog.text
 
 
-def test_api_that_does_not_answer_is_an_error() -> None:
+def test_unreachable_api_is_an_error() -> None:
     kube = FakeKube(node("boot", "2.0", "bootstrap"))
     kube.down_until = 1e9
     with pytest.raises(UnreachableError, match="does not answer"):

@@ -51,13 +51,13 @@ GOOD: list[Any] = [
 
 @pytest.mark.parametrize("value", GOOD)
 def test_schema_accepts_what_parser_accepts(value: Any) -> None:
-    found, problems = read(value)
+    parsed, problems = read(value)
     assert problems == []
     assert is_valid(value)
     for key, number in (value or {}).items():
         plain = getattr(Thresholds(), key)
         expected = {**plain, **number} if isinstance(number, dict) else number
-        assert getattr(found, key) == (plain if number is None else expected)
+        assert getattr(parsed, key) == (plain if number is None else expected)
 
 
 BAD: list[tuple[Any, list[str]]] = [
@@ -80,7 +80,7 @@ BAD: list[tuple[Any, list[str]]] = [
 
 
 @pytest.mark.parametrize(("value", "paths"), BAD)
-def test_schema_refuses_what_parser_refuses(value: Any, paths: list[str]) -> None:
+def test_schema_rejects_what_parser_rejects(value: Any, paths: list[str]) -> None:
     _, problems = read(value)
     assert [problem.path for problem in problems] == paths
     assert all(problem.message and problem.remedy for problem in problems)
@@ -97,7 +97,7 @@ def test_schema_refuses_what_parser_refuses(value: Any, paths: list[str]) -> Non
         ({"probe_timeout_s": 10}, "etcd_window_s"),
     ],
 )
-def test_contradicting_thresholds_are_refused(value: Any, key: str) -> None:
+def test_contradicting_thresholds_are_rejected(value: Any, key: str) -> None:
     """The schema cannot express these rules, so the parser checks them."""
     _, [problem] = read(value)
     assert problem.path == f"{PATH}:{key}"
@@ -116,16 +116,16 @@ def test_example_shows_defaults() -> None:
 
 def test_schema_has_defaults_and_ranges() -> None:
     plain = Thresholds()
-    for key, found in SCHEMA.schema["$defs"]["thresholds"]["properties"].items():
+    for key, parsed in SCHEMA.schema["$defs"]["thresholds"]["properties"].items():
         default = getattr(plain, key)
-        numbers = found["properties"].values() if isinstance(default, dict) else [found]
+        numbers = parsed["properties"].values() if isinstance(default, dict) else [parsed]
         assert {(number["minimum"], number["maximum"]) for number in numbers} == {RANGES[key]}
-        shown = (
-            {role: number["default"] for role, number in found["properties"].items()}
+        documented = (
+            {role: number["default"] for role, number in parsed["properties"].items()}
             if isinstance(default, dict)
-            else found["default"]
+            else parsed["default"]
         )
-        assert shown == default
+        assert documented == default
 
 
 def test_schema_has_names_of_checks() -> None:

@@ -29,7 +29,7 @@ HOSTS = [
 
 
 @pytest.mark.parametrize(("given", "canonical", "place"), HOSTS)
-def test_host_has_one_text_and_one_place(given: str, canonical: str, place: str) -> None:
+def test_host_has_one_canonical_form_and_endpoint(given: str, canonical: str, place: str) -> None:
     assert addresses.canonicalize(given) == canonical
     assert addresses.join_host_port(given, 2380) == place
     assert addresses.format_url("https", given, 2380) == f"https://{place}"
@@ -42,7 +42,7 @@ def test_etcd_urls_of_address(given: str, canonical: str, place: str) -> None:
 
 
 @pytest.mark.parametrize("canonical", [row[1] for row in HOSTS])
-def test_probe_names_places_as_the_checks_do(canonical: str) -> None:
+def test_probe_formats_endpoints_as_the_checks_do(canonical: str) -> None:
     # The probe is one file that is sent to hosts, so it has its own copy of the rule.
     assert host_facts.place((canonical, 2379)) == addresses.join_host_port(canonical, 2379)
 
@@ -92,7 +92,7 @@ def test_family_of_address_and_network(given: str, family: str) -> None:
         ("host", "10.96.0.0/12", True),
     ],
 )
-def test_address_fits_network_of_its_family(address: str, network: str, fits: bool) -> None:
+def test_address_matches_network_of_its_family(address: str, network: str, fits: bool) -> None:
     problem = addresses.find_family_problem(address, "Service", network)
     assert (problem is None) == fits
     if problem:
@@ -110,12 +110,12 @@ def test_no_other_module_joins_address_and_port() -> None:
     joined = re.compile(
         r"(address|host|ip|place|server|item|one)\b[^{}\n]{0,8}\}{1,2}:(\{|\d{2,5})|(?<!salt)://\{(?!\{? ?api)"
     )
-    found = []
+    offenders = []
     for path in [*LIBRARY.rglob("*.py"), *SALT.rglob("*.j2"), *SALT.rglob("*.sls")]:
         if path.name == "addresses.py":
             continue
         for line in path.read_text(encoding="utf-8").splitlines():
             if joined.search(line):
-                found.append(f"{path.name}: {line.strip()}")
+                offenders.append(f"{path.name}: {line.strip()}")
     # The name of a Service.
-    assert [line for line in found if not line.startswith("smoke_test.py")] == []
+    assert [line for line in offenders if not line.startswith("smoke_test.py")] == []

@@ -39,17 +39,17 @@ def read(command: str) -> tuple[list[Any], dict[str, Any]]:
 
 
 @given(NAMES)
-def test_name_is_read_as_it_is(name: str) -> None:
+def test_name_survives_the_shell_and_salt(name: str) -> None:
     assert read(format_command("expand", name, nodes=name)) == ([name], {"nodes": name})
 
 
 @given(TEXTS)
-def test_text_is_read_as_it_is(text: str) -> None:
+def test_text_survives_the_shell_and_salt(text: str) -> None:
     assert read(format_command("expand", label=text))[1] == {"label": text}
 
 
 @pytest.mark.parametrize("value", [True, False, 3, 0.5, ["a", "0012"], {"port": 22, "user": "on"}])
-def test_value_of_other_type_is_read_as_it_is(value: Any) -> None:
+def test_value_of_other_type_survives_the_shell_and_salt(value: Any) -> None:
     assert read(format_command("expand", ssh=value, absent=None)) == ([], {"ssh": value})
 
 
@@ -60,8 +60,8 @@ def test_plain_words_have_no_quotes() -> None:
 
 def parameters(function: str) -> set[str]:
     """Return the arguments of a function of the runner, and ``**`` if it takes others."""
-    found = inspect.signature(getattr(RUNNER, function)).parameters.values()
-    names = {"**" if item.kind is item.VAR_KEYWORD else item.name for item in found}
+    parameters = inspect.signature(getattr(RUNNER, function)).parameters.values()
+    names = {"**" if item.kind is item.VAR_KEYWORD else item.name for item in parameters}
     # The further arguments of add_node are the keys of a node.
     return names | ({"profile", "address"} if function == "add_node" else set())
 
@@ -71,7 +71,7 @@ def sources() -> Iterator[tuple[str, str]]:
         yield path.name, path.read_text(encoding="utf-8")
 
 
-def test_advised_commands_exist_with_their_arguments() -> None:
+def test_suggested_commands_exist_with_their_arguments() -> None:
     """An operator types them as a message shows them."""
     wrong = []
     for name, source in sources():
@@ -91,6 +91,6 @@ def test_advised_commands_exist_with_their_arguments() -> None:
     assert wrong == []
 
 
-def test_name_in_an_advised_command_is_quoted_in_one_place() -> None:
+def test_name_in_an_suggested_command_is_quoted_in_one_place() -> None:
     pattern = re.compile(r"salt-run metalk8s_expand\.\w+ \{(?!\{)")
     assert [name for name, source in sources() if pattern.search(source)] == []

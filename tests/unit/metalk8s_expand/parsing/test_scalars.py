@@ -128,7 +128,7 @@ BAD: dict[Callable[[object], Any], list[Any]] = {
 
 
 @pytest.mark.parametrize("parse", [scalars.address, scalars.cidr])
-def test_dual_stack_is_refused_with_its_reason(parse: Callable[[object], Any]) -> None:
+def test_dual_stack_is_rejected_with_its_reason(parse: Callable[[object], Any]) -> None:
     for value in (["192.0.2.0", "fd00::"], "10.0.0.0/8,fd00::/64"):
         with pytest.raises(scalars.InvalidValueError) as caught:
             parse(value)
@@ -177,7 +177,7 @@ def test_good_value_is_parsed(parse: Callable[[object], Any], value: Any, wanted
 @pytest.mark.parametrize(
     ("parse", "value"), [(p, v) for p, rows in BAD.items() for v in rows + ODD]
 )
-def test_bad_value_is_refused_with_remedy(parse: Callable[[object], Any], value: Any) -> None:
+def test_bad_value_is_rejected_with_a_hint(parse: Callable[[object], Any], value: Any) -> None:
     with pytest.raises(scalars.InvalidValueError) as caught:
         parse(value)
     assert caught.value.message

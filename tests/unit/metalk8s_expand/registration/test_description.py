@@ -87,9 +87,9 @@ def reason(node_obj: dict[str, Any]) -> str:
 
 
 def entry(node_obj: dict[str, Any], **owned: OwnedFields) -> dict[str, Any]:
-    found = described(node_obj, **owned)
-    assert found.undescribed == {}
-    return dict(found.pillar["nodes"][node_obj["metadata"]["name"]])
+    description = described(node_obj, **owned)
+    assert description.undescribed == {}
+    return dict(description.pillar["nodes"][node_obj["metadata"]["name"]])
 
 
 def planned(
@@ -148,24 +148,24 @@ def clusters(draw: st.DrawFn) -> tuple[list[dict[str, Any]], dict[str, OwnedFiel
     """Return Nodes that a declaration can describe, and what registrations set on them."""
     nodes, owned = [], {}
     for number, name in enumerate(draw(st.lists(NAMES, unique=True, max_size=4)), 1):
-        made = node(name, draw(ROLES), number, draw(st.booleans()), host=f"192.0.2.{number}")
-        metadata = made["metadata"]
+        node_obj = node(name, draw(ROLES), number, draw(st.booleans()), host=f"192.0.2.{number}")
+        metadata = node_obj["metadata"]
         for key, value in draw(SSH).items():
             # The SSH host of each node is its own, and is its address before its deployment.
             text = f"{name}.{value}" if value == "host.example.com" else value
-            if key != "host" or (made["status"] and (text != value or number == 1)):
+            if key != "host" or (node_obj["status"] and (text != value or number == 1)):
                 metadata["annotations"][f"{S}{key}"] = text
         for key in draw(st.sets(st.sampled_from(["port", "user", "sudo"]))):
             metadata["annotations"].pop(f"{S}{key}", None)
         version = draw(st.sampled_from(["134.0.0", "1.10", "2", "134.0.0-dev"]))
         metadata["labels"] = {**draw(LABELS), **metadata["labels"], manifest.VERSION_LABEL: version}
-        made["spec"]["taints"] = draw(TAINTS)
+        node_obj["spec"]["taints"] = draw(TAINTS)
         if draw(st.booleans()):
-            identities = [(taint["key"], taint["effect"]) for taint in made["spec"]["taints"]]
+            identities = [(taint["key"], taint["effect"]) for taint in node_obj["spec"]["taints"]]
             kept = [one for one in identities if not one[0].startswith("node.kubernetes.io/")]
             labels = set(draw(st.lists(st.sampled_from(["example.com/disk", "no", "gone"]))))
             owned[name] = OwnedFields(frozenset(labels), frozenset(kept), metadata["uid"])
-        nodes.append(made)
+        nodes.append(node_obj)
     return nodes, owned
 
 
@@ -175,31 +175,33 @@ def test_plan_of_described_nodes_has_no_difference(
 ) -> None:
     nodes, owned = cluster
     before = copy.deepcopy(nodes)
-    found = described(*nodes, version=version, **owned)
-    assert (found.undescribed, nodes) == ({}, before)
-    made = planned(found, nodes, owned, version)
+    description = described(*nodes, version=version, **owned)
+    assert (description.undescribed, nodes) == ({}, before)
+    plan = planned(description, nodes, owned, version)
     deployed = [item["metadata"]["name"] for item in nodes if item["status"]]
-    assert list(made.unchanged) == [name for name in found.pillar["nodes"] if name in deployed]
-    for item in made.nodes:
+    assert list(plan.unchanged) == [
+        name for name in description.pillar["nodes"] if name in deployed
+    ]
+    for item in plan.nodes:
         assert (item.changes, item.refused) == ((), None)
         assert [step.name for step in item.steps] == ["check_ssh", "preflight", "deploy", "verify"]
 
 
 @pytest.mark.parametrize("profile", TERMS.profiles.values(), ids=TERMS.profiles)
 def test_profile_is_found_again(profile: Profile) -> None:
-    made = node(node_roles=profile.roles)
-    made["metadata"]["labels"] |= profile.labels
-    made["spec"]["taints"] = [taint.as_dict() for taint in profile.taints]
-    assert entry(made) == {"profile": profile.name, "address": "192.0.2.1"}
-    assert ("profiles" in described(made).pillar) == (profile.name in OWN)
+    node_obj = node(node_roles=profile.roles)
+    node_obj["metadata"]["labels"] |= profile.labels
+    node_obj["spec"]["taints"] = [taint.as_dict() for taint in profile.taints]
+    assert entry(node_obj) == {"profile": profile.name, "address": "192.0.2.1"}
+    assert ("profiles" in described(node_obj).pillar) == (profile.name in OWN)
 
 
 def test_values_of_most_nodes_are_defaults() -> None:
     ops = [node(f"w-{n}", number=n, user="ops", sudo="true", port="2222") for n in (1, 2)]
-    found = described(*ops, node("w-3", number=3, host="w3.example.com"))
+    description = described(*ops, node("w-3", number=3, host="w3.example.com"))
     ssh = {"port": 2222, "user": "ops", "sudo": True}
-    assert found.pillar["defaults"] == {"version": "134.0.0", "ssh": ssh}
-    assert found.pillar["nodes"] == {
+    assert description.pillar["defaults"] == {"version": "134.0.0", "ssh": ssh}
+    assert description.pillar["nodes"] == {
         "w-1": {"profile": "worker", "address": "192.0.2.1"},
         "w-2": {"profile": "worker", "address": "192.0.2.2"},
         "w-3": {"profile": "worker", "address": "192.0.2.3",
@@ -211,62 +213,69 @@ def test_version_of_cluster_is_not_stated() -> None:
     """After an upgrade of the cluster, a stated version would be the old one."""
     behind = node("w-2", number=2)
     behind["metadata"]["labels"][manifest.VERSION_LABEL] = "133.0.0"
-    found = described(node(), behind, version="134.0.0")
-    assert "defaults" not in found.pillar
-    assert [item.get("version") for item in found.pillar["nodes"].values()] == [None, "133.0.0"]
+    description = described(node(), behind, version="134.0.0")
+    assert "defaults" not in description.pillar
+    assert [item.get("version") for item in description.pillar["nodes"].values()] == [
+        None,
+        "133.0.0",
+    ]
 
 
 def test_key_directory_of_pillar_is_stated() -> None:
-    made = node(**{"key-path": "/srv/keys/salt-bootstrap"})
-    assert "outside the key directory" in reason(made)
-    found = describe_nodes({"w-1": made}, {}, NodeDefaults(key_directory="/srv/keys"))
-    assert found.pillar["key_directory"] == "/srv/keys"
-    assert found.undescribed == {}
+    node_obj = node(**{"key-path": "/srv/keys/salt-bootstrap"})
+    assert "outside the key directory" in reason(node_obj)
+    description = describe_nodes({"w-1": node_obj}, {}, NodeDefaults(key_directory="/srv/keys"))
+    assert description.pillar["key_directory"] == "/srv/keys"
+    assert description.undescribed == {}
 
 
 def test_labels_of_kubelet_are_left_to_it_unless_registration_set_them() -> None:
-    made = node()
-    made["metadata"]["labels"]["node.kubernetes.io/instance-type"] = "big"
-    assert "labels" not in entry(made)
+    node_obj = node()
+    node_obj["metadata"]["labels"]["node.kubernetes.io/instance-type"] = "big"
+    assert "labels" not in entry(node_obj)
     ours = {
         "w-1": OwnedFields(frozenset({"node.kubernetes.io/instance-type"}), frozenset(), "u-w-1")
     }
-    assert entry(made, **ours)["labels"] == {"node.kubernetes.io/instance-type": "big"}
+    assert entry(node_obj, **ours)["labels"] == {"node.kubernetes.io/instance-type": "big"}
 
 
 def test_topology_that_metalk8s_sets_is_left_to_it_unless_operator_changed_it() -> None:
-    made = node()
+    node_obj = node()
     region, zone = "topology.kubernetes.io/region", "topology.kubernetes.io/zone"
-    made["metadata"]["labels"] |= {region: "default", zone: "default"}
-    assert "labels" not in entry(made)
-    made["metadata"]["labels"][zone] = "hall-2"
-    assert entry(made)["labels"] == {zone: "hall-2"}
+    node_obj["metadata"]["labels"] |= {region: "default", zone: "default"}
+    assert "labels" not in entry(node_obj)
+    node_obj["metadata"]["labels"][zone] = "hall-2"
+    assert entry(node_obj)["labels"] == {zone: "hall-2"}
     ours = {"w-1": OwnedFields(frozenset({region}), frozenset(), "u-w-1")}
-    assert entry(made, **ours)["labels"] == {region: "default", zone: "hall-2"}
+    assert entry(node_obj, **ours)["labels"] == {region: "default", zone: "hall-2"}
 
 
 def test_label_that_no_declaration_can_state_is_named_and_stays() -> None:
-    made = node()
-    made["metadata"]["labels"]["node-role.kubernetes.io/gpu"] = ""
-    made["spec"]["taints"] = [{"key": "node-role.kubernetes.io/bootstrap", "effect": "NoExecute"}]
-    found = described(made)
-    assert found.left_out == {
+    node_obj = node()
+    node_obj["metadata"]["labels"]["node-role.kubernetes.io/gpu"] = ""
+    node_obj["spec"]["taints"] = [
+        {"key": "node-role.kubernetes.io/bootstrap", "effect": "NoExecute"}
+    ]
+    description = described(node_obj)
+    assert description.left_out == {
         "w-1": ("label node-role.kubernetes.io/gpu", "taint node-role.kubernetes.io/bootstrap:NoExecute")
     }  # fmt: skip
-    assert planned(found, [made], {}, "").unchanged == ("w-1",)
+    assert planned(description, [node_obj], {}, "").unchanged == ("w-1",)
 
 
 def changed(**parts: Any) -> dict[str, Any]:
-    made = node()
+    node_obj = node()
     for path, value in parts.items():
         section, _, key = path.partition("__")
-        place = made["metadata"][section] if section in made["metadata"] else made[section]
+        place = (
+            node_obj["metadata"][section] if section in node_obj["metadata"] else node_obj[section]
+        )
         key = {"version": manifest.VERSION_LABEL, "host": f"{S}host"}.get(key, key)
         if value is None:
             del place[key]
         else:
             place[key] = value
-    return made
+    return node_obj
 
 
 @pytest.mark.parametrize(
@@ -289,15 +298,15 @@ def changed(**parts: Any) -> dict[str, Any]:
 def test_node_that_cannot_be_described_is_named_with_reason(
     unfit: dict[str, Any], words: str
 ) -> None:
-    found = described(unfit, node("w-9", number=9))
-    assert words in found.undescribed[unfit["metadata"]["name"]]
-    assert list(found.pillar["nodes"]) == ["w-9"]
+    description = described(unfit, node("w-9", number=9))
+    assert words in description.undescribed[unfit["metadata"]["name"]]
+    assert list(description.pillar["nodes"]) == ["w-9"]
 
 
 def test_second_node_with_same_address_is_not_described() -> None:
-    found = described(node(), node("w-2"))
-    assert list(found.pillar["nodes"]) == ["w-1"]
-    assert "w-1 already uses it" in found.undescribed["w-2"]
+    description = described(node(), node("w-2"))
+    assert list(description.pillar["nodes"]) == ["w-1"]
+    assert "w-1 already uses it" in description.undescribed["w-2"]
 
 
 def test_cluster_without_nodes_has_empty_declaration() -> None:
@@ -314,7 +323,7 @@ def test_names_and_globs_choose_nodes(nodes: Any, wanted: list[str]) -> None:
 @pytest.mark.parametrize(
     ("nodes", "words"), [("a-3", "did you mean"), ("c-*", "the Nodes are: a-1")]
 )
-def test_names_of_no_node_are_refused(nodes: str, words: str) -> None:
+def test_names_of_no_node_are_rejected(nodes: str, words: str) -> None:
     with pytest.raises(SettingsError) as caught:
         select_names(selection.parse_selection(nodes), ["a-1"])
     [problem] = caught.value.problems

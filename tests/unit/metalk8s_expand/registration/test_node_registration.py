@@ -20,7 +20,7 @@ from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.registration import node_registration
 from metalk8s_expand.registration.conflicts import ATTEMPTS
 from metalk8s_expand.registration.ownership_record import SHARED
-from metalk8s_expand.registration.ownership_store import RECORD_ATTEMPTS, delete_record
+from metalk8s_expand.registration.ownership_store import MAX_WRITE_ATTEMPTS, delete_record
 from tests.fakes.kube import CONFIG_MAPS, FakeKube
 
 NODE = NodeSpec(
@@ -237,7 +237,7 @@ def taints(kube: FakeKube) -> list[str]:
 
 
 def refuse_records(request: str) -> None:
-    """Answer as to a role that may read the records alone."""
+    """Respond as if RBAC only allowed reading the records."""
     if "/configmaps" in request and not request.startswith("GET"):
         raise UnreachableError(f"{request} answered 403")
 
@@ -405,7 +405,7 @@ class TestOwnership:
     def test_record_with_permanent_conflicts_gives_up(self) -> None:
         kube = FakeKube(stored())
         kube.meddle = _always
-        with pytest.raises(ConflictError, match=f"{RECORD_ATTEMPTS} attempts"):
+        with pytest.raises(ConflictError, match=f"{MAX_WRITE_ATTEMPTS} attempts"):
             node_registration.register(kube, free({ZONE: "a"}))
         assert kube.writes == []
 
@@ -469,7 +469,7 @@ class TestOwnership:
             ),
         ],
     )
-    def test_damaged_line_is_reported_and_nothing_changed(
+    def test_corrupt_record_is_reported_and_nothing_changed(
         self, place: str, config_map: str, remedy: str
     ) -> None:
         kube = FakeKube(stored())
@@ -481,7 +481,7 @@ class TestOwnership:
         assert kube.writes == []
 
     def test_work_for_one_node_does_not_grow_with_the_fleet(self) -> None:
-        """Count the bytes of ConfigMaps that the API server answers and accepts."""
+        """Count the bytes of ConfigMaps that the API server sends and receives."""
         bytes_of = {}
         for count in (10, 5000):
             kube = FakeKube()
@@ -498,10 +498,10 @@ class TestOwnership:
                 counted: list[int] = counted,
                 **options: Any,
             ) -> Any:
-                answer = request(method, path, body, *args, **options)
+                response = request(method, path, body, *args, **options)
                 if "configmaps" in path:
-                    counted.append(len(json.dumps(answer)) + len(json.dumps(body)))
-                return answer
+                    counted.append(len(json.dumps(response)) + len(json.dumps(body)))
+                return response
 
             kube.request = count_bytes  # type: ignore[method-assign]
             node_registration.register(kube, free({ZONE: "a"}))
@@ -590,10 +590,10 @@ class TestSharedRecord:
         config_maps = kube.config_maps
 
         def overtaken(namespace: str) -> Any:
-            found = config_maps(namespace)
+            response = config_maps(namespace)
             kube.config_maps = config_maps  # type: ignore[method-assign]
             node_registration.register(kube, free())
-            return found
+            return response
 
         kube.config_maps = overtaken  # type: ignore[method-assign]
         node_registration.register(kube, dataclasses.replace(free(), name="w-2"))
@@ -604,10 +604,10 @@ class TestSharedRecord:
         config_map = kube.config_map
 
         def moved(namespace: str, name: str) -> Any:
-            found = config_map(namespace, name)
+            response = config_map(namespace, name)
             kube.config_map = config_map  # type: ignore[method-assign]
             delete_record(kube, "w-3")
-            return found
+            return response
 
         kube.config_map = moved  # type: ignore[method-assign]
         assert node_registration.observe(kube, ["w-1"]).owned["w-1"].labels == {ZONE}
@@ -619,7 +619,7 @@ class TestSharedRecord:
             delete_record(kube, "gone")
         assert kube.shared_lines == OLD
 
-    def test_entry_of_removed_node_goes_and_others_stay(self) -> None:
+    def test_only_the_removed_nodes_record_is_deleted(self) -> None:
         kube = self.kube()
         delete_record(kube, "gone")
         assert set(node_registration.observe(kube).owned) == {"w-1", "w-2", "w-3"}

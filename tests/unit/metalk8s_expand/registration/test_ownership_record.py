@@ -98,7 +98,7 @@ def test_serialized_line_is_short_and_sorted() -> None:
         '{"labels":["a"],"uid":7}',
     ],
 )
-def test_damaged_line_is_refused(line: str) -> None:
+def test_corrupt_record_is_rejected(line: str) -> None:
     with pytest.raises(SettingsError) as error:
         ownership_record.parse("w-1", line)
     assert error.value.node == "w-1"
