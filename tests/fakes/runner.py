@@ -31,7 +31,7 @@ PILLAR: dict[str, Any] = {
 
 
 def load_runner(opts, create_context):
-    """Load the runner plugin as Salt does, with another source of its context."""
+    """Load the runner plugin as Salt does, but let ``create_context`` provide its context."""
     path = ROOT / "salt" / "_runners" / "metalk8s_expand.py"
     spec = importlib.util.spec_from_file_location("runner_under_test", path)
     plugin = importlib.util.module_from_spec(spec)
@@ -54,12 +54,12 @@ class RunnerCalls:
 
     @classmethod
     def on(cls, opts: Mapping[str, Any], clock: Any, connect: Connect) -> RunnerCalls:
-        """Return calls on the cluster that ``connect`` returns; their events are recorded."""
+        """Return a runner for the cluster that ``connect`` returns. Its events are recorded."""
         progress = Progress(opts, clock)
         return cls(CommandContext(opts, clock, progress, Heard(), minions(), connect))  # type: ignore[arg-type]
 
     def asking(self, operator: FakeOperator) -> RunnerCalls:
-        """Return these calls with an operator, who calls them with ``salt-run``."""
+        """Return a copy that behaves as if this operator called it with ``salt-run``."""
         opts = {
             **self.ctx.opts,
             "__cli": "salt-run",
@@ -94,7 +94,7 @@ def assert_serializable(value: Any, path: str = "result") -> None:
 
 
 class Heard:
-    """The event bus of the master."""
+    """A fake event bus that records the events fired on it."""
 
     def __init__(self) -> None:
         self.events: list[tuple[str, Mapping[str, Any]]] = []
@@ -105,7 +105,7 @@ class Heard:
 
 
 def certificate(days: float) -> Callable[[str], dict[str, Any]]:
-    """Return the answer of minions that each have one certificate, which ends in ``days`` days."""
+    """Return a fake minion function that reports one certificate, expiring in ``days`` days."""
     entry = {
         "path": "/etc/kubernetes/pki/kubelet-client.crt", "serial": "1", "key": "fits",
         "not_after": "2027-01-01T00:00:00Z", "seconds_left": int(days * 86400),
@@ -114,7 +114,7 @@ def certificate(days: float) -> Callable[[str], dict[str, Any]]:
 
 
 def minions() -> FakeMinions:
-    """Return minions whose certificates do not end soon."""
+    """Return minions whose certificates are far from expiry."""
     return FakeMinions(every=certificate(300.0))
 
 
@@ -129,7 +129,7 @@ def drifted(name: str) -> dict[str, Any]:
 
     ``expand`` registers the Node and does not change its host.
     """
-    found = node(name)
-    del found["metadata"]["labels"][manifest.VERSION_LABEL]
-    found["metadata"]["uid"] = f"uid-{name}"
-    return found
+    node_obj = node(name)
+    del node_obj["metadata"]["labels"][manifest.VERSION_LABEL]
+    node_obj["metadata"]["uid"] = f"uid-{name}"
+    return node_obj

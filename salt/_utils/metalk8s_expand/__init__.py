@@ -1,6 +1,6 @@
-"""The library of the metalk8s_expand Salt plugins; docs/design.md has its layers.
+"""The library behind the metalk8s_expand Salt plugins. docs/design.md describes its layers.
 
-This file is empty on purpose: in sync mode Salt can load it twice, so it must hold no state.
+Keep this file free of state: Salt can load it twice when the library is synced.
 """
 
 __version__ = "0.1.0"

@@ -1,21 +1,22 @@
-"""Boundary between Salt and the library: translate results and errors of plugins for Salt.
+"""Translate the library's results and errors into what Salt expects from each kind of plugin.
 
-Salt reports a TypeError as "invalid arguments" and counts it as success. It reads a failure both
-from the returned ``retcode`` (the exit code of salt-run) and from the context (the result of an
-orchestration). Every public runner function passes through this module, so that both agree. A
-result must not have the key ``data``: Salt would evaluate it as states.
+Runners need the most care. Salt reports a TypeError as "invalid arguments" and counts it as a
+success. It also detects failure in two ways: the returned ``retcode`` becomes the exit code of
+salt-run, while the one in ``__context__`` decides the result in an orchestration. Every public
+runner function goes through this module so that the two agree. A result must not contain the key
+``data``, which Salt would interpret as state results.
 """
 
 from __future__ import annotations
 
 import functools
-import gc
 import inspect
 import logging
-from collections.abc import Callable, Mapping, MutableMapping
-from typing import Any, ParamSpec, TypeVar
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
+from typing import Any, ParamSpec, TypedDict, TypeVar
 
-from salt.exceptions import SaltClientError, SaltException
+from salt.exceptions import CommandExecutionError, SaltClientError, SaltException
 
 from metalk8s_expand.console.error_text import render_error
 from metalk8s_expand.console.salt_output import (
@@ -25,47 +26,59 @@ from metalk8s_expand.console.salt_output import (
     is_salt_run,
     uses_default_outputter,
 )
-from metalk8s_expand.errors import INTERNAL_HINT, ExpandError, InvalidField, SettingsError
+from metalk8s_expand.errors import (
+    INTERNAL_HINT,
+    ErrorData,
+    ExpandError,
+    InvalidField,
+    SettingsError,
+)
 from metalk8s_expand.parsing.suggestions import suggest
 
 log = logging.getLogger(__name__)
-R = TypeVar("R")
-
 
 P = ParamSpec("P")
-Context = Callable[[], MutableMapping[str, Any]]
-Options = Callable[[], Mapping[str, Any]]
+R = TypeVar("R")
+ContextGetter = Callable[[], MutableMapping[str, Any]]
+OptsGetter = Callable[[], Mapping[str, Any]]
 
 FUNCTION_PREFIX = "metalk8s_expand."
 
 
+class StateResult(TypedDict):
+    """The return value that Salt expects from a state function."""
+
+    name: str
+    changes: dict[str, Any]
+    # None means that the state would make changes (test=True).
+    result: bool | None
+    comment: str
+
+
 def runner_boundary(
-    context: Context, options: Options = dict
+    get_context: ContextGetter, get_opts: OptsGetter = dict
 ) -> Callable[[Callable[P, R]], Callable[P, R | dict[str, Any]]]:
     """Return a decorator for public runner functions.
 
-    ``context`` and ``options`` return the module's ``__context__`` and ``__opts__`` at each call.
-    Use as ``@runner_boundary(lambda: __context__, lambda: __opts__)``: the loader sets the dunders
-    only after it executed the module. The decorated function returns its own result or
-    ``{"retcode": n, "error": {...}}``. In a terminal the error is text.
+    Use it as ``@runner_boundary(lambda: __context__, lambda: __opts__)``. The arguments are
+    functions because Salt's loader injects the dunders only after it has executed the module.
+
+    The decorated function returns its own result, or ``{"retcode": n, "error": {...}}`` if it
+    raises. On a terminal, the error is rendered as text.
     """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R | dict[str, Any]]:
         @functools.wraps(function)
         def wrapper(*args: P.args, **kwargs: P.kwargs) -> R | dict[str, Any]:
-            # The context keeps the retcode between the calls of one process.
-            context()["retcode"] = 0
-            opts = options()
+            # Clear the exit code of any earlier call in this process.
+            get_context()["retcode"] = 0
+            opts = get_opts()
             if is_salt_run(opts):
-                # What this process has loaded stays until it ends. To look through it for garbage
-                # takes as long as some twenty requests.
-                gc.freeze()
                 hide_resource_warnings()
-            # Salt adds keywords about the caller.
-            given: Any = {key: kwargs[key] for key in kwargs if not key.startswith("__")}
-            result = _outcome(opts, function, *args, **given)
-            code = result.get("retcode") if isinstance(result, Mapping) else None
-            context()["retcode"] = code if isinstance(code, int) else 0
+            caller_kwargs = drop_salt_kwargs(kwargs)
+            result = _call_runner_function(opts, function, *args, **caller_kwargs)
+            retcode = result.get("retcode") if isinstance(result, Mapping) else None
+            get_context()["retcode"] = retcode if isinstance(retcode, int) else 0
             if (
                 prints_for_terminal(opts)
                 and isinstance(result, dict)
@@ -75,37 +88,63 @@ def runner_boundary(
                 return {**result, **build_printable_result(opts, "error", document)}
             return result
 
-        signature = inspect.signature(function)
-        parameters = list(signature.parameters.values())
-        if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters):
-            # Otherwise Salt itself would refuse an unknown keyword with its own exit code.
-            parameters.append(inspect.Parameter("kwargs", inspect.Parameter.VAR_KEYWORD))
-        wrapper.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
-        # Otherwise Salt would inspect the wrapped function.
+        wrapper.__signature__ = _build_open_signature(function)  # type: ignore[attr-defined]
+        # Otherwise Salt would inspect the signature of the wrapped function.
         del wrapper.__wrapped__
         return wrapper
 
     return decorate
 
 
+def _build_open_signature(function: Callable[..., object]) -> inspect.Signature:
+    """Return the function's signature, extended to accept any keyword argument.
+
+    Otherwise Salt would reject an unknown keyword itself, with its own exit code.
+    """
+    signature = inspect.signature(function)
+    parameters = list(signature.parameters.values())
+    if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters):
+        parameters.append(inspect.Parameter("kwargs", inspect.Parameter.VAR_KEYWORD))
+    return signature.replace(parameters=parameters)
+
+
+def drop_salt_kwargs(kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keyword arguments without the job metadata that Salt adds (``__pub_jid``, …)."""
+    return {key: value for key, value in kwargs.items() if not key.startswith("__")}
+
+
 def prints_for_terminal(opts: Mapping[str, Any]) -> bool:
-    """Return whether the output goes to a terminal, not as JSON or job return to a program."""
+    """Return whether to render the result as text for an operator instead of returning data."""
     return uses_default_outputter(opts) and is_called_by_operator(opts)
 
 
 def is_called_by_operator(opts: Mapping[str, Any]) -> bool:
-    """Return whether an operator has called a function of this project with ``salt-run``."""
-    # ``fun`` is the command of the operator. It may be an orchestration, which reads the returns of
-    # its runners.
-    direct = str(opts.get("fun") or FUNCTION_PREFIX).startswith(FUNCTION_PREFIX)
-    return is_salt_run(opts) and direct
+    """Return whether one of our runner functions was called directly with ``salt-run``."""
+    # ``fun`` is the function on the command line. If it is an orchestration, the orchestration
+    # consumes the results of the runners that it calls.
+    typed_function = str(opts.get("fun") or FUNCTION_PREFIX)
+    return is_salt_run(opts) and typed_function.startswith(FUNCTION_PREFIX)
+
+
+@contextmanager
+def module_boundary() -> Iterator[None]:
+    """Re-raise the library's errors as the exception that Salt expects from execution modules.
+
+    This includes invalid input, because ``salt.cmd`` would treat a SaltInvocationError as a
+    mistake in its own arguments, print its own usage, and count the call as a success.
+    """
+    try:
+        yield
+    except ExpandError as error:
+        raise CommandExecutionError(str(error)) from error
 
 
 def roster_boundary(function: Callable[P, R]) -> Callable[P, R]:
-    """Decorate a roster's ``targets`` to raise only SaltClientError for expected errors.
+    """Decorate a roster's ``targets`` so that expected errors are raised as SaltClientError.
 
     salt-ssh prints a SaltClientError as a message and any other error as a traceback. After an
-    OSError Salt would continue without targets and connect to the name with default credentials.
+    OSError it would even carry on without targets, and connect to the name with default
+    credentials.
     """
 
     @functools.wraps(function)
@@ -118,36 +157,41 @@ def roster_boundary(function: Callable[P, R]) -> Callable[P, R]:
     return wrapper
 
 
-def state_boundary(function: Callable[..., Any]) -> Callable[..., dict[str, Any]]:
-    """Turn a function that returns its changes into a state function.
+def state_boundary(function: Callable[..., Any]) -> Callable[..., StateResult]:
+    """Turn a function that returns its changes into a Salt state function.
 
-    The changes are a mapping, a list, a sentence or empty. With test=True they describe the pending
-    changes. An ExpandError is the failure of the state.
+    The function returns a mapping, a list or a message, or something empty if nothing changed.
+    With test=True it returns the changes that it would make. An ExpandError fails the state.
     """
 
     @functools.wraps(function)
-    def wrapper(name: str, *args: Any, **kwargs: Any) -> dict[str, Any]:
+    def wrapper(name: str, *args: Any, **kwargs: Any) -> StateResult:
         try:
             changes = function(name, *args, **kwargs)
         except ExpandError as error:
             log.error("%s: %s", function.__name__, error)
-            return {"name": name, "changes": {}, "result": False, "comment": str(error)}
-        testing = bool(function.__globals__.get("__opts__", {}).get("test"))
+            return StateResult(name=name, changes={}, result=False, comment=str(error))
         if not changes:
-            return {"name": name, "changes": {}, "result": True, "comment": "Nothing to change."}
+            return StateResult(name=name, changes={}, result=True, comment="Nothing to change.")
         changes = dict(changes) if isinstance(changes, Mapping) else {"changes": changes}
-        result, comment = (None, "This would change.") if testing else (True, "Changed.")
-        return {"name": name, "changes": changes, "result": result, "comment": comment}
+        opts = function.__globals__.get("__opts__", {})
+        if opts.get("test"):
+            return StateResult(
+                name=name, changes=changes, result=None, comment="This would change."
+            )
+        return StateResult(name=name, changes=changes, result=True, comment="Changed.")
 
     return wrapper
 
 
-def build_failure_result(error: ExpandError) -> dict[str, Any]:
-    """Return the result of a runner function for this error."""
+def build_failure_result(error: ExpandError) -> dict[str, int | ErrorData]:
+    """Return the result of a runner function that failed with this error."""
     return {"retcode": error.retcode, "error": error.as_dict()}
 
 
-def _reject_typed_nulls(opts: Mapping[str, Any], name: str, signature: inspect.Signature) -> None:
+def _reject_null_arguments(
+    opts: Mapping[str, Any], name: str, signature: inspect.Signature
+) -> None:
     """Raise SettingsError for each argument that is null on the command line of ``salt-run``.
 
     ``jq`` prints ``null`` for a missing key. Salt turns it into None, which selects the default:
@@ -159,36 +203,52 @@ def _reject_typed_nulls(opts: Mapping[str, Any], name: str, signature: inspect.S
     from salt.utils.args import parse_input
 
     positional, named = parse_input(opts.get("arg") or [], condition=False)
-    typed = {**dict(zip(signature.parameters, positional, strict=False)), **named}
-    remedy = "give it a value, or omit it to use the default"
+    arguments = dict(zip(signature.parameters, positional, strict=False))
+    arguments.update(named)
     problems = [
-        InvalidField(key, None, "is null", remedy) for key, value in typed.items() if value is None
+        InvalidField(key, None, "is null", "give it a value, or omit it to use the default")
+        for key, value in arguments.items()
+        if value is None
     ]
     if problems:
         hint = "if a script supplies the value, check that the command before this one succeeded"
         message = f"{name}: invalid arguments; nothing was changed"
-        raise SettingsError(message, problems=problems, hint=hint)
+        raise SettingsError(message, code="invalid-argument", problems=problems, hint=hint)
 
 
-def _outcome(
-    opts: Mapping[str, Any], function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
-) -> R | dict[str, Any]:
-    name, signature = function.__name__, inspect.signature(function)
+def _validate_call(
+    name: str, signature: inspect.Signature, args: tuple[object, ...], kwargs: Mapping[str, object]
+) -> SettingsError | None:
+    """Return an error if the arguments do not match the function's signature."""
     try:
         signature.bind(*args, **kwargs)
     except TypeError as error:
-        known = list(signature.parameters)
+        parameters = list(signature.parameters)
         problems = [
-            InvalidField(key, key, "is an unknown argument", suggest(key, known))
+            InvalidField(key, key, "is an unknown argument", suggest(key, parameters))
             for key in kwargs
-            if key not in known
+            if key not in parameters
         ]
-        hint = f"show its arguments: salt-run -d metalk8s_expand.{name}"
-        return build_failure_result(
-            SettingsError(f"{name}: invalid arguments: {error}", problems=problems, hint=hint)
+        return SettingsError(
+            f"{name}: invalid arguments: {error}",
+            code="invalid-argument",
+            problems=problems,
+            hint=f"show its arguments: salt-run -d metalk8s_expand.{name}",
         )
+    return None
+
+
+def _call_runner_function(
+    opts: Mapping[str, Any], function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
+) -> R | dict[str, Any]:
+    """Validate the arguments and call the function. Turn any exception into a failure result."""
+    name = function.__name__
+    signature = inspect.signature(function)
+    if call_error := _validate_call(name, signature, args, kwargs):
+        return build_failure_result(call_error)
     try:
-        _reject_typed_nulls(opts, name, signature)
+        _reject_null_arguments(opts, name, signature)
+        log.debug("Calling runner function %s", name)
         return function(*args, **kwargs)
     except ExpandError as error:
         with hide_logs_from_terminal(opts):
@@ -197,14 +257,11 @@ def _outcome(
     except SaltException as error:
         with hide_logs_from_terminal(opts):
             log.error("%s: %s", name, error, exc_info=True)
+        message = f"{name}: Salt failed with {type(error).__name__}: {error}"
         return build_failure_result(
-            ExpandError(
-                f"{name}: Salt failed with {type(error).__name__}: {error}",
-                hint="read the master's log",
-            )
+            ExpandError(message, code="salt-error", hint="read the master's log")
         )
     except Exception as error:
         log.exception("%s: unexpected %s", name, type(error).__name__)
-        return build_failure_result(
-            ExpandError(f"{name}: unexpected {type(error).__name__}: {error}", hint=INTERNAL_HINT)
-        )
+        message = f"{name}: unexpected {type(error).__name__}: {error}"
+        return build_failure_result(ExpandError(message, hint=INTERNAL_HINT))

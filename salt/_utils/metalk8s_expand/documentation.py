@@ -5,21 +5,23 @@ from __future__ import annotations
 import re
 from glob import glob
 
-# Where the installer lays out the archives of this project.
+# The installer unpacks each release archive into a VERSION-DIGEST directory under this one.
 ARCHIVE_DIRECTORY = "/etc/salt/metalk8s-expand"
 
 
 def locate_document(name: str) -> str:
-    """Return where a file of the documentation is on this master, for a remedy.
+    """Return the path of a documentation file on this master, for use in a hint.
 
-    ``install`` lays out the documentation with the archive. Other installations have none, so the
-    name is that of the project's source. During an upgrade there are two archives; the page of the
-    newer one is that of the command that the operator types next.
+    Only the archive installer ships the documentation. For other installations, return ``name``,
+    which is the path in the source repository. During an upgrade two archives are present, and the
+    newer one wins, because it documents the command that the operator will run next.
     """
+    paths = glob(f"{ARCHIVE_DIRECTORY}/*/{name}")
+    return max(paths, key=_parse_archive_version, default=name)
 
-    def version(path: str) -> list[int]:
-        # The directory of an archive is VERSION-DIGEST.
-        directory = path[len(ARCHIVE_DIRECTORY) + 1 :].partition("/")[0]
-        return [int(number) for number in re.findall(r"\d+", directory.rpartition("-")[0])]
 
-    return max(glob(f"{ARCHIVE_DIRECTORY}/*/{name}"), key=version, default=name)
+def _parse_archive_version(path: str) -> list[int]:
+    """Return the version numbers of the archive that contains this path."""
+    directory = path.removeprefix(f"{ARCHIVE_DIRECTORY}/").partition("/")[0]
+    version = directory.rpartition("-")[0]
+    return [int(number) for number in re.findall(r"\d+", version)]

@@ -9,10 +9,10 @@ from typing import Any, ClassVar, TypedDict
 from metalk8s_expand.redaction import redact_keys, redact_value
 from metalk8s_expand.sanitize import MAX_TEXT_LENGTH, escape_control_chars, sanitize, sanitize_json
 
-# The remedy of an error that no code expects.
+# The hint for unexpected errors.
 INTERNAL_HINT = "read the traceback in the master's log; this is a bug, please report it"
 MAX_MESSAGE_LENGTH = 8_000
-# One slip can repeat in each of a thousand nodes. An error lists this many and counts the rest.
+# The same mistake can occur in a thousand nodes. An error lists this many and counts the rest.
 MAX_PROBLEMS = 100
 
 
@@ -39,7 +39,7 @@ class ErrorData(TypedDict):
     node: str | None
     # What the operator should do next.
     hint: str | None
-    # Where to find more detail.
+    # Where to find kwargs detail.
     log: str | None
     # The ID of the Salt job that failed.
     job: str | None
@@ -48,40 +48,48 @@ class ErrorData(TypedDict):
     text: str
 
 
+def _make_safe_to_print(value: object) -> object:
+    """Return a rejected value unchanged, or as a redacted and truncated string if necessary."""
+    if isinstance(value, int):
+        value = sanitize_json(value)
+    text = value if isinstance(value, str) else repr(value)
+    redacted = redact_value(text)
+    # A value from a file can be megabytes long.
+    if len(redacted) > MAX_TEXT_LENGTH:
+        return redacted[:MAX_TEXT_LENGTH] + "…"
+    return value if redacted == text else redacted
+
+
 @dataclass(frozen=True)
 class InvalidField:
-    """One mistake in a declaration: its path, the value, the message and the remedy."""
+    """One mistake in the declaration or in the arguments. Secrets are redacted on creation."""
 
+    # The colon-separated pillar path, or the name of the argument.
     path: str
+    # The rejected value, or None if it is missing.
     value: object
+    # What is wrong, phrased to follow the path: "is not a list".
     message: str
+    # How to fix it.
     remedy: str = ""
 
     def __post_init__(self) -> None:
-        # A path and a remedy may name a key or a value of a file or of an API object.
+        # These strings may quote keys and values from a file or an API object.
         for name in ("path", "message", "remedy"):
             text = sanitize(redact_keys(str(getattr(self, name))), MAX_MESSAGE_LENGTH)
             object.__setattr__(self, name, text)
-        value = sanitize_json(self.value) if isinstance(self.value, int) else self.value
-        # A value of a file may have megabytes.
-        shown = value if isinstance(value, str) else repr(value)
-        redacted = redact_value(shown)
-        if len(redacted) > MAX_TEXT_LENGTH:
-            value = redacted[:MAX_TEXT_LENGTH] + "…"
-        elif redacted != shown:
-            value = redacted
-        object.__setattr__(self, "value", value)
+        object.__setattr__(self, "value", _make_safe_to_print(self.value))
 
     def __str__(self) -> str:
         remedy = f"; {self.remedy}" if self.remedy else ""
         return f"{self.path}: {self.message} (found {self.value!r}){remedy}"
 
     def as_dict(self) -> InvalidFieldData:
-        # An invalid pillar may contain any type, also those that JSON does not support.
-        plain = self.value is None or isinstance(self.value, (int, float, str))
+        # An invalid pillar may contain any type, including ones that JSON does not support.
+        is_json_scalar = self.value is None or isinstance(self.value, (int, float, str))
         return {
             "path": self.path,
-            "value": self.value if plain else repr(self.value),
+            "value": self.value if is_json_scalar else repr(self.value),
             "message": self.message,
             "remedy": self.remedy,
         }
@@ -130,29 +138,29 @@ class ExpandError(Exception):
     def __str__(self) -> str:
         lines = [f"{self._prefix}{self.message}"]
         lines += [f"  - {problem}" for problem in self.problems]
-        lines += [f"  {pointer}" for pointer in self._pointers()]
+        lines += [f"  {detail}" for detail in self._format_details()]
         return "\n".join(lines)
 
     @property
     def summary(self) -> str:
-        """Return the message and the problems in one line."""
+        """Return the message and the problems on one line."""
         problems = "; ".join(str(problem) for problem in self.problems)
         return f"{self.message}: {problems}" if problems else self.message
 
     @property
     def as_problem(self) -> str:
-        """Return the whole error in one line, as a problem of another error."""
-        return "; ".join([f"{self._prefix}{self.summary}", *self._pointers()])
+        """Return the whole error on one line, to be listed among another error's problems."""
+        return "; ".join([f"{self._prefix}{self.summary}", *self._format_details()])
 
     @property
     def _prefix(self) -> str:
-        """Return the node that the error is about, as the beginning of a line."""
+        """Return ``node NAME: `` if the error is about a node, or else an empty string."""
         return f"node {self.node}: " if self.node else ""
 
-    def _pointers(self) -> list[str]:
-        """Return what to do next, the job and the log, as far as they are known."""
-        known = (("do next", self.hint), ("job", self.job), ("log", self.log))
-        return [f"{title}: {value}" for title, value in known if value]
+    def _format_details(self) -> list[str]:
+        """Return a labeled line for each of the hint, the job ID and the log, if set."""
+        details = {"do next": self.hint, "job": self.job, "log": self.log}
+        return [f"{label}: {value}" for label, value in details.items() if value]
 
     def as_dict(self) -> ErrorData:
         return {
@@ -175,7 +183,7 @@ class ExpandError(Exception):
 
 
 class SettingsError(ExpandError):
-    """The declaration or an argument is wrong; nothing was changed."""
+    """The declaration or an argument is invalid. Nothing was changed."""
 
     retcode = 2
     code = "invalid-input"
@@ -187,21 +195,21 @@ class SettingsError(ExpandError):
         node: str | None = None,
         hint: str | None = None,
         problems: Sequence[InvalidField | str] = (),
-        **more: Any,
+        **kwargs: Any,
     ) -> None:
-        # These texts quote the operator's input, which may be a secret in the wrong place.
-        listed = [
+        # These messages quote the operator's input, which may be a misplaced secret.
+        redacted_problems = [
             redact_keys(problem) if isinstance(problem, str) else problem
             for problem in problems[:MAX_PROBLEMS]
         ]
         if len(problems) > MAX_PROBLEMS:
-            listed.append(f"and {len(problems) - MAX_PROBLEMS} more problems")
+            redacted_problems.append(f"and {len(problems) - MAX_PROBLEMS} more problems")
         super().__init__(
             redact_keys(message),
             node=node and sanitize(redact_keys(str(node)), MAX_MESSAGE_LENGTH),
             hint=hint and redact_keys(hint),
-            problems=listed,
-            **more,
+            problems=redacted_problems,
+            **kwargs,
         )
 
 
@@ -213,17 +221,17 @@ class PreflightError(ExpandError):
 
 
 class UnreachableError(ExpandError):
-    """A host, etcd or the API server did not answer, or refused the credentials.
+    """A host, etcd or the API server did not respond, or rejected the credentials.
 
-    ``cause`` names the reason for programs.
+    ``cause`` gives the reason in machine-readable form.
     """
 
     retcode = 4
     code = "unreachable"
     retry = True
 
-    def __init__(self, message: str, *, cause: str | None = None, **more: Any) -> None:
-        super().__init__(message, **more)
+    def __init__(self, message: str, *, cause: str | None = None, **kwargs: Any) -> None:
+        super().__init__(message, **kwargs)
         self.cause = cause
 
 
@@ -244,7 +252,7 @@ class QuorumError(ExpandError):
 
 
 class DeadlineError(ExpandError):
-    """A wait reached its time limit; the message contains the last reason."""
+    """A wait timed out. The message says what it was still waiting for."""
 
     retcode = 7
     code = "timeout"
@@ -267,13 +275,13 @@ class LockedError(ExpandError):
 
 
 class StoppedError(ExpandError):
-    """The run stopped between two steps on request, or the operator did not confirm its plan."""
+    """The run was stopped between two steps, or the operator did not confirm the plan."""
 
     retcode = 10
     code = "stopped"
 
 
 def raise_if_error(error: ExpandError | None) -> None:
-    """Raise what was found against an operation, if there is anything."""
+    """Raise the error that a check returned, unless it is None."""
     if error is not None:
         raise error

@@ -7,41 +7,45 @@ import re
 import shlex
 from decimal import Decimal
 
-# Salt reads each argument as YAML. It reads these texts as a number, a truth value or nothing.
-_OTHER_TYPE = re.compile(
+# Salt parses each argument as YAML, which turns these strings into a number, a boolean or null.
+_YAML_NON_STRING = re.compile(
     r"[-+]?[0-9][0-9_]*(:[0-9_]+)*(\.[0-9_]*)?([eE][-+]?[0-9]+)?|[-+]?\.[0-9_]+([eE][-+]?[0-9]+)?"
     r"|[-+]?0[bx][0-9a-fA-F_]+|(?i:true|false|yes|no|on|off|null|none|[-+]?\.inf|\.nan)"
 )
-# Text that YAML reads as it is, without quotation marks.
-_PLAIN = re.compile(r"[A-Za-z0-9_./]([\w./*?,@+=%-]|:(?! |$)| (?!$))*")
-# A shell replaces these characters within double quotes.
-_EXPANDED = re.compile(r'["$`\\!]')
+# Strings that need no quotes in YAML.
+_YAML_PLAIN_STRING = re.compile(r"[A-Za-z0-9_./]([\w./*?,@+=%-]|:(?! |$)| (?!$))*")
+# Characters that a shell interprets even inside double quotes.
+_SHELL_SPECIAL = re.compile(r'["$`\\!]')
 
 
-def format_command(function: str, *values: object, **named: object) -> str:
-    """Return the command that calls a runner function with these arguments.
+def format_command(function: str, *args: object, **kwargs: object) -> str:
+    """Return the ``salt-run`` command that calls a runner function with these arguments.
 
-    The shell and Salt read each argument as the value that it is here. A named argument that is
-    None is left out.
+    Each argument is quoted so that it survives both the shell and Salt's YAML parsing. Keyword
+    arguments that are None are omitted.
     """
-    words = [_argument(value) for value in values]
-    words += [f"{name}={_argument(item)}" for name, item in named.items() if item is not None]
-    # Salt's quotation marks read best within double ones.
-    shell_words = [
-        f'"{word}"' if "'" in word and not _EXPANDED.search(word) else shlex.quote(word)
-        for word in words
-    ]
-    return " ".join(["salt-run", f"metalk8s_expand.{function}", *shell_words])
+    words = [_format_yaml_value(value) for value in args]
+    for name, value in kwargs.items():
+        if value is not None:
+            words.append(f"{name}={_format_yaml_value(value)}")
+    return " ".join(["salt-run", f"metalk8s_expand.{function}", *map(_quote_for_shell, words)])
 
 
-def _argument(value: object) -> str:
+def _quote_for_shell(word: str) -> str:
+    # YAML's single quotes are easier to read inside double quotes than escaped by shlex.
+    if "'" in word and not _SHELL_SPECIAL.search(word):
+        return f'"{word}"'
+    return shlex.quote(word)
+
+
+def _format_yaml_value(value: object) -> str:
     if isinstance(value, str):
-        if _PLAIN.fullmatch(value) and not _OTHER_TYPE.fullmatch(value):
+        if _YAML_PLAIN_STRING.fullmatch(value) and not _YAML_NON_STRING.fullmatch(value):
             return value
         return "'" + value.replace("'", "''") + "'"
     if isinstance(value, bool):
         return str(value)
     if isinstance(value, float):
-        # Salt reads 1e+06 as a text.
+        # Avoid exponents: Salt parses 1e+06 as a string.
         return f"{Decimal(repr(value)):f}".removesuffix(".0")
     return json.dumps(value)

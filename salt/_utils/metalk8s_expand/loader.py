@@ -1,4 +1,4 @@
-"""Locate the plugins of a pip-installed package for Salt and detect two installations."""
+"""Tell Salt where the plugins of the pip package are, and detect duplicate installations."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ log = logging.getLogger(__name__)
 
 
 PACKAGE = "metalk8s_expand"
-# Salt's kinds of plugins are also the names of our subpackages.
+# Each kind of Salt plugin is installed as the subpackage of the same name.
 KINDS = ("modules", "output", "pillar", "roster", "runners", "states")
 
 
 def plugin_directories() -> dict[str, list[str]]:
-    """Return {kind: [directories]} for the entry point ``salt.loader``.
+    """Return the plugin directories by kind. This is the ``salt.loader`` entry point.
 
-    find_spec locates the directories, since an editable install has them outside the package.
+    The directories are looked up with find_spec because an editable install keeps them outside the
+    package.
     """
     by_kind = {}
     for kind in KINDS:
@@ -31,23 +32,24 @@ def plugin_directories() -> dict[str, list[str]]:
     return by_kind
 
 
-def detect_mixed_installation(plugin_file: str, synced: str = "") -> str | None:
-    """Return an error if the plugin and the library are of different installations, else None.
+def detect_mixed_installation(plugin_file: str, extension_modules: str = "") -> str | None:
+    """Return an error message if a plugin and the library come from different installations.
 
-    A plugin's ``__virtual__`` passes its ``__file__`` and must not load after an error. Plugins of
-    other kinds may be synced next to an installed package, so the function also checks ``synced``,
-    the master's ``extension_modules``.
+    A plugin's ``__virtual__`` passes its ``__file__``, and must not load if it gets a message.
+    Pass the master's ``extension_modules`` directory to also detect a synced copy next to the pip
+    package, whose plugins of other kinds Salt may be using.
     """
     library = Path(__file__).resolve().parent
     plugins = Path(plugin_file).resolve().parent.parent
-    # In an installed package, the plugins are below the library. In a synced or source tree, the
-    # library is in a sibling directory of the plugins.
-    beside = Path(synced) / "utils" / PACKAGE
-    if synced and plugins == library and beside.is_dir():
-        plugins = beside
-    elif plugins in (library, library.parent.parent):
+    synced_library = Path(extension_modules) / "utils" / PACKAGE
+    # In the pip package, the plugins are inside the library. In a synced tree or a source tree,
+    # they are next to the directory that contains the library.
+    is_pip_package = plugins == library
+    if extension_modules and is_pip_package and synced_library.is_dir():
+        plugins = synced_library
+    elif is_pip_package or plugins == library.parent.parent:
         return None
     return (
-        f"{PACKAGE} is there twice: plugins in {plugins}, their library in {library}: "
+        f"{PACKAGE} is installed twice: plugins in {plugins}, their library in {library}: "
         "pip uninstall metalk8s-expand, or remove the synced files and restart the master"
     )

@@ -1,4 +1,4 @@
-"""Remove secrets that an operator has pasted into the wrong place from the text of errors."""
+"""Keep secrets that an operator has pasted into the wrong place out of error messages."""
 
 from __future__ import annotations
 
@@ -36,9 +36,10 @@ def redact_keys(text: str) -> str:
 
 
 def redact_value(text: str) -> str:
-    """Return a rejected value without keys and passwords.
+    """Return a rejected value with private keys and passwords redacted.
 
-    Not for whole messages: a node may be named ``token``, and a colon follows its name there.
+    Do not use this on whole messages: in ``node token: …``, the node's name would look like a
+    secret's label.
     """
     text = _NAMED_SECRET.sub(rf"\1{REDACTED}", redact_keys(text))
     return _LOGIN.sub(rf"\1{REDACTED}", text)

@@ -6,53 +6,58 @@ import unicodedata
 from collections.abc import Mapping
 from typing import Any
 
-# Characters of one text of another machine, program or file, and of the whole message of an error.
+# The default limit, in characters, for a string from another host, program or file.
 MAX_TEXT_LENGTH = 2_000
-# No size, time or count is larger. Python refuses to print a number of thousands of digits.
+# No real size, time or count is this large, and Python refuses to print very long integers.
 MAX_INTEGER = 2**63
+# No legitimate response is nested more deeply.
 MAX_DEPTH = 50
+# Unicode's control and format characters, line and paragraph separators, and surrogates.
+_ESCAPED_CATEGORIES = ("Cc", "Cf", "Zl", "Zp", "Cs")
 
 
 def escape_control_chars(value: object) -> str:
-    """Return the value's text with control and direction characters as escapes, such as ``\\x1b``.
+    """Convert to a string and escape control and bidirectional characters, as in ``\\x1b``.
 
-    Text of a host, of the API, of a job or of a file could otherwise control the operator's
-    terminal, or forge a line of a log with a newline.
+    Otherwise text from a host, the API, a job or a file could take over the operator's terminal, or
+    use a newline to forge a log entry.
     """
     text = str(value)
     if text.isprintable():
         return text
-    shown = []
-    for character in text:
-        # The categories of Unicode for control, format, line and paragraph separators.
-        hidden = unicodedata.category(character) in ("Cc", "Cf", "Zl", "Zp", "Cs")
-        shown.append(character.encode("unicode_escape").decode() if hidden else character)
-    return "".join(shown)
+    return "".join(map(_escape_character, text))
+
+
+def _escape_character(character: str) -> str:
+    if unicodedata.category(character) in _ESCAPED_CATEGORIES:
+        return character.encode("unicode_escape").decode()
+    return character
 
 
 def escape_lines(text: str) -> str:
+    """Escape control characters, but keep the line breaks."""
     return "\n".join(map(escape_control_chars, text.split("\n")))
 
 
-def sanitize(value: object, most: int = MAX_TEXT_LENGTH) -> str:
-    """Return a text of another machine, program or file as errors, reports and records keep it.
+def sanitize(value: object, max_length: int = MAX_TEXT_LENGTH) -> str:
+    """Make a string from another host, program or file safe to store and to print.
 
-    Every such text passes here when it enters. Control characters are escapes. Of a text with more
-    than ``most`` characters, the beginning and the end remain: a program says there what it did and
-    why it failed.
+    Call this wherever such a string enters the library. Control characters are escaped. A string
+    longer than ``max_length`` loses its middle, because programs tend to say what they did at the
+    start and why they failed at the end.
     """
     text = str(value)
-    if len(text) > most:
-        half = most // 2
+    if len(text) > max_length:
+        half = max_length // 2
         text = f"{text[:half]} [{len(text) - 2 * half} characters left out] {text[-half:]}"
     return escape_control_chars(text)
 
 
 def sanitize_json(value: Any, depth: int = MAX_DEPTH) -> Any:
-    """Return parsed JSON of another system with each text as ``foreign`` returns it, keys included.
+    """Apply ``sanitize`` to every string in parsed JSON, including the keys.
 
-    Numbers that Python does not print, and what is nested more deeply than any answer, become
-    texts: the check of the answer's form then names them.
+    Huge integers and values nested deeper than ``depth`` are replaced with a description, which
+    schema validation then reports.
     """
     if isinstance(value, str):
         return sanitize(value)

@@ -1,51 +1,55 @@
-"""Refuse a Salt or a Python that is too old, in the grammar of Python 3.6.
+"""Detect a Salt or Python version that is too old. This file must stay valid Python 3.6.
 
-The Salt master of a MetalK8s before 134 runs Python 3.6, which cannot import the rest of the
-library. The runner plugin therefore imports this file first.
+Before MetalK8s 134, the Salt master runs Python 3.6, which cannot import the rest of the library.
+The runner plugin therefore imports this module first.
 """
 
 import sys
 
-OLDEST_SALT = 3006
-OLDEST_PYTHON = (3, 10)
-# Before these releases a minion can pass as another, and get the certificates of its node.
+MIN_SALT = 3006
+MIN_PYTHON = (3, 10)
+# Before these releases a minion can impersonate another and obtain that node's certificates.
 FIXED_SALT = {3006: (3006, 12), 3007: (3007, 4)}
 
 
-def describe_vulnerability(salt_version: "tuple[int, ...]" = ()) -> str:
-    """Return the problem of a Salt with a known flaw, or an empty string.
+def describe_vulnerability(salt_version: "tuple[int, ...]" = ()) -> "str | None":
+    """Return a warning if this Salt release is affected by CVE-2024-38822.
 
-    ``salt_version`` is a version such as ``(3006, 9)``, by default that of this Salt.
+    ``salt_version`` is a tuple such as ``(3006, 9)``. It defaults to the running version.
     """
     import salt.version
 
     salt_version = salt_version or salt.version.__version_info__
-    fixed = FIXED_SALT.get(salt_version[0], salt_version)
-    if salt_version >= fixed:
-        return ""
-    found, wanted = (".".join(map(str, version[:2])) for version in (salt_version, fixed))
+    fixed_version = FIXED_SALT.get(salt_version[0], salt_version)
+    if salt_version >= fixed_version:
+        return None
     return (
-        f"Salt {found} lets a minion pass as another (CVE-2024-38822), so it can get the"
-        f" certificates of another node: upgrade the master to Salt {wanted} or newer"
+        f"Salt {_format_version(salt_version)} lets a minion impersonate another (CVE-2024-38822)"
+        " and obtain that node's certificates: upgrade the master to Salt"
+        f" {_format_version(fixed_version)} or newer"
     )
 
 
 def describe_unsupported(
     salt_version: int, python: "tuple[int, int]" = sys.version_info[:2]
-) -> str:
-    """Return one sentence with the reason to refuse this Salt or Python, or an empty string.
+) -> "str | None":
+    """Return why this Salt or Python version is not supported, or None if both are.
 
     ``salt_version`` is Salt's major version, such as 3006.
     """
-    found = []
-    if salt_version < OLDEST_SALT:
-        found.append(f"Salt {salt_version}")
-    if python < OLDEST_PYTHON:
-        found.append(f"Python {python[0]}.{python[1]}")
-    if not found:
-        return ""
-    oldest = f"Salt {OLDEST_SALT} and Python {OLDEST_PYTHON[0]}.{OLDEST_PYTHON[1]} or newer"
+    too_old = []
+    if salt_version < MIN_SALT:
+        too_old.append(f"Salt {salt_version}")
+    if python < MIN_PYTHON:
+        too_old.append(f"Python {_format_version(python)}")
+    if not too_old:
+        return None
+    required = f"Salt {MIN_SALT} and Python {_format_version(MIN_PYTHON)} or newer"
     return (
-        f"metalk8s_expand needs {oldest}, and this master has {' and '.join(found)}:"
+        f"metalk8s_expand needs {required}, and this master has {' and '.join(too_old)}:"
         " use it on MetalK8s 134 or newer"
     )
+
+
+def _format_version(version: "tuple[int, ...]") -> str:
+    return ".".join(map(str, version[:2]))

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import gc
 from typing import Any
 
-import mock
 import pytest
 from salt.exceptions import CommandExecutionError, SaltClientError
 from salt.utils.args import get_function_argspec
@@ -57,27 +55,15 @@ def test_results_are_returned_and_set_context(
     assert context["retcode"] == retcode
 
 
-@pytest.mark.parametrize(("cli", "frozen"), [("salt-run", 1), ("salt-master", 0), (None, 0)])
-def test_loaded_objects_are_kept_from_garbage_collection_in_a_short_process(
-    context: dict[str, Any], cli: str | None, frozen: int
-) -> None:
-    """A process that serves many calls would keep the garbage of each."""
-    calls: list[str] = []
-    with mock.patch.object(gc, "freeze", lambda: calls.append("frozen")):
-        opts = {"__cli": cli, "output": "json"}
-        runner_boundary(lambda: context, lambda: opts)(lambda: None)()
-        assert len(calls) == frozen
-
-
 def test_wrong_arguments_are_distinguished_from_defect(context: dict[str, Any]) -> None:
     @runner_boundary(lambda: context)
     def add_node(name: str) -> None: ...
 
-    found = add_node(nome="x")  # type: ignore[call-arg]
-    assert found is not None
-    assert found["retcode"] == context["retcode"] == 2
-    assert found["error"]["message"].startswith("add_node: invalid arguments")
-    assert [(item["path"], item["message"], item["remedy"]) for item in found["error"]["problems"]] == [
+    result = add_node(nome="x")  # type: ignore[call-arg]
+    assert result is not None
+    assert result["retcode"] == context["retcode"] == 2
+    assert result["error"]["message"].startswith("add_node: invalid arguments")
+    assert [(item["path"], item["message"], item["remedy"]) for item in result["error"]["problems"]] == [
         ("nome", "is an unknown argument", "did you mean name? known: name"),
     ]  # fmt: skip
 
@@ -122,9 +108,9 @@ def test_unknown_argument_of_any_name_is_named(context: dict[str, Any], name: st
     @runner_boundary(lambda: context)
     def expand(names: Any = None) -> None: ...
 
-    found = expand(**{name: 1})
-    assert found["retcode"] == context["retcode"] == 2
-    assert found["error"]["problems"][0]["value"] == name
+    result = expand(**{name: 1})
+    assert result["retcode"] == context["retcode"] == 2
+    assert result["error"]["problems"][0]["value"] == name
 
 
 @pytest.mark.parametrize("error", [SettingsError("m"), OSError("m")])

@@ -1,4 +1,4 @@
-"""Every error has an exit code, and its text states action, node, finding and remedy."""
+"""Every error has an exit code, and its text gives the operation, node, cause and hint."""
 
 from __future__ import annotations
 
@@ -60,10 +60,10 @@ def test_text_of_bare_message_is_message() -> None:
 
 def test_dict_with_odd_values_is_json() -> None:
     error = errors.SettingsError("m", problems=[errors.InvalidField("a", {1, 2}, "is odd"), "text"])
-    found = json.loads(json.dumps(error.as_dict()))
-    assert found["problems"][0]["value"] == "{1, 2}"
-    assert found["problems"][1] == "text"
-    assert found["text"] == str(error)
+    data = json.loads(json.dumps(error.as_dict()))
+    assert data["problems"][0]["value"] == "{1, 2}"
+    assert data["problems"][1] == "text"
+    assert data["text"] == str(error)
 
 
 def test_errors_can_be_pickled() -> None:
@@ -81,8 +81,8 @@ def test_error_is_one_line_as_a_problem_of_another() -> None:
     assert errors.UnreachableError("no route", problems=["a", "b"]).as_problem == "no route: a; b"
 
 
-def test_remedy_names_page_of_newest_archive(tmp_path: Path) -> None:
-    """During an upgrade two archives are laid out."""
+def test_hint_points_to_the_documentation_of_the_newest_archive(tmp_path: Path) -> None:
+    """During an upgrade two archives are installed."""
     for name in ("0.9.0-ffffffffffff", "0.10.0-0123456789ab", "pillar"):
         (tmp_path / name / "docs").mkdir(parents=True)
     for name in ("0.9.0-ffffffffffff", "0.10.0-0123456789ab"):

@@ -10,7 +10,7 @@ from metalk8s_expand import loader
 LIBRARY = Path(metalk8s_expand.__file__).resolve().parent
 
 
-def test_installed_plugin_next_to_synced_plugins_is_refused(tmp_path: Path) -> None:
+def test_installed_plugin_next_to_synced_plugins_is_rejected(tmp_path: Path) -> None:
     installed = str(LIBRARY / "runners" / "x.py")
     assert loader.detect_mixed_installation(installed, str(tmp_path)) is None
     (tmp_path / "utils" / "metalk8s_expand").mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""Tests of the refusal of an old Salt or Python, which must itself run on Python 3.6."""
+"""Test the check for an old Salt or Python, which must itself run on Python 3.6."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LIBRARY = ROOT / "salt" / "_utils" / "metalk8s_expand"
         (3006, (3, 9), "Python 3.9"),
     ],
 )
-def test_old_salt_or_python_is_refused(salt: int, python: tuple[int, int], found: str) -> None:
+def test_old_salt_or_python_is_rejected(salt: int, python: tuple[int, int], found: str) -> None:
     assert supported.describe_unsupported(salt, python) == (
         "metalk8s_expand needs Salt 3006 and Python 3.10 or newer, and this master has"
         f" {found}: use it on MetalK8s 134 or newer"
@@ -31,21 +31,21 @@ def test_old_salt_or_python_is_refused(salt: int, python: tuple[int, int], found
 
 @pytest.mark.parametrize(("salt", "python"), [(3006, (3, 10)), (3008, (3, 13))])
 def test_supported_salt_and_python_are_accepted(salt: int, python: tuple[int, int]) -> None:
-    assert supported.describe_unsupported(salt, python) == ""
+    assert supported.describe_unsupported(salt, python) is None
 
 
 @pytest.mark.parametrize(
     ("salt", "wanted"), [((3006, 11), "3006.12"), ((3006, 0), "3006.12"), ((3007, 3), "3007.4")]
 )
-def test_salt_with_flaw_is_named(salt: tuple[int, ...], wanted: str) -> None:
+def test_vulnerable_salt_is_reported(salt: tuple[int, ...], wanted: str) -> None:
     assert f"upgrade the master to Salt {wanted}" in supported.describe_vulnerability(salt)
 
 
 @pytest.mark.parametrize(
     "salt", [(3006, 12), (3006, 28), (3007, 4), (3007, 15), (3008, 3), (3008,)]
 )
-def test_salt_without_flaw_is_accepted(salt: tuple[int, ...]) -> None:
-    assert supported.describe_vulnerability(salt) == ""
+def test_patched_salt_is_accepted(salt: tuple[int, ...]) -> None:
+    assert supported.describe_vulnerability(salt) is None
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_salt_without_flaw_is_accepted(salt: tuple[int, ...]) -> None:
     ],
     ids=lambda path: path.name,
 )
-def test_files_of_refusal_have_grammar_of_python_36(path: Path) -> None:
+def test_version_check_is_valid_python_36(path: Path) -> None:
     source = path.read_text(encoding="utf-8")
     ast.parse(source, feature_version=(3, 6))
     assert "from __future__ import annotations" not in source, "Python 3.6 does not know it"

@@ -1,4 +1,4 @@
-"""Text from hosts, the API, jobs and files reaches no terminal with its control characters."""
+"""Text from hosts, the API, jobs and files is escaped before it reaches a terminal."""
 
 from __future__ import annotations
 
@@ -76,23 +76,23 @@ def test_progress_prints_and_records_one_line(capsys: pytest.CaptureFixture[str]
     assert recorded[0].endswith(f"deploy: {SHOWN}")
 
 
-def test_return_of_job_is_shown_as_escapes() -> None:
+def test_return_of_job_is_escaped() -> None:
     state = {"result": False, "__id__": "Run", "__run_num__": 1, "comment": "a\x1b[2Jb"}
     [problem] = orchestration_result.find_problems({"data": {"m": {"a_|-Run_|-b_|-c": state}}})
     assert r"a\x1b[2Jb" in problem
 
 
-def test_fact_of_host_is_shown_as_escapes() -> None:
+def test_fact_of_host_is_escaped() -> None:
     finding = Finding("w-1", "os", HOSTILE, "Rocky 8", "install it")
     assert (finding.found, finding.as_dict()["found"]) == (SHOWN, SHOWN)
 
 
-def test_answer_of_api_is_shown_as_escapes() -> None:
+def test_api_response_is_escaped() -> None:
     assert api._reason(b'{"message": "a\\u001b[2Jb"}') == r"a\x1b[2Jb"
     assert api._reason(b"a\x1b[2Jb") == r"a\x1b[2Jb"
 
 
-def test_login_shell_of_host_is_shown_as_escapes(sshd: Sshd) -> None:
+def test_login_shell_of_host_is_escaped(sshd: Sshd) -> None:
     sshd.force(r"printf '\033[2J\033]0;owned\007' >&2; exit 1")
     error = check_ssh([sshd.target()], 10.0)["w-1"]
     assert isinstance(error, UnreachableError)
@@ -101,17 +101,17 @@ def test_login_shell_of_host_is_shown_as_escapes(sshd: Sshd) -> None:
 
 
 def is_clean(value: Any) -> bool:
-    """Return whether no text of a value has a control character or a forged line."""
+    """Return whether the value is free of control characters and forged lines."""
     return not {"\x1b", "\x07", "\n", "\u202e"} & set(json.dumps(value, ensure_ascii=False))
 
 
-def test_tree_of_texts_is_shown_as_escapes_and_keeps_its_types() -> None:
+def test_nested_json_is_escaped_and_keeps_its_types() -> None:
     tree = {HOSTILE: [HOSTILE, {"a": HOSTILE}], "n": 1, "b": True, "none": None}
     assert sanitize_json(tree) == {SHOWN: [SHOWN, {"a": SHOWN}], "n": 1, "b": True, "none": None}
     assert escape_lines("a\x1b[2J\nb\r") == "a\\x1b[2J\nb\\r"
 
 
-def test_problem_and_remedy_are_shown_as_escapes() -> None:
+def test_problem_and_hint_are_escaped() -> None:
     problem = InvalidField(HOSTILE, HOSTILE, HOSTILE, HOSTILE)
     assert is_clean(str(problem))
     error = SettingsError("m", node=HOSTILE, hint=HOSTILE, problems=[problem])
@@ -124,18 +124,18 @@ def test_problem_and_remedy_are_shown_as_escapes() -> None:
 BANNER = r"printf '\033[2J\033]0;owned\007\nforged: line\n' >&2; exit 3"
 
 
-def test_stderr_of_preflight_is_shown_as_escapes(sshd: Sshd) -> None:
+def test_stderr_of_preflight_is_escaped(sshd: Sshd) -> None:
     sshd.force(BANNER)
     target = sshd.target()
-    answer = command.run(target, ["true"])
+    response = command.run(target, ["true"])
     # Even if the other checks of SSH find nothing.
     with mock.patch.object(hosts.ssh, "check_ssh", lambda *_: {target.name: None}):
-        error = hosts._silence(target, answer, 10.0)
+        error = hosts._silence(target, response, 10.0)
         assert r"\x1b[2J\x1b]0;owned\x07\nforged" in error.message
         assert is_clean(error.message)
 
 
-def test_stderr_of_removal_is_shown_as_escapes(sshd: Sshd) -> None:
+def test_stderr_of_removal_is_escaped(sshd: Sshd) -> None:
     sshd.force(BANNER)
     with (
         mock.patch.object(host_reset, "read_master_key", return_value=""),
@@ -149,21 +149,21 @@ def test_stderr_of_removal_is_shown_as_escapes(sshd: Sshd) -> None:
         assert is_clean(caught.value.message)
 
 
-def test_answer_of_host_to_removal_is_shown_as_escapes(sshd: Sshd) -> None:
-    said = {
+def test_host_reset_response_is_escaped(sshd: Sshd) -> None:
+    reported = {
         "machine_id": HOSTILE, "names": [HOSTILE], "master_key": "a\nb", "authority": False,
         "api_server": False, "services": [], "traces": [HOSTILE], "containers": 0,
     }  # fmt: skip
-    answer = command.CommandResult(0, host_reset.reset_host.MARK + json.dumps(said), "", 0.1)
+    response = command.CommandResult(0, host_reset.reset_host.MARK + json.dumps(reported), "", 0.1)
     with (
         mock.patch.object(host_reset, "read_master_key", return_value=""),
         mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()),
-        mock.patch.object(host_reset, "run_script", return_value=answer),
+        mock.patch.object(host_reset, "run_script", return_value=response),
     ):
         declared = settings.parse(DECLARED)
-        found = host_reset.run_action(World(), declared, declared.node("w-1"), "look")  # type: ignore[arg-type]
-        assert (found["machine_id"], found["names"], found["traces"]) == (SHOWN, [SHOWN], [SHOWN])
-        assert found["master_key"] == "a\nb"
+        facts = host_reset.run_action(World(), declared, declared.node("w-1"), "look")  # type: ignore[arg-type]
+        assert (facts["machine_id"], facts["names"], facts["traces"]) == (SHOWN, [SHOWN], [SHOWN])
+        assert facts["master_key"] == "a\nb"
 
 
 def test_host_keys_of_another_form_are_dropped() -> None:
@@ -175,21 +175,21 @@ def test_host_keys_of_another_form_are_dropped() -> None:
 # Salt: returns of jobs and answers of minions.
 
 
-def test_answer_of_minion_is_shown_as_escapes() -> None:
+def test_minion_response_is_escaped() -> None:
     import salt.client
 
-    answer = {"w-1": {"ret": {HOSTILE: {"subject": HOSTILE, "seconds_left": 5}}}}
+    response = {"w-1": {"ret": {HOSTILE: {"subject": HOSTILE, "seconds_left": 5}}}}
     client = mock.MagicMock()
-    client.__enter__.return_value.cmd_iter_no_block.return_value = (each for each in [answer])
+    client.__enter__.return_value.cmd_iter_no_block.return_value = (each for each in [response])
     with (
         mock.patch.object(salt.client, "get_local_client", return_value=client),
         mock.patch.object(Keys, "accepted", return_value=["w-1"]),
     ):
-        answers = minions.Minions({"conf_file": "x"}).ask(["w-1"], "f", [])
-        assert answers == {"w-1": {SHOWN: {"subject": SHOWN, "seconds_left": 5}}}
+        responses = minions.Minions({"conf_file": "x"}).ask(["w-1"], "f", [])
+        assert responses == {"w-1": {SHOWN: {"subject": SHOWN, "seconds_left": 5}}}
 
 
-def test_return_of_other_nodes_is_shown_as_escapes() -> None:
+def test_return_of_other_nodes_is_escaped() -> None:
     state = {
         "result": False, "__id__": "Run", "__run_num__": 1, "comment": "",
         "changes": {"ret": {"w-1": [HOSTILE]}},
@@ -201,7 +201,7 @@ def test_return_of_other_nodes_is_shown_as_escapes() -> None:
 # The API: conditions, annotations, managers, the Lease, the journal.
 
 
-def test_condition_of_node_is_shown_as_escapes() -> None:
+def test_condition_of_node_is_escaped() -> None:
     ready = {"type": "Ready", "status": "False", "reason": HOSTILE, "message": HOSTILE}
     [problem] = health.find_ready_problems(
         {"metadata": {"name": "w-1"}, "status": {"conditions": [ready]}}
@@ -210,7 +210,7 @@ def test_condition_of_node_is_shown_as_escapes() -> None:
     assert is_clean(problem)
 
 
-def test_annotation_of_node_is_shown_as_escapes() -> None:
+def test_annotation_of_node_is_escaped() -> None:
     change = manifest.Change("metadata.annotations[x]", HOSTILE, "wanted")
     assert change.found == SHOWN
     with pytest.raises(SettingsError) as caught:
@@ -219,7 +219,7 @@ def test_annotation_of_node_is_shown_as_escapes() -> None:
     assert len(str(caught.value).splitlines()) == 2
 
 
-def test_manager_of_cordon_is_shown_as_escapes() -> None:
+def test_manager_of_cordon_is_escaped() -> None:
     fields = {"f:spec": {"f:unschedulable": {}}}
     observed = {
         "metadata": {"name": "w-1", "managedFields": [{"manager": HOSTILE, "fieldsV1": fields}]},
@@ -228,7 +228,7 @@ def test_manager_of_cordon_is_shown_as_escapes() -> None:
     assert is_clean(describe_external_cordon(observed))
 
 
-def test_lease_of_lock_is_shown_as_escapes() -> None:
+def test_lease_of_lock_is_escaped() -> None:
     annotations = {
         f"{lock_rules.PREFIX}{key}": HOSTILE for key in ("host", "user", "doing", "stop")
     }
@@ -237,24 +237,24 @@ def test_lease_of_lock_is_shown_as_escapes() -> None:
     assert is_clean([lease.title, lease.stop, lease.host, lease.holder])
 
 
-def test_journal_is_shown_as_escapes() -> None:
+def test_journal_is_escaped() -> None:
     record = journal_record.JournalRecord("r", HOSTILE, "h", 1, 0.0, lines=(HOSTILE,))
-    found = journal_record.parse(json.dumps(dataclasses.asdict(record)))
-    assert found is not None
-    assert (found.doing, found.lines) == (SHOWN, (SHOWN,))
+    parsed = journal_record.parse(json.dumps(dataclasses.asdict(record)))
+    assert parsed is not None
+    assert (parsed.doing, parsed.lines) == (SHOWN, (SHOWN,))
 
 
 # etcd, files of the master.
 
 
-def test_name_of_etcd_member_is_shown_as_escapes() -> None:
+def test_name_of_etcd_member_is_escaped() -> None:
     listed = {"ID": "1", "name": HOSTILE, "peerURLs": [f"https://{HOSTILE}"]}
     with mock.patch.object(Etcd, "_post", return_value={"members": [listed]}):
         [member] = Etcd(["https://192.0.2.1:2379"]).members()
         assert is_clean(member.title + "".join(member.peer_urls))
 
 
-def test_report_that_is_read_back_is_shown_as_escapes(tmp_path: Path) -> None:
+def test_report_that_is_read_back_is_escaped(tmp_path: Path) -> None:
     opts = {"cachedir": str(tmp_path), "__cli": "salt-run", "fun": "metalk8s_expand.report"}
     data = {
         "id": "20260101000000000000", "ok": False, "retcode": 8, "started": 0.0, "elapsed": 1.0,
@@ -271,7 +271,7 @@ def test_report_that_is_read_back_is_shown_as_escapes(tmp_path: Path) -> None:
     assert "\x07" not in text
 
 
-def test_kubeconfig_is_shown_as_escapes(tmp_path: Path) -> None:
+def test_kubeconfig_is_escaped(tmp_path: Path) -> None:
     path = tmp_path / "kubeconfig"
     path.write_text(f"current-context: {json.dumps(HOSTILE)}\ncontexts: []\n")
     with pytest.raises(UnreachableError) as caught:
@@ -279,8 +279,8 @@ def test_kubeconfig_is_shown_as_escapes(tmp_path: Path) -> None:
     assert is_clean(caught.value.message)
 
 
-def test_bootstrap_file_is_shown_as_escapes() -> None:
+def test_bootstrap_file_is_escaped() -> None:
     content = {"apiVersion": HOSTILE, "kind": HOSTILE, "networks": {"pods": HOSTILE}}
-    found = cluster_values.parse_bootstrap_file(content, "bootstrap.yaml")
-    assert found.problems
-    assert is_clean([*found.problems, *map(str, found.values.values())])
+    parsed = cluster_values.parse_bootstrap_file(content, "bootstrap.yaml")
+    assert parsed.problems
+    assert is_clean([*parsed.problems, *map(str, parsed.values.values())])
