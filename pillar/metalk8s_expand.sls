@@ -1,18 +1,18 @@
-# The declaration of a cluster's nodes: every key, with its default where it has one. Names, profiles and addresses
-# suffice on MetalK8s.
+# An example declaration that shows every key, with its default if it has one. On MetalK8s, you only need each node's
+# name, profile and address.
 #
-# For the pillar of the master's runner only. In the pillar's top.sls:
+# Assign it only to the master's runner, in the pillar's top.sls:
 #
 #   base:
 #     '<master id>_master':
 #       - metalk8s_expand
 #
-# The bootstrap node is there already and is not declared. `salt-run metalk8s_expand.plan` shows what this would do.
+# Do not declare the bootstrap node, which already exists. `salt-run metalk8s_expand.plan` shows what this would do.
 metalk8s_expand:
 
-  # What holds for every node that does not say otherwise.
+  # Values for nodes that do not set their own.
   defaults:
-    # The MetalK8s version (label metalk8s.scality.com/version, saltenv metalk8s-<version>); quoted, it is a text.
+    # The MetalK8s version (label metalk8s.scality.com/version, saltenv metalk8s-<version>). Always quote it.
     # Default: the cluster's own version.
     version: '134.0.0'
     # A profile for nodes that have neither a profile nor roles. No default.
@@ -20,19 +20,19 @@ metalk8s_expand:
     ssh:
       port: 22
       user: root
-      # A private key inside of key_directory. Default: <key_directory>/salt-bootstrap
+      # A private key inside key_directory. Default: <key_directory>/salt-bootstrap
       key_path: /etc/metalk8s/pki/salt-bootstrap
       # Whether commands need sudo: true, false, yes, no.
       sudo: false
 
-  # Where the SSH keys are; a key path outside of it is refused.
+  # The directory of the SSH keys. A key path outside it is rejected.
   key_directory: /etc/metalk8s/pki
 
   # Built in: control-plane, infra, worker, worker-infra, control-plane-infra, control-plane-worker,
-  # control-plane-worker-infra. Own ones beside them:
+  # control-plane-worker-infra. Define custom profiles here:
   profiles:
     monitoring:
-      # Of master, etcd, infra, node.
+      # Any of master, etcd, infra, node.
       roles: [infra]
       # A role's name (its NoSchedule taint), or a taint spelled out. A Pod must tolerate every taint of its node.
       taints:
@@ -44,7 +44,7 @@ metalk8s_expand:
         example.com/monitoring: 'true'
 
   nodes:
-    # Two more control-plane nodes with etcd: three members with the bootstrap node.
+    # Two more control-plane nodes with etcd: with the bootstrap node, that makes three members.
     cp-1:
       profile: control-plane
       # The control-plane IP of the host, required.
@@ -73,37 +73,37 @@ metalk8s_expand:
         user: root
         key_path: /etc/metalk8s/pki/salt-bootstrap
         sudo: 'false'
-        # The host's key, the line of its /etc/ssh/ssh_host_ed25519_key.pub; no other is accepted. No default.
+        # The line in the host's /etc/ssh/ssh_host_ed25519_key.pub. No other key is accepted. No default.
         host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPJ0dRLQyBC2Jp2OJ6gSZOOwRZqdW9UzoTzjfjJUk0hH
       preflight:
-        # Checks that are not made on this node, besides the global ones.
+        # Checks to skip on this node, in addition to those skipped on all nodes.
         skip: []
 
   # How many hosts are prepared, or workers deployed, at a time.
   max_parallel: 10
-  # Seconds for the deployment of one node.
+  # Timeout in seconds for deploying one node.
   deploy_timeout: 1800
   # false runs MetalK8s's deploy_node unchanged: it then kills the controller managers after each node, restarts
   # CoreDNS after each infra node, and adds each etcd member as a voter.
   adjust_deployment: true
   # Whether one node joins first, and has to reach the existing Pods, if the new nodes outnumber the existing ones.
   canary: true
-  # Seconds for one SSH connection.
+  # Timeout in seconds for one SSH connection.
   ssh_timeout: 10
-  # How many hosts are asked over SSH at a time.
+  # How many hosts are contacted over SSH at a time.
   ssh_parallel: 32
-  # Hosts without a declared host_key: 'known' must be in known_hosts; 'accept-new' are written there at first contact.
+  # For hosts without a host_key: 'known' requires the key to be in known_hosts; 'accept-new' adds it on first contact.
   host_keys: known
 
-  # Addresses of nodes inside of these networks are refused. Default: the cluster's own; no other is accepted.
+  # Node addresses inside these networks are rejected. Default: the cluster's own networks, which these must match.
   networks:
     pod_cidr: 10.233.0.0/16
     service_cidr: 10.96.0.0/12
 
   preflight:
-    # Checks that are not made on any node, by their names.
+    # Names of checks to skip on all nodes.
     skip: []
-    # What a host must have. By role, a node needs the largest of its roles.
+    # Host requirements. Where they depend on the role, a node must meet the highest value among its roles.
     thresholds:
       # Seconds between the host's clock and the master's, and the median of all hosts.
       clock_skew_s: 5
@@ -127,26 +127,26 @@ metalk8s_expand:
       # Seconds for the whole probe of a host. Longer than the two before it.
       probe_timeout_s: 20
 
-  # A snapshot of etcd before the first member of a run is added or removed.
+  # An etcd snapshot is taken before a run first adds or removes a member.
   etcd_snapshot:
-    # Without one nothing is done to a member, unless it is switched off: true, false, yes, no.
+    # While enabled, no member is changed without a snapshot: true, false, yes, no.
     enabled: true
-    # On the master, outside of etcd's data directory. In a container: on a volume.
+    # On the master, outside etcd's data directory. If the master runs in a container, use a volume.
     directory: /var/cache/salt/metalk8s-expand/snapshots
-    # How many of this cluster stay, here and in copy_to.
+    # How many snapshots of this cluster to keep, here and in copy_to.
     keep: 5
-    # Seconds for taking it.
+    # Timeout in seconds for taking a snapshot.
     timeout_s: 600
-    # A mounted directory of another host, into which each is copied as well. No default.
+    # A directory mounted from another host, to which each snapshot is also copied. No default.
     # copy_to: /mnt/backup/etcd
-    # false: copy_to is a plain directory of the root file system, and not a mount that may be missing.
+    # Set to false if copy_to is a plain directory on the root file system. Otherwise it counts as a missing mount.
     copy_to_is_mount: true
 
-  # Days that certificates must have left: with fewer than error_days health fails, fewer than warning_days are told.
+  # `health` fails if a certificate expires within error_days, and warns if one expires within warning_days.
   certificates:
     error_days: 7
     warning_days: 30
 
-  # The image of the Pods of probe=True. It needs a shell, wget, and busybox's httpd, nginx or socat.
+  # The image for the Pods that probe=True starts. It needs a shell, wget, and busybox's httpd, nginx or socat.
   # The default is already on the nodes: MetalK8s's nginx, or the busybox of the standalone deployment.
   # probe_image: registry.example.com/busybox:1.37

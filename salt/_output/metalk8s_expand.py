@@ -1,10 +1,10 @@
 """
-Print the text of the runner ``metalk8s_expand`` with colors.
+Print the text output of the ``metalk8s_expand`` runner in color.
 
-The runner chooses this outputter itself, unless ``--out`` names another one. A color repeats what
-a word of the text says: red is a failure or a removal, yellow a warning or a change, green a
-success or an addition. There are no colors in a pipe, with ``--no-color``, with the environment
-variable ``NO_COLOR``, and on a terminal without them.
+The runner selects this outputter itself unless ``--out`` names another one. Color only reinforces
+what the words say: red is a failure or a removal, yellow a warning or a change, and green a success
+or an addition. It is turned off in a pipe, with ``--no-color``, with the ``NO_COLOR`` environment
+variable, and on terminals that do not support it.
 
 CLI Example:
 
@@ -16,9 +16,9 @@ CLI Example:
 
 import os
 
-# The keys of a result that are text.
-TEXTS = ("text", "error")
-CODES = {
+# The keys of a result that can hold rendered text.
+TEXT_KEYS = ("text", "error")
+ANSI_CODES = {
     "add": "32",
     "bad": "1;31",
     "change": "33",
@@ -31,35 +31,35 @@ CODES = {
 
 def output(data, **kwargs):
     """
-    Return the text of a result. Salt's own outputter prints a result without text.
+    Return the text of a result. A result without text is left to Salt's default outputter.
 
     data
-        The result of the runner: ``text`` or ``error``, and ``styles``, the places that have a
-        style: line, first column, end column and the name of the style.
+        The runner's result: ``text`` or ``error``, and ``styles``, a list of spans. Each span has a
+        line number, a start column, an end column and the name of a style.
     """
-    for key in TEXTS:
+    for key in TEXT_KEYS:
         if isinstance(data.get(key), str):
             text = data[key]
-            return colored(text, data.get("styles") or ()) if has_colors() else text
-    # Salt then uses its own outputter.
+            return _colorize(text, data.get("styles") or ()) if _should_use_color() else text
+    # This makes Salt fall back to its default outputter.
     raise KeyError("text")
 
 
-def has_colors():
-    """Return whether the output may have colors. ``--force-color`` precedes the environment."""
+def _should_use_color():
+    """Return whether to use color. ``--force-color`` overrides the environment."""
     if __opts__.get("force_color"):
         return True
-    quiet = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
-    return bool(__opts__.get("color")) and not quiet
+    is_color_disabled = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
+    return bool(__opts__.get("color")) and not is_color_disabled
 
 
-def colored(text, styles):
-    """Return the text with the escape sequences of these styles."""
+def _colorize(text, styles):
+    """Insert the ANSI escape sequences for these styles into the text."""
     lines = text.split("\n")
-    # From the end of a line, since each sequence moves what is behind it.
+    # Work backward, because each inserted sequence shifts the columns after it.
     for number, start, end, style in sorted(map(tuple, styles), reverse=True):
         line = lines[number]
-        if style in CODES:
-            code = CODES[style]
+        if style in ANSI_CODES:
+            code = ANSI_CODES[style]
             lines[number] = f"{line[:start]}\033[{code}m{line[start:end]}\033[0m{line[end:]}"
     return "\n".join(lines)

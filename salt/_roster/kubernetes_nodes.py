@@ -1,9 +1,9 @@
 """
-Replacement for the roster ``kubernetes`` of the "Cluster expansion" page. It equals
-``metalk8s_expand``.
+The ``metalk8s_expand`` roster under the name ``kubernetes``, which MetalK8s's "Cluster expansion"
+guide uses.
 
-The file has the name of MetalK8s's own file, so that inside a MetalK8s tree MetalK8s's file takes
-precedence.
+This file has the same name as MetalK8s's own roster, so that MetalK8s's takes precedence inside a
+MetalK8s tree.
 """
 
 from metalk8s_expand.boundary import roster_boundary
@@ -21,16 +21,16 @@ def __virtual__():
 @roster_boundary
 def targets(tgt, tgt_type="glob", **kwargs):
     """
-    Return salt-ssh's roster entries of the nodes that match.
+    Return the salt-ssh roster entries of the matching nodes.
 
     tgt
-        Name, pattern, list of names, or nodegroup (of the configuration, or a role such as
-        ``etcd``).
+        A name, a pattern, a list of names, or a nodegroup: either one from the master's
+        configuration, or a role such as ``etcd``.
     tgt_type
         ``glob``, ``list``, ``pcre`` or ``nodegroup``.
 
-    An exactly named node that is unknown, or whose annotations are bad, raises a SaltClientError.
-    Other such nodes are skipped with a warning in the log.
+    Naming a node that is unknown or has invalid annotations raises SaltClientError. If such a node
+    only matches a pattern, it is skipped with a warning in the log.
 
     CLI Example:
 

@@ -1,9 +1,9 @@
 """
-The roster of MetalK8s nodes: declared nodes from the pillar, all others from the annotations of
-their Node objects.
+A salt-ssh roster of MetalK8s nodes. Declared nodes come from the pillar, and all others from the
+annotations of their Node objects.
 
-The runner uses this roster. ``kubernetes_nodes.py`` is the same roster under the name that
-MetalK8s's documentation uses.
+The runner uses this roster. ``kubernetes_nodes.py`` offers it under the name that MetalK8s's
+documentation uses.
 """
 
 from metalk8s_expand.boundary import roster_boundary
@@ -21,16 +21,16 @@ def __virtual__():
 @roster_boundary
 def targets(tgt, tgt_type="glob", **kwargs):
     """
-    Return salt-ssh's roster entries of the nodes that match.
+    Return the salt-ssh roster entries of the matching nodes.
 
     tgt
-        Name, pattern, list of names, or nodegroup (of the configuration, or a role such as
-        ``etcd``).
+        A name, a pattern, a list of names, or a nodegroup: either one from the master's
+        configuration, or a role such as ``etcd``.
     tgt_type
         ``glob``, ``list``, ``pcre`` or ``nodegroup``.
 
-    An exactly named node that is unknown, or whose annotations are bad, raises a SaltClientError.
-    Other such nodes are skipped with a warning in the log.
+    Naming a node that is unknown or has invalid annotations raises SaltClientError. If such a node
+    only matches a pattern, it is skipped with a warning in the log.
 
     CLI Example:
 

@@ -1,12 +1,13 @@
 """
 Add nodes to a MetalK8s cluster, from one declaration in the pillar.
 
-The nodes are declared under ``metalk8s_expand`` in the pillar of ``<master id>_master``. Every
-function can be repeated: a second run changes nothing and reports so. All functions accept
-``--out=json``. Quote globs for the shell. Exit codes: 0 success, 2 an error in the declaration or
-an argument, 3 a host does not meet the requirements, 4 a host or the API cannot be reached, 5 a
-conflict, 6 the quorum of etcd, 7 a deadline, 8 a deployment, 9 another run holds the lock, 10
-stopped on request, 1 any other error.
+Declare the nodes under ``metalk8s_expand`` in the pillar of ``<master id>_master``. Every function
+is idempotent: a second run changes nothing and says so. All functions accept ``--out=json``. Quote
+globs so that the shell does not expand them.
+
+Exit codes: 0 success, 2 invalid declaration or argument, 3 a host does not meet the requirements, 4
+a host or the API is unreachable, 5 conflict, 6 etcd quorum at risk, 7 timeout, 8 deployment failed,
+9 another run holds the lock, 10 stopped on request, 1 any other error.
 """
 
 import os
@@ -20,19 +21,21 @@ def _prefer_own_library():
 
     When the master itself starts a runner, as for salt-api, Salt has added both directories.
     """
-    own = os.path.join(os.path.dirname(os.path.dirname(__file__)), "utils")
+    master_utils = os.path.join(os.path.dirname(os.path.dirname(__file__)), "utils")
     synced = [path for path in sys.path if str(path).endswith("/extmods/utils")]
-    if synced and synced[0] != own and os.path.isdir(os.path.join(own, "metalk8s_expand")):
-        sys.path.insert(sys.path.index(synced[0]), own)
+    if not synced or synced[0] == master_utils:
+        return
+    if os.path.isdir(os.path.join(master_utils, "metalk8s_expand")):
+        sys.path.insert(sys.path.index(synced[0]), master_utils)
 
 
 _prefer_own_library()
 
 from metalk8s_expand import supported  # noqa: E402
 
-# A newer Python than that of an old master is necessary to import the library.
-_REFUSAL = supported.describe_unsupported(salt.version.__saltstack_version__.major)
-if _REFUSAL:
+# An old master's Python cannot import the rest of the library, so check the versions first.
+_UNSUPPORTED_REASON = supported.describe_unsupported(salt.version.__saltstack_version__.major)
+if _UNSUPPORTED_REASON:
 
     def runner_boundary(context, options):
         """Return the function unchanged, since ``__virtual__`` prevents its use."""
@@ -61,8 +64,8 @@ __virtualname__ = "metalk8s_expand"
 
 
 def __virtual__():
-    if _REFUSAL:
-        return (False, _REFUSAL)
+    if _UNSUPPORTED_REASON:
+        return (False, _UNSUPPORTED_REASON)
     reason = detect_mixed_installation(__file__, __opts__.get("extension_modules", ""))
     return (False, reason) if reason else __virtualname__
 
@@ -74,27 +77,29 @@ def _context():
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def plan(nodes=None, preflight=False, profiles=None, max_parallel=None, redeploy=False, **kwargs):
     """
-    Show what ``expand`` would do and why. Nothing is changed.
+    Show what ``expand`` would do and why, without changing anything.
 
-    Returns ``waves`` (which nodes, how many at once), ``control_plane`` and ``workers`` (each
-    node's steps with their reasons, what was found on it, its differences, why it is refused),
-    ``unchanged``, ``warnings``, the ``digest`` of the plan, and ``refusal``, the error that would
-    prevent ``expand``, or None. The exit code is that of the refusal, else 0.
+    Returns ``waves`` (which nodes are deployed, and how many at a time), ``control_plane`` and
+    ``workers`` (for each node: its steps and their reasons, its current state, how it differs from
+    the declaration, and why it is rejected, if it is), ``unchanged``, ``warnings``, the plan's
+    ``digest``, and ``refusal`` (the error that would prevent ``expand``, or None). Exits with that
+    error's code, or 0.
 
     nodes
-        Names of declared nodes and globs, a list or comma separated. All declared nodes by default.
+        Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
     profiles
-        Only nodes of these profiles, a list or comma separated.
+        Select only nodes with these profiles, as a list or comma-separated.
     preflight
-        Also run the preflight checks on the hosts that would be changed. Their failure is then a
-        refusal as well.
+        Also run the preflight checks on the hosts that would be changed. A failed check is reported
+        in ``refusal``.
     max_parallel
-        Maximum number of workers deployed at a time, 1 to 100, instead of the declared number.
+        Maximum number of workers to deploy at a time, from 1 to 100. Overrides the declaration.
     redeploy
-        Deploy the named nodes again also if they are as declared. Needs ``nodes`` or ``profiles``.
+        Deploy the selected nodes again even if they already match their declaration. Requires
+        ``nodes`` or ``profiles``.
     kwargs
-        For one node that the pillar does not declare, its declaration: ``profile``, ``address``,
-        ``ssh``, … ``profiles`` selects declared nodes.
+        The declaration of a single node that is not in the pillar: ``profile``, ``address``,
+        ``ssh``, … Do not confuse ``profile`` with ``profiles``, which selects declared nodes.
 
     CLI Example:
 
@@ -112,13 +117,12 @@ def plan(nodes=None, preflight=False, profiles=None, max_parallel=None, redeploy
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def manifest(node, **kwargs):
     """
-    Return the manifest of a node as YAML, ready for ``kubectl apply --filename``.
+    Return a node's Node manifest as YAML, ready for ``kubectl apply --filename``.
 
     node
         Name of the node.
     kwargs
-        For a node that the pillar does not declare, its declaration: ``profile``, ``address``,
-        ``ssh``, …
+        The node's declaration, if it is not in the pillar: ``profile``, ``address``, ``ssh``, …
 
     CLI Example:
 
@@ -133,15 +137,15 @@ def manifest(node, **kwargs):
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def register(node, dry_run=False, **kwargs):
     """
-    Create the Node object of a node, cordoned, or patch the fields that differ. Return the changes.
+    Create a node's Node object, cordoned, or patch the fields that differ from the declaration.
+    Returns the changes.
 
     node
         Name of the node.
     dry_run
-        Return the changes that would be made. Nothing is changed.
+        Return the changes without making them.
     kwargs
-        For a node that the pillar does not declare, its declaration: ``profile``, ``address``,
-        ``ssh``, …
+        The node's declaration, if it is not in the pillar: ``profile``, ``address``, ``ssh``, …
 
     CLI Example:
 
@@ -155,19 +159,19 @@ def register(node, dry_run=False, **kwargs):
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def declare(nodes=None):
     """
-    Print the declaration that describes the Nodes of the cluster as they are, for the pillar.
-    Nothing is changed.
+    Generate a pillar declaration from the cluster's existing Nodes, without changing anything.
 
-    Use it for Nodes that MetalK8s's UI or kubectl has registered: ``plan`` with this declaration
-    has nothing to do for a healthy node, and ``expand`` deploys one that was never deployed.
+    Use it for Nodes that were registered with the MetalK8s UI or kubectl. With this declaration,
+    ``plan`` has nothing to do for a healthy node, and ``expand`` deploys any node that was never
+    deployed.
 
-    Returns YAML in a terminal, else ``declaration`` (the pillar), ``yaml``, ``undescribed`` (the
-    reason of each Node that no declaration can describe, such as the bootstrap node) and
-    ``left_out`` (labels and taints that no declaration can state, by node). Exit code 5 if a Node
-    that ``nodes`` names cannot be described.
+    Prints YAML on a terminal. Otherwise returns ``declaration`` (the pillar data), ``yaml``,
+    ``undescribed`` (the Nodes that cannot be declared, such as the bootstrap node, each with the
+    reason) and ``left_out`` (labels and taints that cannot be declared, by node). Exits with 5 if a
+    Node named in ``nodes`` cannot be declared.
 
     nodes
-        Names of Nodes and globs, a list or comma separated. All Nodes by default.
+        Node names or globs, as a list or comma-separated. Defaults to all Nodes in the cluster.
 
     CLI Example:
 
@@ -182,16 +186,16 @@ def declare(nodes=None):
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def check_ssh(nodes=None, profiles=None):
     """
-    Check in parallel that salt-ssh can work on the hosts of declared nodes. Exit code 4 if it
-    cannot work on a host.
+    Check, in parallel, that salt-ssh can use the hosts of declared nodes. Exits with 4 if any host
+    fails.
 
-    Returns ``reached`` (seconds, Python and its path, by node), ``unreachable`` (the error by node,
-    with its ``cause``), and ``warnings``.
+    Returns ``reached`` (by node: the seconds taken, the Python version and its path),
+    ``unreachable`` (by node: the error, with its ``cause``) and ``warnings``.
 
     nodes
-        Names of declared nodes and globs, a list or comma separated. All declared nodes by default.
+        Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
     profiles
-        Only nodes of these profiles, a list or comma separated.
+        Select only nodes with these profiles, as a list or comma-separated.
 
     CLI Example:
 
@@ -205,20 +209,20 @@ def check_ssh(nodes=None, profiles=None):
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def host_keys(nodes=None, profiles=None):
     """
-    Show the SSH host keys of the hosts, as lines for the pillar. Nothing is changed.
+    Show the hosts' SSH host keys as lines to paste into the pillar, without changing anything.
 
-    The keys are not verified: compare each fingerprint with the one on the host's own console
-    before you declare it as ``ssh:host_key``. They are fetched over the route of a login, including
-    a jump host in the master's SSH configuration.
+    The keys are not verified. Compare each fingerprint with the one on the host's console before
+    you declare it as ``ssh:host_key``. The keys are fetched over the same route as a login,
+    including any jump host in the master's SSH configuration.
 
     nodes
-        Names of declared nodes and globs, a list or comma separated. All declared nodes by default.
+        Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
     profiles
-        Only nodes of these profiles, a list or comma separated.
+        Select only nodes with these profiles, as a list or comma-separated.
 
-    Returns ``verified`` (always False), ``hosts`` (by node: ``host``, ``port``, ``keys`` with
-    ``type``, ``key`` and ``fingerprint``, and ``declared``: ``same``, ``other`` or None), and
-    ``unreachable``. The exit code is 4 if a host shows no key.
+    Returns ``verified`` (always False), ``hosts`` and ``unreachable``. For each node, ``hosts`` has
+    ``host``, ``port``, ``keys`` (each with ``type``, ``key`` and ``fingerprint``) and ``declared``
+    (``same``, ``other`` or None). Exits with 4 if a host presents no key.
 
     CLI Example:
 
@@ -233,17 +237,17 @@ def host_keys(nodes=None, profiles=None):
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def preflight(nodes=None, profiles=None):
     """
-    Check that the hosts of declared nodes meet the requirements. Report all problems of all hosts
-    together.
+    Check that the hosts of declared nodes meet the requirements, and report all problems at once.
 
-    Returns ``hosts`` (passed, failed or unreachable, by node), ``findings`` (node, check, found,
-    wanted, remedy, and the severity: error, warning, unknown) and ``unreachable``. Exit code 3 if a
-    check failed, 4 if a host could not be reached. Warnings and unknown results do not fail.
+    Returns ``hosts`` (by node: passed, failed or unreachable), ``findings`` (each with ``node``,
+    ``check``, ``found``, ``wanted``, ``remedy`` and a ``severity`` of error, warning or unknown)
+    and ``unreachable``. Exits with 3 if a check failed, or 4 if a host was unreachable. Warnings
+    and unknown results do not fail the command.
 
     nodes
-        Names of declared nodes and globs, a list or comma separated. All declared nodes by default.
+        Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
     profiles
-        Only nodes of these profiles, a list or comma separated.
+        Select only nodes with these profiles, as a list or comma-separated.
 
     CLI Example:
 
@@ -267,25 +271,24 @@ def add_node(
     **kwargs,
 ):
     """
-    Add one node, as ``expand`` does for several nodes.
+    Add one node. This is ``expand`` for a single node, which does not have to be in the pillar.
 
     node
         Name of the node.
     probe
-        Also run a Pod on the node, connect to it through a Service, and remove both.
+        Also start a Pod on the node, connect to it through a Service, and delete both.
     plan
-        Digest of the plan to run, as for ``expand``.
+        Digest of the plan to run. See ``expand``.
     wait_s
-        Seconds to wait while another run holds the lock.
+        Seconds to wait if another run holds the lock.
     dry_run
-        Show what would be done, as for ``expand``. Nothing is changed.
+        Show what would be done, without changing anything. See ``expand``.
     redeploy
-        Deploy the node again also if it is as declared.
+        Deploy the node again even if it already matches its declaration.
     confirm
-        Show the plan and ask on the terminal first, as for ``expand``.
+        Show the plan and ask for confirmation first. See ``expand``.
     kwargs
-        For a node that the pillar does not declare, its declaration: ``profile``, ``address``,
-        ``ssh``, …
+        The node's declaration, if it is not in the pillar: ``profile``, ``address``, ``ssh``, …
 
     CLI Example:
 
@@ -294,11 +297,11 @@ def add_node(
         salt-run metalk8s_expand.add_node worker-1
         salt-run metalk8s_expand.add_node worker-9 profile=worker address=10.200.0.19
     """
-    asked = arguments.parse_all(
+    expand_request, options = arguments.parse_all(
         lambda: build_single_node_request(node, kwargs).with_redeploy(redeploy),
         lambda: ExpandOptions.parse(False, probe, plan, wait_s, dry_run).with_confirm(confirm),
     )
-    return expand_or_preview(_context(), *asked)
+    return expand_or_preview(_context(), expand_request, options)
 
 
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
@@ -315,38 +318,38 @@ def expand(
     confirm=False,
 ):
     """
-    Add every declared node that is not in the cluster yet, or the selected ones, and verify each.
+    Add and verify every declared node that is not in the cluster yet, or only the selected ones.
 
     nodes
-        Names of declared nodes and globs, a list or comma separated. All declared nodes by default.
+        Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
     profiles
-        Only nodes of these profiles, a list or comma separated.
+        Select only nodes with these profiles, as a list or comma-separated.
     skip_failed
-        Exclude the hosts that cannot be reached or do not meet the requirements.
+        Skip hosts that are unreachable or do not meet the requirements, and continue with the rest.
     probe
-        Also run a Pod on each worker, connect to it through a Service, and remove both.
+        Also start a Pod on each worker, connect to it through a Service, and delete both.
     plan
-        Digest, or its first characters, of the plan to run, as ``plan`` returns it. The arguments
-        of that ``plan`` need not be repeated. If the cluster or the declaration changed since, the
-        run is refused with exit code 5.
+        The digest that ``plan`` returned, or a prefix of it. You do not need to repeat the
+        arguments of that ``plan``. Exits with 5 if the cluster or the declaration has changed since
+        then.
     wait_s
-        Seconds to wait while another run holds the lock. With 0, the run is refused with exit code
-        9.
+        Seconds to wait if another run holds the lock. With 0, the command exits with 9 at once.
     max_parallel
-        Maximum number of workers deployed at a time in this run, 1 to 100, instead of the declared
-        number. Control-plane nodes are always deployed one at a time.
+        Maximum number of workers to deploy at a time, from 1 to 100. Overrides the declaration for
+        this run. Control-plane nodes are always deployed one at a time.
     dry_run
-        Show what would be done. Nothing is changed, and no lock is needed. Returns the result of
-        ``plan`` with ``preflight``, the result of the host checks, and ``refusal``, the error that
-        would prevent the run, or None. The exit code is that of the refusal, else 0.
+        Show what would be done, without changing anything or taking the lock. Returns the same as
+        ``plan``, with ``preflight`` (the results of the host checks) and ``refusal`` (the error
+        that would prevent the run, or None). Exits with that error's code, or 0.
     redeploy
-        Deploy the named nodes again also if they are as declared. Needs ``nodes`` or ``profiles``.
+        Deploy the selected nodes again even if they already match their declaration. Requires
+        ``nodes`` or ``profiles``.
     confirm
-        Show the plan on standard error and ask on the terminal, before the run waits for the lock.
-        Only the answer ``yes`` starts the run, and it runs the shown plan or none: exit code 5 if
-        the plan has changed meanwhile. Any other answer, Ctrl-C and the end of the input change
-        nothing: exit code 10. Without a terminal and in an orchestration, exit code 2. There is no
-        question if there is nothing to do, or with ``dry_run``.
+        Show the plan on standard error and ask for confirmation before waiting for the lock. Only
+        ``yes`` starts the run, and only the plan shown is run: if it has changed in the meantime,
+        the command exits with 5. Any other reply, Ctrl-C or end of input changes nothing and exits
+        with 10. Without a terminal, or in an orchestration, the command exits with 2. There is no
+        prompt with ``dry_run`` or when there is nothing to do.
 
     CLI Example:
 
@@ -359,13 +362,13 @@ def expand(
         salt-run metalk8s_expand.expand plan=2c26b46b68ff
         salt-run metalk8s_expand.expand worker-1 redeploy=True
     """
-    asked = arguments.parse_all(
+    expand_request, options = arguments.parse_all(
         lambda: ExpandRequest.parse(nodes, profiles, None, max_parallel).with_redeploy(redeploy),
         lambda: ExpandOptions.parse(skip_failed, probe, plan, wait_s, dry_run).with_confirm(
             confirm
         ),
     )
-    return expand_or_preview(_context(), *asked)
+    return expand_or_preview(_context(), expand_request, options)
 
 
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
@@ -382,39 +385,38 @@ def remove_node(
     confirm=False,
 ):
     """
-    Remove one node: its Pods, its etcd member, all cluster files and processes on its host, its
-    key, its Node.
+    Remove one node: its Pods, its etcd member, the cluster's files and processes on its host, its
+    minion key and its Node object.
 
-    Returns the report, with the ``plan`` that was executed. All obstacles are reported before the
-    first change.
+    Returns the report, including the ``plan`` that was run. Everything that blocks the removal is
+    reported before the first change.
 
     node
         Name of the node.
     force
-        Confirms that the host is permanently powered off. The host is not contacted, its Pods are
-        deleted with the Node, and the report lists the credentials that it still holds. Refused
-        while the node shows any sign of life. The quorum of etcd is never put at risk.
+        Confirm that the host is permanently powered off. The host is not contacted, its Pods are
+        deleted along with the Node, and the report lists the credentials that remain on it. This is
+        rejected while the node shows any sign of life, and it never puts etcd's quorum at risk.
     dry_run
-        Show the steps with their reasons, the refusals, and the Pods that would block the drain.
-        Nothing is changed.
+        Show the steps and their reasons, anything that blocks the removal, and the Pods that would
+        block the drain, without changing anything.
     delete_emptydir_data
-        Also evict Pods with emptyDir volumes, whose data is lost.
+        Also evict Pods that have emptyDir volumes. Their data is lost.
     delete_bare_pods
-        Also evict Pods without a controller that would start them on another node.
+        Also evict Pods that have no controller to recreate them on another node.
     delete_local_volumes
-        Also remove a node with bound PersistentVolumes that no other node can serve, and evict the
-        Pods that use its disks. The volumes and disks are not changed.
+        Remove the node even if it has bound PersistentVolumes that no other node can serve, and
+        evict the Pods that use its disks. The volumes and disks are left untouched.
     drain_timeout_s
-        Seconds to wait for the Pods to leave, as their disruption budgets let them.
+        Seconds to wait for the Pods to be evicted. Their disruption budgets are respected.
     wait_s
-        Seconds to wait while another run holds the lock. With 0, the run is refused with exit code
-        9.
+        Seconds to wait if another run holds the lock. With 0, the command exits with 9 at once.
     volumes
-        Also remove a node that has Volumes of MetalK8s's storage operator. The Volumes and their
-        disks are not changed.
+        Remove the node even if it has Volumes of the MetalK8s storage operator. The Volumes and
+        their disks are left untouched.
     confirm
-        Show the plan on standard error and ask on the terminal first, as for ``expand``. The
-        removal runs the shown plan or none: exit code 5 if the plan has changed meanwhile.
+        Show the plan on standard error and ask for confirmation first, as ``expand`` does. Only the
+        plan shown is run: if it has changed in the meantime, the command exits with 5.
 
     CLI Example:
 
@@ -443,16 +445,16 @@ def remove_node(
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def request(node=None, retry=False):
     """
-    Record that a declared node is to be added, so that ``work`` adds it. The reactor calls this
-    function.
+    Queue a declared node for ``work`` to add. The reactor calls this function.
 
-    Returns ``node`` and whether the call ``changed`` the queue: a node that is requested twice is
-    stored once. Exit code 2 if the pillar does not declare the name; such a request is not stored.
+    Returns ``node`` and ``changed``, which says whether the queue changed: requesting a node twice
+    queues it once. If the pillar does not declare the node, nothing is queued and the command exits
+    with 2.
 
     node
         Name of one declared node.
     retry
-        Retry a request that has failed too often.
+        Retry a request that has failed too many times.
 
     CLI Example:
 
@@ -467,13 +469,12 @@ def request(node=None, retry=False):
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def work():
     """
-    Add the nodes of the requests that ``request`` stored. The master's schedule calls this
-    function. Only one expansion runs at a time: while another run holds the lock, nothing is done,
-    and the exit code is 0.
+    Add the nodes that ``request`` has queued. The master's scheduler calls this function. Only one
+    expansion runs at a time: if another run holds the lock, this does nothing and exits with 0.
 
-    Returns ``report``, the report of the expansion if one ran, ``done``, the nodes that existed
-    already, ``locked``, the holder of the lock if another run is active, and ``queue``, the
-    remaining requests.
+    Returns ``report`` (the expansion's report, if one ran), ``done`` (the nodes that already
+    existed), ``locked`` (the lock's holder, if another run is active) and ``queue`` (the remaining
+    requests).
 
     CLI Example:
 
@@ -487,22 +488,26 @@ def work():
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def status(follow=False, certificates=True):
     """
-    Return an overview of the cluster, each declared node with its state in the cluster, the
-    certificate that expires first on each node, the registered Nodes that the pillar does not
-    declare (``undeclared``), the active or interrupted run (``now``), the pending requests of
-    events (``queue``), the IDs of the past runs (``runs``), the last ten with command, outcome,
-    nodes and seconds (``history``), and which kubeconfig is used (``configuration``). Minions that
-    are down delay the result by some ten seconds and are reported as unknown.
+    Show the state of the cluster, its nodes and recent runs.
 
-    ``overview`` has ``nodes`` (``total`` and ``ready``, also by role), ``etcd`` (members, leader,
-    ``failures``, how many more members may fail, ``db_size`` in bytes, alarms), ``api_servers``
-    (``answering`` and ``missing``), ``dns`` (``ready`` and ``wanted`` Pods, and their nodes),
-    ``proxies_behind`` (nodes) and ``lock`` (run, command, user, host, times). A part that cannot be
-    read has the cause as ``unknown``, else None, and does not fail the command. If the declaration
-    has mistakes, ``error`` has all of them, and the exit code is 2. The rest is shown also then.
+    Returns an ``overview`` of the cluster, the state of each declared node, the certificate that
+    expires first on each node, ``undeclared`` (Nodes that are not in the pillar), ``now`` (the
+    active or interrupted run), ``queue`` (pending requests from events), ``runs`` (the IDs of past
+    runs), ``history`` (the command, outcome, nodes and duration in seconds of the last ten runs)
+    and ``configuration`` (which kubeconfig is in use). Minions that are down delay the result by
+    about ten seconds and are reported as unknown.
+
+    ``overview`` contains ``nodes`` (``total`` and ``ready``, also by role), ``etcd`` (members,
+    leader, alarms, ``db_size`` in bytes, and ``failures``, the number of further member failures it
+    can tolerate), ``api_servers`` (``answering`` and ``missing``), ``dns`` (``ready`` and
+    ``wanted`` Pods, and their nodes), ``proxies_behind`` (nodes with a stale API proxy) and
+    ``lock`` (run, command, user, host and times). A section that cannot be read does not fail the
+    command: its ``unknown`` key, normally None, gives the cause. If the declaration is invalid,
+    ``error`` lists all its problems and the command exits with 2, but everything else is still
+    shown.
 
     follow
-        First stream the progress of the active run until it ends.
+        First stream the progress of the active run until it finishes.
     certificates
         Also query the minions for their certificates.
 
@@ -519,13 +524,14 @@ def status(follow=False, certificates=True):
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def stop(wait_s=0):
     """
-    Stop the active run after its current steps. The same command resumes it.
+    Stop the active run once its current steps have finished. To resume it, repeat the command that
+    started it.
 
-    Returns ``run``, ``holder`` and whether the run has ``ended``. The exit code is 0 also if no run
-    is active.
+    Returns ``run``, ``holder`` and whether the run has ``ended``. Exits with 0 even if no run is
+    active.
 
     wait_s
-        Seconds to wait for the run to end. Exit code 7 if it does not end in time.
+        Seconds to wait for the run to stop. Exits with 7 if it does not stop in time.
 
     CLI Example:
 
@@ -541,15 +547,16 @@ def health(nodes=None, profiles=None):
     """
     Check the cluster and its declared nodes: API, etcd, Nodes, static Pods, CoreDNS, certificates.
 
-    Returns ``healthy``, the number of declared ``nodes``, how many of them were ``checked``, what
-    was ``untested``, ``warnings`` (certificates that expire soon), ``certificates``, the last three
-    runs (``history``) and the ``overview``, each as ``status`` has it. Exit code 8 if a check finds
-    a problem or cannot tell: ``error`` has all problems.
+    Returns ``healthy``, ``nodes`` (how many are declared), ``checked`` (how many of them were
+    checked), ``untested`` (what was not tested) and ``warnings`` (certificates that expire soon).
+    It also returns ``certificates``, ``history`` (the last three runs) and ``overview``, in the
+    same format as ``status``. Exits with 8 if a check fails or is inconclusive, and ``error`` then
+    lists all problems.
 
     nodes
-        Names of declared nodes and globs, a list or comma separated. All declared nodes by default.
+        Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
     profiles
-        Only nodes of these profiles, a list or comma separated.
+        Select only nodes with these profiles, as a list or comma-separated.
 
     CLI Example:
 
@@ -563,16 +570,16 @@ def health(nodes=None, profiles=None):
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def report(run=None, format="text", content=False):
     """
-    Show the report of a run again, or return it as a page or as a trace.
+    Show the report of a past run as text, as an HTML page or as a trace.
 
     run
-        ID of the run, as ``expand`` and ``status`` return it. The last run by default.
+        The run's ID, as returned by ``expand`` and ``status``. Defaults to the last run.
     format
-        ``text`` shows the report. ``html`` returns the path of its page on the master, one file
-        that needs no network. ``trace`` returns the steps in Chrome's trace format, which
-        https://ui.perfetto.dev shows.
+        ``text`` prints the report. ``html`` returns the path of the HTML report on the master, a
+        single file that works offline. ``trace`` returns the steps in Chrome's trace format, which
+        you can open at https://ui.perfetto.dev.
     content
-        With ``format=html``, return the page itself instead of its path.
+        With ``format=html``, return the HTML itself instead of its path.
 
     CLI Example:
 
@@ -589,30 +596,30 @@ def report(run=None, format="text", content=False):
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def logs(node, lines=50):
     """
-    Show the last lines of the logs of a node: its minion, kubelet, containerd and static Pods.
-    Nothing is changed.
+    Show the latest log lines of a node's minion, kubelet, containerd and static Pods, without
+    changing anything.
 
-    The command asks the minion of the node. If the minion does not answer, the command reads the
-    same logs over SSH. Private keys, tokens, passwords and the credentials of a kubeconfig are left
-    out, and control characters are shown as escapes.
+    The logs are read through the node's minion, or over SSH if the minion does not respond. Private
+    keys, tokens, passwords and kubeconfig credentials are redacted, and control characters are
+    escaped.
 
-    A unit that does not run comes first, with its result, the command that failed, and the drop-ins
-    of the site. Lines that differ in numbers alone, one after another or in a repeating cycle, are
-    one line with their number. If a unit has failed, the other logs have warnings and errors alone;
-    that of containerd has so whenever there are any.
+    A unit that is not running is listed first, with its result, the command that failed and any
+    local drop-in files. Lines that differ only in their numbers, whether consecutive or in a
+    repeating cycle, are collapsed into one line with a count. If a unit has failed, the other logs
+    show only warnings and errors. The containerd log is filtered this way whenever it has any.
 
-    Returns ``node``, ``lines``, ``over`` (``salt`` or ``ssh``), ``notes``, and ``parts``, each with
-    ``part``, ``source`` (the file or the command), ``lines``, ``times`` (how often each line was
-    logged), ``left_out`` (the number of lines that only inform and are left out), ``cut`` (whether
-    the log has earlier lines), ``problem`` (why there are no lines, or None) and ``state`` (lines
-    that say why the unit does not run). Exit code 2 for an unknown node, 4 if the host cannot be
-    reached.
+    Returns ``node``, ``lines``, ``over`` (``salt`` or ``ssh``), ``notes`` and ``parts``. Each part
+    has ``part``, ``source`` (the file or command), ``lines``, ``times`` (how often each line was
+    logged), ``left_out`` (the number of informational lines omitted), ``cut`` (whether the log has
+    earlier lines), ``problem`` (why there are no lines, or None) and ``state`` (lines that explain
+    why the unit is not running). Exits with 2 if the node is unknown, or 4 if the host is
+    unreachable.
 
     node
-        Name of a declared node, of a Node, or of a minion.
+        Name of a declared node, a Node object or a minion.
     lines
-        Maximum number of lines of each log, 1 to 1000. At most 32 KiB of each log are shown, from
-        its last 1000 lines, within ten seconds.
+        Maximum number of lines per log, from 1 to 1000. Only the last 1000 lines of each log are
+        read, within ten seconds, and at most 32 KiB of each are shown.
 
     CLI Example:
 
@@ -627,13 +634,13 @@ def logs(node, lines=50):
 @boundary.runner_boundary(lambda: __context__, lambda: __opts__)
 def trees():
     """
-    Return the path of the library, the trees that a pip installation provides for ``file_roots``,
-    and the trees that the master serves already.
+    Return the library's path, the state trees that a pip installation provides for ``file_roots``,
+    and the trees that the master already serves.
 
-    ``packaged`` is for a master without MetalK8s. ``packaged_beside`` overrides no file of
-    MetalK8s's own tree. ``declared`` says whether the master's pillar has the key
-    ``metalk8s_expand``. ``pillar_guard`` is the directory that goes before the declaration's in
-    ``pillar_roots``, or None if the library was synced.
+    ``packaged`` is the tree for a master without MetalK8s. ``packaged_beside`` can be served next
+    to MetalK8s's own tree, because it overrides none of its files. ``declared`` says whether the
+    master's pillar has the key ``metalk8s_expand``. ``pillar_guard`` is the directory to list in
+    ``pillar_roots`` before the one with the declaration, or None if the library was synced.
 
     CLI Example:
 

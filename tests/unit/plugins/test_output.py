@@ -1,4 +1,4 @@
-"""The outputter colors the places of a text that have a style, and no pipe gets colors."""
+"""The outputter colors styled spans on a terminal, but not in a pipe."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_unknown_style_has_no_color(plugin: Any) -> None:
     assert plugin.output({"text": "a", "styles": [[0, 0, 1, "purple"]]}) == "a"
 
 
-def test_several_styles_of_a_line_keep_their_places(plugin: Any) -> None:
+def test_several_styles_of_a_line_keep_their_columns(plugin: Any) -> None:
     data = {"text": "ab", "styles": [[0, 0, 1, "good"], [0, 1, 2, "bad"]]}
     assert plugin.output(data) == "\x1b[32ma\x1b[0m\x1b[1;31mb\x1b[0m"
 
