@@ -37,12 +37,12 @@ from metalk8s_expand import supported  # noqa: E402
 _UNSUPPORTED_REASON = supported.describe_unsupported(salt.version.__saltstack_version__.major)
 if _UNSUPPORTED_REASON:
 
-    def runner_boundary(context, options):
+    def runner_boundary(get_context, get_opts):
         """Return the function unchanged, since ``__virtual__`` prevents its use."""
         return lambda function: function
 
 else:
-    from metalk8s_expand import boundary
+    from metalk8s_expand.boundary import runner_boundary
     from metalk8s_expand.commands import arguments
     from metalk8s_expand.commands.context import CommandContext
     from metalk8s_expand.commands.request import (
@@ -74,7 +74,7 @@ def _context():
     return CommandContext.from_opts(__opts__)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def plan(nodes=None, preflight=False, profiles=None, max_parallel=None, redeploy=False, **kwargs):
     """
     Show what ``expand`` would do and why, without changing anything.
@@ -114,7 +114,7 @@ def plan(nodes=None, preflight=False, profiles=None, max_parallel=None, redeploy
     return expansion_commands.plan(_context(), request.with_redeploy(redeploy), preflight)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def manifest(node, **kwargs):
     """
     Return a node's Node manifest as YAML, ready for ``kubectl apply --filename``.
@@ -134,7 +134,7 @@ def manifest(node, **kwargs):
     return registration_commands.manifest(_context(), parse_node_name(node), kwargs)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def register(node, dry_run=False, **kwargs):
     """
     Create a node's Node object, cordoned, or patch the fields that differ from the declaration.
@@ -156,7 +156,7 @@ def register(node, dry_run=False, **kwargs):
     return registration_commands.register(_context(), parse_node_name(node), kwargs, dry_run)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def declare(nodes=None):
     """
     Generate a pillar declaration from the cluster's existing Nodes, without changing anything.
@@ -183,7 +183,7 @@ def declare(nodes=None):
     return registration_commands.declare(_context(), nodes)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def check_ssh(nodes=None, profiles=None):
     """
     Check, in parallel, that salt-ssh can use the hosts of declared nodes. Exits with 4 if any host
@@ -206,7 +206,7 @@ def check_ssh(nodes=None, profiles=None):
     return preflight_commands.check_ssh(_context(), nodes, profiles)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def host_keys(nodes=None, profiles=None):
     """
     Show the hosts' SSH host keys as lines to paste into the pillar, without changing anything.
@@ -234,7 +234,7 @@ def host_keys(nodes=None, profiles=None):
     return preflight_commands.host_keys(_context(), nodes, profiles)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def preflight(nodes=None, profiles=None):
     """
     Check that the hosts of declared nodes meet the requirements, and report all problems at once.
@@ -259,7 +259,7 @@ def preflight(nodes=None, profiles=None):
     return preflight_commands.preflight(_context(), nodes, profiles)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def add_node(
     node,
     probe=False,
@@ -304,7 +304,7 @@ def add_node(
     return expand_or_preview(_context(), expand_request, options)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def expand(
     nodes=None,
     skip_failed=False,
@@ -371,7 +371,7 @@ def expand(
     return expand_or_preview(_context(), expand_request, options)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def remove_node(
     node,
     force=False,
@@ -442,7 +442,7 @@ def remove_node(
     )
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def request(node=None, retry=False):
     """
     Queue a declared node for ``work`` to add. The reactor calls this function.
@@ -466,7 +466,7 @@ def request(node=None, retry=False):
     return queue_commands.request(_context(), node, retry)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def work():
     """
     Add the nodes that ``request`` has queued. The master's scheduler calls this function. Only one
@@ -485,7 +485,7 @@ def work():
     return queue_commands.work(_context())
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def status(follow=False, certificates=True):
     """
     Show the state of the cluster, its nodes and recent runs.
@@ -521,7 +521,7 @@ def status(follow=False, certificates=True):
     return status_command.status(_context(), follow, certificates)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def stop(wait_s=0):
     """
     Stop the active run once its current steps have finished. To resume it, repeat the command that
@@ -542,7 +542,7 @@ def stop(wait_s=0):
     return status_command.stop(_context(), wait_s)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def health(nodes=None, profiles=None):
     """
     Check the cluster and its declared nodes: API, etcd, Nodes, static Pods, CoreDNS, certificates.
@@ -567,7 +567,7 @@ def health(nodes=None, profiles=None):
     return health_command.health(_context(), nodes, profiles)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def report(run=None, format="text", content=False):
     """
     Show the report of a past run as text, as an HTML page or as a trace.
@@ -593,7 +593,7 @@ def report(run=None, format="text", content=False):
     return report_command.report(_context(), run, format, content)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def logs(node, lines=50):
     """
     Show the latest log lines of a node's minion, kubelet, containerd and static Pods, without
@@ -631,7 +631,7 @@ def logs(node, lines=50):
     return logs_command.logs(_context(), node, lines)
 
 
-@boundary.runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__)
 def trees():
     """
     Return the library's path, the state trees that a pip installation provides for ``file_roots``,

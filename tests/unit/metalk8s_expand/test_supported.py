@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from metalk8s_expand import supported
+from tests import extension
 
 ROOT = Path(__file__).resolve().parents[3]
 LIBRARY = ROOT / "salt" / "_utils" / "metalk8s_expand"
@@ -61,3 +62,11 @@ def test_version_check_is_valid_python_36(path: Path) -> None:
     source = path.read_text(encoding="utf-8")
     ast.parse(source, feature_version=(3, 6))
     assert "from __future__ import annotations" not in source, "Python 3.6 does not know it"
+
+
+def test_runner_explains_why_it_does_not_load(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(supported, "describe_unsupported", lambda _: "Salt is too old")
+
+    runner = extension.load("runners", "metalk8s_expand")
+
+    assert runner.__virtual__() == (False, "Salt is too old")
