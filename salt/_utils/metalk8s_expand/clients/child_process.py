@@ -1,10 +1,12 @@
 """Call a function in a child process.
 
-A thread would not do: Salt forks to start a job, and a fork is unsafe while another thread runs.
+Threads are not an option: Salt forks to start a job, and forking is unsafe while another thread
+is running.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import threading
@@ -16,33 +18,43 @@ from typing import Generic, NoReturn, TypeVar
 
 from metalk8s_expand.errors import INTERNAL_HINT, ExpandError
 
+log = logging.getLogger(__name__)
+
 Result = TypeVar("Result")
 
 
-PARENT_POLL_S = 0.5
+PARENT_POLL_INTERVAL_S = 0.5
 
 
 class ChildCall(Generic[Result]):
-    """A running call. The function must not use connections that this process has opened."""
+    """A function call that runs in a forked process.
+
+    The function must not use connections that the parent process has opened.
+    """
 
     def __init__(self, function: Callable[[], Result]) -> None:
         self._receiver, sender = Pipe(duplex=False)
-        parent = os.getpid()
+        parent_pid = os.getpid()
         self._pid: int | None = os.fork()
         if self._pid == 0:
-            _run_child(function, sender, parent)
+            _run_child(function, sender, parent_pid)
         sender.close()
+        log.debug("started child process %s", self._pid)
 
     def is_done(self) -> bool:
         return self._receiver.poll()
 
     def result(self) -> Result:
-        """Wait for the result, and return it once. Raises the ExpandError of the function."""
+        """Wait for the function to return, or re-raise its ExpandError. Call this only once."""
         try:
             outcome: Result | ExpandError = self._receiver.recv()
         except EOFError:
-            hint = "check the master for a lack of memory, and run the same command again"
-            outcome = ExpandError("a child process was killed before it had finished", hint=hint)
+            hint = "check whether the master ran out of memory, then run the same command again"
+            outcome = ExpandError(
+                "a child process was killed before it had finished",
+                code="child-process-killed",
+                hint=hint,
+            )
         self.cancel()
         if isinstance(outcome, ExpandError):
             raise outcome
@@ -50,7 +62,8 @@ class ChildCall(Generic[Result]):
 
     def cancel(self) -> None:
         """Stop the child if it is still running."""
-        pid, self._pid = self._pid, None
+        pid = self._pid
+        self._pid = None
         if pid is not None:
             with suppress(ProcessLookupError, ChildProcessError):
                 os.kill(pid, signal.SIGKILL)
@@ -58,12 +71,12 @@ class ChildCall(Generic[Result]):
             self._receiver.close()
 
 
-def _run_child(function: Callable[[], object], sender: Connection, parent: int) -> NoReturn:
+def _run_child(function: Callable[[], object], sender: Connection, parent_pid: int) -> NoReturn:
     try:
         # Ctrl-C reaches the whole process group, and the parent decides what it means.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        threading.Thread(target=_exit_with_parent, args=(parent,), daemon=True).start()
+        threading.Thread(target=_exit_with_parent, args=(parent_pid,), daemon=True).start()
         try:
             outcome = function()
         except ExpandError as error:
@@ -76,7 +89,7 @@ def _run_child(function: Callable[[], object], sender: Connection, parent: int) 
         os._exit(0)
 
 
-def _exit_with_parent(parent: int) -> None:
-    while os.getppid() == parent:
-        time.sleep(PARENT_POLL_S)
+def _exit_with_parent(parent_pid: int) -> None:
+    while os.getppid() == parent_pid:
+        time.sleep(PARENT_POLL_INTERVAL_S)
     os._exit(1)

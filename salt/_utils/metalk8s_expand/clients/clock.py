@@ -1,19 +1,23 @@
-"""Clocks as values that tests can replace, and the bounded waits that all code uses."""
+"""Replaceable clocks, and helpers that poll or retry with a timeout."""
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
 from metalk8s_expand.errors import ConflictError, DeadlineError, ExpandError, UnreachableError
+from metalk8s_expand.sanitize import sanitize
+
+log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
 
 class Clock:
-    """The host's clocks: wall time for people, monotonic time for deadlines."""
+    """The system clocks: wall time for display, monotonic time for deadlines."""
 
     def now(self) -> float:
         """Return the wall time in seconds since the epoch."""
@@ -28,9 +32,9 @@ class Clock:
 
 
 class TickingClock(Clock):
-    """Another clock that calls ``tick`` while it sleeps, at least twice a second.
+    """Wraps a clock and calls ``tick`` at least twice a second while sleeping.
 
-    ``tick`` may raise to end the wait.
+    ``tick`` may raise an exception to interrupt the sleep.
     """
 
     TICK_S = 0.5
@@ -46,25 +50,26 @@ class TickingClock(Clock):
         return self._clock.monotonic()
 
     def sleep(self, seconds: float) -> None:
-        until = self.monotonic() + seconds
+        deadline = self.monotonic() + seconds
         while True:
             self._tick()
-            left = until - self.monotonic()
-            if left <= 0:
+            remaining = deadline - self.monotonic()
+            if remaining <= 0:
                 return
-            self._clock.sleep(min(left, self.TICK_S))
+            self._clock.sleep(min(remaining, self.TICK_S))
 
 
 @dataclass(frozen=True)
 class Wait:
-    """A bounded wait: what it waits for, its timeout in seconds, and the error when it expires.
+    """The parameters of a polling loop, including the error to raise on timeout."""
 
-    ``interval`` is the pause between two attempts in seconds, or a function that returns it.
-    """
-
+    # Completes the sentence "waited 60 s for ...".
     what: str
+    # In seconds.
     timeout: float
+    # The seconds between two attempts, or a function that returns them.
     interval: float | Callable[[], float] = 0.5
+    # The remaining fields describe the error that is raised on timeout.
     node: str | None = None
     hint: str | None = None
     log: str | None = None
@@ -74,29 +79,32 @@ class Wait:
 
 @dataclass(frozen=True)
 class Pending:
-    """The result of an attempt that has to be repeated.
+    """Returned by an attempt to signal that it must be repeated."""
 
-    ``error`` replaces the error of the wait if the wait expires.
-    """
-
+    # Why the condition is not met yet.
     reasons: Sequence[str]
+    # If set, this is raised on timeout instead of the error of the ``Wait``.
     error: ExpandError | None = None
 
 
 def poll(
     wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock
 ) -> Generator[float, None, Result]:
-    """Attempt until the result is not Pending, and return that result.
+    """Call ``attempt`` until it returns something other than Pending, and return that value.
 
-    Yield the seconds to pause between two attempts. The caller decides how to spend them: it
-    sleeps, or it advances other work. Raises ``wait.error`` with the last reasons when the wait
-    expires.
+    Between attempts, this generator yields the number of seconds to pause, so the caller can
+    either sleep or advance other work. On timeout, it raises ``wait.error`` with the most recent
+    reasons.
     """
     started = clock.monotonic()
+    is_first_attempt = True
     while True:
         result = attempt()
         if not isinstance(result, Pending):
             return result
+        if is_first_attempt:
+            log.debug("waiting up to %.0f s for %s", wait.timeout, sanitize(wait.what))
+            is_first_attempt = False
         elapsed = clock.monotonic() - started
         if elapsed >= wait.timeout:
             raise result.error or wait.error(
@@ -115,41 +123,41 @@ def poll(
 def poll_problems(
     wait: Wait, problems: Callable[[], Sequence[str]], clock: Clock
 ) -> Generator[float, None, float]:
-    """Poll a question until it returns no problem, and return the seconds that this took."""
+    """Poll ``problems`` until it returns none, and return the elapsed seconds. See ``poll``."""
     started = clock.monotonic()
 
-    def ask() -> float | Pending:
+    def check() -> float | Pending:
         reasons = collect_problems(problems)
         return Pending(reasons) if reasons else clock.monotonic() - started
 
-    return (yield from poll(wait, ask, clock))
+    return (yield from poll(wait, check, clock))
 
 
 def wait_until(wait: Wait, problems: Callable[[], Sequence[str]], clock: Clock) -> float:
-    """Sleep until ``problems`` returns none, and return the seconds that this took.
+    """Block until ``problems`` returns none, and return the elapsed seconds.
 
-    ``problems`` is a question and changes nothing. An ExpandError that may pass counts as a
-    problem. Raises ``wait.error`` with the last reasons when the wait expires.
+    ``problems`` must be read-only. A retryable ExpandError counts as a problem. On timeout,
+    raises ``wait.error`` with the most recent problems.
     """
     return run_polling(poll_problems(wait, problems, clock), clock)
 
 
 def poll_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> Result:
-    """Sleep between attempts until the result is not Pending, and return that result.
+    """Block until ``attempt`` returns something other than Pending, and return that value.
 
-    Every error of the attempt ends the wait. The attempt may renew the lock and show progress.
+    Any exception aborts the wait, so the attempt can safely renew the lock and report progress.
     """
     return run_polling(poll(wait, attempt, clock), clock)
 
 
 def retry_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> Result:
-    """Repeat an attempt that may change something until it returns a result, and return that.
+    """Like ``poll_until``, but treat a retryable ExpandError as Pending.
 
-    The attempt must read the current state first: if a reply was lost, the change may be done.
-    An ExpandError that may pass makes the attempt pending.
+    An attempt that makes a change must read the current state first: if a response was lost, the
+    change may already have been applied.
     """
 
-    def guarded() -> Result | Pending:
+    def attempt_once() -> Result | Pending:
         try:
             return attempt()
         except ExpandError as error:
@@ -157,19 +165,20 @@ def retry_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Cloc
                 raise
             return Pending((error.summary,))
 
-    return run_polling(poll(wait, guarded, clock), clock)
+    return run_polling(poll(wait, attempt_once, clock), clock)
 
 
 def retry_on_conflict(
     attempt: Callable[[], Result], patience: float, pause: Callable[[], float], clock: Clock
 ) -> Result:
-    """Repeat an attempt that meets a conflict or no answer, for ``patience`` seconds.
+    """Retry ``attempt`` after conflicts and connection errors, for up to ``patience`` seconds.
 
-    The attempt must read the current state first: if a reply was lost, the change may be done.
-    Raises the last error, and a permanent refusal at once.
+    The attempt must read the current state first: if a response was lost, the change may already
+    have been applied. A permanent error is raised immediately, and the last retryable one on
+    timeout.
     """
 
-    def guarded() -> Result | Pending:
+    def attempt_once() -> Result | Pending:
         try:
             return attempt()
         except (ConflictError, UnreachableError) as error:
@@ -178,13 +187,13 @@ def retry_on_conflict(
             return Pending((), error)
 
     wait = Wait("the API to accept a change", patience, interval=pause)
-    return run_polling(poll(wait, guarded, clock), clock)
+    return run_polling(poll(wait, attempt_once, clock), clock)
 
 
 def collect_problems(problems: Callable[[], Sequence[str]]) -> tuple[str, ...]:
-    """Return the problems that hold now.
+    """Call ``problems`` once.
 
-    An ExpandError that may pass, such as that of an API server that restarts, is a problem.
+    A retryable ExpandError, such as from a restarting API server, is returned as a problem.
     """
     try:
         return tuple(problems())
@@ -195,6 +204,7 @@ def collect_problems(problems: Callable[[], Sequence[str]]) -> tuple[str, ...]:
 
 
 def run_polling(polling: Generator[float, None, Result], clock: Clock) -> Result:
+    """Run a ``poll`` generator to completion, sleeping between attempts."""
     while True:
         try:
             pause = next(polling)

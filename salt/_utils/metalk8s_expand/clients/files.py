@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def replace_file(path: Path, text: str, mode: int) -> None:
-    """Replace a file in one step: a reader sees the old or the new text, also after a crash."""
+    """Replace a file atomically: readers see the old or the new text, even after a crash."""
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     temporary = path.with_name(f".{path.name}.new")
     try:

@@ -1,4 +1,4 @@
-"""Signals that a run handles between two steps: SIGINT and SIGTERM, but not SIGHUP."""
+"""Defer SIGINT and SIGTERM until a run is between two steps, and ignore SIGHUP."""
 
 from __future__ import annotations
 
@@ -11,47 +11,48 @@ from typing import Any
 
 from metalk8s_expand.errors import StoppedError
 
-HEEDED = (signal.SIGINT, signal.SIGTERM)
-# An operator who loses the terminal can follow the run from another one, so the run does not stop
-# halfway.
-IGNORED = (signal.SIGHUP,)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+# Losing the terminal must not stop a run halfway. The operator can follow it from another one.
+IGNORED_SIGNALS = (signal.SIGHUP,)
 
 
 class SignalFlag:
-    """The ``name`` of the first signal that requested an end, empty before it.
+    """Records whether a signal has asked the run to stop.
 
-    ``acknowledge`` gets the name at once, inside of the signal handler.
+    ``acknowledge`` is called with the signal's name from inside the signal handler.
     """
 
     def __init__(self, acknowledge: Callable[[str], object] = lambda name: None) -> None:
+        # The name of the first signal, or empty until one arrives.
         self.name = ""
         self._acknowledge = acknowledge
-        self._ends_block = False
+        self._is_interruptible = False
 
     def note(self, number: int, frame: FrameType | None) -> None:
-        """Record the first signal; the second one ends the process at once."""
+        """Handle a signal: record the first one, and raise KeyboardInterrupt on the second."""
         if self.name:
             raise KeyboardInterrupt
         self.name = signal.Signals(number).name
         self._acknowledge(self.name)
-        if self._ends_block:
-            raise self._stopped()
+        if self._is_interruptible:
+            raise self._build_error()
 
     @contextmanager
     def ends_block(self) -> Iterator[None]:
-        """Let the first signal end this block at once with StoppedError.
+        """Let the first signal interrupt this block immediately with StoppedError.
 
-        Use it around long calls that change nothing, or that undo their changes.
+        Use it around long calls that change nothing or that undo their own changes.
         """
-        before, self._ends_block = self._ends_block, True
+        was_interruptible = self._is_interruptible
+        self._is_interruptible = True
         try:
             if self.name:
-                raise self._stopped()
+                raise self._build_error()
             yield
         finally:
-            self._ends_block = before
+            self._is_interruptible = was_interruptible
 
-    def _stopped(self) -> StoppedError:
+    def _build_error(self) -> StoppedError:
         hint = "run the same command again"
         return StoppedError(f"the run was stopped while it waited ({self.name})", hint=hint)
 
@@ -60,19 +61,21 @@ class SignalFlag:
 def handle_signals(
     acknowledge: Callable[[str], object] = lambda name: None,
 ) -> Iterator[SignalFlag]:
-    """Handle signals inside the block; a thread other than the main thread receives none."""
-    heard = SignalFlag(acknowledge)
+    """Install the signal handlers for this block. Does nothing outside the main thread."""
+    flag = SignalFlag(acknowledge)
     if threading.current_thread() is not threading.main_thread():
-        yield heard
+        yield flag
         return
     handlers: dict[signal.Signals, Any] = {
-        **dict.fromkeys(HEEDED, heard.note),
-        **dict.fromkeys(IGNORED, signal.SIG_IGN),
+        **dict.fromkeys(STOP_SIGNALS, flag.note),
+        **dict.fromkeys(IGNORED_SIGNALS, signal.SIG_IGN),
     }
-    before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
+    previous_handlers = {
+        number: signal.signal(number, handler) for number, handler in handlers.items()
+    }
     try:
-        yield heard
+        yield flag
     finally:
-        for number, handler in before.items():
-            # None is a handler that was not set from Python, and Python cannot restore it.
+        for number, handler in previous_handlers.items():
+            # None means that the handler was not installed from Python and cannot be restored.
             signal.signal(number, signal.SIG_DFL if handler is None else handler)

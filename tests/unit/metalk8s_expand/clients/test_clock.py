@@ -30,17 +30,17 @@ def raising(error: Exception) -> Callable[[], list[str]]:
     return ask
 
 
-def test_at_once(clock: FakeClock) -> None:
+def test_met_condition_returns_immediately(clock: FakeClock) -> None:
     assert wait_until(Wait("x", 10), list, clock) == 0
     assert clock.time == 1000
 
 
-def test_after_a_while(clock: FakeClock) -> None:
+def test_wait_returns_elapsed_time(clock: FakeClock) -> None:
     left = [["a"], ["b"], []]
     assert wait_until(Wait("x", 10, interval=2), lambda: left.pop(0), clock) == 4
 
 
-def test_the_last_reason_is_told(clock: FakeClock) -> None:
+def test_timeout_reports_last_reason(clock: FakeClock) -> None:
     reasons = iter([["first"], *([["last", "and least"]] * 100)])
     with pytest.raises(
         DeadlineError, match="waited 5 s for the thing\n  - last\n  - and least"
@@ -51,13 +51,13 @@ def test_the_last_reason_is_told(clock: FakeClock) -> None:
     assert clock.time == 1005
 
 
-def test_wait_without_time_asks_once(clock: FakeClock) -> None:
+def test_zero_timeout_checks_once(clock: FakeClock) -> None:
     assert wait_until(Wait("x", 0), list, clock) == 0
     with pytest.raises(DeadlineError):
         wait_until(Wait("x", 0), lambda: ["no"], clock)
 
 
-def test_an_error_that_may_pass_is_a_reason(clock: FakeClock) -> None:
+def test_retryable_error_counts_as_problem(clock: FakeClock) -> None:
     found: list[Exception] = [UnreachableError("down"), ConflictError("busy")]
 
     def ask() -> list[str]:
@@ -68,19 +68,19 @@ def test_an_error_that_may_pass_is_a_reason(clock: FakeClock) -> None:
     assert wait_until(Wait("x", 10, interval=1), ask, clock) == 2
 
 
-def test_such_an_error_is_told_at_the_end(clock: FakeClock) -> None:
+def test_timeout_reports_retryable_error(clock: FakeClock) -> None:
     with pytest.raises(DeployError, match="waited 3 s for x\n  - down"):
         wait_until(Wait("x", 3, error=DeployError), raising(UnreachableError("down")), clock)
 
 
 @pytest.mark.parametrize("error", [SettingsError("never"), ZeroDivisionError("defect")])
-def test_an_error_that_cannot_pass_ends_the_wait(clock: FakeClock, error: Exception) -> None:
+def test_permanent_error_aborts_wait(clock: FakeClock, error: Exception) -> None:
     with pytest.raises(type(error)):
         wait_until(Wait("x", 10), raising(error), clock)
     assert clock.time == 1000
 
 
-def test_a_slow_question_counts(clock: FakeClock) -> None:
+def test_slow_check_counts_toward_timeout(clock: FakeClock) -> None:
     def slow() -> list[str]:
         clock.sleep(4)
         return ["no"]

@@ -132,7 +132,7 @@ CLIENTS: dict[str, Callable[[Path, int], None]] = {
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-@mock.patch.object(retries, "PAUSE_S", 0.01)
+@mock.patch.object(retries, "BACKOFF_FACTOR_S", 0.01)
 def test_client_connects_without_proxy_of_environment(
     client: str, proxy: list[str], tmp_path: Path
 ) -> None:

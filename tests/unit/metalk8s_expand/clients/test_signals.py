@@ -12,28 +12,28 @@ from metalk8s_expand.clients import signals
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_the_first_is_noted_and_the_second_is_meant(number: signal.Signals) -> None:
+def test_first_signal_is_recorded_and_second_interrupts(number: signal.Signals) -> None:
     before = signal.getsignal(number)
-    with pytest.raises(KeyboardInterrupt), signals.handle_signals() as heard:
-        assert heard.name == ""
+    with pytest.raises(KeyboardInterrupt), signals.handle_signals() as flag:
+        assert flag.name == ""
         os.kill(os.getpid(), number)
-        assert heard.name == number.name
+        assert flag.name == number.name
         os.kill(os.getpid(), number)
     assert signal.getsignal(number) == before
 
 
-def test_a_terminal_that_is_gone_ends_nothing() -> None:
-    with signals.handle_signals() as heard:
+def test_sighup_is_ignored() -> None:
+    with signals.handle_signals() as flag:
         os.kill(os.getpid(), signal.SIGHUP)
-        assert heard.name == ""
+        assert flag.name == ""
 
 
-def test_a_thread_hears_nothing() -> None:
+def test_other_threads_install_no_handlers() -> None:
     names: list[str] = []
 
     def work() -> None:
-        with signals.handle_signals() as heard:
-            names.append(heard.name)
+        with signals.handle_signals() as flag:
+            names.append(flag.name)
 
     thread = threading.Thread(target=work)
     thread.start()

@@ -1,13 +1,15 @@
-"""The Kubernetes API over HTTP, for any kind: requests, collections and verbs.
+"""A generic HTTP client for the Kubernetes API.
 
-Kubeconfig, TLS and connection pool come from the official client; its generated models do not,
-since an expansion compares and patches JSON and must not drop a field that the client's version
-does not know.
+The official client loads the kubeconfig and provides TLS and the connection pool. Its generated
+models are not used: we compare and patch raw JSON, and must not drop fields that the installed
+client does not know.
 """
 
 from __future__ import annotations
 
 import json
+import logging
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 from urllib.parse import urlencode, urlsplit
@@ -16,28 +18,33 @@ from metalk8s_expand.clients.kubernetes.metadata import FIELD_MANAGER
 from metalk8s_expand.errors import ConflictError, UnreachableError
 from metalk8s_expand.sanitize import sanitize
 
+log = logging.getLogger(__name__)
+
 _Api = TypeVar("_Api", bound="KubeApi")
 
-
+# A response of any kind. Callers narrow it to a type from ``types``.
 JsonObject = dict[str, Any]
 
-# One open connection for each thread that may send requests at the same time.
+# The size of the pool: one connection for each thread that may send requests concurrently.
 CONNECTIONS = 16
 PAGE_SIZE = 500
-# How often a list starts, when its pages take so long that the API drops the continue token.
-LISTINGS = 3
+# A paginated list starts over if it takes so long that its continue token expires.
+MAX_LIST_ATTEMPTS = 3
 
-# The refusals below 500 that may pass: the server is busy, or a token of a list has expired.
-PASSING = (408, 410, 429)
-# The most characters of an answer that an error shows.
-SHOWN = 200
+# The transient statuses below 500: the server is busy, or a continue token has expired.
+TRANSIENT_STATUSES = (408, 410, 429)
+# How many characters of a response an error message quotes.
+MAX_BODY_EXCERPT_LENGTH = 200
+MAX_REASON_LENGTH = 500
 
-# The cause of the error for a request that the user may not send.
+# The ``cause`` of the error for a 403 response.
 FORBIDDEN = "forbidden"
 
 MERGE_PATCH = "application/merge-patch+json"
 JSON_PATCH = "application/json-patch+json"
-API_HINT = "check that an API server runs (crictl ps, or ctr -n k8s.io tasks ls) and its log"
+API_HINT = (
+    "check that an API server is running (crictl ps, ctr -n k8s.io tasks ls) and read its log"
+)
 PROXY_HINT = (
     "check the proxy, or remove proxy-url from the kubeconfig if the master reaches the API without"
     " it"
@@ -45,14 +52,15 @@ PROXY_HINT = (
 
 
 class KubeApi:
-    """One API server (or the local proxy in front of them), reached with one kubeconfig."""
+    """A client for one API server, or for the local proxy in front of the API servers."""
 
     def __init__(
         self, url: str, pool: Any, headers: Mapping[str, str], timeout: float, kubeconfig: str = ""
     ) -> None:
-        # It needs urllib3, which is imported with the first client: no other call pays for it.
-        from metalk8s_expand.clients.kubernetes import retries as kubernetes_retries
+        # Imported late so that commands without an API client do not pay for loading urllib3.
         from metalk8s_expand.clients.kubernetes.retries import (
+            MAX_BUSY_RETRIES,
+            MAX_CONNECTION_RETRIES,
             BoundedRetry,
             ReadRetry,
             WriteRetry,
@@ -67,16 +75,14 @@ class KubeApi:
         self._pool = pool
         self._headers = {"Accept": "application/json", **headers}
         self._timeout = timeout
-        self._reads = build_retries(
-            ReadRetry, kubernetes_retries.CONNECTIONS, kubernetes_retries.BUSY
-        )
-        # After a lost answer the result of a write is unknown.
-        self._writes = build_retries(WriteRetry, 0, kubernetes_retries.BUSY)
-        # The refusal of a health endpoint is the answer.
-        self._probes = build_retries(BoundedRetry, kubernetes_retries.CONNECTIONS, 0)
-        # An eviction that a disruption budget blocks is answered 429, as by a busy server.
-        self._questions = build_retries(BoundedRetry, 0, 0)
-        # Methods and paths that the API has allowed.
+        self._read_retries = build_retries(ReadRetry, MAX_CONNECTION_RETRIES, MAX_BUSY_RETRIES)
+        # If the response to a write is lost, the write may or may not have been applied.
+        self._write_retries = build_retries(WriteRetry, 0, MAX_BUSY_RETRIES)
+        # An error status from a health endpoint is a valid result.
+        self._probe_retries = build_retries(BoundedRetry, MAX_CONNECTION_RETRIES, 0)
+        # An eviction that a disruption budget blocks gets a 429, which must not be retried.
+        self._no_retries = build_retries(BoundedRetry, 0, 0)
+        # The (method, path) pairs that have succeeded before.
         self._allowed: set[tuple[str, str]] = set()
 
     @classmethod
@@ -91,8 +97,8 @@ class KubeApi:
 
         configuration = client.Configuration()
         configuration.connection_pool_maxsize = CONNECTIONS
-        # The client takes a proxy from the environment, even for a loopback address. The API is the
-        # cluster's own: only the kubeconfig may name a proxy for it.
+        # The official client takes a proxy from the environment, even for a loopback address. The
+        # API is inside the cluster, so only the kubeconfig may configure a proxy for it.
         configuration.proxy = None
         try:
             config.load_kube_config(
@@ -102,18 +108,20 @@ class KubeApi:
         except Exception as exc:
             raise UnreachableError(
                 f"cannot read the kubeconfig {path}: {exc}",
+                code="kubeconfig-unreadable",
                 hint=(
-                    "name a readable kubeconfig in the master's configuration, as"
+                    "set a readable kubeconfig in the master's configuration with"
                     " kubernetes.kubeconfig or metalk8s_expand:kubeconfig"
                 ),
             ) from exc
         api = client.ApiClient(configuration)
         headers = {
-            item["key"]: item["value"]
-            for item in configuration.auth_settings().values()
-            if item.get("in") == "header" and item.get("value")
+            setting["key"]: setting["value"]
+            for setting in configuration.auth_settings().values()
+            if setting.get("in") == "header" and setting.get("value")
         }
         pool = api.rest_client.pool_manager.connection_from_url(configuration.host)
+        log.debug("Kubernetes API: using the kubeconfig %s", sanitize(path))
         return cls(configuration.host, pool, headers, timeout, path)
 
     def request(
@@ -124,31 +132,34 @@ class KubeApi:
         query: Mapping[str, str] | None = None,
         content_type: str = "application/json",
     ) -> JsonObject | None:
-        """Return the answer's JSON, or None for 404.
+        """Send a request and return the parsed response, or None for a 404.
 
-        Raises ConflictError if another client changed the object, and UnreachableError for all
-        other statuses. A refusal that no repetition changes, such as 401, 403 or an invalid object,
-        has ``retry`` False. A 403 may pass if the same request was allowed before: an API server
-        that starts answers before it knows the roles.
+        Raises ConflictError if another client changed the object, and UnreachableError for any
+        other error status. Permanent errors, such as 401, 403 or an invalid object, have
+        ``retry`` set to False. A 403 is retryable if the same request succeeded before, because
+        a starting API server serves requests before it has loaded the RBAC roles.
         """
-        retries = self._reads if method == "GET" else self._writes
+        retries = self._read_retries if method == "GET" else self._write_retries
         response = self._send(method, path, body, query, content_type, retries)
         if response.status == 404:
             return None
         if response.status < 400:
             self._allowed.add((method, path))
-            return _json(response.data)
+            return _parse_json(response.data)
         reason = _reason(response.data)
         if _is_conflict(method, response):
             raise ConflictError(
-                f"{method} {path}: {reason}", hint="read the object again and repeat"
+                f"{method} {path}: {reason}",
+                code="api-conflict",
+                hint="run the same command again",
             )
         was_allowed = response.status == 403 and (method, path) in self._allowed
-        refusal = _Expired if response.status == 410 else UnreachableError
-        raise refusal(
-            f"{method} {path} at {self.url} was answered {response.status}: {reason}",
+        error_class = _Expired if response.status == 410 else UnreachableError
+        raise error_class(
+            f"{method} {path} at {self.url} returned status {response.status}: {reason}",
+            code="api-forbidden" if response.status == 403 else "api-error",
             cause=FORBIDDEN if response.status == 403 else None,
-            retry=response.status >= 500 or response.status in PASSING or was_allowed,
+            retry=response.status >= 500 or response.status in TRANSIENT_STATUSES or was_allowed,
             hint=(
                 "check the API server's log and the permissions of the kubeconfig that the master"
                 " uses"
@@ -156,8 +167,8 @@ class KubeApi:
         )
 
     def text(self, path: str) -> tuple[int, str]:
-        """Return status and body of a plain GET, for health endpoints."""
-        response = self._send("GET", path, None, None, "application/json", self._probes)
+        """Return the status and body of a GET request to a health endpoint."""
+        response = self._send("GET", path, None, None, "application/json", self._probe_retries)
         return response.status, response.data.decode("utf-8", "replace")
 
     def answer(
@@ -168,9 +179,12 @@ class KubeApi:
         query: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> tuple[int, str]:
-        """Return status and reason, for callers that distinguish more refusals than ``request``."""
+        """Send a request without retries, and return its status code and Status message.
+
+        This is for callers that need to tell more error statuses apart than ``request`` does.
+        """
         response = self._send(
-            method, path, body, query, "application/json", self._questions, timeout
+            method, path, body, query, "application/json", self._no_retries, timeout
         )
         return response.status, _reason(response.data)
 
@@ -199,24 +213,25 @@ class KubeApi:
         query: Mapping[str, str] | None = None,
         slim: Callable[[JsonObject], None] | None = None,
     ) -> list[JsonObject]:
-        """Return all items of a collection.
+        """Return all items of a collection, following pagination.
 
-        ``slim`` removes unused parts of each item before the next page is read.
+        To save memory, ``slim`` may strip each item in place before the next page is fetched.
         """
-        for _ in range(LISTINGS):
+        for _ in range(MAX_LIST_ATTEMPTS):
             try:
-                return list(self._pages(path, query or {}, slim))
+                return list(self._iterate_items(path, query or {}, slim))
             except _Expired as error:
+                log.debug("Kubernetes API: the continue token for %s expired", sanitize(path))
                 expired = error
         raise expired
 
-    def _pages(
+    def _iterate_items(
         self, path: str, query: Mapping[str, str], slim: Callable[[JsonObject], None] | None
     ) -> Iterator[JsonObject]:
         token = ""
         while True:
-            asked = {**query, "limit": str(PAGE_SIZE), "continue": token}
-            page = self.request("GET", path, query=asked) or {}
+            page_query = {**query, "limit": str(PAGE_SIZE), "continue": token}
+            page = self.request("GET", path, query=page_query) or {}
             for item in page.get("items") or ():
                 if slim is not None:
                     slim(item)
@@ -235,44 +250,67 @@ class KubeApi:
         retries: Any,
         timeout: float | None = None,
     ) -> Any:
+        """Send a request and return urllib3's response, whatever its status."""
         import urllib3
 
-        # The API stores the field manager of a write with each field.
-        manager = {"fieldManager": FIELD_MANAGER} if method in ("POST", "PUT", "PATCH") else {}
-        wanted = {key: value for key, value in {**manager, **(query or {})}.items() if value}
+        started = time.monotonic()
         try:
-            return self._pool.urlopen(
+            response = self._pool.urlopen(
                 method,
-                self._prefix + path + ("?" + urlencode(wanted) if wanted else ""),
+                self._prefix + path + _format_query(method, query or {}),
                 body=None if body is None else json.dumps(body),
                 headers={**self._headers, "Content-Type": content_type},
                 timeout=timeout or self._timeout,
-                retries=retries.begun(),
+                retries=retries.start(),
             )
         except urllib3.exceptions.HTTPError as exc:
-            proxy = getattr(self._pool, "proxy", None)
-            # The URL of a proxy may have credentials.
-            through = f", asked through the proxy {proxy._replace(auth=None)}," if proxy else ""
-            source = f" (kubeconfig {self._kubeconfig})" if self._kubeconfig else ""
-            # After its last try, urllib3 says everything three times around the reason.
+            # After the last retry, urllib3 wraps the actual reason in a repetitive message.
             reason = getattr(exc, "reason", None) or exc
-            raise UnreachableError(
-                f"the Kubernetes API at {self.url}{source}{through} does not answer"
-                f" {method} {path}: {reason}",
-                hint=PROXY_HINT if proxy else API_HINT,
-                log="/var/log/containers/kube-apiserver-*.log on the control-plane nodes",
-            ) from exc
+            _log_request(method, path, type(reason).__name__, started)
+            raise self._build_connection_error(method, path, reason) from exc
+        _log_request(method, path, response.status, started)
+        return response
+
+    def _build_connection_error(self, method: str, path: str, reason: object) -> UnreachableError:
+        proxy = getattr(self._pool, "proxy", None)
+        # The URL of a proxy may contain credentials.
+        through = f", contacted through the proxy {proxy._replace(auth=None)}," if proxy else ""
+        source = f" (kubeconfig {self._kubeconfig})" if self._kubeconfig else ""
+        return UnreachableError(
+            f"the Kubernetes API at {self.url}{source}{through} does not answer"
+            f" {method} {path}: {reason}",
+            code="api-unreachable",
+            hint=PROXY_HINT if proxy else API_HINT,
+            log="/var/log/containers/kube-apiserver-*.log on the control-plane nodes",
+        )
 
 
 class _Expired(UnreachableError):
-    """The continue token of a list has expired."""
+    """The continue token of a paginated list has expired."""
+
+
+def _format_query(method: str, query: Mapping[str, str]) -> str:
+    """Return the query string, including the question mark. Empty values are omitted."""
+    parameters = {}
+    if method in ("POST", "PUT", "PATCH"):
+        # The API records this name as the manager of each field that we write.
+        parameters["fieldManager"] = FIELD_MANAGER
+    parameters.update(query)
+    encoded = urlencode({key: value for key, value in parameters.items() if value})
+    return f"?{encoded}" if encoded else ""
+
+
+def _log_request(method: str, path: str, outcome: int | str, started: float) -> None:
+    elapsed_ms = (time.monotonic() - started) * 1000
+    log.debug("Kubernetes API: %s %s: %s in %.0f ms", method, sanitize(path), outcome, elapsed_ms)
 
 
 def _is_conflict(method: str, response: Any) -> bool:
     """Return whether another client changed the object, so that a new attempt may succeed.
 
-    The API answers 422 to a patch whose ``test`` fails, and to one for the UID of another object.
-    It also answers 422 to an invalid object, and then names its fields.
+    Besides 409, the API returns 422 for a patch whose ``test`` fails or whose UID belongs to
+    another object. An invalid object also gets a 422, but that response names the invalid
+    fields.
     """
     if response.status != 422 or method != "PATCH":
         return bool(response.status == 409)
@@ -284,22 +322,23 @@ def _is_conflict(method: str, response: Any) -> bool:
     return not fields or "metadata.uid" in fields
 
 
-def _json(text: bytes) -> JsonObject:
+def _parse_json(text: bytes) -> JsonObject:
     try:
         value = json.loads(text) if text else {}
     except (ValueError, RecursionError) as error:
-        shown = sanitize(text.decode("utf-8", "replace"), SHOWN)
+        excerpt = sanitize(text.decode("utf-8", "replace"), MAX_BODY_EXCERPT_LENGTH)
         raise UnreachableError(
-            f"the Kubernetes API answered no JSON: {shown}",
-            hint="check what answers at the address of the kubeconfig that the master uses",
+            f"the Kubernetes API returned invalid JSON: {excerpt}",
+            code="api-invalid-response",
+            hint="check that the master's kubeconfig points to a Kubernetes API server",
         ) from error
     return value if isinstance(value, dict) else {"value": value}
 
 
 def _reason(data: bytes) -> str:
-    """Return the message of a Status, with the causes that the message does not repeat.
+    """Return the message of a Status response, followed by any causes that it does not mention.
 
-    Only the causes of a rejected eviction name its disruption budget.
+    For a rejected eviction, only the causes name the disruption budget.
     """
     text = data.decode("utf-8", "replace")
     try:
@@ -308,6 +347,6 @@ def _reason(data: bytes) -> str:
         causes = (status.get("details") or {}).get("causes") or ()
         details = [str(cause.get("message", "")) for cause in causes]
     except (ValueError, AttributeError, TypeError, RecursionError):
-        return sanitize(text, 500)
+        return sanitize(text, MAX_REASON_LENGTH)
     new_details = [detail for detail in details if detail not in message]
-    return sanitize(" ".join([message, *new_details]), 500)
+    return sanitize(" ".join([message, *new_details]), MAX_REASON_LENGTH)

@@ -1,4 +1,4 @@
-"""The Kubernetes API calls that this project makes, by kind of object."""
+"""Kubernetes API calls for the kinds of objects that this project uses."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any, TypeVar, cast
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, JsonObject, KubeApi
 from metalk8s_expand.clients.kubernetes.types import (
     DaemonSetObject,
+    ManagedFieldsEntry,
     NodeObject,
     PodObject,
 )
@@ -22,45 +23,43 @@ NODES = "/api/v1/nodes"
 
 
 class Kube(KubeApi):
-    """Client of one API server; a missing object is None."""
+    """A Kubernetes client. Methods return None for an object that does not exist."""
 
-    # The Nodes of the block of ``one_list`` by selector; None outside of it.
+    # Node lists by label selector. None outside a ``one_list`` block.
     _listed_nodes: dict[str, list[NodeObject]] | None = None
 
     @contextmanager
     def one_list(self) -> Iterator[None]:
-        """Request each list of Nodes once in this block, which changes no Node and waits for none.
+        """Cache Node lists within this block, which must neither change nor wait for a Node.
 
-        The API server looks at all Nodes also for a list with a selector, and a cluster may have
-        thousands. The parts of a decision see the same ones.
+        Listing is expensive: the API server scans all Nodes even with a selector, and there may
+        be thousands. Caching also gives all parts of a decision a consistent view.
         """
-        outer = self._listed_nodes
-        self._listed_nodes = {} if outer is None else outer
+        outer_cache = self._listed_nodes
+        self._listed_nodes = {} if outer_cache is None else outer_cache
         try:
             yield
         finally:
-            self._listed_nodes = outer
+            self._listed_nodes = outer_cache
 
     def nodes(self, selector: str = "") -> list[NodeObject]:
-        """Return all Nodes, or those that match a label selector, reduced as by ``node``."""
-        known = {} if self._listed_nodes is None else self._listed_nodes
-        if selector not in known:
+        """Return all Nodes, or those that match a label selector, trimmed as in ``node``."""
+        cached = {} if self._listed_nodes is None else self._listed_nodes
+        if selector not in cached:
             query = {"labelSelector": selector} if selector else None
-            known[selector] = cast("list[NodeObject]", self.listed(NODES, query, _slim))
-        return list(known[selector])
+            cached[selector] = cast("list[NodeObject]", self.listed(NODES, query, _trim_node))
+        return list(cached[selector])
 
     def cordoned_nodes(self) -> list[NodeObject]:
-        """Return the cordoned Nodes, reduced as by ``node``, with the manager of each cordon."""
-        nodes = self.listed(NODES, {"fieldSelector": "spec.unschedulable=true"}, _slim)
+        """Return the cordoned Nodes, trimmed as in ``node``."""
+        nodes = self.listed(NODES, {"fieldSelector": "spec.unschedulable=true"}, _trim_node)
         return cast("list[NodeObject]", nodes)
 
     def node(self, name: str) -> NodeObject | None:
-        """Return one Node without its images and field managers, except the manager that cordoned
-        it.
-        """
+        """Return a Node without its images, and with only the field manager that cordoned it."""
         node_obj = self.get(f"{NODES}/{name}")
         if node_obj is not None:
-            _slim(node_obj)
+            _trim_node(node_obj)
         return cast("NodeObject | None", node_obj)
 
     def create_node(self, manifest: Mapping[str, Any]) -> NodeObject:
@@ -76,26 +75,23 @@ class Kube(KubeApi):
     def delete_node(self, name: str, uid: str, version: str = "") -> bool:
         """Delete the Node with this UID and return whether it existed.
 
-        ``version`` restricts the deletion to that resourceVersion. Raises ConflictError when
-        another Node now has the name, or when the Node was changed since.
+        Raises ConflictError if the name now belongs to another Node, or if ``version`` is given
+        and is no longer the Node's resourceVersion.
         """
-        body = {"preconditions": {"uid": uid, **({"resourceVersion": version} if version else {})}}
+        preconditions = {"uid": uid}
+        if version:
+            preconditions["resourceVersion"] = version
+        body = {"preconditions": preconditions}
         return self.request("DELETE", f"{NODES}/{name}", body) is not None
 
     def pods(self, namespace: str, query: Mapping[str, str] | None = None) -> list[PodObject]:
-        """Return the Pods of one namespace, without what their containers are made of."""
+        """Return the Pods of a namespace, without their container and volume specs."""
 
-        def slim(pod: JsonObject) -> None:
-            # A fleet has thousands of Pods.
-            (pod.get("metadata") or {}).pop("managedFields", None)
-            for part in ("containers", "initContainers", "volumes"):
-                (pod.get("spec") or {}).pop(part, None)
-
-        pods = self.listed(f"/api/v1/namespaces/{namespace}/pods", query, slim)
+        pods = self.listed(f"/api/v1/namespaces/{namespace}/pods", query, _trim_pod)
         return cast("list[PodObject]", pods)
 
     def pods_of(self, node: str) -> list[PodObject]:
-        """Return the Pods of kube-system that are bound to one Node."""
+        """Return the kube-system Pods that are bound to a Node."""
         return self.pods("kube-system", {"fieldSelector": f"spec.nodeName={node}"})
 
     def pod(self, namespace: str, name: str) -> PodObject | None:
@@ -106,31 +102,31 @@ class Kube(KubeApi):
         return cast("list[DaemonSetObject]", self.listed(path, None, drop_managed_fields))
 
     def config_map(self, namespace: str, name: str) -> JsonObject | None:
-        return self.get(f"{_config_maps(namespace)}/{name}")
+        return self.get(f"{_build_config_maps_path(namespace)}/{name}")
 
     def config_maps(self, namespace: str) -> list[JsonObject]:
-        return self.listed(_config_maps(namespace))
+        return self.listed(_build_config_maps_path(namespace))
 
     def create_config_map(self, namespace: str, manifest: Mapping[str, Any]) -> JsonObject:
-        return self.create(_config_maps(namespace), manifest)
+        return self.create(_build_config_maps_path(namespace), manifest)
 
     def json_patch_config_map(
         self, namespace: str, name: str, patch: Sequence[Mapping[str, Any]]
     ) -> JsonObject | None:
-        return self.json_patch(f"{_config_maps(namespace)}/{name}", patch)
+        return self.json_patch(f"{_build_config_maps_path(namespace)}/{name}", patch)
 
     def replace_config_map(
         self, namespace: str, name: str, manifest: Mapping[str, Any]
     ) -> JsonObject | None:
         """Replace a ConfigMap and return it.
 
-        Raises ConflictError when the stored version is not the one that ``manifest`` names.
+        Raises ConflictError if the resourceVersion in ``manifest`` is out of date.
         """
-        return self.request("PUT", f"{_config_maps(namespace)}/{name}", manifest)
+        return self.request("PUT", f"{_build_config_maps_path(namespace)}/{name}", manifest)
 
     def delete_config_map(self, namespace: str, name: str) -> bool:
         """Delete a ConfigMap and return whether it existed."""
-        return self.request("DELETE", f"{_config_maps(namespace)}/{name}") is not None
+        return self.request("DELETE", f"{_build_config_maps_path(namespace)}/{name}") is not None
 
     def deployment(self, namespace: str, name: str) -> JsonObject | None:
         return self.get(f"/apis/apps/v1/namespaces/{namespace}/deployments/{name}")
@@ -151,9 +147,10 @@ def store_config_map(
     data: Mapping[str, str],
     before: Mapping[str, Any] | None,
 ) -> JsonObject:
-    """Create a ConfigMap, or replace the version in ``before``, and return it as stored.
+    """Create or update a ConfigMap, and return it as stored.
 
-    Raises ConflictError when the stored version is no longer the one in ``before``.
+    ``before`` is the ConfigMap as last read, or None to create it. Raises ConflictError if it
+    has changed since.
     """
     body: JsonObject = {"metadata": {"name": name, "namespace": namespace}, "data": dict(data)}
     if before is None:
@@ -161,38 +158,59 @@ def store_config_map(
     body["metadata"]["resourceVersion"] = before["metadata"]["resourceVersion"]
     stored = kube.replace_config_map(namespace, name, body)
     if stored is None:
-        raise ConflictError(f"ConfigMap {namespace}/{name} was deleted at the same time")
+        raise ConflictError(
+            f"ConfigMap {namespace}/{name} was deleted at the same time", code="api-conflict"
+        )
     return stored
 
 
-def drop_managed_fields(item: JsonObject) -> None:
-    """Remove the field managers of a listed object, which are often most of its size."""
-    item["metadata"].pop("managedFields", None)
+def drop_managed_fields(obj: JsonObject) -> None:
+    """Remove ``managedFields``, which often makes up most of an object's size."""
+    obj["metadata"].pop("managedFields", None)
 
 
-def _config_maps(namespace: str) -> str:
+def _build_config_maps_path(namespace: str) -> str:
     return f"/api/v1/namespaces/{namespace}/configmaps"
 
 
-def _slim(node: JsonObject) -> None:
-    """Remove the large parts of a Node that no caller reads; keep the manager that cordoned it."""
-    (node.get("status") or {}).pop("images", None)
+def _trim_pod(pod: JsonObject) -> None:
+    """Remove the large fields that no caller reads: a cluster can have thousands of Pods."""
+    metadata = pod.get("metadata") or {}
+    metadata.pop("managedFields", None)
+    spec = pod.get("spec") or {}
+    for key in ("containers", "initContainers", "volumes"):
+        spec.pop(key, None)
+
+
+def _trim_node(node: JsonObject) -> None:
+    """Remove the large fields that no caller reads, but keep track of who cordoned the Node."""
+    status = node.get("status") or {}
+    status.pop("images", None)
     metadata = node.get("metadata") or {}
-    managers = metadata.pop("managedFields", None) or ()
-    if (node.get("spec") or {}).get("unschedulable"):
+    managed_fields = metadata.pop("managedFields", None) or ()
+    spec = node.get("spec") or {}
+    if spec.get("unschedulable"):
         metadata["managedFields"] = [
             {
                 "manager": entry.get("manager"),
                 "time": entry.get("time"),
                 "fieldsV1": {"f:spec": {"f:unschedulable": {}}},
             }
-            for entry in managers
-            if "f:unschedulable" in ((entry.get("fieldsV1") or {}).get("f:spec") or {})
+            for entry in managed_fields
+            if _is_cordon_manager(entry)
         ]
 
 
+def _is_cordon_manager(entry: ManagedFieldsEntry) -> bool:
+    fields = entry.get("fieldsV1") or {}
+    return "f:unschedulable" in (fields.get("f:spec") or {})
+
+
 def explain_forbidden(what: str, ask: Callable[[], Result]) -> Result:
-    """Return the answer; say what the master may not do if the API server refuses the request."""
+    """Call ``ask``, and turn a 403 into an error that explains how to grant the permission.
+
+    ``what`` completes the sentence "the master may not ...".
+    """
     try:
         return ask()
     except UnreachableError as error:
@@ -200,6 +218,7 @@ def explain_forbidden(what: str, ask: Callable[[], Result]) -> Result:
             raise
         raise UnreachableError(
             f"the master may not {what}: {error.message}",
+            code="api-forbidden",
             cause=error.cause,
             hint=(
                 f"kubectl apply -f {locate_document('expand-rbac.yaml.j2')}, of this version; on a"

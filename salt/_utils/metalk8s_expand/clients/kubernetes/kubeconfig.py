@@ -4,48 +4,61 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypedDict
 
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.salt.master import read_extension_options
 
-# The file of kubeadm and of a bootstrap node. MetalK8s does not mount it into its Salt master.
+# Exists with kubeadm and on a bootstrap node, but is not mounted into MetalK8s's Salt master.
 DEFAULT_PATH = "/etc/kubernetes/admin.conf"
 OUR_OPTION = "metalk8s_expand:kubeconfig"
 SALT_OPTION = "kubernetes.kubeconfig"
 
 
-@dataclass(frozen=True)
-class Kubeconfig:
-    """A kubeconfig, its context (the current context if None), and the option that names it."""
+class KubeconfigData(TypedDict):
+    """A ``Kubeconfig`` as it appears in JSON output."""
 
     path: str
     context: str | None
     source: str
 
-    def as_dict(self) -> dict[str, Any]:
+
+@dataclass(frozen=True)
+class Kubeconfig:
+    """A kubeconfig file and the context to use."""
+
+    path: str
+    # None selects the kubeconfig's current context.
+    context: str | None
+    # The master option that the path comes from.
+    source: str
+
+    def as_dict(self) -> KubeconfigData:
         return {"path": self.path, "context": self.context, "source": self.source}
 
     def connect(self) -> Kube:
-        """Return a client of the API. Raises UnreachableError if the file is not usable."""
+        """Return an API client. Raises UnreachableError if the kubeconfig cannot be loaded."""
         return Kube.from_kubeconfig(self.path, context=self.context)
 
 
 def find_kubeconfig(opts: Mapping[str, Any]) -> Kubeconfig:
-    """Return the kubeconfig of the master's configuration.
+    """Return the kubeconfig that the master's configuration selects.
 
-    The option of this project precedes ``kubernetes.kubeconfig``, which Salt's own Kubernetes
-    modules read and which MetalK8s sets: https://docs.saltproject.io/en/latest/ref/modules/all/salt.modules.kubernetesmod.html
+    This extension's option takes precedence over ``kubernetes.kubeconfig``, which MetalK8s sets
+    for Salt's Kubernetes modules:
+    https://docs.saltproject.io/en/latest/ref/modules/all/salt.modules.kubernetesmod.html
     """
-    ours = read_extension_options(opts)
-    if ours.get("kubeconfig"):
-        return Kubeconfig(str(ours["kubeconfig"]), _text(ours.get("context")), OUR_OPTION)
+    options = read_extension_options(opts)
+    if options.get("kubeconfig"):
+        return Kubeconfig(
+            str(options["kubeconfig"]), _to_optional_str(options.get("context")), OUR_OPTION
+        )
     if opts.get(SALT_OPTION):
         return Kubeconfig(
-            str(opts[SALT_OPTION]), _text(opts.get("kubernetes.context")), SALT_OPTION
+            str(opts[SALT_OPTION]), _to_optional_str(opts.get("kubernetes.context")), SALT_OPTION
         )
     return Kubeconfig(DEFAULT_PATH, None, "the default")
 
 
-def _text(value: Any) -> str | None:
+def _to_optional_str(value: Any) -> str | None:
     return str(value) if value else None

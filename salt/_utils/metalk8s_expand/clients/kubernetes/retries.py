@@ -1,49 +1,54 @@
-"""Decide which requests to the API are repeated, as client-go does.
+"""The retry policy for Kubernetes API requests, modeled on client-go.
 
-A read is repeated after a lost connection and after 429 or 503. A write is repeated only after 429
-or 503 with the header Retry-After: the API server sends it when it has not begun the request.
+A read is retried after a connection error and after a 429 or 503. A write is retried only after a
+429 or 503 with a Retry-After header, which means that the server has not started to process it.
 """
 
 from __future__ import annotations
 
+import logging
 import time
 from typing import Any
 
 import urllib3
 
-# With the pauses between them these take about six seconds: by then a proxy in front of the API
-# servers has found a server that works.
-CONNECTIONS = 4
-# The most repetitions for a busy server, and the most seconds to wait before each. The run renews
-# its lock through the same client, so the sum stays far below the duration of the Lease.
-BUSY = 5
-LONGEST_WAIT_S = 3.0
-PAUSE_S = 0.4
-# A server may accept connections and never answer. No repetition begins after this time, so that
-# one request with its last attempt ends before the run loses its lock.
-LIMIT_S = 15.0
+from metalk8s_expand.sanitize import sanitize
+
+log = logging.getLogger(__name__)
+
+# With backoff, these retries take about six seconds. That is long enough for a proxy in front of
+# the API servers to fail over.
+MAX_CONNECTION_RETRIES = 4
+# A run renews its lock through the same client, so the total wait for a busy server must stay far
+# below the duration of the Lease.
+MAX_BUSY_RETRIES = 5
+MAX_BACKOFF_S = 3.0
+BACKOFF_FACTOR_S = 0.4
+# A server may accept connections and never respond. No retry starts after this time, so that even
+# the last attempt finishes before the run loses its lock.
+RETRY_TIMEOUT_S = 15.0
 TOO_MANY_REQUESTS = 429
 UNAVAILABLE = 503
 
 
 class BoundedRetry(urllib3.Retry):  # type: ignore[misc]
-    """Retries that wait at most ``LONGEST_WAIT_S`` seconds, whatever the server requests.
+    """A retry policy that waits at most ``MAX_BACKOFF_S``, whatever the server requests.
 
-    None begins later than ``LIMIT_S`` seconds after ``begun``.
+    No retry starts later than ``RETRY_TIMEOUT_S`` after the call to ``start``.
     """
 
-    until = float("inf")
+    deadline = float("inf")
 
-    def begun(self) -> BoundedRetry:
-        """Return the retries of a request that begins now."""
+    def start(self) -> BoundedRetry:
+        """Return a copy of this policy for a request that starts now."""
         retries: BoundedRetry = self.new()
-        retries.until = time.monotonic() + LIMIT_S
+        retries.deadline = time.monotonic() + RETRY_TIMEOUT_S
         return retries
 
     def new(self, **changes: Any) -> Any:
-        """Return a copy with these changes, as the base class does after each attempt."""
+        """Return a modified copy with the same deadline. urllib3 calls this after each attempt."""
         retries = super().new(**changes)
-        retries.until = self.until
+        retries.deadline = self.deadline
         return retries
 
     def increment(
@@ -55,38 +60,44 @@ class BoundedRetry(urllib3.Retry):  # type: ignore[misc]
         _pool: Any = None,
         _stacktrace: Any = None,
     ) -> Any:
-        """Return the retries after one more attempt. Raise the error if none may follow."""
+        """Count a failed attempt. Raises MaxRetryError if no retry may follow."""
         retries = super().increment(method, url, response, error, _pool, _stacktrace)
-        if time.monotonic() >= self.until:
+        if time.monotonic() >= self.deadline:
             raise urllib3.exceptions.MaxRetryError(_pool, url, error)
+        path = str(url).partition("?")[0]
+        cause = type(error).__name__ if error else getattr(response, "status", None)
+        log.debug("Kubernetes API: retrying %s %s after %s", method, sanitize(path), cause)
         return retries
 
     def get_retry_after(self, response: Any) -> float | None:
-        """Return the seconds of the header Retry-After, bounded, or None without the header."""
+        """Return the capped value of the Retry-After header, or None if there is none."""
         seconds = super().get_retry_after(response)
-        return None if seconds is None else min(float(seconds), LONGEST_WAIT_S)
+        return None if seconds is None else min(float(seconds), MAX_BACKOFF_S)
 
     def get_backoff_time(self) -> float:
-        """Return the seconds to wait if the server names none."""
-        return min(float(super().get_backoff_time()), LONGEST_WAIT_S)
+        """Return the seconds to wait if the response has no Retry-After header."""
+        return min(float(super().get_backoff_time()), MAX_BACKOFF_S)
 
 
 class ReadRetry(BoundedRetry):
-    """Retries of a read while the server is busy."""
+    """Retries a read while the server is busy."""
 
     def is_retry(self, method: str, status_code: int, has_retry_after: bool = False) -> bool:
         return status_code in (TOO_MANY_REQUESTS, UNAVAILABLE)
 
 
 class WriteRetry(BoundedRetry):
-    """Retries of a write while the server is busy and has not begun the request."""
+    """Retries a write only if the busy server has not started to process it."""
 
     def is_retry(self, method: str, status_code: int, has_retry_after: bool = False) -> bool:
         return has_retry_after and status_code in (TOO_MANY_REQUESTS, UNAVAILABLE)
 
 
 def build_retries(kind: type[BoundedRetry], connections: int, busy: int) -> BoundedRetry:
-    """Return retries after lost connections and of a busy server, whose last answer is returned."""
+    """Build a policy with separate retry limits for connection errors and for a busy server.
+
+    If the server stays busy, its last response is returned instead of raising an exception.
+    """
     return kind(
         total=None,
         connect=connections,
@@ -94,6 +105,6 @@ def build_retries(kind: type[BoundedRetry], connections: int, busy: int) -> Boun
         other=connections,
         redirect=0,
         status=busy,
-        backoff_factor=PAUSE_S,
+        backoff_factor=BACKOFF_FACTOR_S,
         raise_on_status=False,
     )

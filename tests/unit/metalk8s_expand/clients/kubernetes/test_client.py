@@ -45,14 +45,14 @@ class Api:
     A function of the request returns (status, body) or (status, body, headers).
     """
 
-    answer: Callable[[Request], tuple[Any, ...]] = lambda request: (200, {})
-    asked: list[Request] = field(default_factory=list)
+    respond: Callable[[Request], tuple[Any, ...]] = lambda request: (200, {})
+    requests: list[Request] = field(default_factory=list)
     url: str = ""
 
 
 @pytest.fixture
 def api() -> Iterator[Api]:
-    found = Api()
+    fake_api = Api()
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -66,8 +66,8 @@ def api() -> Iterator[Api]:
                 json.loads(text) if text else None,
                 dict(self.headers),
             )
-            found.asked.append(request)
-            status, body, *headers = found.answer(request)
+            fake_api.requests.append(request)
+            status, body, *headers = fake_api.respond(request)
             data = body.encode() if isinstance(body, str) else json.dumps(body).encode()
             self.send_response(status)
             for key, value in {
@@ -84,11 +84,11 @@ def api() -> Iterator[Api]:
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     server.daemon_threads = True
-    found.url = f"http://127.0.0.1:{server.server_address[1]}"
+    fake_api.url = f"http://127.0.0.1:{server.server_address[1]}"
     threading.Thread(
         target=server.serve_forever, kwargs={"poll_interval": 0.05}, daemon=True
     ).start()
-    yield found
+    yield fake_api
     server.shutdown()
     server.server_close()
 
@@ -111,57 +111,57 @@ def kube(api: Api, tmp_path: Path) -> Kube:
 
 @pytest.fixture
 def short_waits() -> Iterator[None]:
-    with mock.patch.object(retries, "LONGEST_WAIT_S", 0.01):
+    with mock.patch.object(retries, "MAX_BACKOFF_S", 0.01):
         yield
 
 
-def test_a_node(api: Api, kube: Kube) -> None:
-    api.answer = lambda request: (200, {"metadata": {"name": "w-1"}, "unknown": {"kept": True}})
+def test_node_is_read(api: Api, kube: Kube) -> None:
+    api.respond = lambda request: (200, {"metadata": {"name": "w-1"}, "unknown": {"kept": True}})
     assert kube.node("w-1") == {"metadata": {"name": "w-1"}, "unknown": {"kept": True}}
-    [asked] = api.asked
-    assert (asked.method, asked.path, asked.query, asked.body) == (
+    [request] = api.requests
+    assert (request.method, request.path, request.query, request.body) == (
         "GET",
         "/api/v1/nodes/w-1",
         {},
         None,
     )
-    assert asked.headers["authorization"] == "Bearer t"
+    assert request.headers["authorization"] == "Bearer t"
 
 
-def test_a_collection_comes_page_by_page(api: Api, kube: Kube) -> None:
+def test_list_follows_pagination(api: Api, kube: Kube) -> None:
     pages = {"": ([1, 2], "p2"), "p2": ([3], "p3 &="), "p3 &=": ([4], "")}
 
-    def answer(request: Request) -> tuple[Any, ...]:
+    def respond(request: Request) -> tuple[Any, ...]:
         items, token = pages[request.query.get("continue", "")]
         return 200, {"items": [{"n": item} for item in items], "metadata": {"continue": token}}
 
-    api.answer = answer
+    api.respond = respond
     assert [item["n"] for item in kube.nodes("a=b,c")] == [1, 2, 3, 4]
-    assert [request.query["limit"] for request in api.asked] == [str(PAGE_SIZE)] * 3
-    assert {request.query["labelSelector"] for request in api.asked} == {"a=b,c"}
+    assert [request.query["limit"] for request in api.requests] == [str(PAGE_SIZE)] * 3
+    assert {request.query["labelSelector"] for request in api.requests} == {"a=b,c"}
 
 
-def test_a_list_that_the_api_forgot_is_begun_again(api: Api, kube: Kube) -> None:
-    def answer(request: Request) -> tuple[Any, ...]:
+def test_list_restarts_when_continue_token_expires(api: Api, kube: Kube) -> None:
+    def respond(request: Request) -> tuple[Any, ...]:
         if "continue" not in request.query:
             return 200, {"items": [{"n": 1}], "metadata": {"continue": "p2"}}
-        if len(api.asked) < 2 * kubernetes_api.LISTINGS:
+        if len(api.requests) < 2 * kubernetes_api.MAX_LIST_ATTEMPTS:
             return 410, {"message": "The provided continue parameter is too old"}
         return 200, {"items": [{"n": 2}]}
 
-    api.answer = answer
+    api.respond = respond
     assert [item["n"] for item in kube.nodes()] == [1, 2]
-    assert len(api.asked) == 2 * kubernetes_api.LISTINGS
+    assert len(api.requests) == 2 * kubernetes_api.MAX_LIST_ATTEMPTS
 
 
-def test_a_list_is_not_begun_again_for_ever(api: Api, kube: Kube) -> None:
-    api.answer = lambda request: (
+def test_list_restarts_are_limited(api: Api, kube: Kube) -> None:
+    api.respond = lambda request: (
         (410, {"message": "too old"}) if "continue" in request.query else (200, endless)
     )
     endless = {"items": [], "metadata": {"continue": "p2"}}
-    with pytest.raises(UnreachableError, match="answered 410: too old"):
+    with pytest.raises(UnreachableError, match="returned status 410: too old"):
         kube.nodes()
-    assert len(api.asked) == 2 * kubernetes_api.LISTINGS
+    assert len(api.requests) == 2 * kubernetes_api.MAX_LIST_ATTEMPTS
 
 
 CORDON = {"f:spec": {"f:unschedulable": {}, "f:taints": {}}, "f:metadata": {}}
@@ -175,7 +175,7 @@ MANAGERS = [
 IMAGES = {"images": [{"names": ["i"]}], "nodeInfo": {"kubeletVersion": "v1"}}
 
 
-def test_nodes_are_slim(api: Api, kube: Kube) -> None:
+def test_unused_node_fields_are_dropped(api: Api, kube: Kube) -> None:
     """Field managers and images are most of a Node; only who cordoned it, and when, is used."""
     plain = {"metadata": {"name": "w-1", "managedFields": MANAGERS}, "spec": {}, "status": IMAGES}
     cordoned = {"metadata": {"managedFields": MANAGERS}, "spec": {"unschedulable": True}}
@@ -196,20 +196,20 @@ def test_nodes_are_slim(api: Api, kube: Kube) -> None:
         {"metadata": None, "spec": None, "status": None},
     ]
     items = [plain, cordoned, {"metadata": None, "spec": None, "status": None}]
-    api.answer = lambda request: (200, {"items": items})
+    api.respond = lambda request: (200, {"items": items})
     assert kube.nodes() == slim
     for item, expected in zip(items, slim, strict=True):
-        api.answer = lambda request, item=item: (200, item)
+        api.respond = lambda request, item=item: (200, item)
         assert kube.node("w-1") == expected
 
 
 def test_cordoned_nodes_are_picked_by_the_api(api: Api, kube: Kube) -> None:
-    api.answer = lambda request: (
+    api.respond = lambda request: (
         200,
         {"items": [{"metadata": {"name": "w-1"}, "spec": {"unschedulable": True}}]},
     )
     assert [item["metadata"]["name"] for item in kube.cordoned_nodes()] == ["w-1"]
-    assert api.asked[-1].query["fieldSelector"] == "spec.unschedulable=true"
+    assert api.requests[-1].query["fieldSelector"] == "spec.unschedulable=true"
 
 
 def test_connection_pool_holds_one_connection_per_thread(api: Api, kube: Kube) -> None:
@@ -217,36 +217,36 @@ def test_connection_pool_holds_one_connection_per_thread(api: Api, kube: Kube) -
     assert kube._pool.pool.maxsize == kubernetes_api.CONNECTIONS == 16
 
 
-def test_an_api_below_a_path(api: Api, tmp_path: Path) -> None:
+def test_api_url_may_have_path_prefix(api: Api, tmp_path: Path) -> None:
     Kube.from_kubeconfig(
         kubeconfig(tmp_path / "k", f"{api.url}/clusters/one/"), timeout=GENEROUS_S
     ).node("w-1")
-    assert [asked.path for asked in api.asked] == ["/clusters/one/api/v1/nodes/w-1"]
+    assert [request.path for request in api.requests] == ["/clusters/one/api/v1/nodes/w-1"]
 
 
 @pytest.mark.parametrize("page", [{}, {"items": None}, {"items": [], "metadata": None}])
 def test_an_empty_collection(api: Api, kube: Kube, page: dict[str, Any]) -> None:
-    api.answer = lambda request: (200, page)
+    api.respond = lambda request: (200, page)
     assert kube.nodes() == []
-    assert len(api.asked) == 1
+    assert len(api.requests) == 1
 
 
 def test_missing_object_is_none(api: Api, kube: Kube) -> None:
-    api.answer = lambda request: (404, {"kind": "Status", "message": "not found"})
+    api.respond = lambda request: (404, {"kind": "Status", "message": "not found"})
     assert kube.node("w-1") is None
     assert kube.deployment("kube-system", "coredns") is None
     assert kube.nodes() == []
 
 
 @pytest.mark.parametrize("status", [409, 422])
-def test_a_conflict(api: Api, kube: Kube, status: int) -> None:
-    api.answer = lambda request: (
+def test_409_raises_conflict_error(api: Api, kube: Kube, status: int) -> None:
+    api.respond = lambda request: (
         status,
         {"kind": "Status", "message": "the object has been modified"},
     )
     with pytest.raises(ConflictError, match="the object has been modified"):
         kube.merge_patch_node("w-1", {})
-    assert len(api.asked) == 1, "a write is never repeated"
+    assert len(api.requests) == 1, "a write is never repeated"
 
 
 @pytest.mark.parametrize(
@@ -259,10 +259,10 @@ def test_a_conflict(api: Api, kube: Kube, status: int) -> None:
         (504, "", "504"),
     ],
 )
-def test_refusals_tell_status_and_reason(
+def test_error_includes_status_and_reason(
     api: Api, kube: Kube, short_waits: None, status: int, body: Any, words: str
 ) -> None:
-    api.answer = lambda request: (status, body)
+    api.respond = lambda request: (status, body)
     with pytest.raises(UnreachableError, match=words) as error:
         kube.node("w-1")
     assert error.value.hint
@@ -280,20 +280,20 @@ def test_refusals_tell_status_and_reason(
         (504, True),
     ],
 )
-def test_only_a_refusal_that_may_pass_is_worth_a_new_attempt(
+def test_only_transient_errors_are_retryable(
     api: Api, kube: Kube, status: int, passes: bool
 ) -> None:
-    api.answer = lambda request: (status, {"message": "no"})
+    api.respond = lambda request: (status, {"message": "no"})
     with pytest.raises(UnreachableError) as error:
         kube.create_node({})
     assert error.value.retry is passes
     assert error.value.as_dict()["retry"] is passes
 
 
-def test_refusal_of_what_was_allowed_may_pass(api: Api, kube: Kube) -> None:
-    """An API server that starts refuses everybody until it has read the roles."""
+def test_403_is_retryable_if_request_succeeded_before(api: Api, kube: Kube) -> None:
+    """A starting API server rejects every request until it has loaded the RBAC roles."""
     assert kube.node("w-1") == {}
-    api.answer = lambda request: (403, {"message": "nodes is forbidden"})
+    api.respond = lambda request: (403, {"message": "nodes is forbidden"})
     for name, passes in (("w-1", True), ("w-2", False)):
         with pytest.raises(UnreachableError) as error:
             kube.node(name)
@@ -307,14 +307,14 @@ def test_patch_for_another_object_is_a_conflict_and_an_invalid_one_is_not(
     api: Api, kube: Kube, field: str, kind: type[Exception]
 ) -> None:
     causes = {"causes": [{"reason": "FieldValueInvalid", "field": field}]}
-    api.answer = lambda request: (422, {"message": "is invalid", "details": causes})
+    api.respond = lambda request: (422, {"message": "is invalid", "details": causes})
     with pytest.raises(kind, match="is invalid"):
         kube.merge_patch_node("w-1", {})
 
 
-def test_answer_that_is_no_json_is_an_error_of_the_api(api: Api, kube: Kube) -> None:
-    api.answer = lambda request: (200, "<html>\x1b[2J")
-    with pytest.raises(UnreachableError, match="answered no JSON: <html>") as error:
+def test_non_json_response_raises_unreachable_error(api: Api, kube: Kube) -> None:
+    api.respond = lambda request: (200, "<html>\x1b[2J")
+    with pytest.raises(UnreachableError, match="returned invalid JSON: <html>") as error:
         kube.node("w-1")
     assert "\x1b" not in str(error.value)
 
@@ -338,7 +338,7 @@ def silent_api(tmp_path: Path, silent_port: int, clock: FakeClock) -> Iterator[s
         yield kubeconfig(tmp_path / "k", f"http://127.0.0.1:{silent_port}")
 
 
-def test_server_that_never_answers_costs_less_than_the_lock(
+def test_unresponsive_server_times_out_before_lock_expires(
     silent_api: str, clock: FakeClock
 ) -> None:
     started = clock.monotonic()
@@ -348,7 +348,7 @@ def test_server_that_never_answers_costs_less_than_the_lock(
 
 
 def busy(times: int, status: int, *headers: dict[str, str]) -> Callable[[Request], tuple[Any, ...]]:
-    """Return answers of a server that is busy for the first requests."""
+    """Return the responses of a server that is busy for the first requests."""
     refusals = iter([(status, {"message": "slow down"}, *headers)] * times)
     return lambda request: next(refusals, (200, {"metadata": {"name": "w-1"}}))
 
@@ -358,32 +358,43 @@ def busy(times: int, status: int, *headers: dict[str, str]) -> Callable[[Request
 def test_read_is_repeated_while_server_is_busy(
     api: Api, kube: Kube, short_waits: None, status: int, headers: Any
 ) -> None:
-    api.answer = busy(2, status, *headers)
+    api.respond = busy(2, status, *headers)
     assert kube.node("w-1") == {"metadata": {"name": "w-1"}}
-    assert len(api.asked) == 3
+    assert len(api.requests) == 3
 
 
 @pytest.mark.parametrize("status", [429, 503])
-def test_write_is_repeated_only_when_server_has_not_begun_it(
+def test_write_is_retried_only_with_retry_after(
     api: Api, kube: Kube, short_waits: None, status: int
 ) -> None:
-    api.answer = busy(2, status, {"Retry-After": "1"})
+    api.respond = busy(2, status, {"Retry-After": "1"})
     assert kube.create_node({"a": 1}) == {"metadata": {"name": "w-1"}}
-    assert len(api.asked) == 3
-    api.asked.clear()
-    api.answer = busy(2, status)
+    assert len(api.requests) == 3
+    api.requests.clear()
+    api.respond = busy(2, status)
     with pytest.raises(UnreachableError, match=f"{status}: slow down"):
         kube.create_node({"a": 1})
-    assert len(api.asked) == 1
+    assert len(api.requests) == 1
 
 
-def test_server_that_stays_busy_is_reported_with_its_answer(
-    api: Api, kube: Kube, short_waits: None
-) -> None:
-    api.answer = lambda request: (429, {"message": "slow down"}, {"Retry-After": "1"})
-    with pytest.raises(UnreachableError, match="was answered 429: slow down"):
+def test_last_response_of_busy_server_is_reported(api: Api, kube: Kube, short_waits: None) -> None:
+    api.respond = lambda request: (429, {"message": "slow down"}, {"Retry-After": "1"})
+    with pytest.raises(UnreachableError, match="returned status 429: slow down"):
         kube.node("w-1")
-    assert len(api.asked) == 1 + retries.BUSY
+    assert len(api.requests) == 1 + retries.MAX_BUSY_RETRIES
+
+
+def test_debug_log_shows_requests_and_retries_but_no_bodies(
+    api: Api, kube: Kube, short_waits: None, caplog: pytest.LogCaptureFixture
+) -> None:
+    api.respond = busy(1, 429, {"Retry-After": "1"})
+
+    with caplog.at_level("DEBUG", logger="metalk8s_expand"):
+        kube.create_node({"data": "top-secret"})
+
+    assert "retrying POST /api/v1/nodes after 429" in caplog.text
+    assert "POST /api/v1/nodes: 200 in" in caplog.text
+    assert "top-secret" not in caplog.text
 
 
 def test_proxy_of_environment_is_not_used_for_the_api(
@@ -391,7 +402,7 @@ def test_proxy_of_environment_is_not_used_for_the_api(
 ) -> None:
     for name in ("HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"):
         monkeypatch.setenv(name, f"http://127.0.0.1:{free_port()}")
-    api.answer = lambda request: (200, {"metadata": {"name": "w-1"}})
+    api.respond = lambda request: (200, {"metadata": {"name": "w-1"}})
     kube = Kube.from_kubeconfig(kubeconfig(tmp_path / "kubeconfig", api.url), timeout=GENEROUS_S)
     assert kube.node("w-1") == {"metadata": {"name": "w-1"}}
 
@@ -402,12 +413,12 @@ def test_proxy_of_kubeconfig_is_used(api: Api, tmp_path: Path) -> None:
     config = json.loads(path.read_text())
     config["clusters"][0]["cluster"]["proxy-url"] = api.url
     path.write_text(json.dumps(config))
-    api.answer = lambda request: (200, {"metadata": {"name": "w-1"}})
+    api.respond = lambda request: (200, {"metadata": {"name": "w-1"}})
     assert Kube.from_kubeconfig(str(path), timeout=GENEROUS_S).node("w-1") is not None
 
 
-@mock.patch.object(retries, "PAUSE_S", 0.01)
-def test_proxy_that_does_not_answer_is_named_without_its_password(tmp_path: Path) -> None:
+@mock.patch.object(retries, "BACKOFF_FACTOR_S", 0.01)
+def test_proxy_error_omits_proxy_password(tmp_path: Path) -> None:
     path, port = tmp_path / "kubeconfig", free_port()
     kubeconfig(path, "https://192.0.2.1:6443")
     config = json.loads(path.read_text())
@@ -416,34 +427,34 @@ def test_proxy_that_does_not_answer_is_named_without_its_password(tmp_path: Path
     kube = Kube.from_kubeconfig(str(path), timeout=GENEROUS_S)
     with pytest.raises(UnreachableError) as caught:
         kube.text("/readyz")
-    assert f"asked through the proxy http://127.0.0.1:{port}," in caught.value.message
+    assert f"contacted through the proxy http://127.0.0.1:{port}," in caught.value.message
     assert "proxy-url" in str(caught.value.hint)
     assert "hunter2" not in str(caught.value)
 
 
 def test_blocked_eviction_is_not_repeated(api: Api, kube: Kube) -> None:
-    api.answer = lambda request: (429, {"message": "the budget web"}, {"Retry-After": "10"})
+    api.respond = lambda request: (429, {"message": "the budget web"}, {"Retry-After": "10"})
     assert kube.answer("POST", "/api/v1/namespaces/ns/pods/p/eviction", {}) == (
         429,
         "the budget web",
     )
-    assert len(api.asked) == 1
+    assert len(api.requests) == 1
 
 
 def test_health_endpoint_is_not_repeated(api: Api, kube: Kube) -> None:
-    api.answer = lambda request: (503, "etcd failed", {"Retry-After": "1"})
+    api.respond = lambda request: (503, "etcd failed", {"Retry-After": "1"})
     assert kube.text("/readyz") == (503, "etcd failed")
-    assert len(api.asked) == 1
+    assert len(api.requests) == 1
 
 
 def test_writes(api: Api, kube: Kube) -> None:
-    api.answer = lambda request: (200, request.body if isinstance(request.body, dict) else {})
+    api.respond = lambda request: (200, request.body if isinstance(request.body, dict) else {})
     assert kube.create_node({"a": 1}) == {"a": 1}
     kube.merge_patch_node("w-1", {"metadata": {"labels": {"x": None}}})
     kube.json_patch_node("w-1", [{"op": "test", "path": "/spec/taints", "value": None}])
     seen = [
-        (asked.method, asked.path, asked.query, asked.headers["Content-Type"])
-        for asked in api.asked
+        (request.method, request.path, request.query, request.headers["Content-Type"])
+        for request in api.requests
     ]
     ours = {"fieldManager": FIELD_MANAGER}
     assert seen == [
@@ -451,19 +462,19 @@ def test_writes(api: Api, kube: Kube) -> None:
         ("PATCH", "/api/v1/nodes/w-1", ours, "application/merge-patch+json"),
         ("PATCH", "/api/v1/nodes/w-1", ours, "application/json-patch+json"),
     ]
-    assert api.asked[1].body == {"metadata": {"labels": {"x": None}}}
-    assert api.asked[2].body == [{"op": "test", "path": "/spec/taints", "value": None}]
+    assert api.requests[1].body == {"metadata": {"labels": {"x": None}}}
+    assert api.requests[2].body == [{"op": "test", "path": "/spec/taints", "value": None}]
 
 
 def test_config_maps(api: Api, kube: Kube) -> None:
-    api.answer = lambda request: (
+    api.respond = lambda request: (
         (404, {}) if request.method == "GET" else (200, {"metadata": {"name": "c"}})
     )
     assert kube.config_map("kube-system", "c") is None
     assert kube.create_config_map("kube-system", {"data": {}}) == {"metadata": {"name": "c"}}
     assert kube.json_patch_config_map("kube-system", "c", [{"op": "remove", "path": "/data/a"}])
     assert kube.delete_config_map("kube-system", "c")
-    seen = [(asked.method, asked.path, asked.body) for asked in api.asked]
+    seen = [(request.method, request.path, request.body) for request in api.requests]
     assert seen == [
         ("GET", "/api/v1/namespaces/kube-system/configmaps/c", None),
         ("POST", "/api/v1/namespaces/kube-system/configmaps", {"data": {}}),
@@ -479,7 +490,7 @@ def test_config_maps(api: Api, kube: Kube) -> None:
 def test_reads_of_other_kinds(api: Api, kube: Kube) -> None:
     kube.pods_of("w-1")
     kube.kubernetes_endpoints()
-    assert [(asked.path, asked.query) for asked in api.asked] == [
+    assert [(request.path, request.query) for request in api.requests] == [
         (
             "/api/v1/namespaces/kube-system/pods",
             {"fieldSelector": "spec.nodeName=w-1", "limit": "500"},
@@ -493,11 +504,11 @@ def test_reads_of_other_kinds(api: Api, kube: Kube) -> None:
 
 @pytest.mark.parametrize("status", [200, 500])
 def test_health_is_status_and_text(api: Api, kube: Kube, status: int) -> None:
-    api.answer = lambda request: (status, "[-]etcd failed")
+    api.respond = lambda request: (status, "[-]etcd failed")
     assert kube.text("/readyz") == (status, "[-]etcd failed")
 
 
-@mock.patch.object(retries, "PAUSE_S", 0.01)
+@mock.patch.object(retries, "BACKOFF_FACTOR_S", 0.01)
 def test_closed_port_is_unreachable(tmp_path: Path) -> None:
     path = kubeconfig(tmp_path / "k", f"http://127.0.0.1:{free_port()}")
     with pytest.raises(UnreachableError, match="does not answer GET /api/v1/nodes/w-1") as error:
@@ -508,7 +519,7 @@ def test_closed_port_is_unreachable(tmp_path: Path) -> None:
 
 
 def test_a_read_that_is_cut_off_once_is_repeated(tmp_path: Path) -> None:
-    """An API server that restarts closes connections without an answer."""
+    """An API server that restarts closes connections without responding."""
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def serve() -> None:
@@ -550,8 +561,10 @@ def test_a_write_that_is_cut_off_is_not_repeated(tmp_path: Path, method: str) ->
         assert len(seen) == 1
 
 
-@pytest.mark.parametrize(("method", "at_most"), [("GET", 1 + retries.CONNECTIONS), ("POST", 1)])
-def test_a_silent_api_within_its_deadline(
+@pytest.mark.parametrize(
+    ("method", "at_most"), [("GET", 1 + retries.MAX_CONNECTION_RETRIES), ("POST", 1)]
+)
+def test_unresponsive_api_fails_within_timeout(
     silent_api: str, clock: FakeClock, method: str, at_most: int
 ) -> None:
     kube = Kube.from_kubeconfig(silent_api, timeout=1.0)
@@ -562,7 +575,7 @@ def test_a_silent_api_within_its_deadline(
     assert 1.0 <= clock.monotonic() - started <= at_most * 1.0 + pauses
 
 
-def test_request_to_a_silent_api_times_out(tmp_path: Path, silent_port: int) -> None:
+def test_request_to_unresponsive_api_times_out(tmp_path: Path, silent_port: int) -> None:
     path = kubeconfig(tmp_path / "k", f"http://127.0.0.1:{silent_port}")
     with does_not_hang(), pytest.raises(UnreachableError, match=r"does not answer"):
         Kube.from_kubeconfig(path, timeout=0.1).request("POST", "/api/v1/nodes/w-1")
@@ -579,10 +592,10 @@ def test_a_kubeconfig_that_cannot_be_used(tmp_path: Path, content: str | None) -
 
 
 @pytest.mark.parametrize("status", [201, 404, 409, 429, 500])
-def test_status_and_reason_where_refusals_differ(api: Api, kube: Kube, status: int) -> None:
-    api.answer = lambda request: (status, {"message": "why"})
+def test_raw_status_and_reason_are_returned(api: Api, kube: Kube, status: int) -> None:
+    api.respond = lambda request: (status, {"message": "why"})
     assert kube.answer("POST", "/api/v1/namespaces/ns/pods/p/eviction", {"kind": "Eviction"}) == (
         status,
         "why",
     )
-    assert len(api.asked) == 1, "a write is never repeated by itself"
+    assert len(api.requests) == 1, "a write is never repeated by itself"
