@@ -1,46 +1,56 @@
-"""One command over OpenSSH, on one host or many in parallel, each with its own deadline.
+"""Run a command on a host over OpenSSH, with a timeout.
 
-The options are those that salt-ssh passes to OpenSSH for the same roster entry, so a check here
-meets the same conditions as salt-ssh. A healthy host costs one ``ssh`` process, for a script of
-``remote`` too: the host's shell selects the Python. The diagnosis of a failed host runs afterwards.
+We pass the same options as salt-ssh would for the roster entry, so a check here predicts whether
+salt-ssh will work. A healthy host needs a single ``ssh`` process, even for a Python script, because
+the host's shell selects the interpreter. Failures are diagnosed afterwards.
 """
 
 from __future__ import annotations
 
+import logging
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from metalk8s_expand.clients.ssh import process, proxy
-from metalk8s_expand.clients.ssh.diagnosis import FAILED, DiagnosedFailure, build_error
+from metalk8s_expand.clients.ssh.diagnosis import (
+    SSH_ERROR_EXIT_CODE,
+    SSHD_LOG,
+    LoginDiagnosis,
+    build_error,
+)
 from metalk8s_expand.clients.ssh.failures import SSHFailure
 from metalk8s_expand.clients.ssh.process import ProcessResult, TimeBudget
 from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.hints import format_command
+from metalk8s_expand.sanitize import sanitize
 
-# A host that shows no banner in this time releases its place and is watched without a process.
+log = logging.getLogger(__name__)
+
+# The connect timeout of the first attempt. A host that sends no banner in this time releases its
+# process slot, and its port is probed with a socket instead.
 RETRY_WINDOW_S = 2.0
-# Other steps of a login may be slow, but sshd shows its banner at once or never. Half of the time
-# is enough for the banner, and at most this many seconds: the last of many hosts, if silent, then
-# ends soon after the healthy hosts.
+# Other phases of a login can be slow, but sshd sends its banner promptly or not at all. We wait for
+# it for half the timeout, up to this limit, so that an unresponsive host at the end of a long list
+# finishes soon after the healthy ones.
 BANNER_S = 10.0
-# The minimum time for which a port is watched.
-WATCH_S = 1.0
+MIN_PROBE_TIMEOUT_S = 1.0
 LOGIN_TIME_OUT = "login-time-out"
 # Extra time for the diagnosis when the deadline has already passed.
 DIAGNOSIS_S = 2.0
-# A bare RHEL 8 has its only Python here. The scripts need Python 3.6.
+# The only Python on a minimal RHEL 8.
 PLATFORM_PYTHON = "/usr/libexec/platform-python"
-IS_OLD = "import sys; sys.exit(sys.version_info < (3, 6))"
-# Without the user's and the site's modules, and without writing compiled modules.
+# Our scripts need Python 3.6.
+PYTHON_VERSION_CHECK = "import sys; sys.exit(sys.version_info < (3, 6))"
+# Python's options: write no bytecode, ignore user and site packages, read the script from stdin.
 OPTIONS = ("-BIS", "-")
-SUDO = "sudo -n -- "
+SUDO_PREFIX = "sudo -n -- "
 
 
 @dataclass(frozen=True)
 class CommandResult:
-    """What a remote command printed and how it ended."""
+    """The exit code and output of a remote command."""
 
     returncode: int
     stdout: str
@@ -51,15 +61,15 @@ class CommandResult:
 def run(
     target: Target, command: Sequence[str], stdin: str = "", timeout: float = 10.0
 ) -> CommandResult:
-    """Run an idempotent command on a host: it starts again on a host whose banner comes late.
+    """Run a command on a host. It must be idempotent: it is retried if the banner arrives late.
 
-    Takes ``timeout`` seconds at most, and a few more (DIAGNOSIS_S) when it fails. Raises
-    UnreachableError with the cause when the host cannot be reached or logged in to, or gives no
-    answer in time.
+    Takes at most ``timeout`` seconds, plus a few more to diagnose a failure. Raises
+    UnreachableError with a ``cause`` if the connection or the login fails, or if the command
+    times out.
     """
-    words = ["sudo", "-n", "--", *command] if target.sudo else command
+    arguments = ["sudo", "-n", "--", *command] if target.sudo else command
     try:
-        return _run(target, shlex.join(words), stdin, timeout)
+        return _run(target, shlex.join(arguments), stdin, timeout)
     except FileNotFoundError as exc:
         raise build_error(
             target, SSHFailure("openssh-missing", f"{exc.filename} does not exist on the master")
@@ -67,128 +77,157 @@ def run(
 
 
 def _run(target: Target, command: str, stdin: str, timeout: float) -> CommandResult:
-    allowance = TimeBudget(timeout)
-    patience = min(RETRY_WINDOW_S, timeout)
-    ended = _attempt(target, command, stdin, allowance, patience)
-    if ended.returncode not in _UNANSWERED:
-        return _answer(ended)
-    allowance.at_least(DIAGNOSIS_S)
-    failure = DiagnosedFailure(target, allowance)
-    watched = max(WATCH_S, min(timeout / 2, BANNER_S) - ended.elapsed)
-    trouble = None if ended.flooded else failure.network(watched)
-    banner_is_late = ended.returncode == FAILED and ended.elapsed >= patience and not ended.stdout
-    if failure.proxy:
-        return _retry_through_proxy(failure, ended, command, stdin, timeout, banner_is_late)
-    if trouble is None and banner_is_late:
-        ended = _attempt(target, command, stdin, allowance, allowance.left)
-        if ended.returncode not in _UNANSWERED:
-            return _answer(ended)
-        allowance.at_least(DIAGNOSIS_S)
-    trouble = trouble or _hanging(ended, timeout)
-    if trouble is not None and trouble.cause == LOGIN_TIME_OUT:
-        allowance.at_least(DIAGNOSIS_S)
-        trouble = failure.key_exchange() or trouble
-    raise build_error(target, trouble or failure.login(), output=ended.stderr)
+    budget = TimeBudget(timeout)
+    connect_timeout = min(RETRY_WINDOW_S, timeout)
+    result = _attempt(target, command, stdin, budget, connect_timeout)
+    if _has_completed(result):
+        return _to_command_result(result)
+
+    budget.at_least(DIAGNOSIS_S)
+    diagnosis = LoginDiagnosis(target, budget)
+    banner_timeout = min(timeout / 2, BANNER_S)
+    probe_timeout = max(MIN_PROBE_TIMEOUT_S, banner_timeout - result.elapsed)
+    failure = None if result.flooded else diagnosis.diagnose_network(probe_timeout)
+    banner_is_late = (
+        result.returncode == SSH_ERROR_EXIT_CODE
+        and result.elapsed >= connect_timeout
+        and not result.stdout
+    )
+    if diagnosis.proxy:
+        return _retry_through_proxy(diagnosis, result, command, stdin, timeout, banner_is_late)
+
+    if failure is None and banner_is_late:
+        log.debug("SSH to %s: the banner arrived late, retrying", sanitize(target.name))
+        result = _attempt(target, command, stdin, budget, budget.left)
+        if _has_completed(result):
+            return _to_command_result(result)
+        budget.at_least(DIAGNOSIS_S)
+
+    failure = failure or _diagnose_killed_process(result, timeout)
+    if failure is not None and failure.cause == LOGIN_TIME_OUT:
+        budget.at_least(DIAGNOSIS_S)
+        failure = diagnosis.diagnose_key_exchange() or failure
+    raise build_error(target, failure or diagnosis.diagnose_login(), output=result.stderr)
 
 
 def _retry_through_proxy(
-    failure: DiagnosedFailure,
+    diagnosis: LoginDiagnosis,
     first: ProcessResult,
     command: str,
     stdin: str,
     timeout: float,
     banner_is_late: bool,
 ) -> CommandResult:
-    """Run the command again if the proxy may only be slow; otherwise raise the failure's cause."""
-    login = proxy.trace_login(failure, command, stdin) if banner_is_late else None
+    """Retry the command if the proxy may just be slow. Otherwise, raise the diagnosed error."""
+    target = diagnosis.target
+    # The proxy setting is not logged: a ProxyCommand may contain credentials.
+    log.debug("SSH to %s: tracing the login through its proxy", sanitize(target.name))
+    login = proxy.trace_login(diagnosis, command, stdin) if banner_is_late else None
     last = login.result if login else first
-    if last.returncode not in _UNANSWERED:
-        return _answer(last)
-    trouble = _hanging(last, timeout)
-    if trouble is not None and trouble.cause != LOGIN_TIME_OUT:
-        raise build_error(failure.target, trouble, output=last.stderr)
+    if _has_completed(last):
+        return _to_command_result(last)
+    failure = _diagnose_killed_process(last, timeout)
+    if failure is not None and failure.cause != LOGIN_TIME_OUT:
+        raise build_error(target, failure, output=last.stderr)
     if login is None:
-        # The first attempt waited PATIENCE_S for the banner. With less time, this one could miss
-        # an sshd that responded then.
-        failure.allowance.at_least(RETRY_WINDOW_S + DIAGNOSIS_S)
-        login = proxy.trace_login(failure, "true")
-    elif login.authenticated and last.returncode == FAILED:
-        lost = SSHFailure("connection-lost", "the connection was closed after the login")
-        raise build_error(failure.target, lost, output=last.stderr)
-    failure.allowance.at_least(DIAGNOSIS_S)
+        # The first attempt waited RETRY_WINDOW_S for the banner. With less time, this one could
+        # miss an sshd that responded then.
+        diagnosis.budget.at_least(RETRY_WINDOW_S + DIAGNOSIS_S)
+        login = proxy.trace_login(diagnosis, "true")
+    elif login.authenticated and last.returncode == SSH_ERROR_EXIT_CODE:
+        failure = SSHFailure("connection-lost", "the connection was closed after the login")
+        raise build_error(target, failure, output=last.stderr)
+    diagnosis.budget.at_least(DIAGNOSIS_S)
     output = login.output if banner_is_late else first.stderr
-    raise build_error(failure.target, proxy.diagnose(failure, first, login), output=output)
-
-
-_UNANSWERED = {FAILED, None}
+    raise build_error(target, proxy.diagnose(diagnosis, first, login), output=output)
 
 
 def _attempt(
-    target: Target, command: str, stdin: str, allowance: TimeBudget, connect_timeout: float
+    target: Target, command: str, stdin: str, budget: TimeBudget, connect_timeout: float
 ) -> ProcessResult:
     arguments = [*target.openssh(connect_timeout=connect_timeout), "--", target.host, command]
-    return process.run(arguments, allowance, stdin)
+    result = process.run(arguments, budget, stdin)
+    # The command, its input and its output may contain secrets and must not be logged.
+    outcome = "killed" if result.returncode is None else f"exit code {result.returncode}"
+    log.debug(
+        "SSH to %s (%s): %s after %.1f s",
+        sanitize(target.name),
+        sanitize(target.place),
+        outcome,
+        result.elapsed,
+    )
+    return result
 
 
-def _answer(ended: ProcessResult) -> CommandResult:
-    return CommandResult(int(ended.returncode or 0), ended.stdout, ended.stderr, ended.elapsed)
+def _has_completed(result: ProcessResult) -> bool:
+    """Return whether the remote command ran to completion, with any exit code of its own."""
+    return result.returncode not in (SSH_ERROR_EXIT_CODE, None)
 
 
-def _hanging(ended: ProcessResult, timeout: float) -> SSHFailure | None:
-    if ended.flooded:
+def _to_command_result(result: ProcessResult) -> CommandResult:
+    return CommandResult(int(result.returncode or 0), result.stdout, result.stderr, result.elapsed)
+
+
+def _diagnose_killed_process(result: ProcessResult, timeout: float) -> SSHFailure | None:
+    """Return why we had to kill ssh, or None if it exited by itself."""
+    if result.flooded:
         return SSHFailure(
             "output-flood",
-            f"it prints endless output: {ended.stdout[:80] or ended.stderr[:80]!r} …",
+            f"it prints endless output: {result.stdout[:80] or result.stderr[:80]!r} …",
         )
-    if ended.returncode is not None:
+    if result.returncode is not None:
         return None
-    if ended.stdout:
+    if result.stdout:
         problem = (
-            f"the login succeeded, but the command did not end within {timeout:.0f} s; it printed"
-            f" {ended.stdout[:80]!r}"
+            f"the login succeeded, but the command did not finish within {timeout:.0f} s;"
+            f" it printed {result.stdout[:80]!r}"
         )
         return SSHFailure("command-time-out", problem)
     return SSHFailure(
-        LOGIN_TIME_OUT, f"sshd answers, but the login did not end within {timeout:.0f} s"
+        LOGIN_TIME_OUT, f"sshd responds, but the login did not finish within {timeout:.0f} s"
     )
 
 
 def run_script(target: Target, source: str, argument: str, timeout: float) -> CommandResult:
-    """Send a script to the host's Python and return its output.
+    """Run Python source code on a host, with ``argument`` as its only argument.
 
-    ``argument`` is the script's only argument. ``timeout`` is in seconds. Raises
-    UnreachableError as ``command.run`` does.
+    Timeouts and errors are the same as for ``run``.
     """
-    words = ["/bin/sh", "-c", shell_script(target.sudo), "sh", argument]
+    arguments = ["/bin/sh", "-c", build_python_launcher(target.sudo), "sh", argument]
     # sudo runs only the Python, as in salt-ssh: sudoers may permit nothing else.
-    return run(replace(target, sudo=False), words, stdin=source, timeout=timeout)
+    return run(replace(target, sudo=False), arguments, stdin=source, timeout=timeout)
 
 
 def format_check_hint(node: str) -> str:
-    """Return the advice to check SSH, for a node that the pillar may lack."""
+    """Return a hint to run ``check_ssh`` for a node that may be missing from the pillar."""
     command = format_command("check_ssh", node)
     return f"declare the node if the pillar lacks it; find out why with: {command}"
 
 
 def build_no_output_error(
-    node: str, what: str, answer: CommandResult, hint: str = ""
+    node: str, what: str, result: CommandResult, hint: str = ""
 ) -> UnreachableError:
-    """Return the error for a script whose output has no answer.
+    """Build the error for a script that did not print the expected result.
 
-    ``what`` is the beginning of the sentence, which goes on with how the script ended and what it
-    printed. ``hint`` is by default the check of this node's SSH.
+    The message starts with ``what``, followed by the exit code and the end of the output. The
+    default hint suggests ``check_ssh``.
     """
-    said = answer.stderr.strip() or answer.stdout.strip() or "no output"
+    output = result.stderr.strip() or result.stdout.strip() or "no output"
     return UnreachableError(
-        f"{what} ended with {answer.returncode}: {said[-300:]}",
+        f"{what} ended with {result.returncode}: {output[-300:]}",
+        code="script-failed",
         node=node,
         hint=hint or format_check_hint(node),
-        log="journalctl --unit ssh --unit sshd on the host",
+        log=SSHD_LOG,
     )
 
 
-def shell_script(sudo: bool) -> str:
-    """Return one line without single quotes and "!", which every login shell passes on to sh."""
-    is_usable = f'python3 -ISc "{IS_OLD}" 2>/dev/null'
+def build_python_launcher(sudo: bool) -> str:
+    """Return a shell command that selects the host's Python and runs it.
+
+    It is a single line without single quotes or "!", so any login shell passes it to sh
+    unchanged.
+    """
+    is_usable = f'python3 -ISc "{PYTHON_VERSION_CHECK}" 2>/dev/null'
     select = f'p=python3; q={PLATFORM_PYTHON}; if [ -x "$q" ]; then {is_usable} || p=$q; fi'
-    return f'{select}; exec {SUDO if sudo else ""}"$p" {" ".join(OPTIONS)} "$@"'
+    return f'{select}; exec {SUDO_PREFIX if sudo else ""}"$p" {" ".join(OPTIONS)} "$@"'

@@ -1,7 +1,6 @@
-"""Every cause of an SSH failure by name, with its remedy.
+"""The causes of SSH failures, each with a hint for the operator.
 
-Programs and the documentation use the names, so a new name needs a line here and in the
-documentation. ``SSHFailure.remedy`` fills ``host``, ``port``, ``user`` and ``key`` into a remedy.
+The names of the causes are public, so a new one must also be added to the documentation.
 """
 
 from __future__ import annotations
@@ -16,12 +15,12 @@ HINTS = {
     ),
     "no-route": "check the address in the pillar, and the route to it: ip route get {host}",
     "connection-refused": "start sshd on the host, or correct ssh:port in the pillar",
-    "time-out": "check that the host runs, its address in the pillar, and firewalls between",
+    "time-out": "check that the host is up, its address in the pillar, and any firewalls",
     "banner-time-out": (
         "check sshd on the host: it accepts connections, but sends nothing (load, memory, a stuck"
         " process)"
     ),
-    "not-ssh": "correct ssh:port in the pillar: another program than sshd listens there",
+    "not-ssh": "correct ssh:port in the pillar: a program other than sshd is listening there",
     "connection-closed": (
         "read sshd's log: MaxStartups, PerSourcePenalties, hosts.deny or a firewall closed the"
         " connection"
@@ -49,8 +48,8 @@ HINTS = {
     ),
     "connection-lost": "run the same command again; if it fails again, read sshd's log on the host",
     "key-exchange-time-out": (
-        "compare the MTU of both ends and of the network: large packets are lost if this has no"
-        " answer: ping -c 3 -M do -s 1472 {host}; otherwise check the load of the host"
+        "compare the MTU of both ends and of the network: large packets are being lost if this"
+        " gets no reply: ping -c 3 -M do -s 1472 {host}; otherwise check the load of the host"
     ),
     "login-time-out": (
         "log in by hand and find out what hangs: the home directory, the profile, PAM or the name"
@@ -89,12 +88,15 @@ HINTS = {
 
 @dataclass(frozen=True)
 class SSHFailure:
-    """A cause from ``REMEDIES``, and what was found."""
+    """The diagnosis of a failed SSH connection or command."""
 
+    # A key of ``HINTS``.
     cause: str
+    # What was observed, for the error message.
     found: str
 
     def remedy(self, host: str, port: int, user: str, key: str) -> str:
+        """Return the hint for this cause, filled in with the connection settings."""
         return HINTS[self.cause].format(
             host=host, port=port, user=user, key=key or "the default key"
         )

@@ -1,6 +1,6 @@
-"""Comparison of the host keys that the master knows with those that the host shows.
+"""Compare the host keys that the master knows with those that a host offers.
 
-The files come from OpenSSH's options, not from fixed names.
+The known_hosts files are taken from OpenSSH's effective configuration, not from fixed paths.
 """
 
 from __future__ import annotations
@@ -16,16 +16,18 @@ from pathlib import Path
 from metalk8s_expand.clients.ssh.failures import SSHFailure
 from metalk8s_expand.clients.ssh.process import TimeBudget, run
 
-Keys = dict[str, set[str]]
-SCANNED = {"ssh-ed25519": "ed25519", "ssh-rsa": "rsa", "ssh-dss": "dsa"}
-PREFERRED = "ssh-ed25519"
-# OpenSSH looks up a declared key under this prefix and the node's name, which no other known_hosts
-# file holds.
+# Base64-encoded public keys by key type.
+KeysByType = dict[str, set[str]]
+# The names that ``ssh-keyscan -t`` uses. All other types are ECDSA.
+KEYSCAN_TYPES = {"ssh-ed25519": "ed25519", "ssh-rsa": "rsa", "ssh-dss": "dsa"}
+PREFERRED_TYPE = "ssh-ed25519"
+# A key from the pillar is stored under this prefix plus the node's name, a HostKeyAlias that
+# appears in no other known_hosts file.
 DECLARED = "metalk8s-expand."
-KIND = re.compile(r"[a-z0-9@.-]{1,64}")
-KEY = re.compile(r"[A-Za-z0-9+/]{16,4096}={0,2}")
-CERTIFICATES = "@cert-authority"
-REVOKED = "@revoked"
+KEY_TYPE_PATTERN = re.compile(r"[a-z0-9@.-]{1,64}")
+KEY_PATTERN = re.compile(r"[A-Za-z0-9+/]{16,4096}={0,2}")
+CERT_AUTHORITY_MARKER = "@cert-authority"
+REVOKED_MARKER = "@revoked"
 
 
 @dataclass(frozen=True)
@@ -37,37 +39,40 @@ class HostKey:
 
     @property
     def line(self) -> str:
-        """Return the key as a host's ``.pub`` file and the pillar write it."""
+        """The key in the format of a ``.pub`` file, which the pillar also uses."""
         return f"{self.kind} {self.key}"
 
     @property
     def fingerprint(self) -> str:
-        """Return the fingerprint as ``ssh-keygen -l`` shows it."""
-        return _fingerprint(self.key)
+        """The fingerprint in the format of ``ssh-keygen -l``."""
+        return _compute_fingerprint(self.key)
 
 
 def scan_keys(host: str, port: int, timeout: float, family: str = "any") -> list[HostKey]:
-    """Return the keys that the host shows within ``timeout`` seconds, ed25519 first.
+    """Return the keys that the host offers within ``timeout`` seconds, ed25519 first.
 
-    Nothing proves that they are the host's keys. The list is empty if no SSH server answers.
+    The keys are not authenticated. The list is empty if no SSH server responds.
     """
     config = {"hostname": host, "port": str(port), "addressfamily": family}
     return select_valid_keys(_scan(config, [], TimeBudget(timeout)))
 
 
-def select_valid_keys(offered: Keys) -> list[HostKey]:
+def select_valid_keys(offered: KeysByType) -> list[HostKey]:
     """Return the well-formed keys, ed25519 first."""
-    shown = [
+    valid_keys = [
         HostKey(kind, key)
         for kind, keys in offered.items()
         for key in keys
-        # The text comes from the network.
-        if KIND.fullmatch(kind) and KEY.fullmatch(key)
+        # This is untrusted input from the network.
+        if KEY_TYPE_PATTERN.fullmatch(kind) and KEY_PATTERN.fullmatch(key)
     ]
-    return sorted(shown, key=lambda item: (item.kind != PREFERRED, item.kind, item.key))
+    return sorted(
+        valid_keys,
+        key=lambda host_key: (host_key.kind != PREFERRED_TYPE, host_key.kind, host_key.key),
+    )
 
 
-def find_host_key_problem(config: Mapping[str, str], allowance: TimeBudget) -> SSHFailure | None:
+def find_host_key_problem(config: Mapping[str, str], budget: TimeBudget) -> SSHFailure | None:
     """Return why OpenSSH with this configuration (``ssh -G``) would reject the host key.
 
     Return None when it would accept the key or the result is unknown.
@@ -75,29 +80,33 @@ def find_host_key_problem(config: Mapping[str, str], allowance: TimeBudget) -> S
     strict = config.get("stricthostkeychecking", "ask")
     if strict in {"false", "no", "off"} or config.get("knownhostscommand", "none") != "none":
         return None
-    known, revoked, complete = _known(config, allowance)
-    if not complete:
+    known, revoked, is_complete = _read_known_keys(config, budget)
+    if not is_complete:
         return None
-    # Each kind costs a connection, so all are asked for only if the host shows none of the known.
-    kinds = ",".join(sorted({SCANNED.get(kind, "ecdsa") for kind in known}))
-    offered = _scan(config, ["-t", kinds], allowance) if kinds else {}
-    offered = offered or _scan(config, [], allowance)
-    stolen = {key for keys in offered.values() for key in keys & revoked}
-    if stolen:
+    # Each key type needs a connection, so scan all types only if the host has no known one.
+    kinds = ",".join(sorted({KEYSCAN_TYPES.get(kind, "ecdsa") for kind in known}))
+    offered = _scan(config, ["-t", kinds], budget) if kinds else {}
+    offered = offered or _scan(config, [], budget)
+    offered_revoked = {key for keys in offered.values() for key in keys & revoked}
+    if offered_revoked:
         return SSHFailure(
-            "host-key-revoked", f"the host shows a revoked key: {_shown(offered, stolen)}"
+            "host-key-revoked",
+            f"the host offers a revoked key: {_format_keys(offered, offered_revoked)}",
         )
     if not known:
-        return None if strict == "accept-new" else _unknown(config, known, _shown(offered))
+        return (
+            None
+            if strict == "accept-new"
+            else _describe_unknown_key(config, known, _format_keys(offered))
+        )
     changed = {
         kind: keys for kind, keys in offered.items() if kind in known and not keys & known[kind]
     }
     if changed:
-        wanted = {kind: known[kind] for kind in changed}
-        problem = f"{_title(config)}: known is {_shown(wanted)}, the host shows {_shown(changed)}"
-        return SSHFailure("host-key-changed", problem)
+        expected = {kind: known[kind] for kind in changed}
+        return _describe_changed_key(config, expected, _format_keys(changed))
     is_known = not offered or known.keys() & offered.keys()
-    return None if is_known else _unknown(config, known, _shown(offered))
+    return None if is_known else _describe_unknown_key(config, known, _format_keys(offered))
 
 
 @dataclass(frozen=True)
@@ -112,111 +121,122 @@ class Rejection:
 
 
 def describe_rejection(
-    config: Mapping[str, str], rejection: Rejection, allowance: TimeBudget
+    config: Mapping[str, str], rejection: Rejection, budget: TimeBudget
 ) -> SSHFailure:
     """Return the failure for a host whose keys cannot be scanned because it is behind a proxy."""
     offered = f"{rejection.fingerprint} ({rejection.kind})" if rejection.kind else "another key"
     if rejection.revoked:
-        return SSHFailure("host-key-revoked", f"the host shows a revoked key: {offered}")
-    known, _, _ = _known(config, allowance)
+        return SSHFailure("host-key-revoked", f"the host offers a revoked key: {offered}")
+    known, _, _ = _read_known_keys(config, budget)
     # As for a direct login, a known key of another type does not show that this key has changed.
     only_other_types = bool(known and rejection.kind) and rejection.kind not in known
     if rejection.changed and not only_other_types:
-        problem = f"{_title(config)}: known is {_shown(known)}, the host shows {offered}"
-        return SSHFailure("host-key-changed", problem)
-    return _unknown(config, known, offered if rejection.kind else "")
+        return _describe_changed_key(config, known, offered)
+    return _describe_unknown_key(config, known, offered if rejection.kind else "")
 
 
-def _unknown(config: Mapping[str, str], known: Keys, offered: str) -> SSHFailure:
-    held = f"contain only {_shown(known)}" if known else "contain no key"
-    shown = f"; the host shows {offered}" if offered else ""
-    files = [name if Path(name).exists() else f"{name} (missing)" for name in _files(config)]
+def _describe_unknown_key(config: Mapping[str, str], known: KeysByType, offered: str) -> SSHFailure:
+    contents = f"contain only {_format_keys(known)}" if known else "contain no key"
+    suffix = f"; the host shows {offered}" if offered else ""
+    files = [
+        name if Path(name).exists() else f"{name} (missing)"
+        for name in _list_known_hosts_files(config)
+    ]
     listed = ", ".join(files) or "no file"
     return SSHFailure(
         "host-key-unknown",
-        f"the host key of {_name(config)} is unknown: {listed} {held}{shown}",
+        f"the host key of {_get_lookup_name(config)} is unknown: {listed} {contents}{suffix}",
     )
 
 
-def _title(config: Mapping[str, str]) -> str:
-    """Return what is wrong with the known key: a declared one has a place in the pillar."""
-    name = _name(config)
+def _describe_changed_key(config: Mapping[str, str], known: KeysByType, offered: str) -> SSHFailure:
+    name = _get_lookup_name(config)
     if name.startswith(DECLARED):
-        place = f"metalk8s_expand:nodes:{name.removeprefix(DECLARED)}:ssh:host_key"
-        return f"{place} is not the key of this host"
-    return f"the host key of {name} has CHANGED"
+        pillar_path = f"metalk8s_expand:nodes:{name.removeprefix(DECLARED)}:ssh:host_key"
+        summary = f"{pillar_path} is not the key of this host"
+    else:
+        summary = f"the host key of {name} has CHANGED"
+    message = f"{summary}: known is {_format_keys(known)}, the host shows {offered}"
+    return SSHFailure("host-key-changed", message)
 
 
-def _name(config: Mapping[str, str]) -> str:
-    """Return the name that OpenSSH looks up; an alias has no port."""
+def _get_lookup_name(config: Mapping[str, str]) -> str:
+    """Return the name that OpenSSH looks up in known_hosts. An alias never includes the port."""
     alias = config.get("hostkeyalias", "")
-    host, port = config["hostname"].lower(), config["port"]
-    return alias or (host if port == "22" else f"[{host}]:{port}")
+    if alias:
+        return alias
+    host = config["hostname"].lower()
+    port = config["port"]
+    return host if port == "22" else f"[{host}]:{port}"
 
 
-def _files(config: Mapping[str, str]) -> list[str]:
-    named = (
-        f"{config.get('userknownhostsfile', '')} {config.get('globalknownhostsfile', '')}".split()
-    )
-    return [name for name in dict.fromkeys(named) if name not in {"/dev/null", "none"}]
+def _list_known_hosts_files(config: Mapping[str, str]) -> list[str]:
+    paths = config.get("userknownhostsfile", "").split()
+    paths += config.get("globalknownhostsfile", "").split()
+    return [path for path in dict.fromkeys(paths) if path not in {"/dev/null", "none"}]
 
 
-def _known(config: Mapping[str, str], allowance: TimeBudget) -> tuple[Keys, set[str], bool]:
-    """Return the keys by kind, the revoked keys, and whether the keys are complete.
+def _read_known_keys(
+    config: Mapping[str, str], budget: TimeBudget
+) -> tuple[KeysByType, set[str], bool]:
+    """Return the host's known keys, its revoked keys, and whether the known keys are complete.
 
-    They are not complete when a certificate authority vouches for the host.
+    They are incomplete if a certificate authority is trusted for the host, or if the lookup
+    timed out.
     """
-    known: Keys = {}
+    known: KeysByType = {}
     revoked: set[str] = set()
-    complete = True
-    for name in filter(Path.exists, map(Path, _files(config))):
+    is_complete = True
+    for path in map(Path, _list_known_hosts_files(config)):
+        if not path.exists():
+            continue
         # ssh-keygen matches hashed names and patterns.
-        ended = run(["ssh-keygen", "-F", _name(config), "-f", str(name)], allowance)
-        complete = complete and ended.returncode is not None
-        for line in ended.stdout.splitlines():
-            words = line.split()
-            if not words or words[0].startswith("#"):
+        result = run(["ssh-keygen", "-F", _get_lookup_name(config), "-f", str(path)], budget)
+        is_complete = is_complete and result.returncode is not None
+        for line in result.stdout.splitlines():
+            fields = line.split()
+            if not fields or fields[0].startswith("#"):
                 continue
-            marker = words.pop(0) if words[0].startswith("@") else ""
-            complete = complete and marker != CERTIFICATES
-            if marker == REVOKED:
-                revoked.add(words[2])
+            marker = fields.pop(0) if fields[0].startswith("@") else ""
+            is_complete = is_complete and marker != CERT_AUTHORITY_MARKER
+            if marker == REVOKED_MARKER:
+                revoked.add(fields[2])
             elif not marker:
-                known.setdefault(words[1], set()).add(words[2])
-    return known, revoked, complete
+                known.setdefault(fields[1], set()).add(fields[2])
+    return known, revoked, is_complete
 
 
-def _scan(config: Mapping[str, str], kinds: list[str], allowance: TimeBudget) -> Keys:
+def _scan(config: Mapping[str, str], kinds: list[str], budget: TimeBudget) -> KeysByType:
     family = {"inet": ["-4"], "inet6": ["-6"]}.get(config.get("addressfamily", "any"), [])
-    seconds = str(max(1, int(allowance.left)))
-    ended = run(
+    seconds = str(max(1, int(budget.left)))
+    result = run(
         ["ssh-keyscan", *family, *kinds, "-T", seconds, "-p", config["port"], config["hostname"]],
-        allowance,
+        budget,
     )
-    return parse_keys(ended.stdout)
+    return parse_keys(result.stdout)
 
 
-def parse_keys(text: str) -> Keys:
+def parse_keys(text: str) -> KeysByType:
     """Return the keys in the output of ``ssh-keyscan`` or a known_hosts file without markers."""
-    offered: Keys = {}
+    offered: KeysByType = {}
     for line in text.splitlines():
-        words = line.split()
-        if len(words) >= 3 and not words[0].startswith("#"):
-            offered.setdefault(words[1], set()).add(words[2])
+        fields = line.split()
+        if len(fields) >= 3 and not fields[0].startswith("#"):
+            offered.setdefault(fields[1], set()).add(fields[2])
     return offered
 
 
-def _shown(keys: Keys, chosen: set[str] | None = None) -> str:
-    """Return the keys as ``ssh-keygen -l`` shows them, so that the operator can compare them."""
+def _format_keys(keys: KeysByType, only: set[str] | None = None) -> str:
+    """Format keys like ``ssh-keygen -l`` does, so that the operator can compare them."""
     return ", ".join(
-        f"{_fingerprint(key)} ({kind})"
+        f"{_compute_fingerprint(key)} ({kind})"
         for kind in keys
         for key in sorted(keys[kind])
-        if chosen is None or key in chosen
+        if only is None or key in only
     )
 
 
-def _fingerprint(key: str) -> str:
+def _compute_fingerprint(key: str) -> str:
     try:
         digest = hashlib.sha256(base64.b64decode(key)).digest()
     except (binascii.Error, ValueError):

@@ -1,7 +1,8 @@
-"""Fetch a host's keys over the route that a login takes, as OpenSSH's configuration sets it.
+"""Fetch a host's keys over the same route that a login would take.
 
-``ssh-keyscan`` reads no configuration. Where the route is more than an address and a port, ``ssh``
-itself connects and saves the key in a temporary file, without offering any credential.
+``ssh-keyscan`` ignores OpenSSH's configuration. If that sets a proxy or a source address,
+``ssh`` itself connects instead and saves the key to a temporary file, without offering any
+credentials.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from metalk8s_expand.clients.ssh.host_keys import HostKey
 from metalk8s_expand.clients.ssh.process import TimeBudget
 from metalk8s_expand.clients.ssh.target import Target
 
-# A connection negotiates one key, so each family needs its own.
+# A connection negotiates one key, so each family needs a separate connection.
 KEY_FAMILIES = (
     "ssh-ed25519",
     "ecdsa-sha2-nistp256,ecdsa-sha2-nistp384,ecdsa-sha2-nistp521",
@@ -51,7 +52,7 @@ class Scan:
 
 
 def scan(target: Target, timeout: float) -> Scan:
-    """Return the keys that the host shows within ``timeout`` seconds.
+    """Return the keys that the host offers within ``timeout`` seconds.
 
     Raises UnreachableError if OpenSSH is missing or rejects its configuration.
     """
@@ -62,8 +63,8 @@ def scan(target: Target, timeout: float) -> Scan:
         raise build_error(target, failure) from exc
 
 
-def _scan(target: Target, allowance: TimeBudget) -> Scan:
-    result = process.run([*target.openssh(), "-G", "--", target.host], allowance)
+def _scan(target: Target, budget: TimeBudget) -> Scan:
+    result = process.run([*target.openssh(), "-G", "--", target.host], budget)
     if result.returncode != 0:
         failure = SSHFailure("options-refused", "OpenSSH cannot evaluate its configuration")
         raise build_error(target, failure, output=result.stderr)
@@ -72,33 +73,35 @@ def _scan(target: Target, allowance: TimeBudget) -> Scan:
     port = int(config["port"])
     proxy = describe_proxy(config)
     if proxy or "bindaddress" in config or "bindinterface" in config:
-        keys, output = _scan_with_ssh(target, config, allowance)
+        keys, output = _scan_with_ssh(target, config, budget)
         return Scan(host, port, proxy, keys, output)
     family = config.get("addressfamily", "any")
-    return Scan(host, port, proxy, host_keys.scan_keys(host, port, allowance.left, family))
+    return Scan(host, port, proxy, host_keys.scan_keys(host, port, budget.left, family))
 
 
 def _scan_with_ssh(
-    target: Target, config: Mapping[str, str], allowance: TimeBudget
+    target: Target, config: Mapping[str, str], budget: TimeBudget
 ) -> tuple[list[HostKey], str]:
     """Return the host's keys, or else the output of the first connection."""
     options = list(SCAN_OPTIONS)
-    # OpenSSH saves no key that this command knows. Versions before 8.5 reject the option.
+    # OpenSSH does not save a key that this command returns. Before 8.5, it rejects the option.
     if "knownhostscommand" in config:
         options.append("KnownHostsCommand=none")
     keys: list[HostKey] = []
     outputs = []
     with TemporaryDirectory(prefix="metalk8s-expand-ssh-") as directory:
         for number, algorithms in enumerate(KEY_FAMILIES):
-            saved = Path(directory) / str(number)
-            saved.touch()
-            own = (f"UserKnownHostsFile={saved}", f"HostKeyAlgorithms={algorithms}")
-            openssh = target.openssh(*own, *options, connect_timeout=allowance.left)
-            result = process.run([*openssh, "-N", "--", target.host], allowance)
-            outputs.append(result.stderr)
-            keys += host_keys.select_valid_keys(
-                host_keys.parse_keys(saved.read_text(errors="replace"))
+            known_hosts = Path(directory) / str(number)
+            known_hosts.touch()
+            family_options = (
+                f"UserKnownHostsFile={known_hosts}",
+                f"HostKeyAlgorithms={algorithms}",
             )
+            openssh = target.openssh(*family_options, *options, connect_timeout=budget.left)
+            result = process.run([*openssh, "-N", "--", target.host], budget)
+            outputs.append(result.stderr)
+            offered = host_keys.parse_keys(known_hosts.read_text(errors="replace"))
+            keys += host_keys.select_valid_keys(offered)
             if result.returncode is None:
                 break
     return keys, "" if keys else outputs[0]

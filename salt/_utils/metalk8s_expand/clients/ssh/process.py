@@ -1,19 +1,17 @@
-"""Child processes with bounded time and output, for one host or for many in parallel.
+"""Run child processes with limits on time and output, for one host or for many in parallel.
 
-A thread for each host waits, so that silent hosts do not delay the others. The number of processes
-is limited, because each takes some megabytes and much of a CPU:
+Each host has its own thread, so unresponsive hosts do not delay the others. Processes are limited
+by slots, because each needs several megabytes of memory and a lot of CPU time:
 
-* ``max_parallel`` processes work at a time. A host takes a place when its process starts and
-  releases it when the process ends.
-* A host that does not send the SSH banner within two seconds has its process ended. A thread
-  without a place then watches its port through a socket (``probe_port``). When the banner comes,
-  the host requests a place again.
-* A process that runs for longer than a login takes (the home directory, PAM or the command hangs)
-  moves to one of ``max_parallel`` extra places. When these are full, it keeps its first place.
+* There are ``max_parallel`` regular slots. A host holds one only while its process is running.
+* If a host sends no SSH banner within two seconds, its process exits. The thread then watches the
+  port with a plain socket (``probe_port``), and requests a slot again once the banner arrives.
+* A process that runs longer than a normal login (the home directory, PAM or the command is_hanging)
+  moves to one of ``max_parallel`` overflow slots. If those are full, it keeps its regular slot.
 
-A silent host therefore holds a place for two seconds, regardless of its deadline. There are never
-more than twice ``max_parallel`` processes. The clock of a host stops while the host waits for a
-place, see ``Allowance``.
+An unresponsive host therefore holds a slot for two seconds, whatever its timeout, and there are
+never more than ``2 * max_parallel`` processes. Waiting for a slot does not count against a host's
+``TimeBudget``.
 """
 
 from __future__ import annotations
@@ -50,32 +48,34 @@ Host = TypeVar("Host", bound=Named)
 Result = TypeVar("Result")
 
 
-# Far more than any answer of the extension, and far less than a flooding host can send within its
-# deadline.
-LIMIT = 4 << 20
-# The kernel's limit also holds for the other files of the program and its children, such as
-# known_hosts and the log of a proxy command. It stops a flood between two looks at the output.
-LARGEST_FILE = 1 << 30
+# Far more than our scripts print, and far less than a misbehaving host can send before its timeout.
+MAX_OUTPUT_BYTES = 4 << 20
+# Enforced by the kernel, to stop a flood between two checks of the output size. It is generous
+# because it also applies to other files, such as known_hosts and the log of a proxy command.
+MAX_FILE_BYTES = 1 << 30
 # The shell counts in blocks of 512 bytes.
-LIMITED = f'ulimit -f {LARGEST_FILE // 512}; exec "$@"'
+ULIMIT_WRAPPER = f'ulimit -f {MAX_FILE_BYTES // 512}; exec "$@"'
 TICK_S = 1.0
 
-# Called about once a second with the seconds since the start; returns whether to go on.
+# Called about once a second with the elapsed time. Returns whether the process may continue.
 Tick = Callable[[float], bool]
 
-# Extra threads for silent hosts: with more silent hosts than this, other hosts wait as well.
-WATCHED = 512
+# Threads for unresponsive hosts. If there are more such hosts, the others have to wait too.
+MAX_EXTRA_THREADS = 512
+# A process moves to an overflow slot after this time.
 HANGS_S = 3.0
 
 
 @dataclass(frozen=True)
 class ProcessResult:
-    """Result of a process; ``returncode`` is None if it was ended for its time or its output."""
+    """The exit code and output of a child process."""
 
+    # None if the process was killed for exceeding its time or output limit.
     returncode: int | None
     stdout: str
     stderr: str
     elapsed: float
+    # Whether the output reached ``MAX_OUTPUT_BYTES``.
     flooded: bool = False
 
 
@@ -85,72 +85,78 @@ def run_program(
     timeout: float = 10.0,
     tick: Tick = lambda elapsed: True,
 ) -> ProcessResult:
-    """Run a program with this input until it ends.
+    """Run a program to completion.
 
-    Kill it after ``timeout`` seconds, or when it has printed too much. Raises FileNotFoundError if
-    there is no such program.
+    The program is killed after ``timeout`` seconds, if it prints too much, or if ``tick``
+    returns False. Raises FileNotFoundError if it does not exist.
     """
     if which(arguments[0]) is None:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])
     started = time.monotonic()
-    with _files(stdin) as (given, stdout, stderr):
+    with _open_standard_streams(stdin) as (stdin_file, stdout, stderr):
 
-        def goes_on(elapsed: float) -> bool:
+        def should_continue(elapsed: float) -> bool:
             sizes = [os.fstat(file.fileno()).st_size for file in (stdout, stderr)]
-            return max(sizes) < LIMIT and tick(elapsed)
+            return max(sizes) < MAX_OUTPUT_BYTES and tick(elapsed)
 
         process = subprocess.Popen(
-            ["/bin/sh", "-c", LIMITED, "sh", *arguments],
-            stdin=given,
+            ["/bin/sh", "-c", ULIMIT_WRAPPER, "sh", *arguments],
+            stdin=stdin_file,
             stdout=stdout,
             stderr=stderr,
-            # Its own process group, so that its children (a proxy command) end with it, and no
-            # terminal for prompts.
+            # A new session has no terminal to prompt on, and lets us kill the process together
+            # with its children, such as a proxy command.
             start_new_session=True,
         )
         with process:
             try:
-                _wait(process, started, timeout, goes_on)
+                _wait(process, started, timeout, should_continue)
             finally:
                 returncode = process.returncode
                 if returncode is None:
                     with suppress(ProcessLookupError):
                         os.killpg(process.pid, signal.SIGKILL)
-        printed = []
-        for file in (stdout, stderr):
-            file.seek(0)
-            printed.append(file.read(LIMIT))
-    flooded = max(map(len, printed)) >= LIMIT
+        stdout_bytes = _read_output(stdout)
+        stderr_bytes = _read_output(stderr)
+    flooded = max(len(stdout_bytes), len(stderr_bytes)) >= MAX_OUTPUT_BYTES
     return ProcessResult(
         None if flooded else returncode,
-        printed[0].decode(errors="replace"),
-        printed[1].decode(errors="replace"),
+        stdout_bytes.decode(errors="replace"),
+        stderr_bytes.decode(errors="replace"),
         time.monotonic() - started,
         flooded,
     )
 
 
 @contextmanager
-def _files(stdin: str) -> Iterator[tuple[IO[bytes], IO[bytes], IO[bytes]]]:
-    """Yield files for the input, the output and the errors of a program.
+def _open_standard_streams(stdin: str) -> Iterator[tuple[IO[bytes], IO[bytes], IO[bytes]]]:
+    """Yield temporary files for a program's stdin, stdout and stderr.
 
-    They need no thread that serves them, and the kernel limits their size.
+    Unlike pipes, files need no thread to drain them, and the kernel can limit their size.
     """
     try:
-        given, stdout, stderr = TemporaryFile(), TemporaryFile(), TemporaryFile()  # noqa: SIM115
-        given.write(stdin.encode())
-        given.seek(0)
+        stdin_file = TemporaryFile()  # noqa: SIM115
+        stdout = TemporaryFile()  # noqa: SIM115
+        stderr = TemporaryFile()  # noqa: SIM115
+        stdin_file.write(stdin.encode())
+        stdin_file.seek(0)
     except OSError as exc:
         raise UnreachableError(
             f"the master cannot write a temporary file: {exc.strerror}",
+            code="temporary-file-unwritable",
             hint="free space in /tmp on the master",
         ) from exc
-    with given, stdout, stderr:
-        yield given, stdout, stderr
+    with stdin_file, stdout, stderr:
+        yield stdin_file, stdout, stderr
+
+
+def _read_output(file: IO[bytes]) -> bytes:
+    file.seek(0)
+    return file.read(MAX_OUTPUT_BYTES)
 
 
 def _wait(process: subprocess.Popen[bytes], started: float, timeout: float, tick: Tick) -> None:
-    """Wait until the process ends, its time is over, or ``tick`` ends it."""
+    """Wait until the process exits, the timeout expires, or ``tick`` returns False."""
     while (elapsed := time.monotonic() - started) < timeout and tick(elapsed):
         with suppress(subprocess.TimeoutExpired):
             process.wait(min(TICK_S, timeout - elapsed))
@@ -160,18 +166,21 @@ def _wait(process: subprocess.Popen[bytes], started: float, timeout: float, tick
 def run_on_all(
     targets: Iterable[Host], work: Callable[[Host], Result], max_parallel: int = 32
 ) -> dict[str, Result | UnreachableError]:
-    """Run the work on many hosts in parallel.
+    """Call ``work`` for each host in parallel, and return the results by host name.
 
-    Return, by host name, the result or the UnreachableError of the host. The limit applies to
-    processes that the work starts through ``run``: at most ``max_parallel`` work, and as many
-    hang. An unexpected exception is the failure of its host: the host has printed what no code
-    expects. Another ExpandError ends the work on all hosts.
+    ``max_parallel`` limits the processes that ``work`` starts through ``run``.
+
+    A host that fails has an UnreachableError as its result. That includes unexpected exceptions,
+    which usually mean that the host printed something unexpected. Any other ExpandError cancels
+    the work on all hosts and is raised.
     """
-    chosen = list(targets)
-    places = _Places(max(1, max_parallel))
+    hosts = list(targets)
+    slots = _Slots(max(1, max_parallel))
+
+    log.debug("SSH: contacting %d hosts, %d at a time", len(hosts), max_parallel)
 
     def attempt(target: Host) -> Result | UnreachableError:
-        _current.set(places)
+        _current_slots.set(slots)
         try:
             return work(target)
         except UnreachableError as exc:
@@ -181,31 +190,32 @@ def run_on_all(
         except Exception as exc:
             log.exception("host %s: unexpected %s", target.name, type(exc).__name__)
             return UnreachableError(
-                f"its answer cannot be used: {type(exc).__name__}: {exc}",
+                f"cannot process the host's output: {type(exc).__name__}: {exc}",
+                code="ssh-invalid-output",
                 node=target.name,
                 hint="log in by hand, and read what the login shell prints",
                 log="/var/log/salt/master",
             )
 
-    with ThreadPoolExecutor(max_workers=max(1, min(len(chosen), max_parallel + WATCHED))) as pool:
+    names = [host.name for host in hosts]
+    thread_count = min(len(hosts), max_parallel + MAX_EXTRA_THREADS)
+    with ThreadPoolExecutor(max_workers=max(1, thread_count)) as pool:
         try:
-            return dict(
-                zip((target.name for target in chosen), pool.map(attempt, chosen), strict=True)
-            )
+            return dict(zip(names, pool.map(attempt, hosts), strict=True))
         except BaseException:
-            places.close()
+            slots.close()
             raise
 
 
 class TimeBudget:
-    """The seconds that one host has. The time that it waits for a place does not count."""
+    """The seconds that remain for one host. Time spent waiting for a slot does not count."""
 
     def __init__(self, seconds: float) -> None:
         self.left = seconds
 
     @contextmanager
     def spent(self) -> Iterator[None]:
-        """Subtract the time of the enclosed block."""
+        """Charge the duration of this block to the budget."""
         started = time.monotonic()
         try:
             yield
@@ -213,52 +223,55 @@ class TimeBudget:
             self.left = max(0.0, self.left - (time.monotonic() - started))
 
     def at_least(self, seconds: float) -> None:
-        """Raise the remaining time to ``seconds``, to diagnose a host that has used up its time."""
+        """Extend the budget to ``seconds``, so that a host that timed out can be diagnosed."""
         self.left = max(self.left, seconds)
 
 
-def run(arguments: Sequence[str], allowance: TimeBudget, stdin: str = "") -> ProcessResult:
-    """Run a program within a host's allowance; inside ``on_all`` it takes a place."""
-    places = _current.get() or _Places(1)
-    with places.taken() as tick, allowance.spent():
-        return run_program(arguments, stdin, allowance.left, tick)
+def run(arguments: Sequence[str], budget: TimeBudget, stdin: str = "") -> ProcessResult:
+    """Run a program within a host's time budget. Inside ``run_on_all``, wait for a slot first."""
+    slots = _current_slots.get() or _Slots(1)
+    with slots.acquire() as tick, budget.spent():
+        return run_program(arguments, stdin, budget.left, tick)
 
 
-class _Places:
-    """Places for processes that work, and for processes that hang."""
+class _Slots:
+    """Limits the number of concurrent processes, with separate slots for those that hang."""
 
     def __init__(self, max_parallel: int) -> None:
-        self._working = Semaphore(max_parallel)
-        self._hanging = Semaphore(max_parallel)
+        self._regular = Semaphore(max_parallel)
+        self._overflow = Semaphore(max_parallel)
         self._closed = Event()
 
     @contextmanager
-    def taken(self) -> Iterator[Tick]:
-        """Wait for a place, and release it when the block ends.
+    def acquire(self) -> Iterator[Tick]:
+        """Wait for a slot, and hold it for the duration of the block.
 
-        The block calls what it gets about once a second: a hanging process moves to another place.
+        The block must call the yielded function about once a second, so that a hanging process
+        can move to an overflow slot.
         """
-        held = self._working
+        held = self._regular
 
         def tick(elapsed: float) -> bool:
             nonlocal held
-            hangs = elapsed >= HANGS_S and held is self._working
-            if hangs and self._hanging.acquire(blocking=False):
+            is_hanging = elapsed >= HANGS_S and held is self._regular
+            if is_hanging and self._overflow.acquire(blocking=False):
                 held.release()
-                held = self._hanging
+                held = self._overflow
             return not self._closed.is_set()
 
         held.acquire()
         try:
             if self._closed.is_set():
-                raise UnreachableError("was not asked: the run stopped the work on all hosts")
+                raise UnreachableError(
+                    "skipped because the work on all hosts was cancelled", code="ssh-cancelled"
+                )
             yield tick
         finally:
             held.release()
 
     def close(self) -> None:
-        """Prevent new processes; running processes end within about a second."""
+        """Prevent new processes from starting, and stop running ones within about a second."""
         self._closed.set()
 
 
-_current: ContextVar[_Places | None] = ContextVar("places", default=None)
+_current_slots: ContextVar[_Slots | None] = ContextVar("ssh_slots", default=None)

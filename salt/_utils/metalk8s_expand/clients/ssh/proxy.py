@@ -15,7 +15,11 @@ from dataclasses import dataclass
 from tempfile import NamedTemporaryFile
 
 from metalk8s_expand.clients.ssh import host_keys, process
-from metalk8s_expand.clients.ssh.diagnosis import HAS_KEYS, KEYS_SENT, DiagnosedFailure
+from metalk8s_expand.clients.ssh.diagnosis import (
+    KEY_EXCHANGE_FINISHED,
+    KEY_EXCHANGE_STARTED,
+    LoginDiagnosis,
+)
 from metalk8s_expand.clients.ssh.failures import SSHFailure
 from metalk8s_expand.clients.ssh.process import ProcessResult
 
@@ -50,45 +54,52 @@ class TracedLogin:
         return "\n".join([self.result.stderr, *messages])
 
 
-def trace_login(failure: DiagnosedFailure, command: str, stdin: str = "") -> TracedLogin:
+def trace_login(diagnosis: LoginDiagnosis, command: str, stdin: str = "") -> TracedLogin:
     """Run a command on the target with debug logging, within the host's remaining time."""
-    target, allowance = failure.target, failure.allowance
-    openssh = target.openssh("LogLevel=DEBUG", connect_timeout=allowance.left)
+    target = diagnosis.target
+    budget = diagnosis.budget
+    openssh = target.openssh("LogLevel=DEBUG", connect_timeout=budget.left)
     with NamedTemporaryFile(prefix="metalk8s-expand-ssh-") as log:
         arguments = [*openssh, "-E", log.name, "--", target.host, command]
-        result = process.run(arguments, allowance, stdin)
-        return TracedLogin(result, log.read(process.LIMIT).decode(errors="replace"))
+        result = process.run(arguments, budget, stdin)
+        return TracedLogin(result, log.read(process.MAX_OUTPUT_BYTES).decode(errors="replace"))
 
 
-def diagnose(failure: DiagnosedFailure, first: ProcessResult, login: TracedLogin) -> SSHFailure:
+def diagnose(diagnosis: LoginDiagnosis, first: ProcessResult, login: TracedLogin) -> SSHFailure:
     """Return why the login failed. ``first`` is the first attempt, which has no debug log."""
     if not login.reached_sshd:
-        return _diagnose_first_attempt(failure, first) or _describe_proxy_failure(failure, login)
-    return _diagnose_response(failure, first, login)
+        return _diagnose_first_attempt(diagnosis, first) or _describe_proxy_failure(
+            diagnosis, login
+        )
+    return _diagnose_response(diagnosis, first, login)
 
 
 def _diagnose_response(
-    failure: DiagnosedFailure, first: ProcessResult, login: TracedLogin
+    diagnosis: LoginDiagnosis, first: ProcessResult, login: TracedLogin
 ) -> SSHFailure:
     """Return the cause that a direct login to this sshd would have."""
     if HOST_KEY_REJECTED in login.log:
-        return _describe_host_key(failure, login.log)
-    if login.result.returncode is None and KEYS_SENT in login.log and HAS_KEYS not in login.log:
+        return _describe_host_key(diagnosis, login.log)
+    if (
+        login.result.returncode is None
+        and KEY_EXCHANGE_STARTED in login.log
+        and KEY_EXCHANGE_FINISHED not in login.log
+    ):
         return SSHFailure(
-            "key-exchange-time-out", "sshd shows its banner, but the key exchange hangs"
+            "key-exchange-time-out", "sshd sends its banner, but the key exchange hangs"
         )
     if login.result.returncode is None or first.returncode is None:
         return SSHFailure("login-time-out", "sshd responds, but the login does not finish in time")
     if login.authenticated:
-        return failure.describe_session(login.result.returncode)
-    if HAS_KEYS not in login.log:
+        return diagnosis.describe_session(login.result.returncode)
+    if KEY_EXCHANGE_FINISHED not in login.log:
         return SSHFailure(
-            "connection-closed", "sshd shows its banner, but the key exchange is aborted"
+            "connection-closed", "sshd sends its banner, but the key exchange is aborted"
         )
-    return failure.diagnose_key_file() or failure.describe_refused_key()
+    return diagnosis.diagnose_key_file() or diagnosis.describe_refused_key()
 
 
-def _diagnose_first_attempt(failure: DiagnosedFailure, first: ProcessResult) -> SSHFailure | None:
+def _diagnose_first_attempt(diagnosis: LoginDiagnosis, first: ProcessResult) -> SSHFailure | None:
     """Return the cause if the first attempt reached sshd, although the next one did not.
 
     A host may block a client after one failed login, as fail2ban and PerSourcePenalties do.
@@ -98,24 +109,24 @@ def _diagnose_first_attempt(failure: DiagnosedFailure, first: ProcessResult) -> 
     # If a jump host rejects the login, OpenSSH's error about the lost proxy follows that message.
     last_line = first.stderr.strip().rpartition("\n")[2]
     if HOST_KEY_REJECTED in last_line:
-        return _describe_host_key(failure, first.stderr)
+        return _describe_host_key(diagnosis, first.stderr)
     if PERMISSION_DENIED in last_line:
-        return failure.diagnose_key_file() or failure.describe_refused_key()
+        return diagnosis.diagnose_key_file() or diagnosis.describe_refused_key()
     return None
 
 
-def _describe_proxy_failure(failure: DiagnosedFailure, login: TracedLogin) -> SSHFailure:
+def _describe_proxy_failure(diagnosis: LoginDiagnosis, login: TracedLogin) -> SSHFailure:
     outcome = "timed out" if login.result.returncode is None else "failed"
     return SSHFailure(
         "ssh-failed",
-        f"the connection through {failure.proxy} {outcome} before the host's sshd responded",
+        f"the connection through {diagnosis.proxy} {outcome} before the host's sshd responded",
     )
 
 
-def _describe_host_key(failure: DiagnosedFailure, log: str) -> SSHFailure:
+def _describe_host_key(diagnosis: LoginDiagnosis, log: str) -> SSHFailure:
     offered = SERVER_HOST_KEY.search(log)
     kind, fingerprint = offered.groups() if offered else ("", "")
     rejection = host_keys.Rejection(
         kind, fingerprint, changed=HOST_KEY_CHANGED in log, revoked=HOST_KEY_REVOKED in log
     )
-    return host_keys.describe_rejection(failure.config, rejection, failure.allowance)
+    return host_keys.describe_rejection(diagnosis.config, rejection, diagnosis.budget)

@@ -1,6 +1,4 @@
-"""A host as the roster describes it, and the command line of OpenSSH for it: the one that salt-ssh
-would use.
-"""
+"""An SSH target, and the OpenSSH command line that salt-ssh would use for it."""
 
 from __future__ import annotations
 
@@ -8,12 +6,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-# Of these OpenSSH takes the first value, so they win over the roster's. Nothing is asked, and every
-# call logs in for itself and ends: a shared connection of an earlier login would hide that the key
-# is refused today.
-OURS = ("BatchMode=yes", "LogLevel=ERROR", "ControlMaster=no", "ControlPath=none")
+# OpenSSH uses the first value of each option, so these override the roster's. They disable prompts
+# and connection sharing: reusing an earlier connection would hide that the key is now rejected.
+FORCED_OPTIONS = ("BatchMode=yes", "LogLevel=ERROR", "ControlMaster=no", "ControlPath=none")
 # What salt-ssh passes for a roster entry with a key.
-SALT = (
+SALT_SSH_OPTIONS = (
     "KbdInteractiveAuthentication=no",
     "PasswordAuthentication=no",
     "GSSAPIAuthentication=no",
@@ -24,10 +21,7 @@ SALT = (
 
 @dataclass(frozen=True)
 class Target:
-    """A host as the roster describes it; ``options`` are more OpenSSH options, ``Name=value``.
-
-    ``pre_flight`` is the path of the script on the master that salt-ssh runs on the host first.
-    """
+    """The connection settings of a host in the roster."""
 
     name: str
     host: str
@@ -35,12 +29,14 @@ class Target:
     user: str = "root"
     key_path: str = ""
     sudo: bool = False
+    # Additional OpenSSH options, each as ``Name=value``.
     options: tuple[str, ...] = field(default_factory=tuple)
+    # The path, on the master, of a script that salt-ssh runs on the host first.
     pre_flight: str = ""
 
     @classmethod
     def from_roster(cls, name: str, entry: Mapping[str, Any]) -> Target:
-        """A roster entry of Salt."""
+        """Build a target from an entry of a Salt roster."""
         return cls(
             name,
             str(entry["host"]).strip("[]"),
@@ -54,15 +50,15 @@ class Target:
 
     @property
     def place(self) -> str:
-        """For messages."""
+        """The user, host and port, formatted for messages."""
         return f"{self.user}@{self.host} port {self.port}"
 
     def openssh(self, *first: str, connect_timeout: float = 10.0) -> list[str]:
-        """``ssh`` with all options but a command; options in ``first`` override all others."""
+        """Return the ``ssh`` command line up to the host. Options in ``first`` take precedence."""
         options = [
             *first,
-            *OURS,
-            *SALT,
+            *FORCED_OPTIONS,
+            *SALT_SSH_OPTIONS,
             f"ConnectTimeout={max(1, round(connect_timeout))}",
             f"Port={self.port}",
         ]

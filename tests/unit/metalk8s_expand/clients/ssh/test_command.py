@@ -32,12 +32,12 @@ def refused(target: Target, timeout: float = GENEROUS_S) -> UnreachableError:
 
 
 def test_a_command_and_what_it_prints(sshd: Sshd) -> None:
-    answer = run(sshd.target(), ["sh", "-c", "cat; echo 'a  b' >&2; exit 3"], stdin="ä\n")
-    assert (answer.returncode, answer.stdout, answer.stderr) == (3, "ä\n", "a  b\n")
-    assert 0 < answer.elapsed < GENEROUS_S
+    result = run(sshd.target(), ["sh", "-c", "cat; echo 'a  b' >&2; exit 3"], stdin="ä\n")
+    assert (result.returncode, result.stdout, result.stderr) == (3, "ä\n", "a  b\n")
+    assert 0 < result.elapsed < GENEROUS_S
 
 
-def test_much_input(sshd: Sshd) -> None:
+def test_large_input_is_delivered(sshd: Sshd) -> None:
     assert run(sshd.target(), ["wc", "-c"], stdin="x" * 300_000).stdout.strip() == "300000"
 
 
@@ -51,11 +51,11 @@ def test_arguments_arrive_as_they_are(sshd: Sshd) -> None:
     )
 
 
-def test_output_that_is_no_text_is_no_error(sshd: Sshd) -> None:
+def test_binary_output_is_tolerated(sshd: Sshd) -> None:
     assert "\N{REPLACEMENT CHARACTER}" in run(sshd.target(), ["printf", r"\377"]).stdout
 
 
-def test_sudo_never_asks(sshd: Sshd) -> None:
+def test_sudo_never_prompts(sshd: Sshd) -> None:
     sshd.force('echo "$SSH_ORIGINAL_COMMAND"')
     assert run(sshd.target(sudo=True), ["cat", "/a b"]).stdout == "sudo -n -- cat '/a b'\n"
 
@@ -75,7 +75,7 @@ def test_the_key_is_refused(sshd: Sshd, tmp_path: Path) -> None:
     assert "authorized_keys" in str(error.hint)
 
 
-def test_a_silent_host_within_its_deadline(silent_port: int) -> None:
+def test_unresponsive_host_fails_within_timeout(silent_port: int) -> None:
     with (
         # The diagnosis starts `ssh -G`, which must not time out on a busy machine.
         mock.patch.object(command, "DIAGNOSIS_S", GENEROUS_S),
@@ -87,21 +87,21 @@ def test_a_silent_host_within_its_deadline(silent_port: int) -> None:
     # Only one login and one probe wait for the host, each with a short timeout.
     logins = [call for call in run_program.call_args_list if "-G" not in call.args[0]]
     assert [call.args[2] for call in logins] == [1.0]
-    assert [call.args[3] for call in probe_port.call_args_list] == [command.WATCH_S]
+    assert [call.args[3] for call in probe_port.call_args_list] == [command.MIN_PROBE_TIMEOUT_S]
 
 
-def test_a_host_that_logs_in_and_then_stays_silent(sshd: Sshd) -> None:
+def test_command_that_hangs_after_login_times_out(sshd: Sshd) -> None:
     with (
         # The diagnosis connects again, and must not mistake a slow sshd for a silent one.
-        mock.patch.multiple(command, DIAGNOSIS_S=GENEROUS_S, WATCH_S=GENEROUS_S),
+        mock.patch.multiple(command, DIAGNOSIS_S=GENEROUS_S, MIN_PROBE_TIMEOUT_S=GENEROUS_S),
         does_not_hang(),
-        pytest.raises(UnreachableError, match="did not end within 2 s"),
+        pytest.raises(UnreachableError, match="did not finish within 2 s"),
     ):
         # Unlike sleep, this command ends with the connection. It prints only to stderr.
         run(sshd.target(), ["sh", "-c", "while echo >&2; do sleep 1; done"], timeout=2.0)
 
 
-def test_output_without_end(sshd: Sshd) -> None:
+def test_endless_output_is_cut_off(sshd: Sshd) -> None:
     with pytest.raises(UnreachableError) as error:
         run(sshd.target(), ["yes"])
     assert error.value.cause == "output-flood"
@@ -128,3 +128,13 @@ def test_many_hosts_at_a_time_each_with_its_own_outcome(sshd: Sshd, silent_port:
     assert [found[target.name] for target in good] == [0] * 5
     assert isinstance(found["gone"], UnreachableError)
     assert isinstance(found["silent"], UnreachableError)
+
+
+def test_debug_log_shows_attempt_but_not_command_or_input(
+    sshd: Sshd, caplog: pytest.LogCaptureFixture
+) -> None:
+    with caplog.at_level("DEBUG", logger="metalk8s_expand"):
+        run(sshd.target(), ["sh", "-c", "cat # secret-argument"], stdin="secret-input")
+
+    assert f"port {sshd.port}): exit code 0" in caplog.text
+    assert "secret" not in caplog.text

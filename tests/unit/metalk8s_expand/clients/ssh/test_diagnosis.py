@@ -1,4 +1,4 @@
-"""A diagnosis that runs out of time claims nothing; the diagnoses themselves are made for real in tests/integration."""
+"""Edge cases of the SSH diagnosis. tests/integration covers each cause with a real sshd."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from metalk8s_expand.clients.ssh import command
-from metalk8s_expand.clients.ssh.diagnosis import DiagnosedFailure, build_error
+from metalk8s_expand.clients.ssh.diagnosis import LoginDiagnosis, build_error
 from metalk8s_expand.clients.ssh.failures import SSHFailure
 from metalk8s_expand.clients.ssh.process import TimeBudget
 from metalk8s_expand.clients.ssh.target import Target
@@ -17,31 +17,31 @@ from metalk8s_expand.errors import UnreachableError
 from tests.unit.metalk8s_expand.conftest import Sshd
 
 
-def test_without_any_time_nothing_is_claimed(sshd: Sshd) -> None:
-    failure = DiagnosedFailure(sshd.target(), TimeBudget(0.0))
-    failure.network(0.0)
-    assert failure.login().cause == "login-time-out"
+def test_diagnosis_does_not_guess_when_out_of_time(sshd: Sshd) -> None:
+    diagnosis = LoginDiagnosis(sshd.target(), TimeBudget(0.0))
+    diagnosis.diagnose_network(0.0)
+    assert diagnosis.diagnose_login().cause == "login-time-out"
 
 
-def test_a_host_that_is_well_has_no_trouble_but_that_it_works(sshd: Sshd) -> None:
-    failure = DiagnosedFailure(sshd.target(), TimeBudget(30.0))
-    assert failure.network(10.0) is None
-    assert failure.login().cause == "connection-lost"
+def test_healthy_host_is_diagnosed_as_lost_connection(sshd: Sshd) -> None:
+    diagnosis = LoginDiagnosis(sshd.target(), TimeBudget(30.0))
+    assert diagnosis.diagnose_network(10.0) is None
+    assert diagnosis.diagnose_login().cause == "connection-lost"
 
 
-def test_an_error_tells_everything(sshd: Sshd) -> None:
+def test_error_includes_cause_hint_and_output(sshd: Sshd) -> None:
     target = sshd.target(user="me", key_path="/k")
-    found = build_error(
+    error = build_error(
         target,
         SSHFailure("key-file-mode", "open"),
         SSHFailure("no-sudo", "none"),
         output="line 1\nline 2\n",
     )
     assert (
-        found.message == f"SSH to me@127.0.0.1 port {sshd.port}: open; OpenSSH said: line 1; line 2"
+        error.message == f"SSH to me@127.0.0.1 port {sshd.port}: open; OpenSSH said: line 1; line 2"
     )
-    assert (found.cause, found.hint, found.node) == ("key-file-mode", "chmod 600 /k", "w-1")
-    assert str(found.problems[0]).startswith("no-sudo: none; install sudo")
+    assert (error.cause, error.hint, error.node) == ("key-file-mode", "chmod 600 /k", "w-1")
+    assert str(error.problems[0]).startswith("no-sudo: none; install sudo")
 
 
 def test_network_that_drops_large_packets_is_named() -> None:

@@ -1,4 +1,4 @@
-"""Every cause of an SSH failure has a remedy and a row in the documentation."""
+"""Every cause of an SSH failure has a hint and a row in the documentation."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from metalk8s_expand.clients.ssh.failures import HINTS, SSHFailure
 
 
 @pytest.mark.parametrize("cause", HINTS)
-def test_remedy_of_cause_has_no_open_placeholder(cause: str) -> None:
+def test_hint_has_no_unfilled_placeholder(cause: str) -> None:
     remedy = SSHFailure(cause, "x").remedy("h", 23, "me", "/k")
     assert remedy
     assert "{" not in remedy

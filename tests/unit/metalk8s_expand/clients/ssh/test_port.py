@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 import mock
 import pytest
 
-from metalk8s_expand.clients.ssh import diagnosis
+from metalk8s_expand.clients.ssh import port_probe
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import free_port
 
@@ -43,7 +43,7 @@ def speaking() -> Iterator[Listener]:
 
 @pytest.mark.parametrize("words", [b"SSH-2.0-x\r\n", b"Welcome\r\nto this\r\nSSH-2.0-x\r\n"])
 def test_a_banner(speaking: Listener, words: bytes) -> None:
-    assert diagnosis.probe_port("127.0.0.1", speaking(words), "any", GENEROUS_S) is None
+    assert port_probe.probe_port("127.0.0.1", speaking(words), "any", GENEROUS_S) is None
 
 
 @pytest.mark.parametrize(
@@ -56,9 +56,9 @@ def test_a_banner(speaking: Listener, words: bytes) -> None:
 )
 def test_no_banner(speaking: Listener, words: bytes, timeout: float, cause: str) -> None:
     with does_not_hang():
-        trouble = diagnosis.probe_port("127.0.0.1", speaking(words), "any", timeout)
-    assert trouble is not None
-    assert trouble.cause == cause
+        failure = port_probe.probe_port("127.0.0.1", speaking(words), "any", timeout)
+    assert failure is not None
+    assert failure.cause == cause
 
 
 def test_every_address_of_a_name_is_tried(speaking: Listener) -> None:
@@ -67,7 +67,7 @@ def test_every_address_of_a_name_is_tried(speaking: Listener) -> None:
     with mock.patch.object(
         socket, "getaddrinfo", lambda *_: [(family, 1, 6, "", address) for family, address in found]
     ):
-        assert diagnosis.probe_port("two", port, "any", GENEROUS_S) is None
+        assert port_probe.probe_port("two", port, "any", GENEROUS_S) is None
 
 
 def test_failure_that_got_farthest_is_reported(silent_port: int) -> None:
@@ -75,31 +75,31 @@ def test_failure_that_got_farthest_is_reported(silent_port: int) -> None:
     with mock.patch.object(
         socket, "getaddrinfo", lambda *_: [(socket.AF_INET, 1, 6, "", address) for address in found]
     ):
-        trouble = diagnosis.probe_port("two", silent_port, "any", 1)
-        assert trouble is not None
-        assert trouble.cause == "banner-time-out"
+        failure = port_probe.probe_port("two", silent_port, "any", 1)
+        assert failure is not None
+        assert failure.cause == "banner-time-out"
 
 
 def test_the_family_is_that_of_openssh() -> None:
-    trouble = diagnosis.probe_port("127.0.0.1", 22, "inet6", 10)
-    assert trouble is not None
-    assert trouble.cause == "name-does-not-resolve"
+    failure = port_probe.probe_port("127.0.0.1", 22, "inet6", 10)
+    assert failure is not None
+    assert failure.cause == "name-does-not-resolve"
 
 
 @pytest.mark.parametrize("host", ["", "a" * 64 + ".invalid", "ä" * 300])
 def test_invalid_name_does_not_resolve(host: str) -> None:
-    trouble = diagnosis.probe_port(host or "no such name.invalid", 22, "any", GENEROUS_S)
-    assert trouble is not None
-    assert trouble.cause == "name-does-not-resolve"
+    failure = port_probe.probe_port(host or "no such name.invalid", 22, "any", GENEROUS_S)
+    assert failure is not None
+    assert failure.cause == "name-does-not-resolve"
 
 
-def test_a_resolver_that_gives_no_answer() -> None:
+def test_hanging_resolver_times_out() -> None:
     released = threading.Event()
     with (
         mock.patch.object(socket, "getaddrinfo", lambda *_: released.wait(HANG_S) and []),
         does_not_hang(),
     ):
-        trouble = diagnosis.probe_port("host.example", 22, "any", 0.2)
+        failure = port_probe.probe_port("host.example", 22, "any", 0.2)
     released.set()
-    assert trouble is not None
-    assert "does not answer" in trouble.found
+    assert failure is not None
+    assert "timed out" in failure.found

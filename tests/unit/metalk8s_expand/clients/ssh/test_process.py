@@ -18,8 +18,8 @@ def shell(script: str, stdin: str = "", timeout: float = GENEROUS_S) -> process.
 
 
 def test_input_output_and_exit_code() -> None:
-    ended = shell("cat; echo no >&2; exit 7", "yes\n")
-    assert (ended.returncode, ended.stdout, ended.stderr, ended.flooded) == (
+    result = shell("cat; echo no >&2; exit 7", "yes\n")
+    assert (result.returncode, result.stdout, result.stderr, result.flooded) == (
         7,
         "yes\n",
         "no\n",
@@ -27,7 +27,7 @@ def test_input_output_and_exit_code() -> None:
     )
 
 
-def test_without_input_there_is_none() -> None:
+def test_stdin_is_empty_by_default() -> None:
     assert shell("cat").stdout == ""
 
 
@@ -39,7 +39,7 @@ def test_input_that_is_refused() -> None:
     assert shell("exec <&-; exit 0", "x" * 1_000_000).returncode == 0
 
 
-def test_the_deadline_takes_all_that_it_started(tmp_path: Path) -> None:
+def test_timeout_kills_child_processes_too(tmp_path: Path) -> None:
     pid_file = tmp_path / "pid"
     pid_file.touch()
     # The deadline passes as soon as the shell has started its child.
@@ -49,10 +49,10 @@ def test_the_deadline_takes_all_that_it_started(tmp_path: Path) -> None:
         mock.patch.object(process, "TICK_S", 0.05),
         does_not_hang(),
     ):
-        ended = shell(f"sleep {HANG_S} & echo $! >{pid_file}; wait", timeout=GENEROUS_S)
-    assert ended.returncode is None
+        result = shell(f"sleep {HANG_S} & echo $! >{pid_file}; wait", timeout=GENEROUS_S)
+    assert result.returncode is None
     child = Path("/proc", pid_file.read_text().strip())
-    eventually("the child has ended", lambda: not child.exists())
+    eventually("the child has result", lambda: not child.exists())
 
 
 def test_a_process_that_closes_its_output_and_stays() -> None:
@@ -60,29 +60,31 @@ def test_a_process_that_closes_its_output_and_stays() -> None:
         assert shell(f"exec >&- 2>&-; sleep {HANG_S}", timeout=0.5).returncode is None
 
 
-def test_a_flood() -> None:
+def test_excessive_output_kills_process() -> None:
     with mock.patch.object(process, "TICK_S", 0.05):
-        ended = shell("yes")
-    assert (ended.returncode, ended.flooded) == (None, True)
-    assert len(ended.stdout) == process.LIMIT
+        result = shell("yes")
+    assert (result.returncode, result.flooded) == (None, True)
+    assert len(result.stdout) == process.MAX_OUTPUT_BYTES
 
 
 @mock.patch.object(process, "TICK_S", 0.05)
-def test_a_flood_that_pauses() -> None:
+def test_excessive_output_is_detected_while_process_sleeps() -> None:
     with does_not_hang():
-        ended = shell(f"head -c {process.LIMIT} /dev/zero; sleep {HANG_S}", timeout=HANG_S)
-        assert (ended.returncode, ended.flooded) == (None, True)
+        result = shell(
+            f"head -c {process.MAX_OUTPUT_BYTES} /dev/zero; sleep {HANG_S}", timeout=HANG_S
+        )
+        assert (result.returncode, result.flooded) == (None, True)
 
 
 def test_log_of_a_program_may_be_larger_than_its_output(tmp_path: Path) -> None:
     log = tmp_path / "proxy.log"
     with log.open("wb") as file:
-        file.truncate(2 * process.LIMIT)
+        file.truncate(2 * process.MAX_OUTPUT_BYTES)
     assert shell(f"echo line >>{log}").returncode == 0
-    assert log.stat().st_size == 2 * process.LIMIT + len("line\n")
+    assert log.stat().st_size == 2 * process.MAX_OUTPUT_BYTES + len("line\n")
 
 
-def test_a_master_without_room_for_the_files() -> None:
+def test_full_temporary_directory_is_reported() -> None:
     def full() -> IO[bytes]:
         return Path("/dev/full").open("r+b")
 
@@ -96,7 +98,7 @@ def test_a_master_without_room_for_the_files() -> None:
     )
 
 
-def test_a_program_that_is_not_there() -> None:
+def test_missing_program_raises() -> None:
     with pytest.raises(FileNotFoundError):
         process.run_program(["/no/such/program"])
 

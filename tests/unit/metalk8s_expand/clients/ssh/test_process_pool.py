@@ -56,7 +56,7 @@ def most_at_a_time(directory: Path, count: int, max_parallel: int, expected: int
 
 @pytest.mark.parametrize("max_parallel", [1, 3])
 def test_processes_stay_within_max_parallel(tmp_path: Path, max_parallel: int) -> None:
-    # A slow process must not count as hanging, which would free its place.
+    # A slow process must not count as hanging, which would free its slot.
     with mock.patch.object(process, "HANGS_S", HANG_S):
         most = most_at_a_time(tmp_path, 3 * max_parallel, max_parallel, expected=max_parallel)
     assert most == max_parallel
@@ -78,18 +78,18 @@ def test_an_unreachable_host_is_a_result() -> None:
     assert isinstance(run_on_all(hosts(1), work)["w-0"], UnreachableError)
 
 
-def test_unexpected_answer_is_the_failure_of_its_host() -> None:
+def test_unexpected_exception_fails_only_its_host() -> None:
     def work(host: Host) -> int:
         return int("9" * 5000) if host.name == "w-1" else 1
 
     found = run_on_all(hosts(3), work)
     error = found.pop("w-1")
     assert isinstance(error, UnreachableError)
-    assert (error.node, "its answer cannot be used" in error.message) == ("w-1", True)
+    assert (error.node, error.code) == ("w-1", "ssh-invalid-output")
     assert found == {"w-0": 1, "w-2": 1}
 
 
-def test_error_of_the_master_ends_the_whole() -> None:
+def test_error_on_master_cancels_all_hosts() -> None:
     begun: list[str] = []
 
     def work(host: Host) -> None:
@@ -102,8 +102,8 @@ def test_error_of_the_master_ends_the_whole() -> None:
         run_on_all(hosts(6), work, max_parallel=2)
 
 
-def test_hanging_processes_step_aside(tmp_path: Path) -> None:
-    """Two processes take both places and hang until all other hosts are done."""
+def test_hanging_processes_move_to_overflow_slots(tmp_path: Path) -> None:
+    """Two processes take both slots and hang until all other hosts are done."""
     stuck = [Host("stuck-1", hangs=True), Host("stuck-2", hangs=True)]
     healthy = hosts(6)
     released = tmp_path / "released"
@@ -113,7 +113,7 @@ def test_hanging_processes_step_aside(tmp_path: Path) -> None:
         if host.hangs:
             script = f"touch {tmp_path / host.name}; until [ -e {released} ]; do sleep 0.05; done"
             return run(["sh", "-c", script], TimeBudget(GENEROUS_S)).returncode
-        eventually("both places are taken", lambda: len(list(tmp_path.glob("stuck-*"))) == 2)
+        eventually("both slots are taken", lambda: len(list(tmp_path.glob("stuck-*"))) == 2)
         result = run(["true"], TimeBudget(GENEROUS_S))
         all_done.wait(GENEROUS_S)
         return result.returncode
@@ -126,7 +126,7 @@ def test_hanging_processes_step_aside(tmp_path: Path) -> None:
     assert list(exit_codes.values()) == [0] * 8
 
 
-def test_no_more_of_them_than_those_that_work(tmp_path: Path) -> None:
+def test_overflow_slots_are_limited(tmp_path: Path) -> None:
     with (
         mock.patch.object(process, "TICK_S", 0.02),
         mock.patch.object(process, "HANGS_S", 0.05),
@@ -134,19 +134,19 @@ def test_no_more_of_them_than_those_that_work(tmp_path: Path) -> None:
         assert most_at_a_time(tmp_path, 8, max_parallel=2, expected=4) == 4
 
 
-def test_waiting_for_a_place_is_not_counted(clock: FakeClock) -> None:
+def test_waiting_for_slot_does_not_use_budget(clock: FakeClock) -> None:
     all_started = threading.Barrier(4)
 
     def run_for_five_seconds(*_: object) -> None:
-        # Let the other threads begin to wait for the place.
+        # Let the other threads begin to wait for the slot.
         time.sleep(0.05)
         clock.sleep(5)
 
     def work(host: Host) -> float:
-        allowance = TimeBudget(20)
+        budget = TimeBudget(20)
         all_started.wait(GENEROUS_S)
-        run(["program"], allowance)
-        return allowance.left
+        run(["program"], budget)
+        return budget.left
 
     with (
         mock.patch.object(process, "time", clock),
@@ -156,16 +156,16 @@ def test_waiting_for_a_place_is_not_counted(clock: FakeClock) -> None:
     assert list(seconds_left.values()) == [15] * 4
 
 
-def test_the_allowance_is_spent_and_extended() -> None:
-    allowance = TimeBudget(0.1)
-    with allowance.spent():
+def test_budget_is_spent_and_extended() -> None:
+    budget = TimeBudget(0.1)
+    with budget.spent():
         time.sleep(0.2)
-    assert allowance.left == 0
-    allowance.at_least(2)
-    assert allowance.left == 2
-    allowance.at_least(1)
-    assert allowance.left == 2
+    assert budget.left == 0
+    budget.at_least(2)
+    assert budget.left == 2
+    budget.at_least(1)
+    assert budget.left == 2
 
 
-def test_alone_there_is_nothing_to_wait_for() -> None:
+def test_run_outside_pool_needs_no_slot() -> None:
     assert run(["echo", "x"], TimeBudget(GENEROUS_S)).stdout == "x\n"

@@ -55,7 +55,7 @@ def test_python_is_the_one_of_the_platform_when_python3_is_missing_or_older(
         if platform:
             executable(tmp_path / "platform-python", platform)
         done = subprocess.run(
-            ["/bin/sh", "-c", command.shell_script(sudo=False), "sh", '{"a": "b c"}'],
+            ["/bin/sh", "-c", command.build_python_launcher(sudo=False), "sh", '{"a": "b c"}'],
             capture_output=True,
             text=True,
             env={"PATH": str(tmp_path / "bin")},
@@ -69,7 +69,7 @@ def test_sudo_runs_python_only(tmp_path: Path) -> None:
     """As in salt-ssh, so that sudoers may permit Python and nothing else."""
     executable(tmp_path / "sudo", '#!/bin/sh\necho "sudo $@"\n')
     done = subprocess.run(
-        ["/bin/sh", "-c", command.shell_script(sudo=True), "sh", "argument"],
+        ["/bin/sh", "-c", command.build_python_launcher(sudo=True), "sh", "argument"],
         capture_output=True,
         text=True,
         env={"PATH": f"{tmp_path}:{os.defpath}"},
@@ -81,7 +81,7 @@ def test_sudo_runs_python_only(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("sudo", [False, True])
 def test_every_login_shell_passes_the_line_on(sudo: bool) -> None:
-    assert not set("'!\n\\") & set(command.shell_script(sudo))
+    assert not set("'!\n\\") & set(command.build_python_launcher(sudo))
 
 
 @pytest.mark.parametrize("python", interpreters())

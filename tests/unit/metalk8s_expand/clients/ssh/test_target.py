@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.clients.ssh.target import OURS, Target
+from metalk8s_expand.clients.ssh.target import FORCED_OPTIONS, Target
 
 ENTRY = {"host": "h", "port": 23, "user": "me", "priv": "/k", "sudo": True, "ssh_options": ["A=b"]}
 
@@ -49,7 +49,7 @@ def test_the_options_are_those_of_salt_ssh() -> None:
     assert set(of_salt_ssh(ENTRY)) <= set(ours)
     # Salt 3006 does not ask whether the host is still alive.
     assert set(ours) - set(of_salt_ssh(ENTRY)) <= {
-        *OURS,
+        *FORCED_OPTIONS,
         "ServerAliveInterval=60",
         "ServerAliveCountMax=3",
     }

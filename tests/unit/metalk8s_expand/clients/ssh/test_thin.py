@@ -8,18 +8,20 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.ssh import thin
-from metalk8s_expand.clients.ssh.thin import Demand
+from metalk8s_expand.clients.ssh.thin import PythonRequirement
 
 
-def test_the_demands_are_those_of_the_installed_salt() -> None:
+def test_requirements_come_from_installed_salt() -> None:
     from importlib import metadata
 
     import salt.version
 
-    demands = {demand.name.lower(): demand for demand in thin.demands()}
-    assert demands["salt"].version == salt.version.__version__
-    assert demands["salt"].requires == metadata.metadata("salt")["Requires-Python"]
-    assert {"jinja2", "pyyaml", "msgpack"} <= set(demands)
+    requirements = {
+        requirement.name.lower(): requirement for requirement in thin.read_python_requirements()
+    }
+    assert requirements["salt"].version == salt.version.__version__
+    assert requirements["salt"].requires == metadata.metadata("salt")["Requires-Python"]
+    assert {"jinja2", "pyyaml", "msgpack"} <= set(requirements)
 
 
 def test_a_python_as_new_as_the_masters_is_fine() -> None:
@@ -29,24 +31,24 @@ def test_a_python_as_new_as_the_masters_is_fine() -> None:
 
 @pytest.mark.parametrize("python", [(2, 7, 18), (3, 6, 8), (3, 7, 17)])
 def test_a_python_that_salt_does_not_support(python: tuple[int, ...]) -> None:
-    assert "salt" in {demand.name for demand in thin.find_unsupported_libraries(python)}
+    assert "salt" in {requirement.name for requirement in thin.find_unsupported_libraries(python)}
 
 
-def test_the_strictest_demand_decides() -> None:
-    demands = (
-        Demand("salt", "3007.8", ">=3.8"),
-        Demand("tornado", "6", ">= 3.9"),
-        Demand("odd", "1", ">=3.6,!=3.8.1"),
+def test_strictest_requirement_decides() -> None:
+    requirements = (
+        PythonRequirement("salt", "3007.8", ">=3.8"),
+        PythonRequirement("tornado", "6", ">= 3.9"),
+        PythonRequirement("odd", "1", ">=3.6,!=3.8.1"),
     )
     with (
-        mock.patch.object(thin, "demands", return_value=demands),
+        mock.patch.object(thin, "read_python_requirements", return_value=requirements),
         mock.patch.object(sys, "version_info", (3, 13, 0)),
     ):
-        assert [demand.name for demand in thin.find_unsupported_libraries((3, 8, 1))] == [
+        assert [requirement.name for requirement in thin.find_unsupported_libraries((3, 8, 1))] == [
             "tornado",
             "odd",
         ]
-        assert [str(demand) for demand in thin.find_unsupported_libraries((3, 7, 0))] == [
+        assert [str(requirement) for requirement in thin.find_unsupported_libraries((3, 7, 0))] == [
             "salt 3007.8 (>=3.8)",
             "tornado 6 (>= 3.9)",
         ]
@@ -55,6 +57,6 @@ def test_the_strictest_demand_decides() -> None:
 
 
 def test_without_metadata_any_python_3_will_do() -> None:
-    with mock.patch.object(thin, "demands", return_value=()):
+    with mock.patch.object(thin, "read_python_requirements", return_value=()):
         assert thin.find_unsupported_libraries((3, 4, 0)) == []
         assert thin.find_minimum_python() == (3, 0)
