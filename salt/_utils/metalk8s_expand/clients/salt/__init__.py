@@ -1,4 +1,1 @@
-"""Salt itself: pillar, minion keys, minions, orchestrations, jobs, events, cache.
-
-Runs on the Salt master.
-"""
+"""Clients for the Salt master: pillar, minion keys, minions, orchestrations, jobs and events."""

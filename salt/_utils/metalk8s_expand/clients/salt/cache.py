@@ -1,4 +1,4 @@
-"""Files below the master's cache directory: reports, plans and the host keys of declarations."""
+"""Store reports, plans and declared host keys in the master's cache directory."""
 
 from __future__ import annotations
 
@@ -21,32 +21,32 @@ from metalk8s_expand.clients.salt.master import read_extension_options
 log = logging.getLogger(__name__)
 
 
-NAME = "metalk8s_expand"
-# A later run compares its facts with a stored plan. A plan of thousands of nodes has some
-# megabytes, so the number is limited.
-KEPT_PLANS = 10
-# Events cause runs too, and the report of a fleet has megabytes.
-KEPT_REPORTS = 200
-# A report of more characters is compressed: that of a thousand nodes has four megabytes of steps.
-READABLE_REPORT = 1_000_000
-# A page can be made again from its report, and has up to two megabytes.
+DIRECTORY_NAME = "metalk8s_expand"
+# Plans are stored so that a later run can compare itself with one. With thousands of nodes, each
+# takes several megabytes.
+MAX_STORED_PLANS = 10
+# Reports accumulate because events also trigger runs, and a large cluster's take megabytes each.
+DEFAULT_MAX_STORED_REPORTS = 200
+# Longer reports are compressed. The steps of a thousand nodes take four megabytes.
+MAX_UNCOMPRESSED_REPORT_LENGTH = 1_000_000
+# An HTML report takes up to two megabytes, and can be regenerated from the JSON report.
 KEPT_PAGES = 50
 
 
 def locate_directory(opts: Mapping[str, Any]) -> Path:
-    """Return the path of the directory, which may not exist yet."""
-    return Path(str(opts["cachedir"])) / NAME
+    """Return the path of this extension's cache directory, which may not exist yet."""
+    return Path(str(opts["cachedir"])) / DIRECTORY_NAME
 
 
 def ensure_directory(opts: Mapping[str, Any]) -> Path:
-    """Create the directory, readable by its user only, and return it."""
+    """Create the cache directory, accessible only to its owner, and return its path."""
     folder = locate_directory(opts)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     return folder
 
 
 class CompiledTemplates(jinja2.BytecodeCache):
-    """Jinja's compiled templates. A run that changes nothing spends a tenth of its time on one."""
+    """Caches compiled Jinja templates. Compiling takes a tenth of a run that changes nothing."""
 
     def __init__(self, opts: Mapping[str, Any]) -> None:
         self._opts = opts
@@ -63,45 +63,45 @@ class CompiledTemplates(jinja2.BytecodeCache):
 
 
 def save_report(opts: Mapping[str, Any], report: Mapping[str, Any]) -> Path:
-    """Store a report as JSON, keep the newest reports, and return its path."""
+    """Store a report as JSON, prune the oldest reports, and return its path."""
     text = json.dumps(report, separators=(",", ":"), sort_keys=True, default=str)
     file = ensure_directory(opts) / f"report-{report['id']}.json"
-    if len(text) > READABLE_REPORT:
-        kept = _write(file.with_name(f"{file.name}.gz"), gzip.compress(text.encode()))
+    if len(text) > MAX_UNCOMPRESSED_REPORT_LENGTH:
+        path = _write(file.with_name(f"{file.name}.gz"), gzip.compress(text.encode()))
     else:
-        kept = _write(file, text)
-    for old in list_reports(opts)[: -_kept_reports(opts)]:
-        if old != kept:
+        path = _write(file, text)
+    for old in list_reports(opts)[: -_read_report_retention(opts)]:
+        if old != path:
             old.unlink(missing_ok=True)
-    return kept
+    return path
 
 
-def _kept_reports(opts: Mapping[str, Any]) -> int:
-    """Return the number in the master's configuration. A wrong one is no reason to lose reports."""
-    number = read_extension_options(opts).get("keep_reports", KEPT_REPORTS)
+def _read_report_retention(opts: Mapping[str, Any]) -> int:
+    """Return how many reports to keep. An invalid option falls back to the default."""
+    number = read_extension_options(opts).get("keep_reports", DEFAULT_MAX_STORED_REPORTS)
     if isinstance(number, int) and not isinstance(number, bool) and number > 0:
         return number
     log.warning(
-        "metalk8s_expand:keep_reports of the master's configuration is %r: write a number of at"
+        "metalk8s_expand:keep_reports in the master's configuration is %r: write a number of at"
         " least 1; until then %d reports are kept",
         number,
-        KEPT_REPORTS,
+        DEFAULT_MAX_STORED_REPORTS,
     )
-    return KEPT_REPORTS
+    return DEFAULT_MAX_STORED_REPORTS
 
 
 def locate_html_report(opts: Mapping[str, Any], run: str) -> Path:
-    """Return the path of the page of a run, which may not exist."""
+    """Return the path of a run's HTML report, which may not exist."""
     return locate_directory(opts) / f"report-{run}.html"
 
 
 def save_html_report(opts: Mapping[str, Any], run: str, page: str) -> Path:
-    """Store the page of a run beside its report, keep the newest pages, and return its path."""
-    kept = _write(ensure_directory(opts) / locate_html_report(opts, run).name, page)
+    """Store a run's HTML report, prune the oldest HTML reports, and return its path."""
+    path = _write(ensure_directory(opts) / locate_html_report(opts, run).name, page)
     for old in sorted(ensure_directory(opts).glob("report-*.html"))[:-KEPT_PAGES]:
-        if old != kept:
+        if old != path:
             old.unlink(missing_ok=True)
-    return kept
+    return path
 
 
 def list_reports(opts: Mapping[str, Any]) -> list[Path]:
@@ -110,25 +110,27 @@ def list_reports(opts: Mapping[str, Any]) -> list[Path]:
 
 
 def index_reports(opts: Mapping[str, Any]) -> dict[str, Path]:
-    """Return the stored reports by the ID of their run, oldest first."""
-    return {
-        path.name.partition(".")[0].removeprefix("report-"): path for path in list_reports(opts)
-    }
+    """Return the stored reports by run ID, oldest first."""
+    reports = {}
+    for path in list_reports(opts):
+        run_id = path.name.partition(".")[0].removeprefix("report-")
+        reports[run_id] = path
+    return reports
 
 
 def load_report(path: Path) -> dict[str, Any] | None:
-    """Return a stored report, or None if it is not readable."""
+    """Return a stored report, or None if it is unreadable."""
     try:
-        stored = path.read_bytes()
-        report = json.loads(gzip.decompress(stored) if path.suffix == ".gz" else stored)
+        content = path.read_bytes()
+        report = json.loads(gzip.decompress(content) if path.suffix == ".gz" else content)
     except (OSError, ValueError, EOFError, zlib.error):
         return None
     return report if isinstance(report, dict) else None
 
 
 def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any]) -> Path:
-    """Store a plan under its digest, keep the newest ``KEPT_PLANS`` plans, and return its path."""
-    kept = _write(
+    """Store a plan under its digest, prune the oldest plans, and return its path."""
+    path = _write(
         ensure_directory(opts) / f"plan-{plan['digest']}.json",
         json.dumps(plan, sort_keys=True, default=str),
     )
@@ -137,27 +139,24 @@ def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any]) -> Path:
         key=lambda file: file.stat().st_mtime,
         reverse=True,
     )
-    for old in newest[KEPT_PLANS:]:
+    for old in newest[MAX_STORED_PLANS:]:
         old.unlink(missing_ok=True)
-    return kept
+    return path
 
 
 def load_plan(opts: Mapping[str, Any], digest: str) -> dict[str, Any] | None:
-    """Return the plan whose digest begins with this.
-
-    Return None when no stored plan matches or several do.
-    """
+    """Return the stored plan whose digest has this prefix, or None unless exactly one matches."""
     if not digest.isalnum():
         return None
     matches = list(ensure_directory(opts).glob(f"plan-{digest}*.json"))
-    # A file that cannot be read is as none: the digest then decides.
+    # An unreadable plan counts as missing. The caller can still compare the digest alone.
     return load_report(matches[0]) if len(matches) == 1 else None
 
 
 def locate_configuration_directory(opts: Mapping[str, Any]) -> Path:
-    """Return the project's directory beside the master's configuration, which survives a restart.
+    """Create and return our private directory next to the master's configuration.
 
-    Creates it, for its user only.
+    Unlike the cache, it survives a restart.
     """
     directory = Path(opts.get("conf_file") or "/etc/salt/master").parent / "metalk8s-expand"
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -165,7 +164,7 @@ def locate_configuration_directory(opts: Mapping[str, Any]) -> Path:
 
 
 def store_file(folder: str, name: str, text: str) -> str:
-    """Return the path of the file ``name`` in a folder; write it only when its text differs."""
+    """Write a file unless it already has this text, and return its path."""
     file = Path(folder) / name
     if not file.is_file() or file.read_text(encoding="utf-8") != text:
         # ``parents=True`` ignores the mode for parent directories, so each is created by itself.
@@ -177,13 +176,14 @@ def store_file(folder: str, name: str, text: str) -> str:
 
 def _write(target: Path, content: str | bytes) -> Path:
     """Write a file atomically: other processes may read it at the same time."""
-    handle, written = tempfile.mkstemp(prefix=".", dir=target.parent)
+    descriptor, temporary = tempfile.mkstemp(prefix=".", dir=target.parent)
     try:
-        with os.fdopen(handle, "wb") as stream:
+        with os.fdopen(descriptor, "wb") as stream:
             stream.write(content.encode() if isinstance(content, str) else content)
-        os.replace(written, target)
+        os.replace(temporary, target)
     except OSError:
-        # The part would take the last room of a full disk, and no later run deletes it.
-        Path(written).unlink(missing_ok=True)
+        # A partial file would use up the last free space, and no later run would delete it.
+        Path(temporary).unlink(missing_ok=True)
         raise
+    log.debug("wrote %s", target)
     return target

@@ -1,7 +1,8 @@
-"""What the Salt master has room for: deployments at a time, and connected minions."""
+"""Estimate how many concurrent deployments and connected minions the Salt master can handle."""
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,105 +11,106 @@ from typing import Any
 
 from metalk8s_expand.console.formatting import format_count
 
-# Salt's defaults if the options are not set.
-SALTS_THREADS = 5
-SALTS_FILES = 100_000
-# A deployment is a process of its own on the master, with its loaded modules. Half of the memory is
-# for them; the rest is for the master, etcd and API server of the same host.
-DEPLOYMENT_MB = 100
-SHARE = 0.5
-# MetalK8s's deployment of a node takes two minutes, and 24 CPU seconds of the master's host. More
-# at a time would not be faster, and minions would wait for the master until they give up.
-DEPLOYMENTS_OF_CORE = 5
-# Each minion keeps a connection for jobs and one for requests. The rest is for files and workers.
-FILES_OF_MINION = 2
-OTHER_FILES = 1_000
-_MEMORY = re.compile(r"^MemTotal:\s+(\d+) kB", re.MULTILINE)
-_CORE = re.compile(r"^processor\b", re.MULTILINE)
-_OPEN_FILES = re.compile(r"^Max open files\s+\S+\s+(\d+)", re.MULTILINE)
+# Salt's defaults.
+DEFAULT_WORKER_THREADS = 5
+DEFAULT_MAX_OPEN_FILES = 100_000
+# Each deployment is a separate process on the master, with its own loaded modules.
+MEMORY_PER_DEPLOYMENT_MB = 100
+# The rest of the memory is left for the master, etcd and the API server on the same host.
+DEPLOYMENT_MEMORY_SHARE = 0.5
+# MetalK8s takes two minutes to deploy a node, and uses 24 CPU seconds on the master's host. More
+# concurrent deployments would be no faster, and minions would time out waiting for the master.
+DEPLOYMENTS_PER_CORE = 5
+# Each minion keeps one connection for jobs and one for requests.
+OPEN_FILES_PER_MINION = 2
+# For regular files and the master's workers.
+RESERVED_OPEN_FILES = 1_000
+_HARD_OPEN_FILE_LIMIT = re.compile(r"^Max open files\s+\S+\s+(\d+)", re.MULTILINE)
 
 
 @dataclass(frozen=True)
 class Limit:
-    """The most nodes that the master can deploy at a time, why, and what would allow more."""
+    """A limit on the number of concurrent deployments."""
 
+    # The maximum number of deployments.
     most: int
+    # Which resource of the master imposes the limit.
     reason: str
+    # How the operator can raise it.
     remedy: str
 
 
-def find_deployment_limit(
-    opts: Mapping[str, Any], wanted: int, proc: str = "/proc"
-) -> Limit | None:
-    """Return what prevents that many deployments at a time, or None.
+def find_deployment_limit(opts: Mapping[str, Any], desired: int) -> Limit | None:
+    """Return the tightest limit if it is below ``desired`` concurrent deployments, or None."""
+    import psutil
 
-    A minion's request for a signature needs two of the master's workers:
-    https://github.com/saltstack/salt/issues/27421.
-    """
-    threads = int(opts.get("worker_threads", SALTS_THREADS))
     limits = [
-        Limit(
-            max(1, threads - 1),
-            f"it has worker_threads: {threads}, and if more nodes request a certificate at the same"
-            " time, it blocks for a minute",
-            f"set worker_threads to {wanted + 1} or more, and restart it",
-        )
+        _compute_worker_limit(int(opts.get("worker_threads", DEFAULT_WORKER_THREADS)), desired),
+        _compute_memory_limit(psutil.virtual_memory().total // 2**20, desired),
     ]
-    memory = _number(_MEMORY, Path(proc) / "meminfo")
-    if memory is not None:
-        megabytes = memory // 1024
-        limits.append(
-            Limit(
-                max(1, int(megabytes * SHARE) // DEPLOYMENT_MB),
-                f"its host has {megabytes} MB of memory, and each deployment needs about"
-                f" {DEPLOYMENT_MB} MB of half of it",
-                # The kernel keeps a part of the installed memory for itself.
-                f"give it more, until free -m shows {int(wanted * DEPLOYMENT_MB / SHARE)}",
-            )
-        )
-    cores = len(_CORE.findall(_text(Path(proc) / "cpuinfo")))
-    if cores:
-        limits.append(
-            Limit(
-                cores * DEPLOYMENTS_OF_CORE,
-                f"its host has {format_count(cores, 'CPU core')}, and {DEPLOYMENTS_OF_CORE}"
-                " deployments"
-                " keep one busy",
-                f"give it {-(-wanted // DEPLOYMENTS_OF_CORE)}",
-            )
-        )
-    lowest = min(limits, key=lambda limit: limit.most)
-    return lowest if lowest.most < wanted else None
+    if cores := psutil.cpu_count():
+        limits.append(_compute_cpu_limit(cores, desired))
+    tightest = min(limits, key=lambda limit: limit.most)
+    return tightest if tightest.most < desired else None
+
+
+def _compute_worker_limit(threads: int, desired: int) -> Limit:
+    # A minion's signing request occupies two of the master's workers:
+    # https://github.com/saltstack/salt/issues/27421
+    return Limit(
+        max(1, threads - 1),
+        f"it has worker_threads: {threads}, and if more nodes request a certificate at the same"
+        " time, it blocks for a minute",
+        f"set worker_threads to {desired + 1} or more, and restart it",
+    )
+
+
+def _compute_memory_limit(total_mb: int, desired: int) -> Limit:
+    available_mb = int(total_mb * DEPLOYMENT_MEMORY_SHARE)
+    required_mb = int(desired * MEMORY_PER_DEPLOYMENT_MB / DEPLOYMENT_MEMORY_SHARE)
+    return Limit(
+        max(1, available_mb // MEMORY_PER_DEPLOYMENT_MB),
+        f"its host has {total_mb} MB of memory, and each deployment needs about"
+        f" {MEMORY_PER_DEPLOYMENT_MB} MB, with half of the memory reserved for other services",
+        # The hint refers to free -m because the kernel reserves part of the installed memory.
+        f"add memory until free -m shows a total of {required_mb}",
+    )
+
+
+def _compute_cpu_limit(cores: int, desired: int) -> Limit:
+    return Limit(
+        cores * DEPLOYMENTS_PER_CORE,
+        f"its host has {format_count(cores, 'CPU core')}, and {DEPLOYMENTS_PER_CORE} deployments"
+        " keep one busy",
+        f"give it {math.ceil(desired / DEPLOYMENTS_PER_CORE)} CPU cores",
+    )
 
 
 def find_open_file_problems(
     opts: Mapping[str, Any], minions: int, proc: str = "/proc"
 ) -> list[str]:
-    """Return a problem if the master may not open a file for each connection of its minions."""
-    most = int(opts.get("max_open_files", SALTS_FILES))
-    try:
-        master = int(Path(str(opts["pidfile"])).read_text(encoding="ascii"))
-    except (KeyError, OSError, ValueError):
-        master = 0
-    allowed = _number(_OPEN_FILES, Path(proc) / str(master) / "limits")
-    needed = minions * FILES_OF_MINION + OTHER_FILES
-    if min(most, allowed or most) >= needed:
+    """Return a problem if the master's open file limit is too low for this many minions."""
+    limit = int(opts.get("max_open_files", DEFAULT_MAX_OPEN_FILES))
+    if hard_limit := _read_hard_open_file_limit(opts, proc):
+        limit = min(limit, hard_limit)
+    required = minions * OPEN_FILES_PER_MINION + RESERVED_OPEN_FILES
+    if limit >= required:
         return []
     return [
-        f"{minions} minions need {needed} open files of the master, and it may open"
-        f" {min(most, allowed or most)}: raise max_open_files in its configuration, and LimitNOFILE"
-        " of its service"
+        f"the master needs {required} open files for {minions} minions, but its limit is {limit}:"
+        " raise max_open_files in its configuration, and LimitNOFILE of its service"
     ]
 
 
-def _number(pattern: re.Pattern[str], file: Path) -> int | None:
-    found = pattern.search(_text(file))
-    return int(found[1]) if found else None
+def _read_hard_open_file_limit(opts: Mapping[str, Any], proc: str) -> int | None:
+    """Return the limit of the running master, or None if it is unknown.
 
-
-def _text(file: Path) -> str:
-    """Return the text of a file, which is empty if it cannot be read."""
+    Any user can read this file, whereas psutil's ``rlimit`` needs privileges over the process.
+    """
     try:
-        return file.read_text(encoding="ascii", errors="replace")
-    except OSError:
-        return ""
+        pid = int(Path(str(opts["pidfile"])).read_text(encoding="ascii"))
+        limits = Path(proc, str(pid), "limits").read_text(encoding="ascii", errors="replace")
+    except (KeyError, OSError, ValueError):
+        return None
+    match = _HARD_OPEN_FILE_LIMIT.search(limits)
+    return int(match[1]) if match else None

@@ -1,6 +1,7 @@
-"""The files that the master's file server serves through all configured backends.
+"""Read files from the master's file server, across all configured backends.
 
-The lookup is that of ``state.orchestrate``, so an orchestration finds the same files.
+Files are looked up the same way as by ``state.orchestrate``, so an orchestration sees the same
+ones.
 """
 
 from __future__ import annotations
@@ -15,65 +16,68 @@ from metalk8s_expand.errors import UnreachableError
 
 
 class FileServer:
-    """The files of one master. The master updates backends such as Git; this class does not."""
+    """A read-only view of the file server. Updating backends such as Git is left to the master.
+
+    Every method raises UnreachableError if a backend fails.
+    """
 
     def __init__(self, opts: Mapping[str, Any]) -> None:
         self._opts = opts
-        self._known: dict[tuple[str, str], bool] = {}
+        self._has_sls_cache: dict[tuple[str, str], bool] = {}
 
     def has(self, sls: str, saltenv: str) -> bool:
-        """Return whether a saltenv has an SLS of this name (``a.b``). Raises UnreachableError."""
-        if (sls, saltenv) not in self._known:
+        """Return whether a saltenv has this SLS, given by its dotted name."""
+        if (sls, saltenv) not in self._has_sls_cache:
             path = sls.replace(".", "/")
-            self._known[sls, saltenv] = any(
+            self._has_sls_cache[sls, saltenv] = any(
                 self.has_file(name, saltenv) for name in (f"{path}.sls", f"{path}/init.sls")
             )
-        return self._known[sls, saltenv]
+        return self._has_sls_cache[sls, saltenv]
 
     def has_file(self, path: str, saltenv: str) -> bool:
-        """Return whether a saltenv has a file of this path. Raises UnreachableError."""
-        with _reading():
+        """Return whether a saltenv has a file at this path."""
+        with _translate_errors():
             return bool(self._server.find_file(path, saltenv).get("path"))
 
     def document(self, path: str, saltenv: str) -> Any:
-        """Return the parsed YAML file of a saltenv, or None if the saltenv does not have it.
-
-        Raises UnreachableError, also when the file is not YAML.
+        """Parse a YAML file. Return None if it is missing; raise UnreachableError if it is
+        invalid.
         """
         import yaml
 
-        with _reading():
-            local = self._server.find_file(path, saltenv).get("path")
-            return yaml.safe_load(Path(local).read_text(encoding="utf-8")) if local else None
+        with _translate_errors():
+            local_path = self._server.find_file(path, saltenv).get("path")
+            return (
+                yaml.safe_load(Path(local_path).read_text(encoding="utf-8")) if local_path else None
+            )
 
     def files(self, directory: str, saltenv: str) -> dict[str, Path]:
-        """Return the files below a directory of a saltenv by their paths in it, sorted.
+        """Map each file below a directory to its local path, sorted by path in the saltenv.
 
-        Compiled Python files are left out, as Salt's own synchronization does. Raises
-        UnreachableError.
+        Compiled Python files are skipped, as in Salt's own module synchronization.
         """
-        with _reading():
-            listed = self._server.file_list({"saltenv": saltenv, "prefix": directory})
+        with _translate_errors():
+            paths = self._server.file_list({"saltenv": saltenv, "prefix": directory})
             return {
                 path: Path(self._server.find_file(path, saltenv)["path"])
-                for path in sorted(listed)
+                for path in sorted(paths)
                 if path.startswith(f"{directory}/") and not path.endswith((".pyc", ".pyo"))
             }
 
     def text(self, path: str, saltenv: str) -> str:
-        """Return the text of a file of a saltenv. Raises UnreachableError, also without it."""
-        with _reading():
+        """Return the contents of a file. Raises UnreachableError if it is missing."""
+        with _translate_errors():
             return Path(self._server.find_file(path, saltenv)["path"]).read_text(encoding="utf-8")
 
     def sls_text(self, sls: str, saltenv: str) -> str:
-        """Return the source of an SLS (``a.b``). Raises UnreachableError, also without it."""
+        """Return the source of an SLS. Raises UnreachableError if it is missing."""
         path = sls.replace(".", "/")
         name = f"{path}.sls" if self.has_file(f"{path}.sls", saltenv) else f"{path}/init.sls"
         return self.text(name, saltenv)
 
     def saltenvs(self) -> list[str]:
-        """Return the names of all saltenvs, sorted. Raises UnreachableError."""
-        with _reading():
+        """Return the names of all saltenvs, sorted."""
+        with _translate_errors():
             return sorted(map(str, self._server.envs()))
 
     @cached_property
@@ -84,13 +88,14 @@ class FileServer:
 
 
 @contextmanager
-def _reading() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     try:
         yield
-    # A backend raises what the library that it uses raises.
+    # Each backend can raise any exception of the library behind it.
     except Exception as error:
         raise UnreachableError(
             f"the master's file server cannot be read: {type(error).__name__}: {error}",
+            code="file-server-unreadable",
             hint="check file_roots, fileserver_backend and their sources: salt-run fileserver.envs",
             log="/var/log/salt/master",
         ) from error

@@ -1,4 +1,4 @@
-"""Compute the fingerprint of a minion's or master's public key, which people can compare."""
+"""Compute the fingerprint of a Salt public key, for operators to compare."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import hashlib
 
 
 def compute_fingerprint(public_key: str) -> str:
-    """Return the SHA-256 of the key's body, colon separated, ignoring white space and line ends."""
+    """Return the colon-separated SHA-256 of the key's body, ignoring line breaks."""
     body = "".join(
         line.strip() for line in public_key.strip().splitlines() if not line.startswith("-----")
     )

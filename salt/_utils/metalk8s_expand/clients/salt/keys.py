@@ -2,81 +2,86 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-# The directories of the keys, in order of precedence.
+from metalk8s_expand.sanitize import sanitize
+
+log = logging.getLogger(__name__)
+
+# The key directories, in order of precedence.
 ACCEPTED = "minions"
 KEY_DIRECTORIES = (ACCEPTED, "minions_pre", "minions_rejected", "minions_denied")
 
-FEW = 50
-# Salt's default for the place of the keys.
-FILES = "localfs_key"
+# Salt compares every key with every name, so for more names it is faster to read all keys.
+MAX_NAMES_PER_MATCH = 50
+# Salt's default for ``keys.cache_driver``.
+FILE_CACHE_DRIVER = "localfs_key"
 
 
 class Keys:
-    """The master's view of minion keys."""
+    """The minion keys on this master. Names are matched exactly, never as globs."""
 
     def __init__(self, opts: Mapping[str, Any]) -> None:
         self._opts = dict(opts)
 
     def public_key(self, minion: str) -> tuple[str, str] | None:
-        """Return (directory, PEM) of the key with this exact name, or None.
+        """Return the directory (such as ``minions_pre``) and the PEM of a minion's key, or None.
 
-        A directory is a name like ``minions_pre``. Salt would list all keys to find this one.
+        Key files are read directly, because Salt would list all keys to find one.
         """
         if self._stores_files():
-            return self._key_file(minion)
-        for directory, keys in self._keys().key_str(minion).items():
+            return self._read_key_file(minion)
+        for directory, keys in self._open_key_manager().key_str(minion).items():
             if minion in keys:
                 return str(directory), str(keys[minion])
         return None
 
     def public_keys(self, minions: Iterable[str]) -> dict[str, str]:
-        """Return the PEM of each of these exact names that has a key in any directory.
+        """Return the PEM of each of these minions that has a key, in any state.
 
-        If a name has several keys, an accepted key wins.
+        If a minion has several keys, the accepted one takes precedence.
         """
-        wanted = set(minions)
+        requested = set(minions)
         if self._stores_files():
-            files = {name: self._key_file(name) for name in wanted}
+            files = {name: self._read_key_file(name) for name in requested}
             return {name: file[1] for name, file in files.items() if file}
-        keys = self._keys()
-        known = {name for names in keys.list_keys().values() for name in names if name in wanted}
+        keys = self._open_key_manager()
+        known = {name for names in keys.list_keys().values() for name in names if name in requested}
         if not known:
             return {}
-        # Salt compares every key with every name, so a long list of names is slow.
-        match = sorted(known) if len(known) <= FEW else "*"
+        match = sorted(known) if len(known) <= MAX_NAMES_PER_MATCH else "*"
         by_directory = keys.key_str(match)
-        chosen: dict[str, str] = {}
+        public_keys_by_name: dict[str, str] = {}
         # The accepted keys come last and replace the others.
         for directory in reversed(KEY_DIRECTORIES):
             for name, key in by_directory.get(directory, {}).items():
                 if name in known:
-                    chosen[str(name)] = _first(key)
-        return chosen
+                    public_keys_by_name[str(name)] = _get_first_key(key)
+        return public_keys_by_name
 
     def accept(self, minion: str) -> bool:
-        """Accept the pending key of this exact name, read it again, and return whether it is
-        accepted.
-        """
-        self._keys().accept(match=minion)
+        """Accept a minion's pending key, and return whether it then reads back as accepted."""
+        log.debug("accepting the pending key of minion %s", sanitize(minion))
+        self._open_key_manager().accept(match=minion)
         key = self.public_key(minion)
         return key is not None and key[0] == ACCEPTED
 
     def add(self, minion: str, public_key: str) -> None:
-        """Store the public key of a minion that has not presented one yet, as accepted.
+        """Store an accepted key for a minion that has not contacted the master yet.
 
-        The caller has made sure that no key of this name exists, and whose key it is.
+        The caller must have verified the key's origin, and that the minion has no key yet.
         """
-        keys = self._keys()
-        stored = getattr(keys, "cache", None)
+        log.debug("storing an accepted key for minion %s", sanitize(minion))
+        keys = self._open_key_manager()
+        key_cache = getattr(keys, "cache", None)
         # Salt 3008 and later keep keys in a cache, whose default is the same directory.
-        if stored is not None and hasattr(keys, "DIR_MAP"):
-            stored.store("keys", minion, {"state": "accepted", "pub": public_key})
+        if key_cache is not None and hasattr(keys, "DIR_MAP"):
+            key_cache.store("keys", minion, {"state": "accepted", "pub": public_key})
             return
         directory = Path(self._opts["pki_dir"]) / ACCEPTED
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -85,22 +90,24 @@ class Keys:
         temporary.replace(directory / minion)
 
     def delete(self, minion: str) -> bool:
-        """Delete the keys of this exact name in all directories; return whether there was one."""
-        keys = self._keys()
-        found = keys.list_keys().items()
-        matches = {directory: [minion] for directory, names in found if minion in names}
+        """Delete all keys of a minion, and return whether there were any."""
+        keys = self._open_key_manager()
+        listing = keys.list_keys().items()
+        matches = {directory: [minion] for directory, names in listing if minion in names}
         if matches:
+            log.debug("deleting the key of minion %s from %s", sanitize(minion), list(matches))
             keys.delete_key(match_dict=matches)
         return bool(matches)
 
     def accepted(self) -> list[str]:
         """Return the names of all accepted minions.
 
-        Salt 3008 reads every key for its list, which takes more than a second for thousands.
+        The directory is listed directly: Salt 3008 reads every key to list them, which takes
+        over a second for thousands.
         """
         if not self._stores_files():
-            return list(self._keys().list_keys().get(ACCEPTED, ()))
-        # As with Salt's list, a directory that is not there or may not be read has no keys.
+            return list(self._open_key_manager().list_keys().get(ACCEPTED, ()))
+        # Like Salt, treat a missing or unreadable directory as empty.
         with suppress(OSError):
             files = os.scandir(Path(str(self._opts["pki_dir"])) / ACCEPTED)
             with files:
@@ -109,7 +116,7 @@ class Keys:
                 )
         return []
 
-    def _key_file(self, minion: str) -> tuple[str, str] | None:
+    def _read_key_file(self, minion: str) -> tuple[str, str] | None:
         """Return (directory, PEM) of the key file with this name, or None."""
         if "/" in minion or minion.startswith("."):
             return None
@@ -120,16 +127,19 @@ class Keys:
         return None
 
     def _stores_files(self) -> bool:
-        """Return whether the master keeps its keys as files, as all versions do by default."""
-        shared = self._opts.get("cluster_id")
-        return not shared and self._opts.get("keys.cache_driver", FILES) == FILES
+        """Return whether the master stores keys as files, which is the default in all versions."""
+        cluster_id = self._opts.get("cluster_id")
+        return (
+            not cluster_id
+            and self._opts.get("keys.cache_driver", FILE_CACHE_DRIVER) == FILE_CACHE_DRIVER
+        )
 
-    def _keys(self) -> Any:
+    def _open_key_manager(self) -> Any:
         import salt.key
 
         return salt.key.get_key({**self._opts, "output": "quiet"})
 
 
-def _first(key: Any) -> str:
+def _get_first_key(key: Any) -> str:
     """Return the first key: Salt 3008 keeps a list of all denied keys of one name."""
     return str(key[0] if isinstance(key, (list, tuple)) and key else key)

@@ -13,7 +13,7 @@ MASTER_SUFFIX = "_master"
 
 
 def read_master_key(opts: Mapping[str, Any]) -> str:
-    """Return the PEM of the master's public key, or nothing if this user may not read it."""
+    """Return the master's public key in PEM format, or an empty string if it is unreadable."""
     try:
         return (Path(str(opts["pki_dir"])) / "master.pub").read_text(encoding="utf-8")
     except OSError:
@@ -21,7 +21,7 @@ def read_master_key(opts: Mapping[str, Any]) -> str:
 
 
 def read_master_finger(opts: Mapping[str, Any]) -> str:
-    """Return the ``master_finger`` that names this master, or nothing without its key."""
+    """Return the ``master_finger`` of this master, or an empty string if its key is unreadable."""
     import salt.utils.crypt
 
     try:
@@ -31,16 +31,20 @@ def read_master_finger(opts: Mapping[str, Any]) -> str:
 
 
 def get_configured_id(opts: Mapping[str, Any]) -> str:
-    """Return the ID of the master's own pillar, where the options have the ID of a minion."""
+    """Return the master's pillar ID from its configuration file.
+
+    Use this where ``opts["id"]`` is a minion's ID, as it is while a minion's pillar is compiled.
+    """
     import salt.config
 
     return get_pillar_id(salt.config.master_config(str(opts.get("conf_file"))))
 
 
 def get_pillar_id(opts: Mapping[str, Any]) -> str:
-    """Return the ID for which Salt compiles the master's own pillar.
+    """Return the ID for which Salt compiles the master's pillar.
 
-    salt-ssh and masters configure it without the suffix.
+    It always ends in ``_master``, although salt-ssh and the master's configuration omit the
+    suffix.
     """
     name = str(opts["id"])
     return name if name.endswith(MASTER_SUFFIX) else name + MASTER_SUFFIX
@@ -52,12 +56,13 @@ def get_master_node(opts: Mapping[str, Any]) -> str:
 
 
 def read_extension_options(opts: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return this project's options of the master. Raises SettingsError if they have no keys."""
+    """Return the ``metalk8s_expand`` master option. Raises SettingsError if it is not a mapping."""
     options = opts.get("metalk8s_expand") or {}
     if not isinstance(options, Mapping):
         raise SettingsError(
-            f"metalk8s_expand of the master's configuration is {sanitize(repr(options))}, and no"
+            f"metalk8s_expand in the master's configuration is {sanitize(repr(options))}, not a"
             " mapping, so nothing was changed",
+            code="invalid-master-config",
             hint=(
                 "write each option below it as KEY: VALUE, with a space after the colon and without"
                 " a dash; find the file: grep -r ^metalk8s_expand /etc/salt/master*"

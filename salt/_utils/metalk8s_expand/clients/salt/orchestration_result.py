@@ -1,7 +1,8 @@
-"""Read the return of ``state.orchestrate``: results, durations and failures of its states.
+"""Parse the return of ``state.orchestrate``: the result, duration and failures of each state.
 
-The return values of its states are read too. Salt reports success for a runner that returns its
-failure as a value, as older runners of MetalK8s do, and for a runner called with wrong arguments.
+A state's result alone is not reliable. Salt reports success for a runner that returns its failure
+as a value, as older MetalK8s runners do, and for a runner that was called with invalid arguments.
+The return values are therefore inspected too.
 """
 
 from __future__ import annotations
@@ -10,238 +11,260 @@ import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypedDict, cast
 
 from metalk8s_expand.console.names import MAX_FIRST_NAMES
 from metalk8s_expand.sanitize import sanitize
 
-Object = Mapping[str, Any]
-
-
-# Salt returns this text for a runner that raised a TypeError, and no other sign of the failure.
-INVALID = "Passed invalid arguments"
+# If a runner raises TypeError, Salt returns this text and gives no other sign of failure.
+INVALID_ARGUMENTS = "Passed invalid arguments"
 NO_RESPONSE = "it did not return, or returned False"
-# Salt's comment on a state that it did not run because a requisite failed. Before 3008 it is the
-# only sign.
+# Salt's comment on a state that it skipped because a requisite failed. Before Salt 3008, nothing
+# else indicates this.
 NOT_RUN = "One or more requisite failed: "
-# What the comment of a failed state has before the names of the minions.
-ON_MINIONS = "failed on minions: "
-# A warning names its place, and the line of code follows indented.
+# Precedes the names of the minions in the comment of a failed state.
+FAILED_MINIONS_MARKER = "failed on minions: "
+# A warning starts with its file and line number, and is followed by the indented source line.
 PYTHON_WARNING = re.compile(r"^\S+:\d+: \w*Warning: .*\n?(?:[ \t]+\S.*\n?)?", re.MULTILINE)
 TRACEBACK = "Traceback (most recent call last)"
-# The keys of the states that add and promote a member begin so.
-ETCD_STATE = "metalk8s_expand_etcd_|-"
+# The key prefix of the states that add and promote an etcd member.
+ETCD_STATE_PREFIX = "metalk8s_expand_etcd_|-"
+
+# Salt's result for one state. Minions produce it, so the types of its values are not trusted.
+_RawState = TypedDict(
+    "_RawState",
+    {
+        "result": object,
+        "comment": object,
+        "changes": object,
+        "duration": object,
+        "__id__": object,
+        "__jid__": object,
+        "__run_num__": object,
+        "__state_ran__": object,
+    },
+    total=False,
+)
 
 
 @dataclass(frozen=True)
 class State:
-    """One state of the orchestration; ``elapsed`` is in seconds.
-
-    ``failures`` are the reasons of a state that failed, or the failures on minions that a state
-    allows. ``failed_minions`` did not return, or returned a failure, even if the state allows that.
-    """
+    """The outcome of one state of an orchestration."""
 
     name: str
     ok: bool
+    # In seconds.
     elapsed: float
     comment: str
+    # The ID of the job that the state started, if any.
     job: str | None
+    # False if the state was skipped because a requisite failed.
     ran: bool = True
+    # Why the state failed. A successful state lists the minion failures that it tolerated.
     failures: tuple[str, ...] = ()
+    # The minions that failed or did not return, even if the state tolerates that.
     failed_minions: tuple[str, ...] = ()
 
 
 def parse_state_event(data: object) -> str:
-    """Return the name of the state that has sent this event, with its control characters visible.
-
-    It is empty for other data.
-    """
+    """Return the sanitized name of the state that fired an event, or "" for other events."""
     name = data.get("name") if isinstance(data, Mapping) else None
     return sanitize(name) if isinstance(name, str) else ""
 
 
-def parse_states(answer: object) -> tuple[State, ...]:
-    """Return the states of an orchestration's return in the order they ran; () without any."""
-    results = sorted(_results(_payload(answer)), key=lambda item: _number(item[1], "__run_num__"))
-    return tuple(_state(key, value) for key, value in results)
+def parse_states(job_return: object) -> tuple[State, ...]:
+    """Return the states of an orchestration in the order in which they ran."""
+    raw_states = list(_iterate_states(_unwrap(job_return)))
+    raw_states.sort(key=lambda pair: _parse_number(pair[1].get("__run_num__")))
+    return tuple(_parse_state(key, raw_state) for key, raw_state in raw_states)
 
 
-def find_problems(answer: object) -> list[str]:
-    """Return the failed states of this return, or its text if it contains no states."""
-    payload = _payload(answer)
-    all_states = parse_states(answer)
-    if not all_states:
-        return [f"the orchestration returned no states: {summarize_return(_joined(payload))}"]
-    failed = []
-    for state in all_states:
+def find_problems(job_return: object) -> list[str]:
+    """Describe each failed state of an orchestration, or its return if that has no states."""
+    states = parse_states(job_return)
+    if not states:
+        summary = summarize_return(_join_if_list(_unwrap(job_return)))
+        return [f"the orchestration returned no states: {summary}"]
+    problems = []
+    for state in states:
         if not state.ok and state.ran:
-            why = "; ".join(truncate_failures(state.failures)) or summarize_return(state.comment)
+            reason = "; ".join(truncate_failures(state.failures)) or summarize_return(state.comment)
             job = f" (job {state.job})" if state.job else ""
-            failed.append(f"state {state.name!r}: {why}{job}")
-    retcode = answer.get("retcode") if isinstance(answer, Mapping) else None
-    if not failed and retcode:
+            problems.append(f"state {state.name!r}: {reason}{job}")
+    retcode = _as_mapping(job_return).get("retcode")
+    if not problems and retcode:
         return [f"the orchestration ended with the return code {retcode}"]
-    return failed
+    return problems
 
 
-def find_replaced_members(answer: object) -> list[str]:
-    """Return what the deployment did with an etcd member that had lost its data, in sentences."""
-    sentences = []
-    for _, value in _results(_payload(answer)):
-        changes = value.get("changes")
-        returned = changes.get("ret") if isinstance(changes, Mapping) else None
-        for minion, payload in returned.items() if isinstance(returned, Mapping) else ():
-            for key, inner in _results(payload):
-                made = inner.get("changes")
-                if key.startswith(ETCD_STATE) and isinstance(made, Mapping) and made.get("removed"):
-                    removed = (
-                        f"removed the etcd {summarize_return(made['removed'])}, and added a new one"
+def find_replaced_members(job_return: object) -> list[str]:
+    """Return a note for each etcd member that a deployment replaced because it lost its data."""
+    notes = []
+    for _, raw_state in _iterate_states(_unwrap(job_return)):
+        changes = _as_mapping(raw_state.get("changes"))
+        for minion, minion_return in _as_mapping(changes.get("ret")).items():
+            for key, minion_state in _iterate_states(minion_return):
+                removed = _as_mapping(minion_state.get("changes")).get("removed")
+                if key.startswith(ETCD_STATE_PREFIX) and removed:
+                    notes.append(
+                        f"{sanitize(minion)}: the deployment removed the etcd"
+                        f" {summarize_return(removed)}, and added a new one"
                     )
-                    sentences.append(f"{sanitize(minion)}: the deployment {removed}")
-    return sentences
+    return notes
 
 
-def _payload(answer: object) -> object:
-    """Return the value of the only minion of an orchestration, the master itself."""
-    data = answer.get("data", answer) if isinstance(answer, Mapping) else answer
+def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the failures in a job's returns, which are keyed by minion.
+
+    These are errors only if the state itself failed, since a state may tolerate failing minions.
+    """
+    for name, minion_return in returns.items():
+        minion = sanitize(name)
+        if minion_return is False or minion_return is None:
+            yield f"on {minion}: {NO_RESPONSE}"
+        elif isinstance(minion_return, (list, str)) and minion_return:
+            yield f"on {minion}: {summarize_return(_join_if_list(minion_return))}"
+        elif isinstance(minion_return, Mapping) and minion_return.get("retcode"):
+            # salt-ssh returns the output of a failed command.
+            output = minion_return.get("stderr") or minion_return.get("stdout")
+            if output:
+                yield f"on {minion}: {summarize_return(output)}"
+        for key, raw_state in _iterate_states(minion_return):
+            # A state that was skipped because of a requisite does not explain the failure.
+            if raw_state["result"] is False and not _is_requisite_failure(raw_state):
+                state = sanitize(raw_state.get("__id__") or key)
+                comment = summarize_return(raw_state.get("comment", ""))
+                yield f"on {minion}, state {state!r}: {comment}"
+
+
+def truncate_failures(failures: Sequence[str]) -> list[str]:
+    """Keep the first few failures and count the rest, since a state may fail on every node."""
+    truncated = list(failures[:MAX_FIRST_NAMES])
+    if len(failures) > MAX_FIRST_NAMES:
+        truncated.append(f"and {len(failures) - MAX_FIRST_NAMES} more")
+    return truncated
+
+
+def summarize_return(value: object) -> str:
+    """Reduce the return of a job or a minion to one sanitized line.
+
+    A traceback is reduced to its exception and message. The source excerpt that Salt appends is
+    dropped, as are the warnings that newer Python versions print first. Newlines may already be
+    escaped, as they are in the results of ``Minions.ask``.
+    """
+    text = PYTHON_WARNING.sub("", str(value).replace("\\n", "\n"))
+    lines = text.partition("\n---")[0].strip().splitlines()
+    traceback_starts = [index for index, line in enumerate(lines) if TRACEBACK in line]
+    if traceback_starts:
+        # Skip the indented frames of the last traceback. The exception follows them.
+        end = traceback_starts[-1] + 1
+        while end < len(lines) and lines[end].startswith(" "):
+            end += 1
+        lines = lines[end:] or lines[-1:]
+    words = " ".join(lines).split()
+    return sanitize(" ".join(words))
+
+
+def _unwrap(job_return: object) -> object:
+    """Return the result of an orchestration's only minion, which is the master itself."""
+    data = job_return.get("data", job_return) if isinstance(job_return, Mapping) else job_return
     if isinstance(data, Mapping) and len(data) == 1:
         return next(iter(data.values()))
     return data
 
 
-def _results(payload: object) -> Iterator[tuple[str, Object]]:
-    if isinstance(payload, Mapping):
-        for key, value in payload.items():
-            if isinstance(value, Mapping) and "result" in value:
-                yield str(key), value
+def _iterate_states(state_return: object) -> Iterator[tuple[str, _RawState]]:
+    for key, value in _as_mapping(state_return).items():
+        if isinstance(value, Mapping) and "result" in value:
+            yield str(key), cast(_RawState, value)
 
 
-def _state(key: str, value: Object) -> State:
-    parts = key.split("_|-")
-    changes = value.get("changes")
-    returned: Object = changes if isinstance(changes, Mapping) else {}
-    answer = returned.get("return")
-    nested = _runner_failures(answer)
-    ok = value["result"] is not False and not nested
-    comment = str(value.get("comment", ""))
-    minions = _minion_returns(returned, comment)
+def _parse_state(key: str, raw_state: _RawState) -> State:
+    # The key has the form MODULE_|-ID_|-NAME_|-FUNCTION.
+    key_parts = key.split("_|-")
+    default_name = key_parts[1] if len(key_parts) > 1 else key
+    changes = _as_mapping(raw_state.get("changes"))
+    comment = str(raw_state.get("comment", ""))
+    runner_return = changes.get("return")
+    runner_failures = _find_runner_failures(runner_return)
+    minion_returns = _get_minion_returns(changes, comment)
+
+    ok = raw_state["result"] is not False and not runner_failures
     if ok:
-        # What a function or a runner returned is its output, unless Salt replaced it with False.
-        if parts[0] == "salt" and "out" not in returned:
-            minions = {minion: payload for minion, payload in minions.items() if payload is False}
-    elif not nested and isinstance(answer, str) and answer.strip():
-        # A runner that failed returns the text of its exception.
-        nested = [summarize_return(answer)]
+        # What a function or runner returned is just output, unless Salt replaced it with False.
+        if key_parts[0] == "salt" and "out" not in changes:
+            minion_returns = {
+                minion: value for minion, value in minion_returns.items() if value is False
+            }
+    elif not runner_failures and isinstance(runner_return, str) and runner_return.strip():
+        # A failed runner returns the text of its exception.
+        runner_failures = [summarize_return(runner_return)]
+
+    failed_minions = []
+    for minion, value in minion_returns.items():
+        if any(find_minion_failures({minion: value})):
+            failed_minions.append(sanitize(minion))
     return State(
-        name=sanitize(value.get("__id__") or (parts[1] if len(parts) > 1 else key)),
+        name=sanitize(raw_state.get("__id__") or default_name),
         ok=ok,
-        elapsed=_number(value, "duration") / 1000,
+        elapsed=_parse_number(raw_state.get("duration")) / 1000,
         comment=comment,
-        job=sanitize(value["__jid__"]) if value.get("__jid__") else None,
-        ran=not _is_requisite_failure(value),
-        failures=(*nested, *find_minion_failures(minions)),
-        failed_minions=tuple(
-            sanitize(minion)
-            for minion, payload in minions.items()
-            if list(find_minion_failures({minion: payload}))
-        ),
+        job=sanitize(raw_state["__jid__"]) if raw_state.get("__jid__") else None,
+        ran=not _is_requisite_failure(raw_state),
+        failures=(*runner_failures, *find_minion_failures(minion_returns)),
+        failed_minions=tuple(failed_minions),
     )
 
 
-def _minion_returns(changes: Object, comment: str) -> Object:
-    """Return what the minions returned, by minion.
+def _get_minion_returns(changes: Mapping[str, object], comment: str) -> Mapping[str, object]:
+    """Return a state's results by minion.
 
-    Salt's own states have it in ``ret``. MetalK8s's state for functions over SSH has the minions
-    among its changes, and names those that failed in its comment.
+    Salt's own states put them under ``ret``. MetalK8s's state for running functions over SSH puts
+    them directly in ``changes``, and names the failed minions in its comment.
     """
     if "ret" in changes:
-        returned = changes["ret"]
-        return returned if isinstance(returned, Mapping) else {}
-    named = re.split(r"[,\s]+", comment.partition(ON_MINIONS)[2])
-    return {minion: changes[minion] for minion in named if minion in changes}
+        return _as_mapping(changes["ret"])
+    failed_minions = re.split(r"[,\s]+", comment.partition(FAILED_MINIONS_MARKER)[2])
+    return {minion: changes[minion] for minion in failed_minions if minion in changes}
 
 
-def _runner_failures(returned: object) -> list[str]:
-    """Return the failures in a runner's return value, regardless of Salt's result."""
-    if isinstance(returned, str) and returned.lstrip().startswith(INVALID):
-        return [summarize_return(returned.partition("\n\nUsage:")[0])]
-    if not isinstance(returned, Mapping):
+def _find_runner_failures(value: object) -> list[str]:
+    """Return the failures in a runner's return value, regardless of the state's result."""
+    if isinstance(value, str) and value.lstrip().startswith(INVALID_ARGUMENTS):
+        return [summarize_return(value.partition("\n\nUsage:")[0])]
+    if not isinstance(value, Mapping):
         return []
-    if isinstance(returned.get("data"), Mapping):
-        # An empty orchestration inside another is not a failure.
-        return find_problems(returned) if returned.get("retcode") or _payload(returned) else []
-    if returned.get("retcode") or returned.get("result") is False:
-        said = (returned[key] for key in ("error", "errors", "comment") if returned.get(key))
-        return [f"the runner returned a failure: {summarize_return(_joined(next(said, returned)))}"]
+    if isinstance(value.get("data"), Mapping):
+        # A nested orchestration. An empty one is not a failure.
+        return find_problems(value) if value.get("retcode") or _unwrap(value) else []
+    if value.get("retcode") or value.get("result") is False:
+        reason = value.get("error") or value.get("errors") or value.get("comment") or value
+        return [f"the runner returned a failure: {summarize_return(_join_if_list(reason))}"]
     return []
 
 
-def find_minion_failures(returned: Object) -> Iterator[str]:
-    """Yield the failures in the minions' returns.
-
-    Use them only for a failed state: a minion may fail by design.
-    """
-    for name, payload in returned.items():
-        minion = sanitize(name)
-        if payload is False or payload is None:
-            yield f"on {minion}: {NO_RESPONSE}"
-        elif isinstance(payload, (list, str)) and payload:
-            yield f"on {minion}: {summarize_return(_joined(payload))}"
-        elif isinstance(payload, Mapping) and payload.get("retcode"):
-            # salt-ssh returns the outputs of a command that failed.
-            output = payload.get("stderr") or payload.get("stdout")
-            if output:
-                yield f"on {minion}: {summarize_return(output)}"
-        for key, inner in _results(payload):
-            # A state that failed only because a requisite failed does not explain the failure.
-            if inner["result"] is False and not _is_requisite_failure(inner):
-                state = sanitize(inner.get("__id__") or key)
-                yield f"on {minion}, state {state!r}: {summarize_return(inner.get('comment', ''))}"
+def _is_requisite_failure(raw_state: _RawState) -> bool:
+    if raw_state["result"] is not False:
+        return False
+    if raw_state.get("__state_ran__") is False:
+        return True
+    return str(raw_state.get("comment", "")).startswith(NOT_RUN)
 
 
-def _joined(value: object) -> object:
+def _parse_number(value: object) -> float:
+    """Parse a non-negative number, or return 0. Salt may format a duration as "12.3 ms"."""
+    try:
+        number = float(str(value).split()[0])
+    except (IndexError, ValueError):
+        return 0.0
+    return number if 0 <= number < math.inf else 0.0
+
+
+def _join_if_list(value: object) -> object:
     if value and isinstance(value, (list, tuple)):
-        return "; ".join(summarize_return(item) for item in value)
+        return "; ".join(summarize_return(element) for element in value)
     return value
 
 
-def _is_requisite_failure(inner: Object) -> bool:
-    if inner["result"] is not False:
-        return False
-    return inner.get("__state_ran__", True) is False or str(inner.get("comment", "")).startswith(
-        NOT_RUN
-    )
-
-
-def _number(state: Object, key: str) -> float:
-    """Return a number of a state, or 0. Salt's milliseconds may be text, such as '12.3 ms'."""
-    try:
-        found = float(next(iter(str(state.get(key)).split()), ""))
-    except ValueError:
-        return 0.0
-    return found if 0 <= found < math.inf else 0.0
-
-
-def truncate_failures(failures: Sequence[str]) -> list[str]:
-    """Return the first failures and the number of further ones: a state may run on every node."""
-    more = len(failures) - MAX_FIRST_NAMES
-    return [*failures[:MAX_FIRST_NAMES], *([f"and {more} more"] if more > 0 else [])]
-
-
-def summarize_return(value: object) -> str:
-    """Return what a job or a minion has returned on one line, bounded as by ``foreign``.
-
-    A traceback is reduced to its exception, with the whole message. The lines of a file that Salt
-    appends are dropped, and so are Python's warnings, which its newer versions print before the
-    reason. Newlines may be escapes, as in the answers of ``Minions.ask``.
-    """
-    text = PYTHON_WARNING.sub("", str(value).replace("\\n", "\n"))
-    lines = text.partition("\n---")[0].strip().splitlines()
-    tracebacks = [number for number, line in enumerate(lines) if TRACEBACK in line]
-    if tracebacks:
-        # The lines of the last traceback are indented, and those of its exception follow.
-        end = tracebacks[-1] + 1
-        while end < len(lines) and lines[end].startswith(" "):
-            end += 1
-        lines = lines[end:] or lines[-1:]
-    return sanitize(" ".join(" ".join(lines).split()))
+def _as_mapping(value: object) -> Mapping[str, object]:
+    return value if isinstance(value, Mapping) else {}

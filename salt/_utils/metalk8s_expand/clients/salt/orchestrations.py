@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
@@ -17,23 +18,26 @@ from metalk8s_expand.clients.salt.pillar import PILLAR_KEY
 from metalk8s_expand.clients.salt.pillar_overlay import PillarOverlay
 from metalk8s_expand.clients.salt.state_events import StateEvents
 from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.sanitize import sanitize
 
-# Seconds between two looks for the result of a job.
+log = logging.getLogger(__name__)
+
+# The minimum interval between two reads of a job's result from the job cache.
 ASK_S = 0.4
-# Seconds between two listings of the running jobs, and until an unlisted job is gone.
-LOOK_S = 3.0
-GONE_S = 15.0
-# The result of a deployment has some hundred kilobytes.
-RESULT_BYTES = 1024 * 1024
-# Salt looks for each of these directories of its cache, and then creates it. Of two jobs that do so
-# at once, one fails.
-SHARED = {"accumulator": 0o777, "proc": 0o777, "context": 0o700}
+PROCESS_SCAN_INTERVAL_S = 3.0
+# A job counts as dead once its process has been missing for this long without a result.
+DEAD_JOB_GRACE_S = 15.0
+# The result of a deployment is a few hundred kilobytes.
+MAX_RESULT_BYTES = 1024 * 1024
+# Salt checks whether these directories exist and then creates them, so concurrent jobs can race
+# and fail. We create them first, with these modes.
+SHARED_CACHE_DIRECTORIES = {"accumulator": 0o777, "proc": 0o777, "context": 0o700}
 
 
 def ensure_job_cache_has_space(opts: Mapping[str, Any]) -> None:
     """Raise SettingsError if the master cannot store the result of a job.
 
-    Without its result, a deployment that succeeded looks like one that was killed.
+    Without its result, a successful deployment is indistinguishable from one that was killed.
     """
     if opts["master_job_cache"] != "local_cache":
         return
@@ -41,38 +45,39 @@ def ensure_job_cache_has_space(opts: Mapping[str, Any]) -> None:
     try:
         directory.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=directory) as file:
-            file.write(bytes(RESULT_BYTES))
+            file.write(bytes(MAX_RESULT_BYTES))
     except OSError as error:
         raise SettingsError(
             f"the master cannot store results of jobs in {directory}: {error.strerror}, so nothing"
             " was started",
+            code="job-cache-unwritable",
             hint=f"free space and inodes there (df -h {directory}; df -i {directory})",
         ) from error
 
 
 class Orchestrations:
-    """``state.orchestrate`` jobs, each in its own process that outlives its starter.
+    """Runs ``state.orchestrate`` jobs, each in a separate process that outlives this one.
 
-    Only one thread may use an object: Salt forks to start a job, which is unsafe with threads.
-    ``declared`` is the number of nodes in the pillar. If it is large, an orchestration sees the
-    declaration of its own node alone.
+    Not thread-safe: Salt forks to start a job. ``declared`` is the number of nodes in the
+    pillar. If it is large, each orchestration sees only its own node's entry; see
+    ``PillarOverlay``.
     """
 
     def __init__(self, opts: Mapping[str, Any], declared: int = 0) -> None:
-        # The result is read from the master's own cache. With these options a master keeps none, or
-        # leaves it to the minions, of which an orchestration has none. A cached pillar may lack the
-        # new node and, on Salt 3006, lacks the arguments of the orchestration.
+        # Results are read from the master's job cache, so it must be enabled and not be delegated
+        # to minions, which an orchestration does not have. A cached pillar may lack the new node
+        # and, on Salt 3006, lacks the arguments of the orchestration.
         self._opts = {**opts, "job_cache": True, "ext_job_cache": "", "pillar_cache": False}
-        self._own = PillarOverlay(opts, declared)
-        self._asked: dict[str, float] = {}
-        self._returned: dict[str, Any] = {}
-        self._seen: dict[str, float] = {}
+        self._overlay = PillarOverlay(opts, declared)
+        self._last_polled: dict[str, float] = {}
+        self._results: dict[str, Any] = {}
+        self._last_seen: dict[str, float] = {}
         self._pipes: dict[str, Connection] = {}
-        self._looked = 0.0
+        self._last_scan = 0.0
         self._events = StateEvents(opts)
 
     def new(self) -> str:
-        """Return the ID of the next job."""
+        """Generate a job ID to pass to ``start``."""
         import salt.utils.jid
 
         return str(salt.utils.jid.gen_jid(self._opts))
@@ -85,20 +90,21 @@ class Orchestrations:
         pillar: Mapping[str, Any],
         exclude: Sequence[str] = (),
     ) -> None:
-        """Start an orchestration, which continues to run when this process ends.
+        """Start an orchestration, which keeps running if this process exits.
 
-        ``exclude`` are the IDs of states to leave out.
+        ``exclude`` lists the IDs of states to skip.
         """
         import salt.runner
 
-        for name, mode in SHARED.items():
-            # If the job needs a directory that cannot be made, its result says so.
+        for name, mode in SHARED_CACHE_DIRECTORIES.items():
+            # If the job needs a directory that cannot be created, it will report that itself.
             with suppress(OSError):
                 (Path(str(self._opts["cachedir"])) / name).mkdir(mode)
         self._events.close()
         self._events.expect(jid)
-        node = str((pillar.get("orchestrate") or {}).get("node_name", ""))
-        options = {**self._opts, **self._own.options(node)}
+        orchestrate = pillar.get("orchestrate") or {}
+        node = str(orchestrate.get("node_name", ""))
+        options = {**self._opts, **self._overlay.options(node)}
         client = salt.runner.RunnerClient(copy.deepcopy(options))
         keywords: dict[str, Any] = {
             "saltenv": saltenv,
@@ -109,61 +115,71 @@ class Orchestrations:
             keywords["exclude"] = [{"id": state_id} for state_id in exclude]
         low = {"arg": [sls], "kwarg": keywords}
         pub = {"jid": jid, "tag": f"salt/run/{jid}"}
-        # The forked process inherits one end of the pipe, which closes when that process ends.
-        ours, theirs = Pipe(duplex=False)
+        # The forked process inherits one end of the pipe, which closes when that process exits.
+        receiver, sender = Pipe(duplex=False)
         try:
             client.asynchronous("state.orchestrate", low, user=PILLAR_KEY, pub=pub)
         finally:
-            theirs.close()
-            # The first versions of Salt 3006 have no such function and nothing to close.
-            getattr(client, "destroy", lambda: None)()
-        # A process that Salt has spawned inherits nothing, so a closed pipe proves nothing here.
-        if not ours.poll():
-            self._pipes[jid] = ours
-        self._asked[jid] = time.monotonic()
+            sender.close()
+            # Early releases of Salt 3006 lack this method, and have nothing to close.
+            if hasattr(client, "destroy"):
+                client.destroy()
+        log.debug(
+            "Salt: started job %s: %s in %s, node %s",
+            jid,
+            sls,
+            sanitize(saltenv),
+            sanitize(node) or "none",
+        )
+        # If Salt spawned the process instead of forking it, the pipe is already closed and useless.
+        if not receiver.poll():
+            self._pipes[jid] = receiver
+        self._last_polled[jid] = time.monotonic()
 
     def result(self, jid: str) -> Any:
-        """Return the job's result, or None while it runs.
+        """Return the job's result, or None while it is running.
 
-        The source is the job cache, because an event can be lost.
+        This reads the job cache, because a return event can be lost.
         """
-        if jid not in self._returned and time.monotonic() - self._asked.get(jid, 0.0) > ASK_S:
-            self._asked[jid] = time.monotonic()
-            cached = self._cached(jid)
+        if jid not in self._results and time.monotonic() - self._last_polled.get(jid, 0.0) > ASK_S:
+            self._last_polled[jid] = time.monotonic()
+            cached = self._read_job_cache(jid)
             if cached is not None:
-                self._returned[jid] = cached
+                log.debug("Salt: job %s has returned", jid)
+                self._results[jid] = cached
                 self._pipes.pop(jid, None)
-        return self._returned.get(jid)
+        return self._results.get(jid)
 
     def begun_states(self, jid: str) -> list[str]:
-        """Return the names of the states that have begun since the last call, as events say."""
-        return self._events.begun(jid)
+        """Return the names of the job's states that have started since the last call."""
+        return self._events.pop_started(jid)
 
     def forget_states(self, jid: str) -> None:
-        """Read no further events of a job."""
+        """Stop following the states of a job."""
         self._events.forget(jid)
 
     def is_running(self, jid: str) -> bool:
-        """Return whether the process of a job that has returned nothing still runs."""
-        return jid not in self._returned and any(
+        """Return whether the job has not returned yet and its process is alive."""
+        return jid not in self._results and any(
             runner.does(jid) for runner in running_jobs.list_runners(self._opts)
         )
 
     def is_dead(self, jid: str) -> bool:
-        """Return whether the job's process is gone for some seconds without a result."""
-        moment = time.monotonic()
-        if moment - self._looked > LOOK_S:
-            self._looked = moment
+        """Return whether the job's process has disappeared without leaving a result."""
+        now = time.monotonic()
+        if now - self._last_scan > PROCESS_SCAN_INTERVAL_S:
+            self._last_scan = now
             running = running_jobs.list_runners(self._opts)
-            for job in self._asked:
+            for job in self._last_polled:
                 if any(runner.does(job) for runner in running):
-                    self._seen[job] = moment
+                    self._last_seen[job] = now
         if jid in self._pipes and self._pipes[jid].poll():
-            # The process may have ended before any listing showed it.
+            # The process may have exited before any scan saw it.
+            log.debug("Salt: the process of job %s has exited", jid)
             self._pipes.pop(jid).close()
-            self._seen.setdefault(jid, moment)
-        gone = moment - self._seen.get(jid, moment) > GONE_S
-        return gone and self._cached(jid) is None
+            self._last_seen.setdefault(jid, now)
+        is_gone = now - self._last_seen.get(jid, now) > DEAD_JOB_GRACE_S
+        return is_gone and self._read_job_cache(jid) is None
 
     @cached_property
     def _returners(self) -> Any:
@@ -171,9 +187,13 @@ class Orchestrations:
 
         return salt.loader.returners(dict(self._opts), {})
 
-    def _cached(self, jid: str) -> Any:
+    def _read_job_cache(self, jid: str) -> Any:
         returns = self._returners[f"{self._opts['master_job_cache']}.get_jid"](jid)
         for value in returns.values():
-            answer = value.get("return", value) if isinstance(value, dict) else value
-            return answer.get("return", answer) if isinstance(answer, dict) else answer
+            # The job cache and the runner client each wrap the result in a "return" key.
+            return _unwrap_return(_unwrap_return(value))
         return None
+
+
+def _unwrap_return(value: object) -> object:
+    return value.get("return", value) if isinstance(value, dict) else value

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -13,40 +14,43 @@ from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, compile_pillar
 from metalk8s_expand.pillar_guard.isolation import remove_guard
 
-# The option with the text of each file, by its number: the files themselves never change, so that
-# orchestrations of different nodes can use them at the same time.
-OPTION = "metalk8s_expand_declarations"
-# With fewer declared nodes than this, a second look at the pillar costs more than it saves.
+log = logging.getLogger(__name__)
+
+# The stub files read their contents from this master option, by index. The stubs themselves never
+# change, so orchestrations for different nodes can use them concurrently.
+DECLARATIONS_OPTION = "metalk8s_expand_declarations"
+# With fewer declared nodes, compiling the pillar again costs more than the overlay saves.
 MIN_NODES = 100
-FILE = "#!jinja|json\n{{{{ opts['{option}'][{number}] }}}}\n"
+STUB_TEMPLATE = "#!jinja|json\n{{{{ opts['{option}'][{number}] }}}}\n"
 
 
 class PillarOverlay:
-    """The pillar roots of the master, in which an orchestration finds one declared node.
+    """Pillar roots in which an orchestration sees only its own node's declaration.
 
-    Each orchestration compiles the pillar of the master, and MetalK8s's deployment hands its pillar
-    on to further jobs. With thousands of declared nodes this costs more than all other work of the
-    master. ``declared`` is their number. If it is small, the roots stay as they are.
+    Every orchestration compiles the master's pillar, and MetalK8s's deployment passes that
+    pillar on to further jobs. With thousands of declared nodes, this costs more than all of the
+    master's other work. ``declared`` is the number of nodes; if it is small, the overlay does
+    nothing.
 
-    Salt takes a pillar file from the first root that has it. So the options of the orchestration
-    get a root before those of the operator, with a file in place of each one that only declares
-    nodes. The other files, and external pillars, stay as they are.
+    Salt reads each pillar file from the first root that has it. The overlay therefore prepends a
+    root with a stub for each file that contains only declarations. Other files and external
+    pillars are unaffected.
     """
 
     def __init__(self, opts: Mapping[str, Any], declared: int) -> None:
         self._opts = opts
-        # Salt 3008 caches the pillar all the same, and others would get this node alone from there.
-        self._narrows = declared >= MIN_NODES and not opts.get("pillar_cache")
+        # With pillar_cache, Salt 3008 would cache the reduced pillar and serve it to other jobs.
+        self._is_enabled = declared >= MIN_NODES and not opts.get("pillar_cache")
         self._versions: dict[Path, object] | None = None
         self._files: list[Mapping[str, Any]] = []
         self._roots: dict[str, list[str]] = {}
 
     def options(self, node: str) -> dict[str, Any]:
-        """Return the master's options that differ for an orchestration of this node."""
-        if not self._narrows:
+        """Return the master options to override for an orchestration of this node."""
+        if not self._is_enabled:
             return {}
-        if self._versions is None or _versions(self._versions) != self._versions:
-            self._read()
+        if self._versions is None or _read_file_versions(self._versions) != self._versions:
+            self._reload()
         if not self._files:
             return {}
         texts = []
@@ -54,20 +58,24 @@ class PillarOverlay:
             declared = content[PILLAR_KEY]
             nodes = {name: entry for name, entry in declared["nodes"].items() if name == node}
             texts.append(json.dumps({PILLAR_KEY: {**declared, "nodes": nodes}}))
-        return {"pillar_roots": self._roots, OPTION: texts}
+        return {"pillar_roots": self._roots, DECLARATIONS_OPTION: texts}
 
-    def _read(self) -> None:
-        """Read the pillar files, and write those that stand for them."""
+    def _reload(self) -> None:
+        """Compile the pillar, and write a stub for each file that can be replaced."""
         compiled = compile_pillar(self._opts)
-        self._versions = _versions(compiled.files)
-        files = [] if compiled.problems else list(compiled.files.items())
-        found = {path: content for path, content in files if _only_declares(content)}
-        self._files = list(found.values())
-        self._roots = _with_first(self._opts, list(found))
+        self._versions = _read_file_versions(compiled.files)
+        replaceable = {}
+        if not compiled.problems:
+            for path, content in compiled.files.items():
+                if _has_only_declarations(content):
+                    replaceable[path] = content
+        self._files = list(replaceable.values())
+        self._roots = _create_overlay_roots(self._opts, list(replaceable))
+        log.debug("pillar overlay: replacing %d of %d files", len(replaceable), len(compiled.files))
 
 
-def _only_declares(content: Any) -> bool:
-    """Return whether a pillar file declares nodes, in data that JSON keeps, and says no more."""
+def _has_only_declarations(content: Any) -> bool:
+    """Return whether a file declares nodes, has no other top-level key, and survives JSON."""
     if not isinstance(content, Mapping) or content.keys() != {PILLAR_KEY}:
         return False
     declared = content[PILLAR_KEY]
@@ -79,35 +87,47 @@ def _only_declares(content: Any) -> bool:
         return False
 
 
-def _with_first(opts: Mapping[str, Any], files: Sequence[Path]) -> dict[str, list[str]]:
-    """Return the pillar roots, with a first one that has a file in place of each of these."""
+def _create_overlay_roots(opts: Mapping[str, Any], files: Sequence[Path]) -> dict[str, list[str]]:
+    """Write stubs for these files, and return the pillar roots with the stubs' root first."""
     # The guard would hide the files to replace. They are known to render, so it is not needed.
     pillar_roots = remove_guard(opts["pillar_roots"])
-    places = []
-    for env, roots in pillar_roots.items():
+    stubs = []
+    for saltenv, roots in pillar_roots.items():
         for number, file in enumerate(files):
             names = [file.relative_to(root) for root in roots if file.is_relative_to(root)]
-            # In this environment another file may have the name.
-            places += [(env, str(name), number) for name in names if _found(roots, name) == file]
-    digest = hashlib.sha256(json.dumps(places).encode()).hexdigest()[:12]
-    first = cache.ensure_directory(opts) / f"pillar-{digest}"
-    for env, name, number in places:
-        file = first / env / name
-        cache.store_file(str(file.parent), file.name, FILE.format(option=OPTION, number=number))
-    return {env: [str(first / env), *roots] for env, roots in pillar_roots.items()}
+            for relative_path in names:
+                # In this saltenv, an earlier root may shadow the file.
+                if _resolve_pillar_file(roots, relative_path) == file:
+                    stubs.append((saltenv, str(relative_path), number))
+    digest = hashlib.sha256(json.dumps(stubs).encode()).hexdigest()[:12]
+    overlay_root = cache.ensure_directory(opts) / f"pillar-{digest}"
+    for saltenv, name, number in stubs:
+        file = overlay_root / saltenv / name
+        cache.store_file(
+            str(file.parent),
+            file.name,
+            STUB_TEMPLATE.format(option=DECLARATIONS_OPTION, number=number),
+        )
+    return {
+        saltenv: [str(overlay_root / saltenv), *roots] for saltenv, roots in pillar_roots.items()
+    }
 
 
-def _found(roots: Iterable[str], name: Path) -> Path | None:
-    """Return the file that Salt takes for this name."""
-    return next((file for root in roots if (file := Path(root) / name).is_file()), None)
+def _resolve_pillar_file(roots: Iterable[str], name: Path) -> Path | None:
+    """Return the file that Salt would read for this relative path."""
+    for root in roots:
+        path = Path(root) / name
+        if path.is_file():
+            return path
+    return None
 
 
-def _versions(files: Iterable[Path]) -> dict[Path, object]:
-    """Return for each file what changes with each write."""
-    found: dict[Path, object] = {}
+def _read_file_versions(files: Iterable[Path]) -> dict[Path, object]:
+    """Return a value for each file that changes whenever the file is written."""
+    versions: dict[Path, object] = {}
     for path in files:
-        found[path] = None
+        versions[path] = None
         with suppress(OSError):
             stat = path.stat()
-            found[path] = (stat.st_mtime_ns, stat.st_size, stat.st_ino)
-    return found
+            versions[path] = (stat.st_mtime_ns, stat.st_size, stat.st_ino)
+    return versions

@@ -1,12 +1,13 @@
-"""The runner jobs that run on this master now, started by any process.
+"""List the runner jobs that are currently running on this master, whoever started them.
 
-Salt 3008 and later keep a file for each job. The command lines of ``salt-run`` show the jobs of
-older versions, and those without a file. The master itself forks for the runners that clients of
-its API start, as MetalK8s's user interface does.
+Salt 3008 and later keep a file for each running job. Jobs of older versions, and any others without
+a file, are found by their command lines. Those include the processes that the master forks for
+clients of salt-api, such as MetalK8s's user interface.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -16,49 +17,54 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
-PROGRAM = "salt-run"
-MASTER = "salt-master"
-PREFIX = "runner."
-# The function and the job in the title of a process that Salt has forked for it.
-FORKED = re.compile(r"\bfun=([^\s,()]+),? jid=(\d+)\)")
-BOOTED = re.compile(r"^btime (\d+)", re.MULTILINE)
+log = logging.getLogger(__name__)
+
+RUNNER_PROGRAM = "salt-run"
+MASTER_PROGRAM = "salt-master"
+RUNNER_FUNCTION_PREFIX = "runner."
+# The function and job ID in the title of a process that Salt has forked for a job.
+FORKED_JOB_TITLE = re.compile(r"\bfun=([^\s,()]+),? jid=(\d+)\)")
 
 
 @dataclass(frozen=True)
 class Runner:
-    """A running function and its arguments as words; ``job`` is empty if it is unknown."""
+    """A running runner function."""
 
+    # The function and its arguments, split as on a command line.
     words: tuple[str, ...]
     pid: int
+    # The job ID, or empty if it is unknown.
     job: str = ""
 
     def does(self, job: str) -> bool:
-        """Return whether this is the job: a process forked for a job has its ID in its title."""
+        """Return whether this process runs the job, according to its job file or its title."""
         return self.job == job or any(f"jid={job})" in word for word in self.words)
 
 
 def list_runners(opts: Mapping[str, Any], proc: str = "/proc") -> list[Runner]:
-    """Return the runners of all processes except this process and its ancestors, each once.
+    """Return the running runners, except for this process and its ancestors.
 
-    A runner may have several processes with its title. The first one stands for all.
+    A job may have several processes with the same title. Only the lowest PID is returned.
     """
-    runners: dict[int, Runner] = {}
-    for runner in (*_by_command_line(proc), *_by_job_file(opts, proc)):
-        runners[runner.pid] = runner
-    own = _ancestors(os.getpid(), proc)
-    jobs = {runner.job for runner in runners.values() if runner.pid in own}
-    found = []
-    for pid, runner in sorted(runners.items()):
-        if pid not in own and (not runner.job or runner.job not in jobs):
-            found.append(runner)
-            jobs.add(runner.job)
-    return found
+    runners_by_pid: dict[int, Runner] = {}
+    for runner in (*_scan_command_lines(proc), *_scan_job_files(opts)):
+        runners_by_pid[runner.pid] = runner
+    own_pids = _list_own_pids()
+    seen_jobs = {runner.job for runner in runners_by_pid.values() if runner.pid in own_pids}
+    runners = []
+    for pid, runner in sorted(runners_by_pid.items()):
+        if pid in own_pids or (runner.job and runner.job in seen_jobs):
+            continue
+        runners.append(runner)
+        seen_jobs.add(runner.job)
+    return runners
 
 
 def kill(runner: Runner) -> None:
-    """Kill the process of a runner and its descendants, such as salt-ssh."""
+    """Kill a runner's process and its descendants, such as salt-ssh."""
     import psutil
 
+    log.debug("killing runner process %d (job %s)", runner.pid, runner.job or "unknown")
     with suppress(psutil.NoSuchProcess):
         parent = psutil.Process(runner.pid)
         for process in (parent, *parent.children(recursive=True)):
@@ -66,94 +72,103 @@ def kill(runner: Runner) -> None:
                 process.kill()
 
 
-def _by_job_file(opts: Mapping[str, Any], proc: str) -> Iterator[Runner]:
+def _list_own_pids() -> set[int]:
+    """Return the PIDs of this process and its ancestors."""
+    import psutil
+
+    pids: set[int] = set()
+    pid = os.getpid()
+    with suppress(psutil.Error):
+        while pid > 0 and pid not in pids:
+            pids.add(pid)
+            pid = psutil.Process(pid).ppid()
+    return pids
+
+
+def _scan_job_files(opts: Mapping[str, Any]) -> Iterator[Runner]:
     import salt.utils.master
 
-    for item in salt.utils.master.get_running_jobs(dict(opts)):
-        function, job, pid = str(item.get("fun", "")), str(item.get("jid", "")), int(item["pid"])
-        if function.startswith(PREFIX):
-            function = function.removeprefix(PREFIX)
-            file = Path(opts["cachedir"]) / "proc" / job
-            if not _is_another(pid, function, job, file, proc):
-                yield Runner((function, *_words(item.get("fun_args"))), pid, job)
+    for job in salt.utils.master.get_running_jobs(dict(opts)):
+        function = str(job.get("fun", ""))
+        if not function.startswith(RUNNER_FUNCTION_PREFIX):
+            continue
+        function = function.removeprefix(RUNNER_FUNCTION_PREFIX)
+        jid = str(job.get("jid", ""))
+        pid = int(job["pid"])
+        job_file = Path(opts["cachedir"]) / "proc" / jid
+        if not _is_pid_reused(pid, function, jid, job_file):
+            yield Runner((function, *_flatten_arguments(job.get("fun_args"))), pid, jid)
 
 
-def _is_another(pid: int, function: str, job: str, file: Path, proc: str) -> bool:
-    """Return whether a process with the job's PID is not the job.
+def _is_pid_reused(pid: int, function: str, jid: str, job_file: Path) -> bool:
+    """Return whether the PID in a job file now belongs to an unrelated process.
 
-    Such a process started after the job's file was written, and its title does not name the job.
-    PIDs start again from the beginning in a new container, and Salt checks only whether a process
-    with the PID belongs to Salt.
+    PIDs start over in a new container, and Salt only checks that the PID belongs to some Salt
+    process. An unrelated one started after the file was written, and its title lacks the job.
     """
+    import psutil
+
     try:
-        title = (Path(proc) / str(pid) / "cmdline").read_bytes().decode("utf-8", "replace")
-        [booted] = BOOTED.findall((Path(proc) / "stat").read_text(encoding="utf-8"))
-        started = int(booted) + int(_stat(pid, proc)[19]) / os.sysconf("SC_CLK_TCK")
-        return file.stat().st_mtime < started and job not in title and function not in title
-    except OSError:
+        process = psutil.Process(pid)
+        title = " ".join(process.cmdline())
+        started_later = job_file.stat().st_mtime < process.create_time()
+    except (OSError, psutil.Error):
         return False
+    return started_later and jid not in title and function not in title
 
 
-def _stat(pid: int, proc: str) -> list[str]:
-    """Return the fields of a process after its name, which may hold anything in its parentheses."""
-    stat = (Path(proc) / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
-    return stat.rpartition(")")[2].split()
-
-
-def _words(value: Any) -> Iterator[str]:
-    """Return the arguments and keyword values as an operator would type them."""
+def _flatten_arguments(value: object) -> Iterator[str]:
+    """Yield a job's positional and keyword arguments as an operator would type them."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, Mapping):
-        for key, item in value.items():
-            yield from (f"{key}={word}" for word in _words(item))
+        for key, argument in value.items():
+            yield from (f"{key}={word}" for word in _flatten_arguments(argument))
     elif isinstance(value, Iterable):
-        for item in value:
-            yield from _words(item)
+        for argument in value:
+            yield from _flatten_arguments(argument)
 
 
-def _by_command_line(proc: str) -> Iterator[Runner]:
-    """Yield the runners that command lines in this PID namespace show.
+def _scan_command_lines(proc: str) -> Iterator[Runner]:
+    """Yield the runners among the processes of our PID namespace.
 
-    Processes in a container on this host belong to another master.
+    Processes in a container on this host belong to another master. psutil does not expose
+    namespaces, so this reads /proc directly.
     """
-    own = _namespace(Path(proc) / "self")
+    own_namespace = _read_pid_namespace(Path(proc) / "self")
     for path in Path(proc).glob("[0-9]*/cmdline"):
-        if _namespace(path.parent) != own:
+        if _read_pid_namespace(path.parent) != own_namespace:
             continue
         try:
-            # A process that has set its title has the title as its only word.
-            line = path.read_bytes().replace(b"\0", b" ").decode("utf-8", "replace")
+            # Arguments are separated by NUL, but by spaces if the process has set its title.
+            command_line = path.read_bytes().replace(b"\0", b" ").decode("utf-8", "replace")
         except OSError:
             continue
-        words, pid = line.split(), int(path.parent.name)
-        program = words
-        if words and os.path.basename(words[0]).startswith("python"):
-            program = list(dropwhile(lambda word: word.startswith("-"), words[1:]))
-        name = os.path.basename(program[0]) if program else ""
-        # A title begins with that of the parent, which may be another runner.
-        titles = FORKED.findall(line)
-        job = titles[-1][1] if titles else ""
-        if name == PROGRAM:
-            yield Runner(tuple(program[1:]), pid, job)
-        elif name == MASTER and titles:
-            functions = [function for function, _ in titles]
-            yield Runner((*functions[:-1], f"fun={functions[-1]}"), pid, job)
+        if runner := _parse_command_line(command_line, int(path.parent.name)):
+            yield runner
 
 
-def _namespace(process: Path) -> str:
+def _parse_command_line(command_line: str, pid: int) -> Runner | None:
+    words = command_line.split()
+    if words and os.path.basename(words[0]).startswith("python"):
+        # Skip the interpreter and its options.
+        words = list(dropwhile(lambda word: word.startswith("-"), words[1:]))
+    if not words:
+        return None
+    program = os.path.basename(words[0])
+    # A forked process appends to the title of its parent, which may be another runner.
+    forks = FORKED_JOB_TITLE.findall(command_line)
+    jid = forks[-1][1] if forks else ""
+    if program == RUNNER_PROGRAM:
+        return Runner(tuple(words[1:]), pid, jid)
+    if program == MASTER_PROGRAM and forks:
+        functions = [function for function, _ in forks]
+        return Runner((*functions[:-1], f"fun={functions[-1]}"), pid, jid)
+    return None
+
+
+def _read_pid_namespace(process_directory: Path) -> str:
     try:
-        return os.readlink(process / "ns" / "pid")
+        return os.readlink(process_directory / "ns" / "pid")
     except OSError:
         return ""
-
-
-def _ancestors(pid: int, proc: str) -> set[int]:
-    pids: set[int] = set()
-    while pid > 0 and pid not in pids:
-        pids.add(pid)
-        try:
-            pid = int(_stat(pid, proc)[1])
-        except OSError:
-            break
-    return pids

@@ -12,38 +12,39 @@ log = logging.getLogger(__name__)
 
 
 def prepare_salt_ssh(opts: Mapping[str, Any]) -> None:
-    """Create salt-ssh's key and the files that it sends to every host (thin, modules).
+    """Create salt-ssh's key and the archives that it sends to every host (thin, modules).
 
-    Several salt-ssh processes would write the same files at once. A process that finds a partial
-    file sends it, and the host then returns no answer.
+    Otherwise, concurrent salt-ssh processes would write them at the same time. One could then
+    send a partial file, and its host would return nothing.
     """
     import salt.client.ssh
     import salt.client.ssh.shell
     import salt.fileclient
     import salt.utils.thin
 
-    own = copy.deepcopy(dict(opts))
+    ssh_opts = copy.deepcopy(dict(opts))
     # With this option salt-ssh would rely on the master's maintenance process, which updates the
-    # file servers for processes of the master only.
-    own.pop("__fs_update", None)
-    ensure_roster_file(own)
-    key = Path(own.get("ssh_priv") or Path(own["pki_dir"]) / "ssh" / "salt-ssh.rsa")
+    # file server only for the master's own processes.
+    ssh_opts.pop("__fs_update", None)
+    log.debug("salt-ssh: preparing the roster file, key, thin and modules")
+    ensure_roster_file(ssh_opts)
+    key = Path(ssh_opts.get("ssh_priv") or Path(ssh_opts["pki_dir"]) / "ssh" / "salt-ssh.rsa")
     if not key.is_file():
         salt.client.ssh.shell.gen_key(str(key))
     salt.utils.thin.gen_thin(
-        own["cachedir"],
-        extra_mods=own.get("thin_extra_mods"),
-        overwrite=own.get("regen_thin", False),
-        extended_cfg=own.get("ssh_ext_alternatives"),
+        ssh_opts["cachedir"],
+        extra_mods=ssh_opts.get("thin_extra_mods"),
+        overwrite=ssh_opts.get("regen_thin", False),
+        extended_cfg=ssh_opts.get("ssh_ext_alternatives"),
     )
-    salt.client.ssh.mod_data(salt.fileclient.FSClient(own))
+    salt.client.ssh.mod_data(salt.fileclient.FSClient(ssh_opts))
 
 
 def ensure_roster_file(opts: Mapping[str, Any]) -> None:
     """Create an empty roster file if there is none.
 
-    salt-ssh opens this file, whatever the roster, if the name of its target resolves. It fails
-    without the file, which no package installs in MetalK8s's container.
+    If the target's name resolves, salt-ssh opens this file whichever roster is selected, and
+    fails if it is missing. MetalK8s's container does not include one.
     """
     path = Path(opts.get("roster_file") or Path(opts.get("config_dir", "/etc/salt")) / "roster")
     try:

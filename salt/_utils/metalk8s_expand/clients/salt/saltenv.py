@@ -1,8 +1,7 @@
-"""Names that MetalK8s and this project agree on: the saltenv of a version, and SLS in it.
+"""The saltenv and SLS names that MetalK8s and this project share, and a saltenv's host checks.
 
-What MetalK8s refuses on a host, as the files of its saltenv list it. MetalK8s's own deployment
-checks a host against these lists and stops, so the preflight uses the same ones. A list that the
-saltenv does not have is None.
+MetalK8s's deployment stops if a host has a conflicting package or service, or if a required port is
+in use. Those lists are in the saltenv, and the preflight checks hosts against the same ones.
 """
 
 from __future__ import annotations
@@ -12,30 +11,32 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-# Whether the file server has an SLS in a saltenv.
-Has = Callable[[str, str], bool]
+# Takes an SLS name and a saltenv, and returns whether the file server has that SLS.
+SlsLookup = Callable[[str, str], bool]
 
-# The SLS that makes a node's API proxy list all API servers, and MetalK8s's.
+# The SLS that points a node's local proxy at all API servers: ours, and MetalK8s's.
 APISERVER_PROXY = "metalk8s.roles.node.apiserver_proxy"
 METALK8S_PROXY = "metalk8s.kubernetes.apiserver-proxy"
+# Deploys a node.
 ORCHESTRATION = "metalk8s.orchestrate.deploy_node"
-# This project has it beside its own deployment.
+# Renews certificates. Only our standalone deployment has it.
 RENEWAL = "metalk8s.orchestrate.renew_certificates"
-# MetalK8s runs it by itself for certificates that expire soon.
+# MetalK8s runs this automatically for certificates that are about to expire.
 METALK8S_RENEWAL = "metalk8s.orchestrate.certs.renew"
-# It prepares hosts before they join the cluster. MetalK8s's own deployment has no such part.
+# Prepares hosts before they join the cluster. MetalK8s has no equivalent.
 PREPARATION = "metalk8s.orchestrate.prepare_node"
-# These SLS of MetalK8s rewrite an object that lists nodes. Older trees lack the second.
+# These MetalK8s SLS update objects that list nodes. Older versions lack the second.
 CONTROL_PLANE_INGRESS = "metalk8s.addons.nginx-ingress-control-plane.deployed"
 PROBLEM_DETECTOR_PEERS = "metalk8s.addons.node-problem-detector.deployed.wp-monitor"
-# These orchestrations of MetalK8s restart the API servers, so a report only suggests them.
+# These MetalK8s orchestrations restart the API servers, so we only suggest them in a report.
 CHANGE_INGRESS_ADDRESS = "metalk8s.orchestrate.update-control-plane-ingress-ip"
 API_SERVERS = "metalk8s.orchestrate.apiserver"
 PREFIX = "metalk8s-"
-# The file of the lists, relative to the root of the saltenv.
+# The file with the host checks, relative to the root of the saltenv.
 LISTS_FILE = "metalk8s/defaults.yaml"
-# In the file, this role stands for every node.
+# In that file, this role applies to every node.
 EVERY_NODE = "node"
+# In that file, these placeholders stand for the node's own addresses.
 ADDRESS_OF_NODE = ("control_plane_ip", "workload_plane_ip")
 
 
@@ -44,93 +45,93 @@ def format_saltenv(version: str) -> str:
     return f"{PREFIX}{version}"
 
 
-def uses_metalk8s(has: Has, name: str) -> bool:
-    """Return whether MetalK8s's own states, not this project's, deploy from a saltenv.
+def uses_metalk8s(has: SlsLookup, name: str) -> bool:
+    """Return whether a saltenv deploys with MetalK8s's states rather than our standalone ones.
 
-    ``ClusterContext`` keeps the answer for a whole command.
+    ``ClusterContext`` caches the result for the duration of a command.
     """
     return has(ORCHESTRATION, name) and not has(RENEWAL, name)
 
 
 @dataclass(frozen=True)
 class ListedPort:
-    """A TCP port that only the expected processes may use.
+    """A TCP port on which only certain processes may listen."""
 
-    ``address`` is an address, one of ``ADDRESS_OF_NODE``, or empty for all addresses. ``expected``
-    holds patterns of process names.
-    """
-
+    # An IP address, one of ``ADDRESS_OF_NODE``, or empty for all addresses.
     address: str
     port: int
+    # Regular expressions for the names of the processes that may listen.
     expected: tuple[str, ...] = ()
 
     def permits(self, process: str) -> bool:
-        """Return whether a process of this name may listen; an unknown one has no name."""
+        """Return whether this process may listen. An unidentified one has an empty name and may
+        not.
+        """
         return bool(process) and any(re.match(pattern, process) for pattern in self.expected)
 
 
 @dataclass(frozen=True)
 class SaltenvLists:
-    """The lists of one saltenv.
+    """The host checks of one saltenv. A list that the saltenv lacks is None."""
 
-    ``packages`` holds the conflicting versions by package; none means every version. ``ports``
-    holds the ports by role. ``repository_port`` is the port of the package repository on the
-    bootstrap node, 0 if it is unknown.
-    """
-
+    # The conflicting versions of each package. An empty tuple means all versions.
     packages: Mapping[str, tuple[str, ...]] | None = None
+    # The conflicting services.
     services: tuple[str, ...] | None = None
+    # The required ports by role.
     ports: Mapping[str, tuple[ListedPort, ...]] = field(default_factory=dict)
+    # The port of the package repository on the bootstrap node, or 0 if unknown.
     repository_port: int = 0
 
     def ports_of(self, roles: Sequence[str]) -> tuple[ListedPort, ...]:
-        return tuple(
-            port
-            for role in dict.fromkeys((EVERY_NODE, *roles))
-            for port in self.ports.get(role, ())
-        )
+        """Return the ports that a node with these roles needs."""
+        ports: list[ListedPort] = []
+        for role in dict.fromkeys((EVERY_NODE, *roles)):
+            ports += self.ports.get(role, ())
+        return tuple(ports)
 
 
 def parse_lists(document: Any) -> SaltenvLists:
-    """Return the lists of the parsed file. Values of another shape are left out."""
-    values = _mapping(document)
-    repository = _mapping(values.get("repo"))
-    listening = _mapping(_mapping(values.get("networks")).get("listening_process_per_role"))
-    ports = {str(role): tuple(_ports(listed)) for role, listed in listening.items()}
+    """Extract the host checks from the parsed ``LISTS_FILE``, ignoring malformed values."""
+    values = _as_mapping(document)
+    repository = _as_mapping(values.get("repo"))
+    networks = _as_mapping(values.get("networks"))
+    listening = _as_mapping(networks.get("listening_process_per_role"))
+    ports = {str(role): tuple(_parse_ports(value)) for role, value in listening.items()}
     port = repository.get("port")
     return SaltenvLists(
-        _packages(repository.get("conflicting_packages")),
-        _names(values.get("conflicting_services")),
+        _parse_packages(repository.get("conflicting_packages")),
+        _parse_names(values.get("conflicting_services")),
         ports,
         port if isinstance(port, int) and not isinstance(port, bool) else 0,
     )
 
 
-def _packages(listed: Any) -> dict[str, tuple[str, ...]] | None:
-    """Return the versions by package. The file has a name, a list of names, or versions by name."""
-    if isinstance(listed, Mapping):
-        return {str(name): _names(versions) or () for name, versions in listed.items()}
-    names = _names(listed)
+def _parse_packages(value: Any) -> dict[str, tuple[str, ...]] | None:
+    """Return versions by package, from a name, a list of names, or a mapping to versions."""
+    if isinstance(value, Mapping):
+        return {str(name): _parse_names(versions) or () for name, versions in value.items()}
+    names = _parse_names(value)
     return None if names is None else dict.fromkeys(names, ())
 
 
-def _names(listed: Any) -> tuple[str, ...] | None:
-    if isinstance(listed, str):
-        return (listed,)
-    if not isinstance(listed, list):
+def _parse_names(value: Any) -> tuple[str, ...] | None:
+    if isinstance(value, str):
+        return (value,)
+    if not isinstance(value, list):
         return None
-    return tuple(str(name) for name in listed if name is not None)
+    return tuple(str(name) for name in value if name is not None)
 
 
-def _ports(listed: Any) -> Iterator[ListedPort]:
-    for place, process in _mapping(listed).items():
-        address, _, port = str(place).rpartition(":")
-        expected = _names(_mapping(process).get("expected")) or ()
+def _parse_ports(value: Any) -> Iterator[ListedPort]:
+    for endpoint, process in _as_mapping(value).items():
+        address, _, port = str(endpoint).rpartition(":")
+        expected = _parse_names(_as_mapping(process).get("expected")) or ()
         if port.isdigit():
-            yield ListedPort(address, int(port), tuple(map(_pattern, expected)))
+            yield ListedPort(address, int(port), tuple(map(_to_valid_pattern, expected)))
 
 
-def _pattern(text: str) -> str:
+def _to_valid_pattern(text: str) -> str:
     try:
         re.compile(text)
     except re.error:
@@ -138,5 +139,5 @@ def _pattern(text: str) -> str:
     return text
 
 
-def _mapping(value: Any) -> Mapping[Any, Any]:
+def _as_mapping(value: Any) -> Mapping[Any, Any]:
     return value if isinstance(value, Mapping) else {}

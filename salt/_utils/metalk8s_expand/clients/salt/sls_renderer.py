@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -11,14 +12,16 @@ from metalk8s_expand.clients.salt.orchestration_result import summarize_return
 from metalk8s_expand.console.salt_output import hide_logs_from_terminal
 from metalk8s_expand.errors import DeployError, UnreachableError
 
-RUNNER = "saltutil.runner"
+log = logging.getLogger(__name__)
+
+RUNNER_FUNCTION = "saltutil.runner"
 
 
 class SlsRenderer:
-    """Renders the orchestrations of one saltenv with the pillar that ``state.orchestrate`` has.
+    """Renders the orchestrations of one saltenv with the pillar that ``state.orchestrate`` uses.
 
-    The result stays in this process: it may contain the pillar, and so must not reach the job
-    cache, as it would with ``state.orchestrate_show_sls``.
+    Rendering happens in this process because the result may contain pillar data. With
+    ``state.orchestrate_show_sls``, that data would end up in the job cache.
     """
 
     def __init__(self, high_state: Any, saltenv: str) -> None:
@@ -27,25 +30,31 @@ class SlsRenderer:
         self._runner_results: Mapping[str, object] = {}
         functions = high_state.state.functions
         # The lookup loads Salt's module, which must happen before its function is replaced.
-        if RUNNER in functions:
-            functions[RUNNER] = self._call_runner
+        if RUNNER_FUNCTION in functions:
+            functions[RUNNER_FUNCTION] = self._call_runner
 
     def render(self, sls: str, runner_results: Mapping[str, object]) -> dict[str, Any]:
-        """Return the states of an orchestration, by ID. Raises DeployError.
+        """Return the states of an orchestration by ID. Raises DeployError if rendering fails.
 
-        The template gets ``runner_results`` instead of calling these runner functions. They would
-        wait for every minion, and know nothing of a node that is not deployed yet.
+        ``runner_results`` maps runner functions to the values that the template receives in
+        place of a real call. The real functions would wait for every minion, and do not know
+        about nodes that are not deployed yet.
         """
         self._runner_results = runner_results
+        log.debug("Salt: rendering %s in %s", sls, self._saltenv)
         matches = {self._saltenv: [sls]}
         states, errors = self._high_state.render_state(sls, self._saltenv, set(), matches)
         if errors:
-            raise DeployError(f"{sls} does not render: {summarize_return(errors[0])}")
+            raise DeployError(
+                f"{sls} does not render: {summarize_return(errors[0])}", code="sls-render-failed"
+            )
         return dict(states or {})
 
     def _call_runner(self, name: str, *arguments: object, **keywords: object) -> object:
         if name not in self._runner_results:
-            raise DeployError(f"it calls the unexpected runner function {name}")
+            raise DeployError(
+                f"it calls the unexpected runner function {name}", code="sls-render-failed"
+            )
         return self._runner_results[name]
 
 
@@ -55,7 +64,8 @@ def open_renderer(
 ) -> Iterator[SlsRenderer]:
     """Compile the master's pillar, merge ``pillar`` into it, and yield a renderer.
 
-    Raises UnreachableError if Salt or the pillar fails, which says nothing about the SLS.
+    Raises UnreachableError if Salt or the pillar fails. That does not imply a problem with any
+    SLS.
     """
     import salt.config
     import salt.state
@@ -75,10 +85,14 @@ def open_renderer(
         message = (
             f"Salt cannot render in {saltenv}: {type(error).__name__}: {summarize_return(error)}"
         )
-        raise UnreachableError(message) from error
+        raise UnreachableError(message, code="renderer-unavailable") from error
 
 
 def _ensure_pillar_is_complete(pillar: Mapping[str, Any]) -> None:
-    nodes = (pillar.get("metalk8s") or {}).get("nodes") or {}
+    metalk8s = pillar.get("metalk8s") or {}
+    nodes = metalk8s.get("nodes") or {}
     if errors := pillar.get("_errors") or nodes.get("_errors"):
-        raise UnreachableError(f"the master's pillar is incomplete: {summarize_return(errors[0])}")
+        raise UnreachableError(
+            f"the master's pillar is incomplete: {summarize_return(errors[0])}",
+            code="pillar-incomplete",
+        )

@@ -12,77 +12,79 @@ from metalk8s_expand.clients.salt.orchestration_result import parse_state_event
 log = logging.getLogger(__name__)
 
 
-# Salt sends this event when a state of an orchestration starts its job.
-PREFIX = "salt/run/"
-SUFFIX = "args"
-PACE_S = 0.2
-# A busy master sends many events. The rest is read at the next look.
-MOST_EVENTS = 500
-# The time for one event. Without any, Salt would return before it has read what is there.
-WAIT_S = 0.02
+# Salt fires salt/run/JID/args when a state of an orchestration starts its job.
+TAG_PREFIX = "salt/run/"
+TAG_SUFFIX = "args"
+POLL_INTERVAL_S = 0.2
+# A busy master sends many events. The rest are left for the next poll.
+MAX_EVENTS_PER_POLL = 500
+# With a timeout of zero, Salt would return without reading the events that are already queued.
+READ_TIMEOUT_S = 0.02
 
 
 class StateEvents:
-    """The states of running orchestrations as they begin, for the display alone.
+    """Collects the names of orchestration states as they start. Used only to display progress.
 
-    The connection to the event bus must be closed before a fork: the other process would share it.
+    Call ``close`` before forking, or the child process would share the connection.
     """
 
     def __init__(self, opts: Mapping[str, Any]) -> None:
         self._opts = dict(opts)
         self._bus: Any = None
-        self._works = True
-        self._looked = float("-inf")
-        self._begun: dict[str, list[str]] = {}
+        self._is_enabled = True
+        self._last_poll = float("-inf")
+        self._started_states: dict[str, list[str]] = {}
 
     def expect(self, jid: str) -> None:
-        """Keep the states of this job, which is about to start."""
-        self._begun.setdefault(jid, [])
+        """Start collecting the states of a job that is about to be launched."""
+        self._started_states.setdefault(jid, [])
 
-    def begun(self, jid: str) -> list[str]:
-        """Return the states that have begun in a job since the last call. Never raises."""
-        if self._works and time.monotonic() - self._looked >= PACE_S:
-            self._looked = time.monotonic()
+    def pop_started(self, jid: str) -> list[str]:
+        """Return the states of a job that have started since the last call. Never raises."""
+        if self._is_enabled and time.monotonic() - self._last_poll >= POLL_INTERVAL_S:
+            self._last_poll = time.monotonic()
             try:
-                self._read()
-            # Salt's event library raises many exceptions, and none is a reason to stop a run.
+                self._read_events()
+            # Salt's event library raises many kinds of exceptions, and none should stop a run.
             except Exception as exc:
-                self._works = False
-                log.warning("no events of states: %s: %s", type(exc).__name__, exc)
+                self._is_enabled = False
+                log.warning("cannot read state events: %s: %s", type(exc).__name__, exc)
                 self.close()
-        names = self._begun.get(jid)
+        names = self._started_states.get(jid)
         if not names:
             return []
-        self._begun[jid] = []
+        self._started_states[jid] = []
         return names
 
     def forget(self, jid: str) -> None:
-        """Keep no further states of a job; close the connection after the last job."""
-        self._begun.pop(jid, None)
-        if not self._begun:
+        """Stop collecting the states of a job. The connection closes after the last job."""
+        self._started_states.pop(jid, None)
+        if not self._started_states:
             self.close()
 
     def close(self) -> None:
-        """Close the connection until the next look."""
+        """Close the connection. The next poll reopens it."""
         bus, self._bus = self._bus, None
         if bus is not None:
             try:
                 bus.destroy()
             except Exception as exc:
-                log.warning("the event bus was not closed: %s: %s", type(exc).__name__, exc)
+                log.warning("cannot close the event bus: %s: %s", type(exc).__name__, exc)
 
-    def _read(self) -> None:
+    def _read_events(self) -> None:
         if self._bus is None:
             import salt.utils.event
 
             self._bus = salt.utils.event.get_master_event(
                 self._opts, self._opts["sock_dir"], listen=True
             )
-        for _ in range(MOST_EVENTS):
-            event = self._bus.get_event(wait=WAIT_S, tag=PREFIX, full=True)
+        for _ in range(MAX_EVENTS_PER_POLL):
+            event = self._bus.get_event(wait=READ_TIMEOUT_S, tag=TAG_PREFIX, full=True)
             if event is None:
                 return
-            jid, _, rest = str(event["tag"]).removeprefix(PREFIX).partition("/")
-            name = parse_state_event(event.get("data")) if rest == SUFFIX else ""
-            if name and jid in self._begun:
-                self._begun[jid].append(name)
+            jid, _, suffix = str(event["tag"]).removeprefix(TAG_PREFIX).partition("/")
+            if suffix != TAG_SUFFIX:
+                continue
+            name = parse_state_event(event.get("data"))
+            if name and jid in self._started_states:
+                self._started_states[jid].append(name)

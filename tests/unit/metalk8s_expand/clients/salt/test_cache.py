@@ -17,7 +17,7 @@ def opts(tmp_path: Path) -> dict[str, Any]:
     return {"cachedir": str(tmp_path)}
 
 
-def test_plans_by_the_beginning_of_their_digest(opts: dict[str, Any]) -> None:
+def test_plan_is_found_by_digest_prefix(opts: dict[str, Any]) -> None:
     cache.save_plan(opts, {"digest": "abc1", "asked": None})
     cache.save_plan(opts, {"digest": "abd2", "asked": ["w-1"]})
     assert cache.load_plan(opts, "abd") == {"digest": "abd2", "asked": ["w-1"]}
@@ -27,11 +27,11 @@ def test_plans_by_the_beginning_of_their_digest(opts: dict[str, Any]) -> None:
 
 
 def test_the_newest_plans_are_kept(opts: dict[str, Any]) -> None:
-    for number in range(cache.KEPT_PLANS + 3):
+    for number in range(cache.MAX_STORED_PLANS + 3):
         os.utime(cache.save_plan(opts, {"digest": f"d{number:03}"}), (number, number))
     cache.save_plan(opts, {"digest": "last"})
     kept = sorted(path.stem for path in cache.ensure_directory(opts).glob("plan-*.json"))
-    assert len(kept) == cache.KEPT_PLANS
+    assert len(kept) == cache.MAX_STORED_PLANS
     assert ("plan-last" in kept, "plan-d000" in kept) == (True, False)
 
 
@@ -47,7 +47,7 @@ def test_newest_reports_are_kept(
     assert (len(kept), kept[0], kept[-1]) == (count, "003", "999")
 
 
-def test_report_of_fleet_has_no_blanks_between_values(opts: dict[str, Any]) -> None:
+def test_report_is_stored_as_compact_json(opts: dict[str, Any]) -> None:
     report = {"id": "1", "nodes": [{"name": f"w-{number}", "ok": True} for number in range(3)]}
     kept = cache.save_report(opts, report)
     assert cache.load_report(kept) == report
@@ -67,7 +67,7 @@ def test_large_report_is_compressed_and_read_again(opts: dict[str, Any]) -> None
 
 
 @pytest.mark.parametrize("number", [0, -1, "many", True, None])
-def test_wrong_number_of_reports_loses_none(
+def test_invalid_keep_reports_falls_back_to_default(
     opts: dict[str, Any], caplog: pytest.LogCaptureFixture, number: object
 ) -> None:
     opts["metalk8s_expand"] = {"keep_reports": number}

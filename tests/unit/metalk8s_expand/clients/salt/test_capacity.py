@@ -1,9 +1,10 @@
-"""What the master has room for, from its configuration and from /proc."""
+"""The master's limits on concurrent deployments and on open files."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+import mock
 import pytest
 
 from metalk8s_expand.clients.salt import capacity
@@ -11,8 +12,7 @@ from metalk8s_expand.clients.salt import capacity
 
 @pytest.fixture
 def proc(tmp_path: Path) -> str:
-    """Return a /proc of a host with 8 GB, whose master may open 4,096 files."""
-    (tmp_path / "meminfo").write_text("MemTotal:        8000000 kB\nMemFree:  1 kB\n")
+    """Return a /proc in which the master may open 4,096 files."""
     (tmp_path / "7").mkdir()
     (tmp_path / "7" / "limits").write_text(
         "Limit                     Soft Limit           Hard Limit           Units\n"
@@ -23,29 +23,32 @@ def proc(tmp_path: Path) -> str:
 
 
 @pytest.mark.parametrize(
-    ("threads", "cores", "wanted", "most", "remedy"),
+    ("threads", "cores", "desired", "maximum", "hint"),
     [
         (12, 8, 11, None, ""),
         (12, 8, 100, 11, "set worker_threads to 101 or more, and restart it"),
         (101, 8, 39, None, ""),
-        (101, 8, 100, 39, "give it more, until free -m shows 20000"),
+        (101, 8, 100, 39, "add memory until free -m shows a total of 20000"),
         (101, 2, 10, None, ""),
-        (101, 2, 32, 10, "give it 7"),
+        (101, 2, 32, 10, "give it 7 CPU cores"),
         (101, 0, 39, None, ""),
     ],
 )
 def test_scarcest_resource_limits_deployments(
-    proc: str, threads: int, cores: int, wanted: int, most: int | None, remedy: str
+    threads: int, cores: int, desired: int, maximum: int | None, hint: str
 ) -> None:
-    of_a_core = "processor\t: {}\nmodel name\t: a processor\n\n"
-    (Path(proc) / "cpuinfo").write_text("".join(map(of_a_core.format, range(cores))))
-    limit = capacity.find_deployment_limit({"worker_threads": threads}, wanted, proc)
-    assert (limit.most if limit else None, limit.remedy if limit else "") == (most, remedy)
+    with (
+        mock.patch("psutil.cpu_count", return_value=cores),
+        mock.patch("psutil.virtual_memory", return_value=mock.Mock(total=8_000_000 * 1024)),
+    ):
+        limit = capacity.find_deployment_limit({"worker_threads": threads}, desired)
+
+    assert (limit.most if limit else None, limit.remedy if limit else "") == (maximum, hint)
 
 
-def test_fleet_needs_open_files(proc: str) -> None:
+def test_large_cluster_exceeds_open_file_limit(proc: str) -> None:
     opts = {"pidfile": f"{proc}/pid"}
     assert capacity.find_open_file_problems(opts, 1_500, proc) == []
     [problem] = capacity.find_open_file_problems(opts, 5_000, proc)
-    assert "5000 minions need 11000 open files of the master, and it may open 4096" in problem
+    assert "needs 11000 open files for 5000 minions, but its limit is 4096" in problem
     assert capacity.find_open_file_problems({"pidfile": "/absent"}, 5_000, proc) == []

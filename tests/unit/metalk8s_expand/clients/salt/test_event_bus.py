@@ -31,7 +31,7 @@ def test_failed_bus_gets_no_events_for_a_while(fire: mock.Mock, outcome: Any) ->
     bus = EventBus(OPTS)
     assert [bus.fire(tag, {}) for tag in "abc"] == [False] * 3
     assert [call.args[1] for call in fire.call_args_list] == ["a"]
-    bus._rests_until = 0.0
+    bus._suspended_until = 0.0
     assert bus.fire("d", {}) is False
     assert [call.args[1] for call in fire.call_args_list] == ["a", "d"]
 

@@ -57,7 +57,7 @@ def test_any_environment(tmp_path: Path) -> None:
     assert not files.has(DEPLOY, "metalk8s-3")
 
 
-def test_asked_once(tmp_path: Path) -> None:
+def test_sls_lookup_is_cached(tmp_path: Path) -> None:
     files = FileServer(opts(tmp_path, file_roots={"metalk8s-2.0": [tree(tmp_path / "a")]}))
     assert not files.has(DEPLOY, "metalk8s-2.0")
     tree(tmp_path / "a", "metalk8s/orchestrate/deploy_node.sls")

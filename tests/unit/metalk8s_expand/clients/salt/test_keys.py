@@ -50,7 +50,7 @@ def test_added_key_is_where_salt_looks(opts: dict[str, Any]) -> None:
     assert (Path(opts["pki_dir"]) / ACCEPTED / "w-1").is_file()
 
 
-def test_added_key_stands_beside_known_keys(opts: dict[str, Any]) -> None:
+def test_adding_key_keeps_existing_keys(opts: dict[str, Any]) -> None:
     keys = Keys(opts)
     keys.add("w-1", PEM)
     keys.add("w-10", PEM.replace("MIIB", "MIIC"))

@@ -1,4 +1,4 @@
-"""The master reaches a minion if it has its key and gets an answer, within two jobs."""
+"""A minion is reachable if its key is accepted and it responds to one of two pings."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def unreached(minions: FakeMinions, *names: str) -> dict[str, str]:
     return find_unreachable_minions(minions, names)  # type: ignore[arg-type]
 
 
-def test_unreached_minion_has_its_reason() -> None:
+def test_unreachable_minion_is_reported_with_reason() -> None:
     minions = live_minions()
     minions.without_key = {"a"}
     minions.answers = {"b": "Minion did not return.", "c": False}
@@ -27,7 +27,7 @@ def test_unreached_minion_has_its_reason() -> None:
     assert [names for names, _, _ in minions.asked] == [["b", "c", "d"], ["b", "c"]]
 
 
-def test_minion_that_answers_the_second_job_is_reached() -> None:
+def test_minion_may_miss_first_ping() -> None:
     minions = FakeMinions()
     minions.every = lambda name: len(minions.asked) == 2
     assert unreached(minions, "a") == {}

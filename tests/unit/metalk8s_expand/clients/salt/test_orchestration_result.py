@@ -374,8 +374,8 @@ ANSWERS = st.recursive(
 
 
 @given(ANSWERS | st.dictionaries(st.sampled_from(["salt_|-a_|-b_|-state", *KEYS]), ANSWERS))
-def test_any_answer_is_read_as_short_visible_text(answer: Any) -> None:
-    """A minion may answer anything, and its text goes to terminals, events and reports."""
+def test_arbitrary_return_is_truncated_and_escaped(answer: Any) -> None:
+    """A minion may return anything, and its text goes to terminals, events and reports."""
     found = orchestration_result.parse_states(answer)
     texts = orchestration_result.find_problems(answer) + orchestration_result.find_replaced_members(
         answer

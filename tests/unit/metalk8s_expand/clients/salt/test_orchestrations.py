@@ -151,7 +151,7 @@ def _orchestrate(
     return list(states.values())
 
 
-def test_directory_without_room_for_results_is_named(tmp_path: Path) -> None:
+def test_unwritable_job_cache_is_reported(tmp_path: Path) -> None:
     opts = {"master_job_cache": "local_cache", "cachedir": str(tmp_path)}
     ensure_job_cache_has_space(opts)
     assert list((tmp_path / "jobs").iterdir()) == []
@@ -188,7 +188,7 @@ import json, sys, time
 import salt.config
 from metalk8s_expand.clients.salt import orchestrations
 orchestrations.running_jobs.running = lambda opts: []
-orchestrations.LOOK_S = orchestrations.GONE_S = 0.1
+orchestrations.PROCESS_SCAN_INTERVAL_S = orchestrations.DEAD_JOB_GRACE_S = 0.1
 jobs = orchestrations.Orchestrations(salt.config.master_config(sys.argv[1]))
 job = jobs.new()
 jobs.start(job, "site", "base", {})

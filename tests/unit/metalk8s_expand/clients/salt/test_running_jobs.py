@@ -22,7 +22,7 @@ from tests.timing import GENEROUS_S, HANG_S
 Start = Callable[..., int]
 
 
-def sleeper(script: Path) -> str:
+def write_sleeper(script: Path) -> str:
     # Written once: Linux does not execute a file that is open for writing, and a program that has
     # just started would read an empty one.
     if not script.exists():
@@ -37,7 +37,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
     processes: list[subprocess.Popen[bytes]] = []
 
     def started(*arguments: str, name: str = "salt-run") -> int:
-        processes.append(subprocess.Popen([sleeper(tmp_path / name), *arguments]))
+        processes.append(subprocess.Popen([write_sleeper(tmp_path / name), *arguments]))
         return processes[-1].pid
 
     yield started
@@ -46,18 +46,18 @@ def start(tmp_path: Path) -> Iterator[Start]:
         process.wait(GENEROUS_S)
 
 
-def found(pid: int, opts: dict[str, Any]) -> list[Runner]:
+def wait_for_runner(pid: int, opts: dict[str, Any]) -> list[Runner]:
     """Wait until the process has executed its program."""
     deadline = time.monotonic() + GENEROUS_S
     while (
-        not (seen := [item for item in running_jobs.list_runners(opts) if item.pid == pid])
+        not (seen := [runner for runner in running_jobs.list_runners(opts) if runner.pid == pid])
         and time.monotonic() < deadline
     ):
         time.sleep(0.02)
     return seen
 
 
-def job_file(cache: Path, pid: int, fun: str, *arguments: Any) -> None:
+def write_job_file(cache: Path, pid: int, fun: str, *arguments: Any) -> None:
     (cache / "proc").mkdir(exist_ok=True)
     content = {
         "fun": fun,
@@ -78,7 +78,7 @@ def test_a_command_in_another_terminal(start: Start, tmp_path: Path) -> None:
         "saltenv=metalk8s-2.0",
     )
     pid = start(*words)
-    assert found(pid, {"cachedir": str(tmp_path)}) == [Runner(words, pid)]
+    assert wait_for_runner(pid, {"cachedir": str(tmp_path)}) == [Runner(words, pid)]
 
 
 FORK = "ProcessFunc(AsyncClientMixin._proc_function, fun={} jid={})"
@@ -100,14 +100,14 @@ FORK = "ProcessFunc(AsyncClientMixin._proc_function, fun={} jid={})"
 def test_runner_that_master_has_forked_for_its_api(
     titles: list[tuple[str, int]], words: tuple[str, ...] | None, job: str, tmp_path: Path
 ) -> None:
-    """MetalK8s's user interface deploys nodes so. Salt 3006 keeps no file of such a job."""
+    """MetalK8s's user interface deploys nodes this way. Salt 3006 writes no job file for it."""
     title = " ".join(["/usr/bin/salt-master ReqServer MWorker-3", *(FORK.format(*one) for one in titles)])  # fmt: skip
-    (tmp_path / "proc" / "77").mkdir(parents=True)
-    (tmp_path / "proc" / "77" / "cmdline").write_bytes(
+    (tmp_path / "proc" / "7700000").mkdir(parents=True)
+    (tmp_path / "proc" / "7700000" / "cmdline").write_bytes(
         f"/opt/saltstack/salt/bin/python3.10 {title}\0\0".encode()
     )
-    found = running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
-    assert found == ([] if words is None else [Runner(words, 77, job)])
+    runners = running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
+    assert runners == ([] if words is None else [Runner(words, 7700000, job)])
 
 
 @pytest.mark.parametrize(
@@ -115,8 +115,8 @@ def test_runner_that_master_has_forked_for_its_api(
     [*runner_processes.RUNNERS.items(), *((line, "") for line in runner_processes.OTHERS)],
 )
 def test_installer_and_library_see_same_runners(tmp_path: Path, line: str, function: str) -> None:
-    (tmp_path / "proc" / "77").mkdir(parents=True)
-    (tmp_path / "proc" / "77" / "cmdline").write_text(line)
+    (tmp_path / "proc" / "7700000").mkdir(parents=True)
+    (tmp_path / "proc" / "7700000" / "cmdline").write_text(line)
     runners = running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
     functions = [word.removeprefix("fun=") for runner in runners for word in runner.words]
     assert (function in functions) if function else not runners
@@ -124,27 +124,28 @@ def test_installer_and_library_see_same_runners(tmp_path: Path, line: str, funct
 
 def test_job_with_several_processes_is_one_runner(tmp_path: Path) -> None:
     fork = FORK.format("state.orchestrate", 42)
-    for pid, more in ((88, " Process-1:1"), (77, "")):
+    for pid, more in ((8800000, " Process-1:1"), (7700000, "")):
         (tmp_path / "proc" / str(pid)).mkdir(parents=True)
         title = f"/usr/bin/salt-run metalk8s_expand.expand {fork}{more}"
         (tmp_path / "proc" / str(pid) / "cmdline").write_text(title)
-    [found] = running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
-    assert (found.pid, found.job) == (77, "42")
+    [runner] = running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
+    assert (runner.pid, runner.job) == (7700000, "42")
 
 
 def test_a_program_that_is_only_called_with_its_name(start: Start, tmp_path: Path) -> None:
-    editor, real = start("salt-run", "metalk8s_expand.expand", name="editor"), start("a.b")
-    assert found(real, {"cachedir": str(tmp_path)})
+    editor = start("salt-run", "metalk8s_expand.expand", name="editor")
+    real = start("a.b")
+    assert wait_for_runner(real, {"cachedir": str(tmp_path)})
     assert [
-        item
-        for item in running_jobs.list_runners({"cachedir": str(tmp_path)})
-        if item.pid == editor
+        runner
+        for runner in running_jobs.list_runners({"cachedir": str(tmp_path)})
+        if runner.pid == editor
     ] == []
 
 
 def test_a_job_of_another_process(start: Start, tmp_path: Path) -> None:
     pid = start(name="salt-master")
-    job_file(
+    write_job_file(
         tmp_path,
         pid,
         "runner.state.orchestrate",
@@ -152,51 +153,56 @@ def test_a_job_of_another_process(start: Start, tmp_path: Path) -> None:
         {"saltenv": "y", "pillar": {"a": ["b", 1]}},
     )
     words = ("state.orchestrate", "metalk8s.orchestrate.x", "saltenv=y", "pillar=a=b")
-    assert found(pid, {"cachedir": str(tmp_path)}) == [Runner(words, pid, "20260101")]
+    assert wait_for_runner(pid, {"cachedir": str(tmp_path)}) == [Runner(words, pid, "20260101")]
 
 
 def test_job_with_reused_pid_is_ignored(start: Start, tmp_path: Path) -> None:
     """PIDs start again in a new container, so another Salt process can have the PID of the job."""
-    job, other = start(name="salt-master"), start("metalk8s_expand.expand", name="salt-minion")
-    job_file(tmp_path, job, "runner.metalk8s_expand.expand")
+    job = start(name="salt-master")
+    other = start("metalk8s_expand.expand", name="salt-minion")
+    write_job_file(tmp_path, job, "runner.metalk8s_expand.expand")
     file = tmp_path / "proc" / "20260101"
-    assert found(job, {"cachedir": str(tmp_path)})
+    assert wait_for_runner(job, {"cachedir": str(tmp_path)})
     os.utime(file, (1, 1))
     assert [
-        item for item in running_jobs.list_runners({"cachedir": str(tmp_path)}) if item.pid == job
+        runner
+        for runner in running_jobs.list_runners({"cachedir": str(tmp_path)})
+        if runner.pid == job
     ] == []
     # After the clock was set forward, a process whose title names the job still is the job.
-    job_file(tmp_path, other, "runner.metalk8s_expand.expand")
+    write_job_file(tmp_path, other, "runner.metalk8s_expand.expand")
     os.utime(file, (1, 1))
-    assert found(other, {"cachedir": str(tmp_path)})
+    assert wait_for_runner(other, {"cachedir": str(tmp_path)})
 
 
 def test_typed_job_is_one_runner(start: Start, tmp_path: Path) -> None:
     pid = start("state.orchestrate", "x")
-    job_file(tmp_path, pid, "runner.state.orchestrate", "x")
-    assert found(pid, {"cachedir": str(tmp_path)}) == [
+    write_job_file(tmp_path, pid, "runner.state.orchestrate", "x")
+    assert wait_for_runner(pid, {"cachedir": str(tmp_path)}) == [
         Runner(("state.orchestrate", "x"), pid, "20260101")
     ]
 
 
 def test_process_without_runner_function_is_no_runner(start: Start, tmp_path: Path) -> None:
     pid = start(name="salt-master")
-    job_file(tmp_path, pid, "wheel.key.list_all")
+    write_job_file(tmp_path, pid, "wheel.key.list_all")
     real = start("a.b")
-    assert found(real, {"cachedir": str(tmp_path)})
+    assert wait_for_runner(real, {"cachedir": str(tmp_path)})
     assert [
-        item for item in running_jobs.list_runners({"cachedir": str(tmp_path)}) if item.pid == pid
+        runner
+        for runner in running_jobs.list_runners({"cachedir": str(tmp_path)})
+        if runner.pid == pid
     ] == []
 
 
 @pytest.mark.parametrize("pid", [os.getpid(), os.getppid()], ids=["itself", "its parent"])
 def test_own_process_and_ancestors_are_ignored(tmp_path: Path, pid: int) -> None:
     with mock.patch("salt.utils.master._check_cmdline", return_value=True):
-        job_file(tmp_path, pid, "runner.metalk8s_expand.expand")
+        write_job_file(tmp_path, pid, "runner.metalk8s_expand.expand")
         assert [
-            item
-            for item in running_jobs.list_runners({"cachedir": str(tmp_path)})
-            if item.pid == pid
+            runner
+            for runner in running_jobs.list_runners({"cachedir": str(tmp_path)})
+            if runner.pid == pid
         ] == []
 
 
@@ -219,7 +225,7 @@ def test_runner_matches_its_job() -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root makes a namespace of processes")
 def test_processes_of_other_container_are_ignored(start: Start, tmp_path: Path) -> None:
-    words = [sleeper(tmp_path / "salt-run"), "state.orchestrate", "elsewhere"]
+    words = [write_sleeper(tmp_path / "salt-run"), "state.orchestrate", "elsewhere"]
     process = subprocess.Popen(["unshare", "--pid", "--fork", "--kill-child", *words])
     try:
         inside = Path(f"/proc/{process.pid}/task/{process.pid}/children")
@@ -227,15 +233,15 @@ def test_processes_of_other_container_are_ignored(start: Start, tmp_path: Path) 
         while not (child := inside.read_text().split()) and time.monotonic() < deadline:
             time.sleep(0.02)
         # A process outside is found as soon as it has executed, so the one inside would be, too.
-        assert found(start("a.b"), {"cachedir": str(tmp_path)})
+        assert wait_for_runner(start("a.b"), {"cachedir": str(tmp_path)})
         command = Path(f"/proc/{child[0]}/cmdline")
         while not command.read_text().startswith(sys.executable):
             assert time.monotonic() < deadline, "the process inside has not executed salt-run"
             time.sleep(0.02)
         runners = running_jobs.list_runners({"cachedir": str(tmp_path)})
-        assert int(child[0]) not in [item.pid for item in runners]
+        assert int(child[0]) not in [runner.pid for runner in runners]
         # The arguments of unshare contain the words, but unshare is no salt-run.
-        assert not [item for item in runners if "elsewhere" in item.words]
+        assert not [runner for runner in runners if "elsewhere" in runner.words]
     finally:
         process.kill()
         process.wait(GENEROUS_S)

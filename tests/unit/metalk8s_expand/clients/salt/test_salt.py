@@ -14,7 +14,12 @@ import salt.cache
 import salt.config
 import salt.exceptions
 
-from metalk8s_expand.clients.salt.keys import FEW, KEY_DIRECTORIES, Keys, _first
+from metalk8s_expand.clients.salt.keys import (
+    KEY_DIRECTORIES,
+    MAX_NAMES_PER_MATCH,
+    Keys,
+    _get_first_key,
+)
 from metalk8s_expand.clients.salt.master import read_master_key
 from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.errors import UnreachableError
@@ -59,7 +64,7 @@ class TestKeys:
         put(opts, "minions", "a")
         assert "minions\n" in Keys(opts).public_keys(["a"])["a"]
 
-    @pytest.mark.parametrize("count", [1, FEW, FEW + 1])
+    @pytest.mark.parametrize("count", [1, MAX_NAMES_PER_MATCH, MAX_NAMES_PER_MATCH + 1])
     def test_few_or_many_keys_are_read(self, opts: Options, count: int) -> None:
         names = [f"a{number}" for number in range(count)]
         put(opts, "minions", *names, "another")
@@ -77,8 +82,8 @@ class TestKeys:
         assert sorted(Keys(opts).public_keys(["a", "a-2"])) == ["a-2"]
 
     def test_first_of_several_denied_keys_is_returned(self) -> None:
-        assert _first(["one", "two"]) == "one"
-        assert _first("one") == "one"
+        assert _get_first_key(["one", "two"]) == "one"
+        assert _get_first_key("one") == "one"
 
     def test_missing_key_is_not_returned(self, opts: Options) -> None:
         assert Keys(opts).public_keys(["a"]) == {}
@@ -151,7 +156,7 @@ class TestAsk:
             Minions(opts).ask(["a"], "test.ping", [])
         assert left == [False]
 
-    def test_last_answer_ends_the_wait(self, opts: Options) -> None:
+    def test_wait_stops_after_last_return(self, opts: Options) -> None:
         client = Client({"a": True})
         client.more = later = iter([None])
         put(opts, "minions", "a")
@@ -182,14 +187,14 @@ class TestAsk:
             assert 0.3 <= time.monotonic() - started < GENEROUS_S
 
     @pytest.mark.parametrize("odd", [{}, {"error": {"name": "x"}}, {"a": {"failed": True}}, "x"])
-    def test_text_that_is_no_return_of_a_minion_is_ignored(self, odd: Any, opts: Options) -> None:
+    def test_event_without_minion_return_is_ignored(self, odd: Any, opts: Options) -> None:
         client = Client({})
         client.more = [odd]
         with mock.patch("salt.client.get_local_client", return_value=client):
             put(opts, "minions", "a")
             assert Minions(opts).ask(["a"], "test.it", []) == {}
 
-    def test_master_that_does_not_answer_a_ping_in_time_is_named(self, opts: Options) -> None:
+    def test_ping_reports_unresponsive_master(self, opts: Options) -> None:
         late = salt.exceptions.SaltClientError("Salt request timed out")
         client = mock.MagicMock()
         client.__enter__.return_value.cmd.side_effect = late

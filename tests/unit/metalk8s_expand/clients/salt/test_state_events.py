@@ -1,4 +1,4 @@
-"""States of running orchestrations that begin, read from an event bus in memory."""
+"""Tests of following orchestration states, with an in-memory event bus."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ JOB = "20261129130348"
 
 
 class Bus:
-    """Salt's event client. It gives the events of ``events``, and an exception of it raises."""
+    """A fake event client that returns the entries of ``events``, or raises them."""
 
     def __init__(self) -> None:
         self.events: list[Any] = []
@@ -47,7 +47,7 @@ def bus() -> Iterator[Bus]:
     made = Bus()
     with (
         mock.patch("salt.utils.event.get_master_event", made.open),
-        mock.patch.object(state_events, "PACE_S", 0.0),
+        mock.patch.object(state_events, "POLL_INTERVAL_S", 0.0),
     ):
         yield made
 
@@ -66,14 +66,14 @@ def begins(jid: str = JOB, name: Any = "Prepare cp-1") -> dict[str, Any]:
 
 def test_state_is_returned_once(bus: Bus, events: StateEvents) -> None:
     bus.events = [begins()]
-    assert events.begun(JOB) == ["Prepare cp-1"]
-    assert events.begun(JOB) == []
+    assert events.pop_started(JOB) == ["Prepare cp-1"]
+    assert events.pop_started(JOB) == []
     assert bus.opened == 1
 
 
 def test_name_of_a_state_has_no_control_characters(bus: Bus, events: StateEvents) -> None:
     bus.events = [begins(name="\x1b[2J")]
-    assert events.begun(JOB) == ["\\x1b[2J"]
+    assert events.pop_started(JOB) == ["\\x1b[2J"]
 
 
 @pytest.mark.parametrize(
@@ -87,21 +87,21 @@ def test_name_of_a_state_has_no_control_characters(bus: Bus, events: StateEvents
 )
 def test_event_of_something_else_is_ignored(other: Any, bus: Bus, events: StateEvents) -> None:
     bus.events = [other]
-    assert events.begun(JOB) == []
+    assert events.pop_started(JOB) == []
 
 
 def test_bus_that_fails_is_left_alone(
     bus: Bus, events: StateEvents, caplog: pytest.LogCaptureFixture
 ) -> None:
     bus.events = [OSError("gone"), begins()]
-    assert [events.begun(JOB) for _ in range(3)] == [[], [], []]
+    assert [events.pop_started(JOB) for _ in range(3)] == [[], [], []]
     assert (bus.opened, bus.closed) == (1, 1)
-    assert "no events of states: OSError: gone" in caplog.text
+    assert "cannot read state events: OSError: gone" in caplog.text
 
 
 def test_connection_is_open_only_while_jobs_run(bus: Bus, events: StateEvents) -> None:
     events.expect("other")
-    events.begun(JOB)
+    events.pop_started(JOB)
     events.forget(JOB)
     assert bus.closed == 0
     events.forget("other")
@@ -122,5 +122,5 @@ def test_master_without_a_bus_has_no_events(empty_directory: str) -> None:
     opts = salt.config.master_config(None)
     found = StateEvents({**opts, "sock_dir": empty_directory})
     found.expect(JOB)
-    assert found.begun(JOB) == []
+    assert found.pop_started(JOB) == []
     found.close()

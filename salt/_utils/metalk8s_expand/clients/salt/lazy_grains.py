@@ -1,0 +1,78 @@
+"""The master's grains, collected only if a pillar file uses them.
+
+Collecting grains took 0.2 s of CPU time and about 1 s in total on a loaded two-core host, and it
+blocks on name resolution. Every command compiles the master's pillar, and so does our external
+pillar while it serves minions, yet most pillar files use no grain other than ``id``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+
+class MasterGrains(dict[str, Any]):
+    """A dictionary that calls ``collect`` on the first access to anything but ``id``."""
+
+    def __init__(self, master_id: str, collect: Callable[[], Mapping[str, Any]]) -> None:
+        super().__init__(id=master_id)
+        self._collect: Callable[[], Mapping[str, Any]] | None = collect
+        # Before the first file is rendered, each of Salt's loaders counts or copies the grains.
+        # That must not trigger the collection.
+        self.is_rendering = False
+
+    def _load(self, key: object = None) -> None:
+        if self._collect is not None and not super().__contains__(key):
+            collect = self._collect
+            self._collect = None
+            self.update({**collect(), "id": self["id"]})
+
+    def __getitem__(self, key: str) -> Any:
+        self._load(key)
+        return super().__getitem__(key)
+
+    def __contains__(self, key: object) -> bool:
+        self._load(key)
+        return super().__contains__(key)
+
+    def get(self, key: str, default: Any = None) -> Any:
+        self._load(key)
+        return super().get(key, default)
+
+    def __iter__(self) -> Iterator[str]:
+        self._load()
+        return super().__iter__()
+
+    def items(self) -> Any:
+        self._load()
+        return super().items()
+
+    def values(self) -> Any:
+        self._load()
+        return super().values()
+
+    def keys(self) -> Any:
+        if self.is_rendering:
+            self._load()
+        return super().keys()
+
+    def __len__(self) -> int:
+        return len(self.keys())
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __repr__(self) -> str:
+        return repr({key: self[key] for key in self.keys()})
+
+    def __deepcopy__(self, memo: object) -> MasterGrains:
+        return self
+
+
+def register_yaml_representer() -> None:
+    """Let Salt's ``yaml`` filter dump MasterGrains. It writes NULL for unknown classes."""
+    import salt.utils.yamldumper
+
+    salt.utils.yamldumper.SafeOrderedDumper.add_representer(
+        MasterGrains, lambda dumper, grains: dumper.represent_dict(grains)
+    )

@@ -1,0 +1,169 @@
+"""Find mistakes in pillar files that render without errors but merge into the wrong declaration."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from metalk8s_expand.clients.salt.pillar_syntax import UNICODE_SPACE, find_file_problems
+from metalk8s_expand.errors import InvalidField
+
+PILLAR_KEY = "metalk8s_expand"
+
+# The keys that lead to a value in nested mappings.
+KeyPath = tuple[Any, ...]
+
+
+@dataclass(frozen=True)
+class PillarFile:
+    """One rendered pillar file."""
+
+    # Its dotted SLS name.
+    sls: str
+    # The data of this file alone.
+    content: Any
+    # Its data merged with that of the files it includes.
+    merged: Any
+
+    @property
+    def declaration(self) -> Any:
+        """The value of ``metalk8s_expand``, or None if the file does not have that key.
+
+        If the value is empty, this is the list of top-level keys instead: the declaration may have
+        ended up there through wrong indentation.
+        """
+        content = _as_mapping(self.content)
+        if PILLAR_KEY not in content:
+            return None
+        return content[PILLAR_KEY] or list(content)
+
+
+def find_merge_problems(
+    files: Mapping[Path, PillarFile], pillar: Mapping[str, Any]
+) -> list[InvalidField | str]:
+    """Compare the individual files with each other and with the merged pillar."""
+    contents = {path: file.content for path, file in files.items() if file.declaration is not None}
+    return [
+        *_find_conflicting_nodes(files),
+        *_find_misplaced_nodes(contents, pillar),
+        *_find_overwriting_empty_keys(contents, pillar),
+        *_find_unicode_spaces(files),
+    ]
+
+
+def _find_conflicting_nodes(files: Mapping[Path, PillarFile]) -> Iterator[InvalidField]:
+    """Yield each node that two files declare with an address and with different values.
+
+    Salt would merge the entries, so one of the hosts would never be added or would get wrong roles.
+    """
+    entries_by_name: dict[str, list[tuple[Path, Any]]] = {}
+    for path, file in files.items():
+        nodes = _as_mapping(_lookup(file.declaration, ("nodes",)))
+        for name, entry in nodes.items():
+            address = _lookup(entry, ("address",))
+            if address is None:
+                continue
+            earlier_entries = entries_by_name.setdefault(str(name), [])
+            for other_path, other_entry in earlier_entries:
+                keys = [str(key) for key in entry if other_entry.get(key) not in (None, entry[key])]
+                if not keys:
+                    continue
+                hint = (
+                    f"{other_path} declares it at {other_entry['address']}, and they differ in"
+                    f" {', '.join(keys)}: keep one entry, or give each node its own name; an entry"
+                    " that overrides values has no address"
+                )
+                message = f"is declared in two pillar files, {other_path} and {path}"
+                yield InvalidField(f"{PILLAR_KEY}:nodes:{name}", address, message, hint)
+                break
+            earlier_entries.append((path, entry))
+
+
+def _find_misplaced_nodes(contents: Mapping[Path, Any], pillar: Mapping[str, Any]) -> Iterator[str]:
+    """Yield each file that has ``nodes`` at the top level instead of under ``metalk8s_expand``."""
+    declared_nodes = _lookup(pillar, (PILLAR_KEY, "nodes"))
+    for path, content in contents.items():
+        entries = _as_mapping(content.get("nodes"))
+        hosts = {name: entry for name, entry in entries.items() if _lookup(entry, ("address",))}
+        # If nodes are also declared correctly, the top-level key may belong to another formula.
+        # We then report it only if an entry has a profile, like ours do.
+        has_undeclared_host = any(
+            "profile" in entry and not _lookup(declared_nodes, (name,))
+            for name, entry in hosts.items()
+        )
+        if has_undeclared_host or (hosts and not declared_nodes):
+            yield f"{path}: nodes stands beside {PILLAR_KEY}, not below it: indent it"
+
+
+def _find_overwriting_empty_keys(
+    contents: Mapping[Path, Any], pillar: Mapping[str, Any]
+) -> Iterator[str]:
+    """Yield each key without a value that made Salt discard what another file has under it."""
+    files_by_empty_key: dict[KeyPath, list[Path]] = {}
+    for path, content in contents.items():
+        for keys, value in _walk(content[PILLAR_KEY], (PILLAR_KEY,)):
+            if value is None:
+                files_by_empty_key.setdefault(keys, []).append(path)
+    if not files_by_empty_key:
+        return
+    for path, content in contents.items():
+        for keys, value in _walk(content[PILLAR_KEY], (PILLAR_KEY,)):
+            if keys in files_by_empty_key and _is_lost(value, _lookup(pillar, keys)):
+                # Report each empty key only once: there may be a file for every node.
+                for empty_path in files_by_empty_key.pop(keys):
+                    yield (
+                        f"{empty_path}: {':'.join(map(str, keys))} has nothing below it, so Salt"
+                        f" drops what {path} declares there: delete the empty key"
+                    )
+
+
+def _find_unicode_spaces(files: Mapping[Path, PillarFile]) -> Iterator[str]:
+    """Yield the lines of a declaration that contain a Unicode look-alike of a space."""
+    for path, file in files.items():
+        if file.declaration is None:
+            continue
+        # A line that is indented with such characters becomes a top-level key.
+        top_level_keys = list(file.content)
+        strings = _iterate_strings([file.declaration, top_level_keys])
+        if any(UNICODE_SPACE.search(string) for string in strings):
+            yield from find_file_problems(path)
+
+
+def _iterate_strings(value: object) -> Iterator[str]:
+    """Yield every string in nested data, including keys."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, Mapping):
+        for key, child in value.items():
+            yield from _iterate_strings(key)
+            yield from _iterate_strings(child)
+    elif isinstance(value, (list, tuple)):
+        for child in value:
+            yield from _iterate_strings(child)
+
+
+def _walk(value: object, keys: KeyPath) -> Iterator[tuple[KeyPath, object]]:
+    """Yield every value in nested mappings, with its key path."""
+    yield keys, value
+    for key, child in _as_mapping(value).items():
+        yield from _walk(child, (*keys, key))
+
+
+def _lookup(value: object, keys: KeyPath) -> object:
+    """Return the value at a key path, or None."""
+    for key in keys:
+        value = _as_mapping(value).get(key)
+    return value
+
+
+def _is_lost(declared: object, merged: object) -> bool:
+    """Return whether any value that a file declares is missing after the merge."""
+    if isinstance(declared, Mapping):
+        return any(_is_lost(child, _lookup(merged, (key,))) for key, child in declared.items())
+    return declared is not None and merged is None
+
+
+def _as_mapping(value: object) -> Mapping[Any, Any]:
+    return value if isinstance(value, Mapping) else {}
