@@ -1,4 +1,4 @@
-"""Clocks that pass no real time."""
+"""Clocks for tests that must not wait in real time."""
 
 from __future__ import annotations
 
@@ -23,10 +23,12 @@ class FakeClock(Clock):
 
 
 class OffsetClock(FakeClock):
-    """The clock of a host with another boot time and another date."""
+    """The clock of another host, with a different boot time and date."""
 
     def __init__(self, source: FakeClock, offset: float, date: float) -> None:
-        self.source, self.offset, self.date = source, offset, date
+        self.source = source
+        self.offset = offset
+        self.date = date
 
     def now(self) -> float:
         return self.date

@@ -1,4 +1,4 @@
-"""The keys that a Salt master knows, in memory."""
+"""An in-memory replacement for ``Keys``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.fakes.clock import FakeClock
 
 @dataclass
 class FakeKeys:
-    """The directory and the key of each minion, which the master has from ``arrives_at`` on."""
+    """The directory and PEM of each minion's key. Keys are invisible before ``arrives_at``."""
 
     known: dict[str, tuple[str, str]] = field(default_factory=dict)
     clock: Clock = field(default_factory=FakeClock)

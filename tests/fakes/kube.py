@@ -1,4 +1,4 @@
-"""An API server in memory, with its UIDs, its preconditions and its patches."""
+"""An in-memory Kubernetes API server that supports UIDs, preconditions and patches."""
 
 from __future__ import annotations
 
@@ -30,21 +30,22 @@ DOWN = UnreachableError("the API does not answer")
 
 
 class FakeKube(Kube):
-    """An API server that keeps the objects of each collection by their names.
+    """A ``Kube`` whose objects live in memory, by collection path and name.
 
-    ``fail`` gets every request before it is answered, ``meddle`` runs before every write, and
-    ``after`` after every stored write. All may raise; after a write, the reply is lost. Every
-    request fails before the time ``down_until``. ``writes`` has a title of each stored write.
+    Three hooks inject faults: ``fail`` runs before every request, ``meddle`` before every write,
+    and ``after`` after every stored write. An exception from ``after`` simulates a lost
+    response. All requests fail until the time ``down_until``. ``writes`` records a description
+    of each stored write.
 
-    The kubelet of each Ready Node renews its Lease before each look, except those in
+    The kubelet of every Ready Node renews its Lease before each read, unless it is in
     ``dead_kubelets``.
     """
 
     def __init__(self, *nodes: JsonObject | None, clock: Clock | None = None) -> None:
         self.objects: dict[str, dict[str, JsonObject]] = defaultdict(dict)
-        for item in nodes:
-            if item is not None:
-                self.put(NODES, item)
+        for entry in nodes:
+            if entry is not None:
+                self.put(NODES, entry)
         self.readyz = (200, "ok")
         self.asked: list[str] = []
         self.writes: list[str] = []
@@ -58,7 +59,7 @@ class FakeKube(Kube):
         self._changes = 0
         self._lock = threading.RLock()
 
-    # What the tests see and prepare.
+    # Helpers for setting up and inspecting the cluster.
 
     def put(self, collection: str, body: JsonObject) -> None:
         """Store an object as it is."""
@@ -82,11 +83,11 @@ class FakeKube(Kube):
         metadata = {"name": f"{service}-{number}", "labels": labels}
         self.put(SLICES.format(namespace), {**body, "metadata": metadata})
 
-    def changed(self, found: JsonObject) -> JsonObject:
+    def changed(self, obj: JsonObject) -> JsonObject:
         """Give a stored object its next resourceVersion."""
         self._changes += 1
-        found["metadata"]["resourceVersion"] = str(self._changes)
-        return found
+        obj["metadata"]["resourceVersion"] = str(self._changes)
+        return obj
 
     @property
     def nodes_by_name(self) -> dict[str, JsonObject]:
@@ -95,19 +96,19 @@ class FakeKube(Kube):
     @property
     def stored(self) -> JsonObject:
         """The only Node."""
-        [found] = self.nodes_by_name.values()
-        return found
+        [obj] = self.nodes_by_name.values()
+        return obj
 
     @stored.setter
-    def stored(self, found: JsonObject) -> None:
+    def stored(self, obj: JsonObject) -> None:
         self.nodes_by_name.clear()
-        self.put(NODES, found)
+        self.put(NODES, obj)
 
     @property
     def lines(self) -> dict[str, str]:
         """The lines of the ownership records with labels or taints."""
         stored = self.objects[CONFIG_MAPS.format(NAMESPACE)]
-        lines = {name: item["data"][KEY] for name, item in stored.items()}
+        lines = {name: entry["data"][KEY] for name, entry in stored.items()}
         return {name: line for name, line in lines.items() if line != EMPTY}
 
     @lines.setter
@@ -134,8 +135,8 @@ class FakeKube(Kube):
         return self.objects[DEPLOYMENTS.format("kube-system")]["coredns"]
 
     @coredns.setter
-    def coredns(self, found: JsonObject) -> None:
-        self.put(DEPLOYMENTS.format("kube-system"), found)
+    def coredns(self, obj: JsonObject) -> None:
+        self.put(DEPLOYMENTS.format("kube-system"), obj)
 
     @property
     def lists(self) -> int:
@@ -155,8 +156,8 @@ class FakeKube(Kube):
 
     def answer(self, method, path, body, query=None, timeout=None):
         try:
-            found = self.request(method, path, body, query)
-            return (404, "not found") if found is None else (201, "")
+            obj = self.request(method, path, body, query)
+            return (404, "not obj") if obj is None else (201, "")
         except ConflictError as error:
             return 409, error.message
 
@@ -175,18 +176,16 @@ class FakeKube(Kube):
             if method == "GET":
                 if path.startswith(LEASES):
                     self._renew_leases()
-                found = (
-                    self._listed(path, query or {}) if _is_collection(path) else self._read(path)
-                )
+                obj = self._listed(path, query or {}) if _is_collection(path) else self._read(path)
             elif (query or {}).get("dryRun"):
-                found = body
+                obj = body
             else:
                 self.meddle(self)
-                found = self._write(method, path, body, content_type)
-                if found is not None:
-                    self.writes.append(_title(method, path, content_type))
+                obj = self._write(method, path, body, content_type)
+                if obj is not None:
+                    self.writes.append(_describe_write(method, path, content_type))
                     self.after()
-            return copy.deepcopy(found)
+            return copy.deepcopy(obj)
 
     def _renew_leases(self) -> None:
         """Do what the kubelets of Ready Nodes do."""
@@ -209,11 +208,11 @@ class FakeKube(Kube):
         suffix = "/pods" if path == ALL_PODS else path
         return {
             "items": [
-                item
+                entry
                 for collection, objects in self.objects.items()
                 if collection.endswith(suffix)
-                for item in objects.values()
-                if _matches(item, query)
+                for entry in objects.values()
+                if _matches(entry, query)
             ]
         }
 
@@ -221,11 +220,11 @@ class FakeKube(Kube):
         collection, _, name = path.rpartition("/")
         if collection == NODES:
             self.asked.append(name)
-        found = self.objects[collection].get(name)
+        obj = self.objects[collection].get(name)
         # The API server omits an empty mapping.
-        if found is not None and found.get("data") == {}:
-            del found["data"]
-        return found
+        if obj is not None and obj.get("data") == {}:
+            del obj["data"]
+        return obj
 
     def _write(self, method: str, path: str, body: Any, content_type: str) -> JsonObject | None:
         if path.endswith("/eviction"):
@@ -235,20 +234,20 @@ class FakeKube(Kube):
         if method == "DELETE":
             return self._delete(path, body or {})
         collection, _, name = path.rpartition("/")
-        found = self.objects[collection].get(name)
-        if found is None:
+        obj = self.objects[collection].get(name)
+        if obj is None:
             return None
-        before = copy.deepcopy(found)
+        before = copy.deepcopy(obj)
         if method == "PUT":
-            _check(found, body["metadata"])
-            found = self.objects[collection][name] = copy.deepcopy(dict(body))
+            _check_preconditions(obj, body["metadata"])
+            obj = self.objects[collection][name] = copy.deepcopy(dict(body))
         elif content_type == MERGE_PATCH:
-            _check(found, body.get("metadata") or {})
-            merge(found, copy.deepcopy(body))
+            _check_preconditions(obj, body.get("metadata") or {})
+            merge(obj, copy.deepcopy(body))
         else:
-            apply(found, copy.deepcopy(body))
+            apply(obj, copy.deepcopy(body))
         # The API server keeps the resourceVersion if a write changes nothing.
-        return found if found == before else self.changed(found)
+        return obj if obj == before else self.changed(obj)
 
     def _create(self, collection: str, body: Mapping[str, Any]) -> JsonObject:
         created = copy.deepcopy(dict(body))
@@ -264,10 +263,10 @@ class FakeKube(Kube):
         if _is_collection(path):
             self.objects[path].clear()
             return {}
-        found = self.objects[collection].get(name)
-        if found is None:
+        obj = self.objects[collection].get(name)
+        if obj is None:
             return None
-        _check(found, options.get("preconditions") or {})
+        _check_preconditions(obj, options.get("preconditions") or {})
         return self.objects[collection].pop(name)
 
 
@@ -291,8 +290,8 @@ def _is_collection(path: str) -> bool:
     return len(rest) == 1
 
 
-def _title(method: str, path: str, content_type: str) -> str:
-    """Return what the tests call a write."""
+def _describe_write(method: str, path: str, content_type: str) -> str:
+    """Return the description of a write that tests compare with."""
     collection, _, name = path.rpartition("/")
     if name == "eviction":
         return f"evict {collection.rpartition('/')[2]}"
@@ -305,16 +304,16 @@ def _title(method: str, path: str, content_type: str) -> str:
     return f"delete {name}" if collection == NODES else f"{method} {path}"
 
 
-def _check(found: Mapping[str, Any], preconditions: Mapping[str, Any]) -> None:
+def _check_preconditions(obj: Mapping[str, Any], preconditions: Mapping[str, Any]) -> None:
     """Raise ConflictError if the object has another UID or version than the preconditions."""
     for key in ("uid", "resourceVersion"):
-        if preconditions.get(key) not in (None, found["metadata"].get(key)):
+        if preconditions.get(key) not in (None, obj["metadata"].get(key)):
             raise ConflictError(f"the {key} in the precondition differs")
 
 
-def _matches(item: Mapping[str, Any], query: Mapping[str, str]) -> bool:
+def _matches(entry: Mapping[str, Any], query: Mapping[str, str]) -> bool:
     """Return whether an object matches the selectors of a list."""
-    labels = item["metadata"].get("labels") or {}
+    labels = entry["metadata"].get("labels") or {}
     label, is_set, values = query.get("labelSelector", "").partition(" in ")
     if is_set and labels.get(label) not in values.strip("()").split(","):
         return False
@@ -322,7 +321,7 @@ def _matches(item: Mapping[str, Any], query: Mapping[str, str]) -> bool:
     if label and (label not in labels or (wanted and labels[label] != wanted)):
         return False
     field, _, wanted = query.get("fieldSelector", "").partition("=")
-    value: Any = item
+    value: Any = entry
     for key in field.split(".") if field else ():
         value = (value or {}).get(key)
     return not field or str(value).lower() == wanted

@@ -1,4 +1,4 @@
-"""The minions of a Salt master in memory."""
+"""An in-memory replacement for ``Minions``."""
 
 from __future__ import annotations
 
@@ -14,23 +14,25 @@ from tests.fakes.keys import FakeKeys
 
 @dataclass
 class FakeMinions:
-    """Minions that give the answers in ``answers``, and all others the answer of ``every``.
+    """Minions with canned return values."""
 
-    Each job after the first ``limit`` jobs fails with ``error``. A minion with an accepted key
-    answers a ping from ``pings_at`` on. With ``flips``, the master writes the key back as pending
-    during the next pings. The master has accepted every minion that it is asked for except those in
-    ``without_key``, and also ``others``.
-    """
-
+    # The return value of each minion, for any function.
     answers: dict[str, Any] = field(default_factory=dict)
+    # Computes the return value of the minions that are not in ``answers``.
     every: Callable[[str], Any] | None = None
+    # After this many jobs, every further job raises ``error``.
     limit: float = float("inf")
     error: Exception = field(default_factory=lambda: UnreachableError("no master"))
+    # The targets, function and arguments of each job so far.
     asked: list[tuple[list[str], str, list[Any]]] = field(default_factory=list)
     keys: FakeKeys = field(default_factory=FakeKeys)
+    # The time from which a minion with an accepted key responds to pings.
     pings_at: float = 0.0
+    # For this many pings, the master moves the minion's key back to pending.
     flips: int = 0
+    # Every minion counts as accepted, except for these.
     without_key: set[str] = field(default_factory=set)
+    # The minions that ``accepted`` lists when it is called without names.
     others: list[str] = field(default_factory=list)
 
     def accepted(self, names: Iterable[str] | None = None) -> set[str]:
@@ -47,10 +49,10 @@ class FakeMinions:
         self.asked.append((names, function, list(arguments)))
         if len(self.asked) > self.limit:
             raise self.error
-        said = {name: self.every(name) for name in names} if self.every else {}
-        said |= {name: self.answers[name] for name in names if name in self.answers}
-        # As the real client: newlines of an answer are escapes.
-        return dict(sanitize_json(said))
+        returns = {name: self.every(name) for name in names} if self.every else {}
+        returns |= {name: self.answers[name] for name in names if name in self.answers}
+        # Like the real client, escape newlines and other control characters.
+        return dict(sanitize_json(returns))
 
     def ping(self, minion: str) -> bool:
         if self.flips:
@@ -62,5 +64,5 @@ class FakeMinions:
 
 
 def live_minions() -> FakeMinions:
-    """Return minions that all answer a ping."""
+    """Return minions that all respond to a ping."""
     return FakeMinions(every=lambda name: True)

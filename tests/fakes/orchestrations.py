@@ -1,4 +1,4 @@
-"""The orchestrations of a Salt master in memory."""
+"""An in-memory replacement for ``Orchestrations``."""
 
 from __future__ import annotations
 
@@ -38,37 +38,41 @@ FAILURE: Any = {
     },
     "retcode": 1,
 }  # fmt: skip
-NEVER, DEAD = "never", "dead"
+# Special returns: a job that never finishes, and one whose process dies.
+NEVER = "never"
+DEAD = "dead"
 
 
 @dataclass
 class FakeOrchestrations:
-    """Orchestrations that take ``took`` seconds and return the value of their node in ``returns``.
-
-    ``deployed`` runs for each node whose deployment succeeds. A preparation takes ``prepares``
-    seconds and returns the value in ``prepared_returns``.
-    """
+    """Orchestrations that take a fixed time on a fake clock and have canned returns."""
 
     clock: FakeClock
+    # Called for each node whose deployment succeeds.
     deployed: Callable[[str], None]
+    # The durations of a deployment and of a preparation, in seconds.
     took: float = 10.0
     prepares: float = 5.0
+    # The returns of deployments and of preparations by node. The default is SUCCESS.
     returns: dict[str, Any] = field(default_factory=dict)
     prepared_returns: dict[str, Any] = field(default_factory=dict)
     # Nodes that are deployed although their return is not SUCCESS.
     also_deployed: set[str] = field(default_factory=set)
     started: list[tuple[float, str]] = field(default_factory=list)
     running: dict[str, tuple[str, float]] = field(default_factory=dict)
+    # The highest number of concurrent jobs.
     most: int = 0
+    # The number of job IDs generated.
     made: int = 0
     calls: list[tuple[str, str]] = field(default_factory=list)
     epochs: set[int] = field(default_factory=set)
     pillars: dict[tuple[str, str], dict[str, Any]] = field(default_factory=dict)
     # The jobs of preparations.
     preparations: set[str] = field(default_factory=set)
+    # The jobs whose state ``begun_states`` has already reported.
     told: set[str] = field(default_factory=set)
     forgotten: list[str] = field(default_factory=list)
-    # When each preparation and deployment began and ended, in order: (kind, node, start, end).
+    # The finished preparations and deployments, in order: (kind, node, start, end).
     ended: list[tuple[str, str, float, float]] = field(default_factory=list)
 
     def new(self) -> str:
@@ -81,9 +85,9 @@ class FakeOrchestrations:
         prepares = sls == PREPARATION
         if prepares:
             self.preparations.add(jid)
-        answer = self._answer(jid, name)
-        if isinstance(answer, Exception):
-            raise answer
+        job_return = self._get_return(jid, name)
+        if isinstance(job_return, Exception):
+            raise job_return
         self.calls.append((sls, saltenv))
         self.pillars[sls, name] = pillar["orchestrate"]
         if not prepares:
@@ -108,22 +112,22 @@ class FakeOrchestrations:
 
     def is_dead(self, jid: str) -> bool:
         name, end = self.running[jid]
-        return self._answer(jid, name) is DEAD and self.clock.time >= end
+        return self._get_return(jid, name) is DEAD and self.clock.time >= end
 
     def result(self, jid: str) -> Any:
         name, end = self.running[jid]
-        answer = self._answer(jid, name)
-        if answer in (NEVER, DEAD) or self.clock.time < end:
+        job_return = self._get_return(jid, name)
+        if job_return in (NEVER, DEAD) or self.clock.time < end:
             return None
         del self.running[jid]
         kind = "prepare" if jid in self.preparations else "deploy"
         took = self.prepares if kind == "prepare" else self.took
         self.ended.append((kind, name, end - took, self.clock.time))
-        if kind == "deploy" and (answer is SUCCESS or name in self.also_deployed):
+        if kind == "deploy" and (job_return is SUCCESS or name in self.also_deployed):
             self.deployed(name)
-        return answer
+        return job_return
 
-    def _answer(self, jid: str, name: str) -> Any:
+    def _get_return(self, jid: str, name: str) -> Any:
         returns = self.prepared_returns if jid in self.preparations else self.returns
         return returns.get(name, SUCCESS)
 
