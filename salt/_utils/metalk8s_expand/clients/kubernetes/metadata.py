@@ -33,8 +33,3 @@ def get_annotations(obj: ApiObject | JsonMapping) -> Mapping[str, str]:
 
 def _get_metadata(obj: ApiObject | JsonMapping) -> ObjectMeta:
     return obj.get("metadata") or {}
-
-
-def get_mapping(parent: JsonMapping, key: str) -> JsonMapping:
-    """Return a section of an API object, or an empty mapping if it is absent or null."""
-    return parent.get(key) or {}
