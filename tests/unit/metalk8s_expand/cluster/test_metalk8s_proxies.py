@@ -1,4 +1,4 @@
-"""MetalK8s's API proxies learn new API servers: one restart after another, for a limited time."""
+"""Test updating MetalK8s's API proxies: one restart at a time, within a time budget."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class Site(FakeMinions):
         return {name: {"state": {"result": True}}}
 
     def grep(self, name: str, pattern: str) -> dict[str, Any]:
-        """Return the answer of Salt's ``file.grep``."""
+        """Return the job return of Salt's ``file.grep``."""
         lines = [line for line in self.files[name].splitlines() if pattern in line]
         return {"pid": 7, "retcode": 0, "stdout": "\\n".join(lines), "stderr": ""}
 
@@ -107,22 +107,22 @@ class Site(FakeMinions):
 def site(clock: FakeClock, patches: ExitStack) -> Callable[..., Site]:
     """Return a site of these nodes whose proxies list the bootstrap node alone."""
 
-    def made(*nodes: dict[str, Any], theirs: bool = True) -> Site:
-        found = Site(clock, *nodes)
+    def build_site(*nodes: dict[str, Any], uses_metalk8s: bool = True) -> Site:
+        cluster = Site(clock, *nodes)
 
         own = f"metalk8s-{VERSION}"
         served = [(saltenv.ORCHESTRATION, own)]
-        if not theirs:
+        if not uses_metalk8s:
             served.append((saltenv.RENEWAL, own))
         files = mock.Mock(**{"saltenvs.return_value": ["base", own]})
         files.has.side_effect = lambda *asked: asked in served
         patches.enter_context(
-            mock.patch.object(metalk8s_proxies.minions, "Minions", return_value=found)
+            mock.patch.object(metalk8s_proxies.minions, "Minions", return_value=cluster)
         )
         patches.enter_context(mock.patch.object(context, "FileServer", return_value=files))
-        return found
+        return cluster
 
-    return made
+    return build_site
 
 
 BOOT = node("boot", 1, "bootstrap", "master", "etcd")
@@ -146,104 +146,106 @@ def test_no_proxy_restarts_for_a_master_that_failed(site, failure):
 
 
 def test_every_proxy_learns_new_api_server_and_right_ones_are_left_alone(site: Any) -> None:
-    found = site(BOOT, CP_1, CP_2, node("w-1", 4, "node"), node("w-2", 5, "node"))
-    found.files["cp-2"] = found.conf("192.0.2.1", "192.0.2.2", "192.0.2.3")
-    found.files["w-1"] = found.conf("192.0.2.1", "192.0.2.2")
+    cluster = site(BOOT, CP_1, CP_2, node("w-1", 4, "node"), node("w-2", 5, "node"))
+    cluster.files["cp-2"] = cluster.conf("192.0.2.1", "192.0.2.2", "192.0.2.3")
+    cluster.files["w-1"] = cluster.conf("192.0.2.1", "192.0.2.2")
     # The master's node follows another control-plane node; w-2 would lose the API with boot.
-    assert found.catch_up() == [
+    assert cluster.catch_up() == [
         "the API proxies of cp-1, boot, w-2, w-1 have the current list of API servers now"
     ]
-    assert found.restarted == ["cp-1", "boot", "w-2", "w-1"]
-    assert found.catch_up() == []
-    assert (len(found.restarted), found.marked) == (4, [])
+    assert cluster.restarted == ["cp-1", "boot", "w-2", "w-1"]
+    assert cluster.catch_up() == []
+    assert (len(cluster.restarted), cluster.marked) == (4, [])
 
 
 def test_removed_api_server_leaves_every_list(site: Any) -> None:
-    found = site(BOOT, node("w-1", 4, "node"))
-    found.files["w-1"] = found.conf("192.0.2.1", "192.0.2.2")
-    found.catch_up()
-    assert found.restarted == ["w-1"]
-    assert "192.0.2.2" not in found.files["w-1"]
+    cluster = site(BOOT, node("w-1", 4, "node"))
+    cluster.files["w-1"] = cluster.conf("192.0.2.1", "192.0.2.2")
+    cluster.catch_up()
+    assert cluster.restarted == ["w-1"]
+    assert "192.0.2.2" not in cluster.files["w-1"]
 
 
 def test_control_plane_node_without_kubelet_restarts_nothing(site: Any) -> None:
     """MetalK8s may list it before its kubelet reports an address."""
     unfinished = node("cp-1", 2, "master", "etcd", ready=False)
     unfinished["status"] = {}
-    found = site(BOOT, unfinished, node("w-1", 4, "node"))
-    found.files["w-1"] = found.conf("192.0.2.1", "192.0.2.2")
-    assert found.catch_up() == []
-    assert found.restarted == []
+    cluster = site(BOOT, unfinished, node("w-1", 4, "node"))
+    cluster.files["w-1"] = cluster.conf("192.0.2.1", "192.0.2.2")
+    assert cluster.catch_up() == []
+    assert cluster.restarted == []
 
 
-def test_silent_node_is_marked_and_updated_by_next_run(site: Any) -> None:
-    found = site(BOOT, CP_1, node("w-1", 4, "node"), node("w-2", 5, "node", ready=False))
-    del found.files["w-1"]
-    [updated, behind] = found.catch_up()
+def test_unresponsive_node_is_marked_and_updated_by_next_run(site: Any) -> None:
+    cluster = site(BOOT, CP_1, node("w-1", 4, "node"), node("w-2", 5, "node", ready=False))
+    del cluster.files["w-1"]
+    [updated, behind] = cluster.catch_up()
     assert "cp-1, boot have the" in updated
     assert behind.startswith("the API proxies of w-1, w-2 lack the current list")
-    assert found.marked == ["w-1", "w-2"]
-    found.files["w-1"] = found.conf("192.0.2.1")
-    assert "of w-1 have the" in found.catch_up()[0]
-    assert found.marked == ["w-2"]
+    assert cluster.marked == ["w-1", "w-2"]
+    cluster.files["w-1"] = cluster.conf("192.0.2.1")
+    assert "of w-1 have the" in cluster.catch_up()[0]
+    assert cluster.marked == ["w-2"]
 
 
 def test_restarts_are_limited_and_go_on_with_next_run(site: Any) -> None:
     workers = [node(f"w-{number:03}", number, "node") for number in range(4, 104)]
-    found = site(BOOT, CP_1, *workers)
-    found.catch_up()
-    assert found.clock.time - 1000.0 <= metalk8s_proxies.RESTART_BUDGET_S + 20.0
-    done = len(found.restarted)
+    cluster = site(BOOT, CP_1, *workers)
+    cluster.catch_up()
+    assert cluster.clock.time - 1000.0 <= metalk8s_proxies.RESTART_BUDGET_S + 20.0
+    done = len(cluster.restarted)
     assert 40 <= done < 50
-    assert len(found.marked) == 102 - done
+    assert len(cluster.marked) == 102 - done
     for _ in range(2):
-        found.catch_up()
-    assert (len(found.restarted), found.marked) == (102, [])
+        cluster.catch_up()
+    assert (len(cluster.restarted), cluster.marked) == (102, [])
 
 
 def test_proxy_that_does_not_return_ends_restarts(site: Any) -> None:
-    found = site(BOOT, CP_1, *(node(f"w-{number}", number, "node") for number in range(4, 9)))
-    found.broken = {"cp-1": FAILED, "w-4": None}
-    notes = found.catch_up()
+    cluster = site(BOOT, CP_1, *(node(f"w-{number}", number, "node") for number in range(4, 9)))
+    cluster.broken = {"cp-1": FAILED, "w-4": None}
+    notes = cluster.catch_up()
     # The run needs the proxy of the master's node.
-    assert found.restarted == ["cp-1", "w-4"]
+    assert cluster.restarted == ["cp-1", "w-4"]
     assert "failed on cp-1, state 'Check it': no healthz; on w-4: it did not return" in notes[-1]
-    assert found.marked == ["boot", "cp-1", "w-4", "w-5", "w-6", "w-7", "w-8"]
-    found.broken = {}
-    found.catch_up()
-    assert found.marked == []
+    assert cluster.marked == ["boot", "cp-1", "w-4", "w-5", "w-6", "w-7", "w-8"]
+    cluster.broken = {}
+    cluster.catch_up()
+    assert cluster.marked == []
 
 
 def test_node_that_applies_other_states_is_updated_later(site: Any) -> None:
-    found = site(BOOT, CP_1, node("w-1", 4, "node"), node("w-2", 5, "node"), node("w-3", 6, "node"))
-    found.broken = dict.fromkeys(["w-1", "w-2"], BUSY)
-    notes = found.catch_up()
-    assert found.marked == ["w-1", "w-2"]
+    cluster = site(
+        BOOT, CP_1, node("w-1", 4, "node"), node("w-2", 5, "node"), node("w-3", 6, "node")
+    )
+    cluster.broken = dict.fromkeys(["w-1", "w-2"], BUSY)
+    notes = cluster.catch_up()
+    assert cluster.marked == ["w-1", "w-2"]
     assert "state.highstate" in notes[-1]
 
 
 def test_stop_and_lost_lock_end_restarts(site: Any) -> None:
-    found = site(BOOT, CP_1)
-    assert "cp-1, boot lack" in found.catch_up(lambda name: False)[0]
+    cluster = site(BOOT, CP_1)
+    assert "cp-1, boot lack" in cluster.catch_up(lambda name: False)[0]
 
     def lost(name: str) -> bool:
         raise LockLostError("this run has lost the lock")
 
-    assert "lost the lock" in found.catch_up(lost)[0]
-    assert found.restarted == []
+    assert "lost the lock" in cluster.catch_up(lost)[0]
+    assert cluster.restarted == []
 
 
-def test_cluster_without_metalk8s_is_not_asked(site: Any) -> None:
-    found = site(BOOT, CP_1, theirs=False)
-    assert found.catch_up() == []
-    assert found.asked == []
+def test_cluster_without_metalk8s_is_not_queried(site: Any) -> None:
+    cluster = site(BOOT, CP_1, uses_metalk8s=False)
+    assert cluster.catch_up() == []
+    assert cluster.asked == []
 
 
 def test_error_is_note(site: Any) -> None:
-    found = site(BOOT, CP_1)
+    cluster = site(BOOT, CP_1)
 
     def fail(request: str) -> None:
         raise UnreachableError("down")
 
-    found.kube.fail = fail
-    assert "may lack the list of API servers: down" in found.catch_up()[0]
+    cluster.kube.fail = fail
+    assert "may lack the list of API servers: down" in cluster.catch_up()[0]

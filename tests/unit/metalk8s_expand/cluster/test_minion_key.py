@@ -1,4 +1,4 @@
-"""Tests that a minion's key is accepted only if the host itself shows it over SSH."""
+"""Test that a minion's key is accepted only if it matches the key read over SSH."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ def key_of(
 
 
 def minions_of(keys: FakeKeys, answers: float = 0.0, flips: int = 0) -> FakeMinions:
-    """Return minions that answer a ping after ``answers`` seconds."""
+    """Return minions that respond to a ping after ``answers`` seconds."""
     return FakeMinions(keys=keys, pings_at=keys.clock.monotonic() + answers, flips=flips)
 
 
 @pytest.fixture
 def host(sshd: Sshd) -> Sshd:
-    """A host that shows the key PEM, with different line ends."""
-    shown = sshd.base / "minion.pub"
-    shown.write_text(PEM.replace("\n", "\r\n"))
-    sshd.force(f"cat {shown}")
+    """A host whose minion key is PEM, with different line endings."""
+    key_file = sshd.base / "minion.pub"
+    key_file.write_text(PEM.replace("\n", "\r\n"))
+    sshd.force(f"cat {key_file}")
     return sshd
 
 
@@ -95,7 +95,7 @@ def test_key_that_is_exchanged_meanwhile_is_not_accepted(host: Sshd, clock: Fake
     assert keys.accepted == ["w-1"]
 
 
-def test_master_that_is_busy_is_asked_again(host: Sshd, clock: FakeClock) -> None:
+def test_busy_master_is_retried(host: Sshd, clock: FakeClock) -> None:
     keys = key_of(clock)
     minions = minions_of(keys)
     ping, refusals = minions.ping, iter(range(3))
@@ -123,19 +123,20 @@ def test_key_that_never_arrives_is_an_error(host: Sshd, clock: FakeClock) -> Non
     keys = key_of(clock, arrives=1000)
     with pytest.raises(DeadlineError, match="no key of this name") as error:
         accept(keys, minions_of(keys), host, timeout=30)
+    assert error.value.code == "minion-key-missing"
     assert clock.time - 1000 == pytest.approx(30, abs=1)
     assert "4505" in str(error.value.hint)
     assert error.value.log
 
 
-def test_impostor_key_before_host_has_made_its_key_is_refused(sshd: Sshd, clock: FakeClock) -> None:
-    shown = sshd.base / "minion.pub"
-    sshd.force(f"cat {shown}")
+def test_impostor_key_that_arrives_first_is_rejected(sshd: Sshd, clock: FakeClock) -> None:
+    key_file = sshd.base / "minion.pub"
+    sshd.force(f"cat {key_file}")
     sleep = clock.sleep
 
     def makes(seconds: float) -> None:
         sleep(seconds)
-        shown.write_text(PEM)
+        key_file.write_text(PEM)
 
     clock.sleep = makes  # type: ignore[method-assign]
     keys = key_of(clock, OTHER)
@@ -145,17 +146,17 @@ def test_impostor_key_before_host_has_made_its_key_is_refused(sshd: Sshd, clock:
     assert compute_fingerprint(OTHER) in error.value.message
 
 
-def test_minion_that_never_answers_is_an_error(host: Sshd, clock: FakeClock) -> None:
+def test_minion_that_never_responds_is_an_error(host: Sshd, clock: FakeClock) -> None:
     keys = key_of(clock)
     with pytest.raises(DeadlineError, match=r"test\.ping"):
         accept(keys, minions_of(keys, answers=1000), host)
 
 
 class TestAdmission:
-    """The key is accepted before the minion presents it; the host has shown it over SSH."""
+    """A key that was read over SSH is accepted before the minion sends it."""
 
-    def admit(self, keys: FakeKeys, shown: str = PEM) -> bool:
-        return minion_key.admit(keys, "w-1", shown)  # type: ignore[arg-type]
+    def admit(self, keys: FakeKeys, public_key: str = PEM) -> bool:
+        return minion_key.admit(keys, "w-1", public_key)  # type: ignore[arg-type]
 
     def test_unknown_key_is_added_as_accepted(self, clock: FakeClock) -> None:
         keys = FakeKeys(clock=clock)
@@ -181,6 +182,7 @@ class TestAdmission:
         keys = key_of(clock, OTHER, directory)
         with pytest.raises(ConflictError, match="but the host shows") as error:
             self.admit(keys)
+        assert error.value.code == "minion-key-mismatch"
         assert (keys.added, keys.accepted) == ([], [])
         assert keys.known == {"w-1": (directory, OTHER)}
         assert error.value.node == "w-1"
@@ -192,6 +194,7 @@ class TestAdmission:
         keys = key_of(clock, directory=directory)
         with pytest.raises(ConflictError, match=f"is in {directory} and not accepted") as error:
             self.admit(keys)
+        assert error.value.code == "minion-key-rejected"
         assert keys.known == {"w-1": (directory, PEM)}
         assert "salt-key --delete w-1" in str(error.value.hint)
         assert error.value.log
@@ -199,7 +202,7 @@ class TestAdmission:
     def wait(self, keys: FakeKeys, minions: FakeMinions, clock: FakeClock) -> None:
         minion_key.wait_for_response(keys, minions, "w-1", PEM, clock)  # type: ignore[arg-type]
 
-    def test_answer_of_the_minion_ends_the_wait(self, clock: FakeClock) -> None:
+    def test_response_from_the_minion_ends_the_wait(self, clock: FakeClock) -> None:
         keys = key_of(clock, directory=minion_key.ACCEPTED)
         self.wait(keys, minions_of(keys, answers=10), clock)
         assert clock.time - 1000 == pytest.approx(10, abs=1)
@@ -209,10 +212,11 @@ class TestAdmission:
         self.wait(keys, minions_of(keys, flips=2), clock)
         assert keys.accepted == ["w-1"] * 2
 
-    def test_silent_minion_is_an_error_with_its_logs(self, clock: FakeClock) -> None:
+    def test_unresponsive_minion_is_an_error_with_its_logs(self, clock: FakeClock) -> None:
         keys = key_of(clock, directory=minion_key.ACCEPTED)
         with pytest.raises(DeployError, match=r"does not answer test\.ping") as error:
             self.wait(keys, minions_of(keys, answers=1000), clock)
+        assert error.value.code == "minion-unresponsive"
         assert clock.time - 1000 == pytest.approx(minion_key.RESPONSE_TIMEOUT_S, abs=1)
         assert "4505" in str(error.value.hint)
         assert error.value.log
@@ -240,7 +244,7 @@ def restarts(sshd: Sshd) -> int:
 
 @pytest.fixture
 def live(host: Sshd) -> Sshd:
-    """A host that shows its key, and counts the restarts of its minion."""
+    """A host that serves its minion key over SSH and counts the minion's restarts."""
     (host.base / "restarts").unlink(missing_ok=True)
     script = host.base / "answer"
     script.write_text(
@@ -263,7 +267,7 @@ def test_dead_minion_is_restarted(live: Sshd, clock: FakeClock) -> None:
     assert (restarts(live), keys.accepted) == (1, [])
 
 
-def test_foreign_key_is_not_accepted_by_a_reconnection(live: Sshd, clock: FakeClock) -> None:
+def test_mismatched_key_is_not_accepted_on_reconnect(live: Sshd, clock: FakeClock) -> None:
     keys = key_of(clock, OTHER)
     with pytest.raises(ConflictError, match="the host shows"):
         reconnect(keys, minions_of(keys), live, clock)
@@ -285,6 +289,7 @@ def test_host_without_minion_needs_a_deployment(sshd: Sshd, clock: FakeClock) ->
     keys = key_of(clock)
     with pytest.raises(DeployError, match="not found") as error:
         reconnect(keys, minions_of(keys), sshd, clock)
+    assert error.value.code == "minion-restart-failed"
     assert "expand w-1 redeploy=True" in str(error.value.hint)
 
 
@@ -298,8 +303,9 @@ def test_acceptance_restarts_a_minion_that_presents_no_key(live: Sshd, clock: Fa
 def test_host_without_key_is_an_error(sshd: Sshd, clock: FakeClock, script: str) -> None:
     sshd.force(script)
     keys = key_of(clock)
-    with pytest.raises(UnreachableError, match="public key cannot be read"):
+    with pytest.raises(UnreachableError, match="public key cannot be read") as error:
         accept(keys, minions_of(keys), sshd, 3.0)
+    assert error.value.code == "minion-key-unreadable"
     assert keys.accepted == []
 
 

@@ -99,8 +99,8 @@ def test_bad_nodes_are_named_in_warning(caplog: pytest.LogCaptureFixture) -> Non
 
 
 def test_pillar_overrides_node_object() -> None:
-    found = roster.build_entries(lambda: FakeKube(*NODES), DECLARED, "w-*", "glob", ACCESS)
-    assert found["w-1"]["host"] == "192.0.2.99"
+    resolved = roster.build_entries(lambda: FakeKube(*NODES), DECLARED, "w-*", "glob", ACCESS)
+    assert resolved["w-1"]["host"] == "192.0.2.99"
 
 
 def test_an_entry() -> None:
@@ -121,20 +121,20 @@ def test_pre_flight_script_of_the_master_is_in_each_entry(
     assert not [key for key in without if "pre_flight" in key]
     script = tmp_path / "ssh-preflight.sh"
     script.touch()
-    found = roster.build_entry("n", SshSpec("h", sudo=sudo), roster.build_access(opts, Settings()))
-    assert found == {
+    entry = roster.build_entry("n", SshSpec("h", sudo=sudo), roster.build_access(opts, Settings()))
+    assert entry == {
         **without,
         "ssh_pre_flight": str(script),
         "ssh_pre_flight_args": arguments,
     }
-    assert Target.from_roster("n", found).pre_flight == str(script)
+    assert Target.from_roster("n", entry).pre_flight == str(script)
 
 
 def test_unknown_key_is_accepted_only_where_declared() -> None:
-    found = roster.build_entry(
+    entry = roster.build_entry(
         "n", SshSpec("h"), roster.RosterAccess(known_hosts="/kh", host_keys="accept-new")
     )
-    assert found["ssh_options"] == ["StrictHostKeyChecking=accept-new", "UserKnownHostsFile=/kh"]
+    assert entry["ssh_options"] == ["StrictHostKeyChecking=accept-new", "UserKnownHostsFile=/kh"]
 
 
 def test_key_of_first_contact_is_written_beside_the_configuration(tmp_path: Path) -> None:
@@ -185,7 +185,7 @@ def kube() -> Iterator[FakeKube]:
 
 
 @pytest.mark.parametrize(
-    ("tgt", "tgt_type", "asked", "found"),
+    ("tgt", "tgt_type", "asked", "expected"),
     [
         ("w-2", "glob", [], {"w-2"}),
         ("w-1", "glob", ["w-1"], {"w-1"}),
@@ -195,15 +195,16 @@ def kube() -> Iterator[FakeKube]:
     ],
 )
 def test_api_receives_only_needed_requests(
-    kube: FakeKube, tgt: str, tgt_type: str, asked: list[str], found: set[str]
+    kube: FakeKube, tgt: str, tgt_type: str, asked: list[str], expected: set[str]
 ) -> None:
-    assert set(roster.resolve_entries(OPTS, tgt, tgt_type)) == found
+    assert set(roster.resolve_entries(OPTS, tgt, tgt_type)) == expected
     assert kube.asked == asked
 
 
 def test_unknown_name_is_an_error(kube: FakeKube) -> None:
-    with pytest.raises(SettingsError, match="no Node of this name"):
+    with pytest.raises(SettingsError, match="no Node of this name") as error:
         roster.resolve_entries(OPTS, "nobody")
+    assert error.value.code == "node-not-found"
 
 
 def test_empty_declaration_gives_no_error(kube: FakeKube) -> None:
@@ -212,8 +213,10 @@ def test_empty_declaration_gives_no_error(kube: FakeKube) -> None:
 
 
 def test_options_of_the_master(kube: FakeKube, caplog: pytest.LogCaptureFixture) -> None:
-    found = roster.resolve_entries({**OPTS, "known_hosts_file": "/kh", "no_host_keys": True}, "w-2")
-    assert found["w-2"]["ssh_options"][1] == "UserKnownHostsFile=/kh"
+    resolved = roster.resolve_entries(
+        {**OPTS, "known_hosts_file": "/kh", "no_host_keys": True}, "w-2"
+    )
+    assert resolved["w-2"]["ssh_options"][1] == "UserKnownHostsFile=/kh"
     assert "no_host_keys" in caplog.text
 
 

@@ -1,4 +1,4 @@
-"""The API proxies of other nodes: one job, whatever is down, and a mark for the next run."""
+"""Test updating standalone API proxies with one job, and labeling those that stay stale."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ def node(name: str, version: str = "2.0", behind: bool = False, ready: bool = Tr
 @pytest.fixture
 def minions() -> Iterator[FakeMinions]:
     """The minions of the master; its file server has this project's tree and MetalK8s's."""
-    found = FakeMinions(every=lambda name: WORKED)
+    fake = FakeMinions(every=lambda name: WORKED)
 
     trees = (
         (THEIRS, saltenv.ORCHESTRATION), (OURS, saltenv.ORCHESTRATION), (OURS, saltenv.RENEWAL)
     )  # fmt: skip
     files = mock.Mock(**{"has.side_effect": lambda sls, env: (env, sls) in trees})
     with (
-        mock.patch.object(standalone_proxies.minions, "Minions", return_value=found),
+        mock.patch.object(standalone_proxies.minions, "Minions", return_value=fake),
         mock.patch.object(context, "FileServer", return_value=files),
     ):
-        yield found
+        yield fake
 
 
 def marked(kube: FakeKube) -> list[str]:
@@ -61,21 +61,21 @@ def marked(kube: FakeKube) -> list[str]:
 def test_ready_nodes_are_updated_in_one_job_and_others_are_marked(minions: FakeMinions) -> None:
     kube = FakeKube(node("a"), node("b"), node("c", ready=False), node("d"))
     minions.answers = {"b": NO_ANSWER, "d": {"state": {"result": False}}}
-    found = standalone_proxies.update(ClusterContext({}, kube), list(kube.nodes()))
-    assert found == ProxyUpdate(("a",), ("c", "b", "d"))
+    result = standalone_proxies.update(ClusterContext({}, kube), list(kube.nodes()))
+    assert result == ProxyUpdate(("a",), ("c", "b", "d"))
     [(names, function, arguments)] = minions.asked
     assert (names, function) == (["a", "b", "d"], "state.sls")
     assert arguments[0] == saltenv.APISERVER_PROXY
     assert arguments[1]["saltenv"] == OURS
     assert marked(kube) == ["b", "c", "d"]
-    assert found.answers == {"b": NO_ANSWER, "c": None, "d": {"state": {"result": False}}}
+    assert result.answers == {"b": NO_ANSWER, "c": None, "d": {"state": {"result": False}}}
 
 
 def tell_of_new(kube: FakeKube) -> ProxyUpdate:
     return standalone_proxies.announce_api_server(ClusterContext({}, kube), NEW)
 
 
-def test_new_node_and_hosts_without_kubelet_are_not_told(minions: FakeMinions) -> None:
+def test_new_node_and_hosts_without_kubelet_are_not_updated(minions: FakeMinions) -> None:
     kube = FakeKube(node("a"), node("new"), node("registered", ready=False))
     assert tell_of_new(kube) == ProxyUpdate(("a",))
     assert [names for names, *_ in minions.asked] == [["a"], ["a"]]
@@ -83,7 +83,7 @@ def test_new_node_and_hosts_without_kubelet_are_not_told(minions: FakeMinions) -
 
 
 @pytest.mark.parametrize(
-    ("answer", "told"),
+    ("answer", "is_updated"),
     [
         ({"new": "192.0.2.9:6443", "a": "192.0.2.1:6443"}, False),
         ({"new": "192.0.2.8:6443"}, True),
@@ -92,17 +92,17 @@ def test_new_node_and_hosts_without_kubelet_are_not_told(minions: FakeMinions) -
     ],
 )
 def test_proxy_that_lists_the_server_is_left_alone(
-    answer: Any, told: bool, minions: FakeMinions
+    answer: Any, is_updated: bool, minions: FakeMinions
 ) -> None:
     minions.answers = {"a": answer}
     tell_of_new(FakeKube(node("a")))
     assert [function for _, function, _ in minions.asked] == [
         standalone_proxies.LIST_SERVERS_FUNCTION,
-        *(["state.sls"] if told else []),
+        *(["state.sls"] if is_updated else []),
     ]
 
 
-def test_silent_minion_is_asked_once_and_marked(minions: FakeMinions) -> None:
+def test_unresponsive_minion_is_queried_once_and_marked(minions: FakeMinions) -> None:
     minions.every = None
     minions.answers = {"a": WORKED}
     kube = FakeKube(node("a"), node("b"))
@@ -123,7 +123,7 @@ def test_marked_node_is_updated_even_if_its_file_lists_the_server(minions: FakeM
 
 
 def test_proxies_of_metalk8s_are_left_out(minions: FakeMinions) -> None:
-    """They need a restart each: see test_metalk8s_proxies."""
+    """MetalK8s's proxies need a restart instead. See test_metalk8s_proxies."""
     kube = FakeKube(node("a", "134.0", behind=True), node("b", behind=True))
     assert standalone_proxies.update_stale(ClusterContext({}, kube)) == [
         "the API proxies of b list every API server again"
@@ -144,7 +144,7 @@ def test_next_run_updates_marked_nodes_only_and_removes_the_mark(minions: FakeMi
     assert marked(kube) == []
 
 
-def test_next_run_does_not_ask_what_it_has_asked_before(minions: FakeMinions) -> None:
+def test_excluded_nodes_are_not_queried_again(minions: FakeMinions) -> None:
     kube = FakeKube(node("b", behind=True), node("c", behind=True))
     assert len(standalone_proxies.update_stale(ClusterContext({}, kube), {"c"})) == 1
     assert [names for names, *_ in minions.asked] == [["b"]]
@@ -152,13 +152,13 @@ def test_next_run_does_not_ask_what_it_has_asked_before(minions: FakeMinions) ->
     assert marked(kube) == ["c"]
 
 
-def test_run_without_marked_nodes_asks_no_minion(minions: FakeMinions) -> None:
+def test_run_without_marked_nodes_queries_no_minion(minions: FakeMinions) -> None:
     kube = FakeKube(node("a"), node("b"))
     assert standalone_proxies.update_stale(ClusterContext({}, kube)) == []
     assert (minions.asked, kube.writes) == ([], [])
 
 
-def test_master_that_does_not_answer_is_a_note(minions: FakeMinions) -> None:
+def test_unreachable_master_becomes_a_note(minions: FakeMinions) -> None:
     minions.limit = 0
     notes = standalone_proxies.update_stale(ClusterContext({}, FakeKube(node("b", behind=True))))
     assert notes == ["the API proxies that are behind were not updated: no master"]
@@ -171,7 +171,7 @@ def test_mark_is_repeatable_and_ignores_what_is_no_node() -> None:
     assert marked(kube) == ["a"]
 
 
-def test_mark_fails_if_the_api_does_not_answer() -> None:
+def test_marking_fails_if_the_api_is_unreachable() -> None:
     kube = FakeKube(node("a"))
 
     def fail(request: str) -> None:

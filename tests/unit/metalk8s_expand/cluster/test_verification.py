@@ -166,29 +166,29 @@ class TestNode:
         kube = FakeKube(stored(MASTER))
         kube.put_static_pods("m-1", "kube-apiserver", "kube-controller-manager", "kube-scheduler")
         kube.put_slice("default", "kubernetes", {"endpoints": [{"addresses": ["127.0.0.1"]}]})
-        found = ClusterAccess(kube, None, str(tmp_path / "missing"))
-        [problem] = verification.find_node_problems(found, MASTER)
+        clients = ClusterAccess(kube, None, str(tmp_path / "missing"))
+        [problem] = verification.find_node_problems(clients, MASTER)
         assert problem.startswith("the API server at 127.0.0.1:6443 does not answer")
 
     def test_master_must_be_an_endpoint(self, tmp_path: Any) -> None:
         kube = FakeKube(stored(MASTER))
         kube.put_slice("default", "kubernetes", {"endpoints": [{"addresses": ["192.0.2.1"]}]})
         kube.put_slice("default", "kubernetes", {"endpoints": None})
-        found = ClusterAccess(kube, None, str(tmp_path / "missing"))
+        clients = ClusterAccess(kube, None, str(tmp_path / "missing"))
         assert any(
             "lack 127.0.0.1" in problem
-            for problem in verification.find_node_problems(found, MASTER)
+            for problem in verification.find_node_problems(clients, MASTER)
         )
 
 
 class TestRunning:
     def test_running_components_do_not_depend_on_declaration(self) -> None:
         """The declaration lacks the bootstrap node, and no SSH connection reaches it."""
-        found = stored(ETCD)
-        found["metadata"]["annotations"] = {}
-        found["status"]["addresses"] = [{"type": "InternalIP", "address": ETCD.address}]
-        found["metadata"]["labels"]["metalk8s.scality.com/version"] = "0.1"
-        kube = FakeKube(found)
+        node_obj = stored(ETCD)
+        node_obj["metadata"]["annotations"] = {}
+        node_obj["status"]["addresses"] = [{"type": "InternalIP", "address": ETCD.address}]
+        node_obj["metadata"]["labels"]["metalk8s.scality.com/version"] = "0.1"
+        kube = FakeKube(node_obj)
         kube.put_static_pods("e-1", "etcd")
         assert (
             verification.find_running_problems(
@@ -202,11 +202,11 @@ class TestRunning:
         )
 
     def test_missing_static_pod_is_a_problem(self, clock: FakeClock) -> None:
-        found = access(FakeKube(stored(ETCD)), voter(2, name="e-1"))
+        clients = access(FakeKube(stored(ETCD)), voter(2, name="e-1"))
         with pytest.raises(
             DeployError, match="node to become healthy\n  - Pod kube-system/etcd-e-1 does not exist"
         ):
-            verification.wait_until_running(found, "e-1", 5, clock)
+            verification.wait_until_running(clients, "e-1", 5, clock)
 
     def test_missing_node_is_a_problem(self) -> None:
         assert verification.find_running_problems(alone(FakeKube()), "w-1") == [
@@ -214,9 +214,11 @@ class TestRunning:
         ]
 
     def test_node_that_is_not_ready_is_a_problem(self) -> None:
-        found = stored(WORKER)
-        found["status"] = {"conditions": []}
-        assert "not Ready" in verification.find_running_problems(alone(FakeKube(found)), "w-1")[0]
+        node_obj = stored(WORKER)
+        node_obj["status"] = {"conditions": []}
+        assert (
+            "not Ready" in verification.find_running_problems(alone(FakeKube(node_obj)), "w-1")[0]
+        )
 
 
 class TestCluster:
@@ -238,21 +240,22 @@ class TestCluster:
     def test_alarm_prevents_every_run(self) -> None:
         verification.ensure_no_alarm(access(FakeKube(), voter(1, name="a")))
         verification.ensure_no_alarm(dead(FakeKube()))
-        with pytest.raises(QuorumError, match="etcdctl alarm disarm"):
+        with pytest.raises(QuorumError, match="etcdctl alarm disarm") as error:
             verification.ensure_no_alarm(access(FakeKube(), voter(1, name="a", alarms=(NOSPACE,))))
+        assert error.value.code == "etcd-alarm"
 
     @pytest.mark.parametrize(
         ("make", "words"),
         [(alone, "no Node has the etcd role"), (dead, "no etcd member answers")],
     )
-    def test_cluster_without_answers_is_a_problem(
+    def test_unreachable_cluster_is_a_problem(
         self, make: Callable[[FakeKube], ClusterAccess], words: str
     ) -> None:
         [problem] = verification.find_cluster_problems(make(FakeKube()))
         assert words in problem
 
     @pytest.mark.parametrize(
-        ("ill", "words"),
+        ("unhealthy", "words"),
         [
             (voter(2, name="b", healthy=False, error="no leader"), ["is unhealthy: no leader"]),
             (voter(2, name="b", healthy=None), ["of unknown health: no answer"]),
@@ -265,8 +268,10 @@ class TestCluster:
             (voter(2, name="b", alarms=(NOSPACE,)), ["alarm NOSPACE of member b (2)"]),
         ],
     )
-    def test_unhealthy_member_is_a_problem(self, ill: Member, words: list[str]) -> None:
-        problems = verification.find_cluster_problems(access(FakeKube(), voter(1, name="a"), ill))
+    def test_unhealthy_member_is_a_problem(self, unhealthy: Member, words: list[str]) -> None:
+        problems = verification.find_cluster_problems(
+            access(FakeKube(), voter(1, name="a"), unhealthy)
+        )
         assert len(problems) == len(words)
         assert all(word in problem for word, problem in zip(words, problems, strict=True))
 
@@ -314,6 +319,7 @@ def test_missing_addons_are_a_problem() -> None:
 def test_wait_ends_with_remaining_problems(clock: FakeClock) -> None:
     with pytest.raises(DeployError, match="Node w-1 is not registered") as error:
         verification.wait_until_healthy(alone(FakeKube()), WORKER, 30, clock)
+    assert error.value.code == "node-unhealthy"
     assert error.value.node == "w-1"
     assert error.value.log == verification.LOG
     assert verification.wait_until_healthy(alone(FakeKube(stored(WORKER))), WORKER, 30, clock) == 0
@@ -359,9 +365,9 @@ class TestAccess:
             item("c", "node-role.kubernetes.io/node", ("InternalIP", "192.0.2.3")),
             item("d", label, ("InternalIP", "192.0.2.4")),
         ]
-        found = build_access(FakeKube(), nodes)
-        assert found.etcd is not None
-        assert found.etcd.urls == ("https://192.0.2.1:2379", "https://192.0.2.4:2379")
+        clients = build_access(FakeKube(), nodes)
+        assert clients.etcd is not None
+        assert clients.etcd.urls == ("https://192.0.2.1:2379", "https://192.0.2.4:2379")
 
     @pytest.mark.parametrize("nodes", [[], [{}], [{"metadata": {"labels": None}, "status": None}]])
     def test_cluster_without_members_has_no_etcd_client(self, nodes: list[dict[str, Any]]) -> None:
@@ -371,7 +377,7 @@ class TestAccess:
 class TestBrokenMember:
     """A member that no deployment can heal."""
 
-    def found(
+    def find_broken(
         self, member: Member, address: str = ETCD.address, **container: Any
     ) -> dict[str, str]:
         kube = FakeKube(stored(ETCD))
@@ -379,8 +385,8 @@ class TestBrokenMember:
         status = {"containerStatuses": [container]}
         kube.put_pod({"metadata": metadata, "status": status}, "e-1")
         node = replace(ETCD, address=address)
-        found = access(kube, voter(1, name="boot"), member)
-        return verification.find_broken_members(found, [node, WORKER], {"e-1": node})
+        clients = access(kube, voter(1, name="boot"), member)
+        return verification.find_broken_members(clients, [node, WORKER], {"e-1": node})
 
     @pytest.mark.parametrize(
         ("code", "state", "broken"),
@@ -394,20 +400,20 @@ class TestBrokenMember:
         self, code: int, state: dict[str, Any], broken: bool
     ) -> None:
         last = {"terminated": {"exitCode": code}}
-        ill = voter(2, healthy=None, name="any")
-        found = self.found(ill, restartCount=3, state=state, lastState=last)
-        assert bool(found) is broken
+        unhealthy = voter(2, healthy=None, name="any")
+        problems = self.find_broken(unhealthy, restartCount=3, state=state, lastState=last)
+        assert bool(problems) is broken
         command = "remove_node e-1, then salt-run metalk8s_expand.expand e-1"
-        assert not broken or command in found["e-1"]
-        healthy = self.found(voter(2), restartCount=3, state=state, lastState=last)
+        assert not broken or command in problems["e-1"]
+        healthy = self.find_broken(voter(2), restartCount=3, state=state, lastState=last)
         assert healthy == {}
 
     def test_member_with_an_old_disk_is_replaced_by_command(self) -> None:
-        found = self.found(voter(2, healthy=False, answered_by=9))
-        assert "has the data of another etcd member (9)" in found["e-1"]
-        assert "remove_node e-1, then salt-run metalk8s_expand.expand e-1" in found["e-1"]
+        problems = self.find_broken(voter(2, healthy=False, answered_by=9))
+        assert "has the data of another etcd member (9)" in problems["e-1"]
+        assert "remove_node e-1, then salt-run metalk8s_expand.expand e-1" in problems["e-1"]
 
     def test_member_at_former_address_is_replaced_by_command(self) -> None:
-        found = self.found(voter(2, healthy=None, name="e-1"), "192.0.2.99")
-        assert "is not at 192.0.2.99, the declared address" in found["e-1"]
-        assert self.found(voter(2, name="e-1"), "192.0.2.99") == {}
+        problems = self.find_broken(voter(2, healthy=None, name="e-1"), "192.0.2.99")
+        assert "is not at 192.0.2.99, the declared address" in problems["e-1"]
+        assert self.find_broken(voter(2, name="e-1"), "192.0.2.99") == {}

@@ -31,14 +31,14 @@ DECLARED = parse({"defaults": {"version": "1"}, "nodes": NODES})
 TAKEN = {"path": "/s/etcd.db", "member": "cp-1"}
 
 
-class World:
-    """A context with an etcd, or without; ``asked`` counts the accesses."""
+class StubCluster:
+    """A cluster context with an optional etcd. It counts the calls of ``access``."""
 
     def __init__(self, etcd: object | None) -> None:
-        self.etcd, self.asked = etcd, 0
+        self.etcd, self.access_count = etcd, 0
 
     def access(self) -> Any:
-        self.asked += 1
+        self.access_count += 1
         return self
 
 
@@ -54,40 +54,44 @@ def taken() -> Iterator[list[tuple[Any, ...]]]:
         yield calls
 
 
-def before(world: World, declared: Settings, *names: str) -> dict[str, Any] | None:
+def snapshot_before_adding(
+    cluster: StubCluster, declared: Settings, *names: str
+) -> dict[str, Any] | None:
     if not adds_etcd_member(build_plan(declared, {}, names)):
         return None
-    return etcd_snapshot.take_etcd_snapshot(world, declared, "r1", FakeClock())  # type: ignore[arg-type]
+    return etcd_snapshot.take_etcd_snapshot(cluster, declared, "r1", FakeClock())  # type: ignore[arg-type]
 
 
 def test_snapshot_is_taken_before_member_is_added(taken: list[tuple[Any, ...]]) -> None:
-    found = before(World("etcd"), DECLARED, "cp-1", "w-1")
+    report = snapshot_before_adding(StubCluster("etcd"), DECLARED, "cp-1", "w-1")
     assert taken == [("etcd", SnapshotSettings(), "r1")]
-    assert found == TAKEN
+    assert report == TAKEN
 
 
 def test_workers_need_no_snapshot(taken: list[tuple[Any, ...]]) -> None:
-    world = World("etcd")
-    assert before(world, DECLARED, "w-1") is None
-    assert (taken, world.asked) == ([], 0)
+    cluster = StubCluster("etcd")
+    assert snapshot_before_adding(cluster, DECLARED, "w-1") is None
+    assert (taken, cluster.access_count) == ([], 0)
 
 
 def test_cluster_without_etcd_gives_no_snapshot(taken: list[tuple[Any, ...]]) -> None:
-    assert before(World(None), DECLARED, "cp-1") is None
+    assert snapshot_before_adding(StubCluster(None), DECLARED, "cp-1") is None
     assert taken == []
 
 
 def test_snapshot_can_be_disabled(taken: list[tuple[Any, ...]]) -> None:
-    world = World("etcd")
+    cluster = StubCluster("etcd")
     assert (
-        before(world, replace(DECLARED, etcd_snapshot=SnapshotSettings(enabled=False)), "cp-1")
+        snapshot_before_adding(
+            cluster, replace(DECLARED, etcd_snapshot=SnapshotSettings(enabled=False)), "cp-1"
+        )
         is None
     )
-    assert (taken, world.asked) == ([], 0)
+    assert (taken, cluster.access_count) == ([], 0)
 
 
-class Listed(Etcd):
-    """A cluster of these members."""
+class StaticEtcd(Etcd):
+    """An etcd client that returns a fixed list of members."""
 
     def __init__(self, *members: Member) -> None:
         super().__init__(["https://127.0.0.1:2379"])
@@ -108,17 +112,17 @@ def voter(number: int, **changes: Any) -> Member:
     return Member(number, f"cp-{number}", (f"https://cp-{number}:2380",), **fields)
 
 
-def test_members_of_two_clusters_are_refused() -> None:
+def test_members_of_two_clusters_are_rejected() -> None:
     with pytest.raises(QuorumError, match="cannot take a snapshot of etcd"):
         snapshots_backup.take_snapshot(
-            Listed(voter(1), voter(2, cluster_id=2)), SnapshotSettings(), "r1", FakeClock()
+            StaticEtcd(voter(1), voter(2, cluster_id=2)), SnapshotSettings(), "r1", FakeClock()
         )
 
 
-def test_unhealthy_members_are_named_when_none_can_answer() -> None:
+def test_unhealthy_members_are_named_when_none_responds() -> None:
     with pytest.raises(UnreachableError, match="no voting etcd member is healthy") as caught:
         snapshots_backup.take_snapshot(
-            Listed(voter(1, healthy=None, error="no answer from it")),
+            StaticEtcd(voter(1, healthy=None, error="no answer from it")),
             SnapshotSettings(),
             "r1",
             FakeClock(),
@@ -127,7 +131,7 @@ def test_unhealthy_members_are_named_when_none_can_answer() -> None:
     assert caught.value.log
 
 
-def test_every_failed_voter_is_named_with_remedy(tmp_path: Any) -> None:
+def test_every_failed_voter_is_named_with_a_hint(tmp_path: Any) -> None:
     with mock.patch.object(snapshots_backup.snapshot_policy, "SPARE_BYTES", 0):
 
         def fail(self: Etcd, url: str) -> None:
@@ -138,7 +142,7 @@ def test_every_failed_voter_is_named_with_remedy(tmp_path: Any) -> None:
                 UnreachableError, match="no etcd member delivers a valid snapshot"
             ) as caught:
                 snapshots_backup.take_snapshot(
-                    Listed(voter(1), voter(2)),
+                    StaticEtcd(voter(1), voter(2)),
                     SnapshotSettings(directory=str(tmp_path / "s")),
                     "r1",
                     FakeClock(),
@@ -147,10 +151,10 @@ def test_every_failed_voter_is_named_with_remedy(tmp_path: Any) -> None:
             assert "metalk8s_expand:etcd_snapshot:enabled" in (caught.value.hint or "")
 
 
-def test_snapshot_of_unknown_size_is_refused(tmp_path: Any) -> None:
+def test_snapshot_of_unknown_size_is_rejected(tmp_path: Any) -> None:
     with pytest.raises(UnreachableError, match="the free space for a snapshot cannot be checked"):
         snapshots_backup.take_snapshot(
-            Listed(voter(1, db_size=None)),
+            StaticEtcd(voter(1, db_size=None)),
             SnapshotSettings(directory=str(tmp_path / "s")),
             "r1",
             FakeClock(),

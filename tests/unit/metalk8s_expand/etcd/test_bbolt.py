@@ -1,4 +1,4 @@
-"""Test the verification of snapshots on stores with any damage; real ones are in the integration tests."""
+"""Test snapshot verification on damaged databases. The integration tests use real ones."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ NUMBERS = st.sampled_from([0, 1, 2, 3, 4, 511, 512, 1024, 2**16, 2**31]) | st.in
     st.dictionaries(st.integers(0, 4 * PAGE - 1), st.integers(0, 255), max_size=6),
     st.integers(0, 5),
 )
-def test_any_damage_is_refused_or_harmless(
+def test_any_damage_is_detected_or_harmless(
     tmp_path_factory: Any, numbers: tuple[int, int, int], bytes_at: dict[int, int], pages: int
 ) -> None:
     """A damaged store may have a correct hash: a member sends what its disk holds."""

@@ -1,8 +1,9 @@
-"""etcd's JSON gateway over real TLS with client certificates: answers, refusals and silence."""
+"""Test the etcd client over TLS with client certificates: responses, rejections and timeouts."""
 
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler
@@ -16,7 +17,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from hypothesis import given
 from hypothesis import strategies as st
 
+from metalk8s_expand import documentation
 from metalk8s_expand.errors import ConflictError, UnreachableError
+from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.client import Credentials, Etcd
 from metalk8s_expand.etcd.members import Alarm
 from tests.fakes import https_server
@@ -24,23 +27,23 @@ from tests.fakes.certificates import certificate_builder, distinguished_name, wr
 from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.conftest import free_port
 
-Answer = Callable[[str, dict[str, Any]], tuple[int, Any]]
+Responder = Callable[[str, dict[str, Any]], tuple[int, Any]]
 
 
 class Member:
-    """One member's gateway; ``answer`` may be replaced."""
+    """The gateway of one member. Tests replace ``respond`` to script its responses."""
 
     def __init__(self, pki: Path, name: str) -> None:
         self.name = name
-        self.asked: list[tuple[str, dict[str, Any]]] = []
-        self.answer: Answer = lambda path, body: (200, {})
+        self.requests: list[tuple[str, dict[str, Any]]] = []
+        self.respond: Responder = lambda path, body: (200, {})
         member = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
                 body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                member.asked.append((self.path, body))
-                status, value = member.answer(self.path, body)
+                member.requests.append((self.path, body))
+                status, value = member.respond(self.path, body)
                 text = (value if isinstance(value, str) else json.dumps(value)).encode()
                 self.send_response(status)
                 self.send_header("Content-Length", str(len(text)))
@@ -99,10 +102,10 @@ def serve(server: Member, members: list[dict[str, Any]], **status: Any) -> None:
         "/v3/cluster/member/list": {"header": HEADER, "members": members},
         "/v3/maintenance/status": {**STATUS, **status},
     }
-    server.answer = lambda path, body: (200, answers[path])
+    server.respond = lambda path, body: (200, answers[path])
 
 
-def test_the_members_and_what_each_says_of_itself(member: Any, client: Any) -> None:
+def test_members_include_their_own_status(member: Any, client: Any) -> None:
     one, two = member("m1"), member("m2")
     everyone = [
         listed(1, one.url),
@@ -123,7 +126,7 @@ def test_the_members_and_what_each_says_of_itself(member: Any, client: Any) -> N
     assert (third.cluster_id, third.raft_index) == (None, None)
     assert (fourth.id, fourth.name, fourth.learner, fourth.healthy) == (2**63, "", True, None)
     assert "not started" in str(fourth.error)
-    assert one.asked[0] == ("/v3/cluster/member/list", {"linearizable": False})
+    assert one.requests[0] == ("/v3/cluster/member/list", {"linearizable": False})
 
 
 def test_a_voter_that_lists_other_members_is_ill(member: Any, client: Any) -> None:
@@ -140,33 +143,33 @@ def test_a_voter_that_lists_other_members_is_ill(member: Any, client: Any) -> No
 def test_a_member_without_a_leader_is_ill(member: Any, client: Any) -> None:
     one = member("m1")
     serve(one, [listed(1, one.url)], leader="0")
-    [found] = client(one.url).members()
-    assert (found.healthy, found.error) == (False, "it has no leader")
+    [observed] = client(one.url).members()
+    assert (observed.healthy, observed.error) == (False, "it has no leader")
 
 
 def test_zeros_are_left_out_by_the_gateway(member: Any, client: Any) -> None:
     one = member("m1")
-    one.answer = lambda path, body: (
+    one.respond = lambda path, body: (
         200,
         {"header": HEADER, "members": [listed(1, one.url)]}
         if "list" in path
         else {"header": HEADER},
     )
-    [found] = client(one.url).members()
-    assert (found.healthy, found.raft_index, found.applied_index) == (False, 0, 0)
+    [observed] = client(one.url).members()
+    assert (observed.healthy, observed.raft_index, observed.applied_index) == (False, 0, 0)
 
 
-def test_a_learner_that_refuses_the_list_is_passed_over(member: Any, client: Any) -> None:
+def test_learner_that_rejects_the_member_list_is_skipped(member: Any, client: Any) -> None:
     learner, voter = member("learner"), member("voter")
-    learner.answer = lambda path, body: (
+    learner.respond = lambda path, body: (
         503,
         {"code": 14, "message": "etcdserver: rpc not supported for learner"},
     )
     serve(voter, [listed(1, voter.url)])
-    assert [found.name for found in client(learner.url, voter.url).members()] == ["m1"]
+    assert [observed.name for observed in client(learner.url, voter.url).members()] == ["m1"]
 
 
-def test_silent_endpoint_is_skipped(member: Any, client: Any) -> None:
+def test_unresponsive_endpoint_is_skipped(member: Any, client: Any) -> None:
     voter = member("voter")
     serve(voter, [listed(1, voter.url)])
     assert len(client(f"https://127.0.0.1:{free_port()}", voter.url).members()) == 1
@@ -174,12 +177,12 @@ def test_silent_endpoint_is_skipped(member: Any, client: Any) -> None:
 
 def test_changes(member: Any, client: Any) -> None:
     one = member("m1")
-    one.answer = lambda path, body: (200, {"member": {"ID": str(2**64 - 1)}})
+    one.respond = lambda path, body: (200, {"member": {"ID": str(2**64 - 1)}})
     etcd = client(one.url)
     assert etcd.add_learner("https://192.0.2.9:2380") == 2**64 - 1
     etcd.promote(9)
     etcd.remove(9)
-    assert one.asked == [
+    assert one.requests == [
         ("/v3/cluster/member/add", {"peerURLs": ["https://192.0.2.9:2380"], "isLearner": True}),
         ("/v3/cluster/member/promote", {"ID": "9"}),
         ("/v3/cluster/member/remove", {"ID": "9"}),
@@ -219,38 +222,38 @@ REFUSALS = [
 
 
 @pytest.mark.parametrize(("status", "body", "error", "words"), REFUSALS)
-def test_refusals(
+def test_error_responses_are_classified(
     member: Any, client: Any, status: int, body: Any, error: type[Exception], words: str
 ) -> None:
     one = member("m1")
-    one.answer = lambda path, value: (status, body)
+    one.respond = lambda path, value: (status, body)
     with pytest.raises(error, match=words):
         client(one.url).promote(9)
 
 
-def test_a_refusal_is_not_final(member: Any, client: Any) -> None:
-    """A learner refuses with the same code as a voter (etcd 3.6), so the next member is asked."""
+def test_rejected_request_is_sent_to_the_next_endpoint(member: Any, client: Any) -> None:
+    """In etcd 3.6, a learner rejects with the same code as a voter, so the next member is tried."""
     one, two = member("m1"), member("m2")
-    one.answer = lambda path, value: (
+    one.respond = lambda path, value: (
         400,
         {"code": 9, "message": "etcdserver: rpc not supported for learner"},
     )
-    two.answer = lambda path, value: (200, {})
+    two.respond = lambda path, value: (200, {})
     client(one.url, two.url).remove(9)
-    assert [path for path, _ in two.asked] == ["/v3/cluster/member/remove"]
+    assert [path for path, _ in two.requests] == ["/v3/cluster/member/remove"]
 
 
-def test_refused_by_everyone(member: Any, client: Any) -> None:
+def test_rejection_by_all_endpoints_is_a_conflict(member: Any, client: Any) -> None:
     one, two = member("m1"), member("m2")
-    one.answer = lambda path, value: (400, {"code": 9, "message": "first"})
-    two.answer = lambda path, value: (400, {"code": 9, "message": "second"})
+    one.respond = lambda path, value: (400, {"code": 9, "message": "first"})
+    two.respond = lambda path, value: (400, {"code": 9, "message": "second"})
     with pytest.raises(ConflictError) as error:
         client(one.url, two.url).remove(9)
     assert "first" in error.value.message
     assert "second" in error.value.message
 
 
-def test_silent_endpoints_are_unreachable(client: Any) -> None:
+def test_unresponsive_endpoints_are_unreachable(client: Any) -> None:
     first, second = free_port(), free_port()
     with pytest.raises(UnreachableError) as error:
         client(f"https://127.0.0.1:{first}", f"https://127.0.0.1:{second}").members()
@@ -265,7 +268,7 @@ def test_missing_endpoints_are_unreachable(client: Any) -> None:
         client().members()
 
 
-def test_a_silent_member_within_its_deadline(pki: Path, silent_port: int) -> None:
+def test_unresponsive_member_fails_within_the_timeout(pki: Path, silent_port: int) -> None:
     credentials = Credentials(str(pki / "ca.crt"), str(pki / "client.crt"), str(pki / "client.key"))
     with pytest.raises(UnreachableError, match="timed out"):
         Etcd([f"https://127.0.0.1:{silent_port}"], credentials, timeout=0.3).members()
@@ -283,10 +286,10 @@ def test_a_server_of_another_authority_is_not_trusted(
     )
     with pytest.raises(UnreachableError, match="CERTIFICATE_VERIFY_FAILED"):
         Etcd([one.url], credentials).members()
-    assert one.asked == []
+    assert one.requests == []
 
 
-def test_missing_certificates_are_told(tmp_path: Path) -> None:
+def test_missing_certificates_are_reported(tmp_path: Path) -> None:
     with pytest.raises(UnreachableError, match="No such file"):
         Etcd(
             ["https://127.0.0.1:1"],
@@ -308,13 +311,13 @@ def test_leader_comes_from_first_voter_that_knows_it(member: Any, client: Any) -
     assert client(one.url).leader() == 0
 
 
-def test_the_leader_itself_is_asked_to_hand_over(member: Any, client: Any) -> None:
+def test_leadership_transfer_is_sent_to_the_leader(member: Any, client: Any) -> None:
     one, two = member("m1"), member("m2")
     serve(one, [listed(1, one.url), listed(2, two.url)])
-    two.answer = lambda path, body: (200, {})
+    two.respond = lambda path, body: (200, {})
     client(one.url).move_leader(2, 1)
-    assert two.asked == [("/v3/maintenance/transfer-leadership", {"targetID": "1"})]
-    two.answer = lambda path, body: (400, {"code": 9, "message": "etcdserver: not leader"})
+    assert two.requests == [("/v3/maintenance/transfer-leadership", {"targetID": "1"})]
+    two.respond = lambda path, body: (400, {"code": 9, "message": "etcdserver: not leader"})
     with pytest.raises(ConflictError, match="not leader"):
         client(one.url).move_leader(2, 1)
     with pytest.raises(ConflictError, match="no started member 9"):
@@ -348,13 +351,13 @@ VALUES = st.recursive(
 
 @pytest.mark.full
 @given(st.dictionaries(KEYS, VALUES), st.dictionaries(KEYS, VALUES))
-def test_any_answer_is_a_member_or_an_error(members: Any, status: Any) -> None:
-    """Another program may listen at the port, and one odd member spoils nothing for the others."""
+def test_any_response_yields_a_member_or_an_error(members: Any, status: Any) -> None:
+    """Another program may listen on the port. One bad response must not affect other members."""
     etcd = Etcd(["https://one:2379"])
     answers = {"/v3/cluster/member/list": members, "/v3/maintenance/status": status}
     with mock.patch.object(etcd, "_post", lambda url, path, body: answers[path]):
         with suppress(UnreachableError):
-            assert all(item.id is not None and item.title for item in etcd.members())
+            assert all(parsed.id is not None and parsed.title for parsed in etcd.members())
         with suppress(UnreachableError):
             etcd.leader()
 
@@ -363,13 +366,41 @@ def test_any_answer_is_a_member_or_an_error(members: Any, status: Any) -> None:
 def test_change_never_goes_to_another_cluster(member: Any, client: Any, code: int) -> None:
     restored, old = member("m1"), member("m2")
     serve(restored, [listed(1, restored.url)])
-    old.answer = lambda path, body: (200, {"header": {"cluster_id": "8"}})
+    old.respond = lambda path, body: (200, {"header": {"cluster_id": "8"}})
     etcd = client(restored.url, old.url)
     etcd.members()
-    reads = restored.answer
-    restored.answer = lambda path, body: (
+    reads = restored.respond
+    restored.respond = lambda path, body: (
         (400, {"code": code}) if "ID" in body else reads(path, body)
     )
     with pytest.raises(ConflictError if code == 9 else UnreachableError, match="another cluster"):
         etcd.remove(9)
-    assert [path for path, _ in old.asked] == ["/v3/maintenance/status"]
+    assert [path for path, _ in old.requests] == ["/v3/maintenance/status"]
+
+
+def test_alarm_points_to_the_installed_guide(member: Any, client: Any, tmp_path: Path) -> None:
+    guide = tmp_path / "1.0.0-0123456789ab/docs/troubleshooting.md"
+    guide.parent.mkdir(parents=True)
+    guide.touch()
+    server = member("m1")
+    serve(server, [listed(1, server.url)], errors=[ALARM])
+
+    with mock.patch.object(documentation, "ARCHIVE_DIRECTORY", str(tmp_path)):
+        members = client(server.url).members()
+
+    [problem] = quorum.find_alarm_problems(members)
+    assert problem.endswith(f"see {guide}")
+
+
+def test_membership_change_is_logged_without_the_response_body(
+    member: Any, client: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = member("m1")
+    server.respond = lambda path, body: (200, {"members": [{"name": "from-the-body"}]})
+
+    with caplog.at_level(logging.DEBUG, logger="metalk8s_expand.etcd.client"):
+        client(server.url).remove(0xAB)
+
+    assert f"POST {server.url}/v3/cluster/member/remove returned 200" in caplog.text
+    assert "removed member ab" in caplog.text
+    assert "from-the-body" not in caplog.text

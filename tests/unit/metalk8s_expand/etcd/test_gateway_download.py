@@ -1,4 +1,4 @@
-"""Tests of the snapshot stream: decoding in pieces, bounds of time and memory, incomplete streams."""
+"""Test the gateway download: chunked decoding, time and memory limits, and incomplete streams."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Answer = Callable[[Any], None]
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Sends what the test says, as etcd's gateway does: chunked, one object a line."""
+    """Sends a scripted response as etcd's gateway does: chunked, with one object per line."""
 
     protocol_version = "HTTP/1.1"
     answer: ClassVar[Answer]
@@ -83,7 +83,7 @@ def received(pki: Path) -> Iterator[Callable[..., bytes]]:
     server.server_close()
 
 
-def test_pieces_come_in_order_however_they_are_cut(received: Callable[..., bytes]) -> None:
+def test_chunks_arrive_in_order_however_they_are_split(received: Callable[..., bytes]) -> None:
     def answer(handler: Handler) -> None:
         handler.start()
         whole = line(b"first", 11) + line(b"second", 5) + line(b"") + line(b"third")
@@ -146,7 +146,7 @@ def test_a_lost_connection(received: Callable[..., bytes]) -> None:
         received(answer)
 
 
-def test_a_refusal(received: Callable[..., bytes]) -> None:
+def test_http_error_fails_the_download(received: Callable[..., bytes]) -> None:
     def answer(handler: Handler) -> None:
         handler.start(403)
         handler.chunk(b"permission denied")
@@ -169,7 +169,7 @@ def test_something_else(received: Callable[..., bytes], text: bytes) -> None:
         received(answer)
 
 
-def test_an_endless_line_is_not_kept(received: Callable[..., bytes]) -> None:
+def test_endless_line_is_not_buffered(received: Callable[..., bytes]) -> None:
     with mock.patch.object(gateway_download, "_MAX_LINE_BYTES", 100_000):
 
         def answer(handler: Handler) -> None:
@@ -181,7 +181,7 @@ def test_an_endless_line_is_not_kept(received: Callable[..., bytes]) -> None:
             received(answer)
 
 
-def test_member_that_falls_silent_is_unreachable(received: Callable[..., bytes]) -> None:
+def test_member_that_stops_sending_is_unreachable(received: Callable[..., bytes]) -> None:
     released = threading.Event()
 
     def answer(handler: Handler) -> None:

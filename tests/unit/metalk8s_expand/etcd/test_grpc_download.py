@@ -205,7 +205,7 @@ def test_certificate_of_another_address_is_rejected(server: Server) -> None:
     assert isinstance(caught.value.__cause__, ssl.SSLCertVerificationError)
 
 
-def test_silent_member_times_out(server: Server) -> None:
+def test_unresponsive_member_times_out(server: Server) -> None:
     with (
         mock.patch.object(gateway_download, "READ_TIMEOUT_S", 1.0),
         does_not_hang(),

@@ -1,4 +1,4 @@
-"""Every row of the guard: after an allowed change, the new member alone cannot lose the quorum."""
+"""Test the quorum guard: after an allowed change, a failure of the new member cannot cost quorum."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_quorum_survives_new_member_that_never_starts(healthy: int, ill: int) ->
         pytest.param([*voters(3), member(4, alarms=(Alarm(1, "NOSPACE"),))], id="an alarm"),
     ],
 )
-def test_add_with_obstacle_is_refused(obstacle: list[Member]) -> None:
+def test_unsafe_addition_is_rejected(obstacle: list[Member]) -> None:
     assert quorum.find_add_problems(obstacle, *NEW)
 
 
@@ -104,7 +104,7 @@ def test_unready_learner_is_not_promoted(changes: dict[str, object], word: str) 
     assert word in problem
 
 
-def test_promote_of_voter_passes_and_of_missing_member_is_refused() -> None:
+def test_promoting_a_voter_passes_and_a_missing_member_is_rejected() -> None:
     assert quorum.find_promote_problems(voters(3), 3) == []
     assert quorum.find_promote_problems(voters(3), 99)
     assert quorum.find_promote_problems([*voters(3), LEARNER, member(8, learner=True)], 9)
@@ -144,7 +144,7 @@ def test_learner_may_be_removed_while_quorum_exists() -> None:
     [member(8, learner=True), member(8, name="", healthy=None)],
     ids=["learner", "unstarted"],
 )
-def test_remove_during_unfinished_addition_is_refused(other: Member) -> None:
+def test_removal_during_unfinished_addition_is_rejected(other: Member) -> None:
     members = [*voters(4), other]
     [problem] = quorum.find_remove_problems(members, 1)
     assert "from another run" in problem
@@ -166,7 +166,7 @@ def test_messages_name_unhealthy_members() -> None:
     assert "m2: connection refused" in problem
 
 
-def test_alarm_refuses_every_change_and_is_reported_once() -> None:
+def test_alarm_blocks_every_change_and_is_reported_once() -> None:
     members = [member(number, alarms=(Alarm(2, "NOSPACE"),)) for number in (1, 2, 3)]
     learner = member(9, name="new", learner=True)
     [problem] = quorum.find_alarm_problems(members)
@@ -200,7 +200,7 @@ NODES = {"cp-2": ["192.0.2.2"], "cp-3": ["192.0.2.3"]}
 
 
 @pytest.mark.parametrize(
-    ("addresses", "found"),
+    ("addresses", "expected_id"),
     [
         pytest.param({"cp-2": ["192.0.2.2"]}, 1, id="declared"),
         pytest.param({"cp-2": ["", "192.0.2.2"]}, 1, id="reported by the kubelet"),
@@ -212,11 +212,11 @@ NODES = {"cp-2": ["192.0.2.2"], "cp-3": ["192.0.2.3"]}
 )
 @pytest.mark.parametrize("name", ["", "cp-3", "cp-2.example.com"])
 def test_member_belongs_to_node_with_its_peer_url(
-    name: str, addresses: dict[str, list[str]], found: int | None
+    name: str, addresses: dict[str, list[str]], expected_id: int | None
 ) -> None:
     members = [member(1, name=name, peer_urls=(OLD,)), member(2, name="x", peer_urls=(OTHER,))]
     own = find_by_node(members, "cp-2", addresses)
-    assert (own.id if own else None) == found
+    assert (own.id if own else None) == expected_id
 
 
 def test_address_has_several_spellings() -> None:
@@ -234,7 +234,7 @@ def test_name_decides_only_at_address_of_no_other_node() -> None:
     assert find_by_node([copied], "cp-3", moved) == copied
 
 
-def test_members_of_fleet_are_found_with_linear_work() -> None:
+def test_members_of_large_cluster_are_matched_in_linear_time() -> None:
     addresses = {
         f"w-{number}": ["", f"10.1.{number // 250}.{number % 250}"] for number in range(3000)
     }
@@ -250,7 +250,7 @@ def test_members_of_fleet_are_found_with_linear_work() -> None:
 
     with mock.patch.object(etcd_members, "format_peer_url", count_peer_url):
         members = [find_by_node(voters(3), name, addresses) for name in addresses]
-    assert [found.id for found in members if found] == [1]
+    assert [match.id for match in members if match] == [1]
     assert calls > 0
 
 
@@ -271,12 +271,12 @@ MEMBERS = st.lists(
 
 @given(MEMBERS, st.integers(1, 8))
 def test_no_allowed_change_costs_the_quorum(
-    found: list[tuple[bool, str, bool, int]], of: int
+    states: list[tuple[bool, str, bool, int]], of: int
 ) -> None:
-    """Whatever the members answer: the voters that are healthy now suffice after the change."""
+    """For any member states, the currently healthy voters are still a quorum after the change."""
     members = [
         member(number, healthy, name=name and f"m{number}", learner=learner, cluster_id=cluster)
-        for number, (healthy, name, learner, cluster) in enumerate(found, 1)
+        for number, (healthy, name, learner, cluster) in enumerate(states, 1)
     ]
     count, healthy = len(quorum.list_voters(members)), len(quorum.list_healthy_voters(members))
     if not quorum.find_add_problems(members, *NEW):

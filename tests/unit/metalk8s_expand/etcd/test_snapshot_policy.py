@@ -48,7 +48,7 @@ def test_needed_space_depends_on_largest_store() -> None:
 
 
 def test_surplus_returns_oldest_snapshots_of_cluster() -> None:
-    found = [
+    snapshots = [
         snapshot_policy.format_snapshot_name(CLUSTER, f"2026112219470{number}")
         for number in range(5)
     ]
@@ -56,13 +56,19 @@ def test_surplus_returns_oldest_snapshots_of_cluster() -> None:
         snapshot_policy.format_snapshot_name(CLUSTER + 1, "1"),
         "etcd.db",
         "notes.txt",
-        f".{found[0]}.partial",
-        f"{found[0]}.gpg",
+        f".{snapshots[0]}.partial",
+        f"{snapshots[0]}.gpg",
     ]
-    assert snapshot_policy.select_expired([*found, *others], CLUSTER, 3, found[4]) == found[:2]
-    assert snapshot_policy.select_expired([*found, *others], CLUSTER, 1, found[4]) == found[:4]
-    assert snapshot_policy.select_expired([*found, *others], CLUSTER, 5, found[4]) == []
-    assert snapshot_policy.select_expired(found, CLUSTER, 1, found[0]) == found[1:], (
+    assert (
+        snapshot_policy.select_expired([*snapshots, *others], CLUSTER, 3, snapshots[4])
+        == snapshots[:2]
+    )
+    assert (
+        snapshot_policy.select_expired([*snapshots, *others], CLUSTER, 1, snapshots[4])
+        == snapshots[:4]
+    )
+    assert snapshot_policy.select_expired([*snapshots, *others], CLUSTER, 5, snapshots[4]) == []
+    assert snapshot_policy.select_expired(snapshots, CLUSTER, 1, snapshots[0]) == snapshots[1:], (
         "that of this run stays, whatever its name"
     )
 

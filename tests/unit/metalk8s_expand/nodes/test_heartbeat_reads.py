@@ -1,4 +1,4 @@
-"""The Leases of kubelets as the API returns them, and the missing right to read them."""
+"""Test reading kubelet Leases from the API, with and without the RBAC permission."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_lease_without_renewal_is_no_heartbeat(spec: Any) -> None:
 @pytest.mark.parametrize(
     ("cause", "words"), [(FORBIDDEN, "expand-rbac.yaml.j2"), (None, "check the log")]
 )
-def test_missing_right_has_its_own_remedy(cause: str | None, words: str) -> None:
+def test_missing_permission_has_a_specific_hint(cause: str | None, words: str) -> None:
     def refuse(request: str) -> None:
         raise UnreachableError("leases is forbidden", cause=cause, hint="check the log")
 

@@ -1,4 +1,4 @@
-"""A watch of kubelets: a renewal after the first look, within a bounded wait."""
+"""Test waiting for kubelets to renew their Leases after a baseline reading."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_lease_that_appears_is_a_renewal() -> None:
     assert watch.problems("b") == []
 
 
-def test_watch_of_one_kubelet_may_begin_before_the_first_look() -> None:
+def test_watch_of_one_kubelet_accepts_a_saved_baseline() -> None:
     kube = cluster("a", "b")
     assert watch_kubelet(kube, "b").problems("b") != []
     assert watch_kubelet(kube, "b", OLD).problems("b") != []
@@ -78,7 +78,7 @@ def test_only_late_kubelets_cost_a_wait(clock: FakeClock) -> None:
     assert clock.now() == started + RENEWAL_TIMEOUT_S
 
 
-def test_late_kubelet_of_fleet_costs_no_list_for_each_look(clock: FakeClock) -> None:
+def test_overdue_kubelet_in_large_cluster_is_polled_without_listing(clock: FakeClock) -> None:
     kube = cluster("b")
     names = [f"w-{number}" for number in range(LARGE_CLUSTER_NODES)]
     for name in names:

@@ -64,11 +64,11 @@ def apply(
 
 @pytest.mark.parametrize("profile", PROFILES)
 def test_manifest_matches_golden_file(profile: str) -> None:
-    found = yaml.safe_dump(manifest.build_manifest(node(profile)), sort_keys=False)
+    rendered = yaml.safe_dump(manifest.build_manifest(node(profile)), sort_keys=False)
     path = GOLDEN / f"{profile}.yaml"
     if os.environ.get("UPDATE_GOLDEN"):
-        path.write_text(found, encoding="utf-8")
-    assert found == path.read_text(encoding="utf-8")
+        path.write_text(rendered, encoding="utf-8")
+    assert rendered == path.read_text(encoding="utf-8")
 
 
 def test_registration_is_cordoned_and_marked_in_one_request() -> None:
@@ -93,7 +93,7 @@ def test_written_manifest_has_no_drift(profile: str, body: Any) -> None:
     assert manifest.build_taints_patch(wanted, observed) is None
 
 
-def test_foreign_labels_and_taints_are_not_changed() -> None:
+def test_unowned_labels_and_taints_are_not_changed() -> None:
     wanted = node()
     observed = manifest.build_manifest(wanted)
     observed["metadata"]["labels"] |= {
@@ -197,18 +197,18 @@ def test_declared_taint_with_different_value_is_replaced() -> None:
 
 
 def test_default_that_another_client_states_or_leaves_out_is_no_drift() -> None:
-    found = manifest.build_manifest(node())
-    annotations = found["metadata"]["annotations"]
+    node_obj = manifest.build_manifest(node())
+    annotations = node_obj["metadata"]["annotations"]
     annotations |= {ssh_annotations.PORT: "22", ssh_annotations.USER: "root"}
     annotations[ssh_annotations.SUDO] = "false"
-    assert manifest.find_drift(node(), found) == ()
-    assert manifest.build_merge_patch(node(), found) is None
+    assert manifest.find_drift(node(), node_obj) == ()
+    assert manifest.build_merge_patch(node(), node_obj) is None
     annotations[ssh_annotations.PORT] = "2222"
-    assert [change.wanted for change in manifest.find_drift(node(), found)] == [None]
+    assert [change.wanted for change in manifest.find_drift(node(), node_obj)] == [None]
 
 
 def test_text_false_for_sudo_is_removed_from_node_that_we_registered() -> None:
-    """MetalK8s's roster takes the text as yes."""
+    """MetalK8s's roster treats the string "false" as true."""
     registered = manifest.build_registration(node())
     annotations = registered["metadata"]["annotations"]
     assert ssh_annotations.SUDO not in annotations
@@ -238,7 +238,7 @@ KEPT = {"key": "example.com/gpu", "effect": "NoSchedule"}
 
 
 def with_free(uid: str = "u-1") -> dict[str, Any]:
-    """Return a Node with two labels and two taints that are not ours by their keys."""
+    """Return a Node with two custom labels and two custom taints."""
     observed = manifest.build_manifest(node())
     observed["metadata"]["uid"] = uid
     observed["metadata"]["labels"] |= {"example.com/a": "1", "example.com/b": "2"}
@@ -346,13 +346,15 @@ def test_cordon_by_operator_is_not_ours(
         ([], "another client", False),
     ],
 )
-def test_cordon_is_told_in_words(managers: list[str], words: str, deployment: bool) -> None:
+def test_cordon_description_names_the_client(
+    managers: list[str], words: str, deployment: bool
+) -> None:
     observed = {"metadata": {"managedFields": set_by(*managers)}, "spec": {"unschedulable": True}}
     assert describe_external_cordon(observed) == words
     assert is_cordoned_by_deployment(observed) is deployment
 
 
-def test_cordon_is_told_with_its_time() -> None:
+def test_cordon_description_includes_the_time() -> None:
     [_, entry] = set_by("OpenAPI-Generator")
     entry["time"] = "2026-12-18T23:10:02Z"
     observed = {"metadata": {"managedFields": [entry]}, "spec": {"unschedulable": True}}

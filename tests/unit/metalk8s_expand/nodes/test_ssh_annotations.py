@@ -1,4 +1,4 @@
-"""The parser reads the annotations of the writer and names invalid annotations."""
+"""Test that SSH annotations survive a round trip, and that invalid ones are reported."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ def test_defaults_are_written_as_in_metalk8s_docs() -> None:
 
 
 def test_optional_annotations_are_written_if_not_default() -> None:
-    found = ssh_annotations.build_annotations(
+    annotations = ssh_annotations.build_annotations(
         SshSpec("h", 2222, "me", sudo=True, host_key=KEY), "w"
     )
-    assert {key: found[f"{P}{key}"] for key in ("port", "user", "sudo", "host-key")} == {
+    assert {key: annotations[f"{P}{key}"] for key in ("port", "user", "sudo", "host-key")} == {
         "port": "2222", "user": "me", "sudo": "true", "host-key": KEY,
     }  # fmt: skip
 
@@ -52,7 +52,7 @@ def test_written_annotations_are_parsed_unchanged(ssh: SshSpec) -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "found", "wanted", "same"),
+    ("key", "current", "desired", "same"),
     [
         ("port", "22", None, True), ("port", None, "2222", False), ("port", "2222", "2222", True),
         ("port", "zero", None, False), ("user", "root", None, True), ("user", "ops", None, False),
@@ -61,8 +61,10 @@ def test_written_annotations_are_parsed_unchanged(ssh: SshSpec) -> None:
         ("key-path", None, "/etc/metalk8s/pki/salt-bootstrap", False), ("host-key", KEY, KEY, True),
     ],
 )  # fmt: skip
-def test_annotations_are_compared_by_meaning(key: str, found: Any, wanted: Any, same: bool) -> None:
-    assert ssh_annotations.are_equivalent(f"{P}{key}", found, wanted) is same
+def test_annotations_are_compared_by_meaning(
+    key: str, current: Any, desired: Any, same: bool
+) -> None:
+    assert ssh_annotations.are_equivalent(f"{P}{key}", current, desired) is same
 
 
 @pytest.mark.parametrize("word", ["false", "no"])
@@ -71,7 +73,7 @@ def test_text_false_is_parsed_as_false(word: str) -> None:
 
 
 @pytest.mark.parametrize("nothing", [None, {}, [], "text", 7, {"other": "x"}])
-def test_missing_annotations_are_refused_with_node_name(nothing: Any) -> None:
+def test_missing_annotations_are_reported_with_node_name(nothing: Any) -> None:
     with pytest.raises(SettingsError) as caught:
         ssh_annotations.parse_annotations("w-1", nothing)
     assert caught.value.node == "w-1"
