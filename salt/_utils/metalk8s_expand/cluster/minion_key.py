@@ -119,7 +119,7 @@ def admit(keys: Keys, name: str, public_key: str) -> bool:
             f"the minion's key is in {directory} and not accepted",
             code="minion-key-rejected",
             node=name,
-            hint=f"check whose decision that was, then: salt-key --delete {name}",
+            hint=f"find out why the key was rejected or denied, then run: salt-key --delete {name}",
             log="/var/log/salt/master",
         )
     log.debug("minion %s: accepting its pending key", name)

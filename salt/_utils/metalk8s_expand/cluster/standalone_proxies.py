@@ -167,7 +167,7 @@ def update_stale(cluster: ClusterContext, excluded: Container[str] = ()) -> list
         selected = [node_obj for node_obj in marked if get_name(node_obj) not in excluded]
         result = update(cluster, select_standalone_nodes(cluster, selected))
     except ExpandError as error:
-        return [f"the API proxies that are behind were not updated: {error.message}"]
+        return [f"the outdated API proxies were not updated: {error.message}"]
     notes = []
     if result.updated:
         names = format_first_names(result.updated)
@@ -181,7 +181,7 @@ def describe_stale(names: Sequence[str]) -> str:
     """Return the report's note about nodes whose proxy is stale."""
     return (
         f"the API proxies of {format_first_names(names)} lack the current list of API servers:"
-        " they use those that answer; the next expand updates the proxies whose minions answer"
+        " they use the reachable ones; the next expand updates the proxies whose minions respond"
     )
 
 

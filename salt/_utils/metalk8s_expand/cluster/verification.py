@@ -238,7 +238,7 @@ def ensure_no_alarm(access: ClusterAccess) -> None:
             "etcd has an alarm, so nothing was started",
             code="etcd-alarm",
             problems=problems,
-            hint="follow the remedy of the alarm, then run the same command again",
+            hint="resolve the alarm as described, then run the same command again",
         )
 
 

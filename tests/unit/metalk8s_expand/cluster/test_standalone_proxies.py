@@ -161,7 +161,7 @@ def test_run_without_marked_nodes_queries_no_minion(minions: FakeMinions) -> Non
 def test_unreachable_master_becomes_a_note(minions: FakeMinions) -> None:
     minions.limit = 0
     notes = standalone_proxies.update_stale(ClusterContext({}, FakeKube(node("b", behind=True))))
-    assert notes == ["the API proxies that are behind were not updated: no master"]
+    assert notes == ["the outdated API proxies were not updated: no master"]
 
 
 def test_mark_is_repeatable_and_ignores_what_is_no_node() -> None:

@@ -142,7 +142,7 @@ def test_a_lost_connection(received: Callable[..., bytes]) -> None:
         handler.chunk(line(b"first", 5))
         handler.close_connection = True
 
-    with pytest.raises(UnreachableError, match="aborts"):
+    with pytest.raises(UnreachableError, match="aborted the snapshot"):
         received(answer)
 
 
@@ -165,7 +165,7 @@ def test_something_else(received: Callable[..., bytes], text: bytes) -> None:
         handler.chunk(text)
         handler.chunk(b"")
 
-    with pytest.raises(UnreachableError, match="does not answer with a snapshot"):
+    with pytest.raises(UnreachableError, match="is not a snapshot"):
         received(answer)
 
 
@@ -177,7 +177,7 @@ def test_endless_line_is_not_buffered(received: Callable[..., bytes]) -> None:
             for _ in range(100):
                 handler.chunk(b"x" * 65536)
 
-        with pytest.raises(UnreachableError, match="does not answer with a snapshot"):
+        with pytest.raises(UnreachableError, match="is not a snapshot"):
             received(answer)
 
 

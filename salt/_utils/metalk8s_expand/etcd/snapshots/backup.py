@@ -160,7 +160,7 @@ class _Download:
         problems = []
         for member in sources:
             if self._compute_time_left() <= 0:
-                problems.append(f"{member.title}: was not asked because the time limit was reached")
+                problems.append(f"{member.title}: skipped because the time limit was reached")
                 continue
             self.progress("", STEP, f"saving a snapshot of etcd member {member.name} to {path}")
             try:

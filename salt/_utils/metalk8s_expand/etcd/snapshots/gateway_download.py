@@ -51,14 +51,14 @@ def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[byt
             yield chunk
     except (OSError, http.client.HTTPException) as exc:
         raise UnreachableError(
-            f"etcd at {url} aborts its snapshot: {exc or type(exc).__name__}",
+            f"etcd at {url} aborted the snapshot: {exc or type(exc).__name__}",
             code="snapshot-interrupted",
         ) from exc
     finally:
         connection.close()
     if remaining_bytes:
         raise UnreachableError(
-            f"etcd at {url} ends its snapshot early: {remaining_bytes} bytes are missing",
+            f"etcd at {url} ended the snapshot early: {remaining_bytes} bytes are missing",
             code="snapshot-interrupted",
         )
 
@@ -99,7 +99,8 @@ def _read_lines(
     if response.status != 200:
         text = response.read(300).decode("utf-8", "replace")
         raise UnreachableError(
-            f"etcd at {url} delivers no snapshot: {response.status} {text}", code="snapshot-failed"
+            f"etcd at {url} did not send a snapshot: {response.status} {text}",
+            code="snapshot-failed",
         )
     partial_line = b""
     while data := response.read1(_READ_BYTES):
@@ -108,7 +109,8 @@ def _read_lines(
         check_deadline(url, deadline, clock)
         if len(partial_line) > _MAX_LINE_BYTES:
             raise UnreachableError(
-                f"etcd at {url} does not answer with a snapshot", code="etcd-invalid-response"
+                f"etcd at {url} sent a response that is not a snapshot",
+                code="etcd-invalid-response",
             )
     if partial_line:
         yield partial_line
@@ -121,7 +123,7 @@ def _decode_line(line: bytes, url: str) -> tuple[bytes, int]:
         if "error" in message:
             error = message["error"]
             raise UnreachableError(
-                f"etcd at {url} aborts its snapshot: {error.get('message', error)}",
+                f"etcd at {url} aborted the snapshot: {error.get('message', error)}",
                 code="snapshot-interrupted",
             )
         result = message["result"]
@@ -129,6 +131,6 @@ def _decode_line(line: bytes, url: str) -> tuple[bytes, int]:
         return chunk, int(result.get("remaining_bytes", 0))
     except (ValueError, KeyError, TypeError, AttributeError) as exc:
         raise UnreachableError(
-            f"etcd at {url} does not answer with a snapshot: {line[:100]!r}",
+            f"etcd at {url} sent a response that is not a snapshot: {line[:100]!r}",
             code="etcd-invalid-response",
         ) from exc
