@@ -8,9 +8,10 @@ from metalk8s_expand.console.terminal import OperatorTerminal
 
 
 class FakeOperator(OperatorTerminal):
-    """An operator who gives this answer. ``meddle`` runs while the question is open.
+    """An operator who replies with ``answer``. ``meddle`` runs while the prompt is waiting.
 
-    ``absent`` is why there is no terminal. ``asked`` has what was shown before each question.
+    ``absent`` is the reason why prompting is impossible, if it is. ``asked`` collects the text
+    printed before each question.
     """
 
     def __init__(
@@ -28,7 +29,7 @@ class FakeOperator(OperatorTerminal):
     def missing(self) -> str:
         return self.absent
 
-    def ask(self, shown: str, question: str) -> str:
-        self.asked.append(shown)
+    def ask(self, text: str, question: str) -> str:
+        self.asked.append(text)
         self.meddle()
         return self.answer

@@ -1,4 +1,8 @@
-"""Render errors for the terminal."""
+"""Render errors for the terminal.
+
+The functions take an error in its JSON form (``errors.ErrorData``). They accept any mapping,
+because errors in the reports of earlier releases lack some of the keys.
+"""
 
 from __future__ import annotations
 
@@ -14,46 +18,51 @@ from metalk8s_expand.console.text import (
     build_list_block,
     build_paragraph,
 )
+from metalk8s_expand.errors import InvalidFieldData
 
-Object = Mapping[str, Any]
 
+def render_error(error: Mapping[str, Any], title: str = "Error") -> list[Block]:
+    """Render an error's message, problems and next steps. Similar problems are listed once."""
+    node_prefix = f"node {error['node']}: " if error.get("node") else ""
+    headline = build_paragraph(Segment(f"{title}: ", "bad"), node_prefix, get_error_message(error))
+    blocks = [Block(headline)]
 
-def render_error(error: Object, title: str = "Error") -> list[Block]:
-    """Return the document of ``ExpandError.as_dict()``. What several nodes share is there once."""
-    node = f"node {error['node']}: " if error.get("node") else ""
-    blocks = [Block(build_paragraph(Segment(f"{title}: ", "bad"), node, get_error_message(error)))]
     problems = format_problems(error.get("problems") or ())
     if problems:
-        blocks.append(
-            replace(build_list_block(None, group_messages(problems), "problems"), joined=True)
-        )
-    if last := render_next_steps(error):
-        blocks.append(Block(entries=(last,), joined=True))
+        problem_list = build_list_block(None, group_messages(problems), "problems")
+        blocks.append(replace(problem_list, joined=True))
+
+    next_steps = render_next_steps(error)
+    if next_steps:
+        blocks.append(Block(entries=(next_steps,), joined=True))
     return blocks
 
 
-def get_error_message(error: Object) -> str:
-    """Return the message of an error. That of an older run may be its whole text."""
+def get_error_message(error: Mapping[str, Any]) -> str:
+    """Return an error's message, or its full text if an earlier release stored only that."""
     return str(error.get("message") or error.get("text"))
 
 
-def format_problems(problems: Sequence[Any]) -> list[str]:
-    """Return the problems of ``ExpandError.as_dict()`` as sentences."""
-    texts = []
+def format_problems(problems: Sequence[InvalidFieldData | str]) -> list[str]:
+    """Format each of an error's problems as one line."""
+    lines = []
     for problem in problems:
         if isinstance(problem, Mapping):
-            advice = f"; {problem['remedy']}" if problem.get("remedy") else ""
-            value = problem.get("value")
-            texts.append(f"{problem['path']}: {problem['message']} (found {value!r}){advice}")
+            lines.append(_format_invalid_field(problem))
         else:
-            texts.append(str(problem))
-    return texts
+            lines.append(str(problem))
+    return lines
 
 
-def render_next_steps(error: Object, indent: int = 2) -> tuple[Paragraph, ...]:
-    """Return the lines of the next command, the job and the log."""
-    return tuple(
-        build_paragraph(Segment(f"{title}:", "title"), f" {error[key]}", indent=indent)
-        for title, key in (("do next", "hint"), ("job", "job"), ("log", "log"))
-        if error.get(key)
-    )
+def _format_invalid_field(field: InvalidFieldData) -> str:
+    hint = f"; {field['remedy']}" if field.get("remedy") else ""
+    return f"{field['path']}: {field['message']} (found {field.get('value')!r}){hint}"
+
+
+def render_next_steps(error: Mapping[str, Any], indent: int = 2) -> tuple[Paragraph, ...]:
+    """Render one line each for an error's hint, Salt job and log location, if it has them."""
+    lines = []
+    for label, key in (("do next:", "hint"), ("job:", "job"), ("log:", "log")):
+        if error.get(key):
+            lines.append(build_paragraph(Segment(label, "title"), f" {error[key]}", indent=indent))
+    return tuple(lines)

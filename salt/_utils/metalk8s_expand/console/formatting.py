@@ -6,24 +6,30 @@ from collections.abc import Sequence
 
 
 def format_duration(seconds: float) -> str:
-    """Return a time such as ``39.2 s``, ``12 min 05 s`` or ``1 h 02 min``.
+    """Format a duration, for example as ``39.2 s``, ``12 min 05 s`` or ``1 h 02 min``.
 
-    A whole number of seconds has no tenths.
+    Pass an int to omit the tenths of a second.
     """
     if seconds < 60:
         return f"{max(round(seconds, 1), 0)} s"
-    whole = round(seconds)
-    if whole < 3600:
-        return f"{whole // 60} min {whole % 60:02d} s"
-    return f"{whole // 3600} h {whole % 3600 // 60:02d} min"
+    total_minutes, whole_seconds = divmod(round(seconds), 60)
+    hours, minutes = divmod(total_minutes, 60)
+    if hours:
+        return f"{hours} h {minutes:02d} min"
+    return f"{minutes} min {whole_seconds:02d} s"
 
 
-def format_count(count: int, one: str, many: str = "") -> str:
-    """Return the number with its noun, such as ``1 node`` and ``2 nodes``."""
-    return f"{count} {one if count == 1 else many or one + 's'}"
+def format_count(count: int, singular: str, plural: str = "") -> str:
+    """Format a number with its noun: ``1 node``, ``2 nodes``. The default plural appends an s."""
+    if count == 1:
+        return f"{count} {singular}"
+    return f"{count} {plural or singular + 's'}"
 
 
 def format_seconds_range(values: Sequence[float]) -> str:
-    """Return the seconds of one node, or of the fastest and the slowest of several."""
-    fastest, slowest = f"{min(values):.1f}", f"{max(values):.1f}"
-    return slowest if fastest == slowest else f"{fastest} to {slowest}"
+    """Format the range of several durations as ``1.2 to 3.4``, or as one number if they agree."""
+    minimum = f"{min(values):.1f}"
+    maximum = f"{max(values):.1f}"
+    if minimum == maximum:
+        return maximum
+    return f"{minimum} to {maximum}"

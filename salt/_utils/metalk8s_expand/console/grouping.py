@@ -1,10 +1,14 @@
-"""Group messages that differ only in the node they are about."""
+"""Group messages that differ only in the node they are about.
+
+When hundreds of nodes fail for the same reason, the operator should read that reason once.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
-from typing import Any, TypeVar
+from collections.abc import Callable, Collection, Hashable, Iterable
+from dataclasses import dataclass, field
+from typing import Generic, TypeVar
 
 from metalk8s_expand.console.names import format_names
 from metalk8s_expand.console.text import (
@@ -17,114 +21,134 @@ from metalk8s_expand.console.text import (
     build_text_block,
 )
 
-Item = TypeVar("Item")
+T = TypeVar("T")
 
-
-# Up to this many nodes have a row or a line each.
+# Tables with up to this many nodes have one row per node.
 MAX_UNGROUPED = 16
-LONG = 200
-# A sentence about a node begins with its name.
-_ABOUT = re.compile(r"([Nn]ode )?([a-z0-9](?:[a-z0-9.-]*[a-z0-9])?)(: | (?=is |was |lacks |has ))")
-# What differs between two nodes for the same cause: numbers, addresses, identities.
-_VARIABLE = re.compile(r"(?<![a-f])[a-f]*[0-9][0-9a-f]*")
-_NAME = "\0"
+# The default limit for the list of node names in front of a message, in characters.
+MAX_LABEL_LENGTH = 200
+
+# How a message about a node begins: "node w-1: ", "w-1: " or "w-1 is ".
+_NODE_PREFIX = re.compile(
+    r"(?P<keyword>[Nn]ode )?"
+    r"(?P<name>[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?)"
+    r"(?:: | (?=is |was |lacks |has ))"
+)
+# Decimal and hexadecimal numbers. Addresses and IDs vary between nodes that share a cause.
+_NUMBER = re.compile(r"(?<![a-f])[a-f]*[0-9][0-9a-f]*")
+_NAME_PLACEHOLDER = "\0"
+
+
+@dataclass
+class _CauseGroup(Generic[T]):
+    """Entries that share a cause, with the node name and the message of each."""
+
+    entries: list[T] = field(default_factory=list)
+    names: list[str] = field(default_factory=list)
+    messages: set[str] = field(default_factory=set)
 
 
 def format_group_label(names: Collection[str], longest: int, noun: str = " nodes") -> str:
-    """Return the names as one text, with their number if there are several."""
-    number = f" ({len(names)}{noun})" if len(names) > 1 else ""
-    return format_names(list(names), longest) + number
+    """Format node names in about ``longest`` characters, followed by their count if above one."""
+    label = format_names(list(names), longest)
+    if len(names) > 1:
+        label += f" ({len(names)}{noun})"
+    return label
 
 
 def group_rows(
-    items: Collection[Item], about: Callable[[Item], tuple[str, Hashable]]
-) -> list[tuple[str, list[Item]]]:
-    """Return the items of each row of a table, behind the names of their nodes.
+    entries: Collection[T], describe: Callable[[T], tuple[str, Hashable]]
+) -> list[tuple[str, list[T]]]:
+    """Group entries into table rows. Return (label, entries) pairs.
 
-    ``about`` returns the name of an item's node, and what is equal for the nodes of one row. Up to
-    ``ONE_BY_ONE`` items have a row each.
+    ``describe`` returns an entry's node name and a key; entries with equal keys share a row. With
+    at most ``MAX_UNGROUPED`` entries, every node has its own row.
     """
-    few = len(items) <= MAX_UNGROUPED
-    rows = _together(items, about, lambda name, values: name if few else values)
-    return [(format_group_label(names, SHORT, ""), equal) for names, _, equal in rows]
+    one_row_per_node = len(entries) <= MAX_UNGROUPED
+    names: dict[Hashable, list[str]] = {}
+    rows: dict[Hashable, list[T]] = {}
+    for entry in entries:
+        name, key = describe(entry)
+        if one_row_per_node:
+            key = name
+        names.setdefault(key, []).append(name)
+        rows.setdefault(key, []).append(entry)
+    return [(format_group_label(names[key], SHORT, ""), row) for key, row in rows.items()]
 
 
 def group_by_cause(
-    items: Iterable[Item], about: Callable[[Item], tuple[str, str]], longest: int = LONG
-) -> list[tuple[str, list[Item]]]:
-    """Return the items of each cause, behind the names of their nodes.
+    entries: Iterable[T], describe: Callable[[T], tuple[str, str]], longest: int = MAX_LABEL_LENGTH
+) -> list[tuple[str, list[T]]]:
+    """Group entries whose messages differ only in names and numbers. Return (label, entries) pairs.
 
-    ``about`` returns the name of an item's node, and what is said about it. The first item stands
-    for all: if another one has other numbers in its text, the first name is called an example.
+    ``describe`` returns an entry's node name and message. Callers print only the first message of a
+    group, so if the messages are not identical, the label names the first node as an example.
     """
-    causes = []
-    for names, texts, similar in _together(items, about, _cause):
-        different = len(set(names)) > 1 and len(set(texts)) > 1
-        example = f", such as {names[0]}" if different else ""
-        causes.append((format_group_label(dict.fromkeys(names), longest) + example, similar))
-    return causes
+    groups: dict[str, _CauseGroup[T]] = {}
+    for entry in entries:
+        name, message = describe(entry)
+        group = groups.setdefault(_normalize_message(name, message), _CauseGroup())
+        group.entries.append(entry)
+        group.names.append(name)
+        group.messages.add(message)
+
+    labeled_groups = []
+    for group in groups.values():
+        unique_names = list(dict.fromkeys(group.names))
+        label = format_group_label(unique_names, longest)
+        if len(unique_names) > 1 and len(group.messages) > 1:
+            label += f", such as {unique_names[0]}"
+        labeled_groups.append((label, group.entries))
+    return labeled_groups
 
 
-def group_messages(texts: Iterable[str], known: Collection[str] = ()) -> list[str]:
-    """Return sentences about nodes, such as ``node w-1: no answer``; each cause once.
+def group_messages(messages: Iterable[str], known: Collection[str] = ()) -> list[str]:
+    """Merge messages such as ``node w-1: timed out`` that share a cause into one line each.
 
-    A sentence begins with the word node and a name, or with one of the ``known`` names. A sentence
-    of one node, or about something else, stays as it is.
+    A message counts as being about a node if it starts with "node NAME", or with one of the
+    ``known`` node names. A message that resembles no other is returned unchanged.
     """
 
-    def about(text: str) -> tuple[str, str]:
-        match = _ABOUT.match(text)
-        if match is None or not (match[1] or match[2] in known):
-            return "", text
-        return match[2], text[match.end() :]
+    def split_node_name(message: str) -> tuple[str, str]:
+        match = _NODE_PREFIX.match(message)
+        if match and (match["keyword"] or match["name"] in known):
+            return match["name"], message[match.end() :]
+        return "", message
 
-    shown = []
-    for names, similar in group_by_cause(dict.fromkeys(texts), about):
-        first, others = similar[0], len(similar) - 1
-        name, text = about(first)
-        if names != name:
-            shown.append(f"{names}: {text}")
+    lines = []
+    for label, similar_messages in group_by_cause(dict.fromkeys(messages), split_node_name):
+        first = similar_messages[0]
+        name, text = split_node_name(first)
+        if label != name:
+            lines.append(f"{label}: {text}")
+        elif len(similar_messages) > 1:
+            lines.append(f"{first} (and {len(similar_messages) - 1} more like it)")
         else:
-            shown.append(f"{first} (and {others} more like it)" if others else first)
-    return shown
+            lines.append(first)
+    return lines
 
 
 def build_message_block(text: str, noun: str, known: Collection[str] = ()) -> Block:
-    """Return the block of a title and of sentences, one behind each dash; each cause once."""
-    title, *others = text.split("\n")
-    items = group_messages([line.removeprefix("- ") for line in others], known)
-    return build_list_block(build_paragraph(title), items, noun)
-
-
-def _together(
-    items: Iterable[Item],
-    about: Callable[[Item], tuple[str, Any]],
-    key: Callable[[str, Any], Hashable],
-) -> Iterator[tuple[list[str], list[Any], list[Item]]]:
-    """Yield the names, what ``about`` returns, and the items for each key."""
-    groups: dict[Hashable, tuple[list[str], list[Any], list[Item]]] = {}
-    for item in items:
-        name, what = about(item)
-        names, values, equal = groups.setdefault(key(name, what), ([], [], []))
-        names.append(name)
-        values.append(what)
-        equal.append(item)
-    yield from groups.values()
-
-
-def _cause(name: str, text: str) -> str:
-    """Return the text without what differs between nodes."""
-    if name:
-        text = re.sub(rf"(?<![a-z0-9-]){re.escape(name)}(?![a-z0-9-])", _NAME, text)
-    return ("node " if name else "") + _VARIABLE.sub("#", text)
+    """Turn a title line followed by "- message" lines into a list, merging similar messages."""
+    title, *lines = text.split("\n")
+    messages = [line.removeprefix("- ") for line in lines]
+    return build_list_block(build_paragraph(title), group_messages(messages, known), noun)
 
 
 def render_warnings(
     warnings: Iterable[str], title: Segment = WARNING, known: Collection[str] = ()
 ) -> list[Block]:
-    """Return each warning behind the title; those of one cause once.
+    """Render each warning prefixed with ``title``, merging similar ones like ``group_messages``."""
+    blocks = []
+    for index, warning in enumerate(group_messages(warnings, known)):
+        blocks.append(build_text_block(title, warning, joined=index > 0))
+    return blocks
 
-    A warning begins with the word node and a name, or with one of the ``known`` names.
-    """
-    shown = enumerate(group_messages(warnings, known))
-    return [build_text_block(title, warning, joined=index > 0) for index, warning in shown]
+
+def _normalize_message(name: str, message: str) -> str:
+    """Replace the node name and all numbers in a message with placeholders."""
+    if not name:
+        return _NUMBER.sub("#", message)
+    whole_name = rf"(?<![a-z0-9-]){re.escape(name)}(?![a-z0-9-])"
+    message = re.sub(whole_name, _NAME_PLACEHOLDER, message)
+    return "node " + _NUMBER.sub("#", message)

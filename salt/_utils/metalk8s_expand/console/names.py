@@ -4,79 +4,106 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
-# At most this many names are listed one by one.
-LISTED = 5
-# The text before the last number, the number and the text after it.
-_NUMBERED = re.compile(r"(.*?)([0-9]+)([^0-9]*)", re.DOTALL)
-# The text around the number, and the width that leading zeros give the number, or 0.
-_Family = tuple[str, str, int]
+# How many names are listed in full before a list is compressed or truncated.
+MAX_FIRST_NAMES = 5
+# Splits a name at its last number.
+_NUMBERED_NAME = re.compile(r"(?P<prefix>.*?)(?P<digits>[0-9]+)(?P<suffix>[^0-9]*)", re.DOTALL)
+
+
+class _NamePattern(NamedTuple):
+    """The common part of names that differ only in their last number."""
+
+    prefix: str
+    suffix: str
+    # The width to which the number is padded with zeros, or 0 if it is not padded.
+    width: int
 
 
 def compress_names(names: Iterable[str]) -> list[str]:
-    """Return the names as ranges of their last number, in the order of their first names.
+    """Compress numbered names into ranges, in order of first appearance.
 
-    Each name is in exactly one range: ``w-[1-3,7]`` stands for w-1, w-2, w-3 and w-7, and
-    ``w-[08-11]`` for w-08, w-09, w-10 and w-11. A name that has no neighbor stays as it is.
+    ``w-[1-3,7]`` stands for w-1, w-2, w-3 and w-7, and ``w-[08-11]`` for w-08, w-09, w-10 and
+    w-11. Every name is in exactly one range. A name that resembles no other is returned unchanged.
     """
-    matches = {name: _NUMBERED.fullmatch(name) for name in names}
-    parts = {name: match.groups() for name, match in matches.items() if match}
-    # The widths of the numbers that have leading zeros, with the text around them.
-    widths = {
-        (before, after, len(digits))
-        for before, digits, after in parts.values()
-        if len(digits) > 1 and digits.startswith("0")
-    }
-    families: dict[_Family | str, list[int]] = {}
-    for name in matches:
-        if name not in parts:
-            families[name] = []
+    matches = {name: _NUMBERED_NAME.fullmatch(name) for name in names}
+
+    # w-10 belongs with w-09 if there is such a name, and with w-9 otherwise.
+    padded_patterns = set()
+    for match in matches.values():
+        if match and len(match["digits"]) > 1 and match["digits"].startswith("0"):
+            padded_patterns.add(_build_padded_pattern(match))
+
+    groups: dict[_NamePattern | str, list[int]] = {}
+    for name, match in matches.items():
+        if match is None:
+            groups[name] = []
             continue
-        before, digits, after = parts[name]
-        padded = len(digits) if (before, after, len(digits)) in widths else 0
-        families.setdefault((before, after, padded), []).append(int(digits))
-    return [
-        family if isinstance(family, str) else _range(family, sorted(numbers))
-        for family, numbers in families.items()
-    ]
+        pattern = _build_padded_pattern(match)
+        if pattern not in padded_patterns:
+            pattern = pattern._replace(width=0)
+        groups.setdefault(pattern, []).append(int(match["digits"]))
+
+    compressed = []
+    for key, numbers in groups.items():
+        if isinstance(key, str):
+            compressed.append(key)
+        else:
+            compressed.append(_format_ranges(key, sorted(numbers)))
+    return compressed
 
 
 def format_names(names: Sequence[str], longest: int = 200) -> str:
-    """Return up to five names as a list, and more of them as ranges of at most ``longest`` signs.
+    """Join a few names with commas, or compress many into ranges.
 
-    A list that is longer ends with the number of the other names.
+    Ranges that do not fit in ``longest`` characters are replaced with "and N more".
     """
-    if len(names) <= LISTED:
+    if len(names) <= MAX_FIRST_NAMES:
         return ", ".join(names)
-    shown: list[str] = []
-    texts = compress_names(names)
-    for text in texts:
-        if shown and len(", ".join([*shown, text])) > longest:
+    ranges = compress_names(names)
+    listed: list[str] = []
+    for name_range in ranges:
+        if listed and len(", ".join([*listed, name_range])) > longest:
             break
-        shown.append(text if len(text) <= longest else text[: longest - 1] + "…")
-    more = len(texts) - len(shown)
-    return ", ".join(shown) + (f" and {more} more" if more else "")
-
-
-def _range(family: _Family, numbers: Sequence[int]) -> str:
-    before, after, width = family
-    runs: list[list[int]] = []
-    for number in numbers:
-        if runs and number == runs[-1][1] + 1:
-            runs[-1][1] = number
+        if len(name_range) > longest:
+            listed.append(name_range[: longest - 1] + "…")
         else:
-            runs.append([number, number])
-    texts = ["-".join(str(end).zfill(width) for end in sorted(set(run))) for run in runs]
-    if len(numbers) == 1:
-        return f"{before}{texts[0]}{after}"
-    return f"{before}[{','.join(texts)}]{after}"
-
-
-# The most names in one sentence.
-MAX_FIRST_NAMES = 5
+            listed.append(name_range)
+    return _join_with_remainder(listed, len(ranges))
 
 
 def format_first_names(names: Sequence[str]) -> str:
-    """Return the first names and the number of further ones."""
-    more = len(names) - MAX_FIRST_NAMES
-    return ", ".join(names[:MAX_FIRST_NAMES]) + (f" and {more} more" if more > 0 else "")
+    """Join the first few names with commas, and count the rest."""
+    return _join_with_remainder(names[:MAX_FIRST_NAMES], len(names))
+
+
+def _join_with_remainder(listed: Sequence[str], total: int) -> str:
+    text = ", ".join(listed)
+    if total > len(listed):
+        text += f" and {total - len(listed)} more"
+    return text
+
+
+def _build_padded_pattern(match: re.Match[str]) -> _NamePattern:
+    return _NamePattern(match["prefix"], match["suffix"], len(match["digits"]))
+
+
+def _format_ranges(pattern: _NamePattern, numbers: Sequence[int]) -> str:
+    """Format sorted numbers as ``w-[1-3,7]``, or a single one as ``w-1``."""
+    sequences: list[list[int]] = []
+    for number in numbers:
+        if sequences and number == sequences[-1][-1] + 1:
+            sequences[-1].append(number)
+        else:
+            sequences.append([number])
+
+    ranges = []
+    for sequence in sequences:
+        first = str(sequence[0]).zfill(pattern.width)
+        last = str(sequence[-1]).zfill(pattern.width)
+        ranges.append(first if first == last else f"{first}-{last}")
+
+    if len(numbers) == 1:
+        return f"{pattern.prefix}{ranges[0]}{pattern.suffix}"
+    return f"{pattern.prefix}[{','.join(ranges)}]{pattern.suffix}"

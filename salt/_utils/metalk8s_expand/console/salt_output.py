@@ -12,10 +12,10 @@ from metalk8s_expand.console.text import Block, lay_out, locate_styles, strip_st
 
 log = logging.getLogger(__name__)
 
-# Salt 3008 leaves these objects of ``salt-run`` open and then warns about them, at the end of each
-# command: https://github.com/saltstack/salt/issues/70174. Only Salt's own ``SaltRun.run`` could
-# close them. The last one is its connection to the event bus of a master that does not run.
-LEFT_OPEN = {
+# The start of each warning to hide, by logger. Salt 3008 leaves these objects open and warns about
+# them at the end of every ``salt-run``: https://github.com/saltstack/salt/issues/70174. Only
+# ``SaltRun.run`` could close them. The last is its event bus connection when the master is down.
+RESOURCE_WARNINGS = {
     "salt.runner": "unclosed Runner ",
     "salt.minion": "unclosed MasterMinion ",
     "salt.utils.asynchronous": (
@@ -24,89 +24,96 @@ LEFT_OPEN = {
 }
 
 OUTPUTTER = "metalk8s_expand"
-# Salt's own outputter indents a text by four columns, below the name of its key.
-SALTS_INDENT = 4
+# Salt's default outputter indents a value by this many columns below its key.
+DEFAULT_OUTPUTTER_INDENT = 4
+
+Outputter = Callable[[Mapping[str, object]], object]
 
 
 def is_salt_run(opts: Mapping[str, Any]) -> bool:
-    """Return whether this process is ``salt-run``, which prints the result of its function."""
+    """Return whether this process is the ``salt-run`` command, rather than a daemon or a job."""
     return opts.get("__cli") == "salt-run"
 
 
 def hide_resource_warnings() -> None:
-    """Drop the warnings about the objects that ``salt-run`` itself leaves open."""
-    for name in LEFT_OPEN:
-        # A filter that the logger already has is not added again.
-        logging.getLogger(name).addFilter(_is_of_others)
+    """Suppress the warnings about objects that ``salt-run`` itself fails to close."""
+    for logger_name in RESOURCE_WARNINGS:
+        # Adding the same filter twice has no effect.
+        logging.getLogger(logger_name).addFilter(_reject_resource_warning)
 
 
 @contextmanager
 def hide_logs_from_terminal(opts: Mapping[str, Any]) -> Iterator[None]:
-    """Keep what this block logs from the terminal of ``salt-run``, which prints it as the result.
+    """Send log messages only to the log file while the block runs.
 
-    The log file gets the lines, and a master or minion process has no terminal.
+    Use it to log something that ``salt-run`` will also print as the result. It has no effect in a
+    master or minion process, which has no terminal.
     """
     handlers = logging.getLogger().handlers if is_salt_run(opts) else ()
-    terminals = [handler for handler in handlers if logs_to_terminal(handler)]
-    for handler in terminals:
-        handler.addFilter(_nothing)
+    terminal_handlers = [handler for handler in handlers if logs_to_terminal(handler)]
+    for handler in terminal_handlers:
+        handler.addFilter(_reject_all)
     try:
         yield
     finally:
-        for handler in terminals:
-            handler.removeFilter(_nothing)
+        for handler in terminal_handlers:
+            handler.removeFilter(_reject_all)
 
 
-def _nothing(record: logging.LogRecord) -> bool:
+def _reject_all(record: logging.LogRecord) -> bool:
     return False
 
 
-def _is_of_others(record: logging.LogRecord) -> bool:
-    return not str(record.msg).startswith(LEFT_OPEN.get(record.name, "\n"))
+def _reject_resource_warning(record: logging.LogRecord) -> bool:
+    prefix = RESOURCE_WARNINGS.get(record.name)
+    return prefix is None or not str(record.msg).startswith(prefix)
 
 
 def uses_default_outputter(opts: Mapping[str, Any]) -> bool:
-    """Return whether the operator leaves the choice of the outputter to this project."""
+    """Return whether the operator wants our text output, having selected no other with --out."""
     return opts.get("output") in (None, "", OUTPUTTER)
 
 
 def build_printable_result(
     opts: Mapping[str, Any], key: str, content: Sequence[Block] | str
 ) -> dict[str, Any]:
-    """Return the part of a runner's result that prints this content, which has the name ``key``.
+    """Return the keys to add to a runner's result so that ``salt-run`` prints ``content``.
 
-    ``styles`` are the places of the text that have a style: line, first and end column, style.
+    The text is stored under ``key``. If our outputter is installed, ``outputter`` selects it and
+    ``styles`` tells it which parts of the text to color; see ``locate_styles``.
     """
-    # An upgrade may have synced the runner and the library before the outputter.
-    ours = _outputter(opts) is not None
+    # An upgrade may have synced the runner and the library, but not yet the outputter.
+    has_outputter = _load_outputter(opts) is not None
     if isinstance(content, str):
-        return {key: content, **({"outputter": OUTPUTTER} if ours else {})}
-    shown = lay_out(content, get_width() - (0 if ours else SALTS_INDENT))
-    if not ours:
-        return {key: strip_styles(shown)}
-    return {key: strip_styles(shown), "styles": locate_styles(shown), "outputter": OUTPUTTER}
+        if has_outputter:
+            return {key: content, "outputter": OUTPUTTER}
+        return {key: content}
+    if not has_outputter:
+        lines = lay_out(content, get_width() - DEFAULT_OUTPUTTER_INDENT)
+        return {key: strip_styles(lines)}
+    lines = lay_out(content, get_width())
+    return {key: strip_styles(lines), "styles": locate_styles(lines), "outputter": OUTPUTTER}
 
 
 def render_with_colors(opts: Mapping[str, Any], content: Sequence[Block], width: int) -> str:
-    """Return the text of this content for a terminal, with the colors of the outputter.
-
-    Salt decides on ``color`` by standard output, and after the runner has ended.
-    """
-    shown = lay_out(content, width)
-    outputter = _outputter({**opts, "color": not opts.get("no_color")})
+    """Render ``content`` in the outputter's colors, for printing before the runner returns."""
+    lines = lay_out(content, width)
+    # Salt sets ``color`` only after the runner has returned, and looks only at standard output.
+    outputter = _load_outputter({**opts, "color": not opts.get("no_color")})
     if outputter is None:
-        return strip_styles(shown)
-    return str(outputter({"text": strip_styles(shown), "styles": locate_styles(shown)}))
+        return strip_styles(lines)
+    return str(outputter({"text": strip_styles(lines), "styles": locate_styles(lines)}))
 
 
-def _outputter(opts: Mapping[str, Any]) -> Callable[[Mapping[str, Any]], object] | None:
+def _load_outputter(opts: Mapping[str, Any]) -> Outputter | None:
+    """Return this extension's outputter, or None if Salt cannot load it."""
     import salt.loader
 
     try:
-        found: Callable[[Mapping[str, Any]], object] = salt.loader.outputters(dict(opts))[OUTPUTTER]
+        outputter: Outputter = salt.loader.outputters(dict(opts))[OUTPUTTER]
     except KeyError:
         return None
-    except Exception as error:  # Salt's loader raises what the files of a master make it raise.
-        log.debug("cannot look for the outputter: %s", error)
+    except Exception as error:  # The loader runs the master's custom modules, which may raise.
+        log.debug("cannot load the outputter: %s", error)
         return None
-    return found
+    return outputter

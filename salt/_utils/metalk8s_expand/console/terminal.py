@@ -1,4 +1,4 @@
-"""The operator's terminal: its size, lines that are redrawn, and prompts."""
+"""The operator's terminal: its size, lines that are redrawn in place, and prompts."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from typing import TextIO
 
 from metalk8s_expand.console.text import WIDTH
 
-UP = "\x1b[{}A"
+# ANSI escape sequences.
+CURSOR_UP = "\x1b[{}A"
 CLEAR_LINE = "\x1b[2K"
 CLEAR_BELOW = "\x1b[J"
+
 FALLBACK_SIZE = os.terminal_size((80, 24))
-# Lines of a wider terminal are hard to read.
+# Longer lines are hard to read, however wide the terminal is.
 MAX_WIDTH = 120
 
 
@@ -29,25 +31,25 @@ def can_rewrite(stream: TextIO, environment: Mapping[str, str]) -> bool:
 
 
 def has_color(environment: Mapping[str, str]) -> bool:
-    """Return whether colors are permitted: NO_COLOR is not set, https://no-color.org."""
+    """Return whether colors are allowed; see https://no-color.org."""
     return not environment.get("NO_COLOR")
 
 
 class TerminalBlock:
-    """The lines at the end of a terminal that the next ``draw`` replaces.
+    """A block of lines at the bottom of a terminal that each ``draw`` replaces.
 
-    It moves the cursor up and overwrites its own lines. It hides no cursor and uses no alternate
-    screen, so a process that is killed leaves the terminal usable.
+    It moves the cursor up and overwrites its own lines. It neither hides the cursor nor switches
+    to the alternate screen, so the terminal stays usable if the process is killed.
     """
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self._drawn: list[str] = []
-        self._handlers: list[logging.Handler] = []
+        self._current_lines: list[str] = []
+        self._log_handlers: list[logging.Handler] = []
 
     @property
     def size(self) -> os.terminal_size:
-        """The columns and lines of the terminal now: the operator may change its size."""
+        """The current size of the terminal, which the operator may resize at any time."""
         with suppress(OSError, ValueError, AttributeError):
             size = os.get_terminal_size(self._stream.fileno())
             if size.columns > 0 and size.lines > 0:
@@ -55,85 +57,90 @@ class TerminalBlock:
         return FALLBACK_SIZE
 
     def draw(self, lines: Sequence[str]) -> None:
-        """Replace the block by these lines, if they differ."""
-        if list(lines) == self._drawn:
+        """Replace the block with these lines, unless they are already on the screen."""
+        if list(lines) == self._current_lines:
             return
-        if not self._handlers:
-            # The block is erased before a log handler prints a line on the same terminal.
-            handlers = logging.getLogger().handlers
-            self._handlers = [
-                handler for handler in handlers if logs_to_terminal(handler, self._stream)
-            ]
-            for handler in self._handlers:
-                handler.addFilter(self._before_log)
-        text = self._to_start()
+        if not self._log_handlers:
+            self._watch_log_handlers()
+        output = self._format_move_to_start()
         for line in lines:
-            text += f"{CLEAR_LINE}{line}\n"
-        self._write(text + CLEAR_BELOW)
-        self._drawn = list(lines)
+            output += f"{CLEAR_LINE}{line}\n"
+        self._write(output + CLEAR_BELOW)
+        self._current_lines = list(lines)
 
     def erase(self) -> None:
-        """Remove the block, so that other text can follow; the next ``draw`` shows it again."""
-        if self._drawn:
-            self._write(self._to_start() + CLEAR_BELOW)
-            self._drawn = []
+        """Remove the block so that other text can be printed. The next ``draw`` restores it."""
+        if self._current_lines:
+            self._write(self._format_move_to_start() + CLEAR_BELOW)
+            self._current_lines = []
 
     def leave(self) -> None:
-        """Keep the lines on the terminal as ordinary text."""
-        self._drawn = []
-        for handler in self._handlers:
-            handler.removeFilter(self._before_log)
-        self._handlers = []
+        """Leave the current lines on the terminal as ordinary text."""
+        self._current_lines = []
+        for handler in self._log_handlers:
+            handler.removeFilter(self._erase_before_log)
+        self._log_handlers = []
 
-    def _to_start(self) -> str:
-        # A terminal that became smaller has scrolled the first lines away.
-        lines = min(len(self._drawn), self.size.lines - 1)
-        return "\r" + (UP.format(lines) if lines else "")
+    def _watch_log_handlers(self) -> None:
+        """Arrange to erase the block whenever a log message is printed on the same terminal."""
+        for handler in logging.getLogger().handlers:
+            if logs_to_terminal(handler, self._stream):
+                handler.addFilter(self._erase_before_log)
+                self._log_handlers.append(handler)
+
+    def _erase_before_log(self, record: logging.LogRecord) -> bool:
+        self.erase()
+        return True
+
+    def _format_move_to_start(self) -> str:
+        """Return the escape sequence that moves the cursor to the start of the block."""
+        # If the terminal has shrunk, the first lines have scrolled out of reach.
+        line_count = min(len(self._current_lines), self.size.lines - 1)
+        if not line_count:
+            return "\r"
+        return "\r" + CURSOR_UP.format(line_count)
 
     def _write(self, text: str) -> None:
-        # The run continues if the terminal is closed.
+        # A closed terminal must not abort the run.
         with suppress(OSError, ValueError):
             self._stream.write(text)
             self._stream.flush()
 
-    def _before_log(self, record: logging.LogRecord) -> bool:
-        self.erase()
-        return True
-
 
 class OperatorTerminal:
-    """The terminal that an operator reads on standard error, and types at on standard input."""
+    """Prompts the operator on standard error and reads the reply from standard input."""
 
     @property
     def columns(self) -> int:
-        """The width of the terminal in columns."""
+        """The width of the terminal."""
         return TerminalBlock(sys.stderr).size.columns
 
     def missing(self) -> str:
-        """Return which of the two streams is no terminal; empty if an operator can answer."""
-        for stream, title in ((sys.stdin, "standard input"), (sys.stderr, "standard error")):
-            if not _is_terminal(stream):
-                return f"{title} is no terminal"
+        """Return why the operator cannot be prompted, or an empty string if they can."""
+        if not _is_terminal(sys.stdin):
+            return "standard input is not a terminal"
+        if not _is_terminal(sys.stderr):
+            return "standard error is not a terminal"
         return ""
 
-    def ask(self, shown: str, question: str) -> str:
-        """Print a text and a question, and return the line that the operator then types.
+    def ask(self, text: str, question: str) -> str:
+        """Print ``text`` and ``question``, and return the line that the operator types.
 
-        They go to standard error, so that standard output stays the result of the command. The
-        answer is empty after Ctrl-C, at the end of the input, and if the terminal is lost.
+        Both go to standard error, so that standard output contains only the command's result.
+        Return an empty string after Ctrl-C, at end of input, or if the terminal is gone.
         """
-        answer = ""
-        with _interruptible(), suppress(KeyboardInterrupt, OSError, ValueError):
-            print(f"{shown}\n", file=sys.stderr)
-            # What was typed before the question is no answer to it.
+        reply = ""
+        with _raise_on_ctrl_c(), suppress(KeyboardInterrupt, OSError, ValueError):
+            print(f"{text}\n", file=sys.stderr)
+            # Discard anything typed ahead, so that it is not mistaken for the reply.
             with suppress(termios.error):
                 termios.tcflush(sys.stdin, termios.TCIFLUSH)
             print(question, end="", file=sys.stderr, flush=True)
-            answer = sys.stdin.readline()
-        if not answer.endswith("\n"):
+            reply = sys.stdin.readline()
+        if not reply.endswith("\n"):
             with suppress(OSError, ValueError):
                 print(file=sys.stderr, flush=True)
-        return answer.strip()
+        return reply.strip()
 
 
 def _is_terminal(stream: TextIO | None) -> bool:
@@ -144,27 +151,29 @@ def _is_terminal(stream: TextIO | None) -> bool:
 
 
 @contextmanager
-def _interruptible() -> Iterator[None]:
-    """Let Ctrl-C end the question: the handler of ``salt-run`` would exit with code 0."""
+def _raise_on_ctrl_c() -> Iterator[None]:
+    """Make Ctrl-C raise KeyboardInterrupt. The handler of ``salt-run`` would exit with code 0."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    if previous_handler is None:
+        # The handler was not installed from Python, so Python cannot restore it.
+        previous_handler = signal.SIG_DFL
     try:
         yield
     finally:
-        # None is a handler that was not set from Python, and Python cannot restore it.
-        signal.signal(signal.SIGINT, signal.SIG_DFL if before is None else before)
+        signal.signal(signal.SIGINT, previous_handler)
 
 
 def get_width() -> int:
-    """Return the width of the terminal, and 80 columns for a pipe or a file."""
+    """Return the width to use for standard output: the terminal's, or 80 for a pipe or a file."""
     if not sys.stdout.isatty():
         return WIDTH
     return min(shutil.get_terminal_size((WIDTH, 24)).columns, MAX_WIDTH)
 
 
-def logs_to_terminal(handler: logging.Handler, *others: TextIO) -> bool:
-    """Return whether the handler prints on an output of this process or on one of the others."""
-    streams = (sys.stderr, sys.stdout, *others)
+def logs_to_terminal(handler: logging.Handler, *extra_streams: TextIO) -> bool:
+    """Return whether the handler writes to stdout, stderr or one of ``extra_streams``."""
+    streams = (sys.stderr, sys.stdout, *extra_streams)
     return isinstance(handler, logging.StreamHandler) and handler.stream in streams

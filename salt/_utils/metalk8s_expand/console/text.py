@@ -1,4 +1,8 @@
-"""Lay out documents of paragraphs, lists and tables for a terminal."""
+"""Lay out documents of paragraphs, lists and tables for a terminal.
+
+A renderer describes its output as a list of ``Block``. ``lay_out`` wraps the blocks to the
+terminal's width and shortens long lists, and the outputter turns the styles into colors.
+"""
 
 from __future__ import annotations
 
@@ -11,33 +15,35 @@ from typing import Literal, NamedTuple
 
 from metalk8s_expand.sanitize import escape_control_chars
 
-# The columns of an output that is no terminal, and the most lines of a document.
+# The width of output that does not go to a terminal.
 WIDTH = 80
+# Documents with more lines than this are shortened.
 HEIGHT = 60
-# The least width of a document. Narrower terminals wrap the lines themselves.
-NARROWEST = 40
-GAP = "  "
-# The further lines of a paragraph have so many columns more before them.
-HANG = 2
-# A path or an identity of at most this length is wrapped only if no other column can shrink.
-LONG_WORD = 40
-# The most lines of one entry of a document that is too long.
-LONGEST_ENTRY = 12
-_SPACES = re.compile(r"\s+")
+# Narrower terminals have to wrap the lines themselves.
+MIN_WIDTH = 40
+# The limit for a list of node names in a table cell or a heading, in characters.
+SHORT = 120
+COLUMN_GAP = "  "
+# The extra indentation of a paragraph's continuation lines.
+HANGING_INDENT = 2
+# Words up to this length, such as paths and IDs, are split only if no other column can shrink.
+MAX_UNBROKEN_WORD_LENGTH = 40
+# When a document is shortened, each entry is cut to this many lines.
+MAX_ENTRY_LINES = 12
+_WHITESPACE = re.compile(r"\s+")
 
 Style = Literal["", "title", "good", "bad", "warn", "add", "change", "remove"]
-# The most characters of names in a cell or a heading, and in a sentence.
-SHORT = 120
 
 
 class Segment(NamedTuple):
-    """A part of a line, and what it means."""
+    """A piece of text in one style."""
 
     text: str
     style: Style = ""
 
 
 WARNING = Segment("Warning: ", "warn")
+# A plain string stands for a segment without a style.
 Part = str | Segment
 Line = tuple[Segment, ...]
 Row = Sequence[Part]
@@ -45,165 +51,208 @@ Row = Sequence[Part]
 
 @dataclass(frozen=True)
 class Paragraph:
-    """Text that is wrapped, behind ``indent`` columns."""
+    """Text to be wrapped at spaces."""
 
     segments: Line
+    # The left margin, in columns.
     indent: int = 0
 
 
-# What belongs together: it is shown as a whole or counted.
+# One item of a list. When a document is shortened, its paragraphs are kept or omitted together.
 Entry = tuple[Paragraph, ...]
 
 
 @dataclass(frozen=True)
 class Block:
-    """A title, then a table or entries; the most important entry comes first.
+    """An optional title followed by a table or a list.
 
-    If the document is too long, the last entries are counted as so many ``noun``. A block that is
-    ``joined`` has no empty line before it.
+    Put the most important rows or entries first: a long document loses the last ones.
     """
 
     title: Paragraph | None = None
+    # The column headings of the table.
     header: tuple[str, ...] = ()
     rows: tuple[Row, ...] = ()
     entries: tuple[Entry, ...] = ()
+    # What to call omitted rows or entries, as in "and 5 more nodes".
     noun: str = "entries"
+    # Whether to omit the blank line before the block.
     joined: bool = False
 
 
 Document = Sequence[Block]
-# A block, the lines of its title and header, and those of each entry.
-_LaidOut = tuple[Block, list[Line], list[list[Line]]]
+
+
+@dataclass(frozen=True)
+class _WrappedBlock:
+    """A block that has been wrapped to the output width, but not yet shortened."""
+
+    block: Block
+    # The lines of the title and the table header.
+    heading: list[Line]
+    # The lines of each row or entry.
+    entries: list[list[Line]]
 
 
 def build_paragraph(*parts: Part, indent: int = 0) -> Paragraph:
-    """Return a paragraph of these parts. A part without style is a string."""
-    return Paragraph(tuple(_segment(part) for part in parts), indent)
+    """Build a paragraph from styled segments and plain strings."""
+    return Paragraph(tuple(_to_segment(part) for part in parts), indent)
 
 
 def build_text_block(*parts: Part, joined: bool = False) -> Block:
-    """Return a block of one paragraph."""
+    """Build a block that consists of a single paragraph."""
     return Block(build_paragraph(*parts), joined=joined)
 
 
 def build_list_block(title: Paragraph | None, items: Iterable[str], noun: str = "entries") -> Block:
-    """Return a block with one entry, behind a dash, for each of these texts.
-
-    Each further line of a text is a paragraph below its first one.
-    """
+    """Build a bulleted list. Further lines of an item are indented below its first line."""
     entries = []
-    for item in items:
-        first, *others = item.split("\n")
-        below = [build_paragraph(line.strip(), indent=4) for line in others if line.strip()]
-        entries.append((build_paragraph(f"- {first.strip()}"), *below))
+    for text in items:
+        first_line, *further_lines = text.split("\n")
+        paragraphs = [build_paragraph(f"- {first_line.strip()}")]
+        for line in further_lines:
+            if line.strip():
+                paragraphs.append(build_paragraph(line.strip(), indent=4))
+        entries.append(tuple(paragraphs))
     return Block(title, entries=tuple(entries), noun=noun)
 
 
 def lay_out(document: Document, width: int = WIDTH, height: int | None = HEIGHT) -> list[Line]:
-    """Return the lines of a document, each at most ``width`` columns wide.
+    """Wrap a document to ``width`` columns and shorten it to ``height`` lines.
 
-    They are at most ``height`` lines, if the titles and first entries alone are fewer: the longest
-    blocks lose their last entries, which are counted.
+    To shorten it, the last entries of the longest blocks are replaced with a count. Titles and the
+    first entry of each block always remain, even if they exceed ``height``.
     """
-    width = max(width, NARROWEST)
-    blocks = []
-    for block in document:
-        head = [] if block.title is None else _wrapped(block.title, width)
-        entries = _table_lines(block.header, block.rows, width) if block.rows else []
-        if block.rows and block.header:
-            head += entries.pop(0)
-        for entry in block.entries:
-            entries.append([line for part in entry for line in _wrapped(part, width)])
-        blocks.append((block, head, entries))
-    lines = _lines(blocks, None)
-    if height is not None:
-        for room in range(height, 0, -1):
-            if len(lines) > height:
-                lines = _lines(blocks, room)
+    width = max(width, MIN_WIDTH)
+    blocks = [_wrap_block(block, width) for block in document]
+    lines = _join_blocks(blocks, None)
+    if height is None:
+        return lines
+    for max_block_lines in range(height, 0, -1):
+        if len(lines) <= height:
+            break
+        lines = _join_blocks(blocks, max_block_lines)
     return lines
 
 
 def strip_styles(lines: Iterable[Line]) -> str:
-    """Return the text of these lines without styles."""
-    return "\n".join("".join(segment.text for segment in line) for line in lines)
+    """Join lines into plain text."""
+    return "\n".join(_join_text(line) for line in lines)
 
 
 def render_text(document: Document, width: int = WIDTH, height: int | None = HEIGHT) -> str:
-    """Return the text of a document without styles."""
+    """Lay out a document as plain text."""
     return strip_styles(lay_out(document, width, height))
 
 
 def locate_styles(lines: Iterable[Line]) -> list[tuple[int, int, int, str]]:
-    """Return where the text of ``plain`` has a style: line, first column, end column and style."""
-    places: list[tuple[int, int, int, str]] = []
-    for number, line in enumerate(lines):
-        column = 0
+    """Return (line number, start column, end column, style) for each styled segment."""
+    ranges: list[tuple[int, int, int, str]] = []
+    for line_number, line in enumerate(lines):
+        start = 0
         for segment in line:
+            end = start + len(segment.text)
             if segment.style:
-                places.append((number, column, column + len(segment.text), segment.style))
-            column += len(segment.text)
-    return places
+                ranges.append((line_number, start, end, segment.style))
+            start = end
+    return ranges
 
 
-def _lines(blocks: Iterable[_LaidOut], room: int | None) -> list[Line]:
-    """Return the lines of the blocks; the entries of each take at most ``room`` lines.
-
-    The first entry is always there.
-    """
-    lines: list[Line] = []
-    for block, head, entries in blocks:
-        if lines and not block.joined:
-            lines.append(())
-        lines += head
-        used = 0
-        for number, entry in enumerate(entries):
-            shown = entry
-            if room is not None and len(entry) > LONGEST_ENTRY:
-                shown = [*entry[: LONGEST_ENTRY - 1], (Segment("    …"),)]
-            used += len(shown)
-            if room is not None and number and used > room:
-                more = len(entries) - number
-                lines.append((Segment(f"  … and {more} more {block.noun}: see --out=json"),))
-                break
-            lines += shown
-    return lines
-
-
-def _segment(part: Part) -> Segment:
+def _to_segment(part: Part) -> Segment:
     return part if isinstance(part, Segment) else Segment(part)
 
 
-def _wrapped(part: Paragraph, width: int) -> list[Line]:
-    """Wrap a paragraph at spaces, and keep the style of each character."""
-    characters: list[Segment] = []
-    for segment in part.segments:
-        for character in escape_control_chars(_SPACES.sub(" ", segment.text)):
-            if character != " " or (characters and characters[-1].text != " "):
-                characters.append(Segment(character, segment.style))
-    text = "".join(character.text for character in characters)
-    wrapper = textwrap.TextWrapper(
-        width,
-        initial_indent=" " * part.indent,
-        subsequent_indent=" " * (part.indent + HANG),
-        break_on_hyphens=False,
-    )
-    lines, start = [], 0
-    for line in wrapper.wrap(text) or [""]:
-        words = line.lstrip()
-        start = text.index(words, start)
-        margin = Segment(" " * (len(line) - len(words)))
-        lines.append(_joined([margin, *characters[start : start + len(words)]]))
-        start += len(words)
+def _join_text(segments: Iterable[Segment]) -> str:
+    return "".join(segment.text for segment in segments)
+
+
+def _wrap_block(block: Block, width: int) -> _WrappedBlock:
+    heading: list[Line] = []
+    if block.title is not None:
+        heading = _wrap_paragraph(block.title, width)
+
+    entries: list[list[Line]] = []
+    if block.rows:
+        entries = _wrap_table(block.header, block.rows, width)
+        if block.header:
+            heading += entries.pop(0)
+    for entry in block.entries:
+        lines = []
+        for paragraph in entry:
+            lines += _wrap_paragraph(paragraph, width)
+        entries.append(lines)
+    return _WrappedBlock(block, heading, entries)
+
+
+def _join_blocks(blocks: Iterable[_WrappedBlock], max_block_lines: int | None) -> list[Line]:
+    """Concatenate blocks, optionally limiting the entries of each to ``max_block_lines`` lines."""
+    lines: list[Line] = []
+    for wrapped in blocks:
+        if lines and not wrapped.block.joined:
+            lines.append(())
+        lines += wrapped.heading
+        if max_block_lines is None:
+            lines += itertools.chain.from_iterable(wrapped.entries)
+        else:
+            lines += _shorten_entries(wrapped, max_block_lines)
     return lines
 
 
-def _joined(segments: Iterable[Segment]) -> Line:
-    """Return the segments with equal neighbors as one, and without trailing spaces."""
-    shown = [segment for segment in segments if segment.text]
-    merged = [
-        Segment("".join(segment.text for segment in equal), style)
-        for style, equal in itertools.groupby(shown, lambda segment: segment.style)
-    ]
+def _shorten_entries(wrapped: _WrappedBlock, max_lines: int) -> list[Line]:
+    """Return the entries that fit in ``max_lines`` lines, at least one, and count the rest."""
+    lines: list[Line] = []
+    for index, entry in enumerate(wrapped.entries):
+        entry_lines = entry
+        if len(entry) > MAX_ENTRY_LINES:
+            entry_lines = [*entry[: MAX_ENTRY_LINES - 1], (Segment("    …"),)]
+        if index > 0 and len(lines) + len(entry_lines) > max_lines:
+            omitted = len(wrapped.entries) - index
+            lines.append((Segment(f"  … and {omitted} more {wrapped.block.noun}: see --out=json"),))
+            break
+        lines += entry_lines
+    return lines
+
+
+def _wrap_paragraph(paragraph: Paragraph, width: int) -> list[Line]:
+    """Wrap a paragraph at spaces, preserving the style of each character."""
+    characters = _split_characters(paragraph.segments)
+    text = _join_text(characters)
+    wrapper = textwrap.TextWrapper(
+        width,
+        initial_indent=" " * paragraph.indent,
+        subsequent_indent=" " * (paragraph.indent + HANGING_INDENT),
+        break_on_hyphens=False,
+    )
+    # textwrap handles only plain text, so locate each line in the text to recover its styles.
+    lines = []
+    end = 0
+    for line in wrapper.wrap(text) or [""]:
+        content = line.lstrip()
+        start = text.index(content, end)
+        end = start + len(content)
+        margin = Segment(" " * (len(line) - len(content)))
+        lines.append(_merge_segments([margin, *characters[start:end]]))
+    return lines
+
+
+def _split_characters(segments: Iterable[Segment]) -> list[Segment]:
+    """Return one segment per character, with whitespace collapsed and control codes escaped."""
+    characters: list[Segment] = []
+    for segment in segments:
+        for character in escape_control_chars(_WHITESPACE.sub(" ", segment.text)):
+            is_word_start = not characters or characters[-1].text == " "
+            if character == " " and is_word_start:
+                continue
+            characters.append(Segment(character, segment.style))
+    return characters
+
+
+def _merge_segments(segments: Iterable[Segment]) -> Line:
+    """Merge adjacent segments of the same style, and strip trailing spaces."""
+    non_empty = [segment for segment in segments if segment.text]
+    merged = []
+    for style, group in itertools.groupby(non_empty, lambda segment: segment.style):
+        merged.append(Segment(_join_text(group), style))
     while merged and not merged[-1].text.rstrip():
         merged.pop()
     if merged:
@@ -211,48 +260,58 @@ def _joined(segments: Iterable[Segment]) -> Line:
     return tuple(merged)
 
 
-def _table_lines(header: Sequence[str], rows: Sequence[Row], width: int) -> list[list[Line]]:
-    """Return the lines of the header, if any, and of each row; the widest columns shrink to fit."""
-    cells = [[Segment(name, "title") for name in header]] if header else []
+def _wrap_table(header: Sequence[str], rows: Sequence[Row], width: int) -> list[list[Line]]:
+    """Return the lines of each table row, starting with the header if there is one."""
+    table = []
+    if header:
+        table.append([Segment(heading, "title") for heading in header])
     for row in rows:
-        parts = map(_segment, row)
-        cells.append(
-            [Segment(escape_control_chars(" ".join(text.split())), style) for text, style in parts]
-        )
-    columns = list(zip(*cells, strict=True))
-    natural = [max(len(cell.text) for cell in column) for column in columns]
-    least = []
-    for column in columns:
-        words = [word for cell in column for word in cell.text.split()]
-        least.append(min(max(map(len, words), default=1), LONG_WORD))
-    widths = _column_widths(natural, least, width - len(GAP) * (len(columns) - 1))
-    return [_row_lines(row, widths) for row in cells]
+        table.append([_clean_cell(cell) for cell in row])
+    columns = list(zip(*table, strict=True))
+    available_width = width - len(COLUMN_GAP) * (len(columns) - 1)
+    widths = _fit_columns(columns, available_width)
+    return [_wrap_row(row, widths) for row in table]
 
 
-def _column_widths(natural: Sequence[int], words: Sequence[int], available: int) -> list[int]:
-    """Return column widths that fit into the available width; the widest columns shrink first.
+def _clean_cell(cell: Part) -> Segment:
+    """Collapse the whitespace in a cell and escape its control characters."""
+    text, style = _to_segment(cell)
+    return Segment(escape_control_chars(" ".join(text.split())), style)
+
+
+def _fit_columns(columns: Sequence[Sequence[Segment]], available_width: int) -> list[int]:
+    """Return column widths that fit in ``available_width``, shrinking the widest columns first.
 
     A column becomes narrower than its longest word only if no other column can shrink.
     """
-    widths = list(natural)
-    for least in (words, [1] * len(widths)):
-        while sum(widths) > available:
-            wide = [i for i, size in enumerate(widths) if size > least[i]]
-            if not wide:
+    widths = []
+    word_widths = []
+    for column in columns:
+        widths.append(max(len(cell.text) for cell in column))
+        words = " ".join(cell.text for cell in column).split()
+        longest_word = max(map(len, words), default=1)
+        word_widths.append(min(longest_word, MAX_UNBROKEN_WORD_LENGTH))
+
+    for min_widths in (word_widths, [1] * len(widths)):
+        while sum(widths) > available_width:
+            shrinkable = [index for index, width in enumerate(widths) if width > min_widths[index]]
+            if not shrinkable:
                 break
-            widths[max(wide, key=widths.__getitem__)] -= 1
+            widest = max(shrinkable, key=lambda index: widths[index])
+            widths[widest] -= 1
     return widths
 
 
-def _row_lines(row: Sequence[Segment], widths: Sequence[int]) -> list[Line]:
-    cells = [
-        textwrap.wrap(cell.text, width, break_on_hyphens=False) or [""]
-        for cell, width in zip(row, widths, strict=True)
-    ]
+def _wrap_row(row: Sequence[Segment], widths: Sequence[int]) -> list[Line]:
+    wrapped_cells = []
+    for cell, width in zip(row, widths, strict=True):
+        wrapped_cells.append(textwrap.wrap(cell.text, width, break_on_hyphens=False) or [""])
+
     lines = []
-    for parts in itertools.zip_longest(*cells, fillvalue=""):
+    for texts in itertools.zip_longest(*wrapped_cells, fillvalue=""):
         segments = []
-        for part, cell, width in zip(parts, row, widths, strict=True):
-            segments += [Segment(part, cell.style), Segment(" " * (width - len(part)) + GAP)]
-        lines.append(_joined(segments))
+        for text, cell, width in zip(texts, row, widths, strict=True):
+            padding = " " * (width - len(text)) + COLUMN_GAP
+            segments += [Segment(text, cell.style), Segment(padding)]
+        lines.append(_merge_segments(segments))
     return lines

@@ -119,4 +119,4 @@ def test_stream_that_is_no_terminal_is_named(
     closed.close()
     for other in (io.StringIO(), closed, None):
         patches.enter_context(mock.patch.object(sys, stream, other))
-        assert OperatorTerminal().missing() == f"{title} is no terminal"
+        assert OperatorTerminal().missing() == f"{title} is not a terminal"

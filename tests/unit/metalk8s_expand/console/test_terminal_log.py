@@ -10,7 +10,7 @@ import mock
 import pytest
 
 from metalk8s_expand.console.salt_output import (
-    LEFT_OPEN,
+    RESOURCE_WARNINGS,
     hide_logs_from_terminal,
     hide_resource_warnings,
 )
@@ -44,7 +44,7 @@ def test_result_is_printed_on_terminal_once(
 def test_warnings_on_open_objects_of_salt_run_alone_are_dropped(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    filters = {name: list(logging.getLogger(name).filters) for name in LEFT_OPEN}
+    filters = {name: list(logging.getLogger(name).filters) for name in RESOURCE_WARNINGS}
     try:
         hide_resource_warnings()
         hide_resource_warnings()

@@ -9,8 +9,8 @@ import pytest
 
 from metalk8s_expand.console.text import (
     HEIGHT,
-    LONGEST_ENTRY,
-    NARROWEST,
+    MAX_ENTRY_LINES,
+    MIN_WIDTH,
     Block,
     Paragraph,
     Segment,
@@ -65,7 +65,7 @@ def test_lines_are_at_most_as_wide_as_terminal(seed: int) -> None:
     blocks = Source(seed).document()
     for width in (1, 40, 80, 133):
         lines = render_text(blocks, width, None).split("\n")
-        assert max(map(len, lines)) <= max(width, NARROWEST)
+        assert max(map(len, lines)) <= max(width, MIN_WIDTH)
 
 
 @SEEDS
@@ -73,7 +73,7 @@ def test_document_is_at_most_as_high_as_its_limit(seed: int) -> None:
     blocks = Source(seed).document()
     heads = [Block(block.title, block.header, block.rows[:1]) for block in blocks]
     # Each block shows its first entry, of at most this many lines, and the number of the others.
-    least = len(lay_out(heads, height=None)) + len(blocks) * (LONGEST_ENTRY + 2)
+    least = len(lay_out(heads, height=None)) + len(blocks) * (MAX_ENTRY_LINES + 2)
     assert len(lay_out(blocks)) <= max(HEIGHT, least)
 
 
