@@ -13,7 +13,7 @@ from tests.fakes.kube import FakeKube
 
 @dataclass
 class FakeJournal:
-    """A journal that keeps its records in order; ``fail`` may raise to refuse a step."""
+    """Records calls in order. ``fail`` is called before each step and may raise to reject it."""
 
     written: list[tuple[str, ...]] = field(default_factory=list)
     fail: Callable[[str, str], None] = lambda node, step: None

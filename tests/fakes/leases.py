@@ -28,9 +28,9 @@ class FakeLeases(LeaseClient):
         self.before: Callable[[], None] = lambda: None
         self.after: Callable[[], None] = lambda: None
         self.down = False
-        self.kube.fail = self._answer
+        self.kube.fail = self._fail_if_down
         self.kube.meddle = lambda kube: self.before()
-        self.kube.after = self._written
+        self.kube.after = self._run_after_hook
 
     @property
     def stored(self) -> dict[str, Any] | None:
@@ -56,11 +56,11 @@ class FakeLeases(LeaseClient):
     def holder(self) -> str:
         return str(((self.stored or {}).get("spec") or {}).get("holderIdentity") or "")
 
-    def _answer(self, request: str) -> None:
+    def _fail_if_down(self, request: str) -> None:
         if self.down:
             raise DOWN
 
-    def _written(self) -> None:
+    def _run_after_hook(self) -> None:
         self.after()
 
 

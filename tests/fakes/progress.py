@@ -6,14 +6,16 @@ from typing import Any
 
 
 class FakeProgress:
-    """Progress that keeps its lines and its step events."""
+    """Records progress messages and step events instead of printing them."""
 
     def __init__(self) -> None:
         self.lines: list[tuple[str, str, str]] = []
         self.events: list[tuple[Any, ...]] = []
 
-    def __call__(self, node: str, step: str, what: str) -> None:
-        self.lines.append((node, step, what))
+    def __call__(
+        self, node: str, step: str, message: str, *, is_step_boundary: bool = False
+    ) -> None:
+        self.lines.append((node, step, message))
 
     def step(
         self,

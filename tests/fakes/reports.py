@@ -1,4 +1,4 @@
-"""Reports of the runner."""
+"""A minimal report and plan, as the runner returns them."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ Steps = list[dict[str, Any]]
 STARTED = 1795943304.8
 PREFIX = "node-role.kubernetes.io/"
 JOB = "20261129090847574412"
-# The states of each step with their seconds; the first state of a preparation runs beside the next.
+# The states of each step with their seconds; the first state of a preparation overlaps the next.
 PREPARATION = (
     ("Let the CA know {}", 2.1),
     ("Run the minion of {}", 8.4),
@@ -62,17 +62,17 @@ def _orchestration(
     steps: Steps, title: str, name: str, at: float, states: Any, failed: str, pace: float
 ) -> bool:
     """Add the states of an orchestration and the step itself; return whether all succeeded."""
-    begun, good = at, True
+    started_at, ok = at, True
     for state, seconds in states:
         what = state.format(name)
-        good = not (failed and what.startswith(failed))
-        steps.append(step(f"{title}: {what}", at, seconds * pace, good, JOB))
-        if not good:
+        ok = not (failed and what.startswith(failed))
+        steps.append(step(f"{title}: {what}", at, seconds * pace, ok, JOB))
+        if not ok:
             break
         if not what.startswith("Let the CA"):
             at += seconds * pace
-    steps.append(step(title, begun, end_of(steps) - begun + 0.4, good))
-    return good
+    steps.append(step(title, started_at, end_of(steps) - started_at + 0.4, ok))
+    return ok
 
 
 def end_of(steps: Steps) -> float:
@@ -82,8 +82,8 @@ def end_of(steps: Steps) -> float:
 
 def reported(name: str, steps: Steps, **changes: Any) -> dict[str, Any]:
     """Return the report of one node."""
-    plain = {"ok": True, "skipped": None, "error": None, "undone": [], "state": None}
-    return {"name": name, "steps": steps, **plain, **changes}
+    defaults = {"ok": True, "skipped": None, "error": None, "undone": [], "state": None}
+    return {"name": name, "steps": steps, **defaults, **changes}
 
 
 def failure(
@@ -103,14 +103,20 @@ def seen(name: str, roles: Any, taints: Any = None, **changes: Any) -> dict[str,
     """Return a Node in a recorded state; its taints are those of its roles by default."""
     own = roles if taints is None else taints
     taint_list = [f"{PREFIX}{role}:NoSchedule" for role in own if role != "node"]
-    plain = {"name": name, "roles": list(roles), "taints": taint_list}
-    return {**plain, "state": "ready", "cordoned": False, **changes}
+    defaults = {"name": name, "roles": list(roles), "taints": taint_list}
+    return {**defaults, "state": "ready", "cordoned": False, **changes}
 
 
 def member(name: str, **changes: Any) -> dict[str, Any]:
     """Return a healthy voter of etcd."""
-    plain = {"name": name, "learner": False, "healthy": True, "leads": False, "db_size": 41943040}
-    return {**plain, **changes}
+    defaults = {
+        "name": name,
+        "learner": False,
+        "healthy": True,
+        "leads": False,
+        "db_size": 41943040,
+    }
+    return {**defaults, **changes}
 
 
 def change(path: str, wanted: str, *nodes: str) -> dict[str, Any]:
@@ -226,14 +232,14 @@ def removal() -> Report:
 
 def fleet(count: int = 1000, every: int = 3) -> Report:
     """Return the report of an expansion by many workers, of which each ``every``-th one failed."""
-    report, chance = expansion(), random.Random(4)
+    report, rng = expansion(), random.Random(4)
     after, changes = report["cluster"]["after"]["nodes"], report["changes"]
     free = [1.3] * 50
     for number in range(1, count + 1):
         name, job = f"worker-{number:04d}", f"20261129090847{number:06d}"
         slot = free.index(min(free))
         bad = number % every == 0
-        pace = chance.uniform(0.85, 1.4)
+        pace = rng.uniform(0.85, 1.4)
         steps = node_steps(name, free[slot], failed="Run the minion" if bad else "", pace=pace)
         free[slot] = end_of(steps) + 0.2
         address = f"10.201.{number // 250}.{number % 250}"

@@ -21,39 +21,38 @@ from metalk8s_expand.runs.progress import Progress
 from metalk8s_expand.sanitize import escape_control_chars
 
 log = logging.getLogger(__name__)
-Result = TypeVar("Result")
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class RunContext:
-    """The active run. It holds the lock until the run ends.
-
-    ``stop_requested`` returns the source of a stop request, or an empty string. ``exit_code`` has
-    the key ``retcode`` when the run has its result, for the processes that follow the run. ``busy``
-    are nodes on which a job of an earlier run still works, with that job. ``earlier_jobs`` are the
-    IDs of all jobs of earlier runs that may still run. ``waited`` says that the run has waited for
-    others before it began, so that what was read before may have changed.
-    """
+    """The active run, which holds the lock from start to finish."""
 
     cluster: ClusterContext
     clock: Clock
     progress: Progress
     lock: Lock
     journal: JournalWriter
+    # Returns the signal or user that requested a stop, or an empty string if there is no request.
     stop_requested: Callable[[], str]
+    # Gets the key "retcode" once the result is known, for the event that announces the run's end.
     exit_code: dict[str, int] = field(default_factory=dict)
     signal: SignalFlag = field(default_factory=SignalFlag)
+    # The nodes on which a job of an earlier run is still running, with a description of that job.
     busy: Mapping[str, str] = field(default_factory=dict)
+    # The IDs of all jobs of earlier runs that may still be running.
     earlier_jobs: Collection[str] = ()
+    # Whether the run had to wait before it started. If so, anything read earlier may be stale.
     waited: bool = False
 
     def ensure_may_begin(self, step: str) -> None:
-        """Raise LockLostError without the lock, or StoppedError after a request to stop."""
+        """Raise LockLostError if the lock is lost, or StoppedError if a stop was requested."""
         self.lock.check()
         self.ensure_not_stopped(f"before the step {step}")
 
     def ensure_not_stopped(self, when: str = "between two steps") -> None:
-        """Renew the lock between steps. Raise StoppedError if a stop was requested."""
+        """Renew the lock if that is due, and raise StoppedError if a stop was requested."""
         self.lock.tick()
         requested_by = self.stop_requested()
         if requested_by:
@@ -64,15 +63,14 @@ class RunContext:
 
     @property
     def patient_clock(self) -> Clock:
-        """The clock for waits outside of steps: it renews the lock, and ends them after a stop."""
+        """A clock for waits between steps. Its sleep renews the lock and honors stop requests."""
         return TickingClock(self.clock, self.ensure_not_stopped)
 
-    def after_changes(
-        self, what: str, work: Callable[[], Result], default: Result, notes: list[str]
-    ) -> Result:
-        """Return the result of work that follows the changes of the run.
+    def after_changes(self, what: str, work: Callable[[], T], default: T, notes: list[str]) -> T:
+        """Call ``work``. If it fails, add the error to ``notes`` and return ``default``.
 
-        The report must list the changes in any case, so an error becomes one of its notes.
+        Use this once the run has changed the cluster: the report must list those changes whatever
+        fails afterwards. ``what`` names the work in the note.
         """
         try:
             return work()
@@ -82,39 +80,38 @@ class RunContext:
             notes.append(f"{what} failed: {error.as_problem}")
         except Exception as error:
             log.exception("%s failed with an unexpected error", what)
-            notes.append(
-                escape_control_chars(f"{what} failed: unexpected {type(error).__name__}: {error}")
-            )
+            note = f"{what} failed: unexpected {type(error).__name__}: {error}"
+            notes.append(escape_control_chars(note))
         return default
 
     @contextmanager
-    def interruptible(self, at_most: float) -> Iterator[None]:
-        """Renew the lock from a thread during a long call, and let a signal end the call at once.
+    def interruptible(self, timeout_s: float) -> Iterator[None]:
+        """Let a signal abort the block at once, and renew the lock for up to ``timeout_s``.
 
-        The call changes nothing, or undoes its changes, and starts no Salt job. ``at_most`` is in
-        seconds.
+        The block must not start Salt jobs, and must either change nothing or undo its changes.
         """
-        with self.lock.renewing(at_most), self.signal.ends_block():
+        with self.lock.renewing(timeout_s), self.signal.ends_block():
             yield
 
     def save_etcd(self, settings: Settings) -> dict[str, Any] | None:
-        """Take an etcd snapshot while a thread renews the lock; return its data for the report."""
+        """Take an etcd snapshot while a thread renews the lock. Return its entry for the report."""
         with self.interruptible(settings.etcd_snapshot.timeout_s + COPY_TIMEOUT_S):
             return etcd_snapshot.take_etcd_snapshot(
                 self.cluster, settings, self.progress.run, self.clock, self.progress
             )
 
     def update_proxies_of_metalk8s(self, failed: Collection[str] = ()) -> list[str]:
-        """Let MetalK8s's API proxies list every API server, while a thread renews the lock.
+        """Update MetalK8s's API proxies to list every API server. Return notes for the report.
 
-        No proxy restarts for the sake of a ``failed`` node. Return notes for the report.
+        No proxy is restarted just to add one of the ``failed`` nodes.
         """
         with self.lock.renewing(metalk8s_proxies.LIMIT_S):
             return metalk8s_proxies.update_stale(
-                self.cluster, self.clock, self._may_restart_proxy, failed
+                self.cluster, self.clock, self._confirm_proxy_restart, failed
             )
 
-    def _may_restart_proxy(self, node: str) -> bool:
+    def _confirm_proxy_restart(self, node: str) -> bool:
+        """Return whether the node's proxy may be restarted now, and announce it if so."""
         self.lock.check()
         if self.stop_requested():
             return False

@@ -1,79 +1,133 @@
-"""Events of a run on Salt's event bus: tags and payloads, as docs/reference.md has them."""
+"""Build the events that a run publishes on Salt's event bus.
+
+Tags and payloads are part of the public interface; see docs/reference.md.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, TypedDict
 
+from metalk8s_expand.enums import StrEnum
 from metalk8s_expand.errors import ExpandError
 
-PREFIX = "metalk8s_expand"
-STARTED = "started"
-DONE = "done"
-FAILED = "failed"
-# Limit of any text in an event: the bus refuses events of a megabyte, and the report has the rest.
+TAG_PREFIX = "metalk8s_expand"
+# The bus rejects events of a megabyte, so strings are truncated. The report has the full text.
 MAX_TEXT_LENGTH = 500
 
-Event = tuple[str, dict[str, Any]]
+# A tag and one of the payloads below.
+Event = tuple[str, Mapping[str, Any]]
+
+
+class StepState(StrEnum):
+    """What a step event announces."""
+
+    STARTED = "started"
+    DONE = "done"
+    FAILED = "failed"
+
+
+STARTED = StepState.STARTED
+DONE = StepState.DONE
+FAILED = StepState.FAILED
+
+
+class ErrorPayload(TypedDict):
+    """The summary of an error in an event."""
+
+    # The name of the exception class.
+    type: str
+    retcode: int
+    message: str
+
+
+class StepPayload(TypedDict):
+    """The payload of a step event."""
+
+    # The run ID. Removals use the same key.
+    expansion: str
+    node: str
+    step: str
+    # The value of a StepState.
+    state: str
+    elapsed_s: float
+    # The ID of the step's Salt job.
+    job: str | None
+    error: ErrorPayload | None
+
+
+class StartPayload(TypedDict):
+    """The payload of the event that announces the start of a run."""
+
+    expansion: str
+    # The command and its nodes.
+    doing: str
+    host: str
+
+
+class EndPayload(TypedDict):
+    """The payload of the event that announces the end of a run."""
+
+    expansion: str
+    doing: str
+    outcome: str
+    elapsed_s: float
+    # The exit code of the command.
+    retcode: int
+    error: ErrorPayload | None
 
 
 def build_step_event(
     run: str,
     node: str,
     name: str,
-    state: str,
+    state: StepState,
     elapsed: float = 0.0,
     job: str | None = None,
     error: BaseException | None = None,
 ) -> Event:
-    """Return the event of a step that has started, is done or has failed.
-
-    ``elapsed`` is in seconds. ``job`` is the ID of the step's Salt job.
-    """
-    return f"{PREFIX}/{run}/{node}/{name}", {
+    """Build the event for a step that has started, succeeded or failed."""
+    payload: StepPayload = {
         "expansion": run,
         "node": node,
         "step": str(name),
-        "state": state,
+        "state": str(state),
         "elapsed_s": round(elapsed, 3),
         "job": job or None,
-        "error": _error(error),
+        "error": _summarize_error(error),
     }
+    return f"{TAG_PREFIX}/{run}/{node}/{name}", payload
 
 
-def build_start_event(run: str, doing: str, host: str) -> Event:
-    """Return the event of a run that acquired the lock."""
-    return f"{PREFIX}/{run}/started", {
-        "expansion": run,
-        "doing": doing[:MAX_TEXT_LENGTH],
-        "host": host,
-    }
+def build_start_event(run: str, command: str, host: str) -> Event:
+    """Build the event for a run that has acquired the lock."""
+    payload: StartPayload = {"expansion": run, "doing": command[:MAX_TEXT_LENGTH], "host": host}
+    return f"{TAG_PREFIX}/{run}/started", payload
 
 
 def build_end_event(
-    run: str, doing: str, outcome: str, elapsed: float, retcode: int, error: BaseException | None
+    run: str, command: str, outcome: str, elapsed: float, retcode: int, error: BaseException | None
 ) -> Event:
-    """Return the event of a run that released the lock.
-
-    ``retcode`` is the exit code of the run's command, ``elapsed`` is in seconds.
-    """
-    return f"{PREFIX}/{run}/ended", {
+    """Build the event for a run that is releasing the lock."""
+    payload: EndPayload = {
         "expansion": run,
-        "doing": doing[:MAX_TEXT_LENGTH],
-        "outcome": outcome,
+        "doing": command[:MAX_TEXT_LENGTH],
+        "outcome": str(outcome),
         "elapsed_s": round(elapsed, 3),
         "retcode": retcode,
-        "error": _error(error),
+        "error": _summarize_error(error),
     }
+    return f"{TAG_PREFIX}/{run}/ended", payload
 
 
-def _error(error: BaseException | None) -> dict[str, Any] | None:
-    """Return the class, exit code and message of an error.
-
-    The event never contains a traceback, because the values in it are unchecked for secrets.
-    """
+def _summarize_error(error: BaseException | None) -> ErrorPayload | None:
     if error is None:
         return None
-    retcode, message = 1, "unexpected; the traceback is in the master's log"
     if isinstance(error, ExpandError):
-        retcode, message = error.retcode, error.message[:MAX_TEXT_LENGTH]
+        retcode = error.retcode
+        message = error.message[:MAX_TEXT_LENGTH]
+    else:
+        # The message and traceback of an unexpected exception could contain secrets.
+        retcode = ExpandError.retcode
+        message = "unexpected; the traceback is in the master's log"
     return {"type": type(error).__name__, "retcode": retcode, "message": message}

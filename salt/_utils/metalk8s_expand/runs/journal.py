@@ -1,13 +1,14 @@
-"""Write the journal of a run before each step starts and after it has ended.
+"""Write the journal of a run, before each step starts and after it ends.
 
-Only the holder of the lock writes the journal. If the run cannot record the start of a step, the
-step does not start, because a later run could not resume from it. If the run cannot record the end
-of a step at once, it records the end with the start of the next step.
+Only the holder of the lock writes the journal. If the start of a step cannot be recorded, the step
+does not start, because a later run could not resume it. If the end of a step cannot be recorded
+right away, it is recorded together with the start of the next one.
 
-While many nodes are in work, the journal is written once a second, and before each change that a
-later run cannot observe: a Salt job, or the creation of a Node.
+While many nodes are in progress, writes are batched to one per second. Changes that a later run
+could not discover by itself, such as starting a Salt job or creating a Node, are still written
+first.
 
-``current`` and ``follow`` report on the run of another process. Its Lease says whether it is alive.
+See ``journal_record`` for the content, and ``journal_reader`` for reading it from another process.
 """
 
 from __future__ import annotations
@@ -16,173 +17,184 @@ import logging
 import math
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from typing import TypeVar
 
-from metalk8s_expand.clients.clock import Clock, Result, retry_on_conflict
+from metalk8s_expand.clients.clock import Clock, retry_on_conflict
 from metalk8s_expand.clients.kubernetes.client import Kube, store_config_map
 from metalk8s_expand.errors import ConflictError, ExpandError, UnreachableError
 from metalk8s_expand.runs import journal_record
-from metalk8s_expand.runs.journal_record import KEY, NAME, NAMESPACE, JournalRecord
+from metalk8s_expand.runs.journal_record import DATA_KEY, NAME, NAMESPACE, JournalRecord
 from metalk8s_expand.runs.lock_rules import LockLostError
+from metalk8s_expand.runs.log_lines import LogLine
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
 
-# API servers restart while the run adds control-plane nodes. The lock lasts longer than this.
-RETRY_WINDOW_S = 20.0
-PAUSE_S = 1.0
-# A process that follows the run reads the journal this often, in seconds.
-FOLLOWED_S = 1.0
-# Such a process waits this long for an API server, which may restart during an expansion.
-REQUEST_TIMEOUT_S = 120.0
+# API servers restart while control-plane nodes are added. This is shorter than the lease duration.
+RETRY_TIMEOUT_S = 20.0
+RETRY_INTERVAL_S = 1.0
+# How often batched changes are written, and how often a process that follows the run reads them.
+UPDATE_INTERVAL_S = 1.0
 
 
 class JournalWriter:
-    """The journal of this run, which begins with ``new``. Others may ``read`` it at any time."""
+    """Maintains the journal of this run. Other processes may read it at any time.
+
+    ``new`` is the initial record. It inherits whatever the previous run left unfinished.
+    """
 
     def __init__(self, kube: Kube, new: JournalRecord, clock: Clock) -> None:
         self._kube = kube
         self._clock = clock
-        self._written = -math.inf
-        self._gathers = self._is_behind = False
-        self._stored = self._repeated(lambda: kube.config_map(NAMESPACE, NAME))
-        self.now = journal_record.build_next_record(
-            journal_record.parse_config_map(self._stored), new
-        )
+        self._last_write_at = -math.inf
+        self._is_batching = False
+        self._has_pending_changes = False
+        self._config_map = self._retry(lambda: kube.config_map(NAMESPACE, NAME))
+        previous = journal_record.parse_config_map(self._config_map)
+        if previous is not None:
+            log.debug(
+                "the journal of run %s has %d open steps and %d unfinished deployments",
+                previous.run,
+                len(previous.nodes),
+                len(previous.unfinished),
+            )
+        # The current record, including changes that have not been written yet.
+        self.now = journal_record.build_next_record(previous, new)
 
     @contextmanager
     def gathered(self) -> Iterator[None]:
-        """Write what no later run needs at most once a second in this block.
+        """Batch the changes that a later run does not depend on, writing once a second at most.
 
-        The block calls ``catch_up`` all the time.
+        The block must call ``catch_up`` frequently.
         """
-        self._gathers = True
+        self._is_batching = True
         try:
             yield
         finally:
-            self._gathers = False
-            if self._is_behind:
+            self._is_batching = False
+            if self._has_pending_changes:
                 self.try_to_keep()
 
     def catch_up(self) -> None:
-        """Write the steps that have begun or ended, if the last write was a second ago.
-
-        The next call repeats a write that fails.
-        """
-        if self._is_behind and self._is_due:
+        """Write batched changes if they are due. If that fails, the next call tries again."""
+        if self._has_pending_changes and self._is_write_due():
             try:
                 self._write()
             except ExpandError as error:
-                log.info("the journal of the run is behind: %s", error.message)
+                log.info("cannot update the journal, will retry: %s", error.message)
 
     def reset(self, busy: Collection[str] = ()) -> None:
-        """Record that no step of an earlier run is still running, except on these nodes."""
+        """Forget the steps of earlier runs, except on the ``busy`` nodes."""
         self.now = self.now.reset(busy)
         self.keep()
 
     def step_started(self, node: str, step: str) -> None:
-        """Record that a step of a node starts; the run calls this before the step.
+        """Record a step before starting it.
 
         Raises LockLostError or UnreachableError if the step must not start.
         """
         self.now = self.now.step_started(node, step, self._clock.now())
-        self._when_due(self.keep)
+        self._write_or_batch(self.keep)
 
     def job_started(self, node: str, job: str) -> None:
-        """Record a Salt job of the node's step; the run calls this before it starts the job."""
+        """Record the Salt job of a node's current step before starting the job."""
         self.now = self.now.job_started(node, job)
         self.keep()
 
     def node_created(self, node: str) -> None:
-        """Record that the run creates a Node; the run calls this before it creates the Node."""
+        """Record a Node before creating it."""
         self.now = self.now.node_created(node)
         self.keep()
 
     def record_learner(self, node: str, peer_url: str) -> None:
-        """Record an etcd learner; the run calls this before it adds the learner."""
+        """Record an etcd learner before adding it."""
         self.now = self.now.record_learner(node, peer_url)
         self.keep()
 
     def forget_learner(self, node: str) -> None:
-        """Record that the learner of a node was promoted or removed, with the next write."""
+        """Record that a node's learner was promoted or removed. The next write stores this."""
         self.now = self.now.forget_learner(node)
 
     def work_deferred(self, node: str, kinds: Collection[str]) -> None:
-        """Record work that the run owes a node, with the next write: that of the node's job."""
+        """Record work to do after a node's deployment. It is stored along with the node's job."""
         self.now = self.now.work_deferred(node, kinds)
 
     def work_done(self, kind: str, nodes: Collection[str]) -> None:
         """Record that one kind of deferred work is done for these nodes."""
         self.now = self.now.work_done(kind, nodes)
-        self._when_due(self.try_to_keep)
+        self._write_or_batch(self.try_to_keep)
 
     def node_claimed(self, node: str) -> None:
-        """Record that a kubelet claimed the Node or that it is deleted, with the next write."""
+        """Record that a Node was claimed by a kubelet or deleted. The next write stores this."""
         self.now = self.now.node_claimed(node)
 
     def deployment_settled(self, node: str) -> None:
-        """Record that the node is deployed, or removed, with the next write."""
+        """Record that a node was deployed or removed. The next write stores this."""
         self.now = self.now.deployment_settled(node)
 
     def node_finished(self, node: str, failure: str = "") -> None:
-        """Record that the work on a node has ended: successfully, or with this failure."""
+        """Record that a node has succeeded or, if ``failure`` gives a reason, failed."""
         self.now = self.now.node_finished(node, failure)
-        self._when_due(self.try_to_keep)
+        self._write_or_batch(self.try_to_keep)
 
     def node_stopped(self, node: str) -> None:
-        """Record that the run has stopped between two steps of a node, which is no failure."""
+        """Record that the run stopped between two steps of a node. This is not a failure."""
         self.now = self.now.node_stopped(node)
-        self._when_due(self.try_to_keep)
+        self._write_or_batch(self.try_to_keep)
 
-    def log_line(self, line: str) -> None:
-        """Record a log line; the next write stores it."""
+    def log_line(self, line: LogLine) -> None:
+        """Record a progress line. The next write stores it."""
         self.now = self.now.log_line(line)
 
     def close(self, outcome: str) -> None:
-        """Record the end and the outcome of the run."""
-        self.now = self.now.closed(self._clock.now(), outcome)
+        """Record that the run has ended, and how."""
+        self.now = self.now.close(self._clock.now(), outcome)
         self.try_to_keep()
 
     def try_to_keep(self) -> None:
-        """Write the journal, and log a warning if that fails."""
+        """Write the journal, and only log a warning if that fails."""
         try:
             self.keep()
         except ExpandError as error:
-            log.warning("the journal of the run was not written: %s", error.message)
+            log.warning("cannot write the journal: %s", error.message)
 
     def keep(self) -> None:
-        """Write the journal.
+        """Write the journal, retrying after conflicts and connection errors.
 
-        A write without a reply may have succeeded, so ``keep`` then reads who wrote last.
+        Raises LockLostError if a newer run has taken the journal over.
         """
-        self._repeated(self._write)
+        self._retry(self._write)
 
-    def _when_due(self, write: Callable[[], None]) -> None:
-        """Write now, or leave it to ``catch_up`` if the last write was less than a second ago."""
-        self._is_behind = True
-        if self._is_due:
+    def _write_or_batch(self, write: Callable[[], None]) -> None:
+        """Call ``write`` if a write is due. Otherwise leave the change to ``catch_up``."""
+        self._has_pending_changes = True
+        if self._is_write_due():
             write()
 
-    @property
-    def _is_due(self) -> bool:
-        return not self._gathers or self._clock.monotonic() - self._written >= FOLLOWED_S
+    def _is_write_due(self) -> bool:
+        if not self._is_batching:
+            return True
+        return self._clock.monotonic() - self._last_write_at >= UPDATE_INTERVAL_S
 
     def _write(self) -> None:
-        self._written = self._clock.monotonic()
+        self._last_write_at = self._clock.monotonic()
+        data = {DATA_KEY: journal_record.serialize(self.now)}
         try:
-            self._stored = store_config_map(
-                self._kube, NAMESPACE, NAME, {KEY: journal_record.serialize(self.now)}, self._stored
-            )
-            self._is_behind = False
+            self._config_map = store_config_map(self._kube, NAMESPACE, NAME, data, self._config_map)
+            self._has_pending_changes = False
         except (ConflictError, UnreachableError) as error:
+            # The write may have succeeded even though its response was lost. Check who wrote last.
+            log.debug("the journal write failed, reading it again: %s", error.message)
             config_map = self._kube.config_map(NAMESPACE, NAME)
-            record = journal_record.parse_config_map(config_map)
-            if record is not None and record.epoch > self.now.epoch:
+            stored = journal_record.parse_config_map(config_map)
+            if stored is not None and stored.epoch > self.now.epoch:
                 raise LockLostError(
-                    f"{record.title} is newer than this run, which stops before its next change",
+                    f"{stored.title} is newer than this run, which stops before its next change",
                     hint="follow it: salt-run metalk8s_expand.status follow=True",
                 ) from error
-            self._stored = config_map
+            self._config_map = config_map
             raise
 
-    def _repeated(self, attempt: Callable[[], Result]) -> Result:
-        return retry_on_conflict(attempt, RETRY_WINDOW_S, lambda: PAUSE_S, self._clock)
+    def _retry(self, request: Callable[[], T]) -> T:
+        return retry_on_conflict(request, RETRY_TIMEOUT_S, lambda: RETRY_INTERVAL_S, self._clock)

@@ -1,10 +1,13 @@
-"""Read the journal, to show or follow a run from another process."""
+"""Read the journal, to show or follow a run from another process.
+
+The journal says what a run is doing. Only the Lease says whether the run is still alive.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, TypedDict, cast
 
 from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.clients.kubernetes.client import Kube
@@ -12,10 +15,46 @@ from metalk8s_expand.clients.kubernetes.lease import LeaseClient
 from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.errors import DeadlineError, UnreachableError
 from metalk8s_expand.runs import journal_record, lock_rules
-from metalk8s_expand.runs.journal import FOLLOWED_S, REQUEST_TIMEOUT_S
+from metalk8s_expand.runs.journal import UPDATE_INTERVAL_S
 from metalk8s_expand.runs.journal_record import NAME, NAMESPACE, JournalRecord
 from metalk8s_expand.runs.lock_holder import HolderWatch, is_alive
 from metalk8s_expand.runs.lock_rules import Lease
+from metalk8s_expand.runs.log_lines import LogLine
+
+# How long to wait for the API server while following a run. It may restart during an expansion.
+API_SERVER_TIMEOUT_S = 120.0
+
+
+class CurrentStepData(TypedDict):
+    """The step in progress on a node, as ``status`` returns it."""
+
+    step: str
+    # How long the step has been running.
+    seconds: float
+    # The ID of the step's Salt job.
+    job: str | None
+    # Whether an earlier run started the step. The current run skips the node or waits for the job.
+    earlier_run: bool
+
+
+class CurrentRunData(TypedDict):
+    """An active or interrupted run, as ``status`` returns it."""
+
+    run: str
+    # The command and its nodes.
+    doing: str
+    host: str
+    # In seconds since the epoch.
+    started: float
+    # False if the run was interrupted.
+    alive: bool
+    # Who asked the run to stop, or an empty string.
+    stop: str
+    nodes: dict[str, CurrentStepData]
+    # The reason for each failure, by node.
+    failed: dict[str, str]
+    # The number of nodes that finished successfully.
+    finished: int
 
 
 def read_journal(kube: Kube) -> JournalRecord | None:
@@ -23,24 +62,25 @@ def read_journal(kube: Kube) -> JournalRecord | None:
     return journal_record.parse_config_map(kube.config_map(NAMESPACE, NAME))
 
 
-def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> dict[str, Any] | None:
-    """Return the active or interrupted run as a JSON-ready mapping.
+def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> CurrentRunData | None:
+    """Describe the active or interrupted run, or return None if there is none.
 
-    None if there is no run or the last run has ended. ``now`` is in seconds since the epoch.
+    ``now`` is in seconds since the epoch.
     """
     record = read_journal(kube)
     if record is None or record.ended is not None:
         return None
     lease = lock_rules.parse_lease(leases.get())
     alive = lease is not None and lease.run == record.run and is_alive(lease, now)
-    doing = {}
+
+    current_steps = record.doing_now
+    nodes: dict[str, CurrentStepData] = {}
     for name, step in record.nodes.items():
-        doing[name] = {
+        nodes[name] = {
             "step": step.step,
             "seconds": round(now - step.since, 1),
             "job": step.job or None,
-            # The run leaves such a node alone, or waits for its job.
-            "earlier_run": name not in record.doing_now,
+            "earlier_run": name not in current_steps,
         }
     return {
         "run": record.run,
@@ -49,83 +89,86 @@ def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> dict[st
         "started": record.started,
         "alive": alive,
         "stop": lease.stop if alive and lease else "",
-        "nodes": doing,
+        "nodes": nodes,
         "failed": dict(record.failed),
         "finished": record.finished,
     }
 
 
-def render_current_run(now: Mapping[str, Any] | None) -> str:
-    """Return the run of ``current`` as text for people; empty if there is none."""
-    if now is None:
+def render_current_run(data: Mapping[str, Any] | None) -> str:
+    """Format the result of ``describe_current_run``. Return an empty string for None."""
+    if data is None:
         return ""
-    title = f"Run {now['run']} ({now['doing']}, on {now['host']})"
-    state = "is active" if now["alive"] else "was interrupted; the same command resumes it"
-    asked = f", asked to stop: {now['stop']}" if now["stop"] else ""
-    steps = []
-    for name, step in now["nodes"].items():
+    run = cast(CurrentRunData, data)
+    state = "is active" if run["alive"] else "was interrupted; the same command resumes it"
+    if run["stop"]:
+        state += f", asked to stop: {run['stop']}"
+    finished = format_count(run["finished"], "node is", "nodes are")
+    lines = [f"Run {run['run']} ({run['doing']}, on {run['host']}) {state}; {finished} done"]
+    for name, step in run["nodes"].items():
+        origin = " of an earlier run" if step["earlier_run"] else ""
         job = f", job {step['job']}" if step["job"] else ""
-        earlier = " of an earlier run" if step["earlier_run"] else ""
-        steps.append(f"- {name}: {step['step']}{earlier} for {step['seconds']:.0f} s{job}")
-    failed = [f"- {name}: FAILED: {reason}" for name, reason in now["failed"].items()]
-    done = format_count(now["finished"], "node is", "nodes are")
-    return "\n".join([f"{title} {state}{asked}; {done} done", *steps, *failed])
+        lines.append(f"- {name}: {step['step']}{origin} for {step['seconds']:.0f} s{job}")
+    for name, reason in run["failed"].items():
+        lines.append(f"- {name}: FAILED: {reason}")
+    return "\n".join(lines)
 
 
 def follow_run(
     kube: Kube,
     leases: LeaseClient,
-    tell: Callable[[str], None],
+    print_line: Callable[[LogLine], None],
     clock: Clock,
-    show: Callable[[Callable[[], JournalRecord | None]], None] = lambda record: None,
+    start_display: Callable[[Callable[[], JournalRecord | None]], None] = lambda get_record: None,
 ) -> None:
-    """Print every log line of the active run until the run ends.
+    """Pass each progress line of the active run to ``print_line`` until the run ends.
 
-    ``show`` receives a function that returns the newest record of the run, for a display.
-    Raises DeadlineError if the run renews its Lease no longer or does not hold it.
+    ``start_display`` is called once, with a function that returns the run's latest record.
+    Raises DeadlineError if the run loses its Lease or stops renewing it.
     """
     watch = HolderWatch()
-    first = _look(kube, leases, clock, watch)
+    first = _read_live_journal(kube, leases, clock, watch)
     if first is None or first.ended is not None:
-        tell("No run is active.")
+        print_line(LogLine("No run is active."))
         return
-    tell(f"{first.title}, since {clock.now() - first.started:.0f} s:")
-    record: JournalRecord | None = first
-    newest = first
-    printed = 0
-    show(lambda: newest)
+    print_line(LogLine(f"{first.title}, since {clock.now() - first.started:.0f} s:"))
+    latest = first
+    printed_count = 0
+    is_first_poll = True
+    start_display(lambda: latest)
 
-    def attempt() -> str | Pending:
-        nonlocal printed, record, newest
-        if record is None:
-            record = _look(kube, leases, clock, watch)
-        if record is None or record.run != first.run:
-            return f"{first.title} is over, another run has started"
-        newest = record
-        for line in record.since(printed):
-            tell(line)
-        printed = record.told
-        if record.ended is None:
-            record = None
+    def print_new_lines() -> str | Pending:
+        """Return the closing message once the run is over."""
+        nonlocal latest, printed_count, is_first_poll
+        if not is_first_poll:
+            record = _read_live_journal(kube, leases, clock, watch)
+            if record is None or record.run != first.run:
+                return f"{first.title} is over, another run has started"
+            latest = record
+        is_first_poll = False
+
+        for line in latest.get_lines_after(printed_count):
+            print_line(line)
+        printed_count = latest.line_count
+        if latest.ended is None:
             return Pending(())
-        return (
-            f"{first.title} has {record.outcome}. Its report: salt-run metalk8s_expand.report"
-            f" {first.run}"
-        )
+        report_command = f"salt-run metalk8s_expand.report {first.run}"
+        return f"{first.title} has {latest.outcome}. Its report: {report_command}"
 
-    # A run may take hours. If it renews its Lease no longer, ``_look`` raises.
-    tell(poll_until(Wait("the run to end", math.inf, interval=FOLLOWED_S), attempt, clock))
+    # There is no timeout, because a run may take hours. A dead run is detected through its Lease.
+    wait = Wait("the run to end", math.inf, interval=UPDATE_INTERVAL_S)
+    print_line(LogLine(poll_until(wait, print_new_lines, clock)))
 
 
-def _look(
+def _read_live_journal(
     kube: Kube, leases: LeaseClient, clock: Clock, watch: HolderWatch
 ) -> JournalRecord | None:
-    """Return the journal, after a wait of at most ``ANSWER_S`` seconds for the API server.
+    """Read the journal, waiting for the API server if necessary.
 
-    Raises DeadlineError if the run does not hold the Lease, or renews it no longer.
+    Raises DeadlineError if the run has not ended, but has lost its Lease or stopped renewing it.
     """
 
-    def answers() -> tuple[JournalRecord | None, Lease | None] | Pending:
+    def read_journal_and_lease() -> tuple[JournalRecord | None, Lease | None] | Pending:
         try:
             return read_journal(kube), lock_rules.parse_lease(leases.get())
         except UnreachableError as error:
@@ -133,14 +176,14 @@ def _look(
                 raise
             return Pending((), error)
 
-    wait = Wait("the API server", REQUEST_TIMEOUT_S, interval=FOLLOWED_S)
-    record, lease = poll_until(wait, answers, clock)
+    wait = Wait("the API server", API_SERVER_TIMEOUT_S, interval=UPDATE_INTERVAL_S)
+    record, lease = poll_until(wait, read_journal_and_lease, clock)
     if record is None or record.ended is not None:
         return record
     if lease is None or lease.run != record.run or watch.is_gone(lease, clock.monotonic()):
         raise DeadlineError(
-            f"{record.title} does not renew its lock any longer: it was killed, or its host is"
-            " down",
+            f"{record.title} has stopped renewing its lock: it was killed, or its host is down",
+            code="run-dead",
             hint="run its command again with wait_s=90: it takes over and resumes the run",
             log=f"/var/log/salt/master on {record.host}",
         )

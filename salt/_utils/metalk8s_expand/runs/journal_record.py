@@ -1,9 +1,11 @@
-"""The journal: the steps that a run has started, and its progress.
+"""The content of the journal, and its stored format.
 
-``status`` shows a run from it, and after a crash the next run resumes from it.
-The journal is a ConfigMap in kube-system, where no kubelet may write. It does not record finished
-work, because each run observes that again. It records what a run cannot observe: the jobs that may
-still run, and the Nodes that no kubelet uses yet.
+``status`` reads the journal to show a run, and after a crash the next run resumes from it. It is a
+ConfigMap in kube-system, where no kubelet can write.
+
+The journal does not record finished work, because every run inspects the cluster afresh. It records
+what inspection cannot reveal, such as jobs that may still be running and Nodes that no kubelet has
+claimed yet.
 """
 
 from __future__ import annotations
@@ -11,114 +13,127 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from typing import Any, TypeVar
 
+from metalk8s_expand.runs.log_lines import LogLine, NodeUpdate, parse_legacy_line
 from metalk8s_expand.runs.steps import DESTRUCTIVE_STEPS, StepName
 from metalk8s_expand.sanitize import sanitize, sanitize_json
 
-Object = Mapping[str, Any]
+T = TypeVar("T")
 
-
+# The ConfigMap, and the key in it that holds the record as JSON.
 NAMESPACE = "kube-system"
 NAME = "metalk8s-expand-run"
-KEY = "run"
-# A ConfigMap holds a megabyte, and a process that follows a run reads the journal every second.
-KEPT_LINES = 200
-# Characters of a log line, and of the reason why a node failed, which the report has in full.
-LONGEST_LINE = 500
-LONGEST_FAILURE = 200
-# Bytes of the record: etcd accepts 1.5 MB, and the API server 1 MiB of a ConfigMap.
+DATA_KEY = "run"
+
+# A ConfigMap holds only 1 MiB, and every process that follows the run reads it once a second.
+MAX_LINES = 200
+MAX_LINE_LENGTH = 500
+# The report has the full reason why a node failed.
+MAX_FAILURE_LENGTH = 200
+# The API server accepts ConfigMaps of up to 1 MiB, and etcd accepts values of up to 1.5 MB.
 MAX_BYTES = 900_000
-# No time is greater, in seconds since the epoch.
-LATEST = 1e12
-# After one of these steps a node has to be deployed again.
-# Stands for the job of a deployment that a removal has begun to undo.
+# Larger timestamps, in seconds since the epoch, are rejected as corrupt.
+MAX_TIMESTAMP = 1e12
+# Replaces the job ID in ``JournalRecord.unfinished`` once a removal starts to dismantle the node.
 UNDONE = "removal"
 
 
 @dataclass(frozen=True)
 class StepInProgress:
-    """A started step of a node; ``job`` is its Salt job, ``since`` its start in epoch seconds."""
+    """A step that has started on a node."""
 
     step: str
+    # When the step started, in seconds since the epoch.
     since: float
+    # The ID of the step's Salt job, if it has one.
     job: str = ""
 
 
 @dataclass(frozen=True)
 class JournalRecord:
-    """The state of one run.
+    """The state of one run. It is immutable: each method returns an updated copy."""
 
-    ``nodes`` holds the step in progress on each node. After the end of the run, it holds the steps
-    that may still be running. ``created`` are the Nodes that this run, or an earlier run that it
-    resumes, created and that no kubelet has claimed yet. ``ended`` is None while the run is active
-    or after it was killed. ``lines`` are the newest log lines, ``told`` is the number of all log
-    lines. Times are in seconds since the epoch.
-
-    ``unfinished`` has the Salt job of each deployment that has begun and is not known to have
-    succeeded, by node. The job is ``UNDONE`` if a removal has begun, and empty if an older release
-    recorded the failure.
-    """
-
+    # The run ID.
     run: str
+    # The command and its nodes.
     doing: str
+    # The host on which the command runs.
     host: str
+    # The fencing token of the run's lock. Later runs have higher values.
     epoch: int
+    # When the run started, in seconds since the epoch.
     started: float
+    # When the run ended. None while it is active, and also if it was killed.
     ended: float | None = None
+    # How the run ended: "ended", "failed" or "been interrupted".
     outcome: str = ""
+    # The current step of each node. After the run, the steps that may still be running.
     nodes: Mapping[str, StepInProgress] = field(default_factory=dict)
+    # The reason for each failure, by node.
     failed: Mapping[str, str] = field(default_factory=dict)
+    # The Nodes that this run or an earlier one created, and that no kubelet has claimed yet.
     created: tuple[str, ...] = ()
+    # The number of nodes that finished successfully.
     finished: int = 0
-    lines: tuple[str, ...] = ()
-    told: int = 0
+    # The most recent progress lines.
+    lines: tuple[LogLine, ...] = ()
+    # The number of lines logged so far, including those that were dropped from ``lines``.
+    line_count: int = 0
+    # The Salt job of each deployment that started and is not known to have succeeded, by node. It
+    # is UNDONE if a removal has started, and empty if an older release recorded the failure.
     unfinished: Mapping[str, str] = field(default_factory=dict)
-    # The peer URL of each etcd learner that a run has added and not promoted or removed, by node.
+    # The peer URL of each etcd learner that was added but not yet promoted or removed, by node.
     learners: Mapping[str, str] = field(default_factory=dict)
-    # The work that replaces excluded states of a node's deployment and is not done yet, by node.
+    # The outstanding work that replaces states excluded from a deployment, by node.
     deferred: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     @property
     def jobs(self) -> set[str]:
-        """The IDs of the Salt jobs that may still run."""
-        return {doing.job for doing in self.nodes.values() if doing.job}
+        """The IDs of the Salt jobs that may still be running."""
+        return {step.job for step in self.nodes.values() if step.job}
 
     @property
     def title(self) -> str:
+        """A description of the run for use in messages."""
         return f"the run {self.run} ({self.doing}, on {self.host})"
 
+    @property
+    def doing_now(self) -> dict[str, StepInProgress]:
+        """The steps in ``nodes`` that this run started, without those of earlier runs."""
+        return {name: step for name, step in self.nodes.items() if step.since >= self.started}
+
     def step_started(self, node: str, step: str, now: float) -> JournalRecord:
-        undone = {node: UNDONE} if step in DESTRUCTIVE_STEPS else {}
-        return replace(
-            self,
-            nodes={**self.nodes, node: StepInProgress(step, now)},
-            unfinished={**self.unfinished, **undone},
-        )
+        """Record that a node starts a step, which replaces its previous step and job."""
+        nodes = {**self.nodes, node: StepInProgress(step, now)}
+        unfinished = dict(self.unfinished)
+        if step in DESTRUCTIVE_STEPS:
+            unfinished[node] = UNDONE
+        return replace(self, nodes=nodes, unfinished=unfinished)
 
     def job_started(self, node: str, job: str) -> JournalRecord:
-        doing = replace(self.nodes[node], job=job)
-        begun = {node: job} if doing.step == StepName.DEPLOY else {}
-        return replace(
-            self, nodes={**self.nodes, node: doing}, unfinished={**self.unfinished, **begun}
-        )
+        """Record the Salt job of a node's current step."""
+        step = replace(self.nodes[node], job=job)
+        unfinished = dict(self.unfinished)
+        if step.step == StepName.DEPLOY:
+            unfinished[node] = job
+        return replace(self, nodes={**self.nodes, node: step}, unfinished=unfinished)
 
     def deployment_settled(self, node: str) -> JournalRecord:
-        """Record that the deployment of a node has succeeded, or that the node is removed."""
-        left = {name: job for name, job in self.unfinished.items() if name != node}
-        return replace(self, unfinished=left)
+        """Record that a node was deployed successfully or removed."""
+        return replace(self, unfinished=_omit_key(self.unfinished, node))
 
     def record_learner(self, node: str, peer_url: str) -> JournalRecord:
+        """Record that a node is being added to etcd as a learner."""
         return replace(self, learners={**self.learners, node: peer_url})
 
     def forget_learner(self, node: str) -> JournalRecord:
-        """Record that the learner of a node was promoted or removed."""
-        left = {name: url for name, url in self.learners.items() if name != node}
-        return replace(self, learners=left)
+        """Record that a node's learner was promoted or removed."""
+        return replace(self, learners=_omit_key(self.learners, node))
 
     def work_deferred(self, node: str, kinds: Collection[str]) -> JournalRecord:
-        """Replace the deferred work of a node with that of its new deployment."""
-        deferred = {name: work for name, work in self.deferred.items() if name != node}
+        """Replace a node's deferred work with that of its new deployment."""
+        deferred = _omit_key(self.deferred, node)
         if kinds:
             deferred[node] = tuple(kinds)
         return replace(self, deferred=deferred)
@@ -127,151 +142,210 @@ class JournalRecord:
         """Record that one kind of deferred work is done for these nodes."""
         deferred = dict(self.deferred)
         for node in nodes:
-            left = tuple(other for other in deferred.pop(node, ()) if other != kind)
-            if left:
-                deferred[node] = left
+            kinds = deferred.pop(node, ())
+            remaining = tuple(other for other in kinds if other != kind)
+            if remaining:
+                deferred[node] = remaining
         return replace(self, deferred=deferred)
 
     def node_created(self, node: str) -> JournalRecord:
+        """Record a new Node, which must be cleaned up if no kubelet ever claims it."""
         return replace(self, created=tuple(sorted({*self.created, node})))
 
     def node_claimed(self, node: str) -> JournalRecord:
-        """Record that a kubelet claimed a Node or that it is deleted, so no cleanup is needed."""
+        """Record that a Node needs no cleanup, because a kubelet claimed it or it was deleted."""
         return replace(self, created=tuple(name for name in self.created if name != node))
 
-    @property
-    def doing_now(self) -> dict[str, StepInProgress]:
-        """The steps of this run alone; ``nodes`` may hold some of an earlier run."""
-        return {name: step for name, step in self.nodes.items() if step.since >= self.started}
-
     def reset(self, busy: Collection[str] = ()) -> JournalRecord:
-        """Record that no step of an earlier run is still running, except on these nodes."""
-        return replace(self, nodes={name: self.nodes[name] for name in self.nodes if name in busy})
+        """Forget the steps of earlier runs, except on the ``busy`` nodes."""
+        nodes = {name: step for name, step in self.nodes.items() if name in busy}
+        return replace(self, nodes=nodes)
 
     def node_finished(self, node: str, failure: str = "") -> JournalRecord:
-        """Record that the work on a node has ended: successfully, or with this failure."""
-        nodes = {name: doing for name, doing in self.nodes.items() if name != node}
+        """Record that a node has succeeded or, if ``failure`` gives a reason, failed."""
+        nodes = _omit_key(self.nodes, node)
         if failure:
-            reason = sanitize(failure, LONGEST_FAILURE)
+            reason = sanitize(failure, MAX_FAILURE_LENGTH)
             return replace(self, nodes=nodes, failed={**self.failed, node: reason})
         return replace(self, nodes=nodes, finished=self.finished + 1)
 
     def node_stopped(self, node: str) -> JournalRecord:
-        """Record that the run has stopped between two steps of a node, which is no failure."""
-        return replace(self, nodes={name: self.nodes[name] for name in self.nodes if name != node})
+        """Record that the run stopped between two steps of a node. This is not a failure."""
+        return replace(self, nodes=_omit_key(self.nodes, node))
 
-    def log_line(self, line: str) -> JournalRecord:
-        kept = (*self.lines, sanitize(line, LONGEST_LINE))[-KEPT_LINES:]
-        return replace(self, lines=kept, told=self.told + 1)
+    def log_line(self, line: LogLine) -> JournalRecord:
+        """Append a progress line, and drop the oldest one if there are too many."""
+        update = line.update
+        if update is not None:
+            update = NodeUpdate(update.node, sanitize(update.detail, MAX_LINE_LENGTH))
+        truncated = LogLine(sanitize(line.text, MAX_LINE_LENGTH), update)
+        lines = (*self.lines, truncated)[-MAX_LINES:]
+        return replace(self, lines=lines, line_count=self.line_count + 1)
 
-    def closed(self, now: float, outcome: str) -> JournalRecord:
+    def close(self, now: float, outcome: str) -> JournalRecord:
+        """Record when and how the run ended."""
         return replace(self, ended=now, outcome=outcome)
 
-    def since(self, told: int) -> tuple[str, ...]:
-        """Return the lines after the first ``told`` ones, if they are still kept."""
-        new = self.told - told
-        return self.lines[-new:] if new > 0 else ()
+    def get_lines_after(self, line_count: int) -> tuple[LogLine, ...]:
+        """Return the lines logged after the first ``line_count``, as far as they are retained."""
+        new_line_count = self.line_count - line_count
+        if new_line_count <= 0:
+            return ()
+        return self.lines[-new_line_count:]
 
 
-def serialize(journal: JournalRecord) -> str:
-    """Return the record as it is stored in the ConfigMap.
+def _omit_key(mapping: Mapping[str, T], omitted_key: str) -> dict[str, T]:
+    return {key: value for key, value in mapping.items() if key != omitted_key}
 
-    If thousands of nodes have failed, their names matter more than lines and reasons: without room
-    for the record, no other node could begin a step.
+
+def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> JournalRecord:
+    """Return the record of a new run, with everything that the previous run left unfinished."""
+    if previous is None:
+        return new
+    return replace(
+        new,
+        nodes=previous.nodes,
+        created=previous.created,
+        unfinished=previous.unfinished,
+        learners=previous.learners,
+        deferred=previous.deferred,
+    )
+
+
+def serialize(record: JournalRecord) -> str:
+    """Return the JSON to store in the ConfigMap.
+
+    No step can start unless the record can be stored. So if it grows too large, as when thousands
+    of nodes fail, the progress lines and failure reasons are dropped and only the names remain.
     """
-    text = _json(journal)
+    text = _dump_json(record)
     if len(text) > MAX_BYTES:
-        text = _json(replace(journal, lines=(), failed=dict.fromkeys(journal.failed, "see report")))
+        failed = dict.fromkeys(record.failed, "see report")
+        text = _dump_json(replace(record, lines=(), failed=failed))
     return text
 
 
-def _json(journal: JournalRecord) -> str:
-    return json.dumps(asdict(journal), separators=(",", ":"), sort_keys=True)
+def _dump_json(record: JournalRecord) -> str:
+    # Other releases read these keys: add new ones, but never rename or remove any.
+    fields = {
+        "run": record.run,
+        "doing": record.doing,
+        "host": record.host,
+        "epoch": record.epoch,
+        "started": record.started,
+        "ended": record.ended,
+        "outcome": record.outcome,
+        "nodes": {name: asdict(step) for name, step in record.nodes.items()},
+        "failed": dict(record.failed),
+        "created": record.created,
+        "finished": record.finished,
+        "lines": [line.text for line in record.lines],
+        # One element for each element of "lines".
+        "line_updates": [_dump_update(line.update) for line in record.lines],
+        "told": record.line_count,
+        "unfinished": dict(record.unfinished),
+        "learners": dict(record.learners),
+        "deferred": dict(record.deferred),
+    }
+    return json.dumps(fields, separators=(",", ":"), sort_keys=True)
 
 
-def parse(stored: str) -> JournalRecord | None:
-    """Return the record from its stored text, or None if the text is not a valid record.
+def _dump_update(update: NodeUpdate | None) -> list[str] | None:
+    return None if update is None else [update.node, update.detail]
 
-    Keys that a newer release has added are left out.
-    """
+
+def parse_config_map(config_map: Mapping[str, Any] | None) -> JournalRecord | None:
+    """Return the record in the journal's ConfigMap, or None if there is no valid one."""
+    if config_map is None:
+        return None
+    data = config_map.get("data") or {}
+    return parse(data.get(DATA_KEY, ""))
+
+
+def parse(text: str) -> JournalRecord | None:
+    """Parse a stored record, ignoring keys from newer releases. Return None if it is invalid."""
     try:
-        fields = sanitize_json(json.loads(stored))
-        ended = fields.get("ended")
-        record = JournalRecord(
-            run=str(fields["run"]),
-            doing=str(fields["doing"]),
-            host=str(fields["host"]),
-            epoch=_count(fields["epoch"]),
-            started=parse_timestamp(fields["started"]),
-            ended=None if ended is None else parse_timestamp(ended),
-            outcome=str(fields.get("outcome", "")),
-            nodes={
-                str(name): StepInProgress(
-                    str(doing["step"]), parse_timestamp(doing["since"]), str(doing.get("job", ""))
-                )
-                for name, doing in fields["nodes"].items()
-            },
-            failed=_texts(fields.get("failed", {})),
-            created=tuple(map(str, fields["created"])),
-            finished=_count(fields.get("finished", 0)),
-            lines=tuple(map(str, fields["lines"])),
-            told=_count(fields.get("told", 0)),
-            unfinished=_texts(fields.get("unfinished", {})),
-            learners=_texts(fields.get("learners", {})),
-            deferred={
-                str(name): tuple(map(str, kinds))
-                for name, kinds in fields.get("deferred", {}).items()
-            },
-        )
+        fields = sanitize_json(json.loads(text))
+        record = _parse_fields(fields)
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
         return None
-    if "unfinished" in fields:
-        return record
-    # An older release has not recorded the deployments that have begun.
-    begun = dict.fromkeys(record.failed, "")
-    for node, doing in record.nodes.items():
-        if doing.step == StepName.DEPLOY:
-            begun[node] = doing.job
-        if doing.step in DESTRUCTIVE_STEPS:
-            begun[node] = UNDONE
-    return replace(record, unfinished=begun)
+    if "unfinished" not in fields:
+        return replace(record, unfinished=_infer_unfinished_deployments(record))
+    return record
 
 
-def parse_config_map(config_map: Object | None) -> JournalRecord | None:
-    """Return the record in the journal's ConfigMap, or None if there is no valid one."""
-    return parse(((config_map or {}).get("data") or {}).get(KEY, ""))
+def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
+    """Convert unvalidated JSON, which an administrator may have edited, into a record."""
+    nodes = {}
+    for name, step in fields["nodes"].items():
+        since = parse_timestamp(step["since"])
+        nodes[str(name)] = StepInProgress(str(step["step"]), since, str(step.get("job", "")))
+
+    deferred = {}
+    for name, kinds in fields.get("deferred", {}).items():
+        deferred[str(name)] = tuple(map(str, kinds))
+
+    ended = fields.get("ended")
+    return JournalRecord(
+        run=str(fields["run"]),
+        doing=str(fields["doing"]),
+        host=str(fields["host"]),
+        epoch=_parse_count(fields["epoch"]),
+        started=parse_timestamp(fields["started"]),
+        ended=None if ended is None else parse_timestamp(ended),
+        outcome=str(fields.get("outcome", "")),
+        nodes=nodes,
+        failed=_parse_string_map(fields.get("failed", {})),
+        created=tuple(map(str, fields["created"])),
+        finished=_parse_count(fields.get("finished", 0)),
+        lines=_parse_lines(list(map(str, fields["lines"])), fields.get("line_updates")),
+        line_count=_parse_count(fields.get("told", 0)),
+        unfinished=_parse_string_map(fields.get("unfinished", {})),
+        learners=_parse_string_map(fields.get("learners", {})),
+        deferred=deferred,
+    )
 
 
-def _texts(stored: Object) -> dict[str, str]:
-    return {str(name): str(text) for name, text in stored.items()}
+def _parse_lines(texts: list[str], updates: object) -> tuple[LogLine, ...]:
+    """Pair each line with its node update.
+
+    Updates only affect the display, so a malformed one does not invalidate the record.
+    """
+    if not isinstance(updates, list) or len(updates) != len(texts):
+        return tuple(parse_legacy_line(text) for text in texts)
+    lines = []
+    for text, update in zip(texts, updates, strict=True):
+        if isinstance(update, list) and len(update) == 2:
+            node, detail = update
+            lines.append(LogLine(text, NodeUpdate(str(node), str(detail))))
+        else:
+            lines.append(LogLine(text))
+    return tuple(lines)
+
+
+def _infer_unfinished_deployments(record: JournalRecord) -> dict[str, str]:
+    """Reconstruct ``unfinished`` for a record from a release that did not store it."""
+    unfinished = dict.fromkeys(record.failed, "")
+    for node, step in record.nodes.items():
+        if step.step == StepName.DEPLOY:
+            unfinished[node] = step.job
+        if step.step in DESTRUCTIVE_STEPS:
+            unfinished[node] = UNDONE
+    return unfinished
+
+
+def _parse_string_map(mapping: Mapping[object, object]) -> dict[str, str]:
+    return {str(key): str(value) for key, value in mapping.items()}
 
 
 def parse_timestamp(value: Any) -> float:
-    """Return a time in seconds since the epoch. Raises ValueError for a number that is none."""
+    """Convert a JSON value to seconds since the epoch. Raise ValueError if it is out of range."""
     number = float(value)
-    if not 0 <= number < LATEST:
+    if not 0 <= number < MAX_TIMESTAMP:
         raise ValueError(value)
     return number
 
 
-def _count(value: Any) -> int:
-    """Return a whole number. The bounds of a time suffice for an epoch and for numbers of nodes."""
+def _parse_count(value: Any) -> int:
+    # The range of a timestamp is also wide enough for lock epochs and for counts.
     return int(parse_timestamp(value))
-
-
-def build_next_record(before: JournalRecord | None, new: JournalRecord) -> JournalRecord:
-    """Return the record of a new run.
-
-    It keeps the steps, Nodes, deployments, learners and deferred work that an earlier run left
-    behind, so that they are not lost.
-    """
-    if before is None:
-        return new
-    return replace(
-        new,
-        nodes=before.nodes,
-        created=before.created,
-        unfinished=before.unfinished,
-        learners=before.learners,
-        deferred=before.deferred,
-    )

@@ -1,16 +1,12 @@
-"""The lock, which lets one run at a time change the cluster: a Lease in the API.
+"""The lock that lets only one run at a time change the cluster. It is a Kubernetes Lease.
 
-A run acquires the Lease, renews it, releases it, and detects when it has lost it.
+The run's main loop renews the Lease by calling ``Lock.tick``. There is no permanent background
+thread, for two reasons: a loop that hangs must lose the Lease, and threads do not survive the fork
+with which Salt starts a job. For long calls that do not fork, such as the preflight of many hosts,
+``Lock.renewing`` starts a thread for a limited time.
 
-The loop of the expansion renews the Lease (``tick``). A thread does not, for two reasons: a loop
-that hangs must lose the Lease, and threads do not survive the fork with which Salt starts a job.
-The preflight of many hosts is a long call without such a fork. Around it, a thread renews the
-Lease for a bounded time (``renewing``).
-
-A Lease cannot prevent a former holder from acting, so every job carries ``epoch``; see
-``standalone/fence.py``.
-
-Request from any host that the run that holds the lock stop after its current steps.
+A Lease cannot stop a former holder from acting, so every job also carries ``Lock.epoch`` as a
+fencing token; see ``standalone/fence.py``.
 """
 
 from __future__ import annotations
@@ -22,7 +18,6 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
@@ -31,19 +26,17 @@ from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
 from metalk8s_expand.errors import ConflictError, ExpandError, LockedError, UnreachableError
 from metalk8s_expand.runs import lock_rules
 from metalk8s_expand.runs.lock_holder import HolderWatch, choose_run_id
-from metalk8s_expand.runs.lock_rules import DURATION_S, Lease, LeaseHolder, LockLostError
+from metalk8s_expand.runs.lock_rules import DURATION_S, Lease, LeaseHolder, LockLostError, RawLease
 
 log = logging.getLogger(__name__)
 
-
-# The average pause. The pauses are random, so that candidates that started to wait at the same time
-# do not poll at the same time forever.
+# The average interval between polls while waiting for the lock. Jitter keeps candidates that
+# started together from polling in lockstep.
 POLL_S = 0.5
-# The maximum age of the API server's last confirmation before a change, while it answers.
+# Before a change, the Lease is renewed unless the last renewal is more recent than this.
 FRESH_LEASE_S = 1.0
-# The limit of writes that conflict with another writer. A candidate that waits polls again after
-# these attempts.
-ATTEMPTS = 5
+# How often a write is attempted if it conflicts. A waiting candidate then goes back to polling.
+MAX_WRITE_ATTEMPTS = 5
 
 STATUS_HINT = f"kubectl -n {LEASE_NAMESPACE} get lease {LEASE_NAME} -o yaml"
 FOLLOW_HINT = "salt-run metalk8s_expand.status follow=True"
@@ -58,19 +51,18 @@ def acquire(
     duration: int = DURATION_S,
     waiting: Callable[[str], None] = lambda holder: None,
 ) -> Lock:
-    """Acquire the Lease and return the lock, after a wait of at most ``wait_s`` seconds.
+    """Acquire the lock for ``claim``, waiting up to ``wait_s`` seconds, or raise LockedError.
 
-    ``waiting`` is called with the title of each holder that the candidate waits for. Raises
-    LockedError with the holder. If the holder has died, the candidate takes the Lease over, given
-    that ``wait_s`` is longer than the lease duration.
+    Taking over from a dead holder on another host needs a ``wait_s`` longer than the lease
+    duration. ``waiting`` is called once for each holder that we wait for, with its description.
     """
-    candidate = Candidate(leases, claim, duration, clock)
-    shown = ""
+    candidate = _Candidate(leases, claim, duration, clock)
+    announced_holder = ""
 
-    def attempt() -> Lock | Pending:
-        nonlocal shown
+    def try_acquire() -> Lock | Pending:
+        nonlocal announced_holder
         try:
-            lock = candidate.attempt()
+            lock = candidate.try_acquire()
         except UnreachableError as error:
             if not error.retry:
                 raise
@@ -78,209 +70,240 @@ def acquire(
             return Pending((), error)
         if lock is not None:
             return lock
-        if wait_s and candidate.lease and candidate.lease.holder != shown:
-            shown = candidate.lease.holder
-            waiting(candidate.lease.title)
-        return Pending((), _held(candidate.lease, wait_s))
+        lease = candidate.lease
+        if wait_s and lease and lease.holder != announced_holder:
+            announced_holder = lease.holder
+            log.debug("waiting up to %.0f s for the lock, held by %r", wait_s, lease.holder)
+            waiting(lease.title)
+        return Pending((), _build_locked_error(lease, wait_s))
 
     wait = Wait("the lock", wait_s, interval=lambda: POLL_S * random.uniform(0.5, 1.5))
-    return poll_until(wait, attempt, clock)
+    return poll_until(wait, try_acquire, clock)
 
 
 @dataclass
-class Candidate:
-    """A process that tries to acquire the Lease and remembers its last observed state."""
+class _Candidate:
+    """A process that is trying to acquire the Lease."""
 
     leases: LeaseClient
     claim: LeaseHolder
+    # The lease duration to request, in seconds.
     duration: int
     clock: Clock
+    # The Lease as it was last read.
     lease: Lease | None = None
     watch: HolderWatch = field(default_factory=HolderWatch)
 
-    def attempt(self) -> Lock | None:
-        """Return the lock if the candidate may acquire the Lease, else None.
-
-        ``lease`` is the Lease that was stored before.
-        """
-        failure: UnreachableError | None = None
-        for _ in range(ATTEMPTS):
+    def try_acquire(self) -> Lock | None:
+        """Acquire the Lease if it is available. Return None if another process has it."""
+        connection_error: UnreachableError | None = None
+        for _ in range(MAX_WRITE_ATTEMPTS):
             self.lease = lock_rules.parse_lease(self.leases.get())
-            sent, now = self.clock.monotonic(), self.clock.now()
-            if self.lease and not self.watch.is_gone(self.lease, sent, self.claim.identity):
+            sent_at = self.clock.monotonic()
+            now = self.clock.now()
+            if self.lease and not self.watch.is_gone(self.lease, sent_at, self.claim.identity):
                 return None
-            claim = self.claim
-            if not claim.run:
-                claim = replace(claim, run=choose_run_id(self.lease, now))
-            body = lock_rules.build_acquired(
-                self.lease, claim, format_micro_time(now), now, self.duration
-            )
-            write = self.leases.create if self.lease is None else self.leases.update
             try:
-                written = write(body)
+                response = self._write_claim(now)
             except ConflictError:
+                log.debug("another client changed the Lease while we were acquiring it")
                 continue
-            except UnreachableError as exc:
-                if not exc.retry:
+            except UnreachableError as error:
+                if not error.retry:
                     raise
-                # If only the reply was lost, the next read shows this run as the holder.
-                failure = exc
+                # If only the response was lost, the next read shows us as the holder.
+                connection_error = error
                 continue
-            if written is not None:
-                return Lock(self.leases, self.claim, Lease.from_stored(written), sent, self.clock)
-        if failure:
-            raise failure
+            if response is not None:
+                acquired = Lease.from_stored(response)
+                log.debug(
+                    "acquired the lock for run %s with epoch %d; previous holder: %r",
+                    acquired.run,
+                    acquired.epoch,
+                    self.lease.holder if self.lease else "",
+                )
+                return Lock(self.leases, self.claim, acquired, sent_at, self.clock)
+        if connection_error:
+            raise connection_error
         return None
+
+    def _write_claim(self, now: float) -> RawLease | None:
+        """Write ourselves into the Lease. Return None if it was deleted since the last read."""
+        claim = self.claim
+        if not claim.run:
+            claim = replace(claim, run=choose_run_id(self.lease, now))
+        timestamp = format_micro_time(now)
+        body = lock_rules.build_acquired(self.lease, claim, timestamp, now, self.duration)
+        if self.lease is None:
+            return self.leases.create(body)
+        return self.leases.update(body)
 
 
 class Lock:
-    """The Lease while this run holds it. As a context manager it always releases the Lease."""
+    """The lock while this run holds it. Use it as a context manager to release it reliably."""
 
     def __init__(
-        self, leases: LeaseClient, claim: LeaseHolder, lease: Lease, confirmed: float, clock: Clock
+        self, leases: LeaseClient, claim: LeaseHolder, lease: Lease, renewed_at: float, clock: Clock
     ) -> None:
-        self.epoch, self.run = lease.epoch, lease.run
+        # The fencing token. Every later holder has a higher one.
+        self.epoch = lease.epoch
+        # The run ID.
+        self.run = lease.run
         self._leases = leases
         self._claim = claim
         self._lease = lease
-        self._confirmed = self._tried = confirmed
         self._clock = clock
-        self._lost = ""
-        self._failure: ExpandError | None = None
+        # When the last successful renewal was sent, by the monotonic clock.
+        self._renewed_at = renewed_at
+        self._last_attempt_at = renewed_at
+        self._renewal_error: ExpandError | None = None
+        # Why the lock was lost. Once set, it is never cleared.
+        self._lost_reason: str | None = None
         self._mutex = threading.Lock()
-        self._process = os.getpid()
+        self._pid = os.getpid()
 
     def __enter__(self) -> Lock:
         return self
 
-    def __exit__(self, *error: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.release()
 
     def tick(self) -> None:
-        """Renew the Lease when the renewal is due; the run calls this often.
+        """Renew the Lease if that is due. Call this often.
 
-        ``tick`` does not report a lost Lease; ``check`` does.
+        Unlike ``check``, it does not raise if the lock is lost.
         """
-        self._keep(self._lease.duration / lock_rules.RENEWALS)
+        self._renew_if_older_than(self._lease.duration / lock_rules.RENEWALS_PER_DURATION)
 
     @property
     def stop(self) -> str:
-        """Who requested that this run stop; empty without a request.
+        """Who asked this run to stop, or an empty string.
 
-        The value is from the last renewal; ``check`` makes it recent.
+        The value dates from the last renewal; call ``check`` to refresh it.
         """
         return self._lease.stop
 
     def check(self) -> None:
-        """Confirm that the run may make the next change.
+        """Confirm that the run still holds the lock. Call this before every change.
 
-        Raises LockLostError if the Lease is lost or was not renewed in time.
+        Raises LockLostError if the Lease was taken away or was not renewed in time.
         """
-        self._keep(FRESH_LEASE_S)
-        if self._lost:
+        self._renew_if_older_than(FRESH_LEASE_S)
+        if self._lost_reason:
             raise LockLostError(
-                f"this run has lost the lock, so it stops before its next change: {self._lost}",
+                "this run has lost the lock, so it stops before its next change:"
+                f" {self._lost_reason}",
                 hint=(
                     f"see who holds it: {STATUS_HINT}; then run the same command again, which"
-                    " skips what"
-                    " is done"
+                    " skips what is done"
                 ),
                 log="/var/log/salt/master",
             )
 
     @contextmanager
-    def renewing(self, at_most: float) -> Iterator[None]:
-        """Renew the Lease from a thread, for at most ``at_most`` seconds, while a long call blocks.
+    def renewing(self, timeout_s: float) -> Iterator[None]:
+        """Renew the Lease from a thread while the block runs, for up to ``timeout_s`` seconds.
 
-        Do not use it around a call in which Salt starts jobs.
+        Do not use this around a call in which Salt forks to start a job.
         """
-        until = self._clock.monotonic() + at_most
-        done = threading.Event()
+        deadline = self._clock.monotonic() + timeout_s
+        block_finished = threading.Event()
 
-        def keep() -> None:
-            while self._clock.monotonic() < until and not done.wait(self._pace):
+        def renew_periodically() -> None:
+            while self._clock.monotonic() < deadline:
+                if block_finished.wait(self._retry_interval_s):
+                    return
                 self.tick()
 
-        thread = threading.Thread(target=keep, name="renew the lock", daemon=True)
+        thread = threading.Thread(target=renew_periodically, name="renew the lock", daemon=True)
         thread.start()
         try:
             yield
         finally:
-            done.set()
+            block_finished.set()
             thread.join()
 
     def release(self) -> None:
         """Release the Lease, so that another run can acquire it at once.
 
-        If the API server does not accept the release, the Lease expires by itself.
+        A failure is only logged, because the Lease expires anyway.
         """
-        # A job that was forked from this process does not hold the Lease of its parent.
-        if os.getpid() != self._process:
+        # A job that was forked from this process must not release its parent's Lease.
+        if os.getpid() != self._pid:
             return
         with self._mutex:
             try:
-                self._write(lock_rules.build_released)
-            except LockLostError as exc:
-                log.info("nothing to release: %s", exc.message)
-            except ExpandError as exc:
-                log.warning("the lock was not released and expires by itself: %s", exc.message)
-            self._lost = self._lost or "it was released"
+                self._update(lock_rules.build_released)
+            except LockLostError as error:
+                log.info("nothing to release: %s", error.message)
+            except ExpandError as error:
+                log.warning("the lock was not released and expires by itself: %s", error.message)
+            else:
+                log.debug("released the lock of run %s", self.run)
+            self._lost_reason = self._lost_reason or "it was released"
 
     @property
-    def _pace(self) -> float:
-        """Seconds from a failed renewal to the next attempt."""
+    def _retry_interval_s(self) -> float:
+        """How long to wait after a failed renewal before trying again."""
         return self._lease.duration / 30
 
-    def _keep(self, older: float) -> None:
-        """Renew the Lease if its last confirmation is at least ``older`` seconds old."""
+    def _renew_if_older_than(self, max_age_s: float) -> None:
+        """Renew the Lease if the last successful renewal is at least ``max_age_s`` seconds old."""
         with self._mutex:
-            self._judge()
-            moment = self._clock.monotonic()
-            if (
-                self._lost
-                or moment - self._confirmed < older
-                or moment - self._tried < min(older, self._pace)
-            ):
+            self._mark_lost_if_expired()
+            now = self._clock.monotonic()
+            age_s = now - self._renewed_at
+            if self._lost_reason or age_s < max_age_s:
                 return
-            self._tried = moment
+            if now - self._last_attempt_at < min(max_age_s, self._retry_interval_s):
+                return
+            self._last_attempt_at = now
             try:
-                self._write(lock_rules.build_renewed)
-            except LockLostError as exc:
-                self._lost = exc.message
-            except ExpandError as exc:
-                # API servers and their proxy restart during an expansion, so the run tries again.
-                late = moment - self._confirmed > self._lease.duration / 2
-                level = logging.WARNING if late else logging.INFO
-                log.log(level, "the lock was not renewed: %s", exc.message)
-                self._failure = exc
+                self._update(lock_rules.build_renewed)
+            except LockLostError as error:
+                self._mark_lost(error.message)
+            except ExpandError as error:
+                # API servers and their proxy restart during an expansion, so try again later.
+                is_late = age_s > self._lease.duration / 2
+                level = logging.WARNING if is_late else logging.INFO
+                log.log(level, "the lock was not renewed: %s", error.message)
+                self._renewal_error = error
             else:
-                self._confirmed, self._failure = moment, None
-            self._judge()
+                self._renewed_at = now
+                self._renewal_error = None
+            self._mark_lost_if_expired()
 
-    def _judge(self) -> None:
-        """Mark the Lease as lost if, by the run's own clock, it was not renewed in time.
+    def _mark_lost_if_expired(self) -> None:
+        """Give up the lock if, by our own clock, it was not renewed in time.
 
-        A later answer of the API server does not change that.
+        This is final, even if the API server later accepts a renewal.
         """
-        moment = self._clock.monotonic()
-        if not self._lost and lock_rules.has_expired(self._confirmed, self._lease.duration, moment):
-            reason = self._failure.message if self._failure else "the run was busy or frozen"
-            self._lost = f"it was not renewed for {moment - self._confirmed:.0f} s: {reason}"
+        now = self._clock.monotonic()
+        if self._lost_reason:
+            return
+        if lock_rules.has_expired(self._renewed_at, self._lease.duration, now):
+            error = self._renewal_error
+            cause = error.message if error else "the run was busy or frozen"
+            self._mark_lost(f"it was not renewed for {now - self._renewed_at:.0f} s: {cause}")
 
-    def _write(self, change: Callable[[Lease, str], dict[str, Any]]) -> None:
-        """Change the Lease. Raises LockLostError if this run no longer holds it."""
-        for _ in range(ATTEMPTS):
+    def _mark_lost(self, reason: str) -> None:
+        self._lost_reason = reason
+        log.debug("run %s lost the lock: %s", self.run, reason)
+
+    def _update(self, build_body: Callable[[Lease, str], RawLease]) -> None:
+        """Update the Lease, retrying on conflicts. Raise LockLostError if we no longer hold it."""
+        for _ in range(MAX_WRITE_ATTEMPTS):
+            body = build_body(self._lease, format_micro_time(self._clock.now()))
             try:
-                written = self._leases.update(
-                    change(self._lease, format_micro_time(self._clock.now()))
-                )
+                response = self._leases.update(body)
             except ConflictError:
-                written = None
-            if written is not None:
-                self._lease = Lease.from_stored(written)
+                response = None
+            if response is not None:
+                self._lease = Lease.from_stored(response)
                 return
-            # Another writer changed the Lease, or this run did and the reply was lost. The stored
-            # holder decides.
+            # Either another client changed the Lease, or we did and the response was lost. What
+            # matters is who the stored holder is.
+            log.debug("the Lease has changed since our last write; reading it again")
             stored = lock_rules.parse_lease(self._leases.get())
             if stored is None:
                 raise LockLostError("another client deleted the Lease", hint=STATUS_HINT)
@@ -289,10 +312,12 @@ class Lock:
             if stored.holder != self._claim.identity:
                 raise LockLostError(f"it is held by {stored.title}", hint=STATUS_HINT)
             self._lease = stored
-        raise ConflictError("another client changes the Lease all the time", hint=STATUS_HINT)
+        raise ConflictError(
+            "another client keeps changing the Lease", code="lease-conflict", hint=STATUS_HINT
+        )
 
 
-def _held(lease: Lease | None, wait_s: float) -> LockedError:
+def _build_locked_error(lease: Lease | None, wait_s: float) -> LockedError:
     if lease is None or not lease.holder:
         return LockedError(
             "the lock could not be acquired: other processes acquired it first",
@@ -302,8 +327,8 @@ def _held(lease: Lease | None, wait_s: float) -> LockedError:
     return LockedError(
         f"another run holds the lock{waited}: {lease.title}",
         hint=(
-            f"wait for it with wait_s=SECONDS. If it is dead, more than {lease.duration:.0f} s are"
-            f" enough. Look: {STATUS_HINT}"
+            "wait for it with wait_s=SECONDS. If that run is dead, waiting more than"
+            f" {lease.duration:.0f} s takes the lock over. Inspect the lock: {STATUS_HINT}"
         ),
         log=f"/var/log/salt/master on {lease.host}",
     )

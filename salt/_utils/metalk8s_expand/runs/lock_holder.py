@@ -1,4 +1,4 @@
-"""Identify the process that holds the lock, and tell whether it is still alive."""
+"""Identify the process that holds the lock, and determine whether it is still alive."""
 
 from __future__ import annotations
 
@@ -12,101 +12,124 @@ from pathlib import Path
 from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
 from metalk8s_expand.runs.lock_rules import Lease, LeaseHolder, RenewalWatch
 
-# A single look compares the clocks of two hosts. So it takes a holder for dead only after this
-# number of lease durations without a renewal.
-SILENT_TERMS = 3
-# The ID of a run is the UTC time of its start. IDs of several masters increase together as long as
-# their clocks differ by less than this time.
-RUN_FORMAT = "%Y%m%d%H%M%S"
-SAME_CLOCK_S = 3600.0
+# Judging a holder from a single read means comparing the clocks of two hosts. To allow for skew,
+# it counts as dead only after this many lease durations without a renewal.
+MAX_MISSED_DURATIONS = 3
+# A run ID is the UTC time at which the run started.
+RUN_ID_FORMAT = "%Y%m%d%H%M%S"
+# Run IDs keep increasing across masters as long as their clocks differ by less than this.
+MAX_CLOCK_SKEW_S = 3600.0
+
+# Indexes into the fields of /proc/PID/stat that follow the program name; see proc(5).
+_STAT_STATE = 0
+_STAT_START_TIME = 19
+# The states "zombie" and "dead".
+_EXITED_STATES = ("Z", "X")
 
 
-def describe_this_process(run: str, doing: str) -> LeaseHolder:
-    """Return the description of this process as a lease holder.
+def describe_this_process(run: str, command: str) -> LeaseHolder:
+    """Describe this process as a candidate for the Lease.
 
-    The identity is unique: a later process with the same PID gets another one. The user, and the
-    one that called sudo, are for display only.
+    The identity has a random part, so that a later process with the same PID gets a different one.
     """
     host = platform.node()
     identity = f"{host}_{os.getpid()}_{secrets.token_hex(4)}"
+    return LeaseHolder(
+        identity, host, _describe_user(), run, command, _read_process_id(os.getpid())
+    )
+
+
+def _describe_user() -> str:
+    """Return the current user's name and who called sudo, for display only."""
     try:
         user = pwd.getpwuid(os.getuid()).pw_name
     except KeyError:
         user = str(os.getuid())
-    if before := os.environ.get("SUDO_USER"):
-        user += f" (sudo by {before})"
-    return LeaseHolder(identity, host, user, run, doing, _process(os.getpid()))
+    sudo_user = os.environ.get("SUDO_USER")
+    if sudo_user:
+        user += f" (sudo by {sudo_user})"
+    return user
 
 
 def is_alive(lease: Lease | None, now: float) -> bool:
-    """Return whether a run holds the Lease and renews it, as far as a single look shows.
+    """Estimate from a single read whether a run holds the Lease and is renewing it.
 
     ``now`` is this host's time in seconds since the epoch.
     """
     if lease is None or not lease.holder or has_ended(lease.process):
         return False
-    return lease.renewed >= format_micro_time(now - SILENT_TERMS * lease.duration)
+    return lease.renewed >= format_micro_time(now - MAX_MISSED_DURATIONS * lease.duration)
 
 
 class HolderWatch:
-    """Several looks at one Lease, which prove the end of its holder without any other clock."""
+    """Detects from repeated reads that a holder is gone, without relying on the holder's clock."""
 
     def __init__(self) -> None:
         self._watch = RenewalWatch()
 
-    def is_gone(self, lease: Lease, moment: float, identity: str = "") -> bool:
-        """Return whether no other process than ``identity`` holds the Lease that was read now.
+    def is_gone(self, lease: Lease, now: float, identity: str = "") -> bool:
+        """Return whether the Lease, which was just read, has no live holder besides ``identity``.
 
-        ``moment`` is the time of this host's monotonic clock.
+        ``now`` is the time on this host's monotonic clock.
         """
-        self._watch = self._watch.saw(lease, moment)
-        return has_ended(lease.process) or self._watch.may_take(lease, identity, moment)
+        self._watch = self._watch.observe(lease, now)
+        return has_ended(lease.process) or self._watch.can_take(lease, identity, now)
 
 
-def has_ended(process: str) -> bool:
-    """Return whether the process that a claim names has ended.
+def has_ended(process_id: str) -> bool:
+    """Return whether the process in ``Lease.process`` is known to have exited."""
+    parts = process_id.split("/")
+    if len(parts) != 4:
+        return False
+    boot_id, pid_namespace, pid, _start_time = parts
+    if (boot_id, pid_namespace) != _read_pid_scope() or not pid.isdigit():
+        # We cannot see processes on other hosts or in other containers.
+        return False
+    return _read_process_id(int(pid)) != process_id
 
-    The result is False for a process that is not visible from here.
-    """
-    *place, pid, _ = process.split("/") if process.count("/") == 3 else ("", "", "", "")
-    return bool(process) and place == _place() and pid.isdigit() and _process(int(pid)) != process
 
+def _read_process_id(pid: int) -> str:
+    """Return a globally unique ID for a process, or an empty string if it is not running.
 
-def _process(pid: int) -> str:
-    """Return boot ID, PID namespace, PID and start time of a running process, joined by ``/``.
-
-    No two processes have the same value. It is empty when the process does not run.
+    The format is BOOT_ID/PID_NAMESPACE/PID/START_TIME.
     """
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return ""
-    # The program name in parentheses may contain any character.
-    fields, place = stat.rpartition(")")[2].split(), _place()
-    return "/".join([*place, str(pid), fields[19]]) if all(place) and fields[0] not in "ZX" else ""
+    # Skip the program name in parentheses, which may contain any character.
+    fields = stat.rpartition(")")[2].split()
+    boot_id, pid_namespace = _read_pid_scope()
+    if not boot_id or not pid_namespace or fields[_STAT_STATE] in _EXITED_STATES:
+        return ""
+    return f"{boot_id}/{pid_namespace}/{pid}/{fields[_STAT_START_TIME]}"
 
 
-def _place() -> list[str]:
-    """Return this boot ID and PID namespace; processes outside them are not visible from here."""
+def _read_pid_scope() -> tuple[str, str]:
+    """Return the boot ID and PID namespace of this process, or empty strings if unavailable."""
     try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="utf-8").strip()
-        return [boot, str(os.stat("/proc/self/ns/pid").st_ino)]
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="utf-8").strip()
+        return boot_id, str(os.stat("/proc/self/ns/pid").st_ino)
     except OSError:
-        return ["", ""]
+        return "", ""
 
 
 def format_run_id(now: float) -> str:
-    return datetime.fromtimestamp(now, timezone.utc).strftime(RUN_FORMAT)
+    """Return the ID of a run that starts at ``now``, in seconds since the epoch."""
+    return datetime.fromtimestamp(now, timezone.utc).strftime(RUN_ID_FORMAT)
 
 
 def choose_run_id(lease: Lease | None, now: float) -> str:
-    """Return the ID of the next holder's run, which is greater than that of the last one.
+    """Return an ID for the next run that is greater than the last one recorded in the Lease.
 
-    Reports and snapshots have the ID in their names, and several runs may start in one second.
+    Reports and snapshots are named after the run, and several runs may start in the same second.
     """
+    last_run = lease.run if lease else ""
     try:
-        started = datetime.strptime(f"{lease.run if lease else ''}+0000", f"{RUN_FORMAT}%z")
+        last_start = datetime.strptime(f"{last_run}+0000", f"{RUN_ID_FORMAT}%z")
     except ValueError:
         return format_run_id(now)
-    following = started.timestamp() + 1
-    return format_run_id(following if 0 <= following - now < SAME_CLOCK_S else now)
+    earliest_start = last_start.timestamp() + 1
+    if 0 <= earliest_start - now < MAX_CLOCK_SKEW_S:
+        return format_run_id(earliest_start)
+    return format_run_id(now)

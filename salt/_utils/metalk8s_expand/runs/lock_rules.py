@@ -1,10 +1,11 @@
-"""Rules of the Lease: who holds it, and when one of several candidates may take it over.
+"""The rules of the lock: who holds the Lease, and when a candidate may take it over.
 
-The rules never compare the clocks of two hosts. A candidate takes the Lease over if, by its own
-monotonic clock, it has seen no renewal for the holder's lease duration. The times in the Lease do
-not matter. If the holder was a process on the candidate's own host and has ended, the candidate
-takes the Lease over at once. A holder measures its time from before it sent its last renewal, and
-stops a tenth of the duration before a candidate may take over.
+The rules never compare the clocks of two hosts, and ignore the timestamps in the Lease. A candidate
+takes over once it has seen no renewal for one lease duration, by its own monotonic clock. If the
+holder was a process on the candidate's host and has exited, the candidate takes over at once.
+
+The holder measures time from just before it sent its last renewal, and stops making changes a tenth
+of the lease duration before any candidate could take over.
 """
 
 from __future__ import annotations
@@ -17,85 +18,103 @@ from metalk8s_expand.clients.kubernetes.metadata import LEASE_NAME, LEASE_NAMESP
 from metalk8s_expand.errors import LockedError
 from metalk8s_expand.sanitize import sanitize
 
-Object = Mapping[str, Any]
+# A Lease as the API server returns it. It is written back whole, including fields we do not know.
+RawLease = Mapping[str, Any]
 
 DURATION_S = 60
-
-# The margin covers a change that is already in progress and clocks of slightly different speed.
+# The holder trusts a renewal for this fraction of the lease duration. The rest is a margin for a
+# change that is already in progress, and for clocks that run at slightly different speeds.
 SAFE_SHARE = 0.9
-# A call that blocks the run between two renewals may then take half of the duration and more.
-RENEWALS = 5
+# At this rate, a call can block the run for more than half the duration without losing the Lease.
+RENEWALS_PER_DURATION = 5
 
 PREFIX = "metalk8s-expand.scality.com/"
+HOST_ANNOTATION = f"{PREFIX}host"
+USER_ANNOTATION = f"{PREFIX}user"
+RUN_ANNOTATION = f"{PREFIX}run"
+COMMAND_ANNOTATION = f"{PREFIX}doing"
+PROCESS_ANNOTATION = f"{PREFIX}process"
 STOP = f"{PREFIX}stop"
-PROCESS = f"{PREFIX}process"
-# The annotations that describe the holder to people.
-SHOWN = ("host", "user", "run", "doing")
+
 UNKNOWN_HOST = "the holder's host"
-# The first epoch of a Lease is the number of seconds since 2020, so that a Lease that is created
-# again after its deletion has a higher epoch.
-EPOCHS_BEGIN = 1577836800
+# 2020-01-01 UTC. A new Lease starts with the seconds since then as its epoch, so that the epoch
+# keeps increasing even if the Lease is deleted and created again.
+EPOCH_ORIGIN = 1577836800
 
 
 class LockLostError(LockedError):
-    """This run has lost the lock. Unlike a run that waits for the lock, it must not retry."""
+    """This run has lost the lock. Unlike a run that is waiting for the lock, it must not retry."""
 
+    code = "lock-lost"
     retry = False
 
 
 @dataclass(frozen=True)
 class LeaseHolder:
-    """A holder of the Lease, or a candidate for it.
+    """A process that holds the Lease or wants to acquire it."""
 
-    ``identity`` is unique to this process. A holder without a ``run`` gets the next ID of a run.
-    ``process`` lets other processes on the same host see that
-    the holder has ended; it is empty where they cannot see that. The other fields are for people.
-    """
-
+    # Unique to the process. It is stored as the Lease's holderIdentity.
     identity: str
+    # For display only.
     host: str
+    # For display only.
     user: str
+    # The run ID. If it is empty, the next ID is assigned when the Lease is acquired.
     run: str
+    # The command and its nodes, for display only.
     doing: str
+    # Lets other processes on the same host detect that the holder has exited. May be empty.
     process: str = ""
 
     def annotations(self) -> dict[str, str | None]:
-        """Return the annotations of the Lease that describe the holder."""
-        shown = {f"{PREFIX}{key}": getattr(self, key) for key in SHOWN}
-        return {**shown, PROCESS: self.process or None}
+        """Return the annotations that describe this holder. None removes an annotation."""
+        return {
+            HOST_ANNOTATION: self.host,
+            USER_ANNOTATION: self.user,
+            RUN_ANNOTATION: self.run,
+            COMMAND_ANNOTATION: self.doing,
+            PROCESS_ANNOTATION: self.process or None,
+        }
 
 
 @dataclass(frozen=True)
 class Lease:
-    """The fields of the Lease that the rules use; ``stored`` is the whole object.
+    """The fields of the Lease that the lock uses. Missing strings are empty."""
 
-    ``run`` is the ID of the holder's run, or of the last one without a holder. ``doing`` is the
-    holder's command with its nodes, ``process`` lets other processes on its host see it, and
-    ``stop`` says who requested that it stop, and when. An unknown text is empty.
-    """
-
+    # The identity of the holder. Empty if the Lease is free.
     holder: str
+    # The fencing token, which increases with every new holder. It is stored as leaseTransitions.
     epoch: int
+    # When the Lease was acquired, by the holder's clock.
     acquired: str
+    # When the Lease was last renewed, by the holder's clock.
     renewed: str
+    # The lease duration in seconds.
     duration: float
+    # The object's uid and resourceVersion.
     version: tuple[str, str]
+    # The ID of the holder's run or, if the Lease is free, of the last run.
     run: str
+    # The holder's command and its nodes.
     doing: str
     user: str
     host: str
+    # See ``LeaseHolder.process``.
     process: str
+    # Who asked the holder to stop.
     stop: str
-    stored: Object = field(compare=False)
+    # The complete object.
+    stored: RawLease = field(compare=False)
 
     @classmethod
-    def from_stored(cls, stored: Object) -> Lease:
-        """Return the fields of any Lease, even of one that an operator created by hand."""
-        spec, metadata = stored.get("spec") or {}, stored.get("metadata") or {}
+    def from_stored(cls, stored: RawLease) -> Lease:
+        """Parse a Lease. Every field is optional, because an operator may create one by hand."""
+        spec = stored.get("spec") or {}
+        metadata = stored.get("metadata") or {}
         annotations = metadata.get("annotations") or {}
 
-        def described(key: str, default: str = "") -> str:
-            return sanitize(annotations.get(f"{PREFIX}{key}") or default)
+        def get_annotation(key: str, default: str = "") -> str:
+            return sanitize(annotations.get(key) or default)
 
         return cls(
             holder=sanitize(spec.get("holderIdentity") or ""),
@@ -104,118 +123,129 @@ class Lease:
             renewed=str(spec.get("renewTime") or ""),
             duration=float(spec.get("leaseDurationSeconds") or DURATION_S),
             version=(str(metadata.get("uid") or ""), str(metadata.get("resourceVersion") or "")),
-            run=described("run"),
-            doing=described("doing"),
-            user=described("user"),
-            host=described("host", UNKNOWN_HOST),
-            process=described("process"),
-            stop=described("stop"),
+            run=get_annotation(RUN_ANNOTATION),
+            doing=get_annotation(COMMAND_ANNOTATION),
+            user=get_annotation(USER_ANNOTATION),
+            host=get_annotation(HOST_ANNOTATION, UNKNOWN_HOST),
+            process=get_annotation(PROCESS_ANNOTATION),
+            stop=get_annotation(STOP),
             stored=stored,
         )
 
     @property
     def title(self) -> str:
-        """The description of the holder in messages."""
-        doing, run, user = (value or "?" for value in (self.doing, self.run, self.user))
+        """A description of the holder for use in messages."""
+        command = self.doing or "?"
+        run = self.run or "?"
+        user = self.user or "?"
         host = "?" if self.host == UNKNOWN_HOST else self.host
         return (
-            f"{doing} (run {run} of {user} on {host}, {self.holder}), since {self.acquired}, last"
-            f" renewed {self.renewed}"
+            f"{command} (run {run} of {user} on {host}, {self.holder}),"
+            f" since {self.acquired}, last renewed {self.renewed}"
         )
 
 
-def parse_lease(stored: Object | None) -> Lease | None:
-    """Return the fields of the stored Lease, or None if there is no Lease."""
+def parse_lease(stored: RawLease | None) -> Lease | None:
+    """Parse the API server's response, which is None if the Lease does not exist."""
     return None if stored is None else Lease.from_stored(stored)
 
 
 @dataclass(frozen=True)
 class RenewalWatch:
-    """The state of the Lease that a candidate saw last, and since when by its own clock."""
+    """Tracks for how long a candidate has seen the Lease unchanged."""
 
-    seen: tuple[object, ...] = ()
+    # Identifies the last observed state of the Lease.
+    fingerprint: tuple[object, ...] = ()
+    # When that state was first observed, by the candidate's monotonic clock.
     since: float = 0.0
 
-    def saw(self, lease: Lease, moment: float) -> RenewalWatch:
-        """Return the watch after the API server answered at ``moment``.
+    def observe(self, lease: Lease, now: float) -> RenewalWatch:
+        """Return the watch updated with a Lease that was read at the monotonic time ``now``.
 
         Any write counts as a renewal, because the holder's clock may jump back and repeat a time.
         """
-        mark = (lease.version, lease.holder, lease.epoch, lease.renewed)
-        return self if mark == self.seen else RenewalWatch(mark, moment)
+        fingerprint = (lease.version, lease.holder, lease.epoch, lease.renewed)
+        if fingerprint == self.fingerprint:
+            return self
+        return RenewalWatch(fingerprint, now)
 
-    def may_take(self, lease: Lease, identity: str, moment: float) -> bool:
-        """Return whether the candidate may take the Lease that it saw last.
-
-        It may if the Lease has no holder, if the candidate holds it, or if it has expired.
-        """
-        return lease.holder in ("", identity) or moment - self.since > lease.duration
+    def can_take(self, lease: Lease, identity: str, now: float) -> bool:
+        """Return whether the last observed Lease is free, expired or held by ``identity``."""
+        return lease.holder in ("", identity) or now - self.since > lease.duration
 
 
-def has_expired(confirmed: float, duration: float, moment: float) -> bool:
-    """Return whether a holder must stop that sent its last successful renewal at ``confirmed``."""
-    return moment - confirmed >= SAFE_SHARE * duration
+def has_expired(renewed_at: float, duration: float, now: float) -> bool:
+    """Return whether a holder must stop, given when it sent its last successful renewal."""
+    return now - renewed_at >= SAFE_SHARE * duration
 
 
 def build_acquired(
-    lease: Lease | None, claim: LeaseHolder, stamp: str, now: float, duration: int
+    lease: Lease | None, claim: LeaseHolder, timestamp: str, now: float, duration: int
 ) -> dict[str, Any]:
-    """Return the Lease to write in order to acquire it.
+    """Build the request body that acquires the Lease for ``claim``.
 
-    ``now`` is in seconds of the wall clock; ``stamp`` is the same time in the API's format.
+    ``now`` is in seconds since the epoch, and ``timestamp`` is the same time in the API's format.
     """
     if lease is not None and lease.holder == claim.identity:
-        # The claim was already written: the reply to the earlier request was lost.
-        return build_renewed(lease, stamp)
+        # An earlier request succeeded, but its response was lost.
+        return build_renewed(lease, timestamp)
+
+    stored: RawLease
+    if lease is None:
+        epoch = max(1, int(now) - EPOCH_ORIGIN)
+        stored = {
+            "apiVersion": "coordination.k8s.io/v1",
+            "kind": "Lease",
+            "metadata": {"name": LEASE_NAME, "namespace": LEASE_NAMESPACE},
+        }
+    else:
+        epoch = lease.epoch + 1
+        stored = lease.stored
     spec = {
         "holderIdentity": claim.identity,
         "leaseDurationSeconds": duration,
-        "acquireTime": stamp,
-        "renewTime": stamp,
-        "leaseTransitions": lease.epoch + 1 if lease else max(1, int(now) - EPOCHS_BEGIN),
+        "acquireTime": timestamp,
+        "renewTime": timestamp,
+        "leaseTransitions": epoch,
     }
-    new = {
-        "apiVersion": "coordination.k8s.io/v1",
-        "kind": "Lease",
-        "metadata": {"name": LEASE_NAME, "namespace": LEASE_NAMESPACE},
-    }
-    return _changed(lease.stored if lease else new, spec, {**claim.annotations(), STOP: None})
+    return _apply_changes(stored, spec, {**claim.annotations(), STOP: None})
 
 
-def build_renewed(lease: Lease, stamp: str) -> dict[str, Any]:
-    """Return the Lease to write in order to renew it."""
-    return _changed(lease.stored, {"renewTime": stamp}, {})
+def build_renewed(lease: Lease, timestamp: str) -> dict[str, Any]:
+    """Build the request body that renews the Lease."""
+    return _apply_changes(lease.stored, {"renewTime": timestamp}, {})
 
 
-def build_released(lease: Lease, stamp: str) -> dict[str, Any]:
-    """Return the Lease to write in order to release it.
+def build_released(lease: Lease, timestamp: str) -> dict[str, Any]:
+    """Build the request body that releases the Lease, so that any candidate can acquire it.
 
-    Any candidate may acquire it at once. Its epoch stays, so that the next epoch is higher.
+    The epoch and the run ID are retained, so that the next holder can choose higher ones.
     """
-    spec = {"holderIdentity": None, "renewTime": stamp}
-    # The ID of the last run stays: the next one is greater.
-    ours = [f"{PREFIX}{key}" for key in SHOWN if key != "run"]
-    return _changed(lease.stored, spec, dict.fromkeys([*ours, STOP, PROCESS]))
+    spec = {"holderIdentity": None, "renewTime": timestamp}
+    removed = (HOST_ANNOTATION, USER_ANNOTATION, COMMAND_ANNOTATION, PROCESS_ANNOTATION, STOP)
+    return _apply_changes(lease.stored, spec, dict.fromkeys(removed))
 
 
-def build_stop_request(lease: Lease, who: str) -> dict[str, Any]:
-    """Return the Lease with the request that its holder stop.
+def build_stop_request(lease: Lease, requested_by: str) -> dict[str, Any]:
+    """Build the request body that asks the holder to stop.
 
-    The holder reads the request with its next renewal, before its next step.
+    The holder sees the request when it renews the Lease before its next step.
     """
-    return _changed(lease.stored, {}, {STOP: who})
+    return _apply_changes(lease.stored, {}, {STOP: requested_by})
 
 
-def _changed(stored: Object, spec: Object, annotations: Object) -> dict[str, Any]:
-    """Return the stored Lease with these differences.
+def _apply_changes(
+    stored: RawLease, spec: Mapping[str, object], annotations: Mapping[str, str | None]
+) -> dict[str, Any]:
+    """Return a copy of the Lease with these fields changed. None removes an annotation.
 
-    Its resourceVersion makes the write a compare-and-swap.
+    The copy keeps the resourceVersion, which makes the write a compare-and-swap.
     """
     metadata = stored.get("metadata") or {}
     merged = {**(metadata.get("annotations") or {}), **annotations}
-    kept = {key: value for key, value in merged.items() if value is not None}
+    remaining = {key: value for key, value in merged.items() if value is not None}
     return {
         **stored,
-        "metadata": {**metadata, "annotations": kept},
+        "metadata": {**metadata, "annotations": remaining},
         "spec": {**(stored.get("spec") or {}), **spec},
     }

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -11,56 +11,60 @@ from typing import Any
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import INTERNAL_HINT, DeployError, ExpandError, StoppedError
 from metalk8s_expand.hints import format_command
-from metalk8s_expand.runs import events
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.reports.report import NodeReport, Report, StepResult
+from metalk8s_expand.runs.events import StepState
+from metalk8s_expand.runs.reports.report import NodeReport, Report, StepResult, format_skip_note
 from metalk8s_expand.runs.steps import Step, StepOutcome
 
 log = logging.getLogger(__name__)
 
-
 MASTER_LOG = "/var/log/salt/master on the master"
-STOPPED_NOTE = "the run was stopped, so its last checks were left out"
+STOPPED_NOTE = "the run was stopped, so its final checks were skipped"
+
+# The work on one node. It yields whenever it waits, so that other nodes can make progress.
 Task = Generator[object, None, None]
 
 
 def build_node_error(node: str, error: Exception) -> ExpandError:
-    """Return the error of a node's step for the report. Log one that no code expects.
+    """Convert an exception from a node's step into an error for the report.
 
-    Call it inside of the ``except`` block, whose traceback the log gets.
+    Call this inside the ``except`` block, so that an unexpected exception is logged with its
+    traceback.
     """
     if not isinstance(error, ExpandError):
         log.exception("node %s: unexpected %s", node, type(error).__name__)
         error = ExpandError(f"unexpected {type(error).__name__}: {error}", hint=INTERNAL_HINT)
     error.node = error.node or node
-    # The command shows the logs that an operator would otherwise look for on the node.
+    # The ``logs`` command saves the operator from searching the logs on the node.
     error.log = f"{format_command('logs', node)}; {error.log or MASTER_LOG}"
     return error
 
 
 @dataclass
 class Operation:
-    """One expansion or removal, and its results so far. All mappings are by node name.
-
-    ``rolled_back`` are changes of failed nodes, and ``states`` how they were left. ``jobs`` are the
-    Salt jobs of the orchestrations, by the node's name and the step.
-    """
+    """One expansion or removal, and its results so far."""
 
     run: RunContext
     settings: Settings
+    # The finished steps, by node.
     steps: dict[str, list[StepResult]] = field(default_factory=dict)
+    # The error of each failed node.
     errors: dict[str, ExpandError] = field(default_factory=dict)
+    # The reason for each skipped node.
     skipped: dict[str, str] = field(default_factory=dict)
+    # The changes that were rolled back on each failed node.
     rolled_back: dict[str, list[str]] = field(default_factory=dict)
+    # The state in which each failed node was left.
     states: dict[str, str] = field(default_factory=dict)
+    # The Salt job ID of each orchestration, by node and step.
     jobs: dict[tuple[str, str], str] = field(default_factory=dict)
-    # What the operator should know of nodes other than the one that a step works on.
+    # Anything else that the operator should know, such as effects on other nodes.
     notes: list[str] = field(default_factory=list)
-    # The etcd snapshot from before the first membership change, as data for the report.
-    snapshot: dict[str, Any] | None = None
+    # The report's entry for the etcd snapshot taken before the first membership change.
+    snapshot: Mapping[str, Any] | None = None
 
     def run_steps(self, node: str, steps: Iterable[Step], *args: object) -> Task:
-        """Run steps for a node until one fails, and record the error. Yield while a step waits.
+        """Run a node's steps in order. If one fails, record the error and skip the rest.
 
         ``args`` are passed to each step's function.
         """
@@ -73,66 +77,91 @@ class Operation:
             self.errors[node] = build_node_error(node, error)
 
     def _run_step(self, node: str, step: str, work: Callable[[], StepOutcome]) -> Task:
-        """Do one step; record, show and publish its beginning and its end."""
-        run, progress = self.run, self.run.progress
-        started, began = run.clock.now(), run.clock.monotonic()
-        progress(node, step, "started")
-        progress.step(node, step, events.STARTED)
+        """Run one step, and record, print and publish its start and its result."""
+        clock = self.run.clock
+        progress = self.run.progress
+        started_at = clock.now()
+        started_monotonic = clock.monotonic()
+        progress(node, step, "started", is_step_boundary=True)
+        progress.step(node, step, StepState.STARTED)
         try:
-            run.journal.step_started(node, step)
+            self.run.journal.step_started(node, step)
             outcome = work()
-            detail = (yield from outcome) if isinstance(outcome, Generator) else outcome
+            if isinstance(outcome, Generator):
+                detail = yield from outcome
+            else:
+                detail = outcome
         except Exception as error:
-            elapsed = run.clock.monotonic() - began
-            self.record(node, StepResult(step, started, elapsed, False))
-            what = "stopped" if isinstance(error, StoppedError) else "FAILED"
-            progress(node, step, f"{what} after {elapsed:.1f} s")
-            progress.step(node, step, events.FAILED, elapsed, self.jobs.get((node, step)), error)
+            elapsed = clock.monotonic() - started_monotonic
+            self.record(node, StepResult(step, started_at, elapsed, ok=False))
+            verb = "stopped" if isinstance(error, StoppedError) else "FAILED"
+            progress(node, step, f"{verb} after {elapsed:.1f} s", is_step_boundary=True)
+            progress.step(node, step, StepState.FAILED, elapsed, self.jobs.get((node, step)), error)
             raise
-        elapsed = run.clock.monotonic() - began
-        self.record(node, StepResult(step, started, elapsed, True, detail or ""))
-        progress(node, step, f"done in {elapsed:.1f} s{f': {detail}' if detail else ''}")
-        progress.step(node, step, events.DONE, elapsed, self.jobs.get((node, step)))
+
+        elapsed = clock.monotonic() - started_monotonic
+        self.record(node, StepResult(step, started_at, elapsed, ok=True, detail=detail or ""))
+        message = f"done in {elapsed:.1f} s"
+        if detail:
+            message += f": {detail}"
+        progress(node, step, message, is_step_boundary=True)
+        progress.step(node, step, StepState.DONE, elapsed, self.jobs.get((node, step)))
 
     def record(self, node: str, step: StepResult) -> None:
+        """Add a finished step to a node's results."""
         self.steps.setdefault(node, []).append(step)
 
     def report(self, name: str) -> NodeReport:
+        """Build the report of one node."""
         error = self.errors.get(name)
         return NodeReport(
-            name,
-            tuple(self.steps.get(name, ())),
-            error is None and name not in self.skipped,
-            None if error is None else error.as_dict(),
-            self.skipped.get(name),
-            tuple(self.rolled_back.get(name, ())),
-            self.states.get(name),
+            name=name,
+            steps=tuple(self.steps.get(name, ())),
+            ok=error is None and name not in self.skipped,
+            error=None if error is None else error.as_dict(),
+            skipped=self.skipped.get(name),
+            undone=tuple(self.rolled_back.get(name, ())),
+            state=self.states.get(name),
         )
 
     def build_report(
         self, nodes: Sequence[NodeReport], problems: Sequence[str] = (), stopped: bool = False
     ) -> Report:
-        """Return the report of the run from those of its nodes.
+        """Build the report of the run from the reports of its nodes.
 
-        ``problems`` are those of the whole cluster after the changes. A run that was stopped has
-        left out its last checks at least, so it is no success.
+        ``problems`` are the cluster-wide problems that the final checks found.
         """
-        errors = [int(node.error["retcode"]) for node in nodes if node.error]
-        failed = [code for code in errors if code != StoppedError.retcode]
-        skipped = [f"{node.name} was skipped: {node.skipped}" for node in nodes if node.skipped]
-        retcode = DeployError.retcode if problems else 0
-        if errors or stopped:
-            retcode = StoppedError.retcode
-        if failed:
-            retcode = failed[0]
+        notes = list(self.notes)
+        if stopped:
+            notes.append(STOPPED_NOTE)
+        for node in nodes:
+            if node.skipped:
+                notes.append(format_skip_note(node.name, node.skipped))
+        notes += problems
+
+        retcode = _choose_exit_code(nodes, problems, stopped)
         progress = self.run.progress
         return Report(
-            progress.run,
-            tuple(nodes),
-            progress.started,
-            progress.elapsed(),
-            not retcode,
-            retcode,
-            (*self.notes, *([STOPPED_NOTE] if stopped else []), *skipped, *problems),
-            self.snapshot,
+            id=progress.run,
+            nodes=tuple(nodes),
+            started=progress.started,
+            elapsed=progress.elapsed(),
+            ok=retcode == 0,
+            retcode=retcode,
+            notes=tuple(notes),
+            snapshot=self.snapshot,
         )
+
+
+def _choose_exit_code(nodes: Sequence[NodeReport], problems: Sequence[str], stopped: bool) -> int:
+    """Return the exit code of the first failed node, of a stop, or of a failed final check."""
+    retcodes = [int(node.error["retcode"]) for node in nodes if node.error]
+    for retcode in retcodes:
+        if retcode != StoppedError.retcode:
+            return retcode
+    # A stopped run has skipped at least its final checks, so it never counts as a success.
+    if retcodes or stopped:
+        return StoppedError.retcode
+    if problems:
+        return DeployError.retcode
+    return 0

@@ -1,13 +1,14 @@
-"""Find the jobs that still work on a node, and wait for their end.
+"""Find the Salt jobs that an interrupted run left behind, and wait for them or kill them.
 
 An orchestration is a separate process that outlives a killed runner, and a minion completes its
-state job even after both are dead. If a run applied states to the node at the same time, they would
-fail or make the same change concurrently. An error of an orchestration therefore says nothing about
-the end of its job: only the minion does.
+state job even after both have died. States applied to the node in the meantime would fail, or make
+the same change concurrently. So a failed orchestration does not prove that the job on the node has
+finished: only the minion can confirm that.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -21,208 +22,278 @@ from metalk8s_expand.nodes import roles
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.sanitize import sanitize
 
-POLL_S = 1.0
-# A minion that does not answer costs a few seconds per query, so the run queries minions less
-# often.
-ASK_S = 5.0
-# If the master was killed too, its minions connect again within some ten seconds (recon_max), and
-# only the first message to one of them shows it that the master has a new session key.
-RECONNECT_S = 30.0
-# The longest time for one question. A thread renews the lock meanwhile.
-ANSWER_S = 20.0
-KILL_TIMEOUT_S = 30.0
-# A minion may answer anything. The most characters of a job's title, and the most jobs of a node.
-LONGEST = 200
-MOST_JOBS = 10
+log = logging.getLogger(__name__)
 
-# The titles of the running jobs, by node.
-Jobs = Mapping[str, Sequence[str]]
+ORCHESTRATION_POLL_INTERVAL_S = 1.0
+# Minions are polled less often, because an unresponsive one delays each query by several seconds.
+MINION_POLL_INTERVAL_S = 5.0
+# How long an unresponsive minion is presumed busy. If the master was killed too, minions reconnect
+# within about ten seconds (recon_max), and learn of its new session key only from its next message.
+RECONNECT_TIMEOUT_S = 30.0
+# A thread renews the lock while a query is in progress.
+QUERY_TIMEOUT_S = 20.0
+KILL_TIMEOUT_S = 30.0
+# A minion's response is untrusted, so its size is limited.
+MAX_DESCRIPTION_LENGTH = 200
+MAX_JOBS_PER_NODE = 10
+
+# Descriptions of running jobs, by node.
+JobsByNode = Mapping[str, Sequence[str]]
+# The key in JobsByNode for orchestrations that cannot be attributed to a node.
+UNKNOWN_NODE = ""
 
 
 class JobWatch:
-    """The state jobs of minions, question after question. It alone decides that they have ended.
+    """Polls minions for their state jobs. It is the only authority on whether those have finished.
 
-    A silent minion may run a job, and be busy or not connected to the master again. ``RECONNECT_S``
-    after its last answer it counts as idle, because it is dead or was never started. ``silent`` are
-    the minions without an answer to the last question.
+    An unresponsive minion may still be running a job: it could be overloaded, or not yet
+    reconnected to the master. After ``RECONNECT_TIMEOUT_S`` without a response it counts as idle,
+    on the assumption that it is dead or was never started.
     """
 
     def __init__(self, run: RunContext) -> None:
-        self._run, self._began = run, run.clock.monotonic()
-        self._heard: dict[str, float] = {}
+        self._run = run
+        self._started_at = run.clock.monotonic()
+        self._last_response_at: dict[str, float] = {}
+        # The minions that did not respond to the last query.
         self.silent: set[str] = set()
 
     def ask(self, nodes: Collection[str]) -> dict[str, dict[str, str]]:
-        """Return the titles of the state jobs that run on these nodes now, by node and job.
+        """Return descriptions of the state jobs running on these nodes, by node and job ID.
 
-        A host whose key the master has not accepted has no job of this master. Raises
-        UnreachableError if no master can send the question.
+        A host without an accepted minion key cannot be running a job from this master. Raises
+        UnreachableError if no master can send the query.
         """
-        master = self._run.cluster.minions()
+        minions = self._run.cluster.minions()
         self.silent = set(nodes)
-        with self._run.lock.renewing(2 * ANSWER_S):
-            answers = master.ask(sorted(nodes), "saltutil.running", [], limit_s=ANSWER_S)
-        self._heard.update(dict.fromkeys(answers, self._run.clock.monotonic()))
-        self.silent = master.accepted(nodes).difference(answers)
-        running: dict[str, dict[str, str]] = {}
-        for name, jobs in sorted(answers.items()):
-            # A minion may answer with an error text instead of a list.
-            for job in jobs if isinstance(jobs, list) else ():
-                if isinstance(job, Mapping) and str(job.get("fun", "")).startswith("state."):
-                    running.setdefault(name, {})[str(job.get("jid"))] = _title_of_state(name, job)
-                    if len(running[name]) == MOST_JOBS:
-                        break
-        return running
+        with self._run.lock.renewing(2 * QUERY_TIMEOUT_S):
+            responses = minions.ask(sorted(nodes), "saltutil.running", [], limit_s=QUERY_TIMEOUT_S)
+        self._last_response_at.update(dict.fromkeys(responses, self._run.clock.monotonic()))
+        self.silent = minions.accepted(nodes).difference(responses)
+
+        jobs_by_node = {}
+        for node in sorted(responses):
+            jobs = _parse_state_jobs(node, responses[node])
+            if jobs:
+                jobs_by_node[node] = jobs
+        return jobs_by_node
 
     def undecided(self) -> list[str]:
-        """Return the silent minions that do not count as idle yet."""
-        since = self._run.clock.monotonic() - RECONNECT_S
-        return sorted(name for name in self.silent if self._heard.get(name, self._began) > since)
+        """Return the unresponsive minions that do not count as idle yet."""
+        cutoff = self._run.clock.monotonic() - RECONNECT_TIMEOUT_S
+        nodes = []
+        for node in sorted(self.silent):
+            if self._last_response_at.get(node, self._started_at) > cutoff:
+                nodes.append(node)
+        return nodes
 
     def pause(self) -> Iterator[None]:
-        """Yield until the next question is due."""
-        due = self._run.clock.monotonic() + ASK_S
-        while self._run.clock.monotonic() < due:
+        """Yield until the next query is due."""
+        next_query_at = self._run.clock.monotonic() + MINION_POLL_INTERVAL_S
+        while self._run.clock.monotonic() < next_query_at:
             yield
 
 
 def wait_for_jobs(
-    run: RunContext, timeout: float, chosen: Collection[str], gives_up: bool
+    run: RunContext, timeout: float, selected_nodes: Collection[str], skip_busy_nodes: bool
 ) -> dict[str, str]:
-    """Wait at most ``timeout`` seconds until the jobs of earlier runs on these nodes have ended.
+    """Wait up to ``timeout`` seconds for the jobs of earlier runs on the selected nodes to finish.
 
-    If a job still runs then, the function raises LockedError, or with ``gives_up`` returns the jobs
-    by node. It always raises for an orchestration whose node is unknown.
+    On timeout, raise LockedError or, with ``skip_busy_nodes``, return a description of the
+    remaining jobs by node. An orchestration whose node is unknown always causes an error.
     """
-    before, deadline = run.journal.now, run.clock.monotonic() + timeout
-    owners = {step.job: name for name, step in before.nodes.items() if step.job}
-    nodes = before.nodes.keys() & set(chosen)
+    steps = run.journal.now.nodes
+    deadline = run.clock.monotonic() + timeout
+    nodes_by_job = {step.job: node for node, step in steps.items() if step.job}
+    nodes = set(steps).intersection(selected_nodes)
+    log.debug("checking for jobs of earlier runs on the master and on %d nodes", len(nodes))
 
-    def orchestrations() -> Jobs:
-        found: dict[str, list[str]] = {}
-        for runner in running_jobs.list_runners(run.cluster.opts):
-            if running_operations.is_ours(runner, set(owners)):
-                node = next((name for job, name in owners.items() if runner.does(job)), "")
-                if not node or node in nodes:
-                    job = f", job {runner.job}" if runner.job else ""
-                    title = f"an orchestration, process {runner.pid} on this master{job}"
-                    found.setdefault(node, []).append(title)
-        return found
-
-    busy = _wait_for_none(run, orchestrations, POLL_S, deadline, gives_up)
-    nodes -= set(busy)
-    if nodes:
-        watch, silent_until = JobWatch(run), run.clock.monotonic() + RECONNECT_S
-
-        def states() -> Jobs:
-            running = {name: list(jobs.values()) for name, jobs in watch.ask(nodes).items()}
-            return running | {
-                name: [f"perhaps one on {name}, whose minion does not answer"]
-                for name in watch.undecided()
-            }
-
-        busy |= _wait_for_none(run, states, ASK_S, max(deadline, silent_until), gives_up)
+    busy = _wait_until_idle(
+        run,
+        lambda: _list_orchestrations(run, nodes_by_job, nodes),
+        ORCHESTRATION_POLL_INTERVAL_S,
+        deadline,
+        skip_busy_nodes,
+    )
+    remaining_nodes = nodes.difference(busy)
+    if remaining_nodes:
+        watch = JobWatch(run)
+        # However short the timeout is, give unresponsive minions time to reconnect.
+        deadline = max(deadline, run.clock.monotonic() + RECONNECT_TIMEOUT_S)
+        busy |= _wait_until_idle(
+            run,
+            lambda: _list_state_jobs(watch, remaining_nodes),
+            MINION_POLL_INTERVAL_S,
+            deadline,
+            skip_busy_nodes,
+        )
     return busy
 
 
 def select_etcd_nodes(kube: Kube, names: Collection[str]) -> list[str]:
-    """Return those of these nodes whose jobs may change etcd's membership.
+    """Return the nodes among ``names`` whose jobs may change etcd's membership.
 
-    A node is registered before any job starts on it, so its Node has its roles.
+    A node is registered before any job starts on it, so the labels of its Node show its roles.
     """
     if not names:
         return []
-    etcd_nodes = kube.nodes(roles.format_label_key(roles.ETCD))
-    return sorted(set(map(get_name, etcd_nodes)).intersection(names))
+    etcd_names = {get_name(node) for node in kube.nodes(roles.format_label_key(roles.ETCD))}
+    return sorted(etcd_names.intersection(names))
 
 
 def find_membership_conflict(run: RunContext, node: str) -> LockedError | None:
-    """Return an error if a job of an earlier run may add another node's etcd member.
+    """Return an error if a job of an earlier run may be adding another node to etcd.
 
-    Each change is safe only for the members that its guard has seen, so two must not overlap.
+    The quorum guard approves a change only for the members it has seen, so two changes must never
+    overlap.
     """
-    others = select_etcd_nodes(run.cluster.kube, run.busy.keys() - {node})
-    if not others:
+    other_nodes = select_etcd_nodes(run.cluster.kube, run.busy.keys() - {node})
+    if not other_nodes:
         return None
     return LockedError(
-        f"an interrupted run is still deploying {', '.join(others)}, and etcd may change only one"
-        " member at a time",
+        f"an interrupted run is still deploying {', '.join(other_nodes)}, and etcd may change only"
+        " one member at a time",
+        code="membership-change-in-progress",
         node=node,
-        problems=[run.busy[name] for name in others],
+        problems=[run.busy[name] for name in other_nodes],
         hint=(
             "wait for the job to finish and run the same command again. To stop it: kill PROCESS"
-            f" on the master, or salt {others[0]} saltutil.kill_job JOB"
+            f" on the master, or salt {other_nodes[0]} saltutil.kill_job JOB"
         ),
     )
 
 
 def kill_jobs(run: RunContext, node: str) -> None:
-    """Kill the orchestration and the state jobs that an earlier run left on this node.
+    """Kill the orchestration and the state jobs that an earlier run left on a node.
 
-    Raises LockedError if the orchestration survives. A state job that survives ends with its
-    minion, when the host is reset.
+    Raises LockedError if the orchestration survives. A state job that survives is terminated along
+    with its minion when the host is reset.
     """
     step = run.journal.now.nodes.get(node)
-    job = step.job if step else ""
-
-    def kill_orchestration() -> bool | Pending:
-        # Each process of the job is listed only once the one before it has gone.
-        runners = [item for item in running_jobs.list_runners(run.cluster.opts) if item.does(job)]
-        for runner in runners:
-            running_jobs.kill(runner)
-        return not runners or Pending([f"process {runner.pid} still runs" for runner in runners])
-
     run.lock.check()
     run.progress(node, "resume", f"stopping what an interrupted run left: {run.busy[node]}")
-    if job:
-        hint = "kill the process on the master, and run the same command again"
-        wait = Wait(f"job {job} to stop", KILL_TIMEOUT_S, node=node, hint=hint, error=LockedError)
-        poll_until(wait, kill_orchestration, run.clock)
-    for state_job in JobWatch(run).ask([node]).get(node, ()):
-        with run.lock.renewing(2 * ANSWER_S):
-            run.cluster.minions().ask([node], "saltutil.kill_job", [state_job], limit_s=ANSWER_S)
+    if step and step.job:
+        _kill_orchestration(run, node, step.job)
+    for job_id in JobWatch(run).ask([node]).get(node, ()):
+        log.debug("node %s: killing state job %s", node, sanitize(job_id, MAX_DESCRIPTION_LENGTH))
+        with run.lock.renewing(2 * QUERY_TIMEOUT_S):
+            minions = run.cluster.minions()
+            minions.ask([node], "saltutil.kill_job", [job_id], limit_s=QUERY_TIMEOUT_S)
 
 
-def _wait_for_none(
-    run: RunContext, running: Callable[[], Jobs], interval: float, deadline: float, gives_up: bool
+def _kill_orchestration(run: RunContext, node: str, job_id: str) -> None:
+    def kill_processes() -> bool | Pending:
+        # Each of a job's processes is listed only after the previous one has exited.
+        survivors = []
+        for runner in running_jobs.list_runners(run.cluster.opts):
+            if runner.does(job_id):
+                log.debug("node %s: killing process %s of job %s", node, runner.pid, job_id)
+                running_jobs.kill(runner)
+                survivors.append(f"process {runner.pid} still runs")
+        return Pending(survivors) if survivors else True
+
+    wait = Wait(
+        f"job {job_id} to stop",
+        KILL_TIMEOUT_S,
+        node=node,
+        hint="kill the process on the master, and run the same command again",
+        error=LockedError,
+        code="earlier-job-running",
+    )
+    poll_until(wait, kill_processes, run.clock)
+
+
+def _list_orchestrations(
+    run: RunContext, nodes_by_job: Mapping[str, str], nodes: Collection[str]
+) -> JobsByNode:
+    """List our orchestrations on this master that work on one of ``nodes`` or an unknown node."""
+    jobs: dict[str, list[str]] = {}
+    for runner in running_jobs.list_runners(run.cluster.opts):
+        if not running_operations.is_ours(runner, set(nodes_by_job)):
+            continue
+        matching_nodes = [node for job_id, node in nodes_by_job.items() if runner.does(job_id)]
+        node = matching_nodes[0] if matching_nodes else UNKNOWN_NODE
+        if node == UNKNOWN_NODE or node in nodes:
+            description = f"an orchestration, process {runner.pid} on this master"
+            if runner.job:
+                description += f", job {runner.job}"
+            jobs.setdefault(node, []).append(description)
+    return jobs
+
+
+def _list_state_jobs(watch: JobWatch, nodes: Collection[str]) -> JobsByNode:
+    """List the state jobs on these nodes, counting a recently unresponsive minion as busy."""
+    jobs = {node: list(node_jobs.values()) for node, node_jobs in watch.ask(nodes).items()}
+    for node in watch.undecided():
+        jobs[node] = [f"possibly a job on {node}, whose minion does not respond"]
+    return jobs
+
+
+def _wait_until_idle(
+    run: RunContext,
+    list_jobs: Callable[[], JobsByNode],
+    interval: float,
+    deadline: float,
+    skip_busy_nodes: bool,
 ) -> dict[str, str]:
-    shown: Jobs = {}
+    """Poll ``list_jobs`` until it is empty. See ``wait_for_jobs`` for what a timeout does."""
+    announced_jobs: JobsByNode = {}
 
-    def attempt() -> dict[str, str] | Pending:
-        nonlocal shown
-        jobs = running()
+    def check_jobs() -> dict[str, str] | Pending:
+        nonlocal announced_jobs
+        jobs = list_jobs()
         if not jobs:
             return {}
-        titles = [title for found in jobs.values() for title in found]
-        if jobs != shown:
-            shown = jobs
-            text = "waiting for jobs of an interrupted run: " + "; ".join(titles)
-            run.progress("", "resume", text)
+        descriptions: list[str] = []
+        for node_jobs in jobs.values():
+            descriptions += node_jobs
+        if jobs != announced_jobs:
+            announced_jobs = jobs
+            message = "waiting for jobs of an interrupted run: " + "; ".join(descriptions)
+            run.progress("", "resume", message)
         if run.clock.monotonic() < deadline:
             run.ensure_not_stopped()
-        elif gives_up and "" not in jobs:
-            return {name: "; ".join(found) for name, found in jobs.items()}
+        elif skip_busy_nodes and UNKNOWN_NODE not in jobs:
+            return {node: "; ".join(node_jobs) for node, node_jobs in jobs.items()}
         error = LockedError(
             "jobs of an interrupted run are still active, so nothing was started",
-            problems=titles,
+            code="earlier-job-running",
+            problems=descriptions,
             hint=(
-                "wait for their end and run the same command again. To end a job: salt NODE"
-                " saltutil.kill_job JOB; to give its node up: salt-run metalk8s_expand.remove_node"
-                " NODE"
+                "wait for them to finish and run the same command again. To kill a job: salt NODE"
+                " saltutil.kill_job JOB; to remove its node instead: salt-run"
+                " metalk8s_expand.remove_node NODE"
             ),
             log="/var/log/salt/master; /var/log/salt/minion on the node",
         )
         return Pending((), error)
 
-    limit = max(0.0, deadline - run.clock.monotonic())
-    return poll_until(Wait("jobs of an earlier run", limit, interval=interval), attempt, run.clock)
+    timeout = max(0.0, deadline - run.clock.monotonic())
+    wait = Wait("jobs of an earlier run", timeout, interval=interval)
+    return poll_until(wait, check_jobs, run.clock)
 
 
-def _title_of_state(node: str, job: Mapping[str, Any]) -> str:
-    """Return the job's function, its node, and who has started it as far as the minion says."""
-    starter = f", started by {job['user']}" if job.get("user") else ""
+def _parse_state_jobs(node: str, response: object) -> dict[str, str]:
+    """Return descriptions of the state jobs in a response to ``saltutil.running``, by job ID."""
+    # A minion may respond with an error message instead of a list.
+    if not isinstance(response, list):
+        return {}
+    jobs = {}
+    for job in response:
+        if isinstance(job, Mapping) and str(job.get("fun", "")).startswith("state."):
+            jobs[str(job.get("jid"))] = _describe_state_job(node, job)
+            if len(jobs) == MAX_JOBS_PER_NODE:
+                break
+    return jobs
+
+
+def _describe_state_job(node: str, job: Mapping[str, Any]) -> str:
+    """Describe a job by its ID, function and node, and by who started it if the minion knows."""
+    description = f"job {job.get('jid')} ({job.get('fun')}) on {node}"
     if job.get("schedule"):
-        starter = ", started by the minion's schedule"
+        description += ", started by the minion's schedule"
     elif job.get("tgt") == "salt-call":
-        starter = ", started on the node with salt-call"
-    return sanitize(f"job {job.get('jid')} ({job.get('fun')}) on {node}{starter}", LONGEST)
+        description += ", started on the node with salt-call"
+    elif job.get("user"):
+        description += f", started by {job['user']}"
+    return sanitize(description, MAX_DESCRIPTION_LENGTH)

@@ -15,30 +15,33 @@ SHORT_DIGEST_LENGTH = 12
 
 
 class AnyPlan(Protocol):
-    """The plan of an expansion or of a removal. ``shown_by`` is the command that shows it."""
+    """The plan of an expansion or a removal."""
 
     @property
-    def digest(self) -> str: ...
+    def digest(self) -> str:
+        """A hash of the plan's content, with which an operator can approve exactly this plan."""
 
     @property
-    def shown_by(self) -> str: ...
+    def shown_by(self) -> str:
+        """The command that prints the plan."""
 
-    def differences(self, before: Mapping[str, Any]) -> list[str]: ...
+    def differences(self, before: Mapping[str, Any], /) -> list[str]:
+        """Describe how this plan differs from an earlier one, given in its JSON form."""
 
 
 def compute_digest(content: Mapping[str, Any]) -> str:
     """Return the SHA-256 of a plan's content, independent of the order of its keys."""
-    return hashlib.sha256(
-        json.dumps(content, sort_keys=True, separators=(",", ":")).encode()
-    ).hexdigest()
+    canonical_json = json.dumps(content, sort_keys=True, separators=(",", ":"))
+    return hashlib.sha256(canonical_json.encode()).hexdigest()
 
 
 def build_rejection(
-    plan_command: str, error: type[ExpandError], node: str, problems: Sequence[str]
+    plan_command: str, error_class: type[ExpandError], node: str, problems: Sequence[str]
 ) -> ExpandError:
-    """Return the error of a plan that refuses everything, for these reasons."""
-    return error(
+    """Build the error for a plan that cannot run at all because of ``problems``."""
+    return error_class(
         "the plan is refused, so nothing was started",
+        code="plan-rejected",
         node=node,
         problems=problems,
         hint=f"fix these problems and run the same command again; see the plan: {plan_command}",
@@ -46,23 +49,29 @@ def build_rejection(
 
 
 def find_plan_change(
-    plan: AnyPlan, digest: str | None, before: Mapping[str, Any] | None, node: str | None = None
+    plan: AnyPlan,
+    digest: str | None,
+    approved_plan: Mapping[str, Any] | None,
+    node: str | None = None,
 ) -> ConflictError | None:
-    """Return the error with the differences if the plan is not the requested one.
+    """Return an error if the plan differs from the one that the operator approved by its digest.
 
-    ``before`` is the plan with that digest, as ``as_dict`` returned it, or None if it is unknown.
-    It decides: another release computes another digest of the same plan. Without a digest every
-    plan passes. ``node`` is the only node of the plan, if it has one.
+    Without a ``digest``, any plan is accepted. ``approved_plan`` is the stored plan with that
+    digest, if there is one. ``node`` is the plan's node, if it has only one.
     """
     if digest is None or plan.digest.startswith(digest):
         return None
-    unknown = ["no plan with that digest is stored, so the differences are unknown"]
-    changes = unknown if before is None else plan.differences(before)
+    if approved_plan is None:
+        changes = ["no plan with that digest is stored, so the differences are unknown"]
+    else:
+        changes = plan.differences(approved_plan)
     if not changes:
+        # Another release may compute a different digest for the same plan.
         return None
     return ConflictError(
         f"the plan has changed since the digest {digest} was created, so nothing was started; the"
         f" current digest is {plan.digest}",
+        code="plan-changed",
         node=node,
         problems=changes,
         hint=f"read the new plan: {plan.shown_by}",

@@ -87,11 +87,12 @@ class PlannedStep:
 def select_steps(steps: Sequence[Step], node: object) -> tuple[PlannedStep, ...]:
     """Return the steps that the observed node needs, in order."""
     reasons = {step.name: step.reason(node) for step in steps if step.reason}
-    is_changed = any(step.changes and reasons.get(step.name) for step in steps)
+    changes_node = any(step.changes and reasons.get(step.name) for step in steps)
+
     planned = []
     for step in steps:
         reason = reasons.get(step.name)
-        if is_changed and step.reason_if_changed:
+        if changes_node and step.reason_if_changed:
             reason = step.reason_if_changed
         if reason:
             planned.append(PlannedStep(step, reason))

@@ -1,9 +1,13 @@
-"""Ask the active run to stop."""
+"""Ask the active run to stop after its current steps.
+
+The request is an annotation on the Lease, so it can come from any host.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypedDict, cast
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
@@ -13,68 +17,95 @@ from metalk8s_expand.runs.lock import FOLLOW_HINT
 from metalk8s_expand.runs.lock_holder import HolderWatch, has_ended, is_alive
 from metalk8s_expand.runs.lock_rules import Lease
 
-STOP_ATTEMPTS = 10
+log = logging.getLogger(__name__)
+
+MAX_WRITE_ATTEMPTS = 10
+
+
+class StopResult(TypedDict):
+    """The result of the ``stop`` command."""
+
+    # The ID of the run that was asked to stop, or None if no run is active.
+    run: str | None
+    # A description of the lock's holder, or None if no run is active.
+    holder: str | None
+    # False if the run may still be finishing its current steps.
+    ended: bool
 
 
 def request_stop(
-    leases: LeaseClient, who: str, wait_s: float = 0.0, *, clock: Clock
+    leases: LeaseClient, requested_by: str, wait_s: float = 0.0, *, clock: Clock
 ) -> dict[str, Any]:
-    """Request the stop, and wait at most ``wait_s`` seconds for the end of the run.
+    """Ask the active run to stop, and wait up to ``wait_s`` seconds for it. Return a StopResult.
 
-    Return ``run``, ``holder`` and whether it has ``ended``; without a run, the first two are None.
     Raises DeadlineError if the run does not end in time.
     """
-    lease = _ask(leases, who)
-    # The request is stored in any case: the clock of a live holder may be behind. A wait needs no
-    # other clock.
-    if lease is None or not (wait_s or is_alive(lease, clock.now())):
-        return {"run": None, "holder": None, "ended": True}
-    watch = HolderWatch()
-
-    def problems() -> list[str]:
-        now = lock_rules.parse_lease(leases.get())
-        if now is None or now.holder != lease.holder or watch.is_gone(now, clock.monotonic()):
-            return []
-        return [f"it holds the lock: {now.title}"]
-
-    if wait_s:
-        wait = Wait(
-            f"the run {lease.run} to stop",
-            wait_s,
-            hint=(
-                "it stops after its current steps, and a deployment may take minutes. Follow it:"
-                f" {FOLLOW_HINT}. If it is dead, run its command again: that resumes it"
-            ),
-            log=f"/var/log/salt/master on {lease.host}",
-            error=DeadlineError,
-        )
-        wait_until(wait, problems, clock)
-    return {"run": lease.run or None, "holder": lease.title, "ended": bool(wait_s)}
+    # Store the request even if the holder looks dead, because its clock may just be behind.
+    lease = _store_request(leases, requested_by)
+    if lease is not None and wait_s:
+        _wait_for_release(leases, lease, wait_s, clock)
+        result = StopResult(run=lease.run or None, holder=lease.title, ended=True)
+    elif lease is not None and is_alive(lease, clock.now()):
+        result = StopResult(run=lease.run or None, holder=lease.title, ended=False)
+    else:
+        result = StopResult(run=None, holder=None, ended=True)
+    return dict(result)
 
 
-def render_stop(asked: Mapping[str, Any]) -> str:
-    if not asked["run"]:
+def render_stop(data: Mapping[str, Any]) -> str:
+    """Format the result of ``request_stop`` for the terminal."""
+    result = cast(StopResult, data)
+    if not result["run"]:
         return "No run is active."
-    if asked["ended"]:
-        return f"Stopped: {asked['holder']}"
-    return f"It will stop after its current steps: {asked['holder']}\nFollow it: {FOLLOW_HINT}"
+    if result["ended"]:
+        return f"Stopped: {result['holder']}"
+    return f"It will stop after its current steps: {result['holder']}\nFollow it: {FOLLOW_HINT}"
 
 
-def _ask(leases: LeaseClient, who: str) -> Lease | None:
-    """Store the request in the Lease and return the Lease; None if no process holds it."""
-    for _ in range(STOP_ATTEMPTS):
+def _store_request(leases: LeaseClient, requested_by: str) -> Lease | None:
+    """Annotate the Lease with the request and return it, or return None if nobody holds it."""
+    for _ in range(MAX_WRITE_ATTEMPTS):
         lease = lock_rules.parse_lease(leases.get())
         if lease is None or not lease.holder or has_ended(lease.process):
             return None
         if lease.stop:
             return lease
         try:
-            if leases.update(lock_rules.build_stop_request(lease, who)) is not None:
-                return lease
+            response = leases.update(lock_rules.build_stop_request(lease, requested_by))
         except ConflictError:
             # The holder renewed the Lease in the meantime.
             continue
+        if response is not None:
+            log.debug("asked run %s to stop", lease.run)
+            return lease
     raise ConflictError(
-        f"the Lease could not be changed in {STOP_ATTEMPTS} attempts",
+        f"the Lease could not be changed in {MAX_WRITE_ATTEMPTS} attempts",
+        code="lease-conflict",
         hint="run the same command again",
     )
+
+
+def _wait_for_release(leases: LeaseClient, lease: Lease, timeout_s: float, clock: Clock) -> None:
+    """Wait until the holder of ``lease`` releases it or dies, without relying on its clock."""
+    watch = HolderWatch()
+
+    def find_problems() -> list[str]:
+        current = lock_rules.parse_lease(leases.get())
+        if current is None or current.holder != lease.holder:
+            return []
+        if watch.is_gone(current, clock.monotonic()):
+            return []
+        return [f"it holds the lock: {current.title}"]
+
+    wait = Wait(
+        f"the run {lease.run} to stop",
+        timeout_s,
+        hint=(
+            "it stops after its current steps, and a deployment may take minutes. Follow it:"
+            f" {FOLLOW_HINT}. If it is dead, run its command again: that resumes it"
+        ),
+        log=f"/var/log/salt/master on {lease.host}",
+        error=DeadlineError,
+        code="stop-timeout",
+    )
+    wait_until(wait, find_problems, clock)

@@ -1,4 +1,4 @@
-"""The journal in the API: only the newest run writes it, before each step; replies may be lost."""
+"""Only the newest run writes the journal, before each step, even if responses are lost."""
 
 from __future__ import annotations
 
@@ -26,51 +26,51 @@ def read(kube: FakeKube) -> Any:
 
 
 def test_started_step_is_stored_at_once(kube: FakeKube) -> None:
-    one = writer(kube)
-    one.node_created("w-1")
-    one.step_started("w-1", "deploy")
-    one.job_started("w-1", "42")
-    found = read(kube)
-    assert (found.jobs, found.created, found.ended) == ({"42"}, ("w-1",), None)
-    one.node_finished("w-1")
-    one.close("ended")
+    run = writer(kube)
+    run.node_created("w-1")
+    run.step_started("w-1", "deploy")
+    run.job_started("w-1", "42")
+    record = read(kube)
+    assert (record.jobs, record.created, record.ended) == ({"42"}, ("w-1",), None)
+    run.node_finished("w-1")
+    run.close("ended")
     assert (read(kube).nodes, read(kube).outcome) == ({}, "ended")
 
 
 def test_next_run_reads_steps_of_dead_run(kube: FakeKube) -> None:
-    one = writer(kube)
-    one.step_started("w-1", "deploy")
-    one.job_started("w-1", "42")
-    two = writer(kube, 8, "r2")
-    two.keep()
+    run = writer(kube)
+    run.step_started("w-1", "deploy")
+    run.job_started("w-1", "42")
+    next_run = writer(kube, 8, "r2")
+    next_run.keep()
     assert read(kube).run == "r2"
-    assert two.now.jobs == {"42"}
-    two.reset()
+    assert next_run.now.jobs == {"42"}
+    next_run.reset()
     assert read(kube).nodes == {}
 
 
 def test_write_waits_for_restarting_api_server(kube: FakeKube) -> None:
-    one = writer(kube)
+    run = writer(kube)
     kube.down_until = kube.clock.time + 10
-    one.step_started("w-1", "deploy")
+    run.step_started("w-1", "deploy")
     assert set(read(kube).nodes) == {"w-1"}
 
 
 def test_step_is_refused_without_journal_write(kube: FakeKube) -> None:
-    one = writer(kube)
+    run = writer(kube)
     kube.down_until = kube.clock.time + 1000
     with pytest.raises(UnreachableError):
-        one.step_started("w-1", "deploy")
+        run.step_started("w-1", "deploy")
     assert kube.clock.time < 1000 + 60
 
 
 def test_end_of_step_is_stored_with_next_start(kube: FakeKube) -> None:
-    one = writer(kube)
-    one.step_started("w-1", "deploy")
+    run = writer(kube)
+    run.step_started("w-1", "deploy")
     kube.down_until = kube.clock.time + 30
-    one.node_finished("w-1")
+    run.node_finished("w-1")
     assert set(read_later(kube).nodes) == {"w-1"}
-    one.step_started("w-2", "deploy")
+    run.step_started("w-2", "deploy")
     assert set(read(kube).nodes) == {"w-2"}
 
 
@@ -79,11 +79,11 @@ def read_later(kube: FakeKube) -> Any:
     return read(kube)
 
 
-def test_write_succeeds_after_lost_reply(kube: FakeKube) -> None:
-    one = writer(kube)
+def test_write_succeeds_after_lost_response(kube: FakeKube) -> None:
+    run = writer(kube)
     kube.after = down(1)
-    one.step_started("w-1", "register")
-    one.step_started("w-1", "deploy")
+    run.step_started("w-1", "register")
+    run.step_started("w-1", "deploy")
     assert read(kube).nodes["w-1"].step == "deploy"
 
 
@@ -98,58 +98,58 @@ def test_older_run_that_resumes_writes_nothing(kube: FakeKube) -> None:
 
 
 def test_deleted_journal_is_created_again(kube: FakeKube) -> None:
-    one = writer(kube)
-    one.keep()
+    run = writer(kube)
+    run.keep()
     del kube.objects[STORED][journal_record.NAME]
-    one.step_started("w-1", "deploy")
+    run.step_started("w-1", "deploy")
     assert set(read(kube).nodes) == {"w-1"}
 
 
 def test_damaged_journal_is_replaced(kube: FakeKube) -> None:
     metadata = {"name": journal_record.NAME, "resourceVersion": "0"}
     kube.put(STORED, {"metadata": metadata, "data": {"run": "not ours"}})
-    one = writer(kube)
-    one.keep()
+    run = writer(kube)
+    run.keep()
     assert read(kube).run == "r1"
 
 
-def test_fleet_writes_at_once_only_what_next_run_cannot_observe(kube: FakeKube) -> None:
-    one = writer(kube)
-    one.keep()
-    with one.gathered():
+def test_batching_still_writes_jobs_and_new_nodes_at_once(kube: FakeKube) -> None:
+    run = writer(kube)
+    run.keep()
+    with run.gathered():
         for number in range(10):
             node = f"w-{number}"
-            one.step_started(node, "register")
-            one.node_created(node)
-            one.step_started(node, "deploy")
-            one.job_started(node, f"4{number}")
+            run.step_started(node, "register")
+            run.node_created(node)
+            run.step_started(node, "deploy")
+            run.job_started(node, f"4{number}")
             assert (node in read(kube).created, read(kube).nodes[node].job) == (True, f"4{number}")
-            one.node_claimed(node)
-            one.deployment_settled(node)
+            run.node_claimed(node)
+            run.deployment_settled(node)
             for step in ("verify", "uncordon"):
-                one.step_started(node, step)
-            one.node_finished(node)
-            one.catch_up()
+                run.step_started(node, step)
+            run.node_finished(node)
+            run.catch_up()
         assert len(kube.writes) == 1 + 2 * 10
         assert read(kube).finished == 9
-        kube.clock.sleep(journal.FOLLOWED_S)
-        one.catch_up()
+        kube.clock.sleep(journal.UPDATE_INTERVAL_S)
+        run.catch_up()
         assert (read(kube).finished, read(kube).created, read(kube).unfinished) == (10, (), {})
-        one.catch_up()
-        one.step_started("w-1", "verify")
+        run.catch_up()
+        run.step_started("w-1", "verify")
     assert len(kube.writes) == 1 + 2 * 10 + 2
     assert set(read(kube).nodes) == {"w-1"}
 
 
-def test_journal_that_is_behind_waits_for_no_api_server(kube: FakeKube) -> None:
-    one = writer(kube)
-    one.keep()
-    with one.gathered():
-        one.step_started("w-1", "verify")
-        kube.clock.sleep(journal.FOLLOWED_S)
+def test_batched_write_does_not_wait_for_api_server(kube: FakeKube) -> None:
+    run = writer(kube)
+    run.keep()
+    with run.gathered():
+        run.step_started("w-1", "verify")
+        kube.clock.sleep(journal.UPDATE_INTERVAL_S)
         kube.down_until = kube.clock.time + 5
-        one.catch_up()
+        run.catch_up()
         assert kube.clock.time < kube.down_until
         kube.clock.sleep(5)
-        one.catch_up()
+        run.catch_up()
         assert set(read(kube).nodes) == {"w-1"}

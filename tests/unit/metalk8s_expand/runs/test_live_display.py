@@ -1,8 +1,9 @@
-"""A run on a terminal is a picture that is rewritten, and lines elsewhere."""
+"""Progress is redrawn in place on a terminal, and printed line by line elsewhere."""
 
 from __future__ import annotations
 
 import io
+import os
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -12,8 +13,9 @@ import pytest
 
 from metalk8s_expand.clients.clock import TickingClock
 from metalk8s_expand.console.terminal import TerminalBlock
-from metalk8s_expand.runs import events, progress
+from metalk8s_expand.runs import events, live_display, progress
 from metalk8s_expand.runs.journal_record import JournalRecord
+from metalk8s_expand.runs.log_lines import LogLine, NodeUpdate
 from metalk8s_expand.runs.progress import Progress
 from tests.fakes.clock import FakeClock
 
@@ -40,7 +42,7 @@ class Run:
     def __init__(self, cli: str = "salt-run") -> None:
         self.clock = FakeClock()
         self.record = JournalRecord("r", "expand", "boot", 1, self.clock.now())
-        self.lines: list[str] = []
+        self.lines: list[LogLine] = []
         self.progress = Progress({"__cli": cli}, self.clock)
         self.progress.listener = self.lines.append
 
@@ -48,7 +50,7 @@ class Run:
         self.progress.show(lambda: self.record)
 
     def starts(self, node: str, step: str) -> None:
-        self.progress(node, step, "started")
+        self.progress(node, step, "started", is_step_boundary=True)
         self.progress.step(node, step, events.STARTED)
         self.record = self.record.step_started(node, step, self.clock.now())
 
@@ -57,13 +59,13 @@ class Run:
         self.progress.tick()
 
 
-def picture(stderr: Terminal) -> list[str]:
-    """Return the lines of the last picture."""
+def read_last_frame(stderr: Terminal) -> list[str]:
+    """Return the lines of the last frame."""
     rows = stderr.getvalue().rpartition("\r")[2].split("\x1b[2K")[1:]
     return [row.removesuffix("\x1b[J").strip() for row in rows]
 
 
-def test_nodes_in_work_and_finished_nodes(stderr: Terminal) -> None:
+def test_active_nodes_and_finished_nodes(stderr: Terminal) -> None:
     run = Run()
     run.show()
     run.progress.expect(2)
@@ -71,20 +73,25 @@ def test_nodes_in_work_and_finished_nodes(stderr: Terminal) -> None:
     run.starts("w-2", "deploy")
     run.progress("w-1", "deploy", "job 42")
     run.after(10)
-    assert picture(stderr) == [
+    assert read_last_frame(stderr) == [
         "w-1  deploy 10 s: job 42",
-        "w-2  deploy 10 s: waits for the orchestration",
-        "0 of 2 nodes finished, 2 in work, 10 s",
+        "w-2  deploy 10 s: waiting for the orchestration",
+        "0 of 2 nodes finished, 2 in progress, 10 s",
     ]
     run.record = run.record.node_finished("w-1", "")
     run.record = run.record.node_finished("w-2", "it broke")
     run.after(5)
-    assert picture(stderr) == [
+    assert read_last_frame(stderr) == [
         "w-1  done in 15 s",
         "w-2  FAILED: it broke",
         "2 of 2 nodes finished, 1 FAILED, 15 s",
     ]
-    assert any("w-1" in line and "deploy: job 42" in line for line in run.lines)
+    assert [line.update for line in run.lines] == [
+        NodeUpdate("w-1"),
+        NodeUpdate("w-2"),
+        NodeUpdate("w-1", "job 42"),
+    ]
+    assert run.lines[-1].text == "[   0.0 s] w-1              deploy: job 42"
 
 
 def test_host_checks_are_shown_before_journal_has_nodes(stderr: Terminal) -> None:
@@ -93,10 +100,10 @@ def test_host_checks_are_shown_before_journal_has_nodes(stderr: Terminal) -> Non
     run.progress.step("w-1", "check_ssh", events.STARTED)
     run.progress("w-1", "preflight", "asking 192.0.2.1")
     run.after(1)
-    assert picture(stderr)[0] == "w-1  check_ssh 1 s: asking 192.0.2.1"
+    assert read_last_frame(stderr)[0] == "w-1  check_ssh 1 s: asking 192.0.2.1"
     run.progress.step("w-1", "check_ssh", events.DONE)
     run.after(1)
-    assert picture(stderr) == ["0 nodes finished, 2 s"]
+    assert read_last_frame(stderr) == ["0 nodes finished, 2 s"]
 
 
 def test_line_of_cluster_stays(stderr: Terminal) -> None:
@@ -109,7 +116,7 @@ def test_line_of_cluster_stays(stderr: Terminal) -> None:
 
 
 @pytest.mark.parametrize("end", ["close", "error"])
-def test_last_picture_stays(stderr: Terminal, end: str) -> None:
+def test_last_frame_stays(stderr: Terminal, end: str) -> None:
     run = Run()
     run.show()
     run.starts("w-1", "verify")
@@ -117,7 +124,7 @@ def test_last_picture_stays(stderr: Terminal, end: str) -> None:
     run.record = run.record.node_finished("w-1", "x" if end == "error" else "")
     run.progress.close()
     size = len(stderr.getvalue())
-    assert picture(stderr)[-1].startswith("1 nodes finished")
+    assert read_last_frame(stderr)[-1].startswith("1 nodes finished")
     run.after(5)
     assert len(stderr.getvalue()) == size
     run.progress("w-1", "verify", "a line again")
@@ -128,11 +135,11 @@ def test_followed_run_is_shown_from_its_lines(stderr: Terminal) -> None:
     run = Run()
     run.show()
     run.record = run.record.step_started("w-1", "deploy", run.clock.now())
-    run.progress.follow_line("[   0.9 s] w-1              deploy: job 42")
-    run.progress.follow_line("[   1.0 s] cluster          resume: waiting")
-    run.progress.follow_line("the run has ended")
+    run.progress.follow_line(LogLine("in any format", NodeUpdate("w-1", "job 42")))
+    run.progress.follow_line(LogLine("[   1.0 s] cluster          resume: waiting"))
+    run.progress.follow_line(LogLine("the run has ended"))
     run.after(1)
-    assert picture(stderr)[0] == "w-1  deploy 1 s: job 42"
+    assert read_last_frame(stderr)[0] == "w-1  deploy 1 s: job 42"
     assert "resume: waiting\n" in stderr.getvalue()
     assert "the run has ended\n" in stderr.getvalue()
 
@@ -157,10 +164,10 @@ def test_dumb_terminal_and_job_have_lines(
 
 def test_narrow_terminal_has_lines(stderr: Terminal) -> None:
     class Narrow(TerminalBlock):
-        size: Any = progress.os.terminal_size((30, 24))
+        size: Any = os.terminal_size((30, 24))
 
-    with mock.patch.object(progress, "TerminalBlock", Narrow):
-        assert progress.open_display() is None
+    with mock.patch.object(live_display, "TerminalBlock", Narrow):
+        assert live_display.open_display(stderr) is None
 
 
 def test_clock_calls_display_while_it_sleeps() -> None:

@@ -1,4 +1,4 @@
-"""The lines of a running run fit every terminal, and name what is in work and what failed."""
+"""The live view fits any terminal, and names the nodes that are in progress or have failed."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_view_of_run() -> None:
     view = LiveView(
         [
             ActiveNode("cp-1", "deploy", 75.2, "state 3 of 7 done in 4.8 s: Sync modules to cp-1"),
-            ActiveNode("w-10", "verify", 3, "waits for the node to be as declared"),
+            ActiveNode("w-10", "verify", 3, "waiting for the node"),
         ],
         [FinishedNode("w-1", 59.6), FinishedNode("w-2", 0, "it broke")],
         finished=2,
@@ -57,19 +57,19 @@ def test_view_of_run() -> None:
         "w-1   done in 1 min 00 s",
         "w-2   FAILED: it broke",
         "cp-1  deploy 1 min 15 s: state 3 of 7 done in 4.8 s: Sync modules to cp-1",
-        "w-10  verify 3 s: waits for the node to be as declared",
-        "2 of 6 nodes finished, 1 FAILED, 2 in work, 2 waiting, 1 min 20 s",
+        "w-10  verify 3 s: waiting for the node",
+        "2 of 6 nodes finished, 1 FAILED, 2 in progress, 2 waiting, 1 min 20 s",
     ]
 
 
-def test_nodes_without_room_are_counted() -> None:
+def test_nodes_that_do_not_fit_are_counted() -> None:
     active = [ActiveNode(f"w-{n}", "deploy", 1) for n in range(20)]
     lines = render_live_view(LiveView(active), 80, 8, color=False)
     assert len(lines) == 7
-    assert lines[-2] == "15 more nodes are in work"
+    assert lines[-2] == "15 more nodes are in progress"
 
 
-def test_failed_nodes_have_room_before_others() -> None:
+def test_failed_nodes_are_shown_in_preference_to_others() -> None:
     ended = [FinishedNode("bad", 1, "x"), *(FinishedNode(f"w-{n}", 1) for n in range(50))]
     lines = render_live_view(LiveView([], ended, 51, 1), 80, 10, color=False)
     assert lines[0] == "45 more nodes are finished"

@@ -365,7 +365,7 @@ def test_constant_writes_of_other_client_lose_lock(leases: FakeLeases, clock: Fa
     clock.sleep(53)
     held.check()
     clock.sleep(1)
-    with pytest.raises(LockedError, match="another client changes the Lease all the time"):
+    with pytest.raises(LockedError, match="another client keeps changing the Lease"):
         held.check()
 
 
@@ -375,12 +375,12 @@ def test_constant_writes_of_other_client_lose_lock(leases: FakeLeases, clock: Fa
 def test_long_call_renews_lease_for_bounded_time(leases: FakeLeases, clock: FakeClock) -> None:
     # The renewal thread pauses in real time, for a fraction of the duration.
     held = acquire(leases, who("a"), clock=clock, duration=1)
-    with held.renewing(at_most=10):
+    with held.renewing(timeout_s=10):
         outlast_lease(leases, clock)
         held.check()
     held.check()
     threads = set(threading.enumerate())
-    with held.renewing(at_most=0.5):
+    with held.renewing(timeout_s=0.5):
         clock.sleep(0.6)
         eventually("the renewal thread has ended", lambda: set(threading.enumerate()) <= threads)
         clock.sleep(1)
@@ -391,7 +391,7 @@ def test_long_call_renews_lease_for_bounded_time(leases: FakeLeases, clock: Fake
 def test_renewal_thread_ends_with_the_call() -> None:
     before = threading.active_count()
     held = acquire(FakeLeases(), who("a"), clock=Clock())
-    with pytest.raises(ZeroDivisionError), held.renewing(at_most=100):
+    with pytest.raises(ZeroDivisionError), held.renewing(timeout_s=100):
         assert threading.active_count() == before + 1
         raise ZeroDivisionError
     assert threading.active_count() == before

@@ -26,12 +26,12 @@ class Recorded:
     """A fake API that records its requests."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[Any, ...]] = []
+        self.requests: list[tuple[Any, ...]] = []
 
     def request(
         self, method: str, path: str, body: Mapping[str, Any] | None = None
     ) -> dict[str, Any] | None:
-        self.asked.append((method, path, body))
+        self.requests.append((method, path, body))
         return None if body is None else dict(body)
 
 
@@ -42,7 +42,7 @@ def test_leases_sends_get_post_and_put() -> None:
     assert leases.create({"a": 1}) == {"a": 1}
     assert leases.update({"a": 2}) == {"a": 2}
     one = f"{LEASES}/metalk8s-expand"
-    assert api.asked == [("GET", one, None), ("POST", LEASES, {"a": 1}), ("PUT", one, {"a": 2})]
+    assert api.requests == [("GET", one, None), ("POST", LEASES, {"a": 1}), ("PUT", one, {"a": 2})]
 
 
 def test_claims_have_different_identities(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -73,9 +73,9 @@ class TestProcessEnd:
         child = os.fork()
         if not child:
             os._exit(0)
-        found = describe_this_process("r", "d").process.split("/")
-        mine = "/".join([*found[:2], str(child), "1"])
-        assert has_ended(mine), "a zombie does nothing any more"
+        parts = describe_this_process("r", "d").process.split("/")
+        mine = "/".join([*parts[:2], str(child), "1"])
+        assert has_ended(mine), "a zombie has exited"
         os.waitpid(child, 0)
         assert has_ended(mine)
 
@@ -83,7 +83,7 @@ class TestProcessEnd:
         assert has_ended(describe_this_process("r", "d").process + "0")
 
     @pytest.mark.parametrize("place", [("another boot", None), (None, "1")])
-    def test_process_in_other_place_has_not_ended(
+    def test_process_on_other_host_or_in_other_namespace_has_not_ended(
         self, place: tuple[str | None, str | None]
     ) -> None:
         here = describe_this_process("r", "d").process.split("/")
@@ -98,10 +98,10 @@ class TestProcessEnd:
 def test_runs_that_start_in_one_second_have_increasing_ids() -> None:
     now, ids = 1.7e9, []
     stored: Lease | None = None
-    for moment in (now, now, now + 0.9, now + 60, now - 5):
-        ids.append(choose_run_id(stored, moment))
+    for start_time in (now, now, now + 0.9, now + 60, now - 5):
+        ids.append(choose_run_id(stored, start_time))
         claim = LeaseHolder(f"b{len(ids)}", "b", "root", ids[-1], "expand")
-        stored = Lease.from_stored(build_acquired(stored, claim, "t", moment, 60))
+        stored = Lease.from_stored(build_acquired(stored, claim, "t", start_time, 60))
     assert ids == sorted(set(ids))
     assert choose_run_id(stored, now + 1e6) == format_run_id(now + 1e6)
     assert choose_run_id(stored, now - 1e6) == format_run_id(now - 1e6), "a clock was wrong"

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.runs import lock_rules
-from metalk8s_expand.runs.lock_rules import EPOCHS_BEGIN, Lease, LeaseHolder, RenewalWatch
+from metalk8s_expand.runs.lock_rules import EPOCH_ORIGIN, Lease, LeaseHolder, RenewalWatch
 
 CLAIM = LeaseHolder("bootstrap_42_ab", "bootstrap", "root", "20261122194700", "expand nodes=cp-1")
 STAMP = "2026-11-22T19:47:00.000000Z"
-NOW = EPOCHS_BEGIN + 1000.7
+NOW = EPOCH_ORIGIN + 1000.7
 
 
 def stored(**spec: Any) -> dict[str, Any]:
@@ -48,7 +48,7 @@ def test_empty_lease_has_no_holder(item: dict[str, Any]) -> None:
         60.0,
         "the holder's host",
     )
-    assert RenewalWatch().saw(found, 1.0).may_take(found, "me", 1.0)
+    assert RenewalWatch().observe(found, 1.0).can_take(found, "me", 1.0)
 
 
 def test_new_lease_has_higher_epoch_than_deleted_lease() -> None:
@@ -124,11 +124,11 @@ def test_holder_title_names_run_user_and_host() -> None:
 
 
 def test_lease_expires_after_duration_without_renewal() -> None:
-    watch = RenewalWatch().saw(lease(), 100.0)
-    assert not watch.may_take(lease(), "me", 100.0)
-    assert watch.saw(lease(), 129.0) == watch, "the same again begins no new time"
-    assert not watch.may_take(lease(), "me", 130.0)
-    assert watch.may_take(lease(), "me", 130.1)
+    watch = RenewalWatch().observe(lease(), 100.0)
+    assert not watch.can_take(lease(), "me", 100.0)
+    assert watch.observe(lease(), 129.0) == watch, "an unchanged Lease does not restart the timer"
+    assert not watch.can_take(lease(), "me", 130.0)
+    assert watch.can_take(lease(), "me", 130.1)
 
 
 @pytest.mark.parametrize(
@@ -137,22 +137,28 @@ def test_lease_expires_after_duration_without_renewal() -> None:
     ids=lambda change: next(iter(change)),
 )
 def test_renewal_restarts_lease_duration(change: dict[str, Any]) -> None:
-    watch = RenewalWatch().saw(lease(), 100.0).saw(lease(**change), 129.0)
-    assert not watch.may_take(lease(**change), "me", 158.0)
-    assert watch.may_take(lease(**change), "me", 159.1)
+    watch = RenewalWatch().observe(lease(), 100.0).observe(lease(**change), 129.0)
+    assert not watch.can_take(lease(**change), "me", 158.0)
+    assert watch.can_take(lease(**change), "me", 159.1)
 
 
 def test_new_lease_of_same_name_restarts_lease_duration() -> None:
     again = stored()
     again["metadata"]["uid"] = "u2"
-    assert RenewalWatch().saw(lease(), 100.0).saw(Lease.from_stored(again), 129.0).since == 129.0
+    assert (
+        RenewalWatch().observe(lease(), 100.0).observe(Lease.from_stored(again), 129.0).since
+        == 129.0
+    )
 
 
 def test_write_without_new_time_restarts_lease_duration() -> None:
     """The holder's clock may have jumped back to the time of an earlier renewal."""
     again = stored()
     again["metadata"]["resourceVersion"] = "6"
-    assert RenewalWatch().saw(lease(), 100.0).saw(Lease.from_stored(again), 129.0).since == 129.0
+    assert (
+        RenewalWatch().observe(lease(), 100.0).observe(Lease.from_stored(again), 129.0).since
+        == 129.0
+    )
 
 
 @pytest.mark.parametrize(
@@ -160,14 +166,14 @@ def test_write_without_new_time_restarts_lease_duration() -> None:
 )
 def test_times_in_lease_do_not_matter(renewed: str) -> None:
     found = lease(renewTime=renewed)
-    watch = RenewalWatch().saw(found, 5.0)
-    assert not watch.may_take(found, "me", 35.0)
-    assert watch.may_take(found, "me", 35.1)
+    watch = RenewalWatch().observe(found, 5.0)
+    assert not watch.can_take(found, "me", 35.0)
+    assert watch.can_take(found, "me", 35.1)
 
 
 def test_duration_of_holder_applies() -> None:
     found = lease(leaseDurationSeconds=2)
-    assert RenewalWatch().saw(found, 0.0).may_take(found, "me", 2.1)
+    assert RenewalWatch().observe(found, 0.0).can_take(found, "me", 2.1)
 
 
 @pytest.mark.parametrize(

@@ -29,65 +29,65 @@ BUSY = {"w-1": [{"jid": "44", "fun": "state.sls"}, {"jid": "45", "fun": "saltuti
 
 
 class Site(FakeMinions):
-    """A master and its minions, which give these answers one after another, and then are idle."""
+    """A master and its minions, which return ``responses`` in order and are idle afterwards."""
 
     def __init__(self, clock: FakeClock) -> None:
         super().__init__()
         self.clock = clock
         self.runners: Iterator[list[Runner]] = iter(())
-        self.said: Iterator[dict[str, Any]] = iter(())
+        self.responses: Iterator[dict[str, Any]] = iter(())
         self.stop: Callable[[], None] = lambda: None
-        self.told: list[str] = []
+        self.messages: list[str] = []
         self.lock = acquire(FakeLeases(), who("a"), clock=clock)
 
     def ask(self, minions: Any, function: str, arguments: Any, limit_s: float = 0.0) -> Any:
         assert function == "saltutil.running"
-        found = next(self.said, {name: [] for name in minions})
-        return {name: found[name] for name in minions if name in found}
+        responses = next(self.responses, {name: [] for name in minions})
+        return {name: responses[name] for name in minions if name in responses}
 
     def wait(
         self,
         before: JournalRecord,
         timeout: float = 60.0,
-        chosen: Collection[str] = ("w-1",),
-        gives_up: bool = False,
+        selected: Collection[str] = ("w-1",),
+        skip_busy_nodes: bool = False,
     ) -> dict[str, str]:
         run: Any = SimpleNamespace(
             cluster=SimpleNamespace(opts={}, minions=lambda: self),
             clock=self.clock,
             lock=self.lock,
             journal=SimpleNamespace(now=before),
-            progress=lambda node, step, text: self.told.append(text),
+            progress=lambda node, step, text: self.messages.append(text),
             ensure_not_stopped=self.stop,
         )
-        return orphaned_jobs.wait_for_jobs(run, timeout, chosen, gives_up)
+        return orphaned_jobs.wait_for_jobs(run, timeout, selected, skip_busy_nodes)
 
 
 @pytest.fixture
 def site(clock: FakeClock) -> Iterator[Site]:
-    made = Site(clock)
+    fake_site = Site(clock)
     with mock.patch.object(
-        orphaned_jobs.running_jobs, "list_runners", lambda opts: next(made.runners, [])
+        orphaned_jobs.running_jobs, "list_runners", lambda opts: next(fake_site.runners, [])
     ):
-        yield made
+        yield fake_site
 
 
 def test_wait_without_jobs_returns_at_once(site: Site) -> None:
     started = site.clock.time
     assert site.wait(BEFORE) == {}
-    assert (site.clock.time, site.told) == (started, [])
+    assert (site.clock.time, site.messages) == (started, [])
 
 
-def test_lock_is_renewed_while_a_silent_minion_is_asked(site: Site) -> None:
-    """Salt waits for its answer in one call, in which the run itself renews nothing."""
+def test_lock_is_renewed_while_querying_an_unresponsive_minion(site: Site) -> None:
+    """Salt blocks while it waits for the response, so the main loop cannot renew the lock."""
     leases = FakeLeases()
     site.lock = acquire(leases, who("a"), clock=site.clock, duration=1)
 
-    def answers() -> Iterator[dict[str, Any]]:
+    def respond() -> Iterator[dict[str, Any]]:
         outlast_lease(leases, site.clock)
         yield {"w-1": []}
 
-    site.said = answers()
+    site.responses = respond()
     assert site.wait(DEPLOYING) == {}
     site.lock.check()
 
@@ -96,14 +96,14 @@ def test_lock_is_renewed_while_a_silent_minion_is_asked(site: Site) -> None:
 def test_orchestration_of_dead_run_is_reported_once(site: Site, runner: Runner) -> None:
     site.runners = iter([[runner]] * 5)
     assert site.wait(DEPLOYING) == {}
-    [told] = site.told
-    assert str(runner.pid) in told
+    [message] = site.messages
+    assert str(runner.pid) in message
 
 
 def test_orchestration_of_operator_is_ignored(site: Site) -> None:
     site.runners = iter([[BY_HAND]] * 5)
     site.wait(BEFORE)
-    assert site.told == []
+    assert site.messages == []
 
 
 @pytest.mark.parametrize(
@@ -119,68 +119,69 @@ def test_state_job_of_minion_is_reported_with_who_started_it(
     site: Site, more: dict[str, Any], starter: str
 ) -> None:
     busy = {"w-1": [{"jid": "44", "fun": "state.sls", **more}, BUSY["w-1"][1]]}
-    site.said = iter([busy, busy])
+    site.responses = iter([busy, busy])
     site.wait(BEFORE.step_started("w-1", "deploy", 1.0))
-    [told] = site.told
-    assert "job 44 (state.sls) on w-1" in told
-    assert starter in told
-    assert "45" not in told
+    [message] = site.messages
+    assert "job 44 (state.sls) on w-1" in message
+    assert starter in message
+    assert "45" not in message
 
 
 @pytest.mark.parametrize("odd", ["an exception", 7, None, {"a": 1}, ["text", 7, None, {"fun": 1}]])
-def test_minion_without_valid_answer_is_idle(site: Site, odd: Any) -> None:
-    site.said = iter([{"w-1": odd}])
+def test_minion_with_invalid_response_is_idle(site: Site, odd: Any) -> None:
+    site.responses = iter([{"w-1": odd}])
     site.wait(BEFORE.step_started("w-1", "deploy", 1.0))
-    assert site.told == []
+    assert site.messages == []
 
 
 def test_minion_that_connects_again_is_not_idle(site: Site) -> None:
     """The master was killed too: the minion still applies states when it is not connected yet."""
-    site.said = iter([{}, {}, BUSY, BUSY])
+    site.responses = iter([{}, {}, BUSY, BUSY])
     site.wait(BEFORE.step_started("w-1", "prepare", 1.0))
-    assert len(site.told) == 2
-    assert "w-1, whose minion does not answer" in site.told[0]
-    assert "job 44 (state.sls) on w-1" in site.told[1]
+    assert len(site.messages) == 2
+    assert "w-1, whose minion does not respond" in site.messages[0]
+    assert "job 44 (state.sls) on w-1" in site.messages[1]
 
 
-def test_minion_that_stays_silent_is_idle(site: Site) -> None:
-    site.said = iter([{}] * 500)
+def test_minion_that_never_responds_is_idle(site: Site) -> None:
+    site.responses = iter([{}] * 500)
     started = site.clock.time
     site.wait(BEFORE.step_started("w-1", "prepare", 1.0), 600.0)
-    assert site.clock.time - started == pytest.approx(orphaned_jobs.RECONNECT_S, abs=5.0)
+    assert site.clock.time - started == pytest.approx(orphaned_jobs.RECONNECT_TIMEOUT_S, abs=5.0)
 
 
 def test_host_without_accepted_key_is_idle(site: Site) -> None:
-    site.said = iter([{}] * 500)
+    site.responses = iter([{}] * 500)
     site.without_key = {"w-1"}
     site.wait(BEFORE.step_started("w-1", "prepare", 1.0))
-    assert site.told == []
+    assert site.messages == []
 
 
 def test_wait_is_bounded(site: Site) -> None:
     site.runners = iter([[BY_TITLE]] * 500)
-    with pytest.raises(LockedError, match="still active"):
+    with pytest.raises(LockedError, match="still active") as error:
         site.wait(BEFORE, 60.0)
+    assert error.value.code == "earlier-job-running"
     assert site.clock.time < 1000 + 70
 
 
-def test_job_that_never_ends_is_named_to_a_run_that_goes_on_without_its_node(site: Site) -> None:
+def test_node_whose_job_never_finishes_can_be_skipped(site: Site) -> None:
     site.runners = iter([[BY_FILE]] * 5)
-    site.said = iter([BUSY] * 500)
+    site.responses = iter([BUSY] * 500)
     record = DEPLOYING.step_started("w-2", "deploy", 1.0)
-    busy = site.wait(record, 60.0, ["w-1", "w-2", "w-3"], gives_up=True)
+    busy = site.wait(record, 60.0, ["w-1", "w-2", "w-3"], skip_busy_nodes=True)
     assert busy == {"w-1": "job 44 (state.sls) on w-1"}
     assert site.clock.time < 1000 + 70
     with pytest.raises(LockedError, match="remove_node"):
-        site.said = iter([BUSY] * 500)
+        site.responses = iter([BUSY] * 500)
         site.wait(record, 60.0, ["w-1"])
 
 
 def test_jobs_on_other_nodes_delay_no_run(site: Site) -> None:
     site.runners = iter([[BY_FILE]] * 500)
-    site.said = iter([BUSY] * 500)
+    site.responses = iter([BUSY] * 500)
     assert site.wait(DEPLOYING, 60.0, ["w-2"]) == {}
-    assert (site.clock.time, site.told) == (1000.0, [])
+    assert (site.clock.time, site.messages) == (1000.0, [])
 
 
 def test_wait_ends_on_stop_request(site: Site) -> None:

@@ -12,11 +12,11 @@ from tests.fakes.runner import node
 def test_state_is_read_from_the_api_and_etcd() -> None:
     state = read_cluster_state(FakeCluster({}, FakeKube(node("w-1"))))
     assert state is not None
-    assert [item["name"] for item in state["nodes"]] == ["w-1"]
-    assert [item["name"] for item in state["etcd"]] == ["boot"]
+    assert [entry["name"] for entry in state["nodes"]] == ["w-1"]
+    assert [entry["name"] for entry in state["etcd"]] == ["boot"]
 
 
-def test_state_without_etcd_or_api_fails_no_run() -> None:
+def test_state_without_etcd_or_api_does_not_fail_the_run() -> None:
     state = read_cluster_state(FakeCluster({}, FakeKube(node("w-1")), etcd=dead_etcd()))
     assert state is not None
     assert state["etcd"] is None

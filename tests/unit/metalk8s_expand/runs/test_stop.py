@@ -10,6 +10,7 @@ from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.errors import DeadlineError
 from metalk8s_expand.runs.journal_reader import describe_current_run, follow_run, render_current_run
 from metalk8s_expand.runs.lock import acquire
+from metalk8s_expand.runs.log_lines import LogLine
 from metalk8s_expand.runs.stop import render_stop, request_stop
 from tests.fakes.clock import FakeClock
 from tests.fakes.journal import writer
@@ -31,15 +32,15 @@ class TestStop:
         self, leases: FakeLeases, clock: FakeClock
     ) -> None:
         with hold(leases, clock) as lock:
-            found = request_stop(leases, "asked by me", clock=clock)
-            assert (found["run"], found["ended"]) == ("run-of-a", False)
+            result = request_stop(leases, "asked by me", clock=clock)
+            assert (result["run"], result["ended"]) == ("run-of-a", False)
             assert lock.stop == ""
             clock.sleep(2.0)
             lock.check()
             assert lock.stop == "asked by me"
             clock.sleep(30.0)
             lock.tick()
-            assert lock.stop == "asked by me", "it stays asked"
+            assert lock.stop == "asked by me", "the request survives a renewal"
         with hold(leases, clock, "b") as lock:
             assert lock.stop == "", "it was not meant for the next one"
 
@@ -80,54 +81,55 @@ class TestStop:
             lock.release()
 
         clock.sleep = ends  # type: ignore[method-assign]
-        found = request_stop(leases, "me", 30.0, clock=clock)
-        assert found["ended"]
-        assert "Stopped" in render_stop(found)
+        result = request_stop(leases, "me", 30.0, clock=clock)
+        assert result["ended"]
+        assert "Stopped" in render_stop(result)
 
 
 class TestFollow:
-    def run(self, kube: FakeKube, leases: FakeLeases) -> list[str]:
-        told: list[str] = []
-        follow_run(kube, leases, told.append, kube.clock)
-        return told
+    def follow(self, kube: FakeKube, leases: FakeLeases) -> list[str]:
+        lines: list[str] = []
+        follow_run(kube, leases, lambda line: lines.append(line.text), kube.clock)
+        return lines
 
-    def begun(self, leases: FakeLeases, kube: FakeKube) -> Any:
+    def start_run(self, leases: FakeLeases, kube: FakeKube) -> Any:
         lock = acquire(leases, who("a"), clock=kube.clock)
-        one = writer(kube, lock.epoch, "run-of-a")
-        one.keep()
-        return lock, one
+        journal = writer(kube, lock.epoch, "run-of-a")
+        journal.keep()
+        return lock, journal
 
     def test_follow_without_run_prints_one_line(self, leases: FakeLeases) -> None:
-        assert self.run(FakeKube(), leases) == ["No run is active."]
+        assert self.follow(FakeKube(), leases) == ["No run is active."]
 
     def test_follow_prints_every_line_once_and_the_end(self, leases: FakeLeases) -> None:
         kube = FakeKube()
-        lock, one = self.begun(leases, kube)
+        lock, journal = self.start_run(leases, kube)
         sleep, turn = kube.clock.sleep, iter(range(100))
 
         def works(seconds: float) -> None:
             sleep(seconds)
             lock.tick()
             number = next(turn)
-            one.log_line(f"line {number}")
-            one.close("ended") if number == 80 else one.keep()
+            journal.log_line(LogLine(f"line {number}"))
+            journal.close("ended") if number == 80 else journal.keep()
 
         kube.clock.sleep = works  # type: ignore[method-assign]
-        told = self.run(kube, leases)
-        assert told[1:-1] == [f"line {number}" for number in range(81)]
-        assert "has ended" in told[-1]
+        lines = self.follow(kube, leases)
+        assert lines[1:-1] == [f"line {number}" for number in range(81)]
+        assert "has ended" in lines[-1]
         assert describe_current_run(kube, leases, 0.0) is None
 
     def test_follow_of_dead_run_raises_deadline_error(self, leases: FakeLeases) -> None:
         kube = FakeKube()
-        _, one = self.begun(leases, kube)
-        one.step_started("w-1", "deploy")
-        with pytest.raises(DeadlineError, match="does not renew its lock"):
-            self.run(kube, leases)
+        _, journal = self.start_run(leases, kube)
+        journal.step_started("w-1", "deploy")
+        with pytest.raises(DeadlineError) as error:
+            self.follow(kube, leases)
+        assert error.value.code == "run-dead"
 
     def test_follow_waits_for_restarting_api_server(self, leases: FakeLeases) -> None:
         kube = FakeKube()
-        lock, one = self.begun(leases, kube)
+        lock, journal = self.start_run(leases, kube)
         kube.down_until = kube.clock.time + 20
         sleep = kube.clock.sleep
 
@@ -135,20 +137,20 @@ class TestFollow:
             sleep(seconds)
             lock.tick()
             if kube.clock.time > kube.down_until + 1:
-                one.close("failed")
+                journal.close("failed")
 
         kube.clock.sleep = works  # type: ignore[method-assign]
-        # The run starts before the API server stops answering.
+        # The run starts before the API server goes down.
         kube.down_until, down = 0.0, kube.down_until
         assert describe_current_run(kube, leases, kube.clock.time) is not None
         kube.down_until = down
-        assert "has failed" in self.run(kube, leases)[-1]
+        assert "has failed" in self.follow(kube, leases)[-1]
 
     def test_status_shows_steps_and_whether_run_is_alive(self, leases: FakeLeases) -> None:
         kube = FakeKube()
-        lock, one = self.begun(leases, kube)
-        one.step_started("w-1", "deploy")
-        one.job_started("w-1", "42")
+        lock, journal = self.start_run(leases, kube)
+        journal.step_started("w-1", "deploy")
+        journal.job_started("w-1", "42")
         now = describe_current_run(kube, leases, kube.clock.time + 5)
         assert now is not None
         assert now["alive"] is True

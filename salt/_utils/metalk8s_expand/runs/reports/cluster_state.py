@@ -3,75 +3,36 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.etcd.members import Member
 from metalk8s_expand.nodes import health, roles, termination
+from metalk8s_expand.runs.reports.schema import ClusterStateData, MemberData, NodeStateData
 from metalk8s_expand.sanitize import sanitize_json
-
-Object = Mapping[str, Any]
-
-
-def format_tolerance(etcd: Object) -> str:
-    """Return the voters and how many more failures they survive, from ``quorum.tolerance``."""
-    failures = etcd["failures"]
-    if failures < 0:
-        survives = "has no quorum"
-    elif failures == 0:
-        survives = "tolerates no further failure"
-    else:
-        survives = f"tolerates {format_count(failures, 'further failure')}"
-    voters = format_count(etcd["voters"], "voter")
-    return f"{voters}, {etcd['healthy']} healthy, {etcd['needed']} needed: {survives}"
-
 
 READY = "ready"
 NOT_READY = "not ready"
 NOT_DEPLOYED = "not deployed"
-# The API server sets this taint on every cordoned Node; ``cordoned`` has the same meaning.
+# Kubernetes adds this taint to every cordoned Node. It is omitted, as ``cordoned`` says the same.
 CORDON_TAINT = "node.kubernetes.io/unschedulable"
 
 
 def describe_cluster(
     nodes: Iterable[NodeObject], members: Sequence[Member] | None
-) -> dict[str, Any]:
-    """Return the Nodes by name, and the members of etcd or None if etcd did not answer.
-
-    A Node has ``name``, ``roles``, ``taints`` (``key:effect``), ``state`` and ``cordoned``. A
-    member has ``name``, ``learner``, ``healthy`` (None means unknown), ``leads`` and ``db_size``
-    in bytes.
-    """
-    rows = []
-    for node in sorted(nodes, key=get_name):
-        spec = node.get("spec") or {}
-        taints = [
-            f"{taint.get('key')}:{taint.get('effect')}"
-            for taint in spec.get("taints") or ()
-            if taint.get("key") != CORDON_TAINT
-        ]
-        state = NOT_READY if health.find_ready_problems(node) else READY
-        if termination.is_terminating(node):
-            state = termination.STATE
-        elif not health.is_deployed(node):
-            state = NOT_DEPLOYED
-        rows.append(
-            {
-                "name": get_name(node),
-                "roles": roles.parse_roles(get_labels(node)),
-                "taints": taints,
-                "state": state,
-                "cordoned": spec.get("unschedulable") is True,
-            }
-        )
-    etcd = None if members is None else list(map(describe_member, members))
-    return dict(sanitize_json({"nodes": rows, "etcd": etcd}))
+) -> ClusterStateData:
+    """Summarize the cluster for a report. ``members`` is None if etcd did not respond."""
+    state: ClusterStateData = {
+        "nodes": [_describe_node(node) for node in sorted(nodes, key=get_name)],
+        "etcd": None if members is None else [describe_member(member) for member in members],
+    }
+    return cast(ClusterStateData, sanitize_json(state))
 
 
-def describe_member(member: Member) -> dict[str, Any]:
-    """Return a member of etcd as the report of a run has it."""
+def describe_member(member: Member) -> MemberData:
+    """Summarize an etcd member for a report."""
     return {
         "name": member.name or "(never started)",
         "learner": member.learner,
@@ -79,3 +40,41 @@ def describe_member(member: Member) -> dict[str, Any]:
         "leads": member.leads,
         "db_size": member.db_size,
     }
+
+
+def format_tolerance(etcd: Mapping[str, Any]) -> str:
+    """Describe how many voters etcd has, needs for a quorum, and can afford to lose."""
+    failures = etcd["failures"]
+    if failures < 0:
+        tolerance = "has no quorum"
+    elif failures == 0:
+        tolerance = "tolerates no further failure"
+    else:
+        tolerance = f"tolerates {format_count(failures, 'further failure')}"
+    voters = format_count(etcd["voters"], "voter")
+    return f"{voters}, {etcd['healthy']} healthy, {etcd['needed']} needed: {tolerance}"
+
+
+def _describe_node(node: NodeObject) -> NodeStateData:
+    spec = node.get("spec") or {}
+    taints = []
+    for taint in spec.get("taints") or ():
+        if taint.get("key") != CORDON_TAINT:
+            taints.append(f"{taint.get('key')}:{taint.get('effect')}")
+    return {
+        "name": get_name(node),
+        "roles": list(roles.parse_roles(get_labels(node))),
+        "taints": taints,
+        "state": _classify_node(node),
+        "cordoned": spec.get("unschedulable") is True,
+    }
+
+
+def _classify_node(node: NodeObject) -> str:
+    if termination.is_terminating(node):
+        return termination.STATE
+    if not health.is_deployed(node):
+        return NOT_DEPLOYED
+    if health.find_ready_problems(node):
+        return NOT_READY
+    return READY

@@ -3,52 +3,75 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, TypedDict, cast
 
 from metalk8s_expand.console.text import Block, Row, Segment, build_text_block
-from metalk8s_expand.runs.reports.render import describe_outcome
+from metalk8s_expand.runs.reports.render import OUTCOME_LABELS
+from metalk8s_expand.runs.reports.report import RunOutcome, classify_run
 from metalk8s_expand.sanitize import escape_control_chars
 
-Object = Mapping[str, Any]
-
-SALT_RUN = "salt-run metalk8s_expand."
+COMMAND_PREFIX = "salt-run metalk8s_expand."
 
 
-def summarize_run(run: str, report: Object | None) -> dict[str, Any]:
-    """Return one run of the history; without a readable report, its ID alone.
+class HistoryEntry(TypedDict):
+    """A past run, as ``status`` returns it. If its report is unreadable, only ``id`` is set."""
 
-    ``failed`` counts the nodes that failed or were skipped, ``elapsed`` is in seconds.
-    """
+    id: str
+    command: str | None
+    ok: bool | None
+    retcode: int | None
+    # The number of nodes in the run.
+    nodes: int | None
+    # The number of nodes that failed or were skipped.
+    failed: int | None
+    # In seconds.
+    elapsed: float | None
+
+
+def summarize_run(run: str, report: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the ``HistoryEntry`` for a stored report, which is None if it is unreadable."""
+    return dict(_build_entry(run, report))
+
+
+def _build_entry(run: str, report: Mapping[str, Any] | None) -> HistoryEntry:
     if report is None:
-        return {"id": run, "command": None, "ok": None, "retcode": None, "nodes": None,
-                "failed": None, "elapsed": None}  # fmt: skip
+        return HistoryEntry(
+            id=run, command=None, ok=None, retcode=None, nodes=None, failed=None, elapsed=None
+        )
     nodes = report.get("nodes") or ()
     command = report.get("command")
-    return {
-        "id": run,
-        "command": escape_control_chars(command) if command else None,
-        "ok": bool(report.get("ok")),
-        "retcode": report.get("retcode"),
-        "nodes": len(nodes),
-        "failed": sum(not node.get("ok") for node in nodes),
-        "elapsed": report.get("elapsed"),
-    }
+    return HistoryEntry(
+        id=run,
+        command=escape_control_chars(command) if command else None,
+        ok=bool(report.get("ok")),
+        retcode=report.get("retcode"),
+        nodes=len(nodes),
+        failed=sum(not node.get("ok") for node in nodes),
+        elapsed=report.get("elapsed"),
+    )
 
 
-def render_history(rows: Sequence[Object]) -> Block:
-    """Return the runs as a table, the newest first."""
-    if not rows:
+def render_history(entries: Sequence[Mapping[str, Any]]) -> Block:
+    """Render results of ``summarize_run``, given oldest first, as a table in reverse order."""
+    if not entries:
         return build_text_block("Earlier runs: none")
-    cells: list[Row] = []
-    for row in reversed(rows):
-        if row["ok"] is None:
-            cells.append((row["id"], "(no readable report)", "", "", ""))
-            continue
-        outcome = describe_outcome(row)
-        if outcome.style == "bad":
-            outcome = Segment(f"{outcome.text} ({row['retcode']})", "bad")
-        nodes = f"{row['nodes'] - row['failed']} of {row['nodes']}" if row["nodes"] else "none"
-        command = (row["command"] or "-").removeprefix(SALT_RUN)
-        cells.append((row["id"], command, outcome, nodes, f"{float(row['elapsed'] or 0):.0f}"))
     header = ("run", "command", "outcome", "nodes done", "seconds")
-    return Block(header=header, rows=tuple(cells), noun="runs")
+    rows = tuple(_build_row(cast(HistoryEntry, entry)) for entry in reversed(entries))
+    return Block(header=header, rows=rows, noun="runs")
+
+
+def _build_row(entry: HistoryEntry) -> Row:
+    if entry["ok"] is None:
+        return (entry["id"], "(no readable report)", "", "", "")
+
+    outcome = classify_run(entry["ok"], entry["retcode"])
+    label = OUTCOME_LABELS[outcome]
+    if outcome is RunOutcome.FAILED:
+        label = Segment(f"{label.text} ({entry['retcode']})", label.style)
+
+    nodes_done = "none"
+    if entry["nodes"]:
+        nodes_done = f"{entry['nodes'] - (entry['failed'] or 0)} of {entry['nodes']}"
+    command = (entry["command"] or "-").removeprefix(COMMAND_PREFIX)
+    seconds = f"{float(entry['elapsed'] or 0):.0f}"
+    return (entry["id"], command, label, nodes_done, seconds)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
 from typing import Any
 
 from metalk8s_expand.console.error_text import format_problems, get_error_message, render_next_steps
@@ -23,138 +26,200 @@ from metalk8s_expand.console.text import (
     build_paragraph,
     build_text_block,
 )
-from metalk8s_expand.errors import StoppedError
+from metalk8s_expand.errors import ErrorData
+from metalk8s_expand.runs.reports.report import RunOutcome, classify_run
+from metalk8s_expand.runs.reports.schema import (
+    LoadedReport,
+    NodeData,
+    SnapshotData,
+    StepData,
+    load_report,
+)
 
-Object = Mapping[str, Any]
+# With more steps than this, the table lists nodes instead of steps.
+MAX_STEP_ROWS = 36
+OUTCOME_LABELS = {
+    RunOutcome.SUCCEEDED: Segment("succeeded", "good"),
+    RunOutcome.STOPPED: Segment("was STOPPED", "warn"),
+    RunOutcome.FAILED: Segment("FAILED", "bad"),
+}
 
-# More steps than these are shown as one row for each node.
-STEP_ROWS = 36
-# The end of the note on an unchanged node.
-NOTHING = ": nothing to change"
+
+class _NodeRank(IntEnum):
+    """The order in which nodes are listed."""
+
+    FAILED = 0
+    SKIPPED = 1
+    DONE = 2
 
 
-def render_report(report: Object) -> list[Block]:
-    """Return the report: verdict, failures with remedies, a table of nodes and steps, and notes."""
-    nodes = sorted(report["nodes"], key=_rank)
-    failed = [node for node in nodes if node["error"]]
-    ranks = [_rank(node) for node in nodes]
-    nouns = enumerate(("failed", "skipped", "done"))
-    numbers = [f"{ranks.count(rank)} {noun}" for rank, noun in nouns if rank in ranks]
-    counts = f": {format_count(len(nodes), 'node')}, {', '.join(numbers)}" if nodes else ""
-    end = f" after {format_duration(report['elapsed'])}{counts}"
-    blocks = [build_text_block(f"run {report['id']} ", describe_outcome(report), end)]
-    if failed:
+@dataclass(frozen=True)
+class FailureGroup:
+    """Nodes that failed for the same reason. The first one represents them all."""
+
+    # The names of the nodes, formatted for a heading.
+    label: str
+    nodes: list[NodeData]
+    # The error of the first node.
+    error: ErrorData
+
+    @property
+    def message(self) -> str:
+        return get_error_message(self.error)
+
+    @property
+    def problems(self) -> list[str]:
+        return group_messages(format_problems(self.error.get("problems") or ()))
+
+
+def render_report(data: Mapping[str, Any]) -> list[Block]:
+    """Render a report: the outcome, failures with their hints, a table of steps, and notes."""
+    report = load_report(data)
+    nodes = sorted(report["nodes"], key=_rank_node)
+    blocks = [_render_headline(report)]
+
+    failures = tuple(_render_failure(group) for group in group_failed_nodes(nodes))
+    if failures:
         title = build_paragraph(Segment("Failures:", "bad"))
-        blocks.append(Block(title, entries=_failures(failed), noun="causes"))
-    if report.get("command") and not report["ok"]:
+        blocks.append(Block(title, entries=failures, noun="causes"))
+    if report["command"] and not report["ok"]:
         blocks.append(build_text_block(Segment("Continue with:", "title"), f" {report['command']}"))
     if nodes:
-        blocks.append(_node_table(nodes))
-    if report.get("snapshot"):
-        saved = report["snapshot"]
-        origin = f", of {saved['member']}" if saved.get("member") else ""
-        copied = f", copied to {saved['copied_to']}" if saved.get("copied_to") else ""
-        where = f"{saved['path']} ({saved['bytes']} bytes{origin}){copied}"
-        blocks.append(build_text_block(Segment("etcd snapshot: ", "title"), where))
-        if saved.get("warning"):
-            blocks.append(build_text_block(WARNING, saved["warning"]))
+        blocks.append(_render_table(nodes))
+    if report["snapshot"]:
+        blocks += _render_snapshot(report["snapshot"])
     if report["notes"]:
-        # The notes begin with the names of the run's nodes, and of those that stay as they are.
-        known = {note.partition(":")[0] for note in report["notes"] if note.endswith(NOTHING)}
-        notes = group_messages(report["notes"], known | {node["name"] for node in nodes})
-        blocks.append(build_list_block(build_paragraph(Segment("Notes:", "title")), notes, "notes"))
+        blocks.append(_render_notes(report))
     if report["ok"]:
-        blocks += render_warnings(report.get("untested") or (), Segment("Not tested: ", "warn"))
-    if report.get("page"):
-        blocks.append(build_text_block(Segment("As a page:", "title"), f" {report['page']}"))
+        blocks += render_warnings(report["untested"], Segment("Not tested: ", "warn"))
+    if report["page"]:
+        blocks.append(build_text_block(Segment("HTML report:", "title"), f" {report['page']}"))
     return blocks
 
 
-def _rank(node: Object) -> int:
-    """Return the place of a node: failed nodes first, then skipped ones."""
-    if node["error"] or not (node["ok"] or node["skipped"]):
-        return 0
-    return 1 if node["skipped"] else 2
+def group_failed_nodes(nodes: Iterable[NodeData]) -> list[FailureGroup]:
+    """Group the nodes that have an error by its cause."""
+    failures = [(node, node["error"]) for node in nodes if node["error"]]
+    groups = []
+    for label, similar_failures in group_by_cause(failures, _describe_failure):
+        _, first_error = similar_failures[0]
+        groups.append(FailureGroup(label, [node for node, _ in similar_failures], first_error))
+    return groups
 
 
-def describe_outcome(report: Object) -> Segment:
-    if report["ok"]:
-        return Segment("succeeded", "good")
-    if report["retcode"] == StoppedError.retcode:
-        return Segment("was STOPPED", "warn")
-    return Segment("FAILED", "bad")
+def _describe_failure(failure: tuple[NodeData, ErrorData]) -> tuple[str, str]:
+    """Return a failed node's name, and all the text that must match for nodes to be grouped."""
+    node, error = failure
+    lines = [
+        get_error_message(error),
+        error.get("hint"),
+        *format_problems(error.get("problems") or ()),
+        *node["undone"],
+        node["state"],
+    ]
+    return node["name"], "\n".join(map(str, lines))
 
 
-def _node_table(nodes: Sequence[Object]) -> Block:
-    """Return one row for each step; for many steps, one row for each node or several nodes."""
-    rows: list[Row] = []
+def _rank_node(node: NodeData) -> _NodeRank:
+    if node["error"]:
+        return _NodeRank.FAILED
+    if node["skipped"]:
+        return _NodeRank.SKIPPED
+    return _NodeRank.DONE if node["ok"] else _NodeRank.FAILED
+
+
+def _render_headline(report: LoadedReport) -> Block:
+    details = f" after {format_duration(report['elapsed'])}"
+    if report["nodes"]:
+        counts = Counter(_rank_node(node) for node in report["nodes"])
+        details += f": {format_count(len(report['nodes']), 'node')}"
+        for rank in sorted(counts):
+            details += f", {counts[rank]} {rank.name.lower()}"
+    outcome = classify_run(report["ok"], report["retcode"])
+    return build_text_block(f"run {report['id']} ", OUTCOME_LABELS[outcome], details)
+
+
+def _render_failure(group: FailureGroup) -> Entry:
+    node = group.nodes[0]
+    lines = [build_paragraph(Segment(f"{group.label}:", "title"), f" {group.message}", indent=2)]
+    for problem in group.problems:
+        lines.append(build_paragraph(f"- {problem}", indent=4))
+    lines += render_next_steps(group.error, indent=4)
+    for change in node["undone"]:
+        lines.append(build_paragraph(Segment("rolled back:", "title"), f" {change}", indent=4))
+    if node["state"]:
+        label = Segment("current state:", "title")
+        lines.append(build_paragraph(label, f" {node['state']}", indent=4))
+    return tuple(lines)
+
+
+def _render_table(nodes: Sequence[NodeData]) -> Block:
+    """Render a table of steps or, if there are too many, a table of nodes."""
+    step_rows = []
     for node in nodes:
-        steps = [(step["name"], _result(step), f"{step['elapsed']:.1f}") for step in node["steps"]]
-        if node["skipped"] or not steps:
-            steps.append(("-", _result(node), ""))
-        rows += [("" if index else node["name"], *step) for index, step in enumerate(steps)]
-    if len(rows) <= STEP_ROWS:
-        header: tuple[str, ...] = ("node", "step", "result", "seconds")
-        return Block(header=header, rows=tuple(rows), noun="steps")
-    rows = []
-    for names, equal in group_rows(
-        nodes, lambda node: (node["name"], (_rank(node), node["skipped"], len(node["steps"])))
-    ):
-        seconds = format_seconds_range([_seconds(node["steps"]) for node in equal])
-        rows.append((names, _result(equal[0]), str(len(equal[0]["steps"])), seconds))
-    header = ("node", "result", "steps", "seconds")
-    return Block(header=header, rows=tuple(rows), noun="rows")
+        step_rows += _build_step_rows(node)
+    if len(step_rows) > MAX_STEP_ROWS:
+        return _render_node_table(nodes)
+    return Block(header=("node", "step", "result", "seconds"), rows=tuple(step_rows), noun="steps")
 
 
-def _seconds(steps: Sequence[Object]) -> float:
-    """Return the seconds from the first step to the end of the last.
+def _build_step_rows(node: NodeData) -> list[Row]:
+    rows: list[Row] = []
+    for step in node["steps"]:
+        rows.append(("", step["name"], _format_result(step["ok"]), f"{step['elapsed']:.1f}"))
+    if node["skipped"] or not rows:
+        rows.append(("", "-", _format_result(node["ok"], node["skipped"]), ""))
+    # Only the first row names the node.
+    rows[0] = (node["name"], *rows[0][1:])
+    return rows
 
-    The states of an orchestration are among the steps, in the time of its own step.
+
+def _render_node_table(nodes: Sequence[NodeData]) -> Block:
+    """Render one row per node or, for many nodes, one row per group with the same result."""
+
+    def describe(node: NodeData) -> tuple[str, Hashable]:
+        return node["name"], (_rank_node(node), node["skipped"], len(node["steps"]))
+
+    rows: list[Row] = []
+    for label, group in group_rows(nodes, describe):
+        first = group[0]
+        result = _format_result(first["ok"], first["skipped"])
+        seconds = format_seconds_range([_measure_duration(node["steps"]) for node in group])
+        rows.append((label, result, str(len(first["steps"])), seconds))
+    return Block(header=("node", "result", "steps", "seconds"), rows=tuple(rows), noun="rows")
+
+
+def _measure_duration(steps: Sequence[StepData]) -> float:
+    """Return the seconds from the start of the first step to the end of the last.
+
+    Adding up the durations would count orchestrations twice, as their states are listed too.
     """
-    starts = [step["started"] for step in steps]
-    ends = [step["started"] + step["elapsed"] for step in steps]
-    return max(ends) - min(starts) if steps else 0.0
+    if not steps:
+        return 0.0
+    start = min(step["started"] for step in steps)
+    end = max(step["started"] + step["elapsed"] for step in steps)
+    return end - start
 
 
-def _result(node_or_step: Object) -> Segment:
-    if skipped := node_or_step.get("skipped"):
-        return Segment(f"skipped: {skipped}", "warn")
-    return Segment("ok", "good") if node_or_step["ok"] else Segment("FAILED", "bad")
+def _format_result(ok: bool, skip_reason: str | None = None) -> Segment:
+    if skip_reason:
+        return Segment(f"skipped: {skip_reason}", "warn")
+    return Segment("ok", "good") if ok else Segment("FAILED", "bad")
 
 
-def group_failed_nodes(nodes: Iterable[Object]) -> list[tuple[str, list[Object]]]:
-    """Return the nodes with an error, together by cause, behind their names."""
-
-    def about(node: Object) -> tuple[str, str]:
-        error = node["error"]
-        problems = format_problems(error.get("problems") or ())
-        texts = (
-            get_error_message(error),
-            error.get("hint"),
-            *problems,
-            *(node.get("undone") or ()),
-        )
-        return str(node["name"]), "\n".join(map(str, (*texts, node.get("state"))))
-
-    return group_by_cause([node for node in nodes if node.get("error")], about)
+def _render_snapshot(snapshot: SnapshotData) -> list[Block]:
+    source = f", of {snapshot['member']}" if snapshot.get("member") else ""
+    text = f"{snapshot['path']} ({snapshot['bytes']} bytes{source})"
+    if snapshot.get("copied_to"):
+        text += f", copied to {snapshot['copied_to']}"
+    blocks = [build_text_block(Segment("etcd snapshot: ", "title"), text)]
+    if snapshot.get("warning"):
+        blocks.append(build_text_block(WARNING, snapshot["warning"]))
+    return blocks
 
 
-def _failures(nodes: Sequence[Object]) -> tuple[Entry, ...]:
-    """Return the failures; those of one cause once, with their nodes."""
-    entries = []
-    for names, similar in group_failed_nodes(nodes):
-        first, error = similar[0], similar[0]["error"]
-        lines = [
-            build_paragraph(Segment(f"{names}:", "title"), f" {get_error_message(error)}", indent=2)
-        ]
-        for problem in group_messages(format_problems(error.get("problems") or ())):
-            lines.append(build_paragraph(f"- {problem}", indent=4))
-        lines += render_next_steps(error, indent=4)
-        for change in first.get("undone") or ():
-            lines.append(build_paragraph(Segment("rolled back:", "title"), f" {change}", indent=4))
-        if first.get("state"):
-            lines.append(
-                build_paragraph(Segment("current state:", "title"), f" {first['state']}", indent=4)
-            )
-        entries.append(tuple(lines))
-    return tuple(entries)
+def _render_notes(report: LoadedReport) -> Block:
+    node_names = {node["name"] for node in report["nodes"]}
+    node_names.update(report["unchanged_nodes"])
+    notes = group_messages(report["notes"], node_names)
+    return build_list_block(build_paragraph(Segment("Notes:", "title")), notes, "notes")

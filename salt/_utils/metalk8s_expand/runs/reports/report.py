@@ -1,49 +1,82 @@
-"""The report of a run."""
+"""The results that a run collects. See ``schema`` for their JSON form."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
+
+from metalk8s_expand.enums import StrEnum
+from metalk8s_expand.errors import ErrorData, StoppedError
+from metalk8s_expand.runs.reports.schema import NodeData, ReportData, SnapshotData, StepData
+
+
+class RunOutcome(StrEnum):
+    """How a run ended."""
+
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    STOPPED = "stopped"
+
+
+def classify_run(ok: bool, retcode: int | None) -> RunOutcome:
+    """Return the outcome of a run from the fields of its report."""
+    if ok:
+        return RunOutcome.SUCCEEDED
+    if retcode == StoppedError.retcode:
+        return RunOutcome.STOPPED
+    return RunOutcome.FAILED
+
+
+def format_skip_note(node: str, reason: str) -> str:
+    """Return the note that a report contains for a skipped node."""
+    return f"{node} was skipped: {reason}"
 
 
 @dataclass(frozen=True)
 class StepResult:
-    """One finished step; ``started`` is in seconds since the epoch, ``elapsed`` in seconds."""
+    """One finished step."""
 
     name: str
+    # In seconds since the epoch.
     started: float
+    # In seconds.
     elapsed: float
     ok: bool
     detail: str = ""
 
-    def as_dict(self) -> dict[str, Any]:
-        return {**self.__dict__, "name": str(self.name), "elapsed": round(self.elapsed, 3)}
+    def as_dict(self) -> StepData:
+        return {
+            "name": str(self.name),
+            "started": self.started,
+            "elapsed": round(self.elapsed, 3),
+            "ok": self.ok,
+            "detail": self.detail,
+        }
 
 
 @dataclass(frozen=True)
 class NodeReport:
-    """The result of one node.
-
-    ``error`` is an ``ExpandError.as_dict()``. ``skipped`` is the reason why nothing was done. For a
-    failed node, ``undone`` lists the changes that were rolled back, and ``state`` is its state now.
-    """
+    """The result of one node."""
 
     name: str
     steps: tuple[StepResult, ...] = ()
     ok: bool = True
-    error: Mapping[str, Any] | None = None
+    error: ErrorData | None = None
+    # Why the node was skipped.
     skipped: str | None = None
+    # The changes that were rolled back after a failure.
     undone: tuple[str, ...] = ()
+    # The state in which a failed node was left.
     state: str | None = None
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> NodeData:
         return {
             "name": self.name,
             "ok": self.ok,
             "skipped": self.skipped,
             "steps": [step.as_dict() for step in self.steps],
-            "error": None if self.error is None else dict(self.error),
+            "error": None if self.error is None else self.error.copy(),
             "undone": list(self.undone),
             "state": self.state,
         }
@@ -51,22 +84,23 @@ class NodeReport:
 
 @dataclass(frozen=True)
 class Report:
-    """The report of a whole run.
+    """The result of a whole run."""
 
-    ``retcode`` is salt-run's exit code. ``snapshot`` describes the snapshot of etcd from before the
-    first membership change.
-    """
-
+    # The run ID.
     id: str
     nodes: tuple[NodeReport, ...]
+    # In seconds since the epoch.
     started: float
+    # In seconds.
     elapsed: float
     ok: bool
+    # The exit code of ``salt-run``.
     retcode: int = 0
     notes: tuple[str, ...] = ()
+    # The etcd snapshot taken before the first membership change.
     snapshot: Mapping[str, Any] | None = None
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> ReportData:
         return {
             "id": self.id,
             "ok": self.ok,
@@ -75,5 +109,5 @@ class Report:
             "elapsed": round(self.elapsed, 3),
             "nodes": [node.as_dict() for node in self.nodes],
             "notes": list(self.notes),
-            "snapshot": None if self.snapshot is None else dict(self.snapshot),
+            "snapshot": None if self.snapshot is None else cast(SnapshotData, dict(self.snapshot)),
         }

@@ -1,6 +1,6 @@
-"""Record a run on the master: the cluster before and after it, its report and its page.
+"""Save the report of a run on the master, as JSON and as HTML.
 
-The record is for people who read it later, so a failure here never ends the run.
+A report is only for later reference, so a failure to collect or save it never fails the run.
 """
 
 from __future__ import annotations
@@ -24,42 +24,44 @@ log = logging.getLogger(__name__)
 
 
 def read_cluster_state(cluster: ClusterContext) -> dict[str, Any] | None:
-    """Return the Nodes and the members of etcd, or None if the API does not answer."""
+    """Read a ``ClusterStateData`` for the report. Return None if the API server fails."""
     try:
         members = list_members(cluster.access())
-        return describe_cluster(cluster.kube.nodes(), members)
+        return dict(describe_cluster(cluster.kube.nodes(), members))
     except ExpandError as error:
-        log.warning("the report does not have the state of the cluster: %s", error)
+        log.warning("cannot read the state of the cluster for the report: %s", error)
         return None
 
 
-def save_report(run: RunContext, data: dict[str, Any]) -> dict[str, Any]:
-    """Save the report of the active run and its page; return it with its file as ``log``.
+def save_report(run: RunContext, report: dict[str, Any]) -> dict[str, Any]:
+    """Save the active run's report, add the paths ``page`` and ``log`` to it, and return it.
 
-    A file that cannot be written is a note in the report, not a failure of the run.
+    If a file cannot be written, a note is added to the report instead.
     """
     opts = run.cluster.opts
-    run.exit_code["retcode"] = data["retcode"]
+    run_id = str(report["id"])
+    run.exit_code["retcode"] = report["retcode"]
     try:
-        data["page"] = str(save_html_report(opts, str(data["id"]), data))
+        report["page"] = str(save_html_report(opts, run_id, report))
     except Exception as error:
-        log.exception("run %s: the page of the report was not written", data["id"])
-        reason = f"{type(error).__name__}: {error}"
-        data["notes"].append(
-            escape_control_chars(f"the page of the report was not written: {reason}")
-        )
+        log.exception("run %s: the HTML report was not written", run_id)
+        note = f"the HTML report was not written: {type(error).__name__}: {error}"
+        report["notes"].append(escape_control_chars(note))
     try:
-        data["log"] = str(cache.save_report(opts, data))
+        report["log"] = str(cache.save_report(opts, report))
     except Exception as error:
-        log.exception("run %s: the report was not written", data["id"])
-        data["log"] = None
-        reason = f"the report was not written: {type(error).__name__}: {error}"
-        data["notes"].append(escape_control_chars(f"{reason}; this output is its only copy"))
-    return data
+        log.exception("run %s: the report was not written", run_id)
+        report["log"] = None
+        cause = f"{type(error).__name__}: {error}"
+        note = f"the report was not written: {cause}; this output is its only copy"
+        report["notes"].append(escape_control_chars(note))
+    else:
+        log.debug("run %s: saved the report as %s", run_id, report["log"])
+    return report
 
 
-def save_html_report(opts: Mapping[str, Any], name: str, data: Mapping[str, Any]) -> Path:
-    """Save the page of a run; return its path."""
-    # The report has keys and values of foreign systems, so the page gets what a file would hold.
-    plain = json.loads(json.dumps(data, default=str))
-    return cache.save_html_report(opts, name, render_html(plain, cache.CompiledTemplates(opts)))
+def save_html_report(opts: Mapping[str, Any], run_id: str, report: Mapping[str, Any]) -> Path:
+    """Render a report as HTML, save it, and return its path."""
+    # Values from other systems can have any type. Render what the JSON file would contain.
+    stored_form = json.loads(json.dumps(report, default=str))
+    return cache.save_html_report(opts, run_id, render_html(stored_form))

@@ -1,6 +1,6 @@
 """Compute the timeline of a run from its report: when each step ran, and the critical path.
 
-``trace`` has it in Chrome's trace event format, which Perfetto shows.
+``build_trace`` exports it in Chrome's Trace Event Format, which Perfetto can display.
 """
 
 from __future__ import annotations
@@ -8,177 +8,207 @@ from __future__ import annotations
 import bisect
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from operator import attrgetter
 from typing import Any
 
-Object = Mapping[str, Any]
+from metalk8s_expand.runs.reports.schema import NodeData, ReportData, load_report
 
+# The scheduler polls nodes, so there is a short gap even between consecutive steps. A longer gap
+# than this means that the node was waiting for another one.
+MAX_SCHEDULING_DELAY_S = 1.0
+# Reports round durations, so a step may seem to start just before the previous one ends.
+ROUNDING_ERROR_S = 0.001
+# Reports name a Salt state "STEP: STATE".
+STATE_SEPARATOR = ": "
 
-# The scheduler looks at each node at this interval or later, so a step that another one releases
-# starts some time after its end. In seconds.
-HANDOVER_S = 1.0
-# Reports round durations, so a step may seem to start just before the end of the previous one.
-ROUNDING_S = 0.001
-# A state of an orchestration has the name of its step before its own.
-SEPARATOR = ": "
-PROCESS = 1
-MICROSECONDS = 1_000_000
+TRACE_PID = 1
+# The trace thread for the run as a whole. Nodes get the following numbers.
+RUN_THREAD = 0
+# One of the color names that the trace format reserves.
+FAILURE_COLOR = "terrible"
+MICROSECONDS_PER_SECOND = 1_000_000
 
 
 @dataclass(frozen=True)
 class Span:
-    """One step of a node, or one state of the step's orchestration.
-
-    ``start`` is in seconds since the start of the run, ``elapsed`` in seconds. ``step`` is the step
-    that a state belongs to, and empty for a step.
-    """
+    """The time taken by one step of a node, or by one Salt state of a step's orchestration."""
 
     node: str
     name: str
+    # In seconds since the start of the run.
     start: float
+    # In seconds.
     elapsed: float
     ok: bool
     detail: str = ""
-    step: str = ""
+    # For a state, the name of the step that it belongs to. Empty for a step.
+    parent_step: str = ""
 
     @property
     def end(self) -> float:
         return self.start + self.elapsed
 
 
-def build_spans(report: Object) -> list[Span]:
-    """Return the steps and states of all nodes, in the order of the report.
+def build_spans(report: ReportData) -> list[Span]:
+    """Return the spans of all steps and states, in the order of the report."""
+    run_start = report["started"]
+    if run_start is None:
+        run_start = _find_first_step_start(report["nodes"])
+    spans = []
+    for node in report["nodes"]:
+        spans += _build_node_spans(node, run_start)
+    return spans
 
-    A report has the duration of a state, not its start. States run one after another and the last
-    one ends with its step, so their starts are computed from there.
+
+def select_step_spans(spans: Iterable[Span]) -> list[Span]:
+    """Return the spans of steps, omitting those of states."""
+    return [span for span in spans if not span.parent_step]
+
+
+def find_critical_path(spans: Iterable[Span]) -> list[Span]:
+    """Return the chain of steps that determined the duration of the run, in chronological order.
+
+    The chain is traced backwards from the step that ended last. A step's predecessor is the node's
+    own previous step or, if the node had to wait, the step of any node that ended most recently.
     """
-    nodes = report.get("nodes") or ()
-    origin = report.get("started")
-    if not isinstance(origin, (int, float)):
-        origin = min((step["started"] for node in nodes for step in node["steps"]), default=0.0)
-    return [
-        span
-        for node in nodes
-        for span in _node_spans(str(node["name"]), node.get("steps") or (), origin)
-    ]
+    steps = sorted(select_step_spans(spans), key=lambda span: span.end)
+    steps_by_node: dict[str, list[Span]] = {}
+    for step in steps:
+        steps_by_node.setdefault(step.node, []).append(step)
+
+    path = []
+    current = steps[-1] if steps else None
+    while current is not None:
+        path.append(current)
+        current = _find_predecessor(current, steps_by_node[current.node], steps)
+    path.reverse()
+    return path
 
 
-def select_step_spans(all_spans: Iterable[Span]) -> list[Span]:
-    """Return the spans of steps, without those of states."""
-    return [span for span in all_spans if not span.step]
+def _find_predecessor(
+    step: Span, node_steps: Sequence[Span], all_steps: Sequence[Span]
+) -> Span | None:
+    """Return the step that ``step`` was waiting for. Both lists are sorted by end time."""
+    on_same_node = _find_last_before(step, node_steps)
+    on_any_node = _find_last_before(step, all_steps)
+    if on_same_node is None:
+        return on_any_node
+    had_to_wait = step.start - on_same_node.end > MAX_SCHEDULING_DELAY_S
+    if had_to_wait and on_any_node and on_any_node.end > on_same_node.end + ROUNDING_ERROR_S:
+        return on_any_node
+    return on_same_node
 
 
-def find_critical_path(all_spans: Iterable[Span]) -> list[Span]:
-    """Return the chain of steps that the end of the run waited for, the first step first.
-
-    The chain is found from the step that ends last. The step before another is the previous one of
-    the same node, unless the node waited: then it is the step of any node that ended last before.
-    """
-    steps = sorted(select_step_spans(all_spans), key=attrgetter("end"))
-    by_node: dict[str, list[Span]] = {}
-    for span in steps:
-        by_node.setdefault(span.node, []).append(span)
-    path = steps[-1:]
-    while path:
-        current = path[-1]
-        before = _last_before(current, by_node[current.node])
-        other = _last_before(current, steps)
-        waited = before is None or current.start - before.end > HANDOVER_S
-        if waited and other is not None and (before is None or other.end > before.end + ROUNDING_S):
-            before = other
-        if before is None:
-            break
-        path.append(before)
-    return path[::-1]
+def _find_last_before(step: Span, candidates: Sequence[Span]) -> Span | None:
+    """Return the last candidate to end before ``step`` started. They are sorted by end time."""
+    latest_end = step.start + ROUNDING_ERROR_S
+    index = bisect.bisect_right(candidates, latest_end, key=lambda span: span.end)
+    for candidate in reversed(candidates[:index]):
+        if candidate.start < step.start:
+            return candidate
+    return None
 
 
-def _last_before(current: Span, steps: Sequence[Span]) -> Span | None:
-    """Return the last of these steps, in the order of their ends, that ended before this began."""
-    index = bisect.bisect_right(steps, current.start + ROUNDING_S, key=attrgetter("end"))
-    return next((span for span in reversed(steps[:index]) if span.start < current.start), None)
+def _find_first_step_start(nodes: Iterable[NodeData]) -> float:
+    start_times = []
+    for node in nodes:
+        start_times += [step["started"] for step in node["steps"]]
+    return min(start_times, default=0.0)
 
 
-def _node_spans(node: str, steps: Sequence[Object], origin: float) -> list[Span]:
-    names = [str(step["name"]) for step in steps]
-    placed: list[Span] = []
-    states: list[Span] = []
-    for step, name in zip(steps, names, strict=True):
-        start = max(0.0, float(step["started"]) - origin)
-        parent, separator, title = name.partition(SEPARATOR)
-        is_state = bool(separator) and parent in names
+def _build_node_spans(node: NodeData, run_start: float) -> list[Span]:
+    step_names = {step["name"] for step in node["steps"]}
+    spans: list[Span] = []
+    # The report lists the states of a step before the step itself.
+    pending_states: list[Span] = []
+    for step in node["steps"]:
         span = Span(
-            node,
-            title if is_state else name,
-            start,
-            max(0.0, float(step["elapsed"])),
-            bool(step["ok"]),
-            str(step.get("detail") or ""),
-            parent if is_state else "",
+            node=node["name"],
+            name=step["name"],
+            start=max(0.0, step["started"] - run_start),
+            elapsed=max(0.0, step["elapsed"]),
+            ok=step["ok"],
+            detail=step["detail"],
         )
-        if is_state:
-            states.append(span)
+        parent_step, separator, state_name = span.name.partition(STATE_SEPARATOR)
+        if separator and parent_step in step_names:
+            pending_states.append(replace(span, name=state_name, parent_step=parent_step))
             continue
-        # The report lists the states of a step before the step itself.
-        placed += _in_sequence([item for item in states if item.step == name], span)
-        states = [item for item in states if item.step != name]
-        placed.append(span)
-    return placed + states
+        states = [state for state in pending_states if state.parent_step == span.name]
+        pending_states = [state for state in pending_states if state.parent_step != span.name]
+        spans += _align_states(states, span)
+        spans.append(span)
+    return spans + pending_states
 
 
-def _in_sequence(states: Sequence[Span], step: Span) -> list[Span]:
-    """Return the states one after another, the last one ending with the step."""
+def _align_states(states: Sequence[Span], step: Span) -> list[Span]:
+    """Place states back to back, so that the last one ends with its step.
+
+    A report has the duration of each state, but not its start. If the states add up to more than
+    the step, they are scaled down to fit.
+    """
     total = sum(state.elapsed for state in states)
     scale = min(1.0, step.elapsed / total) if total else 1.0
     start = step.end - total * scale
-    placed = []
+    aligned = []
     for state in states:
-        placed.append(replace(state, start=start, elapsed=state.elapsed * scale))
-        start = placed[-1].end
-    return placed
+        aligned.append(replace(state, start=start, elapsed=state.elapsed * scale))
+        start = aligned[-1].end
+    return aligned
 
 
-def build_trace(report: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the run as a JSON-ready trace: one thread per node, one complete event per step.
-
-    Thread 0 is the whole run. Times are in microseconds since the start of the run.
-    """
-    outcome = {"ok": report.get("ok"), "retcode": report.get("retcode")}
-    command, elapsed = str(report.get("command") or "run"), float(report.get("elapsed") or 0.0)
+def build_trace(data: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert a report to a trace, with one thread per node and one event per step or state."""
+    report = load_report(data)
     events = [
-        _metadata("process_name", 0, name=f"run {report.get('id')}"),
-        _metadata("thread_name", 0, name="run"),
-        _complete(command, "run", 0, elapsed, 0, outcome),
+        _build_metadata_event("process_name", RUN_THREAD, {"name": f"run {report['id']}"}),
+        _build_metadata_event("thread_name", RUN_THREAD, {"name": "run"}),
     ]
-    spans = build_spans(report)
-    critical = set(find_critical_path(spans))
+    whole_run = Span("", report["command"] or "run", 0.0, report["elapsed"], report["ok"])
+    outcome = {"ok": report["ok"], "retcode": report["retcode"]}
+    events.append(_build_complete_event(whole_run, "run", RUN_THREAD, outcome))
+
     threads: dict[str, int] = {}
-    for node in report.get("nodes") or ():
-        thread = threads.setdefault(str(node["name"]), len(threads) + 1)
-        events.append(_metadata("thread_name", thread, name=str(node["name"])))
-        events.append(_metadata("thread_sort_index", thread, sort_index=thread))
+    for node in report["nodes"]:
+        thread = threads.setdefault(node["name"], len(threads) + 1)
+        events.append(_build_metadata_event("thread_name", thread, {"name": node["name"]}))
+        events.append(_build_metadata_event("thread_sort_index", thread, {"sort_index": thread}))
+
+    spans = build_spans(report)
+    critical_spans = set(find_critical_path(spans))
     for span in spans:
-        category = f"{span.step} state" if span.step else "step"
+        category = f"{span.parent_step} state" if span.parent_step else "step"
         args = {
             "node": span.node,
             "ok": span.ok,
             "detail": span.detail,
-            "critical": span in critical,
+            "critical": span in critical_spans,
         }
-        event = _complete(span.name, category, span.start, span.elapsed, threads[span.node], args)
-        # A reserved color name of the format.
-        events.append(event if span.ok else {**event, "cname": "terrible"})
-    details = {"id": report.get("id"), "started": report.get("started")}
-    return {"traceEvents": events, "displayTimeUnit": "ms", "otherData": details}
-
-
-def _metadata(what: str, thread: int, **args: Any) -> dict[str, Any]:
-    return {"name": what, "ph": "M", "pid": PROCESS, "tid": thread, "args": args}
-
-
-def _complete(
-    name: str, category: str, start: float, elapsed: float, thread: int, args: Object
-) -> dict[str, Any]:
+        event = _build_complete_event(span, category, threads[span.node], args)
+        if not span.ok:
+            event["cname"] = FAILURE_COLOR
+        events.append(event)
     return {
-        "name": name, "cat": category, "ph": "X", "ts": round(start * MICROSECONDS),
-        "dur": round(elapsed * MICROSECONDS), "pid": PROCESS, "tid": thread, "args": args,
-    }  # fmt: skip
+        "traceEvents": events,
+        "displayTimeUnit": "ms",
+        "otherData": {"id": report["id"], "started": report["started"]},
+    }
+
+
+def _build_metadata_event(name: str, thread: int, args: Mapping[str, object]) -> dict[str, object]:
+    return {"name": name, "ph": "M", "pid": TRACE_PID, "tid": thread, "args": args}
+
+
+def _build_complete_event(
+    span: Span, category: str, thread: int, args: Mapping[str, object]
+) -> dict[str, object]:
+    """Build what the trace format calls a complete event: one with a start and a duration."""
+    return {
+        "name": span.name,
+        "cat": category,
+        "ph": "X",
+        "ts": round(span.start * MICROSECONDS_PER_SECOND),
+        "dur": round(span.elapsed * MICROSECONDS_PER_SECOND),
+        "pid": TRACE_PID,
+        "tid": thread,
+        "args": args,
+    }

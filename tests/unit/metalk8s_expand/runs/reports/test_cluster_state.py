@@ -15,10 +15,10 @@ def test_state_has_roles_taints_and_members() -> None:
         {"key": "gpu\x1b", "effect": "NoExecute"},
     ]
     cordoned["spec"] = {"unschedulable": True, "taints": taints}
-    found = describe_cluster(
+    state = describe_cluster(
         [cordoned, node("i-1")], [voter(1, name="boot", leads=True, db_size=5)]
     )
-    assert found == {
+    assert state == {
         "nodes": [
             {
                 "name": "i-1", "roles": ["infra"], "state": "ready", "cordoned": False,
@@ -33,11 +33,11 @@ def test_state_has_roles_taints_and_members() -> None:
     }  # fmt: skip
 
 
-def test_state_of_an_unready_node_and_silent_etcd() -> None:
-    ill = infra("i-2")
-    ill["status"] = {
+def test_state_of_an_unready_node_and_unresponsive_etcd() -> None:
+    unready = infra("i-2")
+    unready["status"] = {
         "nodeInfo": {"kubeletVersion": "v1"},
         "conditions": [{"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"}],
     }
-    found = describe_cluster([ill], None)
-    assert (found["nodes"][0]["state"], found["etcd"]) == ("not ready", None)
+    state = describe_cluster([unready], None)
+    assert (state["nodes"][0]["state"], state["etcd"]) == ("not ready", None)

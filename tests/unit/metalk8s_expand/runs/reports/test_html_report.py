@@ -1,4 +1,4 @@
-"""The page of a run: its parts, its facts, its size, and that every value is shown as text."""
+"""The HTML report: its sections, content and size, and the escaping of every value."""
 
 from __future__ import annotations
 
@@ -75,7 +75,9 @@ class Page(HTMLParser):
     ],
     ids=["success", "failure", "stop", "removal", "empty", "cluster problem"],
 )  # fmt: skip
-def test_page_has_parts_and_facts(report: Any, sections: list[str], words: list[str]) -> None:
+def test_html_report_has_parts_and_facts(
+    report: Any, sections: list[str], words: list[str]
+) -> None:
     page = Page(render_html(report))
     assert page.sections == sections
     assert [word for word in words if word not in page.text] == []
@@ -92,7 +94,7 @@ def test_last_node_is_the_one_that_ends_last() -> None:
     assert "last node: cp-2" in Page(render_html(run_reports.expansion())).text
 
 
-def test_page_is_accessible_in_structure() -> None:
+def test_html_report_is_accessible_in_structure() -> None:
     page = Page(render_html(run_reports.failed()))
     tags = [tag for tag, _ in page.elements]
     assert {tag: tags.count(tag) for tag in ("html", "header", "nav", "main", "footer", "h1")} == {
@@ -110,13 +112,13 @@ def test_page_is_accessible_in_structure() -> None:
     assert len(ids) == len(set(ids))
 
 
-def test_page_refers_to_no_other_file_and_has_no_script() -> None:
+def test_html_report_refers_to_no_other_file_and_has_no_script() -> None:
     text = render_html(run_reports.fleet(60))
     assert not re.search(r"<script|<link|<img|<iframe|\bsrc=|url\(|@import|\bon[a-z]+=", text)
     assert "default-src 'none'" in text
 
 
-def test_page_of_a_fleet_is_small_and_shows_what_is_alike_once() -> None:
+def test_html_report_of_a_fleet_is_small_and_groups_similar_failures() -> None:
     report = run_reports.fleet(1000)
     text = render_html(report)
     assert len(text.encode()) < 2_000_000
@@ -126,7 +128,9 @@ def test_page_of_a_fleet_is_small_and_shows_what_is_alike_once() -> None:
     assert page.text.count("does not answer") == 1
     lanes = [item for item in page.all("li") if item.get("class") == "lane"]
     assert 10 < len(lanes) <= 40
-    assert any("Nodes at work over time" in str(item.get("aria-label")) for item in page.all("div"))
+    assert any(
+        "Nodes in progress over time" in str(item.get("aria-label")) for item in page.all("div")
+    )
     assert len([item for item in page.all("i") if "title" in item]) > 1000
 
 
@@ -162,22 +166,22 @@ def test_no_value_adds_an_element(name: str, reason: str, path: str) -> None:
     report["changes"][0]["wanted"] = f"w{reason}"
     report["cluster"]["after"]["nodes"][1]["taints"] = [f"t{name}"]
     report["cluster"]["before"]["etcd"][0]["name"] = f"m{name}"
-    shown = Page(render_html(report))
+    actual = Page(render_html(report))
     # The bootstrap node lost its member, so one line of a card is gone.
-    assert abs(len(shown.elements) - len(expected.elements)) <= 2
-    assert {tag for tag, _ in shown.elements} == {tag for tag, _ in expected.elements}
-    assert {key for _, item in shown.elements for key in item} == {
+    assert abs(len(actual.elements) - len(expected.elements)) <= 2
+    assert {tag for tag, _ in actual.elements} == {tag for tag, _ in expected.elements}
+    assert {key for _, item in actual.elements for key in item} == {
         key for _, item in expected.elements for key in item
     }
 
 
-def test_cluster_without_an_answer_at_the_end_is_drawn_as_before() -> None:
+def test_cluster_that_cannot_be_read_after_the_run_is_shown_as_before() -> None:
     report = run_reports.failed()
     report["cluster"]["after"] = None
     report["cluster"]["before"]["etcd"] = None
     text = Page(render_html(report)).text
     assert "could not be read" in text
-    assert "etcd did not answer" in text
+    assert "etcd did not respond" in text
 
 
 def test_unhealthy_members_and_learners_are_marked() -> None:
@@ -187,5 +191,7 @@ def test_unhealthy_members_and_learners_are_marked() -> None:
     etcd[2].update(learner=True, healthy=None)
     page = Page(render_html(report))
     assert "2 voters, 1 healthy, 1 learner, has no quorum" in page.text
-    titles = [item["title"] for item in page.all("i") if "ill" in str(item.get("class")).split()]
+    titles = [
+        item["title"] for item in page.all("i") if "unhealthy" in str(item.get("class")).split()
+    ]
     assert titles == ["cp-1: voter, not healthy", "cp-2: learner, health unknown"]

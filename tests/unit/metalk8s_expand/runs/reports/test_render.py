@@ -1,4 +1,4 @@
-"""The report of a run is JSON for programs and one readable page for people."""
+"""The report of a run as JSON and as text."""
 
 from __future__ import annotations
 
@@ -71,9 +71,18 @@ def test_report_text_of_success_is_one_line() -> None:
 
 
 def test_report_as_dict_has_every_key() -> None:
-    found = FULL.as_dict()
-    assert set(found) == {"id", "ok", "retcode", "started", "elapsed", "nodes", "notes", "snapshot"}
-    assert found["nodes"][0]["steps"][1] == {
+    report = FULL.as_dict()
+    assert set(report) == {
+        "id",
+        "ok",
+        "retcode",
+        "started",
+        "elapsed",
+        "nodes",
+        "notes",
+        "snapshot",
+    }
+    assert report["nodes"][0]["steps"][1] == {
         "name": "deploy",
         "started": 1.3,
         "elapsed": 61.04,

@@ -1,0 +1,142 @@
+"""Show the progress of a run as a block of lines that is redrawn in place.
+
+The display has no thread of its own, because Salt forks to start a job. Instead, the run's clock
+redraws it while the run sleeps between polls.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+from collections.abc import Mapping
+from typing import TextIO
+
+from metalk8s_expand.console.terminal import TerminalBlock, can_rewrite, has_color
+from metalk8s_expand.runs.journal_record import JournalRecord, StepInProgress
+from metalk8s_expand.runs.live_view import (
+    MIN_HEIGHT,
+    MIN_WIDTH,
+    ActiveNode,
+    FinishedNode,
+    LiveView,
+    render_live_view,
+)
+from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.sanitize import escape_control_chars
+
+# Nobody reads faster than this, and the run has other work to do.
+REDRAW_INTERVAL_S = 0.2
+# What to show next to a step until it reports something itself.
+DEFAULT_DETAILS: Mapping[str, str] = {
+    StepName.CHECK_SSH: "waiting for the SSH connection",
+    StepName.PREFLIGHT: "collecting host facts",
+    StepName.RECONNECT: "waiting for the minion to respond",
+    StepName.PREPARE: "waiting for the orchestration",
+    StepName.HEALTH: "waiting for a healthy control plane",
+    StepName.DEPLOY: "waiting for the orchestration",
+    StepName.VERIFY: "waiting for the node to match its declaration",
+    StepName.LEAVE_REGISTRY: "waiting for the registry agent to release its archives",
+    StepName.DRAIN: "waiting for Pods to be evicted",
+}
+
+
+def open_display(stream: TextIO) -> LiveDisplay | None:
+    """Open a display on the stream, or return None if it is not a suitable terminal."""
+    if not can_rewrite(stream, os.environ):
+        return None
+    block = TerminalBlock(stream)
+    if block.size.columns < MIN_WIDTH or block.size.lines < MIN_HEIGHT:
+        return None
+    return LiveDisplay(block, has_color(os.environ))
+
+
+class LiveDisplay:
+    """The live display of one run. Only the thread that opened it can draw."""
+
+    def __init__(self, block: TerminalBlock, color: bool) -> None:
+        # The number of nodes in the run, or 0 if it is unknown.
+        self.total = 0
+        self._block = block
+        self._color = color
+        self._thread_id = threading.get_ident()
+        self._pid = os.getpid()
+        self._last_draw_at = -math.inf
+        self._details: dict[str, str] = {}
+        # Steps known from events. The host checks are shown from here, as the journal lacks them.
+        self._announced_steps: dict[str, StepInProgress] = {}
+        self._node_start_times: dict[str, float] = {}
+        self._finished: dict[str, FinishedNode] = {}
+
+    def set_detail(self, node: str, detail: str) -> None:
+        """Set the text next to a node's current step."""
+        self._details[node] = escape_control_chars(detail)
+
+    def start_step(self, node: str, step: str, now: float) -> None:
+        """Show a step, even if it is not in the journal."""
+        self._details.pop(node, None)
+        self._announced_steps[node] = StepInProgress(step, now)
+
+    def end_step(self, node: str) -> None:
+        """Stop showing a node's step, unless it is in the journal."""
+        self._announced_steps.pop(node, None)
+
+    def draw(self, record: JournalRecord, now: float, force: bool = False) -> None:
+        """Redraw the display if that is due or ``force`` is set. ``now`` is the wall-clock time."""
+        if threading.get_ident() != self._thread_id or os.getpid() != self._pid:
+            return
+        if not force and abs(now - self._last_draw_at) < REDRAW_INTERVAL_S:
+            return
+        self._last_draw_at = now
+        self._track_finished_nodes(record, now)
+        size = self._block.size
+        view = self._build_view(record, now)
+        self._block.draw(render_live_view(view, size.columns, size.lines, self._color))
+
+    def erase(self) -> None:
+        """Remove the display until the next ``draw``, so that an ordinary line can be printed."""
+        self._block.erase()
+
+    def close(self) -> None:
+        """Leave the last frame on the terminal."""
+        self._block.leave()
+
+    def _track_finished_nodes(self, record: JournalRecord, now: float) -> None:
+        """Work out which nodes have finished since the last frame.
+
+        The journal only counts successful nodes. Their names are inferred from the nodes that have
+        left ``record.nodes`` without failing.
+        """
+        known_successes = sum(not node.failure for node in self._finished.values())
+        new_successes = record.finished - known_successes
+        for name, step in record.doing_now.items():
+            self._node_start_times.setdefault(name, step.since)
+
+        departed_names = [name for name in self._node_start_times if name not in record.nodes]
+        for name in departed_names:
+            started_at = self._node_start_times.pop(name)
+            self._announced_steps.pop(name, None)
+            if name not in record.failed and new_successes > 0:
+                new_successes -= 1
+                self._finished[name] = FinishedNode(name, now - started_at)
+        for name, reason in record.failed.items():
+            self._finished[name] = FinishedNode(name, 0.0, escape_control_chars(reason))
+
+    def _build_view(self, record: JournalRecord, now: float) -> LiveView:
+        steps = dict(record.doing_now)
+        for name, step in self._announced_steps.items():
+            if name not in record.nodes:
+                steps[name] = step
+
+        active = []
+        for name, step in steps.items():
+            detail = self._details.get(name) or DEFAULT_DETAILS.get(step.step, "")
+            active.append(ActiveNode(name, step.step, max(0.0, now - step.since), detail))
+        return LiveView(
+            active=active,
+            ended=list(self._finished.values()),
+            finished=record.finished + len(record.failed),
+            failed=len(record.failed),
+            total=self.total,
+            elapsed=now - record.started,
+        )

@@ -1,0 +1,41 @@
+"""The progress lines that a run prints and stores in its journal."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+# Takes the place of the node name in a line about the cluster as a whole.
+CLUSTER = "cluster"
+
+_LEGACY_LINE = re.compile(r"\[ *[\d.]+ s\] (?P<node>\S+) +[^\s:]+: (?P<message>.*)")
+_LEGACY_STEP_BOUNDARY = re.compile(r"started$|done in |(?:FAILED|stopped) after ")
+
+
+@dataclass(frozen=True)
+class NodeUpdate:
+    """What a line reports about a node, for the live display."""
+
+    node: str
+    # The text to show next to the node's current step. Empty when a step starts or ends.
+    detail: str = ""
+
+
+@dataclass(frozen=True)
+class LogLine:
+    """One line of progress output."""
+
+    # The line as it is printed when there is no live display.
+    text: str
+    # None if the line is not about a single node.
+    update: NodeUpdate | None = None
+
+
+def parse_legacy_line(text: str) -> LogLine:
+    """Recover the node update from a line that an earlier release stored as text only."""
+    match = _LEGACY_LINE.fullmatch(text)
+    if match is None or match["node"] == CLUSTER:
+        return LogLine(text)
+    if _LEGACY_STEP_BOUNDARY.match(match["message"]):
+        return LogLine(text, NodeUpdate(match["node"]))
+    return LogLine(text, NodeUpdate(match["node"], match["message"]))

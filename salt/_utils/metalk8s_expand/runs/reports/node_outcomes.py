@@ -1,0 +1,44 @@
+"""Classify what a run did to each node."""
+
+from __future__ import annotations
+
+from metalk8s_expand.enums import StrEnum
+from metalk8s_expand.errors import StoppedError
+from metalk8s_expand.runs.reports.schema import LoadedReport
+
+
+class NodeOutcome(StrEnum):
+    """What a run did to a node. Tables list nodes in this order, so that failures come first."""
+
+    FAILED = "failed"
+    STOPPED = "stopped"
+    SKIPPED = "skipped"
+    ADDED = "added"
+    CHANGED = "changed"
+    REMOVED = "removed"
+    UNCHANGED = "unchanged"
+
+
+def classify_nodes(report: LoadedReport) -> dict[str, NodeOutcome]:
+    """Return the outcome of each node in the run, by name."""
+    before = report["cluster"]["before"]
+    existing_names = {node["name"] for node in before["nodes"]} if before else set()
+    outcomes = {}
+    for node in report["nodes"]:
+        error = node["error"]
+        if error and error.get("retcode") == StoppedError.retcode:
+            outcome = NodeOutcome.STOPPED
+        elif error:
+            outcome = NodeOutcome.FAILED
+        elif node["skipped"]:
+            outcome = NodeOutcome.SKIPPED
+        elif not node["ok"]:
+            outcome = NodeOutcome.FAILED
+        elif report["plan"] is not None:
+            outcome = NodeOutcome.REMOVED
+        elif node["name"] in existing_names:
+            outcome = NodeOutcome.CHANGED
+        else:
+            outcome = NodeOutcome.ADDED
+        outcomes[node["name"]] = outcome
+    return outcomes

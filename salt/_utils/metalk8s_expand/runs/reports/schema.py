@@ -1,0 +1,247 @@
+"""The JSON form of a run's report.
+
+Commands return this form and the master stores it, so its keys are part of the public interface.
+Renderers call ``load_report``, which fills in the keys that reports of earlier releases lack.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypedDict
+
+from metalk8s_expand.errors import ErrorData, ExpandError
+
+# How the note about an unchanged node ends, after the node's name.
+UNCHANGED_NOTE_SUFFIX = ": nothing to change"
+_REMOVE_COMMAND = "metalk8s_expand.remove_node"
+
+
+class StepData(TypedDict):
+    """A finished step, or one Salt state of a step's orchestration."""
+
+    # The name of a state has the form "STEP: STATE".
+    name: str
+    # In seconds since the epoch.
+    started: float
+    # In seconds.
+    elapsed: float
+    ok: bool
+    detail: str
+
+
+class NodeData(TypedDict):
+    """The result of one node."""
+
+    name: str
+    ok: bool
+    # Why the node was skipped.
+    skipped: str | None
+    steps: list[StepData]
+    # Errors stored by earlier releases lack some keys.
+    error: ErrorData | None
+    # The changes that were rolled back after a failure.
+    undone: list[str]
+    # The state in which a failed node was left.
+    state: str | None
+
+
+class SnapshotData(TypedDict, total=False):
+    """The etcd snapshot taken before the first membership change."""
+
+    path: str
+    bytes: int
+    # The etcd member that the snapshot was taken from.
+    member: str
+    copied_to: str | None
+    warning: str
+
+
+class NodeStateData(TypedDict):
+    """A Node in a recorded cluster state."""
+
+    name: str
+    roles: list[str]
+    # Each has the form "key:effect".
+    taints: list[str]
+    # For example "ready", "not ready" or "not deployed".
+    state: str
+    cordoned: bool
+
+
+class MemberData(TypedDict):
+    """An etcd member in a recorded cluster state."""
+
+    name: str
+    learner: bool
+    # None if the member's health is unknown.
+    healthy: bool | None
+    # Whether the member is the leader.
+    leads: bool
+    # In bytes.
+    db_size: int | None
+
+
+class ClusterStateData(TypedDict):
+    """The Nodes and etcd members of the cluster at one point in time."""
+
+    # Sorted by name.
+    nodes: list[NodeStateData]
+    # None if etcd did not respond.
+    etcd: list[MemberData] | None
+
+
+class ClusterChangeData(TypedDict):
+    """The cluster before and after a run. A state is None if it could not be read."""
+
+    before: ClusterStateData | None
+    after: ClusterStateData | None
+
+
+class ChangeData(TypedDict):
+    """A difference between the declaration and one or more Nodes."""
+
+    # The field of the Node, such as "metadata.labels[zone]".
+    path: str
+    # The actual value, or None if the field was absent.
+    found: object
+    # The declared value, or None if the field was to be removed.
+    wanted: object
+    nodes: list[str]
+
+
+class ReportData(TypedDict):
+    """The part of a report that every run and every release has."""
+
+    # The run ID.
+    id: str
+    ok: bool
+    # The exit code of ``salt-run``.
+    retcode: int
+    # In seconds since the epoch. It is None only in reports of earlier releases.
+    started: float | None
+    # In seconds.
+    elapsed: float
+    nodes: list[NodeData]
+    notes: list[str]
+    snapshot: SnapshotData | None
+
+
+class LoadedReport(ReportData):
+    """A report with the keys that commands add to it, defaulted where they are absent."""
+
+    # The command line that repeats or resumes the run.
+    command: str | None
+    cluster: ClusterChangeData
+    # Expansions: the nodes that already matched their declaration.
+    unchanged_nodes: list[str]
+    # Expansions: how the other nodes differed from their declaration.
+    changes: list[ChangeData]
+    # Expansions: what the final checks did not cover.
+    untested: list[str]
+    # Removals: the JSON form of the plan. It is None for an expansion.
+    plan: Mapping[str, Any] | None
+    # Removals: the name of the node, if it was removed successfully.
+    removed: str | None
+    # The path of the HTML report.
+    page: str | None
+
+
+def load_report(stored: Mapping[str, Any]) -> LoadedReport:
+    """Return a report from any release, with defaults for the keys that it lacks."""
+    ok = bool(stored.get("ok"))
+    notes = [str(note) for note in stored.get("notes") or ()]
+    cluster = stored.get("cluster") or {}
+    return {
+        "id": str(stored.get("id")),
+        "ok": ok,
+        "retcode": stored.get("retcode", 0 if ok else ExpandError.retcode),
+        "started": _parse_number(stored.get("started")),
+        "elapsed": _parse_number(stored.get("elapsed")) or 0.0,
+        "nodes": [_load_node(node) for node in stored.get("nodes") or ()],
+        "notes": notes,
+        "snapshot": stored.get("snapshot"),
+        "command": stored.get("command"),
+        "cluster": {
+            "before": _load_cluster_state(cluster.get("before")),
+            "after": _load_cluster_state(cluster.get("after")),
+        },
+        "unchanged_nodes": _load_unchanged_nodes(stored, notes),
+        "changes": list(stored.get("changes") or ()),
+        "untested": list(stored.get("untested") or ()),
+        "plan": _load_removal_plan(stored),
+        "removed": stored.get("removed"),
+        "page": stored.get("page"),
+    }
+
+
+def _load_node(stored: Mapping[str, Any]) -> NodeData:
+    return {
+        "name": str(stored["name"]),
+        "ok": bool(stored.get("ok")),
+        "skipped": stored.get("skipped"),
+        "steps": [_load_step(step) for step in stored.get("steps") or ()],
+        "error": stored.get("error") or None,
+        "undone": list(stored.get("undone") or ()),
+        "state": stored.get("state"),
+    }
+
+
+def _load_step(stored: Mapping[str, Any]) -> StepData:
+    return {
+        "name": str(stored["name"]),
+        "started": float(stored.get("started") or 0.0),
+        "elapsed": float(stored["elapsed"]),
+        "ok": bool(stored["ok"]),
+        "detail": str(stored.get("detail") or ""),
+    }
+
+
+def _load_cluster_state(stored: Mapping[str, Any] | None) -> ClusterStateData | None:
+    if not stored:
+        return None
+    members = None
+    if stored.get("etcd") is not None:
+        members = [_load_member(member) for member in stored["etcd"]]
+    nodes = [_load_node_state(node) for node in stored.get("nodes") or ()]
+    return {"nodes": nodes, "etcd": members}
+
+
+def _load_node_state(stored: Mapping[str, Any]) -> NodeStateData:
+    return {
+        "name": str(stored["name"]),
+        "roles": list(stored.get("roles") or ()),
+        "taints": [str(taint) for taint in stored.get("taints") or ()],
+        "state": str(stored.get("state")),
+        "cordoned": bool(stored.get("cordoned")),
+    }
+
+
+def _load_member(stored: Mapping[str, Any]) -> MemberData:
+    return {
+        "name": str(stored["name"]),
+        "learner": bool(stored.get("learner")),
+        "healthy": stored.get("healthy"),
+        "leads": bool(stored.get("leads")),
+        "db_size": stored.get("db_size"),
+    }
+
+
+def _load_unchanged_nodes(stored: Mapping[str, Any], notes: list[str]) -> list[str]:
+    if "unchanged_nodes" in stored:
+        return list(stored["unchanged_nodes"] or ())
+    # Earlier releases mention unchanged nodes only in the notes.
+    return [note.partition(":")[0] for note in notes if note.endswith(UNCHANGED_NOTE_SUFFIX)]
+
+
+def _load_removal_plan(stored: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    plan: Mapping[str, Any] | None = stored.get("plan")
+    if plan is not None:
+        return plan
+    # In a report without a plan, from an earlier release, only the command identifies a removal.
+    if _REMOVE_COMMAND in str(stored.get("command") or ""):
+        return {}
+    return None
+
+
+def _parse_number(value: object) -> float | None:
+    return value if isinstance(value, (int, float)) else None
