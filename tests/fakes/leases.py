@@ -7,12 +7,14 @@ from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
-from metalk8s_expand.clients.kubernetes.metadata import LEASE_NAME
+from metalk8s_expand.clients.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
 from metalk8s_expand.runs.lock import Lock, acquire
 from metalk8s_expand.runs.lock_rules import LeaseHolder
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import DOWN, FakeKube
 from tests.timing import eventually
+
+LEASES = f"/apis/coordination.k8s.io/v1/namespaces/{LEASE_NAMESPACE}/leases"
 
 
 class FakeLeases(LeaseClient):
@@ -35,11 +37,11 @@ class FakeLeases(LeaseClient):
     @property
     def stored(self) -> dict[str, Any] | None:
         """The stored Lease itself."""
-        return self.kube.objects[self._all].get(LEASE_NAME)
+        return self.kube.objects[LEASES].get(LEASE_NAME)
 
     def delete(self) -> None:
         """Delete the Lease, as an operator may do."""
-        del self.kube.objects[self._all][LEASE_NAME]
+        del self.kube.objects[LEASES][LEASE_NAME]
 
     @property
     def writes(self) -> int:
