@@ -1,16 +1,12 @@
-"""Check the cluster before any host: health, other operations, minions, version and saltenv.
+"""Check the cluster before any host: health, concurrent operations, versions and saltenvs.
 
-Unlike the health check after an expansion, this check accepts an etcd member that is down, unless
-the guard refuses: this run may be the one that repairs it.
-
-No node can be deployed without the minion of the CA's node, which signs certificates. Every other
-silent minion only costs time: MetalK8s's deployment waits for it.
-
-Salt itself reports a missing saltenv only in the return of the job, after the Node was registered.
+Unlike the health check after an expansion, these checks tolerate an etcd member that is down as
+long as the quorum rules do, because this run may be the one that repairs it.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Sequence
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
@@ -21,6 +17,7 @@ from metalk8s_expand.clients.salt.saltenv import ORCHESTRATION, format_saltenv
 from metalk8s_expand.cluster import running_operations, verification
 from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import ConflictError, ExpandError, QuorumError
@@ -34,40 +31,49 @@ from metalk8s_expand.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.runs import journal_record
 
-# Skipping this preflight check also skips the version.
-VERSION = "version"
-# The most minions that one command of a remedy names.
+log = logging.getLogger(__name__)
+
+# The maximum number of minions that one hint names.
 SHOWN = 20
 
 
 def check_cluster(
-    world: ClusterContext,
+    cluster: ClusterContext,
     settings: Settings,
     nodes: Sequence[NodeSpec],
-    known: Collection[str] = (),
+    ignored_jobs: Collection[str] = (),
 ) -> ExpandError | None:
-    """Return why these nodes may not be started, with all problems; the gravest selects the class.
+    """Return an error if the cluster is not ready for these nodes, otherwise None.
 
-    The caller must hold the lock: another run that waits for it is no obstacle, but its deployments
-    are. ``known`` are jobs whose nodes the caller leaves alone. Raises UnreachableError when the
-    API does not answer at all.
+    The error lists all problems, and the most serious one determines its class. The caller must
+    hold the lock: another run that is waiting for it does not block this one, but that run's
+    deployments do. ``ignored_jobs`` are the IDs of jobs whose nodes the caller will not touch.
+    Raises UnreachableError if the API server does not respond at all.
     """
-    unhealthy = find_health_problems(world, settings, nodes)
-    busy = running_operations.list_operations(world, known)
-    mixed_versions = find_version_problems(world, nodes)
-    problems = [*unhealthy, *busy, *mixed_versions]
-    if unhealthy:
+    health_problems = find_health_problems(cluster, settings, nodes)
+    operations = running_operations.list_operations(cluster, ignored_jobs)
+    version_problems = find_version_problems(cluster, nodes)
+    log.debug(
+        "cluster preflight: %d health problems, %d other operations, %d version problems",
+        len(health_problems),
+        len(operations),
+        len(version_problems),
+    )
+    problems = [*health_problems, *operations, *version_problems]
+    if health_problems:
         return QuorumError(
             "the cluster is not healthy, so nothing was started",
+            code="cluster-unhealthy",
             problems=problems,
-            hint=_remedy(world, settings),
+            hint=_build_health_hint(cluster, settings),
             log=verification.LOG,
         )
-    if busy:
+    if operations:
         return running_operations.build_error(problems)
-    if mixed_versions:
+    if version_problems:
         return ConflictError(
             "the versions do not match, so nothing was started",
+            code="upgrade-incomplete",
             problems=problems,
             hint="finish the upgrade of the cluster first",
         )
@@ -75,164 +81,177 @@ def check_cluster(
 
 
 def find_health_problems(
-    world: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
 ) -> list[str]:
-    """Return the problems of the API, and those that block new etcd members of these nodes."""
-    access = world.access()
+    """Return the API server's problems, and the etcd problems that block adding these nodes."""
+    access = cluster.access()
     problems = find_api_problems(access.kube)
     if access.etcd is None:
         return [*problems, "no Node has the etcd role"]
     try:
-        members = _steady_members(world, access.etcd.members(), settings, nodes)
-    except ExpandError as exc:
-        return [*problems, exc.message]
-    etcd_nodes = world.kube.nodes(roles.format_label_key(roles.ETCD))
+        members = _exclude_pending_members(cluster, access.etcd.members(), settings, nodes)
+    except ExpandError as error:
+        return [*problems, error.message]
+    etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
     addresses = collect_node_addresses(settings.nodes, etcd_nodes)
-    terminating = {get_name(item) for item in etcd_nodes if termination.is_terminating(item)}
-    # The plan refuses a terminating Node, and a node whose member is at another address.
-    newcomers = [
+    terminating = {get_name(node) for node in etcd_nodes if termination.is_terminating(node)}
+    # Terminating Nodes, and nodes whose member has a different address, are rejected by the plan.
+    new_etcd_nodes = [
         node
         for node in nodes
         if node.is_etcd
         and node.name not in terminating
         and find_by_node(members, node.name, addresses) is None
     ]
-    if not newcomers:
+    if not new_etcd_nodes:
         return problems + quorum.find_steady_state_problems(members)
-    for node in newcomers:
-        problems += quorum.find_add_problems(
-            members, node.name, etcd_members.format_peer_url(node.address)
-        )
+    for node in new_etcd_nodes:
+        peer_url = etcd_members.format_peer_url(node.address)
+        problems += quorum.find_add_problems(members, node.name, peer_url)
     return list(dict.fromkeys(problems))
 
 
 def find_version_blockers(
-    world: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
 ) -> dict[str, str]:
-    """Return why a node cannot be changed, by node: its version is not the cluster's."""
-    known = world.version(select_control_plane(world)) if nodes else None
-    if known is None:
+    """Return a message for each node whose declared version is not the cluster's, by node name.
+
+    Skipping the ``version`` preflight check for a node also disables this comparison.
+    """
+    version = cluster.version(select_control_plane(cluster)) if nodes else None
+    if version is None:
         return {}
-    return {
-        node.name: (
+    blockers = {}
+    for node in nodes:
+        if node.version == version.items[0] or CheckName.VERSION in settings.skipped(node.name):
+            continue
+        blockers[node.name] = (
             f"{node.name} is declared with the version {node.version}, but the cluster's version is"
-            f" {known}: correct the version in the pillar, or finish the upgrade of the cluster"
+            f" {version}: correct the version in the pillar, or finish the upgrade of the cluster"
             " first"
         )
-        for node in nodes
-        if node.version != known.items[0] and VERSION not in settings.skipped(node.name)
-    }
+    return blockers
 
 
-def select_control_plane(world: ClusterContext) -> list[NodeObject]:
+def select_control_plane(cluster: ClusterContext) -> list[NodeObject]:
+    """Return the bootstrap Nodes, then the master Nodes. A Node with both roles appears twice."""
     return [
-        *world.kube.nodes(roles.format_label_key(roles.BOOTSTRAP)),
-        *world.kube.nodes(roles.format_label_key(roles.MASTER)),
+        *cluster.kube.nodes(roles.format_label_key(roles.BOOTSTRAP)),
+        *cluster.kube.nodes(roles.format_label_key(roles.MASTER)),
     ]
 
 
-def find_version_problems(world: ClusterContext, nodes: Sequence[NodeSpec]) -> list[str]:
-    """Return the problem of a control plane that is only partly upgraded.
+def find_version_problems(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> list[str]:
+    """Return a problem if the control plane is only partly upgraded.
 
-    Those of ``nodes`` that are registered but not deployed do not count: the run corrects them.
+    Any of ``nodes`` that is registered but not yet deployed is ignored: this run corrects it.
     """
-    items = select_control_plane(world)
-    known = world.version(items)
-    if known is None:
+    control_plane = select_control_plane(cluster)
+    version = cluster.version(control_plane)
+    if version is None:
         return []
-    cluster, selected = known.items[0], {node.name for node in nodes}
-    labels = {
-        get_name(item): get_labels(item).get(VERSION_LABEL) or cluster
-        for item in items
-        if health.is_deployed(item) or get_name(item) not in selected
-    }
-    mixed = [f"{name}: {version}" for name, version in labels.items() if version != cluster]
-    if not mixed:
+    expected = version.items[0]
+    selected_names = {node.name for node in nodes}
+    version_by_node = {}
+    for node_object in control_plane:
+        name = get_name(node_object)
+        if health.is_deployed(node_object) or name not in selected_names:
+            version_by_node[name] = get_labels(node_object).get(VERSION_LABEL) or expected
+    others = [f"{name}: {actual}" for name, actual in version_by_node.items() if actual != expected]
+    if not others:
         return []
     return [
-        f"the control plane has several versions, {cluster} and {', '.join(mixed)}; to resume an"
-        f" upgrade, run {versions.format_upgrade_command(cluster)} on the bootstrap node"
+        f"the control plane has several versions, {expected} and {', '.join(others)}; to resume an"
+        f" upgrade, run {versions.format_upgrade_command(expected)} on the bootstrap node"
     ]
 
 
-def _addresses(world: ClusterContext, settings: Settings) -> dict[str, list[str]]:
-    """Return the addresses of every node that may have an etcd member."""
-    return collect_node_addresses(
-        settings.nodes, world.kube.nodes(roles.format_label_key(roles.ETCD))
-    )
-
-
-def _remedy(world: ClusterContext, settings: Settings) -> str:
-    """Return how to make the control plane healthy, with the commands for members that are down."""
-    first = "make the control plane healthy first"
-    members = list_members(world.access()) or []
-    remedies = []
-    for name in (addresses := _addresses(world, settings)):
+def _build_health_hint(cluster: ClusterContext, settings: Settings) -> str:
+    """Return the hint for an unhealthy control plane, with commands for members that are down."""
+    members = list_members(cluster.access()) or []
+    etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
+    addresses = collect_node_addresses(settings.nodes, etcd_nodes)
+    hints = ["make the control plane healthy first"]
+    for name in addresses:
         member = find_by_node(members, name, addresses)
         if member is None or member.healthy is True:
             continue
-        remedy = f"start etcd on {name}"
+        hint = f"start etcd on {name}"
         if name in settings.nodes and not quorum.find_remove_problems(members, member.id):
-            remedy += f", or replace its member: {settings.nodes[name].replace_commands()}"
-        remedies.append(remedy)
-    return "; ".join([first, *remedies])
+            hint += f", or replace its member: {settings.nodes[name].replace_commands()}"
+        hints.append(hint)
+    return "; ".join(hints)
 
 
-def _steady_members(
-    cluster: ClusterContext, listed: Sequence[Member], settings: Settings, nodes: Sequence[NodeSpec]
+def _exclude_pending_members(
+    cluster: ClusterContext,
+    members: Sequence[Member],
+    settings: Settings,
+    nodes: Sequence[NodeSpec],
 ) -> list[Member]:
-    """Return the members without those whose addition this run finishes or rolls back."""
-    # The next run promotes or removes the members that an interrupted run added.
-    declared = {etcd_members.format_peer_url(node.address) for node in settings.nodes.values()}
-    if any(member.learner for member in listed):
-        # The declaration may have changed since, or never had the node.
-        declared.update(_read_recorded_learners(cluster))
-    # MetalK8s adds voters. This run finishes the addition of one that never started.
-    pending = {etcd_members.format_peer_url(node.address) for node in nodes if node.is_etcd}
-    return [
-        member
-        for member in listed
-        if not (member.learner and declared.intersection(member.peer_urls))
-        and (member.name or pending.isdisjoint(member.peer_urls))
-    ]
+    """Return the members except those whose addition this run will finish or roll back."""
+    # This run promotes or removes the learners that an interrupted run added.
+    managed_urls = {etcd_members.format_peer_url(node.address) for node in settings.nodes.values()}
+    if any(member.learner for member in members):
+        # The declaration may have changed since that run, or may never have contained the node.
+        managed_urls.update(_read_recorded_learners(cluster))
+    # MetalK8s adds voting members. If one of them has never started, this run finishes the job.
+    selected_urls = {etcd_members.format_peer_url(node.address) for node in nodes if node.is_etcd}
+    remaining = []
+    for member in members:
+        is_managed_learner = member.learner and not managed_urls.isdisjoint(member.peer_urls)
+        is_unstarted = not member.name and not selected_urls.isdisjoint(member.peer_urls)
+        if not is_managed_learner and not is_unstarted:
+            remaining.append(member)
+    return remaining
 
 
 def _read_recorded_learners(cluster: ClusterContext) -> Collection[str]:
     """Return the peer URLs of the learners that earlier runs have added."""
-    stored = cluster.kube.config_map(journal_record.NAMESPACE, journal_record.NAME)
-    record = journal_record.parse_config_map(stored)
+    config_map = cluster.kube.config_map(journal_record.NAMESPACE, journal_record.NAME)
+    record = journal_record.parse_config_map(config_map)
     return record.learners.values() if record else ()
 
 
-def format_minion_hints(declared: Collection[str], unreached: Sequence[str]) -> list[str]:
-    """Return the commands that make these minions answer."""
-    ours = [name for name in unreached if name in declared][:SHOWN]
-    others = [name for name in unreached if name not in declared][:SHOWN]
-    commands = []
-    if ours:
-        commands.append(f"reconnect declared nodes: {format_command('expand', ','.join(ours))}")
-    if others:
-        commands.append(f"start salt-minion on the hosts of {', '.join(others)}")
-    return commands
+def format_minion_hints(declared: Collection[str], unresponsive: Sequence[str]) -> list[str]:
+    """Return hints for reconnecting unresponsive minions.
+
+    Only the CA minion, which signs the certificates, is essential for a deployment. Any other
+    unresponsive minion just slows it down, because MetalK8s waits for it.
+    """
+    declared_names = [name for name in unresponsive if name in declared][:SHOWN]
+    other_names = [name for name in unresponsive if name not in declared][:SHOWN]
+    hints = []
+    if declared_names:
+        command = format_command("expand", ",".join(declared_names))
+        hints.append(f"reconnect declared nodes: {command}")
+    if other_names:
+        hints.append(f"start salt-minion on the hosts of {', '.join(other_names)}")
+    return hints
 
 
 def find_saltenv_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str, str]:
-    """Return why a node cannot be deployed, by node: its saltenv is missing or incomplete."""
-    needed: dict[str, list[str]] = {}
+    """Return a message for each node whose saltenv is missing or incomplete, by node name.
+
+    Salt would report this only in the job's return, after the Node has been registered.
+    """
+    names_by_saltenv: dict[str, list[str]] = {}
     for node in nodes:
-        needed.setdefault(format_saltenv(node.version), []).append(node.name)
-    reasons = {}
-    for name, who in needed.items():
-        if files.has(ORCHESTRATION, name):
+        names_by_saltenv.setdefault(format_saltenv(node.version), []).append(node.name)
+    blockers = {}
+    for saltenv, names in names_by_saltenv.items():
+        if files.has(ORCHESTRATION, saltenv):
             continue
-        there = files.saltenvs()
-        missing = f"has no {ORCHESTRATION}" if name in there else "does not exist on this master"
-        usable = ", ".join(other for other in there if files.has(ORCHESTRATION, other))
-        reason = (
-            f"the saltenv {name}, needed to deploy {format_first_names(who)}, {missing}:"
-            " correct the"
-            " version in the pillar, or serve its tree under file_roots;"
-            f" {f'these saltenvs provide it: {usable}' if usable else 'no saltenv provides it'}"
+        available = files.saltenvs()
+        if saltenv in available:
+            problem = f"has no {ORCHESTRATION}"
+        else:
+            problem = "does not exist on this master"
+        usable = ", ".join(other for other in available if files.has(ORCHESTRATION, other))
+        options = f"these saltenvs provide it: {usable}" if usable else "no saltenv provides it"
+        message = (
+            f"the saltenv {saltenv}, needed to deploy {format_first_names(names)}, {problem}:"
+            f" correct the version in the pillar, or serve its tree under file_roots; {options}"
         )
-        reasons.update(dict.fromkeys(who, reason))
-    return reasons
+        blockers.update(dict.fromkeys(names, message))
+    return blockers

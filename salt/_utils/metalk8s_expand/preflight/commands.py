@@ -1,11 +1,11 @@
-"""Implement ``check_ssh``, ``preflight`` and ``host_keys``: look at hosts, and change nothing."""
+"""The read-only commands ``check_ssh``, ``preflight`` and ``host_keys``."""
 
 from __future__ import annotations
 
 import json
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Literal
 
 from metalk8s_expand.clients.ssh import key_scan
 from metalk8s_expand.clients.ssh.process import run_on_all
@@ -20,82 +20,72 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight import ssh
 from metalk8s_expand.preflight.hosts import run_host_preflight
 from metalk8s_expand.preflight.render import render_host_keys, render_preflight, render_ssh
+from metalk8s_expand.preflight.results import CheckSshData, HostKeysData, ScannedHostData
 from metalk8s_expand.sanitize import sanitize
 
-# How much of the output of ssh and its proxy an error shows.
-OUTPUT_LINES = 5
+# How many lines of output from ssh and its proxy an error includes.
+MAX_OUTPUT_LINES = 5
 
 
 def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
-    """Return which hosts answer over SSH, and the error of each other host."""
+    """Check that salt-ssh will work on each host, and report the cause where it will not."""
     settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.declaration())
     targets = roster.build_ssh_targets(
         settings.chosen(names), roster.build_access(ctx.opts, settings)
     )
-    reached: Result = {}
-    unreachable: Result = {}
-    answers = ssh.check_ssh(targets, settings.ssh_timeout, settings.ssh_parallel)
-    for name, answer in answers.items():
-        group = unreachable if isinstance(answer, ExpandError) else reached
-        group[name] = answer.as_dict()
-    data = {
+    reached = {}
+    unreachable = {}
+    results = ssh.check_ssh(targets, settings.ssh_timeout, settings.ssh_parallel)
+    for name, result in results.items():
+        if isinstance(result, ExpandError):
+            unreachable[name] = result.as_dict()
+        else:
+            reached[name] = result.as_dict()
+    data: CheckSshData = {
         "reached": reached,
         "unreachable": unreachable,
         "warnings": roster.find_host_key_warnings(ctx.opts, settings.nodes.values()),
         "retcode": UnreachableError.retcode if unreachable else 0,
     }
-    return ctx.render(render_ssh, data)
+    return ctx.render(lambda _: render_ssh(data), dict(data))
 
 
 def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
-    """Return the result of every check of the hosts."""
+    """Run the preflight checks on the hosts and report all findings."""
     settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.settings())
     result = run_host_preflight(
         ctx.cluster, settings.chosen(names), settings, ctx.clock, ctx.progress
     )
-    return ctx.render(render_preflight, result.as_dict())
+    data = result.as_dict()
+    return ctx.render(lambda _: render_preflight(data), dict(data))
 
 
 def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
-    """Return the keys that each host shows now, and whether its declared key is one of them."""
-    declared, entries = ctx.written_declaration()
-    settings, names = ExpandRequest.parse(nodes, profiles).resolve(declared)
+    """Fetch each host's SSH host keys and compare them with the declared key."""
+    declaration, pillar_entries = ctx.written_declaration()
+    settings, names = ExpandRequest.parse(nodes, profiles).resolve(declaration)
 
-    hosts: dict[str, Any] = {}
-    unreachable: dict[str, Any] = {}
-    answers = run_on_all(
-        settings.chosen(names),
-        lambda node: _fetch_keys(node, settings.ssh_timeout),
-        settings.ssh_parallel,
-    )
-    for name, answer in answers.items():
-        if isinstance(answer, UnreachableError):
-            unreachable[name] = answer.as_dict()
+    def scan(node: NodeSpec) -> ScannedHostData:
+        return _scan_host(node, pillar_entries.get(node.name) or {}, settings.ssh_timeout)
+
+    hosts = {}
+    unreachable = {}
+    for name, result in run_on_all(settings.chosen(names), scan, settings.ssh_parallel).items():
+        if isinstance(result, UnreachableError):
+            unreachable[name] = result.as_dict()
         else:
-            line = _line(name, entries.get(name) or {}, answer["keys"][0]["key"])
-            hosts[name] = {**answer, "line": line}
-    data = {
+            hosts[name] = result
+    data: HostKeysData = {
         "verified": False,
         "hosts": hosts,
         "unreachable": unreachable,
         "retcode": UnreachableError.retcode if unreachable else 0,
     }
-    return ctx.render(render_host_keys, data)
+    return ctx.render(lambda _: render_host_keys(data), dict(data))
 
 
-def _line(name: str, entry: Mapping[str, Any], key: str) -> str:
-    """Return the entry of a node with this host key as one line of the declaration."""
-    # Only a command that writes YAML needs this module.
-    import yaml
-
-    whole = {**entry, "ssh": {**(entry.get("ssh") or {}), "host_key": key}}
-    # Salt's pillar has ordered mappings, which YAML writes with their type.
-    plain = json.loads(json.dumps(whole))
-    flow = yaml.safe_dump(plain, default_flow_style=True, width=math.inf, sort_keys=False)
-    return f"{yaml.safe_dump(name).splitlines()[0]}: {flow.strip()}"
-
-
-def _fetch_keys(node: NodeSpec, timeout: float) -> Result:
+def _scan_host(node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float) -> ScannedHostData:
+    """Fetch the host keys of one node. Raise UnreachableError if it presents none."""
     # The user is needed because ssh_config may select a route by it.
     target = Target(node.name, node.ssh.host.strip("[]"), node.ssh.port, node.ssh.user)
     scan = key_scan.scan(target, timeout)
@@ -104,13 +94,33 @@ def _fetch_keys(node: NodeSpec, timeout: float) -> Result:
         route = f" through {scan.proxy}" if scan.proxy else ""
         raise UnreachableError(
             f"no SSH server shows a host key at {scan.host} port {scan.port}{route}",
+            code="host-key-scan-failed",
             node=node.name,
-            problems=[sanitize(line) for line in scan.output.splitlines()[-OUTPUT_LINES:]],
+            problems=[sanitize(line) for line in scan.output.splitlines()[-MAX_OUTPUT_LINES:]],
             hint=f"check the address and the port: {format_command('check_ssh', node.name)}",
         )
-    lines = [key.line for key in keys]
-    declared = None
+    declared: Literal["same", "other"] | None = None
     if node.ssh.host_key:
-        declared = "same" if node.ssh.host_key in lines else "other"
-    rows = [{"type": key.kind, "key": key.line, "fingerprint": key.fingerprint} for key in keys]
-    return {"host": target.host, "port": scan.port, "declared": declared, "keys": rows}
+        declared = "same" if any(key.line == node.ssh.host_key for key in keys) else "other"
+    return {
+        "host": target.host,
+        "port": scan.port,
+        "declared": declared,
+        "keys": [
+            {"type": key.kind, "key": key.line, "fingerprint": key.fingerprint} for key in keys
+        ],
+        "line": _format_pillar_entry(node.name, pillar_entry, keys[0].line),
+    }
+
+
+def _format_pillar_entry(name: str, entry: Mapping[str, Any], host_key: str) -> str:
+    """Return a node's pillar entry, with the host key filled in, as one line of YAML."""
+    # Imported here so that commands which write no YAML start faster.
+    import yaml
+
+    ssh_options = {**(entry.get("ssh") or {}), "host_key": host_key}
+    # The pillar uses ordered mappings, which YAML would tag with their type.
+    plain_entry = json.loads(json.dumps({**entry, "ssh": ssh_options}))
+    value = yaml.safe_dump(plain_entry, default_flow_style=True, width=math.inf, sort_keys=False)
+    quoted_name = yaml.safe_dump(name).splitlines()[0]
+    return f"{quoted_name}: {value.strip()}"

@@ -1,13 +1,13 @@
-"""Build the request that tells a host which facts to gather."""
+"""Build the request that tells the probe, ``remote/host_facts.py``, which facts to gather."""
 
 from __future__ import annotations
 
 import ipaddress
-import json
 from collections.abc import Mapping, Sequence
 from itertools import product
-from typing import Any
+from typing import TypedDict
 
+from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.config.thresholds import Thresholds
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.parsing.addresses import parse_address
@@ -15,21 +15,108 @@ from metalk8s_expand.preflight.checks import (
     firewall,
     leftovers,
     links,
-    network,
     repositories,
     resources,
     software,
     system,
 )
+from metalk8s_expand.preflight.checks.connectivity import ETCD_PORTS
 from metalk8s_expand.preflight.checks.context import ClusterFacts
 from metalk8s_expand.preflight.checks.packet_filter.nftables import CLUSTER_TABLES
 from metalk8s_expand.preflight.checks.packet_filter.rules import CLUSTER_CHAINS
 
-FSYNC_WRITES = 500
-FSYNC_SECONDS = 3
+# The disk benchmark stops at whichever limit it reaches first.
+MAX_FSYNC_WRITES = 500
+MAX_FSYNC_DURATION_S = 3
 
-# The request for a host whose node is unknown. The saltenv of a node may have other lists.
-DEFAULT_REQUEST: Mapping[str, Any] = {
+# For labs whose hosts share one machine: maps a path to the path that the probe reads instead.
+# See InspectedHost in the probe for the keys that are not paths.
+SourceOverrides = Mapping[str, str | float]
+
+
+class ListenRequest(TypedDict):
+    """Listen on these ports until every peer address has connected."""
+
+    address: str
+    ports: Sequence[int]
+    peers: Sequence[str]
+
+
+class FsyncRequest(TypedDict):
+    """Benchmark synchronous writes in a directory, limited by count and by time."""
+
+    path: str
+    writes: int
+    seconds: float
+
+
+class WorkloadPathsRequest(TypedDict):
+    """Ping these addresses with packets of this size."""
+
+    peers: Sequence[str]
+    mtu: int
+
+
+class RepositoriesRequest(TypedDict):
+    """Test the dnf repositories."""
+
+    # Keywords to look for in each repository's ID, name and URL.
+    channels: Sequence[str]
+    # A host that has all of these packages counts as prepared for an offline installation.
+    packages: Sequence[str]
+
+
+class ClusterRules(TypedDict):
+    """The firewall rules that Kubernetes manages, which the probe omits."""
+
+    tables: Sequence[str]
+    # Prefixes of chain names.
+    chains: Sequence[str]
+
+
+class FactsRequest(TypedDict, total=False):
+    """The argument of the probe. A missing key skips that test or selects its default."""
+
+    # The node's name.
+    node: str
+    # The time limit of the whole probe.
+    seconds: float
+    # The timeout of a single connection.
+    timeout: float
+    # How long to listen for, and keep connecting to, other etcd members.
+    window: float
+    modules: Sequence[str]
+    sysctls: Sequence[str]
+    directories: Sequence[str]
+    packages: Sequence[str]
+    services: Sequence[str]
+    # Paths whose existence is reported.
+    leftovers: Sequence[str]
+    # Ports whose listening process is reported.
+    ports: Sequence[int]
+    # (host, port) to connect to once.
+    connect: Sequence[tuple[str, int]]
+    # (host, port) to keep connecting to until the window closes.
+    retry: Sequence[tuple[str, int]]
+    # Addresses whose gateway and path MTU are tested.
+    paths: Sequence[str]
+    # The IP version whose firewall rules are listed.
+    filters: int
+    cluster_rules: ClusterRules
+    # Hostnames to resolve.
+    resolve: Sequence[str]
+    # An address to look up in the routing table.
+    route: str | None
+    listen: ListenRequest
+    fsync: FsyncRequest
+    workload_paths: WorkloadPathsRequest
+    repositories: RepositoriesRequest
+    sources: SourceOverrides
+
+
+# The request for a host whose node is unknown. A node's saltenv may change the packages and
+# services.
+DEFAULT_REQUEST: FactsRequest = {
     "modules": system.MODULES,
     "sysctls": system.SYSCTLS,
     "directories": resources.DIRECTORIES,
@@ -41,27 +128,26 @@ DEFAULT_REQUEST: Mapping[str, Any] = {
 
 def build_request(
     node: NodeSpec,
-    surroundings: ClusterFacts,
+    cluster: ClusterFacts,
     thresholds: Thresholds,
-    joining: Mapping[str, str] = {},
-    sources: Mapping[str, Any] = {},
-) -> dict[str, Any]:
-    """Return the argument of the probe as a JSON object.
+    new_members: Mapping[str, str] = {},
+    sources: SourceOverrides | None = None,
+) -> FactsRequest:
+    """Return the probe's request for one node.
 
-    ``joining`` holds the addresses of the other new etcd nodes by name; these listen at the same
-    time. ``sources`` redirects paths of the host and shifts its clock, for hosts that share one
-    machine.
+    ``new_members`` has the addresses of the new etcd nodes by name. They all listen at the same
+    time, so they can test their connections to each other.
     """
-    others = [one for one in surroundings.endpoints if one.host != node.address]
-    places = [(one.host, one.port) for one in others]
-    # The API servers stand for all Nodes.
-    api_servers = [one.host for one in others if one.check == "api" and parse_address(one.host)]
-    lists = surroundings.lists.get(node.version)
-    route = None
-    if surroundings.service_cidr:
-        services = ipaddress.ip_network(surroundings.service_cidr)
-        route = str(services[min(1, services.num_addresses - 1)])
-    asked = {
+    endpoints = [endpoint for endpoint in cluster.endpoints if endpoint.host != node.address]
+    hostnames = {endpoint.host for endpoint in endpoints if parse_address(endpoint.host) is None}
+    # The paths to the API servers serve as a sample of the paths to all nodes.
+    api_addresses = [
+        endpoint.host
+        for endpoint in endpoints
+        if endpoint.check == CheckName.API and endpoint.host not in hostnames
+    ]
+    lists = cluster.saltenv_lists.get(node.version)
+    request: FactsRequest = {
         **DEFAULT_REQUEST,
         "packages": software.list_packages_to_query(lists),
         "services": software.list_services_to_query(lists),
@@ -69,43 +155,56 @@ def build_request(
         "node": node.name,
         "seconds": thresholds.probe_timeout_s,
         "timeout": thresholds.connect_timeout_s,
-        "connect": places,
-        "paths": [*dict.fromkeys(api_servers)],
+        "connect": [(endpoint.host, endpoint.port) for endpoint in endpoints],
+        "paths": list(dict.fromkeys(api_addresses)),
         "filters": firewall.get_ip_version(node.address),
         "cluster_rules": {"tables": CLUSTER_TABLES, "chains": CLUSTER_CHAINS},
-        "resolve": sorted({host for host, _ in places if parse_address(host) is None}),
-        "route": route,
-        "sources": dict(sources),
+        "resolve": sorted(hostnames),
+        "route": _get_first_address(cluster.service_cidr) if cluster.service_cidr else None,
+        "sources": dict(sources or {}),
     }
     if lists is not None:
-        asked["repositories"] = {
+        request["repositories"] = {
             "channels": repositories.CHANNELS,
             "packages": repositories.OS_PACKAGES,
         }
-    if surroundings.workload_mtu and (peers := links.select_peers(node, surroundings)):
-        asked["workload_paths"] = {"peers": peers, "mtu": surroundings.workload_mtu}
+    if cluster.workload_mtu and (peers := links.select_peers(node, cluster)):
+        request["workload_paths"] = {"peers": peers, "mtu": cluster.workload_mtu}
     if node.is_etcd:
-        asked.update(_etcd_request(node, surroundings, thresholds, joining, places))
-    return json.loads(json.dumps(asked))  # type: ignore[no-any-return]
+        _add_etcd_tests(request, node, cluster, thresholds, new_members)
+    return request
 
 
-def _etcd_request(
+def _get_first_address(cidr: str) -> str:
+    """Return the first host address of a network, or its only address."""
+    network = ipaddress.ip_network(cidr)
+    return str(network[min(1, network.num_addresses - 1)])
+
+
+def _add_etcd_tests(
+    request: FactsRequest,
     node: NodeSpec,
-    surroundings: ClusterFacts,
+    cluster: ClusterFacts,
     thresholds: Thresholds,
-    joining: Mapping[str, str],
-    places: Sequence[tuple[str, int]],
-) -> dict[str, Any]:
-    members = [address for name, address in surroundings.etcd_peers.items() if name != node.name]
-    newcomers = [address for name, address in joining.items() if name != node.name]
-    return {
-        "connect": [*dict.fromkeys([*places, *product(members, network.ETCD_PORTS)])],
-        "retry": [*product([one for one in newcomers if one not in members], network.ETCD_PORTS)],
-        "listen": {
-            "address": node.address,
-            "ports": network.ETCD_PORTS,
-            "peers": [*dict.fromkeys([*members, *newcomers])],
-        },
-        "window": thresholds.etcd_window_s,
-        "fsync": {"path": resources.ETCD, "writes": FSYNC_WRITES, "seconds": FSYNC_SECONDS},
+    new_members: Mapping[str, str],
+) -> None:
+    """Add the connections to and from the other etcd members, and the disk benchmark."""
+    existing = [address for name, address in cluster.etcd_peers.items() if name != node.name]
+    joining = [
+        address
+        for name, address in new_members.items()
+        if name != node.name and address not in existing
+    ]
+    request["connect"] = list(dict.fromkeys([*request["connect"], *product(existing, ETCD_PORTS)]))
+    request["retry"] = list(product(joining, ETCD_PORTS))
+    request["listen"] = {
+        "address": node.address,
+        "ports": ETCD_PORTS,
+        "peers": list(dict.fromkeys([*existing, *joining])),
+    }
+    request["window"] = thresholds.etcd_window_s
+    request["fsync"] = {
+        "path": resources.ETCD,
+        "writes": MAX_FSYNC_WRITES,
+        "seconds": MAX_FSYNC_DURATION_S,
     }

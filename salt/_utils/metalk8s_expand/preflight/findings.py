@@ -1,7 +1,7 @@
 """Run the preflight checks on the facts of all hosts and collect the findings.
 
-The checks have names, like those of kubeadm. All of them run before the preflight fails, and each
-can be skipped by name. ``request`` asks a host for the facts that the checks need.
+As in kubeadm, every check has a name by which it can be skipped, and all checks run even if one
+fails. ``facts_request`` tells a host which facts the checks need.
 """
 
 from __future__ import annotations
@@ -10,46 +10,89 @@ import dataclasses
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Literal, TypedDict
 
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.console.names import format_names
-from metalk8s_expand.errors import ExpandError, PreflightError, UnreachableError
+from metalk8s_expand.errors import ErrorData, ExpandError, PreflightError, UnreachableError
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight.checks import existing_nodes, registry
 from metalk8s_expand.preflight.checks.context import (
-    ERROR,
-    UNKNOWN,
-    WARNING,
     CheckContext,
     CheckFailure,
     ClusterFacts,
+    Severity,
     UnknownFactError,
-    index_duplicates,
 )
+from metalk8s_expand.preflight.checks.facts import HostFacts
+from metalk8s_expand.preflight.checks.machine_index import build_index
 from metalk8s_expand.preflight.checks.registry import Check
 from metalk8s_expand.sanitize import sanitize
 
+# All checks by name, in the order in which they run.
 CHECKS: Mapping[str, Check] = {name.value: registry.CHECKS[name] for name in CheckName}
-STALE_NODE = "stale-node"
 HINT = "fix these hosts, or continue without them with skip_failed=True; nothing was changed"
+
+HostOutcome = Literal["passed", "failed", "unreachable"]
+
+
+class FindingData(TypedDict):
+    """A finding as it appears in JSON output. See Finding for the keys."""
+
+    node: str
+    check: str
+    # Reports of release 0.1.0 do not have this key.
+    code: str
+    found: str
+    wanted: str
+    remedy: str
+    severity: str
+
+
+class PreflightData(TypedDict):
+    """The result of a preflight as it appears in JSON output."""
+
+    hosts: dict[str, HostOutcome]
+    findings: list[FindingData]
+    # The SSH error of each host that could not be checked.
+    unreachable: dict[str, ErrorData]
+    retcode: int
 
 
 @dataclass(frozen=True)
 class Finding:
-    """What one check found on one host, what it wanted, and the remedy."""
+    """A check that did not pass on one host."""
 
     node: str
+    # The name of the check.
     check: str
+    # The actual state of the host.
     found: str
+    # The required state.
     wanted: str
+    # How to fix the host.
     remedy: str
-    severity: str = ERROR
+    severity: Severity = Severity.ERROR
+    # Identifies the cause for programs. Defaults to the name of the check.
+    code: str = ""
 
     def __post_init__(self) -> None:
-        # The facts come from a host.
+        # These strings quote facts from the host, which are untrusted.
         for key in ("found", "wanted", "remedy"):
             object.__setattr__(self, key, sanitize(getattr(self, key)))
+        object.__setattr__(self, "code", self.code or self.check)
+
+    @classmethod
+    def from_failure(cls, node: str, check: str, failure: CheckFailure) -> Finding:
+        return cls(
+            node=node,
+            check=check,
+            found=failure.found,
+            wanted=failure.wanted,
+            remedy=failure.remedy,
+            severity=failure.severity,
+            code=failure.code or check,
+        )
 
     def __str__(self) -> str:
         return (
@@ -57,144 +100,156 @@ class Finding:
             f" {self.remedy}"
         )
 
-    def as_dict(self) -> dict[str, str]:
-        return dict(self.__dict__)
+    def as_dict(self) -> FindingData:
+        return {
+            "node": self.node,
+            "check": self.check,
+            "code": self.code,
+            "found": self.found,
+            "wanted": self.wanted,
+            "remedy": self.remedy,
+            "severity": self.severity.value,
+        }
 
 
 def run_checks(
-    hosts: Sequence[CheckContext], skipped: Callable[[str], Collection[str]] = lambda name: ()
+    hosts: Sequence[CheckContext],
+    get_skipped_checks: Callable[[str], Collection[str]] = lambda node_name: (),
 ) -> list[Finding]:
-    """Return every finding on every host, in the order of hosts and checks.
+    """Run all checks on all hosts. Return the findings ordered by host, then by check.
 
-    ``skipped`` returns the names of the checks to skip for a node's name.
+    ``get_skipped_checks`` takes a node's name and returns the names of the checks to skip.
     """
-    everyone = index_duplicates(hosts)
-    all_findings = []
+    index = build_index(hosts)
+    findings = []
     for host in hosts:
-        left_out = skipped(host.name)
-        known = dataclasses.replace(host, census=everyone)
-        # Malformed facts are reported by the checks that read them.
-        with suppress(AttributeError, TypeError):
-            if renamed := existing_nodes.check_renamed(known):
-                all_findings.append(_make_finding(host.name, STALE_NODE, renamed))
-                continue
-            known = dataclasses.replace(known, replaces=existing_nodes.find_replaced_node(known))
-        failures = {}
-        for name, check in CHECKS.items():
-            if name not in left_out and (failure := _failure(known, name, check)):
-                failures[name] = failure
-        for name, failure in failures.items():
-            if not _is_explained(failure, failures):
-                all_findings.append(_make_finding(host.name, name, failure))
-    return all_findings
+        findings += _check_host(
+            dataclasses.replace(host, index=index), get_skipped_checks(host.name)
+        )
+    return findings
 
 
-def _make_finding(node: str, name: str, failure: CheckFailure) -> Finding:
-    return Finding(node, name, failure.found, failure.wanted, failure.remedy, failure.severity)
+def _check_host(host: CheckContext, skipped: Collection[str]) -> list[Finding]:
+    # Malformed facts are reported by the checks that read them.
+    with suppress(AttributeError, TypeError):
+        if renamed := existing_nodes.check_renamed(host):
+            return [Finding.from_failure(host.name, CheckName.STALE_NODE.value, renamed)]
+        host = dataclasses.replace(host, replaced_node=existing_nodes.find_replaced_node(host))
+    failures = {}
+    for name, check in CHECKS.items():
+        if name not in skipped and (failure := _run_check(host, name, check)):
+            failures[name] = failure
+    return [
+        Finding.from_failure(host.name, name, failure)
+        for name, failure in failures.items()
+        if not _is_explained(failure, failures)
+    ]
+
+
+def _run_check(host: CheckContext, name: str, check: Check) -> CheckFailure | None:
+    """Run one check. An unexpected exception becomes a failure, so the other checks still run."""
+    try:
+        return check(host)
+    except UnknownFactError as error:
+        remedy = error.remedy or f"check it by hand, or skip this check (preflight:skip: {name})"
+        return CheckFailure(
+            error.message, "a known value", remedy, Severity.UNKNOWN, error.explained_by
+        )
+    except Exception as error:
+        return CheckFailure(
+            f"the check itself failed: {error!r}",
+            "a result",
+            f"please report this bug; preflight:skip: {name} skips the check",
+            code=f"{name}-internal-error",
+        )
 
 
 def _is_explained(failure: CheckFailure, failures: Mapping[str, CheckFailure]) -> bool:
-    """Return whether another check reports the cause. A warning never hides an error."""
-    sufficient = (ERROR,) if failure.severity == ERROR else (ERROR, WARNING)
+    """Return whether another check reports the root cause. A warning never hides an error."""
+    sufficient = {Severity.ERROR}
+    if failure.severity != Severity.ERROR:
+        sufficient.add(Severity.WARNING)
     causes = [failures[name] for name in failure.explained_by if name in failures]
     return any(cause.severity in sufficient for cause in causes)
 
 
 def find_terminating(nodes: Iterable[NodeSpec], cluster: ClusterFacts) -> dict[str, Finding]:
-    """Return the only finding of each node whose Node is terminating, by name."""
-    terminating = {}
+    """Return a finding for each node whose Node object is being deleted, by node name."""
+    findings = {}
     for node in nodes:
         existing = cluster.nodes.get(node.name)
         if existing and existing.owner.termination:
-            terminating[node.name] = Finding(
+            findings[node.name] = Finding(
                 node.name,
-                STALE_NODE,
+                CheckName.STALE_NODE.value,
                 found=existing.owner.termination.problem,
                 wanted="a Node that is not being deleted",
                 remedy=f"{existing.owner.termination.advice}; then run {node.command()}",
+                code="stale-node-terminating",
             )
-    return terminating
+    return findings
 
 
-def select_errors(all_findings: Iterable[Finding]) -> list[Finding]:
-    """Return the findings that stop an expansion."""
-    return [finding for finding in all_findings if finding.severity == ERROR]
-
-
-def _failure(host: CheckContext, name: str, check: Check) -> CheckFailure | None:
-    """Return what a check finds, or None if it passes.
-
-    An exception in the check is itself an error, so the other checks still run.
-    """
-    try:
-        return check(host)
-    except UnknownFactError as untold:
-        remedy = untold.remedy or f"check it by hand, or skip this check (preflight:skip: {name})"
-        return CheckFailure(untold.what, "a known value", remedy, UNKNOWN, untold.explained_by)
-    except Exception as exc:
-        return CheckFailure(
-            f"the check itself failed: {exc!r}",
-            "an answer",
-            f"report this defect; preflight:skip: {name} skips the check",
-        )
+def select_errors(findings: Iterable[Finding]) -> list[Finding]:
+    """Return the findings that block an expansion."""
+    return [finding for finding in findings if finding.severity == Severity.ERROR]
 
 
 @dataclass(frozen=True)
 class PreflightResult:
-    """Facts and errors by node name, and the findings of all checks on all hosts."""
+    """The result of checking a set of hosts."""
 
-    facts: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    # The facts of the hosts that responded, by node name.
+    facts: Mapping[str, HostFacts] = field(default_factory=dict)
+    # The errors of the hosts that could not be checked, by node name.
     unreachable: Mapping[str, ExpandError] = field(default_factory=dict)
     findings: tuple[Finding, ...] = ()
 
     @property
     def failed(self) -> tuple[str, ...]:
-        """The nodes that the run must not change."""
-        broken = [item.node for item in select_errors(self.findings)]
-        return tuple(dict.fromkeys([*self.unreachable, *broken]))
+        """The nodes that must not be deployed: those that are unreachable or have an error."""
+        with_errors = [finding.node for finding in select_errors(self.findings)]
+        return tuple(dict.fromkeys([*self.unreachable, *with_errors]))
 
     @property
     def reasons(self) -> dict[str, str]:
-        """The reasons why the run must not change a node, by node."""
+        """A one-line explanation for each failed node, by node name."""
         reasons = {name: error.message for name, error in self.unreachable.items()}
-        for item in select_errors(self.findings):
-            reason = f"{item.check}: found {item.found}"
-            earlier = reasons.get(item.node)
-            reasons[item.node] = f"{earlier}; {reason}" if earlier else reason
+        for finding in select_errors(self.findings):
+            reason = f"{finding.check}: found {finding.found}"
+            earlier = reasons.get(finding.node)
+            reasons[finding.node] = f"{earlier}; {reason}" if earlier else reason
         return reasons
 
     @property
     def retcode(self) -> int:
-        """The exit code; warnings and unknown facts never fail the preflight."""
+        """The exit code. Warnings and unknown facts never fail the preflight."""
         if self.unreachable:
             return UnreachableError.retcode
         return PreflightError.retcode if self.failed else 0
 
     def error(self) -> ExpandError | None:
-        """Return one error with all problems of all hosts, or None if all hosts pass.
+        """Return one error that lists the problems of all hosts, or None if all hosts pass.
 
         It is an UnreachableError if any host is unreachable, otherwise a PreflightError.
         """
         problems = [error.as_problem for error in self.unreachable.values()]
-        problems += [str(item) for item in select_errors(self.findings)]
+        problems += [str(finding) for finding in select_errors(self.findings)]
         if self.unreachable:
             message = f"not every host can be reached: {format_names(tuple(self.unreachable))}"
-            return UnreachableError(message, hint=HINT, problems=problems)
+            return UnreachableError(message, code="hosts-unreachable", hint=HINT, problems=problems)
         if problems:
             message = f"not every host meets the requirements: {format_names(self.failed)}"
             return PreflightError(message, hint=HINT, problems=problems)
         return None
 
-    def as_dict(self) -> dict[str, Any]:
-        """Return a JSON-ready mapping of host outcomes, findings, SSH errors and the exit code."""
-        outcomes = {
-            **dict.fromkeys(self.facts, "passed"),
-            **dict.fromkeys(self.failed, "failed"),
-            **dict.fromkeys(self.unreachable, "unreachable"),
-        }
+    def as_dict(self) -> PreflightData:
+        outcomes: dict[str, HostOutcome] = dict.fromkeys(self.facts, "passed")
+        for name in self.failed:
+            outcomes[name] = "unreachable" if name in self.unreachable else "failed"
         return {
             "hosts": outcomes,
-            "findings": [item.as_dict() for item in self.findings],
+            "findings": [finding.as_dict() for finding in self.findings],
             "unreachable": {name: error.as_dict() for name, error in self.unreachable.items()},
             "retcode": self.retcode,
         }

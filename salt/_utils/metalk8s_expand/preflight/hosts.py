@@ -1,12 +1,15 @@
-"""Check over SSH that the hosts of an expansion meet the requirements; report all problems."""
+"""Collect facts from the new hosts over SSH and run the preflight checks on them.
+
+The script that collects the facts, ``remote/host_facts.py``, is called the probe.
+"""
 
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.salt.master import read_extension_options
@@ -14,10 +17,10 @@ from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.clients.ssh import process
 from metalk8s_expand.clients.ssh.command import CommandResult, run_script
 from metalk8s_expand.clients.ssh.diagnosis import build_error
-from metalk8s_expand.clients.ssh.failures import SSHFailure
 from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.console.grouping import MAX_UNGROUPED
 from metalk8s_expand.console.names import format_names
@@ -26,20 +29,29 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.parsing.schema import find_schema_error
 from metalk8s_expand.preflight import findings, ssh
 from metalk8s_expand.preflight.checks.context import CheckContext, ClusterFacts
-from metalk8s_expand.preflight.cluster_facts import API, collect_cluster_facts
-from metalk8s_expand.preflight.facts_request import build_request
+from metalk8s_expand.preflight.checks.facts import HostFacts
+from metalk8s_expand.preflight.cluster_facts import collect_cluster_facts
+from metalk8s_expand.preflight.facts_request import FactsRequest, SourceOverrides, build_request
 from metalk8s_expand.preflight.findings import PreflightResult
 from metalk8s_expand.preflight.peer_ports import PeerConnectivity, probe_peer_ports
 from metalk8s_expand.remote import host_facts
 from metalk8s_expand.runs.steps import HOST_CHECKS
 
-Facts = dict[str, Any]
-# The facts of a host and the time of its answer.
-TimedFacts = tuple[Facts, float]
+log = logging.getLogger(__name__)
+
+# Takes a node name, a step name and a message.
+ProgressCallback = Callable[[str, str, str], None]
 
 
-def show_hosts(progress: Callable[[str, str, str], None], nodes: Sequence[NodeSpec]) -> None:
-    """Show which hosts the preflight asks; many of them in one line."""
+@dataclass(frozen=True)
+class _ProbeResponse:
+    facts: HostFacts
+    # The master's clock when the facts arrived.
+    received_at: float
+
+
+def announce_hosts(progress: ProgressCallback, nodes: Sequence[NodeSpec]) -> None:
+    """Report which hosts are about to be checked: one line each, or one summary if many."""
     if len(nodes) > MAX_UNGROUPED:
         names = format_names([node.name for node in nodes])
         progress("", HOST_CHECKS, f"asking {len(nodes)} hosts: {names}")
@@ -49,57 +61,55 @@ def show_hosts(progress: Callable[[str, str, str], None], nodes: Sequence[NodeSp
 
 
 def run_host_preflight(
-    world: ClusterContext,
+    cluster: ClusterContext,
     nodes: Sequence[NodeSpec],
     settings: Settings,
     clock: Clock,
-    progress: Callable[[str, str, str], None],
+    progress: ProgressCallback,
 ) -> PreflightResult:
-    """Collect the facts of these nodes' hosts and check them together with the existing cluster.
-
-    ``metalk8s_expand:probe_sources`` of the master's configuration replaces files of a host by
-    others, by node name: for labs whose hosts share one machine.
-    """
-    show_hosts(progress, nodes)
-    names = [node.name for node in nodes]
-    cluster_facts = collect_cluster_facts(world, settings, names)
-    # Nothing on its host can make a terminating Node deployable, so the host is not checked.
+    """Collect facts from the cluster and from these nodes' hosts, and run all checks."""
+    announce_hosts(progress, nodes)
+    cluster_facts = collect_cluster_facts(cluster, settings, [node.name for node in nodes])
+    # No fix on the host can make a terminating Node deployable, so its host is not checked.
     terminating = findings.find_terminating(nodes, cluster_facts)
     nodes = [node for node in nodes if node.name not in terminating]
-    targets = roster.build_ssh_targets(nodes, roster.build_access(world.opts, settings))
-    sources = read_extension_options(world.opts).get("probe_sources") or {}
-    peers = Minions(world.opts)
-    result = collect_host_facts(nodes, settings, cluster_facts, targets, clock, peers, sources)
+    targets = roster.build_ssh_targets(nodes, roster.build_access(cluster.opts, settings))
+    sources = _read_source_overrides(cluster)
+    minions = Minions(cluster.opts)
+    result = collect_host_facts(nodes, settings, cluster_facts, targets, clock, minions, sources)
     return replace(result, findings=(*terminating.values(), *result.findings))
 
 
 def find_missing_files(
-    world: ClusterContext, declared: Settings, files: Mapping[str, Sequence[str]]
+    cluster: ClusterContext, settings: Settings, files: Mapping[str, Sequence[str]]
 ) -> dict[str, list[str] | UnreachableError]:
-    """Return which of these files each host lacks, by node name, in one SSH call each.
+    """Return which of the given files are missing on each host, using one SSH call per host.
 
-    A directory without entries counts as absent. Without root, the answer would be wrong, so it is
-    an error.
+    Both ``files`` and the result are keyed by node name. An empty directory counts as missing.
+    Lacking root privileges is an error, because the result would be wrong.
     """
-    sources = read_extension_options(world.opts).get("probe_sources") or {}
-    nodes = [declared.nodes[name] for name in files]
-    targets = roster.build_ssh_targets(nodes, roster.build_access(world.opts, declared))
-    script = Path(host_facts.__file__).read_text(encoding="utf-8")
+    sources = _read_source_overrides(cluster)
+    nodes = [settings.nodes[name] for name in files]
+    targets = roster.build_ssh_targets(nodes, roster.build_access(cluster.opts, settings))
+    script = _read_probe_script()
 
-    def attempt(target: Target) -> list[str]:
-        asked = {"leftovers": list(files[target.name]), "sources": sources.get(target.name) or {}}
-        timeout = declared.ssh_timeout + declared.thresholds.probe_timeout_s
-        answer = run_script(target, script, json.dumps(asked), timeout)
-        facts = _facts(target, answer, declared.ssh_timeout)
-        if facts.get("uid") != 0 or not isinstance(facts.get("leftovers"), list):
+    def find_on_host(target: Target) -> list[str]:
+        request: FactsRequest = {
+            "leftovers": list(files[target.name]),
+            "sources": sources.get(target.name) or {},
+        }
+        facts = _run_probe(target, script, request, settings)
+        existing = facts.get("leftovers")
+        if facts.get("uid") != 0 or not isinstance(existing, list):
             raise UnreachableError(
                 f"the account {target.user} may not read the files of the node",
+                code="root-required",
                 node=target.name,
                 hint="declare ssh:sudo for this node",
             )
-        return [path for path in files[target.name] if path not in facts["leftovers"]]
+        return [path for path in files[target.name] if path not in existing]
 
-    return process.run_on_all(targets, attempt, declared.ssh_parallel)
+    return process.run_on_all(targets, find_on_host, settings.ssh_parallel)
 
 
 def collect_host_facts(
@@ -109,129 +119,150 @@ def collect_host_facts(
     targets: Sequence[Target],
     clock: Clock,
     peers: Minions | None = None,
-    sources: Mapping[str, Mapping[str, Any]] = {},
+    sources: Mapping[str, SourceOverrides] = {},
 ) -> PreflightResult:
-    """Run one self-contained probe on every host, in one SSH call each.
+    """Run the probe on every host, using one SSH call per host, and check the facts.
 
-    Meanwhile ``peers``, the minions of the etcd members, try to reach the new members. ``sources``
-    replaces files of a host by others, by node name.
+    While the probes run, ``peers`` is used to make the minions of the existing etcd members connect
+    to the new ones. ``sources`` holds the probe's overrides by node name.
     """
     thresholds = settings.thresholds
-    cluster_facts = _without(cluster_facts, nodes)
-    joining = {node.name: node.address for node in nodes if node.is_etcd}
-    arguments = {}
+    cluster_facts = _exclude_new_nodes(cluster_facts, nodes)
+    new_members = {node.name: node.address for node in nodes if node.is_etcd}
+    requests = {}
     for node in nodes:
-        others = {name: address for name, address in joining.items() if name != node.name}
-        replaced = sources.get(node.name) or {}
-        asked = build_request(node, cluster_facts, thresholds, others, replaced)
-        arguments[node.name] = json.dumps(asked)
-    source = Path(host_facts.__file__).read_text(encoding="utf-8")
+        overrides = sources.get(node.name) or {}
+        requests[node.name] = build_request(node, cluster_facts, thresholds, new_members, overrides)
+    script = _read_probe_script()
 
-    def attempt(target: Target) -> TimedFacts:
-        timeout = settings.ssh_timeout + thresholds.probe_timeout_s
-        answer = run_script(target, source, arguments[target.name], timeout)
-        return _facts(target, answer, settings.ssh_timeout), clock.now()
+    def probe(target: Target) -> _ProbeResponse:
+        facts = _run_probe(target, script, requests[target.name], settings)
+        return _ProbeResponse(facts, received_at=clock.now())
 
-    # New members listen for a while. They must listen at the same time, within the time of the
-    # peers.
-    first = sorted(targets, key=lambda target: target.name not in joining)
+    # New etcd members listen only briefly, and all of them must do so while the existing members
+    # are connecting. So they are probed first, and all at once.
+    etcd_first = sorted(targets, key=lambda target: target.name not in new_members)
+    max_parallel = max(settings.ssh_parallel, len(new_members))
+    log.debug("probing %d hosts, %d at a time", len(targets), max_parallel)
     window = settings.ssh_timeout + thresholds.etcd_window_s
-    peer_result = probe_peer_ports(
-        peers, list(cluster_facts.etcd_peers), list(joining.values()), window, clock
+    wait_for_peers = probe_peer_ports(
+        peers, list(cluster_facts.etcd_peers), list(new_members.values()), window, clock
     )
-    answers = process.run_on_all(first, attempt, max(settings.ssh_parallel, len(joining)))
-    in_order = {target.name: answers[target.name] for target in targets}
-    return _judged(nodes, in_order, cluster_facts, peer_result(), settings)
+    responses = process.run_on_all(etcd_first, probe, max_parallel)
+    ordered_responses = {target.name: responses[target.name] for target in targets}
+    return _check_responses(nodes, ordered_responses, cluster_facts, wait_for_peers(), settings)
 
 
-def _judged(
+def _check_responses(
     nodes: Sequence[NodeSpec],
-    answers: Mapping[str, TimedFacts | UnreachableError],
+    responses: Mapping[str, _ProbeResponse | UnreachableError],
     cluster_facts: ClusterFacts,
     connectivity: PeerConnectivity,
     settings: Settings,
 ) -> PreflightResult:
-    unreachable = {
-        name: answer for name, answer in answers.items() if isinstance(answer, UnreachableError)
-    }
-    timed = {
-        name: answer for name, answer in answers.items() if not isinstance(answer, UnreachableError)
-    }
-    facts = {name: own for name, (own, _) in timed.items()}
+    """Run the checks on the hosts that responded."""
+    unreachable = {}
+    all_host_facts = {}
+    for name, result in responses.items():
+        if isinstance(result, UnreachableError):
+            unreachable[name] = result
+        else:
+            all_host_facts[name] = result.facts
     hosts = []
     for node in nodes:
-        if node.name not in timed:
+        response = responses.get(node.name)
+        if not isinstance(response, _ProbeResponse):
             continue
-        own, now = timed[node.name]
-        since = now - (own.get("elapsed") or 0.0)
-        until = since + settings.thresholds.etcd_window_s
+        listen_start = response.received_at - (response.facts.get("elapsed") or 0.0)
+        listen_end = listen_start + settings.thresholds.etcd_window_s
         hosts.append(
             CheckContext(
                 node,
-                own,
-                facts,
-                now=now,
-                surroundings=cluster_facts,
-                inbound=connectivity.of(node.address, since, until),
+                response.facts,
+                all_host_facts,
+                now=response.received_at,
+                cluster=cluster_facts,
+                inbound=connectivity.get_results(node.address, listen_start, listen_end),
                 thresholds=settings.thresholds,
             )
         )
-    return PreflightResult(facts, unreachable, tuple(findings.run_checks(hosts, settings.skipped)))
-
-
-def _without(cluster_facts: ClusterFacts, nodes: Sequence[NodeSpec]) -> ClusterFacts:
-    """Return the cluster facts without these nodes.
-
-    The remains of an interrupted run serve no client yet.
-    """
-    names, addresses = {node.name for node in nodes}, {node.address for node in nodes}
-    endpoints, peers = cluster_facts.endpoints, cluster_facts.etcd_peers
-    return replace(
-        cluster_facts,
-        endpoints=tuple(one for one in endpoints if one.check != API or one.host not in addresses),
-        etcd_peers={name: address for name, address in peers.items() if name not in names},
+    all_findings = findings.run_checks(hosts, settings.skipped)
+    log.debug(
+        "checked %d hosts: %d findings, %d hosts unreachable",
+        len(hosts),
+        len(all_findings),
+        len(unreachable),
     )
+    return PreflightResult(all_host_facts, unreachable, tuple(all_findings))
 
 
-def _facts(target: Target, answer: CommandResult, timeout: float) -> Facts:
-    """Return the facts that the probe prints.
+def _exclude_new_nodes(cluster_facts: ClusterFacts, nodes: Sequence[NodeSpec]) -> ClusterFacts:
+    """Remove these nodes from the API servers and etcd members that hosts must reach.
 
-    Raises UnreachableError with the cause when it prints none, or when there is other output.
+    An interrupted run may have registered them already, but they do not serve clients yet.
     """
-    facts: Facts | None = host_facts.answer(answer.stdout)  # type: ignore[no-untyped-call]
+    names = {node.name for node in nodes}
+    addresses = {node.address for node in nodes}
+    endpoints = tuple(
+        endpoint
+        for endpoint in cluster_facts.endpoints
+        if endpoint.check != CheckName.API or endpoint.host not in addresses
+    )
+    etcd_peers = {
+        name: address for name, address in cluster_facts.etcd_peers.items() if name not in names
+    }
+    return replace(cluster_facts, endpoints=endpoints, etcd_peers=etcd_peers)
+
+
+def _read_source_overrides(cluster: ClusterContext) -> Mapping[str, SourceOverrides]:
+    """Return the master option ``metalk8s_expand:probe_sources``, which is keyed by node name."""
+    return read_extension_options(cluster.opts).get("probe_sources") or {}
+
+
+def _read_probe_script() -> str:
+    return Path(host_facts.__file__).read_text(encoding="utf-8")
+
+
+def _run_probe(target: Target, script: str, request: FactsRequest, settings: Settings) -> HostFacts:
+    """Run the probe on a host and return its facts.
+
+    Raises UnreachableError if the output has no valid facts, or if it contains anything else.
+    """
+    timeout = settings.ssh_timeout + settings.thresholds.probe_timeout_s
+    result = run_script(target, script, json.dumps(request), timeout)
+    facts: HostFacts | None = host_facts.answer(result.stdout)  # type: ignore[no-untyped-call]
     if facts is None:
-        raise _silence(target, answer, timeout)
-    if problem := find_schema_error(facts, host_facts.ANSWER, "its answer"):
+        raise _silence(target, result, settings.ssh_timeout)
+    if problem := find_schema_error(facts, host_facts.FACTS_SCHEMA, "its response"):
         raise UnreachableError(
             f"the probe's facts cannot be used: {problem}",
+            code="probe-invalid-output",
             node=target.name,
             hint="log in by hand, and find the program that replaces python3 or its output",
         )
-    lines = answer.stdout.splitlines()
-    noise = "\n".join(
-        line for line in lines if line.strip() and not line.startswith(host_facts.MARK)
-    )
-    if noise:
-        raise build_error(
-            target,
-            SSHFailure(
-                "shell-noise", f"the login shell of {target.user} prints on stdout: {noise[:200]!r}"
-            ),
-        )
+    other_lines = [
+        line
+        for line in result.stdout.splitlines()
+        if line.strip() and not line.startswith(host_facts.MARK)
+    ]
+    if other_lines:
+        raise build_error(target, ssh.build_noise_failure(target, "\n".join(other_lines)))
     return facts
 
 
-def _silence(target: Target, answer: CommandResult, timeout: float) -> UnreachableError:
-    """Return why the probe did not run.
+def _silence(target: Target, result: CommandResult, timeout: float) -> UnreachableError:
+    """Find out why the probe printed no facts, and return that as an error.
 
-    The diagnosis takes another call, so that healthy hosts need none.
+    The diagnosis needs a second SSH call, which is why it is only made after a failure.
     """
-    result = ssh.check_ssh([target], timeout)[target.name]
-    if isinstance(result, UnreachableError):
-        return result
-    output = answer.stderr.strip() or answer.stdout.strip() or "no output"
+    log.debug("node %s: the probe printed no facts; diagnosing SSH", target.name)
+    diagnosis = ssh.check_ssh([target], timeout)[target.name]
+    if isinstance(diagnosis, UnreachableError):
+        return diagnosis
+    output = result.stderr.strip() or result.stdout.strip() or "no output"
     return UnreachableError(
-        f"the probe ended with {answer.returncode}: {output[:300]}",
+        f"the probe exited with {result.returncode}: {output[:300]}",
+        code="probe-failed",
         node=target.name,
         hint="log in by hand, run python3 and read its output",
         log="journalctl --unit ssh --unit sshd on the host",

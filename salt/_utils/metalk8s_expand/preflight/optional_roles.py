@@ -1,4 +1,4 @@
-"""Check that a node's version has its optional roles. MetalK8s ignores a role that it lacks."""
+"""Check that a node's MetalK8s version supports its roles. MetalK8s ignores unknown roles."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from metalk8s_expand.nodes.spec import NodeSpec
 
 
 def find_role_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str, str]:
-    """Return by node why it cannot have its declared roles."""
-    reasons = {}
+    """Return a message for each node whose saltenv lacks one of its roles, by node name."""
+    blockers = {}
     for node in nodes:
-        name = saltenv.format_saltenv(node.version)
+        saltenv_name = saltenv.format_saltenv(node.version)
         missing = [
             role
             for role in node.roles
-            if role in roles.OPTIONAL and not files.has(f"metalk8s.roles.{role}", name)
+            if role in roles.OPTIONAL and not files.has(f"metalk8s.roles.{role}", saltenv_name)
         ]
-        # A saltenv that cannot deploy at all has its own refusal, which is the better advice.
-        if missing and files.has(saltenv.ORCHESTRATION, name):
+        # A saltenv that cannot deploy at all is reported by find_saltenv_blockers, more helpfully.
+        if missing and files.has(saltenv.ORCHESTRATION, saltenv_name):
             remedy = "remove it from" if len(missing) < len(node.roles) else "write node as"
-            reasons[node.name] = (
+            blockers[node.name] = (
                 f"{node.name} is declared with the role {', '.join(missing)}, which the saltenv"
-                f" {name} does not have: {remedy} the node's roles, or first upgrade the cluster"
-                " to a version of MetalK8s that has it"
+                f" {saltenv_name} does not have: {remedy} the node's roles, or first upgrade the"
+                " cluster to a version of MetalK8s that has it"
             )
-    return reasons
+    return blockers

@@ -1,4 +1,8 @@
-"""Test whether the existing etcd members can reach the ports of new members."""
+"""Test whether the existing etcd members can reach the ports of new members.
+
+The members' minions connect while the probes listen on the new hosts. If a minion does not respond,
+the result for that member is unknown.
+"""
 
 from __future__ import annotations
 
@@ -6,104 +10,104 @@ import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.parsing.addresses import join_host_port
-from metalk8s_expand.preflight.checks.network import ETCD_PORTS
+from metalk8s_expand.preflight.checks.connectivity import ETCD_PORTS
 
 log = logging.getLogger(__name__)
 
-FUNCTION = "metalk8s_expand_host.connect"
-# The time to send the job and fetch its answers; Salt's own time-outs are shorter.
-GRACE_S = 30.0
-# A member retries at this interval; it must have tried for at least this time while the host
-# listened.
-OVERLAP_S = 2.0
+CONNECT_FUNCTION = "metalk8s_expand_host.connect"
+# Extra time to publish the job and fetch its returns. Salt's own timeouts are shorter.
+JOB_GRACE_PERIOD_S = 30.0
+# Members retry their connections. A failure only counts if they tried for at least this long while
+# the host was listening.
+MIN_OVERLAP_S = 2.0
 
-# The reason why a connection failed, or an empty text, by member and address.
+# By member and "address:port": the connection error, or an empty string for success.
 PortResults = Mapping[str, Mapping[str, str]]
 
 
 @dataclass(frozen=True)
 class PeerConnectivity:
-    """The members' results, and the interval in which all of them tried.
+    """The members' connection results, and the period in which all of them were connecting."""
 
-    The interval begins at the latest possible start and ends at the earliest possible end, by the
-    master's clock.
-    """
+    results: PortResults = field(default_factory=dict)
+    # The latest time at which a member can have started, by the master's clock.
+    started_at: float = 0.0
+    # The earliest time at which a member can have given up.
+    finished_at: float = 0.0
 
-    answers: PortResults = field(default_factory=dict)
-    begun: float = 0.0
-    ended: float = 0.0
+    def get_results(
+        self, address: str, listen_start: float, listen_end: float
+    ) -> dict[str, dict[int, str]]:
+        """Return the results for one new host, by member and port.
 
-    def of(self, address: str, since: float, until: float) -> dict[str, dict[int, str]]:
-        """Return the result of each member for one new host, by port.
-
-        A failure counts if the members tried while the host listened.
+        Failures are omitted unless the members were connecting while the host was listening.
         """
-        together = min(self.ended, until) - max(self.begun, since) >= OVERLAP_S
+        overlap_s = min(self.finished_at, listen_end) - max(self.started_at, listen_start)
         results: dict[str, dict[int, str]] = {}
-        for member, reasons in self.answers.items():
+        for member, errors in self.results.items():
             results[member] = {}
             for port in ETCD_PORTS:
-                place = join_host_port(address, port)
-                if place in reasons and (together or not reasons[place]):
-                    results[member][port] = reasons[place]
+                error = errors.get(join_host_port(address, port))
+                if error is not None and (not error or overlap_s >= MIN_OVERLAP_S):
+                    results[member][port] = error
         return results
 
 
 def probe_peer_ports(
-    peers: Minions | None,
+    minions: Minions | None,
     members: Sequence[str],
     addresses: Sequence[str],
     window: float,
     clock: Clock,
 ) -> Callable[[], PeerConnectivity]:
-    """Test the new members' ports for ``window`` seconds; return a function for the answers.
+    """Make the members connect to these addresses for up to ``window`` seconds.
 
-    The test runs in a thread, so that the new hosts can be probed at the same time. The thread has
-    ended when the answers are there, unless Salt hangs: fork only after that.
+    The job runs in a thread so that the new hosts can be probed at the same time. Returns a
+    function that waits for the result. Do not fork before that function has returned: by then the
+    thread has exited, unless Salt hangs.
     """
-    if peers is None or not members or not addresses:
+    if minions is None or not members or not addresses:
         return PeerConnectivity
-    results: list[PeerConnectivity] = []
-    places = [[address, port] for address in addresses for port in ETCD_PORTS]
-    started = clock.now()
+    finished: list[PeerConnectivity] = []
+    started_at = clock.now()
 
-    def question() -> None:
-        answers = _answers(peers, members, places, window)
-        # A member that failed has tried for the whole window, and has ended by now.
-        results.append(
-            PeerConnectivity(answers, max(started, clock.now() - window), started + window)
-        )
+    def run_job() -> None:
+        results = _connect_from_members(minions, members, addresses, window)
+        # A member that reports a failure has tried for the whole window and is finished by now.
+        latest_start = max(started_at, clock.now() - window)
+        finished.append(PeerConnectivity(results, latest_start, started_at + window))
 
-    thread = threading.Thread(target=question, daemon=True)
+    thread = threading.Thread(target=run_job, daemon=True)
     thread.start()
 
-    def result() -> PeerConnectivity:
-        thread.join(window + GRACE_S)
-        return results[0] if results else PeerConnectivity()
+    def wait_for_result() -> PeerConnectivity:
+        thread.join(window + JOB_GRACE_PERIOD_S)
+        return finished[0] if finished else PeerConnectivity()
 
-    return result
+    return wait_for_result
 
 
-def _answers(
-    peers: Minions, members: Sequence[str], places: Sequence[Sequence[Any]], window: float
+def _connect_from_members(
+    minions: Minions, members: Sequence[str], addresses: Sequence[str], window: float
 ) -> PortResults:
+    targets = [[address, port] for address in addresses for port in ETCD_PORTS]
     try:
-        answers = peers.ask(members, FUNCTION, [places, window])
+        returns = minions.ask(members, CONNECT_FUNCTION, [targets, window])
     except UnreachableError as error:
-        log.warning("the current etcd members cannot be asked: %s", error)
+        log.warning("cannot test connections from the current etcd members: %s", error)
         return {}
     except Exception:
-        log.exception("the current etcd members cannot be asked")
+        log.exception("cannot test connections from the current etcd members")
         return {}
-    reasons = {}
-    for name, answer in answers.items():
-        # Any other value is Salt's text for a minion without an answer.
-        if isinstance(answer, dict):
-            reasons[name] = {str(place): str(why) for place, why in answer.items()}
-    return reasons
+    results = {}
+    for member, returned in returns.items():
+        # Any other value is Salt's error message for a minion that did not respond.
+        if isinstance(returned, dict):
+            results[member] = {str(target): str(result) for target, result in returned.items()}
+    log.debug("%d of %d etcd members tested the new members' ports", len(results), len(members))
+    return results

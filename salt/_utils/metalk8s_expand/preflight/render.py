@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from metalk8s_expand.console.error_text import render_next_steps
 from metalk8s_expand.console.formatting import format_count, format_seconds_range
@@ -22,12 +21,13 @@ from metalk8s_expand.console.text import (
     build_text_block,
     render_text,
 )
+from metalk8s_expand.errors import ErrorData
+from metalk8s_expand.preflight.checks.context import Severity
+from metalk8s_expand.preflight.findings import FindingData, PreflightData
+from metalk8s_expand.preflight.results import CheckSshData, HostKeysData
 
-Object = Mapping[str, Any]
-
-# The most names of nodes in one line.
-SHOWN_NODES = 5
-SEVERITIES: Mapping[str, Style] = {"error": "bad", "warning": "warn"}
+MAX_NODES_PER_LINE = 5
+STYLE_BY_SEVERITY: Mapping[str, Style] = {Severity.ERROR: "bad", Severity.WARNING: "warn"}
 NOT_VERIFIED = (
     "NOT VERIFIED: the hosts show these keys over the network, and nothing proves that they are\n"
     "theirs. Before you put a key into the pillar, compare its fingerprint with the one on the\n"
@@ -36,136 +36,152 @@ NOT_VERIFIED = (
 )
 
 
-def render_preflight(data: Object) -> list[Block]:
-    """Return the document for ``PreflightResult.as_dict()``.
-
-    It has a summary, the unreachable hosts, the findings and the unknown facts.
-    """
-    severities = [item["severity"] for item in data["findings"]]
-    errors, warnings = severities.count("error"), severities.count("warning")
-    silent, unknown = len(data["unreachable"]), len(severities) - errors - warnings
-    counts = (
-        (errors, Segment(format_count(errors, "error"), "bad")),
-        (silent, Segment(format_count(silent, "host unreachable", "hosts unreachable"), "bad")),
-        (warnings, Segment(format_count(warnings, "warning"), "warn")),
-        (unknown, Segment(f"{unknown} unknown")),
-    )
-    summary = [part for count, shown in counts if count for part in (Segment(", "), shown)]
-    passed = Segment("all hosts meet the requirements", "good")
-    title = Segment(f"Preflight of {format_count(len(data['hosts']), 'host')}: ", "title")
-    blocks = [build_text_block(title, *(summary[1:] or [passed]))]
-    blocks += render_unreachable(data["unreachable"])
-    entries = [*_findings(data["findings"], "error"), *_findings(data["findings"], "warning")]
+def render_preflight(data: PreflightData) -> list[Block]:
+    """Render a preflight result: summary, unreachable hosts, findings, then unknown checks."""
+    findings = data["findings"]
+    blocks = [_render_summary(data), *render_unreachable(data["unreachable"])]
+    entries = _render_findings(findings, Severity.ERROR)
+    entries += _render_findings(findings, Severity.WARNING)
     if entries:
         blocks.append(Block(entries=tuple(entries), noun="findings"))
-    lines = tuple(
-        (build_paragraph(f"- {line}"),) for line in format_unknown_checks(data["findings"])
-    )
-    if lines:
+    unknown = tuple((build_paragraph(f"- {line}"),) for line in format_unknown_checks(findings))
+    if unknown:
         heading = build_paragraph(Segment("Unknown, neither passed nor failed:", "title"))
-        blocks.append(Block(heading, entries=lines, noun="checks"))
+        blocks.append(Block(heading, entries=unknown, noun="checks"))
     return blocks
 
 
-def format_unknown_checks(findings: Iterable[Object]) -> list[str]:
-    """Return one line for each check that is unknown, with the number of its nodes and a reason."""
-    by_check: dict[str, list[Object]] = {}
-    for item in findings:
-        if item["severity"] not in SEVERITIES:
-            by_check.setdefault(item["check"], []).append(item)
+def _render_summary(data: PreflightData) -> Block:
+    """Render a line such as "Preflight of 3 hosts: 2 errors, 1 warning"."""
+    severities = [finding["severity"] for finding in data["findings"]]
+    errors = severities.count(Severity.ERROR)
+    warnings = severities.count(Severity.WARNING)
+    unknown = len(severities) - errors - warnings
+    unreachable = len(data["unreachable"])
+    counts = []
+    if errors:
+        counts.append(Segment(format_count(errors, "error"), "bad"))
+    if unreachable:
+        label = format_count(unreachable, "host unreachable", "hosts unreachable")
+        counts.append(Segment(label, "bad"))
+    if warnings:
+        counts.append(Segment(format_count(warnings, "warning"), "warn"))
+    if unknown:
+        counts.append(Segment(f"{unknown} unknown"))
+    if not counts:
+        counts.append(Segment("all hosts meet the requirements", "good"))
+    title = Segment(f"Preflight of {format_count(len(data['hosts']), 'host')}: ", "title")
+    segments = [title, counts[0]]
+    for count in counts[1:]:
+        segments += [Segment(", "), count]
+    return build_text_block(*segments)
+
+
+def format_unknown_checks(findings: Iterable[FindingData]) -> list[str]:
+    """Return one line per check with an unknown result, naming its nodes and the first reason."""
+    findings_by_check: dict[str, list[FindingData]] = {}
+    for finding in findings:
+        if finding["severity"] not in (Severity.ERROR, Severity.WARNING):
+            findings_by_check.setdefault(finding["check"], []).append(finding)
     lines = []
-    for check, items in by_check.items():
-        nodes = [str(item["node"]) for item in items]
-        reasons = {item["found"] for item in items}
-        shown = ", ".join(nodes[:SHOWN_NODES]) + (", …" if len(nodes) > SHOWN_NODES else "")
-        where = f"{len(nodes)} nodes ({shown})" if len(nodes) > 1 else f"node {shown}"
-        which = f"on {nodes[0]}, " if len(reasons) > 1 else ""
-        reason = "; ".join(filter(None, (items[0]["found"], items[0]["remedy"])))
-        lines.append(f"{check} is unknown on {where}: {which}{reason}")
+    for check, group in findings_by_check.items():
+        nodes = [str(finding["node"]) for finding in group]
+        names = ", ".join(nodes[:MAX_NODES_PER_LINE])
+        if len(nodes) > MAX_NODES_PER_LINE:
+            names += ", …"
+        location = f"{len(nodes)} nodes ({names})" if len(nodes) > 1 else f"node {names}"
+        first = group[0]
+        reason = "; ".join(filter(None, (first["found"], first["remedy"])))
+        if any(finding["found"] != first["found"] for finding in group):
+            reason = f"on {nodes[0]}, {reason}"
+        lines.append(f"{check} is unknown on {location}: {reason}")
     return lines
 
 
-def render_unreachable(errors: Mapping[str, Object]) -> list[Block]:
-    """Return the unreachable hosts with cause and remedy; hosts with the same cause once."""
+def render_unreachable(errors: Mapping[str, ErrorData]) -> list[Block]:
+    """Render the errors of unreachable hosts, grouping hosts with the same cause."""
     if not errors:
         return []
 
-    def about(name: str) -> tuple[str, str]:
-        return name, "\n".join(str(errors[name].get(key)) for key in ("message", "hint", "log"))
+    def get_node_and_cause(name: str) -> tuple[str, str]:
+        error = errors[name]
+        return name, f"{error.get('message')}\n{error.get('hint')}\n{error.get('log')}"
 
     entries = []
-    for names, similar in group_by_cause(errors, about):
-        first = errors[similar[0]]
-        head = build_paragraph(Segment(names, "title"), f": {first['message']}", indent=2)
-        entries.append((head, *render_next_steps(first, indent=4)))
-    return [
-        Block(
-            build_paragraph(Segment("Unreachable:", "bad")), entries=tuple(entries), noun="causes"
-        )
-    ]
+    for label, names in group_by_cause(errors, get_node_and_cause):
+        first = errors[names[0]]
+        headline = build_paragraph(Segment(label, "title"), f": {first['message']}", indent=2)
+        entries.append((headline, *render_next_steps(first, indent=4)))
+    heading = build_paragraph(Segment("Unreachable:", "bad"))
+    return [Block(heading, entries=tuple(entries), noun="causes")]
 
 
-def _findings(findings: Iterable[Object], severity: str) -> list[Entry]:
-    """Return the findings of one severity; those of one cause once, with their hosts."""
+def _render_findings(findings: Iterable[FindingData], severity: Severity) -> list[Entry]:
+    """Render the findings of one severity, grouping hosts with the same cause."""
 
-    def about(item: Object) -> tuple[str, str]:
-        words = (str(item[key]) for key in ("check", "found", "wanted", "remedy"))
-        return str(item["node"]), "\n".join(words)
+    def get_node_and_cause(finding: FindingData) -> tuple[str, str]:
+        cause = (finding["check"], finding["found"], finding["wanted"], finding["remedy"])
+        return str(finding["node"]), "\n".join(map(str, cause))
 
     entries: list[Entry] = []
-    chosen = [item for item in findings if item["severity"] == severity]
-    for names, (first, *_) in group_by_cause(chosen, about):
-        values = [f"{key} {first[key]}" for key in ("found", "wanted") if first[key]]
-        head = build_paragraph(
-            Segment(f"{severity} ", SEVERITIES[severity]),
-            Segment(f"{names} {first['check']}", "title"),
-            f": {', '.join(values)}",
+    selected = [finding for finding in findings if finding["severity"] == severity]
+    for label, group in group_by_cause(selected, get_node_and_cause):
+        first = group[0]
+        details = []
+        if first["found"]:
+            details.append(f"found {first['found']}")
+        if first["wanted"]:
+            details.append(f"wanted {first['wanted']}")
+        headline = build_paragraph(
+            Segment(f"{severity} ", STYLE_BY_SEVERITY[severity]),
+            Segment(f"{label} {first['check']}", "title"),
+            f": {', '.join(details)}",
         )
-        do_next = build_paragraph(Segment("do next:", "title"), f" {first['remedy']}", indent=2)
-        entries.append((head, do_next) if first["remedy"] else (head,))
+        hint = build_paragraph(Segment("do next:", "title"), f" {first['remedy']}", indent=2)
+        entries.append((headline, hint) if first["remedy"] else (headline,))
     return entries
 
 
-def render_ssh(data: Object) -> list[Block]:
-    """Return the document for the result of ``check_ssh``."""
-    reached, unreachable = data["reached"], data["unreachable"]
-    hosts = format_count(len(reached) + len(unreachable), "host")
-    failed = Segment(f"{len(unreachable)} cannot", "bad" if unreachable else "")
+def render_ssh(data: CheckSshData) -> list[Block]:
+    """Render the result of ``check_ssh``."""
+    reached = data["reached"]
+    unreachable = data["unreachable"]
+    title = Segment(f"SSH to {format_count(len(reached) + len(unreachable), 'host')}: ", "title")
     usable = Segment(f"{len(reached)} can be used", "good" if reached else "")
-    blocks = [build_text_block(Segment(f"SSH to {hosts}: ", "title"), usable, ", ", failed)]
-    blocks += render_unreachable(unreachable)
+    failed = Segment(f"{len(unreachable)} cannot", "bad" if unreachable else "")
+    blocks = [build_text_block(title, usable, ", ", failed), *render_unreachable(unreachable)]
     if reached:
         rows = []
-        for names, equal in group_rows(reached, lambda name: (name, reached[name]["python"])):
-            seconds = format_seconds_range([reached[name]["seconds"] for name in equal])
-            rows.append((names, str(reached[equal[0]]["python"]), seconds))
+        for label, names in group_rows(reached, lambda name: (name, reached[name]["python"])):
+            seconds = format_seconds_range([reached[name]["seconds"] for name in names])
+            rows.append((label, str(reached[names[0]]["python"]), seconds))
         blocks.append(Block(header=("host", "python", "seconds"), rows=tuple(rows), noun="rows"))
-    notes = [f"{name}: {answer['note']}" for name, answer in reached.items() if answer.get("note")]
+    notes = [f"{name}: {host['note']}" for name, host in reached.items() if host.get("note")]
     blocks += render_warnings(notes, Segment("Note: ", "title"), reached)
     return [*blocks, *render_warnings(data["warnings"])]
 
 
-def render_host_keys(data: Object) -> str:
-    """Return the text for the result of ``host_keys``."""
-    missing: list[str] = []
+def render_host_keys(data: HostKeysData) -> str:
+    """Render the result of ``host_keys``, including YAML that can be pasted into the pillar."""
+    pillar_lines: list[str] = []
     notes: list[str] = []
     for name, host in data["hosts"].items():
-        key = host["keys"][0]
         if host["declared"] == "same":
             notes.append(f"{name}: shows its declared key")
             continue
         if host["declared"] == "other":
             notes.append(f"{name}: does NOT show its declared key; was it reinstalled?")
-        missing += [
-            f"    # not verified: {key['fingerprint']} at {host['host']} port {host['port']}",
+        fingerprint = host["keys"][0]["fingerprint"]
+        pillar_lines += [
+            f"    # not verified: {fingerprint} at {host['host']} port {host['port']}",
             f"    {host['line']}",
         ]
-    blocks = []
-    if missing:
-        blocks.append(NOT_VERIFIED)
-        blocks.append("\n".join(["metalk8s_expand:", "  nodes:", *missing]))
+    sections = []
+    if pillar_lines:
+        sections.append(NOT_VERIFIED)
+        sections.append("\n".join(["metalk8s_expand:", "  nodes:", *pillar_lines]))
     if notes:
-        blocks.append("\n".join(group_messages(notes, data["hosts"])))
+        sections.append("\n".join(group_messages(notes, data["hosts"])))
     if data["unreachable"]:
-        blocks.append(render_text(render_unreachable(data["unreachable"])))
-    return "\n\n".join(blocks)
+        sections.append(render_text(render_unreachable(data["unreachable"])))
+    return "\n\n".join(sections)

@@ -1,12 +1,11 @@
-"""Check that salt-ssh can work on a host, with one login and one command."""
+"""Check that salt-ssh will work on a host, using a single SSH command."""
 
 from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from metalk8s_expand.clients.ssh import command, process, thin
 from metalk8s_expand.clients.ssh.command import CommandResult
@@ -14,181 +13,215 @@ from metalk8s_expand.clients.ssh.diagnosis import build_error
 from metalk8s_expand.clients.ssh.failures import SSHFailure
 from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import ExpandError
+from metalk8s_expand.preflight.results import ReachableHostData
 
-# salt-ssh looks for Python under these names, as far as they are Python 3.
+# The names under which salt-ssh looks for Python 3.
 INTERPRETERS = "python3 /usr/libexec/platform-python python"
-VERSION = "import sys; print(sys.version_info[:3])"
-PYTHON = f'"$p" -ESc "{VERSION}"'
+
+# The script is a single line without single quotes or "!", so that every login shell passes it to
+# sh unchanged. It starts Python only once unless sudo fails, and it sets these variables:
+#   p  the path of Python
+#   v  Python's output, which is its version
+#   s  Python's exit code
+#   u  empty if sudo worked, "none" if it is not installed, otherwise its exit code
+#   l  the exit code of listing the user's sudo rules
+#   c  the exit code of asking sudo whether it permits Python
+PRINT_VERSION = '"$p" -ESc "import sys; print(sys.version_info[:3])"'
 SUDO = "LC_ALL=C sudo -n"
-# One line without single quotes and "!", which every login shell passes on to sh. One Python runs,
-# unless sudo refuses: then whether Python runs without, whether sudo is there, lets its rules be
-# read, and permits this.
-FIND = f"for n in {INTERPRETERS}; do p=$(command -v $n) && break; done"
-LOOK = f"v=$({PYTHON}); s=$?"
-LOOK_WITH_SUDO = (
-    f"v=$({SUDO} -- {PYTHON}); s=$?; if [ $s -gt 0 ]; then u=$s; v=$({PYTHON}); s=$?; command -v"
-    " sudo >/dev/null || u=none;"
-    f' {SUDO} -l >/dev/null 2>&1; l=$?; {SUDO} -l -- "$p" >/dev/null 2>&1; c=$?; fi'
+FIND_PYTHON = f"for n in {INTERPRETERS}; do p=$(command -v $n) && break; done"
+RUN_PYTHON = f"v=$({PRINT_VERSION}); s=$?"
+RUN_PYTHON_WITH_SUDO = (
+    f"v=$({SUDO} -- {PRINT_VERSION}); s=$?;"
+    f" if [ $s -gt 0 ]; then u=$s; {RUN_PYTHON};"
+    " command -v sudo >/dev/null || u=none;"
+    f" {SUDO} -l >/dev/null 2>&1; l=$?;"
+    f' {SUDO} -l -- "$p" >/dev/null 2>&1; c=$?; fi'
 )
-# The exit code of sudo does not show that it wants a password, or why. sudo and sudo-rs print one
-# of these texts in LC_ALL=C.
-# Text of sudo with the option requiretty, which precedes every other refusal.
+
+# sudo's exit code does not say why it failed. With LC_ALL=C, sudo and sudo-rs print one of these
+# messages. The option requiretty is enforced before anything else.
 REQUIRES_TTY = re.compile(r"must have a tty", re.IGNORECASE)
-WANTS_PASSWORD = re.compile(r"password|interactive authentication", re.IGNORECASE)
+REQUIRES_PASSWORD = re.compile(r"password|interactive authentication", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
 class ReachableHost:
-    """A host that salt-ssh could work on: seconds of the call, and its Python's version and place.
+    """A host on which salt-ssh will work."""
 
-    ``note`` tells which program replaces a Python that is too old for salt-ssh, if it is.
-    """
-
+    # The duration of the SSH call in seconds.
     elapsed: float
+    # The version of the host's Python.
     python: tuple[int, ...]
+    # The path of that Python.
     interpreter: str
+    # Set if that Python is too old, but the master's pre-flight script will install a newer one.
     note: str = ""
 
-    def as_dict(self) -> dict[str, Any]:
-        data = {
+    def as_dict(self) -> ReachableHostData:
+        data: ReachableHostData = {
             "seconds": round(self.elapsed, 3),
             "python": ".".join(map(str, self.python)),
             "interpreter": self.interpreter,
         }
-        return {**data, "note": self.note} if self.note else data
+        if self.note:
+            data["note"] = self.note
+        return data
+
+
+@dataclass(frozen=True)
+class _ScriptOutput:
+    """The parsed output of the script."""
+
+    # Anything else on stdout, such as a banner from the login shell.
+    noise: str
+    # The path of Python, or empty if there is none.
+    interpreter: str
+    python_exit_code: str
+    python_version: tuple[int, ...]
+    # Empty if sudo worked or was not used, "none" if it is not installed, else its exit code.
+    sudo_status: str
+    can_list_sudo_rules: bool
+    sudo_permits_python: bool
+    stderr: str
 
 
 def check_ssh(
     hosts: Sequence[Target], timeout: float, max_parallel: int = 32
 ) -> dict[str, ReachableHost | ExpandError]:
-    """Return by node name the result for each host, or why salt-ssh cannot work there.
+    """Check the hosts in parallel. Return each host's result or error, by node name.
 
-    Each host has ``timeout`` seconds.
+    ``timeout`` applies to each host separately.
     """
 
-    def attempt(target: Target) -> ReachableHost:
-        mark = secrets.token_hex(8)
-        # The script searches Python as the user, and sudo is part of the command.
-        answer = command.run(
+    def check_host(target: Target) -> ReachableHost:
+        marker = secrets.token_hex(8)
+        # The script looks for Python as the login user and runs sudo itself.
+        result = command.run(
             replace(target, sudo=False),
-            ["/bin/sh", "-c", build_script(target.sudo, mark)],
+            ["/bin/sh", "-c", build_script(target.sudo, marker)],
             timeout=timeout,
         )
-        return _judged(target, answer, mark)
+        return _evaluate_result(target, result, marker)
 
-    return dict(process.run_on_all(hosts, attempt, max_parallel))
-
-
-def build_script(sudo: bool, mark: str) -> str:
-    """Return the host's script; ``mark`` separates its lines from the login shell's output."""
-    look = LOOK_WITH_SUDO if sudo else LOOK
-    look_if_found = f'if [ -n "$p" ]; then {look}; fi'
-    show = f'echo "{mark} end [$p] [$s] [$u] [$l] [$c] [$v]"'
-    return f"echo {mark} begin; p=; s=; u=; l=; c=; {FIND}; {look_if_found}; {show}"
+    return dict(process.run_on_all(hosts, check_host, max_parallel))
 
 
-@dataclass(frozen=True)
-class _ScriptOutput:
-    """What the script found: a Python, its exit code and output, and what sudo has refused."""
+def build_script(sudo: bool, marker: str) -> str:
+    """Return the shell script. ``marker`` separates its output from the login shell's."""
+    run_python = RUN_PYTHON_WITH_SUDO if sudo else RUN_PYTHON
+    statements = [
+        f"echo {marker} begin",
+        "p=; s=; u=; l=; c=",
+        FIND_PYTHON,
+        f'if [ -n "$p" ]; then {run_python}; fi',
+        f'echo "{marker} end [$p] [$s] [$u] [$l] [$c] [$v]"',
+    ]
+    return "; ".join(statements)
 
-    noise: str
-    interpreter: str
-    ended: str
-    version: tuple[int, ...]
-    sudo: str
-    may_list: bool
-    may_run: bool
-    stderr: str
+
+def build_noise_failure(target: Target, noise: str) -> SSHFailure:
+    """Return the failure for a login shell that writes to stdout."""
+    return SSHFailure(
+        "shell-noise", f"the login shell of {target.user} prints on stdout: {noise[:200]!r}"
+    )
 
 
-def _judged(target: Target, answer: CommandResult, mark: str) -> ReachableHost:
-    fields = r" ".join([r"\[(.*?)\]"] * 6)
-    match = re.search(rf"(.*){mark} begin\n(.*){mark} end {fields}\n(.*)", answer.stdout, re.DOTALL)
-    if match is None:
-        printed = (answer.stdout + answer.stderr).strip() or "nothing"
+def _evaluate_result(target: Target, result: CommandResult, marker: str) -> ReachableHost:
+    """Return the host's details, or raise an error with every reason why salt-ssh would fail."""
+    output = _parse_output(result, marker)
+    if output is None:
+        printed = (result.stdout + result.stderr).strip() or "nothing"
         detail = (
-            f"the shell ended with {answer.returncode} and did not run the command; "
+            f"the shell exited with {result.returncode} and did not run the command; "
             f"it printed: {printed[:500]}"
         )
         raise build_error(target, SSHFailure("shell-runs-no-command", detail))
-    before, between, path, ended, sudo, may_list, may_run, version, after = match.groups()
-    output = _ScriptOutput(
-        (before + between + after).strip(),
-        path,
-        ended,
-        tuple(int(number) for number in re.findall(r"[0-9]{1,9}", version)),
-        sudo,
-        may_list == "0",
-        may_run == "0",
-        answer.stderr.strip(),
-    )
     # The most fundamental problem comes first.
-    troubles = [*_python(target, output), *_sudo(target, output)]
+    failures = []
+    if python_failure := _find_python_failure(target, output):
+        failures.append(python_failure)
+    if sudo_failure := _find_sudo_failure(target, output):
+        failures.append(sudo_failure)
     if output.noise:
-        noise = f"the login shell of {target.user} prints on stdout: {output.noise[:200]!r}"
-        troubles.append(SSHFailure("shell-noise", noise))
-    if troubles:
-        raise build_error(target, *troubles)
+        failures.append(build_noise_failure(target, output.noise))
+    if failures:
+        raise build_error(target, *failures)
     note = ""
-    if target.pre_flight and (age := _age(output)):
-        note = f"{age}; {target.pre_flight} of the master installs one when salt-ssh connects"
-    return ReachableHost(answer.elapsed, output.version, output.interpreter, note)
+    if target.pre_flight and (problem := _describe_outdated_python(output)):
+        note = f"{problem}; {target.pre_flight} of the master installs one when salt-ssh connects"
+    return ReachableHost(result.elapsed, output.python_version, output.interpreter, note)
 
 
-def _python(target: Target, output: _ScriptOutput) -> Iterator[SSHFailure]:
+def _parse_output(result: CommandResult, marker: str) -> _ScriptOutput | None:
+    """Parse the script's output. Return None if the script did not run."""
+    variables = " ".join(rf"\[(?P<{name}>.*?)\]" for name in ("p", "s", "u", "l", "c", "v"))
+    pattern = (
+        rf"(?P<before>.*){marker} begin\n(?P<between>.*){marker} end {variables}\n(?P<after>.*)"
+    )
+    match = re.search(pattern, result.stdout, re.DOTALL)
+    if match is None:
+        return None
+    return _ScriptOutput(
+        noise=(match["before"] + match["between"] + match["after"]).strip(),
+        interpreter=match["p"],
+        python_exit_code=match["s"],
+        python_version=tuple(int(number) for number in re.findall(r"[0-9]{1,9}", match["v"])),
+        sudo_status=match["u"],
+        can_list_sudo_rules=match["l"] == "0",
+        sudo_permits_python=match["c"] == "0",
+        stderr=result.stderr.strip(),
+    )
+
+
+def _find_python_failure(target: Target, output: _ScriptOutput) -> SSHFailure | None:
     if not output.interpreter:
-        yield SSHFailure("no-python", f"no Python is installed: none of {INTERPRETERS} exists")
-        return
-    if output.ended != "0" or not output.version:
-        yield SSHFailure(
+        return SSHFailure("no-python", f"no Python is installed: none of {INTERPRETERS} exists")
+    if output.python_exit_code != "0" or not output.python_version:
+        return SSHFailure(
             "no-python",
-            f"{output.interpreter} does not run, it ended with {output.ended}: "
+            f"{output.interpreter} does not run, it exited with {output.python_exit_code}: "
             f"{output.stderr[:300]}",
         )
-        return
-    if not target.pre_flight and (age := _age(output)):
-        yield SSHFailure("python-too-old", age)
+    if not target.pre_flight and (problem := _describe_outdated_python(output)):
+        return SSHFailure("python-too-old", problem)
+    return None
 
 
-def _age(output: _ScriptOutput) -> str:
-    """Return why the host's Python is too old for salt-ssh, or an empty string."""
-    unmet = thin.find_unsupported_libraries(output.version)
-    if not unmet:
-        return ""
-    version = ".".join(map(str, output.version))
-    wanted = ".".join(map(str, thin.find_minimum_python()))
-    needed = ", ".join(map(str, unmet))
+def _describe_outdated_python(output: _ScriptOutput) -> str | None:
+    """Explain why the host's Python is too old for salt-ssh. Return None if it is recent enough."""
+    unsupported = thin.find_unsupported_libraries(output.python_version)
+    if not unsupported:
+        return None
+    actual = ".".join(map(str, output.python_version))
+    minimum = ".".join(map(str, thin.find_minimum_python()))
+    libraries = ", ".join(map(str, unsupported))
     return (
-        f"{output.interpreter} is Python {version}, "
-        f"but salt-ssh needs {wanted} or newer for {needed}"
+        f"{output.interpreter} is Python {actual}, "
+        f"but salt-ssh needs {minimum} or newer for {libraries}"
     )
 
 
-def _sudo(target: Target, output: _ScriptOutput) -> Iterator[SSHFailure]:
-    if not output.sudo:
-        return
-    if output.sudo == "none":
-        yield SSHFailure("no-sudo", "sudo is not installed")
-    elif REQUIRES_TTY.search(output.stderr):
-        yield SSHFailure(
-            "sudo-requires-tty",
-            f"sudo refuses {target.user} without a terminal: {output.stderr[:300]}",
+def _find_sudo_failure(target: Target, output: _ScriptOutput) -> SSHFailure | None:
+    if not output.sudo_status:
+        return None
+    if output.sudo_status == "none":
+        return SSHFailure("no-sudo", "sudo is not installed")
+    stderr = output.stderr[:300]
+    if REQUIRES_TTY.search(output.stderr):
+        return SSHFailure(
+            "sudo-requires-tty", f"sudo refuses {target.user} without a terminal: {stderr}"
         )
-    elif output.may_list and not output.may_run:
-        yield SSHFailure(
+    if output.can_list_sudo_rules and not output.sudo_permits_python:
+        return SSHFailure(
             "sudo-refused",
             f"sudo permits {target.user} to run other commands, but not {output.interpreter}: "
-            f"{output.stderr[:300]}",
+            f"{stderr}",
         )
-    elif output.may_run or WANTS_PASSWORD.search(output.stderr):
-        hidden = (
-            ""
-            if output.may_run
-            else " (it asks for the password before it checks whether sudoers contains the user)"
+    if output.sudo_permits_python or REQUIRES_PASSWORD.search(output.stderr):
+        caveat = " (it asks for the password before it checks whether sudoers contains the user)"
+        if output.sudo_permits_python:
+            caveat = ""
+        return SSHFailure(
+            "sudo-needs-password", f"sudo requires a password of {target.user}{caveat}: {stderr}"
         )
-        yield SSHFailure(
-            "sudo-needs-password",
-            f"sudo requires a password of {target.user}{hidden}: {output.stderr[:300]}",
-        )
-    else:
-        yield SSHFailure("sudo-refused", f"sudo refuses {target.user}: {output.stderr[:300]}")
+    return SSHFailure("sudo-refused", f"sudo refuses {target.user}: {stderr}")

@@ -1,16 +1,20 @@
-"""Gather facts about the host that the script runs on and print them as JSON. Change nothing, leave
-no files.
+"""The preflight probe: gather facts about this host and print them as JSON.
 
-The master sends the script to ``python3 -`` in one SSH call. So it is one file, uses only the
-standard library, and supports every Python from 3.6. Its only argument is the request, as JSON.
-Each fact is gathered independently: a fact that cannot be determined is null, and a call that hangs
-is abandoned at the deadline.
+The script changes nothing and leaves no files behind. The master pipes it to ``python3 -`` in a
+single SSH call, so it must remain one file, use only the standard library, and run on Python 3.6
+and later.
+
+Its only argument is the request as JSON (``FactsRequest`` in ``preflight/facts_request.py``). The
+output is described by ``HostFacts`` in ``preflight/checks/facts.py``. Each fact is gathered
+independently: one that cannot be determined is null, and a call that hangs is abandoned at the
+deadline. Functions that attempt something, such as a connection, return an empty string for
+success, because None means "unknown".
 """
 
 import sys
 
-# As root, Python would write compiled modules into a host's installation that has none. Salt's
-# processes import this file too, and they must keep caching their bytecode.
+# When run as root, Python would write bytecode into the host's Python installation. Salt's
+# processes also import this file, and they must keep caching their bytecode.
 if __name__ == "__main__":
     sys.dont_write_bytecode = True
 
@@ -26,19 +30,22 @@ import struct
 import threading
 import time
 
-# The mark separates the answer from other output of a login shell.
+# The prefix of the output line, which distinguishes it from anything a login shell prints.
 MARK = "metalk8s-expand-probe:"
 
+# The upper limit, in seconds, for how long connect_all keeps retrying.
 LONGEST_WINDOW = 60
-DEFAULTS = {"seconds": 20, "timeout": 3, "window": 10}
-MINION, MINION_DIRECTORY, MINION_ID = (
-    "/etc/salt/minion",
-    "/etc/salt/minion.d",
-    "/etc/salt/minion_id",
-)
+# In seconds: the whole probe, a single connection, and the etcd listening window.
+DEFAULT_TIMEOUTS = {"seconds": 20, "timeout": 3, "window": 10}
+# Slow facts finish this long before the deadline, so that their partial results are reported.
+DEADLINE_MARGIN_S = 0.2
+
+MINION_CONFIG = "/etc/salt/minion"
+MINION_CONFIG_DIRECTORY = "/etc/salt/minion.d"
+MINION_ID_FILE = "/etc/salt/minion_id"
 MINION_KEY = "/etc/salt/pki/minion/minion.pub"
 MASTER_KEY = "/etc/salt/pki/minion/minion_master.pub"
-# These options of a minion decide which master it joins, and as which minion.
+# The minion options that determine which master a minion connects to, and with which identity.
 MINION_OPTIONS = (
     "id",
     "master",
@@ -52,8 +59,13 @@ MINION_OPTIONS = (
     "user",
     "saltenv",
 )
-# The bytes of a packet with an ICMP echo that are no data.
-HEADERS = {socket.AF_INET: 28, socket.AF_INET6: 48}
+# Paths that prove a kernel module is present. A built-in module without parameters does not
+# appear in /sys/module.
+MODULE_EVIDENCE = {
+    "br_netfilter": "/proc/sys/net/bridge",
+    "nf_conntrack": "/proc/sys/net/netfilter/nf_conntrack_max",
+}
+MODULE_DIRECTORIES = ("/lib/modules", "/usr/lib/modules")
 UNIT_DIRECTORIES = (
     "/etc/systemd/system",
     "/run/systemd/system",
@@ -73,7 +85,7 @@ SYSCTL_DIRECTORIES = (
 RPM_DATABASES = ("/var/lib/rpm", "/usr/lib/sysimage/rpm")
 # MetalK8s needs these directories, and only the installation of their package creates them.
 PACKAGE_DIRECTORIES = {"kubelet": "/etc/kubernetes/manifests"}
-# If the server is gone, a query for free space hangs forever.
+# Free space is not queried on these, because the call hangs forever if the server is gone.
 NETWORK_FILESYSTEMS = (
     "nfs",
     "nfs4",
@@ -87,9 +99,48 @@ NETWORK_FILESYSTEMS = (
 )
 # A larger rule set is reported as unknown.
 MAX_RULES_LENGTH = 1 << 20
-SIOCGIFFLAGS, SIOCGIFMTU = 0x8913, 0x8921
-IFF_UP, IFF_RUNNING = 0x1, 0x40
-NLMSG_DONE, RTM_NEWADDR = 3, 20
+# etcd's typical write to its write-ahead log.
+WAL_WRITE_BYTES = 2300
+
+# Constants from the Linux headers that Python 3.6 does not provide.
+SIOCGIFFLAGS = 0x8913
+SIOCGIFMTU = 0x8921
+IFF_UP = 0x1
+IFF_RUNNING = 0x40
+NLM_F_REQUEST = 0x1
+NLM_F_DUMP = 0x300
+NLMSG_DONE = 3
+RTM_NEWADDR = 20
+RTM_GETADDR = 22
+RTM_NEWROUTE = 24
+RTM_GETROUTE = 26
+IFA_ADDRESS = 1
+IFA_LOCAL = 2
+RTA_DST = 1
+RTA_OIF = 4
+RTA_GATEWAY = 5
+IP_MTU_DISCOVER = 10
+IPV6_MTU_DISCOVER = 23
+IP_PMTUDISC_DO = 2
+IPPROTO_IPV6 = 41
+IPPROTO_ICMPV6 = 58
+XFS_IOC_FSGEOMETRY_V1 = 0x80705864
+XFS_FSOP_GEOM_FLAGS_FTYPE = 0x10000
+# The sizes of struct nlmsghdr, ifaddrmsg and rtmsg.
+NLMSGHDR_SIZE = 16
+IFADDRMSG_SIZE = 8
+RTMSG_SIZE = 12
+# The state LISTEN in /proc/net/tcp.
+TCP_LISTEN = "0A"
+
+ICMP_ECHO_REQUEST = {socket.AF_INET: 8, socket.AF_INET6: 128}
+ICMP_ECHO_REPLY = {socket.AF_INET: 0, socket.AF_INET6: 129}
+# The size of the IP and ICMP headers of an echo request.
+ICMP_HEADER_BYTES = {socket.AF_INET: 28, socket.AF_INET6: 48}
+# An arbitrary identifier for ICMP and DNS requests.
+REQUEST_ID = 0x4D38
+RECEIVE_BUFFER_BYTES = 1 << 16
+
 # Calico listens on this port of every node.
 BGP_PORT = 179
 REPOSITORY_DIRECTORIES = "/etc/yum.repos.d /etc/yum/repos.d /etc/distro.repos.d"
@@ -104,8 +155,11 @@ PASSIVE_DNF_PLUGINS = (
     "upload-profile",
     "versionlock",
 )
-MAX_REPOSITORIES, MAX_MIRRORS = 100, 3
-REASONS = {
+# With more enabled repositories than this, the fact is unknown.
+MAX_REPOSITORIES = 100
+# How many mirrors of a repository are tried.
+MAX_MIRRORS = 3
+ERROR_DESCRIPTIONS = {
     errno.ECONNREFUSED: "connection refused",
     errno.ETIMEDOUT: "no answer",
     errno.EHOSTUNREACH: "no route to the host",
@@ -114,21 +168,26 @@ REASONS = {
 
 
 class InspectedHost:
-    """This host: its files, or the replacements in the request, and the deadline."""
+    """Access to this host's files, together with the request and its deadline.
+
+    The request's ``sources`` exist for labs whose hosts share one kernel. A key that is a path
+    redirects reads of that path. ``architecture`` overrides the machine type, ``clock`` shifts the
+    clock, and ``fsync`` delays each write of the disk benchmark; the last two are in seconds.
+    """
 
     def __init__(self, request):
-        self.request = dict(DEFAULTS, **request)
+        self.request = dict(DEFAULT_TIMEOUTS, **request)
         self.sources = self.request.get("sources") or {}
         self.started = time.monotonic()
         self.deadline = self.started + self.request["seconds"]
 
-    def path(self, path):
-        """Return the real path; the nearest replaced directory or file decides."""
-        replaced = [one for one in self.sources if path == one or path.startswith(one + "/")]
-        if not replaced:
+    def redirect(self, path):
+        """Return the path to read instead of this one. The longest matching source wins."""
+        matches = [key for key in self.sources if path == key or path.startswith(key + "/")]
+        if not matches:
             return path
-        nearest = max(replaced, key=len)
-        return str(self.sources[nearest]) + path[len(nearest) :]
+        longest = max(matches, key=len)
+        return str(self.sources[longest]) + path[len(longest) :]
 
     def read(self, path):
         """Return the text of a file, or None if it does not exist.
@@ -136,383 +195,424 @@ class InspectedHost:
         Any other error is raised, so that an unreadable file makes its fact unknown.
         """
         try:
-            with open(self.path(path), encoding="utf-8-sig", errors="replace") as stream:
+            with open(self.redirect(path), encoding="utf-8-sig", errors="replace") as stream:
                 return stream.read().strip()
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
             return None
 
     def exists(self, path):
-        """Return whether a path exists. Unlike os.path.exists, raise if that cannot be told."""
+        """Return whether a path exists. Unlike os.path.exists, this raises on other errors."""
         try:
-            os.stat(self.path(path))
+            os.stat(self.redirect(path))
         except (FileNotFoundError, NotADirectoryError):
             return False
         return True
 
-    def names(self, path):
-        """Return the names in a directory, an empty list if it does not exist."""
+    def list_directory(self, path):
+        """Return the sorted names in a directory, or an empty list if it does not exist."""
         try:
-            return sorted(os.listdir(self.path(path)))
+            return sorted(os.listdir(self.redirect(path)))
         except (FileNotFoundError, NotADirectoryError):
             return []
 
-    def asked(self, key):
-        """Return a list of the request."""
+    def get_requested(self, key):
+        """Return a list from the request, or an empty list if the key is missing."""
         return self.request.get(key) or []
 
+    def compute_deadline(self, seconds):
+        """Return the time ``seconds`` after the probe started, capped by the probe's deadline."""
+        return min(self.started + seconds, self.deadline - DEADLINE_MARGIN_S)
 
-def attempt(look, *arguments):
-    """Return the result of a function, or None if it fails: other facts must not suffer."""
+
+def call_or_none(function, *arguments):
+    """Call a function and return None if it raises, so that one failure affects only one fact."""
     try:
-        return look(*arguments)
+        return function(*arguments)
     except Exception:
         return None
 
 
-def parallel(works, until):
-    """Return the result of each function by key, None for functions that do not end in time and are
-    abandoned.
+def run_in_parallel(tasks, deadline):
+    """Call each function of a dictionary in its own thread, and return the results by key.
+
+    The result is None for a function that raises, or that is still running at the deadline. Such
+    a thread is abandoned.
     """
-    results = dict.fromkeys(works)
+    results = dict.fromkeys(tasks)
 
     def run(key):
-        results[key] = attempt(works[key])
+        results[key] = call_or_none(tasks[key])
 
-    threads = [threading.Thread(target=run, args=(key,), daemon=True) for key in works]
+    threads = [threading.Thread(target=run, args=(key,), daemon=True) for key in tasks]
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(max(0, until - time.monotonic()))
+        thread.join(max(0, deadline - time.monotonic()))
     return dict(results)
 
 
-# The machine and its system.
+def map_in_parallel(function, values, deadline):
+    """Call a function for each value with run_in_parallel, and return the results by value."""
+    tasks = {value: functools.partial(function, value) for value in values}
+    return run_in_parallel(tasks, deadline)
 
 
-def architecture(host):
+def parse_assignments(text):
+    """Parse lines of the form KEY=VALUE."""
+    return dict(line.split("=", 1) for line in text.splitlines() if "=" in line)
+
+
+# The machine and its operating system.
+
+
+def get_architecture(host):
     return host.sources.get("architecture") or os.uname().machine
 
 
-def system(host):
-    """Return ID and VERSION_ID of os-release."""
+def read_os_release(host):
+    """Return ID and VERSION_ID from os-release."""
     text = host.read("/etc/os-release") or host.read("/usr/lib/os-release")
     if text is None:
         return None
-    values = dict(line.split("=", 1) for line in text.splitlines() if "=" in line)
+    values = parse_assignments(text)
     return {
         "id": values.get("ID", "").strip("\"'"),
         "version": values.get("VERSION_ID", "").strip("\"'"),
     }
 
 
-def hostname(host):
+def read_hostname(host):
     return host.read("/proc/sys/kernel/hostname") or os.uname().nodename
 
 
-def minion_id(host):
-    """Return the minion ID of this host, or None: the last configured one, else the one that Salt
-    has stored.
-    """
-    paths = [MINION]
-    for name in host.names(MINION_DIRECTORY):
-        if name.endswith(".conf"):
-            paths.append(f"{MINION_DIRECTORY}/{name}")
+def list_minion_drop_ins(host):
+    """Return the paths of the files in minion.d, in the order in which the minion reads them."""
+    names = host.list_directory(MINION_CONFIG_DIRECTORY)
+    return [f"{MINION_CONFIG_DIRECTORY}/{name}" for name in names if name.endswith(".conf")]
+
+
+def read_minion_id(host):
+    """Return the last configured minion ID, else the one that Salt has cached, else None."""
+    paths = [MINION_CONFIG, *list_minion_drop_ins(host)]
     text = "\n".join(host.read(path) or "" for path in paths)
-    identifiers = re.findall(r"^id:\s*[\"']?([^\s\"'#]+)", text, re.M)
-    return identifiers[-1] if identifiers else host.read(MINION_ID) or None
+    configured_ids = re.findall(r"^id:\s*[\"']?([^\s\"'#]+)", text, re.M)
+    if configured_ids:
+        return configured_ids[-1]
+    return host.read(MINION_ID_FILE) or None
 
 
-def minion_options(host):
-    """Return [file, option, value] of each option that a file beside the minion's own one sets."""
-    found = []
-    for name in host.names(MINION_DIRECTORY):
-        path = f"{MINION_DIRECTORY}/{name}"
-        if name.endswith(".conf"):
-            text = host.read(path) or ""
-            for option, value in re.findall(r"^[\"']?(\w+)[\"']?[ \t]*:(.*)$", text, re.M):
-                if option in MINION_OPTIONS:
-                    found.append([path, option, value.partition(" #")[0].strip(" \t\"'")])
-    return found
+def read_minion_options(host):
+    """Return [file, option, value] for each of the MINION_OPTIONS that a file in minion.d sets."""
+    options = []
+    for path in list_minion_drop_ins(host):
+        text = host.read(path) or ""
+        for option, value in re.findall(r"^[\"']?(\w+)[\"']?[ \t]*:(.*)$", text, re.M):
+            if option in MINION_OPTIONS:
+                without_comment = value.partition(" #")[0]
+                options.append([path, option, without_comment.strip(" \t\"'")])
+    return options
 
 
-def cpus(host):
-    """Return the number of processors that are online."""
+def count_cpus(host):
+    """Return the number of CPUs that are online."""
     online = host.read("/sys/devices/system/cpu/online")
     if not online:
         return os.cpu_count()
-    ranges = [part.split("-") for part in online.split(",")]
-    return sum(int(ends[-1]) - int(ends[0]) + 1 for ends in ranges)
+    count = 0
+    # The file has a list of ranges, such as "0-3,6".
+    for cpu_range in online.split(","):
+        bounds = cpu_range.split("-")
+        count += int(bounds[-1]) - int(bounds[0]) + 1
+    return count
 
 
-def memory(host):
-    """Return the memory in megabytes."""
-    total = re.search(r"MemTotal:\s+(\d+) kB", host.read("/proc/meminfo") or "")
-    return int(total.group(1)) // 1024 if total else None
+def read_memory_mb(host):
+    match = re.search(r"MemTotal:\s+(\d+) kB", host.read("/proc/meminfo") or "")
+    return int(match.group(1)) // 1024 if match else None
 
 
-def swap(host):
+def has_swap(host):
+    """Return whether swap is on. /proc/swaps has a header and one line per device."""
     lines = host.read("/proc/swaps").splitlines()
     return len(lines) > 1 if lines else None
 
 
-def swap_at_boot(host):
+def has_swap_at_boot(host):
     """Return whether /etc/fstab turns swap on at the next boot."""
-    entry = r"^[ \t]*[^#\s]\S*[ \t]+\S+[ \t]+swap\b(?![ \t]+\S*noauto)"
-    return bool(re.search(entry, host.read("/etc/fstab") or "", re.M))
+    swap_entry = r"^[ \t]*[^#\s]\S*[ \t]+\S+[ \t]+swap\b(?![ \t]+\S*noauto)"
+    return bool(re.search(swap_entry, host.read("/etc/fstab") or "", re.M))
 
 
-def cgroups(host):
-    """Return the version of control groups and the available controllers."""
+def read_cgroups(host):
+    """Return the cgroup version and the enabled controllers."""
     unified = host.read("/sys/fs/cgroup/cgroup.controllers")
     if unified is not None:
         return {"version": 2, "controllers": unified.split()}
     controllers = []
     for line in host.read("/proc/cgroups").splitlines():
+        # The columns are: name, hierarchy, number of cgroups, enabled.
         fields = line.split()
         if not line.startswith("#") and fields[3] == "1":
             controllers.append(fields[0])
     return {"version": 1, "controllers": controllers}
 
 
-def selinux(host):
-    """Return the current mode of SELinux and the configured one for the next boot."""
-    enforcing = host.read("/sys/fs/selinux/enforce")
-    now = {"1": "enforcing", "0": "permissive", None: "disabled"}[enforcing]
+def read_selinux(host):
+    """Return the current SELinux mode and the mode that is configured for the next boot."""
+    modes = {"1": "enforcing", "0": "permissive", None: "disabled"}
+    mode = modes[host.read("/sys/fs/selinux/enforce")]
     configured = re.search(r"^\s*SELINUX=(\w+)", host.read("/etc/selinux/config") or "", re.M)
-    return {"mode": now, "configured": configured.group(1) if configured else ""}
+    return {"mode": mode, "configured": configured.group(1) if configured else ""}
 
 
 # The kernel.
 
 
-def modules(host):
-    """Return loaded, builtin, loadable or missing for each kernel module, None if it is unknown."""
+def read_module_states(host):
+    """Return the state of each requested module: loaded, builtin, loadable, missing or None."""
     release = host.read("/proc/sys/kernel/osrelease") or os.uname().release
     builtin = loadable = None
-    for base in ("/lib/modules", "/usr/lib/modules"):
-        loadable = host.read(f"{base}/{release}/modules.dep")
+    for directory in MODULE_DIRECTORIES:
+        loadable = host.read(f"{directory}/{release}/modules.dep")
         if loadable is not None:
-            builtin = host.read(f"{base}/{release}/modules.builtin")
+            builtin = host.read(f"{directory}/{release}/modules.builtin")
             break
     loaded = {line.split()[0] for line in (host.read("/proc/modules") or "").splitlines()}
     for line in (host.read("/proc/filesystems") or "").splitlines():
         if line:
             loaded.add(line.split()[-1])
-    # If only directories of other kernels exist, the running kernel was replaced and the host not
-    # rebooted.
-    replaced = any(host.names(place) for place in ("/lib/modules", "/usr/lib/modules"))
-    frozen = host.read("/proc/sys/kernel/modules_disabled") == "1"
+    # If there are modules only for other kernels, the kernel was upgraded without a reboot.
+    has_any_modules = any(host.list_directory(directory) for directory in MODULE_DIRECTORIES)
+    is_loading_disabled = host.read("/proc/sys/kernel/modules_disabled") == "1"
 
-    def state(name):
-        file = f"/{name}.ko"
-        if name in loaded or host.exists("/sys/module/" + name) or evident(host, name):
+    def get_state(name):
+        if name in loaded or is_module_visible(host, name):
             return "loaded"
-        if file in (builtin or ""):
+        file_name = f"/{name}.ko"
+        if file_name in (builtin or ""):
             return "builtin"
-        if file in (loadable or ""):
-            return "missing" if frozen else "loadable"
-        return "missing" if loadable is not None or replaced else None
+        if file_name in (loadable or ""):
+            return "missing" if is_loading_disabled else "loadable"
+        if loadable is not None or has_any_modules:
+            return "missing"
+        return None
 
-    return {name: state(name) for name in host.asked("modules")}
-
-
-def evident(host, name):
-    """Return whether a feature of the module exists: a built-in module without parameters shows
-    nowhere else.
-    """
-    signs = {
-        "br_netfilter": "/proc/sys/net/bridge",
-        "nf_conntrack": "/proc/sys/net/netfilter/nf_conntrack_max",
-    }
-    return name in signs and host.exists(signs[name])
+    return {name: get_state(name) for name in host.get_requested("modules")}
 
 
-def sysctls(host):
-    """Return the values of kernel settings, None for settings that the kernel does not have."""
-    return {
-        name: host.read("/proc/sys/" + name.replace(".", "/")) for name in host.asked("sysctls")
-    }
+def is_module_visible(host, name):
+    """Return whether sysfs or procfs shows that a kernel module is present."""
+    if host.exists("/sys/module/" + name):
+        return True
+    return name in MODULE_EVIDENCE and host.exists(MODULE_EVIDENCE[name])
 
 
-def sysctl_files(host):
-    """Return [file, setting, value] of each setting that files set at boot, in the order of
-    application.
-    """
-    files: dict[str, str] = {}
+def read_sysctls(host):
+    """Return the current values of the requested sysctls, or None for those that do not exist."""
+    keys = host.get_requested("sysctls")
+    return {key: host.read("/proc/sys/" + key.replace(".", "/")) for key in keys}
+
+
+def read_sysctl_files(host):
+    """Return [file, key, value] for each requested sysctl that is set at boot, in that order."""
+    path_by_name: dict[str, str] = {}
     for directory in reversed(SYSCTL_DIRECTORIES):
-        for name in host.names(directory):
+        for name in host.list_directory(directory):
             if name.endswith(".conf"):
-                files[name] = directory + "/" + name
+                path_by_name[name] = directory + "/" + name
     settings = []
-    for _, path in sorted(files.items()):
-        for name, value in re.findall(r"^\s*-?([\w./-]+)\s*=\s*(\S+)", host.read(path) or "", re.M):
-            if name.replace("/", ".") in host.asked("sysctls"):
-                settings.append([path, name.replace("/", "."), value])
+    for _, path in sorted(path_by_name.items()):
+        text = host.read(path) or ""
+        for raw_key, value in re.findall(r"^\s*-?([\w./-]+)\s*=\s*(\S+)", text, re.M):
+            key = raw_key.replace("/", ".")
+            if key in host.get_requested("sysctls"):
+                settings.append([path, key, value])
     return settings
 
 
 # Addresses and ports.
 
 
-def interfaces(host):
+def read_interfaces(host):
     """Return the MAC, the addresses and the link state of each interface that has an address."""
-    own: dict[str, list[str]] = {}
-    for index, address in netlink_addresses():
-        own.setdefault(socket.if_indextoname(index), []).append(address)
-    result = {}
-    for name, assigned in own.items():
+    addresses_by_name: dict[str, list[str]] = {}
+    for index, address in query_netlink_addresses():
+        addresses_by_name.setdefault(socket.if_indextoname(index), []).append(address)
+    interfaces = {}
+    for name, addresses in addresses_by_name.items():
         mac = host.read(f"/sys/class/net/{name}/address")
-        result[name] = dict(attempt(read_link, name) or {}, mac=mac, addresses=assigned)
-    return result
+        link = call_or_none(read_link, name) or {}
+        interfaces[name] = dict(link, mac=mac, addresses=addresses)
+    return interfaces
 
 
 def read_link(name):
     """Return whether an interface is administratively up and has a carrier, and its MTU."""
     ifreq = struct.pack("16s24x", os.fsencode(name))
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as handle:
-        flags = struct.unpack_from("=H", fcntl.ioctl(handle, SIOCGIFFLAGS, ifreq), 16)[0]
-        mtu = struct.unpack_from("=i", fcntl.ioctl(handle, SIOCGIFMTU, ifreq), 16)[0]
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        flags = struct.unpack_from("=H", fcntl.ioctl(sock, SIOCGIFFLAGS, ifreq), 16)[0]
+        mtu = struct.unpack_from("=i", fcntl.ioctl(sock, SIOCGIFMTU, ifreq), 16)[0]
     return {"up": bool(flags & IFF_UP), "carrier": bool(flags & IFF_RUNNING), "mtu": mtu}
 
 
-def netlink_addresses():
-    """Return (interface index, address) of all own addresses as the kernel lists them (rtnetlink,
-    RTM_GETADDR).
-    """
-    pairs: list[tuple[int, str]] = []
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0) as kernel:
-        kernel.settimeout(2)
-        # nlmsghdr with NLM_F_REQUEST | NLM_F_DUMP, then an ifaddrmsg of any family.
-        kernel.send(struct.pack("=LHHLL8x", 24, 22, 0x301, 1, 0))
+def build_netlink_request(message_type, flags, payload):
+    """Prefix a payload with a struct nlmsghdr."""
+    length = NLMSGHDR_SIZE + len(payload)
+    return struct.pack("=LHHLL", length, message_type, flags, 1, 0) + payload
+
+
+def align_netlink_length(length):
+    """Round a length up to a multiple of four, like NLMSG_ALIGN."""
+    return (length + 3) & ~3
+
+
+def query_netlink_addresses():
+    """Return (interface index, address) for every address of the host; see rtnetlink(7)."""
+    addresses: list[tuple[int, str]] = []
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
+        sock.settimeout(2)
+        # An ifaddrmsg of all zeros selects every address family.
+        payload = bytes(IFADDRMSG_SIZE)
+        sock.send(build_netlink_request(RTM_GETADDR, NLM_F_REQUEST | NLM_F_DUMP, payload))
         while True:
-            data = kernel.recv(1 << 16)
+            data = sock.recv(RECEIVE_BUFFER_BYTES)
             while data:
-                length, kind = struct.unpack_from("=LH", data)
-                if kind == NLMSG_DONE:
-                    return pairs
-                if kind != RTM_NEWADDR:
+                length, message_type = struct.unpack_from("=LH", data)
+                if message_type == NLMSG_DONE:
+                    return addresses
+                if message_type != RTM_NEWADDR:
                     raise OSError(errno.EIO, "the list of addresses is incomplete")
-                pairs.extend(netlink_address(data[16:length]))
-                data = data[(length + 3) & ~3 :]
+                entry = parse_netlink_address(data[NLMSGHDR_SIZE:length])
+                if entry:
+                    addresses.append(entry)
+                data = data[align_netlink_length(length) :]
 
 
-def netlink_address(message):
-    """Return the address of one ifaddrmsg: IFA_LOCAL, the local end of a point-to-point link, if
-    present.
-    """
+def parse_netlink_address(message):
+    """Return (interface index, address) from an ifaddrmsg, or None if it has no address."""
     family, index = struct.unpack_from("=B3xL", message)
-    attributes = netlink_attributes(message, 8)
-    packed = attributes.get(2) or attributes.get(1)
-    return [(index, socket.inet_ntop(family, packed))] if packed else []
+    attributes = parse_netlink_attributes(message, IFADDRMSG_SIZE)
+    # On a point-to-point link, IFA_ADDRESS is the remote end and IFA_LOCAL the local one.
+    packed = attributes.get(IFA_LOCAL) or attributes.get(IFA_ADDRESS)
+    return (index, socket.inet_ntop(family, packed)) if packed else None
 
 
-def netlink_attributes(message, at):
-    """Return the attributes of a message by number; they begin at this offset."""
+def parse_netlink_attributes(message, offset):
+    """Return the attributes that start at an offset of a netlink message, by type."""
     attributes = {}
-    while at + 4 <= len(message):
-        length, kind = struct.unpack_from("=HH", message, at)
-        attributes[kind] = message[at + 4 : at + length]
-        at += max(4, (length + 3) & ~3)
+    while offset + 4 <= len(message):
+        length, attribute_type = struct.unpack_from("=HH", message, offset)
+        attributes[attribute_type] = message[offset + 4 : offset + length]
+        offset += max(4, align_netlink_length(length))
     return attributes
 
 
-def addresses(host):
-    return sorted({address for _, address in netlink_addresses()})
+def list_addresses(host):
+    return sorted({address for _, address in query_netlink_addresses()})
 
 
 def read_socket_tables(host):
-    """Return the kernel's tables of TCP sockets. The one of IPv6 is absent if IPv6 is disabled."""
+    """Return the kernel's TCP socket tables. The IPv6 table is empty if IPv6 is disabled."""
     ipv4 = host.read("/proc/net/tcp")
     if not ipv4:
         raise OSError(errno.ENOENT, "the kernel does not list its sockets")
     return [ipv4, host.read("/proc/net/tcp6") or ""]
 
 
-def listening(host):
-    """Return the TCP ports that a process listens on."""
+def list_listening_ports(host):
+    """Return all TCP ports on which a process is listening."""
+    # A line starts with "NUMBER: ADDRESS:PORT REMOTE:PORT STATE". A regular expression quickly
+    # picks the few listening sockets out of possibly thousands of connections.
+    pattern = r"^ *\d+: [0-9A-F]+:([0-9A-F]{4}) [0-9A-F]+:0000 " + TCP_LISTEN + " "
     ports: set[int] = set()
     for table in read_socket_tables(host):
-        # Select the few sockets in the state LISTEN among possibly thousands of connections: "sl:
-        # ADDRESS:PORT REMOTE 0A".
-        hexadecimal = re.findall(r"^ *\d+: [0-9A-F]+:([0-9A-F]{4}) [0-9A-F]+:0000 0A ", table, re.M)
-        ports.update(int(port, 16) for port in hexadecimal)
+        ports.update(int(hex_port, 16) for hex_port in re.findall(pattern, table, re.M))
     return sorted(ports)
 
 
 def listeners(host):
-    """Return [address, port, process] of each socket that listens on a port of the request. The
-    name of the process is empty if it is unknown.
+    """Return [address, port, process name] for each socket listening on a requested port.
+
+    The process name is empty if it is unknown.
     """
-    wanted = set(host.asked("ports"))
+    ports = set(host.get_requested("ports"))
+    if not ports:
+        return []
     sockets = []
-    for table in read_socket_tables(host) if wanted else ():
+    for table in read_socket_tables(host):
         for line in table.splitlines():
             fields = line.split()
-            address, _, port = fields[1].partition(":")
-            if fields[3] == "0A" and int(port, 16) in wanted:
-                sockets.append((unpacked(address), int(port, 16), fields[9]))
-    names = processes_of(host, {inode for _, _, inode in sockets}) if sockets else {}
-    return sorted([address, port, names.get(inode, "")] for address, port, inode in sockets)
+            hex_address, _, hex_port = fields[1].partition(":")
+            if fields[3] == TCP_LISTEN and int(hex_port, 16) in ports:
+                inode = fields[9]
+                sockets.append((parse_proc_address(hex_address), int(hex_port, 16), inode))
+    if not sockets:
+        return []
+    processes = find_socket_owners(host, {inode for _, _, inode in sockets})
+    return sorted([address, port, processes.get(inode, "")] for address, port, inode in sockets)
 
 
-def unpacked(address):
-    """Return the address that /proc/net shows as hexadecimal words of this machine's byte order."""
-    words = [int(address[at : at + 8], 16) for at in range(0, len(address), 8)]
+def parse_proc_address(text):
+    """Parse an address from /proc/net, which consists of hexadecimal words in host byte order."""
+    words = [int(text[start : start + 8], 16) for start in range(0, len(text), 8)]
     packed = struct.pack(f"={len(words)}L", *words)
-    return socket.inet_ntop(socket.AF_INET if len(words) == 1 else socket.AF_INET6, packed)
+    family = socket.AF_INET if len(words) == 1 else socket.AF_INET6
+    return socket.inet_ntop(family, packed)
 
 
-def processes_of(host, inodes):
+def find_socket_owners(host, inodes):
     """Return the names of the processes that have these sockets open, by inode."""
     names = {}
-    for number in host.names("/proc"):
-        if not number.isdigit():
+    for pid in host.list_directory("/proc"):
+        if not pid.isdigit():
             continue
-        directory = host.path(f"/proc/{number}/fd")
-        for link in attempt(os.listdir, directory) or ():
-            target = attempt(os.readlink, directory + "/" + link) or ""
-            inode = target[len("socket:[") : -1] if target.startswith("socket:[") else ""
+        directory = host.redirect(f"/proc/{pid}/fd")
+        for descriptor in call_or_none(os.listdir, directory) or ():
+            target = call_or_none(os.readlink, directory + "/" + descriptor) or ""
+            if not target.startswith("socket:["):
+                continue
+            inode = target[len("socket:[") : -1]
             if inode in inodes:
-                names[inode] = attempt(process_name, host, number) or ""
+                names[inode] = call_or_none(read_process_name, host, pid) or ""
     return names
 
 
-def process_name(host, number):
-    """Return the name of a process. The kernel keeps 15 characters, the command line has all."""
-    name = host.read(f"/proc/{number}/comm") or ""
-    program = os.path.basename((host.read(f"/proc/{number}/cmdline") or "").split("\0")[0])
+def read_process_name(host, pid):
+    """Return a process's name. The kernel truncates it to 15 characters; cmdline has the rest."""
+    name = host.read(f"/proc/{pid}/comm") or ""
+    arguments = (host.read(f"/proc/{pid}/cmdline") or "").split("\0")
+    program = os.path.basename(arguments[0])
     return program if len(name) >= 15 and program.startswith(name) else name
 
 
-def route(host):
-    """Return why an address has no route, else an empty string.
+def probe_route(host):
+    """Return why there is no route to the requested address, or an empty string if there is one.
 
-    Connecting a datagram socket queries the routing table and sends nothing.
+    Connecting a datagram socket queries the routing table without sending anything.
     """
     address = host.request.get("route")
     if not address:
         return None
-    with socket.socket(family_of(address), socket.SOCK_DGRAM) as asking:
+    with socket.socket(get_address_family(address), socket.SOCK_DGRAM) as sock:
         try:
-            asking.connect((address, 9))
+            sock.connect((address, 9))
         except OSError as error:
-            return reason(error)
+            return describe_error(error)
     return ""
 
 
-def paths(host):
-    """Return for each address of the request the gateway of its route (empty without one), the MTU
-    of the interface, and whether packets of that size arrive (None if no packet does). An address
-    without a route, or without a result in time, has None.
+def probe_paths(host):
+    """Return the gateway, the MTU and whether packets of that size arrive, for each address.
+
+    The result is None for an address that has no route or whose test does not finish in time.
     """
 
-    def look(address):
-        index, gateway = netlink_route(address)
+    def probe(address):
+        index, gateway = query_netlink_route(address)
         mtu = read_link(socket.if_indextoname(index))["mtu"]
         return {"gateway": gateway, "mtu": mtu, "passes": probe_packet_size(address, mtu)}
 
-    works = {address: lambda address=address: look(address) for address in host.asked("paths")}
-    return parallel(works, min(host.started + 6, host.deadline - 0.2))
+    return map_in_parallel(probe, host.get_requested("paths"), host.compute_deadline(6))
 
 
 def probe_workload_plane(host):
@@ -524,75 +624,80 @@ def probe_workload_plane(host):
 
     def probe(address):
         passes = probe_packet_size(address, request["mtu"])
-        # The kernel gives up on a neighbor after three seconds.
-        problem = knock(address, BGP_PORT, 4) if passes is None else ""
+        # The timeout exceeds the three seconds after which the kernel gives up on a neighbor.
+        problem = try_connect(address, BGP_PORT, 4) if passes is None else ""
         return {"passes": passes, "problem": problem}
 
-    works = {address: lambda address=address: probe(address) for address in request["peers"]}
-    return parallel(works, min(host.started + 8, host.deadline - 0.2))
+    return map_in_parallel(probe, request["peers"], host.compute_deadline(8))
 
 
 def probe_packet_size(address, size):
     """Return whether packets of this size arrive, or None if small ones get no response either."""
-    if not attempt(echo, address, 0):
+    if not call_or_none(ping, address, 0):
         return None
-    # A router may answer the first large packet with the size that it takes.
-    return bool(attempt(echo, address, size) or attempt(echo, address, size))
+    # Try twice: a router may reject the first large packet and report its MTU to the kernel.
+    return any(call_or_none(ping, address, size) for _ in range(2))
 
 
-def netlink_route(address):
-    """Return (interface index, gateway) of the kernel's route to an address (RTM_GETROUTE)."""
-    family = family_of(address)
+def query_netlink_route(address):
+    """Return (interface index, gateway) of the route to an address. The gateway may be empty."""
+    family = get_address_family(address)
     packed = socket.inet_pton(family, address)
-    # nlmsghdr with NLM_F_REQUEST, then a rtmsg with the length of the address, then RTA_DST.
-    attribute = struct.pack("=HH", 4 + len(packed), 1) + packed
-    message = struct.pack("=BBBBBBBBL", family, 8 * len(packed), 0, 0, 0, 0, 0, 0, 0) + attribute
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0) as kernel:
-        kernel.settimeout(2)
-        kernel.send(struct.pack("=LHHLL", 16 + len(message), 26, 1, 1, 0) + message)
-        data = kernel.recv(1 << 16)
-    length, kind = struct.unpack_from("=LH", data)
-    if kind != 24:  # RTM_NEWROUTE
+    # An rtmsg that sets only the family and the prefix length, followed by the destination.
+    rtmsg = struct.pack("=BB10x", family, 8 * len(packed))
+    destination = struct.pack("=HH", 4 + len(packed), RTA_DST) + packed
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
+        sock.settimeout(2)
+        sock.send(build_netlink_request(RTM_GETROUTE, NLM_F_REQUEST, rtmsg + destination))
+        data = sock.recv(RECEIVE_BUFFER_BYTES)
+    length, message_type = struct.unpack_from("=LH", data)
+    if message_type != RTM_NEWROUTE:
         raise OSError(errno.ENETUNREACH, "no route")
-    found = netlink_attributes(data[16:length], 12)
-    gateway = socket.inet_ntop(family, found[5]) if 5 in found else ""
-    return struct.unpack("=L", found[4])[0], gateway
+    attributes = parse_netlink_attributes(data[NLMSGHDR_SIZE:length], RTMSG_SIZE)
+    index = struct.unpack("=L", attributes[RTA_OIF])[0]
+    if RTA_GATEWAY not in attributes:
+        return index, ""
+    return index, socket.inet_ntop(family, attributes[RTA_GATEWAY])
 
 
-def echo(address, size):
-    """Return whether an ICMP echo in an unfragmented packet of this size is answered within a
-    second. True as well if the kernel knows that the path takes smaller packets only.
+def ping(address, size):
+    """Send one unfragmented ICMP echo request of this size and wait a second for the reply.
+
+    Returns True if the reply arrives, and also if the kernel already knows that the path has a
+    smaller MTU, because it then never sends oversized packets. A timeout may raise OSError.
     """
-    family = family_of(address)
-    is_old = family == socket.AF_INET
-    protocol, level = (socket.IPPROTO_ICMP, socket.IPPROTO_IP) if is_old else (58, 41)
-    # IP_MTU_DISCOVER and IPV6_MTU_DISCOVER with the value "do".
-    option = 10 if is_old else 23
+    family = get_address_family(address)
+    is_ipv4 = family == socket.AF_INET
     token = os.urandom(8)
-    data = token + bytes(max(0, size - HEADERS[family] - len(token)))
-    head = struct.pack(">BBHHH", 8 if is_old else 128, 0, 0, 0x4D38, 1)
-    if is_old:
-        head = head[:2] + struct.pack("=H", checksum(head + data)) + head[4:]
-    with socket.socket(family, socket.SOCK_RAW, protocol) as asking:
-        asking.setsockopt(level, option, 2)
-        asking.connect((address, 0))
+    payload = token + bytes(max(0, size - ICMP_HEADER_BYTES[family] - len(token)))
+    header = struct.pack(">BBHHH", ICMP_ECHO_REQUEST[family], 0, 0, REQUEST_ID, 1)
+    # The kernel computes the checksum only for ICMPv6.
+    if is_ipv4:
+        header = header[:2] + struct.pack("=H", compute_checksum(header + payload)) + header[4:]
+    protocol = socket.IPPROTO_ICMP if is_ipv4 else IPPROTO_ICMPV6
+    with socket.socket(family, socket.SOCK_RAW, protocol) as sock:
+        if is_ipv4:
+            sock.setsockopt(socket.IPPROTO_IP, IP_MTU_DISCOVER, IP_PMTUDISC_DO)
+        else:
+            sock.setsockopt(IPPROTO_IPV6, IPV6_MTU_DISCOVER, IP_PMTUDISC_DO)
+        sock.connect((address, 0))
         try:
-            asking.send(head + data)
+            sock.send(header + payload)
         except OSError as error:
             return error.errno == errno.EMSGSIZE
-        until = time.monotonic() + 1
-        while time.monotonic() < until:
-            asking.settimeout(max(0.01, until - time.monotonic()))
-            answered = asking.recv(1 << 16)
-            # An IPv4 answer has its IP header.
-            kind = answered[(answered[0] & 15) * 4] if is_old else answered[0]
-            if token in answered and kind == (0 if is_old else 129):
+        deadline = time.monotonic() + 1
+        while time.monotonic() < deadline:
+            sock.settimeout(max(0.01, deadline - time.monotonic()))
+            reply = sock.recv(RECEIVE_BUFFER_BYTES)
+            # A raw IPv4 socket also returns the IP header.
+            icmp_offset = (reply[0] & 0x0F) * 4 if is_ipv4 else 0
+            if reply[icmp_offset] == ICMP_ECHO_REPLY[family] and token in reply:
                 return True
     return False
 
 
-def checksum(data):
-    """Return the checksum of the Internet protocols, in this machine's byte order."""
+def compute_checksum(data):
+    """Return the Internet checksum (RFC 1071) in host byte order."""
     data += b"\0" * (len(data) % 2)
     total = sum(struct.unpack(f"={len(data) // 2}H", data))
     while total >> 16:
@@ -603,8 +708,8 @@ def checksum(data):
 # Packet filters.
 
 
-def filters(host):
-    """Return the rules of each packet filter as its program prints them, None for unreadable ones.
+def read_firewall_rules(host):
+    """Return the rule listing of each firewall backend, or None where it cannot be read.
 
     nft also lists the rules of iptables-nft, but without the options of their extensions. The
     cluster's own rules are left out: on a deployed node, their number grows with the cluster.
@@ -613,12 +718,12 @@ def filters(host):
     if not version:
         return None
     prefix = "ip" if version == 4 else "ip6"
-    nftables = attempt(read_nftables, host)
+    nftables = call_or_none(read_nftables, host)
     needs_iptables = nftables is None or '"xt"' in nftables
     return {
         "nftables": nftables,
-        "iptables": attempt(save_iptables, host, prefix, "nft") if needs_iptables else "",
-        "iptables_legacy": attempt(save_legacy_iptables, host, prefix),
+        "iptables": call_or_none(save_iptables, host, prefix, "nft") if needs_iptables else "",
+        "iptables_legacy": call_or_none(save_legacy_iptables, host, prefix),
     }
 
 
@@ -636,9 +741,11 @@ def save_iptables(host, prefix, backend):
         return read_iptables(host, program)
     # Some systems have only one backend, under the plain name.
     program = find_program(f"{prefix}tables-save")
-    if program and ("nft" in os.path.basename(os.path.realpath(program))) == (backend == "nft"):
-        return read_iptables(host, program)
-    return None
+    if not program:
+        return None
+    is_nft = "nft" in os.path.basename(os.path.realpath(program))
+    program_backend = "nft" if is_nft else "legacy"
+    return read_iptables(host, program) if program_backend == backend else None
 
 
 def read_iptables(host, program):
@@ -646,7 +753,7 @@ def read_iptables(host, program):
     prefixes = tuple("-A " + chain for chain in get_cluster_rules(host)["chains"])
     lines = []
     is_nat = False
-    for line in command([program]).splitlines(keepends=True):
+    for line in read_output([program]).splitlines(keepends=True):
         if line.startswith("*"):
             is_nat = line.strip() == "*nat"
         if not is_nat and not line.startswith(prefixes):
@@ -657,7 +764,7 @@ def read_iptables(host, program):
 def read_nftables(host):
     """Return the JSON output of nft without the cluster's own rules."""
     cluster_rules = get_cluster_rules(host)
-    ruleset = json.loads(command(["nft", "--json", "--stateless", "list", "ruleset"]))
+    ruleset = json.loads(read_output(["nft", "--json", "--stateless", "list", "ruleset"]))
     entries = []
     for entry in ruleset["nftables"]:
         [(kind, body)] = entry.items()
@@ -674,278 +781,301 @@ def get_cluster_rules(host):
 
 
 def limit_rules(text):
+    """Return a rule listing, or None if it is too large to send."""
     return text if len(text) <= MAX_RULES_LENGTH else None
 
 
 # Connectivity in both directions.
 
 
-def knock(host, port, timeout):
-    """Return why a TCP port cannot be reached, else an empty string."""
+def try_connect(address, port, timeout):
+    """Open and close a TCP connection. Return the error, or an empty string on success."""
     try:
-        # As bytes: for a str, Python would load its tables of international names.
-        socket.create_connection((host.encode(), port), timeout).close()
+        # With a str, Python would load its IDNA tables, which is slow.
+        socket.create_connection((address.encode(), port), timeout).close()
     except OSError as error:
-        return reason(error)
+        return describe_error(error)
     return ""
 
 
-def knock_until(host, port, until):
-    """Return the same as ``knock``, retried until it succeeds or the time is up."""
+def retry_connect(address, port, deadline):
+    """Repeat try_connect until it succeeds or the deadline passes, and return the last result."""
     while True:
-        problem = knock(host, port, max(0.2, min(1.0, until - time.monotonic())))
-        if not problem or time.monotonic() + 0.1 > until:
+        remaining = deadline - time.monotonic()
+        problem = try_connect(address, port, max(0.2, min(1.0, remaining)))
+        if not problem or time.monotonic() + 0.1 > deadline:
             return problem
         time.sleep(0.1)
 
 
-def reason(error):
-    """Return the reason in words by error number, since system messages depend on the locale."""
+def describe_error(error):
+    """Describe a network error based on its number. The OS's own messages depend on the locale."""
     if isinstance(error, socket.gaierror):
         return "the name does not resolve"
     if error.errno is None:
         return "no answer"
-    return REASONS.get(error.errno) or code(error)
+    return ERROR_DESCRIPTIONS.get(error.errno) or get_errno_name(error)
 
 
-def code(error):
-    """Return the name of a system error, such as ENOSPC."""
+def get_errno_name(error):
+    """Return the symbolic name of an OSError's number, such as ENOSPC."""
     return errno.errorcode.get(error.errno or 0, "EIO")
 
 
 def place(target):
-    """Return ``host:port``, with brackets around an IPv6 address, as the checks name it."""
-    return ("[{}]:{}" if ":" in target[0] else "{}:{}").format(*target)
+    """Format (host, port) as ``host:port``, with brackets around IPv6, as the checks expect."""
+    template = "[{}]:{}" if ":" in target[0] else "{}:{}"
+    return template.format(*target)
 
 
-def connections(host):
-    """Return why each ``address:port`` cannot be reached.
+def probe_connections(host):
+    """Connect to the requested targets in parallel, and return each result by ``host:port``.
 
-    Targets in ``retry`` are retried until the window ends, since their hosts listen only then, like
-    this one.
+    The targets in ``retry`` are other new etcd nodes. They listen only while their own probe runs,
+    so they are retried until the window closes.
     """
-    timeout, window = host.request["timeout"], host.started + host.request["window"]
-    works = {}
-    for one in host.asked("connect"):
-        works[place(one)] = lambda one=one: knock(one[0], one[1], timeout)
-    for one in host.asked("retry"):
-        works[place(one)] = lambda one=one: knock_until(one[0], one[1], window)
-    until = max(host.started + 2 * timeout, window + 1 if host.asked("retry") else 0)
-    return parallel(works, min(until, host.deadline - 0.2))
+    timeout = host.request["timeout"]
+    window = host.request["window"]
+    duration = 2 * timeout
+    tasks = {}
+    for address, port in host.get_requested("connect"):
+        tasks[place((address, port))] = functools.partial(try_connect, address, port, timeout)
+    window_end = host.started + window
+    for address, port in host.get_requested("retry"):
+        tasks[place((address, port))] = functools.partial(retry_connect, address, port, window_end)
+        duration = max(duration, window + 1)
+    return run_in_parallel(tasks, host.compute_deadline(duration))
 
 
 def connect_all(targets, window):
-    """Try every (address, port) in parallel for ``window`` seconds. Return the reason of failure,
-    or "".
+    """Connect to each (address, port) in parallel, retrying for up to ``window`` seconds.
+
+    Returns the error, or an empty string on success, by ``host:port``. The minions of existing
+    etcd members call this through the execution module.
     """
-    until = time.monotonic() + max(0, min(float(window), LONGEST_WINDOW))
-    places = {(str(address), int(port)) for address, port in targets}
-    works = {place(one): lambda one=one: knock_until(one[0], one[1], until) for one in places}
-    problems = parallel(works, until + 1)
-    for key, problem in problems.items():
-        if problem is None:
-            problems[key] = "no answer"
-    return problems
+    deadline = time.monotonic() + max(0, min(float(window), LONGEST_WINDOW))
+    tasks = {}
+    for address, port in targets:
+        target = (str(address), int(port))
+        tasks[place(target)] = functools.partial(retry_connect, *target, deadline)
+    results = run_in_parallel(tasks, deadline + 1)
+    return {key: "no answer" if problem is None else problem for key, problem in results.items()}
 
 
-def listen(host):
-    """Return for each port why this host cannot listen on it, and which peer addresses have
-    connected.
+def listen_for_peers(host):
+    """Listen on the etcd ports until every peer has connected to each, or the window closes.
 
-    Listen until each peer has connected to every port or the window ends. Do not listen where an
-    earlier run may start etcd.
+    Returns, for each port, any error from listening and the addresses that connected. The result
+    is empty if an earlier run has already installed this node's minion, because etcd may start on
+    these ports at any moment.
     """
     request = host.request.get("listen")
     if not request:
         return None
-    if minion_id(host) == host.request.get("node"):
+    if read_minion_id(host) == host.request.get("node"):
         return {}
-    answer = {str(port): {"problem": "", "heard": []} for port in request["ports"]}
-    sockets = {}
+    results = {}
+    clients_by_server = {}
     for port in request["ports"]:
+        clients: list[str] = []
+        problem = ""
         try:
-            sockets[listener(request["address"], port)] = answer[str(port)]
+            clients_by_server[open_server(request["address"], port)] = clients
         except OSError as error:
-            answer[str(port)]["problem"] = code(error)
-    hear(
-        sockets,
-        set(request["peers"]),
-        min(host.started + host.request["window"], host.deadline - 0.2),
-    )
-    return answer
-
-
-def listener(address, port):
-    listening = socket.socket(family_of(address), socket.SOCK_STREAM)
+            problem = get_errno_name(error)
+        results[str(port)] = {"problem": problem, "heard": clients}
     try:
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listening.bind((address, port))
-        listening.listen(64)
-        listening.setblocking(False)
-    except OSError:
-        listening.close()
-        raise
-    return listening
-
-
-def hear(sockets, peers, until):
-    """Record the addresses that connect until all peers have connected or the time is up."""
-    try:
-        while (
-            any(peers - set(port["heard"]) for port in sockets.values())
-            and time.monotonic() < until
-        ):
-            for ready in select.select(
-                list(sockets), [], [], max(0, min(0.5, until - time.monotonic()))
-            )[0]:
-                address = accepted(ready)
-                if address and address not in sockets[ready]["heard"]:
-                    sockets[ready]["heard"].append(address)
+        deadline = host.compute_deadline(host.request["window"])
+        record_clients(clients_by_server, set(request["peers"]), deadline)
     finally:
-        for one in sockets:
-            one.close()
+        for server in clients_by_server:
+            server.close()
+    return results
 
 
-def accepted(listening):
-    """Return the address of the client that connected, None if it has already disconnected."""
+def open_server(address, port):
+    """Return a non-blocking socket that listens on a TCP port."""
+    server = socket.socket(get_address_family(address), socket.SOCK_STREAM)
     try:
-        connection, address = listening.accept()
+        server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        server.bind((address, port))
+        server.listen(64)
+        server.setblocking(False)
+    except OSError:
+        server.close()
+        raise
+    return server
+
+
+def record_clients(clients_by_server, peers, deadline):
+    """Add each client's address to its server's list, until all lists have all peers."""
+    while not all(peers.issubset(clients) for clients in clients_by_server.values()):
+        remaining = deadline - time.monotonic()
+        if remaining <= 0:
+            return
+        ready, _, _ = select.select(list(clients_by_server), [], [], min(0.5, remaining))
+        for server in ready:
+            address = accept_client(server)
+            if address and address not in clients_by_server[server]:
+                clients_by_server[server].append(address)
+
+
+def accept_client(server):
+    """Accept and close a connection. Return the client's address, or None if it is already gone."""
+    try:
+        connection, address = server.accept()
     except OSError:
         return None
     connection.close()
     return address[0]
 
 
-def family_of(address):
+def get_address_family(address):
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
-def resolve(host):
-    """Return why a name does not resolve, else an empty string; None after a timeout."""
+def resolve_names(host):
+    """Look up each requested name. Return the error, an empty string, or None after a timeout."""
 
-    def ask(name):
+    def look_up(name):
         try:
             socket.getaddrinfo(name.encode(), None)
         except OSError as error:
-            return reason(error)
+            return describe_error(error)
         return ""
 
-    until = min(host.started + 2 * host.request["timeout"], host.deadline - 0.2)
-    return parallel({name: lambda name=name: ask(name) for name in host.asked("resolve")}, until)
+    deadline = host.compute_deadline(2 * host.request["timeout"])
+    return map_in_parallel(look_up, host.get_requested("resolve"), deadline)
 
 
-def name_servers(host):
-    """Return whether each name server of resolv.conf answers. The resolver uses the first three."""
-    servers = re.findall(r"^\s*nameserver\s+(\S+)", host.read("/etc/resolv.conf") or "", re.M)[:3]
+def probe_name_servers(host):
+    """Return whether each name server in resolv.conf responds, with two attempts each."""
+    configured = re.findall(r"^\s*nameserver\s+(\S+)", host.read("/etc/resolv.conf") or "", re.M)
     timeout = host.request["timeout"] / 2.0
-    works = {
-        server: lambda server=server: answers(server, timeout) or answers(server, timeout)
-        for server in servers
-    }
-    return parallel(works, min(host.started + 3 * timeout, host.deadline - 0.2))
+
+    def probe(server):
+        return any(query_name_server(server, timeout) for _ in range(2))
+
+    # The resolver uses only the first three.
+    return map_in_parallel(probe, configured[:3], host.compute_deadline(3 * timeout))
 
 
-def answers(server, timeout, port=53):
-    """Return whether a name server answers a query for the root name servers, with any result."""
-    question = struct.pack(">6H", 0x4D38, 0x0100, 1, 0, 0, 0) + b"\x00" + struct.pack(">2H", 2, 1)
+def query_name_server(server, timeout, port=53):
+    """Ask a name server for the root name servers. Return whether it sends any response."""
+    # One question, with recursion desired: the root name, type NS, class IN.
+    header = struct.pack(">6H", REQUEST_ID, 0x0100, 1, 0, 0, 0)
+    query = header + b"\x00" + struct.pack(">2H", 2, 1)
     try:
-        # A link-local address has its interface behind a percent sign.
-        found = socket.getaddrinfo(
+        # getaddrinfo handles the interface suffix of a link-local address, as in fe80::1%eth0.
+        family, _, _, _, socket_address = socket.getaddrinfo(
             server.encode(), port, 0, socket.SOCK_DGRAM, 0, socket.AI_NUMERICHOST
-        )
-        with socket.socket(found[0][0], socket.SOCK_DGRAM) as asking:
-            asking.settimeout(timeout)
-            asking.connect(found[0][4])
-            asking.send(question)
-            return asking.recv(512)[:2] == question[:2]
+        )[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:
+            sock.settimeout(timeout)
+            sock.connect(socket_address)
+            sock.send(query)
+            response_id = sock.recv(512)[:2]
     except OSError:
         return False
+    return response_id == query[:2]
 
 
 # Disks.
 
 
-def directories(host):
-    """Return file system, free megabytes, free inodes and writability of each directory or its
-    nearest parent.
-    """
-    mounts = mount_table(host)
-    return {path: attempt(directory, nearest(path), mounts) for path in host.asked("directories")}
+def inspect_directories(host):
+    """Describe the file system of each requested directory, or of its closest existing parent."""
+    mounts = read_mounts(host)
+    return {
+        path: call_or_none(inspect_directory, find_existing_directory(path), mounts)
+        for path in host.get_requested("directories")
+    }
 
 
-def nearest(path):
-    """Return the path, or the nearest parent directory that exists."""
+def find_existing_directory(path):
+    """Return the real path of a directory, or of its closest parent that exists."""
     while not os.path.isdir(path):
         path = os.path.dirname(path)
     return os.path.realpath(path)
 
 
-def mount_table(host):
-    """Return (mount point, type, options) in the order of mounting."""
-    rows = []
+def read_mounts(host):
+    """Return (mount point, file system type, options) in mount order; see proc_pid_mountinfo(5)."""
+
+    def unescape(match):
+        return chr(int(match.group(1), 8))
+
+    mounts = []
     for line in host.read("/proc/self/mountinfo").splitlines():
-        left, _, right = line.partition(" - ")
-        fields, others = left.split(), right.split()
-        point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match.group(1), 8)), fields[4])
-        rows.append((point, others[0], fields[5].split(",") + others[-1].split(",")))
-    return rows
+        mount_part, _, superblock_part = line.partition(" - ")
+        mount_fields = mount_part.split()
+        superblock_fields = superblock_part.split()
+        mount_point = re.sub(r"\\([0-7]{3})", unescape, mount_fields[4])
+        options = mount_fields[5].split(",") + superblock_fields[-1].split(",")
+        mounts.append((mount_point, superblock_fields[0], options))
+    return mounts
 
 
-def directory(path, mounts):
-    above = []
-    for row in mounts:
-        if path == row[0] or path.startswith(row[0].rstrip("/") + "/"):
-            above.append(row)
-    # The later of two mounts at one path hides the earlier one.
-    point, kind, options = max(above, key=lambda row: (len(row[0]), mounts.index(row)))
-    answer = {"mount": point, "type": kind, "read_only": "ro" in options}
-    if kind not in NETWORK_FILESYSTEMS:
+def inspect_directory(path, mounts):
+    """Return the mount point, type, writability and free space of a directory's file system."""
+    candidates = []
+    for mount in mounts:
+        if path == mount[0] or path.startswith(mount[0].rstrip("/") + "/"):
+            candidates.append(mount)
+    # The deepest mount point wins. Of two mounts at the same path, the later hides the earlier.
+    mount_point, fs_type, options = max(
+        candidates, key=lambda mount: (len(mount[0]), mounts.index(mount))
+    )
+    details = {"mount": mount_point, "type": fs_type, "read_only": "ro" in options}
+    if fs_type not in NETWORK_FILESYSTEMS:
         stat = os.statvfs(path)
-        answer["free_mb"] = stat.f_bavail * stat.f_frsize // (1024 * 1024)
+        details["free_mb"] = stat.f_bavail * stat.f_frsize // (1024 * 1024)
         # Some file systems create inodes on demand and report a count of zero.
-        answer["free_inodes"] = stat.f_favail if stat.f_files else None
-    if kind == "xfs":
-        answer["ftype"] = attempt(xfs_ftype, path)
-    return answer
+        details["free_inodes"] = stat.f_favail if stat.f_files else None
+    if fs_type == "xfs":
+        details["ftype"] = call_or_none(has_xfs_ftype, path)
+    return details
 
 
-def xfs_ftype(path):
-    """Return whether an XFS keeps file types in directories (XFS_IOC_FSGEOMETRY_V1; xfs_info shows
-    ftype).
-    """
+def has_xfs_ftype(path):
+    """Return whether an XFS file system stores file types in directories (ftype in xfs_info)."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        geometry = fcntl.ioctl(descriptor, 0x80705864, b"\0" * 112)
+        geometry = fcntl.ioctl(descriptor, XFS_IOC_FSGEOMETRY_V1, bytes(112))
     finally:
         os.close(descriptor)
-    return bool(struct.unpack_from("=L", geometry, 92)[0] & 0x10000)
+    flags = struct.unpack_from("=L", geometry, 92)[0]
+    return bool(flags & XFS_FSOP_GEOM_FLAGS_FTYPE)
 
 
-def fsync(host):
-    """Return the 99th percentile of 100 small synchronous writes, done as etcd writes its log."""
+def benchmark_fsync(host):
+    """Measure the 99th percentile latency of small synchronous writes, like those of etcd's WAL."""
     request = host.request.get("fsync")
     if not request:
         return None
-    place = nearest(request["path"])
+    directory = find_existing_directory(request["path"])
     try:
-        descriptor = nameless_file(place)
+        descriptor = open_temporary_file(directory)
     except OSError as error:
-        return {"path": place, "problem": code(error)}
+        return {"path": directory, "problem": get_errno_name(error)}
     try:
-        times = sorted(measured_writes(host, descriptor, request["writes"], request["seconds"]))
+        durations = sorted(time_writes(host, descriptor, request["writes"], request["seconds"]))
     except OSError as error:
-        return {"path": place, "problem": code(error)}
+        return {"path": directory, "problem": get_errno_name(error)}
     finally:
         os.close(descriptor)
-    p99 = times[-(-len(times) * 99 // 100) - 1]
-    return {"path": place, "problem": "", "writes": len(times), "p99_ms": round(p99 * 1000, 3)}
+    # The nearest-rank method: 99% of the count, rounded up.
+    rank = (len(durations) * 99 + 99) // 100
+    p99_ms = round(durations[rank - 1] * 1000, 3)
+    return {"path": directory, "problem": "", "writes": len(durations), "p99_ms": p99_ms}
 
 
-def nameless_file(directory):
+def open_temporary_file(directory):
     """Open a file that the kernel removes when it is closed, even if this script is killed."""
     try:
         return os.open(directory, os.O_RDWR | os.O_TMPFILE, 0o600)
     except OSError as error:
+        # These errors mean that the kernel or the file system does not support O_TMPFILE.
         if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL):
             raise
     path = os.path.join(directory, f".metalk8s-expand-{os.getpid()}")
@@ -954,49 +1084,53 @@ def nameless_file(directory):
     return descriptor
 
 
-def measured_writes(host, descriptor, writes, seconds):
-    """Return the seconds of each write of 2300 bytes into preallocated space, as etcd writes its
-    log.
-    """
-    block, extra = b"\0" * 2300, host.sources.get("fsync") or 0
-    os.posix_fallocate(descriptor, 0, len(block) * writes)
-    times: list[float] = []
-    until = min(time.monotonic() + seconds, host.deadline - 0.2)
-    while len(times) < writes and (not times or time.monotonic() < until):
-        begun = time.perf_counter()
+def time_writes(host, descriptor, max_writes, max_seconds):
+    """Write and sync into preallocated space, as etcd does. Return each duration in seconds."""
+    block = bytes(WAL_WRITE_BYTES)
+    simulated_delay = host.sources.get("fsync")
+    os.posix_fallocate(descriptor, 0, len(block) * max_writes)
+    deadline = min(time.monotonic() + max_seconds, host.deadline - DEADLINE_MARGIN_S)
+    durations = []
+    for _ in range(max_writes):
+        start = time.perf_counter()
         os.write(descriptor, block)
         os.fdatasync(descriptor)
-        time.sleep(extra) if extra else None
-        times.append(time.perf_counter() - begun)
-    return times
+        if simulated_delay:
+            time.sleep(simulated_delay)
+        durations.append(time.perf_counter() - start)
+        if time.monotonic() >= deadline:
+            break
+    return durations
 
 
-# Software, and remains of earlier software.
+# Installed software, and remains of previous installations.
 
 
-def packages(host):
-    """Return which packages of the request are installed; None without a package database."""
-    return find_installed(host, host.asked("packages"))
+def list_installed_packages(host):
+    """Return the requested packages that are installed, or None without a package database."""
+    return find_installed(host, host.get_requested("packages"))
 
 
 def find_missing_directories(host):
-    """Return the directories of ``PACKAGE_DIRECTORIES`` that an installed package has lost."""
+    """Return the PACKAGE_DIRECTORIES that do not exist although their package is installed."""
     missing = {}
     for package, directory in PACKAGE_DIRECTORIES.items():
         if not host.exists(directory):
             missing[package] = directory
-    installed = find_installed(host, list(missing)) if missing else []
+    if not missing:
+        return []
+    installed = find_installed(host, list(missing))
     return None if installed is None else [missing[package] for package in installed]
 
 
 def find_installed(host, names):
-    """Return which packages are installed, from dpkg's file and rpm's output; None without both."""
-    status = host.read("/var/lib/dpkg/status")
-    has_rpm = any(host.names(place) for place in RPM_DATABASES)
-    if status is None and not has_rpm:
+    """Return which of these packages dpkg or rpm has installed, or None if the host has neither."""
+    dpkg_status = host.read("/var/lib/dpkg/status")
+    has_rpm = any(host.list_directory(database) for database in RPM_DATABASES)
+    if dpkg_status is None and not has_rpm:
         return None
     installed = set()
-    for paragraph in (status or "").split("\n\n"):
+    for paragraph in (dpkg_status or "").split("\n\n"):
         name = paragraph.partition("\n")[0].replace("Package: ", "").strip()
         if name in names and re.search(r"^Status: \w+ \w+ installed$", paragraph, re.M):
             installed.add(name)
@@ -1014,45 +1148,42 @@ def query_rpm(names):
     return [name for name in output.splitlines() if name in names]
 
 
-def services(host):
-    """Return for each installed service whether it runs and whether it starts at the next boot."""
+def read_service_states(host):
+    """Return whether each requested service is running and starts at boot, if it is installed."""
     installed = []
-    for name in host.asked("services"):
-        if has_unit(host, name) and is_in_use(host, name):
+    for name in host.get_requested("services"):
+        if has_unit(host, name) and not is_disabled_ufw(host, name):
             installed.append(name)
     if not installed:
         return {}
-    show = ["systemctl", "show", "--property=Id,ActiveState,UnitFileState"]
-    blocks = command(show + [name + ".service" for name in installed]).strip().split("\n\n")
+    units = [name + ".service" for name in installed]
+    output = read_output(["systemctl", "show", "--property=Id,ActiveState,UnitFileState", *units])
+    blocks = output.strip().split("\n\n")
     states = {}
     for index, name in enumerate(installed):
-        values = dict(line.split("=", 1) for line in blocks[index].splitlines() if "=" in line)
-        active = values["ActiveState"] in ("active", "activating", "reloading")
+        properties = parse_assignments(blocks[index])
         states[name] = {
-            "active": active,
-            "enabled": values.get("UnitFileState") in ("enabled", "enabled-runtime"),
+            "active": properties["ActiveState"] in ("active", "activating", "reloading"),
+            "enabled": properties.get("UnitFileState") in ("enabled", "enabled-runtime"),
         }
     return states
 
 
 def has_unit(host, name):
-    return any(host.exists(f"{place}/{name}.service") for place in UNIT_DIRECTORIES)
+    return any(host.exists(f"{directory}/{name}.service") for directory in UNIT_DIRECTORIES)
 
 
-def is_in_use(host, name):
-    """Return whether a service has an effect: Ubuntu always starts ufw, which only its own file
-    enables.
-    """
-    return (
-        name != "ufw"
-        or re.search(r"^ENABLED=yes", host.read("/etc/ufw/ufw.conf") or "", re.M) is not None
-    )
+def is_disabled_ufw(host, name):
+    """Return whether this is ufw and ufw.conf turns it off. Ubuntu starts the service anyway."""
+    if name != "ufw":
+        return False
+    return not re.search(r"^ENABLED=yes", host.read("/etc/ufw/ufw.conf") or "", re.M)
 
 
-def command(arguments, seconds=5):
-    """Return the output of a command, and raise OSError if it fails.
+def read_output(arguments, seconds=5):
+    """Run a program and return its output. Raise OSError if it fails.
 
-    It costs more than reading a file, so use it only without such a file.
+    This is much slower than reading a file, so use it only where no file has the information.
     """
     status, output, _ = run_program(arguments, seconds)
     if status:
@@ -1061,7 +1192,8 @@ def command(arguments, seconds=5):
 
 
 def run_program(arguments, seconds=5):
-    """Return the exit code, the output and the error output of a program."""
+    """Run a program and return its exit code, stdout and stderr."""
+    # Like the other slow imports in this file, this one is deferred until it is needed.
     import subprocess
 
     result = subprocess.run(  # noqa: UP022 (Python 3.6 has no capture_output)
@@ -1086,16 +1218,17 @@ def find_program(name):
     return None
 
 
-def leftovers(host):
-    """Return the paths that are files or non-empty directories; ``/*`` stands for each file of a
-    directory.
+def find_leftovers(host):
+    """Return the requested paths that are files or non-empty directories.
+
+    A path that ends in ``/*`` expands to every entry of that directory.
     """
     paths: list[str] = []
-    for path in host.asked("leftovers"):
+    for path in host.get_requested("leftovers"):
         if path.endswith("/*"):
-            for name in host.names(path[:-2]):
-                paths.append(path[:-1] + name)
-        elif host.names(path) or os.path.isfile(host.path(path)):
+            directory = path[:-2]
+            paths.extend(f"{directory}/{name}" for name in host.list_directory(directory))
+        elif host.list_directory(path) or os.path.isfile(host.redirect(path)):
             paths.append(path)
     return paths
 
@@ -1125,10 +1258,10 @@ def probe_repositories(host):
         # Threads that import it at the same time could see half-initialized modules.
         import urllib.request  # noqa: F401
     timeout = 2 * host.request["timeout"]
-    works = {"packages": lambda: find_installed(host, request["packages"])}
+    tasks = {"packages": lambda: find_installed(host, request["packages"])}
     for name, options in configured.items():
-        works["repository " + name] = functools.partial(probe_repository, options, timeout)
-    results = parallel(works, min(host.started + 2 * timeout, host.deadline - 0.5))
+        tasks["repository " + name] = functools.partial(probe_repository, options, timeout)
+    results = run_in_parallel(tasks, min(host.started + 2 * timeout, host.deadline - 0.5))
     enabled = []
     for name, options in configured.items():
         problem, is_certain = results["repository " + name] or ("no answer", False)
@@ -1156,24 +1289,26 @@ def read_repositories(host):
     main = read_ini(host, "/etc/dnf/dnf.conf").get("main", {})
     variables = read_dnf_variables(host)
 
-    def expand(match):
+    def expand_variable(match):
         return variables.get(match.group(1) or match.group(2), match.group(0))
 
     paths = ["/etc/dnf/dnf.conf"]
     for directory in split_list(main.get("reposdir", REPOSITORY_DIRECTORIES)):
-        paths += [f"{directory}/{name}" for name in host.names(directory) if name.endswith(".repo")]
+        for name in host.list_directory(directory):
+            if name.endswith(".repo"):
+                paths.append(f"{directory}/{name}")
     inherited = {key: value for key, value in main.items() if key != "enabled"}
     repositories: dict[str, dict[str, str]] = {}
     for path in paths:
-        for name, own in read_ini(host, path).items():
-            options = dict(inherited, **own)
+        for name, section in read_ini(host, path).items():
+            options = dict(inherited, **section)
             if name == "main" or name.startswith("metalk8s-") or name in repositories:
                 continue
             options = {key: value.strip("\"'") for key, value in options.items()}
             # dnf ignores an invalid value, which leaves the repository enabled.
             if not is_false(options.get("enabled", "1")):
                 repositories[name] = {
-                    key: re.sub(r"\$(?:\{(\w+)\}|(\w+))", expand, value)
+                    key: re.sub(r"\$(?:\{(\w+)\}|(\w+))", expand_variable, value)
                     for key, value in options.items()
                 }
     return repositories
@@ -1192,12 +1327,12 @@ def read_ini(host, path):
 
 
 def read_dnf_variables(host):
-    variables = {"arch": architecture(host), "basearch": architecture(host)}
-    release = system(host)
+    variables = {"arch": get_architecture(host), "basearch": get_architecture(host)}
+    release = read_os_release(host)
     if release and release["version"]:
         variables["releasever"] = release["version"].partition(".")[0]
     for directory in ("/etc/yum/vars", "/etc/dnf/vars"):
-        for name in host.names(directory):
+        for name in host.list_directory(directory):
             variables[name] = (host.read(f"{directory}/{name}") or "").partition("\n")[0]
     return variables
 
@@ -1205,7 +1340,7 @@ def read_dnf_variables(host):
 def list_active_dnf_plugins(host, repositories):
     """Return the enabled plugins that may add repositories or change requests, as in a cloud."""
     plugins = []
-    for file_name in host.names("/etc/dnf/plugins"):
+    for file_name in host.list_directory("/etc/dnf/plugins"):
         name, extension = os.path.splitext(file_name)
         if extension == ".conf" and name not in PASSIVE_DNF_PLUGINS:
             options = read_ini(host, "/etc/dnf/plugins/" + file_name).get("main", {})
@@ -1230,10 +1365,14 @@ def split_list(text):
 
 
 def probe_repository(options, timeout):
-    """Return why no mirror serves the repository's index (or ""), and whether that is certain."""
+    """Try to download a repository's index from its mirrors.
+
+    Returns the error, or an empty string on success, and whether dnf is certain to get the same
+    result.
+    """
     errors = []
     locations = split_list(options.get("baseurl", ""))
-    urls = ["file://" + item if item.startswith("/") else item for item in locations]
+    urls = ["file://" + url if url.startswith("/") else url for url in locations]
     if not all("://" in url for url in urls):
         return "its baseurl is not a list of URLs", False
     listing = options.get("metalink") or options.get("mirrorlist")
@@ -1293,7 +1432,9 @@ def download(url, options, timeout):
         raise RepositoryUnavailable("a file does not exist", url.startswith("file:"))
     if isinstance(cause, OSError) and cause.errno is not None:
         is_offline = cause.errno in (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH)
-        raise RepositoryUnavailable(reason(cause), is_offline or isinstance(cause, socket.gaierror))
+        raise RepositoryUnavailable(
+            describe_error(cause), is_offline or isinstance(cause, socket.gaierror)
+        )
     raise RepositoryUnavailable("the request failed", False)
 
 
@@ -1320,7 +1461,7 @@ def open_url(url, options, timeout):
 
 
 def select_proxies(options):
-    """Return the proxy by URL scheme: that of dnf's configuration, else of the environment."""
+    """Return the proxies by URL scheme, from dnf's configuration or else the environment."""
     import urllib.parse
     import urllib.request
 
@@ -1357,55 +1498,55 @@ def create_tls_context(options):
     return context
 
 
-# These run one after another and take milliseconds.
+# The function that gathers each fact. These take milliseconds and run one after another.
 QUICK = {
     "python": lambda host: list(sys.version_info[:3]),
-    "architecture": architecture,
-    "system": system,
-    "hostname": hostname,
+    "architecture": get_architecture,
+    "system": read_os_release,
+    "hostname": read_hostname,
     "uid": lambda host: os.geteuid(),
     "machine_id": lambda host: host.read("/etc/machine-id") or "",
     "product_uuid": lambda host: host.read("/sys/class/dmi/id/product_uuid"),
-    "interfaces": interfaces,
-    "addresses": addresses,
-    "route": route,
-    "cpus": cpus,
-    "memory_mb": memory,
-    "swap": swap,
-    "swap_at_boot": swap_at_boot,
+    "interfaces": read_interfaces,
+    "addresses": list_addresses,
+    "route": probe_route,
+    "cpus": count_cpus,
+    "memory_mb": read_memory_mb,
+    "swap": has_swap,
+    "swap_at_boot": has_swap_at_boot,
     "systemd": lambda host: host.exists("/run/systemd/system"),
-    "cgroups": cgroups,
-    "modules": modules,
-    "sysctls": sysctls,
-    "sysctl_files": sysctl_files,
-    "selinux": selinux,
-    "directories": directories,
-    "leftovers": leftovers,
-    "minion_id": minion_id,
-    "minion_options": minion_options,
+    "cgroups": read_cgroups,
+    "modules": read_module_states,
+    "sysctls": read_sysctls,
+    "sysctl_files": read_sysctl_files,
+    "selinux": read_selinux,
+    "directories": inspect_directories,
+    "leftovers": find_leftovers,
+    "minion_id": read_minion_id,
+    "minion_options": read_minion_options,
     "minion_key": lambda host: host.read(MINION_KEY),
     "master_key": lambda host: host.read(MASTER_KEY),
 }
 # These wait for a disk, a process or the network, so they run in parallel.
 SLOW = {
-    "connections": connections,
-    "listen": listen,
-    "resolve": resolve,
-    "name_servers": name_servers,
-    "fsync": fsync,
-    "packages": packages,
+    "connections": probe_connections,
+    "listen": listen_for_peers,
+    "resolve": resolve_names,
+    "name_servers": probe_name_servers,
+    "fsync": benchmark_fsync,
+    "packages": list_installed_packages,
     "missing_directories": find_missing_directories,
-    "services": services,
-    "paths": paths,
+    "services": read_service_states,
+    "paths": probe_paths,
     "workload_paths": probe_workload_plane,
-    "filters": filters,
+    "filters": read_firewall_rules,
     "repositories": probe_repositories,
 }
 
 
-# The shape of each fact. The master compares the answer with it, since any program could have
-# written that: ``domain.parsing.reader``.
-ANSWER = {
+# The structure of the output, in the notation of ``parsing/schema.py``. The master validates the
+# output against it, because any program on the host could have written it.
+FACTS_SCHEMA = {
     "python": [int],
     "architecture": str,
     "system": {"id": str, "version": str},
@@ -1470,43 +1611,47 @@ ANSWER = {
 
 
 def facts(request):
-    """Return all facts within ``request["seconds"]``; read the clock last, right before the answer
-    is sent.
-    """
+    """Gather all facts within ``request["seconds"]``."""
     host = InspectedHost(request)
-    # Read the ports before this script itself listens.
-    gathered = dict.fromkeys(QUICK, None)
-    gathered["ports"] = attempt(listening, host)
-    gathered["listeners"] = attempt(listeners, host)
+    quick_facts = dict.fromkeys(QUICK, None)
+    # Read the ports before this script starts listening itself.
+    quick_facts["ports"] = call_or_none(list_listening_ports, host)
+    quick_facts["listeners"] = call_or_none(listeners, host)
 
-    def quick():
-        for name, look in QUICK.items():
-            gathered[name] = attempt(look, host)
+    # The quick facts also run in a thread, since even reading a file can hang.
+    def gather_quick_facts():
+        for name, gather in QUICK.items():
+            quick_facts[name] = call_or_none(gather, host)
 
-    works = {name: lambda look=look: look(host) for name, look in SLOW.items()}
-    slow = parallel(dict(works, quick=quick), host.deadline)
-    del slow["quick"]
+    tasks = {name: functools.partial(gather, host) for name, gather in SLOW.items()}
+    slow_facts = run_in_parallel(dict(tasks, quick=gather_quick_facts), host.deadline)
+    del slow_facts["quick"]
     elapsed = round(time.monotonic() - host.started, 3)
+    # Read the clock last, as close as possible to the moment when the master receives it.
     now = time.time() + (host.sources.get("clock") or 0)
-    return dict(gathered, elapsed=elapsed, time=now, **slow)
+    return dict(quick_facts, elapsed=elapsed, time=now, **slow_facts)
 
 
 def answer(text, mark=MARK):
-    """Return the answer of a script with this mark from its output, None if no line has it.
+    """Extract the JSON object from the last line of a script's output that starts with ``mark``.
 
-    The sender of the script calls this function.
+    Returns None if there is no such line or it is invalid. This function runs on the master, for
+    this script and for the other remote scripts.
     """
     lines = [line for line in text.splitlines() if line.startswith(mark)]
+    if not lines:
+        return None
     try:
-        document = json.loads(lines[-1][len(mark) :]) if lines else None
+        document = json.loads(lines[-1][len(mark) :])
     except (ValueError, RecursionError):
         return None
     return document if isinstance(document, dict) else None
 
 
 def main(arguments):
-    """Print one line and exit without waiting for threads that hang."""
-    print(MARK + json.dumps(facts(json.loads(arguments[0]) if arguments else {})), flush=True)
+    """Print the facts as one line, and exit without waiting for threads that hang."""
+    request = json.loads(arguments[0]) if arguments else {}
+    print(MARK + json.dumps(facts(request)), flush=True)
     os._exit(0)
 
 

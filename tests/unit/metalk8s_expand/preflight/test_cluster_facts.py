@@ -78,7 +78,9 @@ def world(tmp_path: Path) -> Make:
 
 
 def titled(found: Any, check: str) -> list[str]:
-    return [f"{one.title} {one.host}:{one.port}" for one in found.endpoints if one.check == check]
+    return [
+        f"{one.description} {one.host}:{one.port}" for one in found.endpoints if one.check == check
+    ]
 
 
 def test_facts_of_node_come_from_api(world: Make) -> None:
@@ -308,9 +310,9 @@ def test_lists_come_from_the_saltenvs_of_the_nodes(world: Make, tmp_path: Path) 
     roots = saltenvs_of(tmp_path, a=LISTS, b="", c="{", e=LISTS)
     made = world(FakeKube(BOOT), **roots)
     found = cluster_facts.collect_cluster_facts(made, declared, ["a", "b", "c", "d"])
-    assert set(found.lists) == {"a"}
+    assert set(found.saltenv_lists) == {"a"}
     assert found.unreadable_versions == {"c"}
-    assert found.lists["a"].packages == {"docker": ()}
+    assert found.saltenv_lists["a"].packages == {"docker": ()}
 
 
 def test_repository_without_service_is_on_the_bootstrap_node(world: Make, tmp_path: Path) -> None:

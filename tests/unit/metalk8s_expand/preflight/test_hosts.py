@@ -31,10 +31,10 @@ from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.preflight import hosts as preflight_hosts
 from metalk8s_expand.preflight.checks import context as checks_context
+from metalk8s_expand.preflight.checks.connectivity import ETCD_PORTS
 from metalk8s_expand.preflight.checks.context import ClusterFacts, Endpoint, ExistingNode
-from metalk8s_expand.preflight.checks.network import ETCD_PORTS
 from metalk8s_expand.preflight.findings import PreflightResult
-from metalk8s_expand.preflight.hosts import collect_host_facts, show_hosts
+from metalk8s_expand.preflight.hosts import announce_hosts, collect_host_facts
 from metalk8s_expand.remote import host_facts
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
@@ -138,7 +138,7 @@ def _all_but(*names: str) -> tuple[str, ...]:
 
 def test_suitable_host_has_no_findings(sshd: Sshd) -> None:
     say(sshd, hosts.other(1))
-    found = ask(sshd, [good(1)], STRICT, around=hosts.SURROUNDINGS)
+    found = ask(sshd, [good(1)], STRICT, around=hosts.CLUSTER)
     assert (found.findings, found.failed, found.error(), found.retcode) == ((), (), None, 0)
 
 
@@ -163,7 +163,7 @@ def test_odd_answer_is_the_failure_of_its_host_alone(
         sshd.force(
             f'cat >/dev/null; case "$SSH_ORIGINAL_COMMAND" in *host-1\\"*) {deep};; *) {good_one};; esac'
         )
-    found = ask(sshd, [good(1), good(2)], STRICT, around=hosts.SURROUNDINGS)
+    found = ask(sshd, [good(1), good(2)], STRICT, around=hosts.CLUSTER)
     assert (list(found.unreachable), found.findings) == (["host-1"], ())
     assert words in str(found.unreachable["host-1"])
     assert "node host-1" in str(found.unreachable["host-1"])
@@ -173,7 +173,7 @@ def test_unreachable_and_unfit_hosts_are_reported_together(sshd: Sshd) -> None:
     say(sshd, hosts.other(1, {"uid": 1000, "cpus": 0}))
     unfit = good(1)
     targets = [Target("gone", "127.0.0.1", free_port()), sshd.target(unfit.name)]
-    found = collect_host_facts([node("gone"), unfit], STRICT, hosts.SURROUNDINGS, targets, Clock())
+    found = collect_host_facts([node("gone"), unfit], STRICT, hosts.CLUSTER, targets, Clock())
     assert found.failed == ("gone", "host-1")
     error = found.error()
     assert isinstance(error, UnreachableError)
@@ -195,7 +195,7 @@ def test_unreachable_and_unfit_hosts_are_reported_together(sshd: Sshd) -> None:
 
 def test_unfit_hosts_alone_are_a_different_error(sshd: Sshd) -> None:
     say(sshd, hosts.other(1, {"uid": 1000, "systemd": False}))
-    found = ask(sshd, [good(1)], STRICT, around=hosts.SURROUNDINGS)
+    found = ask(sshd, [good(1)], STRICT, around=hosts.CLUSTER)
     error = found.error()
     assert isinstance(error, PreflightError)
     assert (len(error.problems), found.retcode) == (2, 3)
@@ -204,7 +204,7 @@ def test_unfit_hosts_alone_are_a_different_error(sshd: Sshd) -> None:
 def test_clones_are_found_among_the_hosts_and_the_nodes(sshd: Sshd) -> None:
     clone = {"machine_id": "b" * 32}
     say(sshd, hosts.other(1, clone), hosts.other(2, clone), hosts.other(3))
-    found = ask(sshd, [good(1), good(2), good(3)], STRICT, around=hosts.SURROUNDINGS)
+    found = ask(sshd, [good(1), good(2), good(3)], STRICT, around=hosts.CLUSTER)
     assert [(item.node, item.check) for item in found.findings] == [
         ("host-1", "machine-id"),
         ("host-2", "machine-id"),
@@ -215,13 +215,13 @@ def test_clones_are_found_among_the_hosts_and_the_nodes(sshd: Sshd) -> None:
 def test_check_skipped_on_first_node_runs_on_second(sshd: Sshd) -> None:
     say(sshd, hosts.other(1, {"uid": 1000}), hosts.other(2, {"uid": 1000}))
     settings = replace(STRICT, node_skip={"host-1": ("privilege",)})
-    assert ask(sshd, [good(1), good(2)], settings, around=hosts.SURROUNDINGS).failed == ("host-2",)
+    assert ask(sshd, [good(1), good(2)], settings, around=hosts.CLUSTER).failed == ("host-2",)
 
 
 def test_warnings_and_unknown_facts_stop_nothing(sshd: Sshd) -> None:
     say(sshd, hosts.other(1, {"product_uuid": None, "selinux": None}))
-    found = ask(sshd, [good(1)], STRICT, around=hosts.SURROUNDINGS)
-    assert {item.severity for item in found.findings} == {checks_context.UNKNOWN}
+    found = ask(sshd, [good(1)], STRICT, around=hosts.CLUSTER)
+    assert {item.severity for item in found.findings} == {checks_context.Severity.UNKNOWN}
     assert (found.failed, found.error(), found.as_dict()["hosts"]) == (
         (),
         None,
@@ -259,7 +259,7 @@ class TestAnswers:
             'case "$SSH_ORIGINAL_COMMAND" in *-BIS*) echo broken >&2; exit 3;; esac; eval "$SSH_ORIGINAL_COMMAND"'
         )
         error = ask(sshd, [node()]).unreachable["w-1"]
-        assert "the probe ended with 3: broken" in error.message
+        assert "the probe exited with 3: broken" in error.message
         assert error.node == "w-1"
 
     @pytest.mark.slow
@@ -404,7 +404,7 @@ class TestEtcd:
         nodes = [node("e-1", FIRST, roles.ETCD)]
         found = ask(sshd, nodes, self.settings, around=self.around, peers=Late(), clock=clock)
         assert [(item.check, item.severity) for item in found.findings] == [
-            ("etcd-inbound", checks_context.UNKNOWN)
+            ("etcd-inbound", checks_context.Severity.UNKNOWN)
         ]
 
     @pytest.mark.parametrize("peers", [None, Members("Minion did not return")])
@@ -413,7 +413,7 @@ class TestEtcd:
             sshd, [node("e-1", FIRST, roles.ETCD)], self.settings, around=self.around, peers=peers
         )
         assert [(item.check, item.severity) for item in found.findings] == [
-            ("etcd-inbound", checks_context.UNKNOWN)
+            ("etcd-inbound", checks_context.Severity.UNKNOWN)
         ]
 
     @pytest.mark.usefixtures("probes_start_together")
@@ -466,7 +466,7 @@ def test_by_the_masters_configuration(sshd: Sshd, tmp_path: Path) -> None:
     with mock.patch.object(
         preflight_hosts,
         "collect_cluster_facts",
-        lambda world, settings, names: hosts.SURROUNDINGS,
+        lambda world, settings, names: hosts.CLUSTER,
     ):
         settings = replace(NO_CHECKS, skip=_all_but("clock"))
         found = preflight_hosts.run_host_preflight(
@@ -483,7 +483,7 @@ def test_by_the_masters_configuration(sshd: Sshd, tmp_path: Path) -> None:
 def test_progress_shows_many_hosts_in_one_line(count: int, lines: int) -> None:
     shown: list[tuple[str, str, str]] = []
     nodes = [NodeSpec(f"w-{number}", "1", (), ()) for number in range(count)]
-    show_hosts(lambda *line: shown.append(line), nodes)
+    announce_hosts(lambda *line: shown.append(line), nodes)
     assert len(shown) == lines
     if count == 300:
         assert shown == [("", "check_ssh, preflight", "asking 300 hosts: w-[0-299]")]

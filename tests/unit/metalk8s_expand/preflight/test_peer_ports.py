@@ -47,10 +47,10 @@ def test_results_are_given_by_host_and_port() -> None:
     }
     found = asked(FakeMinions({"cp-0": said}), ["cp-0"], ["192.0.2.1", "192.0.2.2", "fd00::2"])
     wanted = {"cp-0": {2379: "", 2380: "connection refused"}}
-    assert found.of("fd00::2", NOW, NOW + 10) == wanted
-    assert found.of("192.0.2.1", NOW, NOW + 10) == {"cp-0": {2379: "", 2380: "no answer"}}
-    assert found.of("192.0.2.2", NOW, NOW + 10) == {"cp-0": {2379: "", 2380: ""}}
-    assert found.of("192.0.2.3", NOW, NOW + 10) == {"cp-0": {}}
+    assert found.get_results("fd00::2", NOW, NOW + 10) == wanted
+    assert found.get_results("192.0.2.1", NOW, NOW + 10) == {"cp-0": {2379: "", 2380: "no answer"}}
+    assert found.get_results("192.0.2.2", NOW, NOW + 10) == {"cp-0": {2379: "", 2380: ""}}
+    assert found.get_results("192.0.2.3", NOW, NOW + 10) == {"cp-0": {}}
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_failure_counts_if_members_tried_while_host_listened(
         {"a": {"192.0.2.1:2379": "", "192.0.2.1:2380": "connection refused"}}, NOW, NOW + 12
     )
     failed = {2380: "connection refused"} if counts else {}
-    assert said.of("192.0.2.1", NOW + since, NOW + until) == {"a": {2379: "", **failed}}
+    assert said.get_results("192.0.2.1", NOW + since, NOW + until) == {"a": {2379: "", **failed}}
 
 
 def test_late_job_counts_from_its_latest_possible_start() -> None:
@@ -82,7 +82,7 @@ def test_late_job_counts_from_its_latest_possible_start() -> None:
 
     clock = FakeClock()
     found = probe_peer_ports(Slow(), ["a"], ["192.0.2.1"], 12.0, clock)()
-    assert (found.begun, found.ended) == (NOW + 8, NOW + 12)
+    assert (found.started_at, found.finished_at) == (NOW + 8, NOW + 12)
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_late_job_counts_from_its_latest_possible_start() -> None:
 )
 def test_malformed_answer_is_left_out(answer: Any) -> None:
     good = {"192.0.2.1:2379": ""}
-    assert asked(FakeMinions({"a": answer, "b": good}), ["a", "b"]).answers == {"b": good}
+    assert asked(FakeMinions({"a": answer, "b": good}), ["a", "b"]).results == {"b": good}
 
 
 @pytest.mark.parametrize("error", [UnreachableError("no master"), RuntimeError("a defect")])
@@ -98,7 +98,7 @@ def test_master_that_cannot_ask_makes_result_unknown(
     error: Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING):
-        assert asked(FakeMinions(limit=0, error=error)).answers == {}
+        assert asked(FakeMinions(limit=0, error=error)).results == {}
     assert str(error) in caplog.text
 
 
@@ -115,7 +115,7 @@ def test_job_that_hangs_is_left_behind() -> None:
             return {"a": {"192.0.2.1:2379": ""}}
 
     released = threading.Event()
-    with mock.patch.object(peer_ports, "GRACE_S", 0.1):
+    with mock.patch.object(peer_ports, "JOB_GRACE_PERIOD_S", 0.1):
         assert (
             probe_peer_ports(Hanging(), ["a"], ["192.0.2.1"], 0.1, FakeClock())()
             == PeerConnectivity()

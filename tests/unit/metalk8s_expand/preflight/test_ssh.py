@@ -39,7 +39,7 @@ def test_a_shell_that_fails(sshd: Sshd) -> None:
     found = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
     assert isinstance(found, UnreachableError)
     assert found.cause == "shell-runs-no-command"
-    assert "ended with 5" in found.message
+    assert "exited with 5" in found.message
     assert "printed: nothing" in found.message
 
 

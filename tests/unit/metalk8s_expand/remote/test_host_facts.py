@@ -194,7 +194,7 @@ def test_hanging_call_is_abandoned(tmp_path: Path) -> None:
             "sources": {"/etc/os-release": str(tmp_path / "pipe"), "/etc/resolv.conf": os.devnull},
         }
     )
-    assert found["elapsed"] < host_facts.DEFAULTS["seconds"], "the requested limit applies"
+    assert found["elapsed"] < host_facts.DEFAULT_TIMEOUTS["seconds"], "the requested limit applies"
     assert (found["system"], found["architecture"]) == (None, os.uname().machine)
 
 
@@ -275,16 +275,16 @@ def test_the_clock_is_shifted() -> None:
 def test_files(
     place: Any, look: str, files: dict[str, str], request_: dict[str, Any], wanted: Any
 ) -> None:
-    assert host_facts.attempt(host_facts.QUICK[look], place(files, **request_)) == wanted
+    assert host_facts.call_or_none(host_facts.QUICK[look], place(files, **request_)) == wanted
 
 
 def test_empty_directory_is_not_a_leftover(place: Any, tmp_path: Path) -> None:
     (tmp_path / "etc" / "empty").mkdir(parents=True)
-    assert host_facts.leftovers(place({}, leftovers=["/etc/empty", "/etc/empty/*"])) == []
+    assert host_facts.find_leftovers(place({}, leftovers=["/etc/empty", "/etc/empty/*"])) == []
 
 
 def test_architecture_of_another_machine(place: Any) -> None:
-    assert host_facts.architecture(place({}, sources={"architecture": "riscv64"})) == "riscv64"
+    assert host_facts.get_architecture(place({}, sources={"architecture": "riscv64"})) == "riscv64"
 
 
 LISTS = {
@@ -321,7 +321,7 @@ LISTS = {
 )
 def test_modules(place: Any, files: dict[str, str], wanted: list[Any]) -> None:
     names = ["overlay", "br_netfilter", "nf_conntrack"]
-    assert list(host_facts.modules(place(files, modules=names)).values()) == wanted
+    assert list(host_facts.read_module_states(place(files, modules=names)).values()) == wanted
 
 
 TCP = """  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
@@ -335,7 +335,9 @@ TCP6 = """  sl  local_address                         remote_address            
 
 
 def test_listening_ports(place: Any) -> None:
-    assert host_facts.listening(place({"/proc/net/tcp": TCP, "/proc/net/tcp6": TCP6})) == [
+    assert host_facts.list_listening_ports(
+        place({"/proc/net/tcp": TCP, "/proc/net/tcp6": TCP6})
+    ) == [
         22,
         7443,
         10250,
@@ -371,7 +373,9 @@ def test_a_listener_of_this_machine(address: str) -> None:
 
 def test_a_listening_port_of_this_machine() -> None:
     with socket.create_server((LOCAL, 0)) as server:
-        assert server.getsockname()[1] in host_facts.listening(host_facts.InspectedHost({}))
+        assert server.getsockname()[1] in host_facts.list_listening_ports(
+            host_facts.InspectedHost({})
+        )
 
 
 MOUNTS = """22 1 0:21 / / rw,relatime - ext4 /dev/root rw
@@ -397,8 +401,8 @@ def test_the_mount_of_a_path(place: Any, path: str, mount: str, kind: str, read_
     with mock.patch.object(
         os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 0, 0, 512, 0, 0, 9, 0, 255))
     ):
-        found = host_facts.directory(
-            path, host_facts.mount_table(place({"/proc/self/mountinfo": MOUNTS}))
+        found = host_facts.inspect_directory(
+            path, host_facts.read_mounts(place({"/proc/self/mountinfo": MOUNTS}))
         )
         assert (found["mount"], found["type"], found["read_only"]) == (mount, kind, read_only)
         assert (found["free_mb"], found["free_inodes"]) == (2, None)
@@ -406,15 +410,15 @@ def test_the_mount_of_a_path(place: Any, path: str, mount: str, kind: str, read_
 
 def test_network_file_system_is_not_queried_for_space(place: Any) -> None:
     with mock.patch.object(os, "statvfs", lambda path: pytest.fail("the server may be gone")):
-        mounts = host_facts.mount_table(
+        mounts = host_facts.read_mounts(
             place({"/proc/self/mountinfo": MOUNTS.replace("overlay overlay", "nfs4 x")})
         )
-        assert "free_mb" not in host_facts.directory("/var/lib", mounts)
+        assert "free_mb" not in host_facts.inspect_directory("/var/lib", mounts)
 
 
 def test_directories_that_are_not_there_yet(tmp_path: Path) -> None:
     path = str(tmp_path / "not" / "yet")
-    found = host_facts.directories(host_facts.InspectedHost({"directories": [path]}))[path]
+    found = host_facts.inspect_directories(host_facts.InspectedHost({"directories": [path]}))[path]
     assert found["free_mb"] > 0
     assert found["type"]
 
@@ -456,7 +460,9 @@ NAMES = ["docker.io", "containerd", "containerd.io", "kubelet", "cri-o", "docker
 
 
 def test_packages_of_dpkg(place: Any) -> None:
-    assert host_facts.packages(place({"/var/lib/dpkg/status": STATUS}, packages=NAMES)) == [
+    assert host_facts.list_installed_packages(
+        place({"/var/lib/dpkg/status": STATUS}, packages=NAMES)
+    ) == [
         "docker.io",
         "kubelet",
     ]
@@ -467,7 +473,9 @@ def test_packages_of_dpkg(place: Any) -> None:
 )
 def test_packages_of_rpm(place: Any, script: Any, database: str) -> None:
     script("rpm", f'echo "$@" >> "$0.called"; {RPM}')
-    assert host_facts.packages(place({database: ""}, packages=NAMES)) == ["containerd.io"]
+    assert host_facts.list_installed_packages(place({database: ""}, packages=NAMES)) == [
+        "containerd.io"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -488,14 +496,14 @@ def test_missing_directory_of_kubelet_package(
 
 def test_packages_of_neither(place: Any, script: Any) -> None:
     script("rpm", "echo docker-ce")
-    assert host_facts.packages(place({}, packages=NAMES)) is None
+    assert host_facts.list_installed_packages(place({}, packages=NAMES)) is None
 
 
 def test_packages_of_an_rpm_that_cannot_be_run(place: Any) -> None:
     broken = place({"/var/lib/rpm/Packages": ""}, packages=NAMES)
     with pytest.MonkeyPatch.context() as patched:
         patched.setenv("PATH", "/nonexistent")
-        assert host_facts.attempt(host_facts.packages, broken) is None
+        assert host_facts.call_or_none(host_facts.list_installed_packages, broken) is None
 
 
 SYSTEMCTL = """test "$1" = show || exit 9
@@ -514,7 +522,7 @@ UNITS = {
 
 def test_services(place: Any, script: Any) -> None:
     script("systemctl", SYSTEMCTL)
-    assert host_facts.services(
+    assert host_facts.read_service_states(
         place(UNITS, services=["firewalld", "ufw", "absent", "docker", "crio"])
     ) == {
         "firewalld": {"active": True, "enabled": True},
@@ -526,18 +534,18 @@ def test_services(place: Any, script: Any) -> None:
 def test_ufw_counts_when_its_own_file_says_so(place: Any, script: Any) -> None:
     script("systemctl", "printf 'Id=ufw.service\\nActiveState=active\\nUnitFileState=enabled\\n'")
     enabled = place({**UNITS, "/etc/ufw/ufw.conf": "# x\nENABLED=yes\n"}, services=["ufw"])
-    assert host_facts.services(enabled) == {"ufw": {"active": True, "enabled": True}}
+    assert host_facts.read_service_states(enabled) == {"ufw": {"active": True, "enabled": True}}
 
 
 def test_systemctl_does_not_run_without_installed_service(place: Any, script: Any) -> None:
     script("systemctl", "sleep 60")
-    assert host_facts.services(place({}, services=["firewalld"])) == {}
+    assert host_facts.read_service_states(place({}, services=["firewalld"])) == {}
 
 
 def test_hanging_command_is_killed(script: Any) -> None:
     script("hang", f"exec sleep {HANG_S}")
     with does_not_hang():
-        assert host_facts.attempt(host_facts.command, ["hang"], 0.2) is None
+        assert host_facts.call_or_none(host_facts.read_output, ["hang"], 0.2) is None
 
 
 # The network.
@@ -569,7 +577,7 @@ def test_connections(silent_port: int, full_port: int) -> None:
     # Postpone the deadline of the whole, so that only the timeout of each connection applies.
     host.started += GENEROUS_S
     host.deadline += GENEROUS_S
-    assert host_facts.connections(host) == {
+    assert host_facts.probe_connections(host) == {
         f"{LOCAL}:{silent_port}": "",
         f"{LOCAL}:{closed}": "connection refused",
         f"{LOCAL}:{full_port}": "no answer",
@@ -587,11 +595,14 @@ def test_connections(silent_port: int, full_port: int) -> None:
     ],
 )
 def test_reasons(number: int | None, wanted: str) -> None:
-    assert host_facts.reason(OSError(number, "x") if number else OSError("timed out")) == wanted
+    assert (
+        host_facts.describe_error(OSError(number, "x") if number else OSError("timed out"))
+        == wanted
+    )
 
 
 def test_connecting_until_it_works() -> None:
-    knock = host_facts.knock
+    knock = host_facts.try_connect
     with socket.socket() as server:
         server.bind((LOCAL, 0))
         port = server.getsockname()[1]
@@ -601,7 +612,9 @@ def test_connecting_until_it_works() -> None:
             server.listen()
             return problem
 
-        with mock.patch.object(host_facts, "knock", side_effect=knock_then_listen) as attempts:
+        with mock.patch.object(
+            host_facts, "try_connect", side_effect=knock_then_listen
+        ) as attempts:
             assert host_facts.connect_all([(LOCAL, port)], GENEROUS_S) == {f"{LOCAL}:{port}": ""}
     assert attempts.call_count == 2
 
@@ -645,19 +658,19 @@ def test_listening_ends_with_the_window() -> None:
     ports = [free_port(), free_port()]
     host = host_facts.InspectedHost(etcd_request(ports, ["127.0.0.9"], window=0.3))
     with does_not_hang():
-        found = host_facts.listen(host)
+        found = host_facts.listen_for_peers(host)
     assert time.monotonic() >= host.started + 0.3
     assert found == {str(port): {"problem": "", "heard": []} for port in ports}
 
 
 def test_listening_without_peers_does_not_wait() -> None:
     with does_not_hang():
-        host_facts.listen(host_facts.InspectedHost(etcd_request([free_port()], [])))
+        host_facts.listen_for_peers(host_facts.InspectedHost(etcd_request([free_port()], [])))
 
 
 def test_a_port_that_is_taken(silent_port: int) -> None:
     free = free_port()
-    found = host_facts.listen(
+    found = host_facts.listen_for_peers(
         host_facts.InspectedHost(etcd_request([silent_port, free], ["127.0.0.9"], window=0.1))
     )
     assert {port: entry["problem"] for port, entry in found.items()} == {
@@ -670,13 +683,14 @@ def test_address_of_another_host_is_reported() -> None:
     request = etcd_request([free_port()], [])
     request["listen"]["address"] = "192.0.2.77"
     assert [
-        entry["problem"] for entry in host_facts.listen(host_facts.InspectedHost(request)).values()
+        entry["problem"]
+        for entry in host_facts.listen_for_peers(host_facts.InspectedHost(request)).values()
     ] == ["EADDRNOTAVAIL"]
 
 
 def test_host_of_an_earlier_run_does_not_listen(place: Any) -> None:
     assert (
-        host_facts.listen(
+        host_facts.listen_for_peers(
             place({"/etc/salt/minion": "id: a"}, **etcd_request([free_port()], [LOCAL]))
         )
         == {}
@@ -684,11 +698,11 @@ def test_host_of_an_earlier_run_does_not_listen(place: Any) -> None:
 
 
 def test_names() -> None:
-    assert host_facts.resolve(host_facts.InspectedHost({"resolve": ["localhost", NOBODY]})) == {
+    assert host_facts.resolve_names(host_facts.InspectedHost({"resolve": ["localhost", NOBODY]})) == {
         "localhost": "", NOBODY: "the name does not resolve",
     }  # fmt: skip
     with mock.patch.object(socket, "getaddrinfo", lambda *arguments: time.sleep(30)):
-        assert host_facts.resolve(
+        assert host_facts.resolve_names(
             host_facts.InspectedHost({"resolve": ["slow"], "timeout": 0.1})
         ) == {"slow": None}
 
@@ -696,7 +710,7 @@ def test_names() -> None:
 def test_name_servers_of_resolv_conf(place: Any) -> None:
     """Nothing listens there, and only the first three are ever asked."""
     text = "search x\n nameserver 127.0.0.71\nnameserver 127.0.0.72 # x\n#nameserver 127.0.0.70\nnameserver ::1\nnameserver 127.0.0.74\n"
-    found = host_facts.name_servers(place({"/etc/resolv.conf": text}, timeout=0.2))
+    found = host_facts.probe_name_servers(place({"/etc/resolv.conf": text}, timeout=0.2))
     assert list(found) == ["127.0.0.71", "127.0.0.72", "::1"]
 
 
@@ -717,7 +731,7 @@ def test_name_server_with_any_reply_counts_as_answering(reply: Any, wanted: bool
         thread = threading.Thread(target=serve)
         thread.start()
         timeout = GENEROUS_S if reply else 0.2
-        assert host_facts.answers(LOCAL, timeout, server.getsockname()[1]) is wanted
+        assert host_facts.query_name_server(LOCAL, timeout, server.getsockname()[1]) is wanted
         thread.join()
 
 
@@ -744,15 +758,15 @@ def reply():
     asked, client = server.recvfrom(512)
     server.sendto(asked, client)
 threading.Thread(target=reply, daemon=True).start()
-print(answers("fe80::9%lo", 2), answers("fe80::9%nothing", 0.2))
+print(query_name_server("fe80::9%lo", 2), query_name_server("fe80::9%nothing", 0.2))
 """
     assert in_own_network(serve) == "True False"
 
 
 def test_paths_have_gateway_and_packets_of_the_whole_mtu() -> None:
-    assert in_own_network('print(paths(InspectedHost({"paths": ["127.0.0.1", "192.0.2.1"]})))') == (
-        "{'127.0.0.1': {'gateway': '', 'mtu': 65536, 'passes': True}, '192.0.2.1': None}"
-    )
+    assert in_own_network(
+        'print(probe_paths(InspectedHost({"paths": ["127.0.0.1", "192.0.2.1"]})))'
+    ) == ("{'127.0.0.1': {'gateway': '', 'mtu': 65536, 'passes': True}, '192.0.2.1': None}")
 
 
 VETH = """
@@ -776,7 +790,7 @@ for name in {started}:
 until = time.monotonic() + {GENEROUS_S / 2}
 while read_link("work0")["carrier"] != {carrier} and time.monotonic() < until:
     time.sleep(0.05)
-print(json.dumps(interfaces(InspectedHost({{}}))["work0"]))
+print(json.dumps(read_interfaces(InspectedHost({{}}))["work0"]))
 """
     link = json.loads(in_own_network(script))
     assert (link["up"], link["carrier"], link["mtu"]) == (up, carrier, 1400)
@@ -894,7 +908,7 @@ def test_options_of_a_minion_from_a_template(place: Any) -> None:
         "/etc/salt/minion.d/site.conf.rpmsave": "id: x",
     }
     path = "/etc/salt/minion.d/site.conf"
-    assert host_facts.minion_options(place(files)) == [
+    assert host_facts.read_minion_options(place(files)) == [
         [path, "id", "template"],
         [path, "master", ""],
     ]
@@ -928,8 +942,8 @@ def test_facts_of_any_files_have_their_shape(place: Any, files: dict[str, str]) 
     """A file may hold anything: the fact is unknown then, or has its shape."""
     host = place(dict.fromkeys(FILES, "") | files, **DEFAULT_REQUEST)
     for name, look in host_facts.QUICK.items():
-        found = json.loads(json.dumps(host_facts.attempt(look, host)))
-        assert find_schema_error(found, host_facts.ANSWER[name]) == "", name
+        found = json.loads(json.dumps(host_facts.call_or_none(look, host)))
+        assert find_schema_error(found, host_facts.FACTS_SCHEMA[name]) == "", name
 
 
 @hypothesis.given(st.text(alphabet='{}[]"\\:,0e-n \n', max_size=60))
@@ -938,8 +952,8 @@ def test_any_output_is_an_answer_or_none(text: str) -> None:
 
 
 def test_a_route() -> None:
-    assert host_facts.route(host_facts.InspectedHost({"route": "127.0.0.9"})) == ""
-    assert host_facts.route(host_facts.InspectedHost({})) is None
+    assert host_facts.probe_route(host_facts.InspectedHost({"route": "127.0.0.9"})) == ""
+    assert host_facts.probe_route(host_facts.InspectedHost({})) is None
 
 
 @pytest.mark.parametrize(
@@ -947,7 +961,7 @@ def test_a_route() -> None:
 )
 def test_no_route(code: int, reason: str) -> None:
     with mock.patch.object(socket.socket, "connect", side_effect=OSError(code, "x")):
-        assert host_facts.route(host_facts.InspectedHost({"route": "10.96.0.1"})) == reason
+        assert host_facts.probe_route(host_facts.InspectedHost({"route": "10.96.0.1"})) == reason
 
 
 # The disk.
@@ -960,7 +974,7 @@ def test_fsync_is_measured(tmp_path: Path) -> None:
         "sources": {"fsync": 0.02},
     }
     started = time.monotonic()
-    found = host_facts.fsync(host_facts.InspectedHost(request))
+    found = host_facts.benchmark_fsync(host_facts.InspectedHost(request))
     total_ms = (time.monotonic() - started) * 1000
     assert (found["path"], found["problem"], found["writes"]) == (str(tmp_path), "", 20)
     # The slowest write cannot include the 20 ms of each of the other 19.
@@ -972,7 +986,7 @@ def test_fsync_of_a_slow_disk_ends(tmp_path: Path) -> None:
         "fsync": {"path": str(tmp_path), "writes": 1000, "seconds": 0.3},
         "sources": {"fsync": 0.1},
     }
-    assert host_facts.fsync(host_facts.InspectedHost(request))["writes"] <= 3
+    assert host_facts.benchmark_fsync(host_facts.InspectedHost(request))["writes"] <= 3
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS, errno.EACCES])
@@ -981,7 +995,7 @@ def test_fsync_where_nothing_can_be_written(tmp_path: Path, number: int) -> None
         raise OSError(number, "x")
 
     with mock.patch.object(host_facts.os, "open", refuse):
-        found = host_facts.fsync(
+        found = host_facts.benchmark_fsync(
             host_facts.InspectedHost({"fsync": {"path": str(tmp_path), "writes": 1, "seconds": 1}})
         )
         assert found == {"path": str(tmp_path), "problem": errno.errorcode[number]}
@@ -992,7 +1006,7 @@ def test_fsync_on_a_full_disk(tmp_path: Path) -> None:
         raise OSError(errno.ENOSPC, "x")
 
     with mock.patch.object(host_facts.os, "posix_fallocate", full):
-        found = host_facts.fsync(
+        found = host_facts.benchmark_fsync(
             host_facts.InspectedHost({"fsync": {"path": str(tmp_path), "writes": 1, "seconds": 1}})
         )
         assert found["problem"] == "ENOSPC"
@@ -1008,12 +1022,12 @@ def test_a_file_without_a_name_where_the_file_system_has_none(tmp_path: Path, nu
         return really(path, flags, *arguments)
 
     with mock.patch.object(host_facts.os, "open", old):
-        os.close(host_facts.nameless_file(str(tmp_path)))
+        os.close(host_facts.open_temporary_file(str(tmp_path)))
         assert list(tmp_path.iterdir()) == []
 
 
 def test_fsync_is_not_measured_unless_asked() -> None:
-    assert host_facts.fsync(host_facts.InspectedHost({})) is None
+    assert host_facts.benchmark_fsync(host_facts.InspectedHost({})) is None
 
 
 def test_script_finds_master_finger(place: Any) -> None:

@@ -193,4 +193,4 @@ def test_host_without_dnf_is_reported_by_os_alone(rocky: RockyHost) -> None:
 
 
 def test_standalone_deployment_does_not_probe_repositories() -> None:
-    assert "repositories" not in build_request(hosts.node(), hosts.SURROUNDINGS, Thresholds())
+    assert "repositories" not in build_request(hosts.node(), hosts.CLUSTER, Thresholds())

@@ -2,7 +2,9 @@
 
 # Importing a module registers its checks.
 from metalk8s_expand.preflight.checks import (  # noqa: F401
+    connectivity,
     firewall,
+    identity,
     leftovers,
     links,
     network,

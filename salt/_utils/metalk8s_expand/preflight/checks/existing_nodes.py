@@ -1,7 +1,7 @@
-"""Relate a host to the existing Nodes before the checks run.
+"""Detect whether a host is, or replaces, an existing Node. This runs before the checks.
 
-The checks assume a new host. On a member of the cluster their advice would be destructive: delete
-the machine ID, disable the kubelet, remove its files.
+The checks assume a new host. On a cluster member their advice would be destructive: delete the
+machine ID, disable the kubelet, remove its files.
 """
 
 from __future__ import annotations
@@ -13,18 +13,19 @@ KUBELET_FILES = frozenset({"/etc/kubernetes/kubelet.conf", "/var/lib/kubelet/pki
 
 
 def check_renamed(host: CheckContext) -> CheckFailure | None:
-    """Return the only finding for a host that is an existing node of another name, or None."""
-    existing = _find_same_host(host)
+    """Return a failure if the host is already in the cluster under a different node name."""
+    existing = _find_node_on_host(host)
     if existing is None:
         return None
-    addresses = host.facts.get("addresses") or ()
-    has_moved = all(
-        existing not in host.census.nodes_by_address.get(item, ()) for item in addresses
+    has_same_address = any(
+        existing in host.index.nodes_by_address.get(address, ())
+        for address in host.facts.get("addresses") or ()
     )
     return CheckFailure(
         f"this host is node {existing.name}",
         "a host that is not in the cluster",
-        address_conflicts.advise_rename(host.node, existing.owner, has_moved),
+        address_conflicts.advise_rename(host.node, existing.owner, not has_same_address),
+        code="stale-node-renamed",
     )
 
 
@@ -32,38 +33,41 @@ def find_replaced_node(host: CheckContext) -> ExistingNode | None:
     """Return the dead Node whose address this blank host has taken over, or None."""
     if host.facts.get("leftovers") is None or _has_kubelet(host):
         return None
-    for existing in host.census.nodes_by_address.get(host.node.address, ()):
+    for existing in host.index.nodes_by_address.get(host.node.address, ()):
         if existing.name != host.name and existing.owner.may_be_replaced:
             return existing
     return None
 
 
-def _find_same_host(host: CheckContext) -> ExistingNode | None:
-    """Return the Node that runs on this host. A clone has its files, but not its address."""
+def _find_node_on_host(host: CheckContext) -> ExistingNode | None:
+    """Return the Node that runs on this host. A clone has the Node's files but not its address."""
     for address in host.facts.get("addresses") or ():
-        for existing in host.census.nodes_by_address.get(address, ()):
+        for existing in host.index.nodes_by_address.get(address, ()):
             if _has_installation_of(host, existing):
                 return existing
     # A host that got a new address along with its new name still has the same hardware.
-    existing_node = host.surroundings.nodes.get(host.facts.get("minion_id") or "")
-    if existing_node is None or existing_node.owner.ready:
+    minion_node = host.cluster.nodes.get(host.facts.get("minion_id") or "")
+    if minion_node is None or minion_node.owner.ready:
         return None
     uuid = str(host.facts.get("product_uuid") or "").lower()
-    same_hardware = bool(uuid) and uuid == existing_node.product_uuid.lower()
-    return existing_node if same_hardware and _has_installation_of(host, existing_node) else None
+    has_same_hardware = bool(uuid) and uuid == minion_node.product_uuid.lower()
+    if has_same_hardware and _has_installation_of(host, minion_node):
+        return minion_node
+    return None
 
 
 def _has_installation_of(host: CheckContext, existing: ExistingNode) -> bool:
+    """Return whether the minion or kubelet of a differently named Node is on the host."""
     if existing.name == host.name or host.is_resumed:
         return False
     if host.facts.get("minion_id") == existing.name:
         return True
-    # The machine ID alone proves nothing: every VM of a template may have the same one.
+    # The machine ID alone proves nothing: all VMs created from a template may share it.
     machine_id = str(host.facts.get("machine_id") or "").lower()
     return bool(machine_id) and machine_id == existing.machine_id.lower() and _has_kubelet(host)
 
 
 def _has_kubelet(host: CheckContext) -> bool:
-    service = (host.facts.get("services") or {}).get("kubelet") or {}
+    service = (host.facts.get("services") or {}).get("kubelet")
     has_files = not KUBELET_FILES.isdisjoint(host.facts.get("leftovers") or ())
-    return has_files or bool(service.get("active"))
+    return has_files or bool(service and service.get("active"))

@@ -1,4 +1,4 @@
-"""Check the host's packet filters by tracing the packets that a node needs through their rules.
+"""Check the host's packet filters by tracing the traffic that a node needs through the rules.
 
 Neither the kubelet nor the Pods exist yet, so a real connection cannot test them.
 """
@@ -12,7 +12,12 @@ from itertools import islice, product
 
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.nodes import roles
-from metalk8s_expand.preflight.checks.context import CheckContext, CheckFailure, UnknownFactError
+from metalk8s_expand.preflight.checks.context import (
+    CheckContext,
+    CheckFailure,
+    UnknownFactError,
+    require_fact,
+)
 from metalk8s_expand.preflight.checks.packet_filter import iptables, nftables
 from metalk8s_expand.preflight.checks.packet_filter.rules import (
     Field,
@@ -36,14 +41,14 @@ INBOUND_HOOKS = ("ingress", "prerouting", "input")
 OUTBOUND_HOOKS = ("output", "postrouting")
 FORWARD_HOOKS = ("ingress", "prerouting", "forward", "postrouting")
 TCP_FLAGS_BY_STATE = {"new": frozenset({"syn"}), "established": frozenset({"ack"})}
-# Flannel attaches all Pods to one bridge. Calico gives each Pod an interface with such a name.
+# Flannel attaches all Pods to one bridge. Calico creates one interface per Pod, named like this.
 FLANNEL_INTERFACE = "cni0"
 CALICO_INTERFACE = "cali0123456789a"
-# This bounds the work for each host in a large cluster.
+# How many existing nodes are traced as API clients. This bounds the work in a large cluster.
 MAX_CLIENTS = 16
 POD_TRAFFIC = "the traffic of Pods"
 # The parsers raise these errors for output that does not have the expected structure.
-MALFORMED = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
+PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
 
 @dataclass(frozen=True)
@@ -51,39 +56,40 @@ class _Obstacle:
     """A chain that drops traffic, and the command that lists its rules."""
 
     description: str
-    command: str
+    list_command: str
 
 
 @check(CheckName.FIREWALL)
 def check_firewall(host: CheckContext) -> CheckFailure | None:
-    """Check that no rule of nftables or iptables blocks the kubelet, the API server or the Pods.
+    """Check that no nftables or iptables rule blocks the kubelet, the API server or Pod traffic.
 
-    A rule whose effect depends on something that only the kernel knows makes the result unknown.
+    The result is unknown if a rule depends on kernel state, such as a rate limit or a packet mark.
     """
     tables, unreadable = _read_tables(host)
     services = host.facts.get("services") or {}
-    has_service = any((services.get(name) or {}).get("active") for name in FIREWALL_SERVICES)
-    explained_by = ("services",) if has_service else ()
-    dropped, doubtful = _trace_traffic(host, tables)
+    states = [services.get(name) for name in FIREWALL_SERVICES]
+    has_service = any(state and state.get("active") for state in states)
+    explained_by = (CheckName.SERVICES,) if has_service else ()
+    dropped, possibly_dropped = _trace_traffic(host, tables)
     if dropped:
-        command = dropped[0].command
+        command = dropped[0].list_command
         return CheckFailure(
-            "; ".join(item.description for item in dropped),
+            "; ".join(obstacle.description for obstacle in dropped),
             "accepted",
             f"accept this traffic before any rule drops it; list the rules with: {command}",
             explained_by=explained_by,
         )
-    if doubtful:
+    if possibly_dropped:
         raise UnknownFactError(
-            "; ".join(item.description for item in doubtful),
-            f"make sure that the rules accept this traffic: {doubtful[0].command}",
+            "; ".join(obstacle.description for obstacle in possibly_dropped),
+            f"make sure that the rules accept this traffic: {possibly_dropped[0].list_command}",
             explained_by,
         )
     if unreadable:
         raise UnknownFactError(
             f"the rules of {' and '.join(unreadable)} cannot be read",
             f"install {unreadable[0]} on the host, or read its rules by hand",
-            ("privilege", *explained_by),
+            (CheckName.PRIVILEGE, *explained_by),
         )
     return None
 
@@ -95,28 +101,39 @@ def get_ip_version(address: str) -> int:
 
 def _read_tables(host: CheckContext) -> tuple[list[Table], list[str]]:
     """Return the host's tables, and the programs whose rules are unknown."""
-    output = host.fact("filters")
+    listings = require_fact(host.facts.get("filters"), "filters")
     version = get_ip_version(host.node.address)
     tables: dict[str, Table] = {}
     legacy: list[Table] = []
     unreadable = []
     try:
-        tables = {table.name: table for table in nftables.parse_tables(output["nftables"], version)}
-    except MALFORMED:
+        native_tables = nftables.parse_tables(_require_listing(listings["nftables"]), version)
+        tables = {table.name: table for table in native_tables}
+    except PARSE_ERRORS:
         unreadable.append("nftables")
     try:
-        translated = iptables.parse_tables(output["iptables"], version, is_legacy=False)
-    except MALFORMED:
+        translated = iptables.parse_tables(
+            _require_listing(listings["iptables"]), version, is_legacy=False
+        )
+    except PARSE_ERRORS:
         # nft lists the same chains, with undecidable conditions in place of the extensions.
         translated = []
     for table in translated:
         native = tables.get(table.name, table)
         tables[table.name] = replace(native, chains={**native.chains, **table.chains})
     try:
-        legacy = iptables.parse_tables(output["iptables_legacy"], version, is_legacy=True)
-    except MALFORMED:
+        legacy = iptables.parse_tables(
+            _require_listing(listings["iptables_legacy"]), version, is_legacy=True
+        )
+    except PARSE_ERRORS:
         unreadable.append("iptables-legacy")
     return [*tables.values(), *legacy], unreadable
+
+
+def _require_listing(listing: str | None) -> str:
+    if listing is None:
+        raise ValueError("the host could not list the rules")
+    return listing
 
 
 def _trace_traffic(
@@ -124,30 +141,43 @@ def _trace_traffic(
 ) -> tuple[list[_Obstacle], list[_Obstacle]]:
     """Return the chains that drop needed traffic, and those that may drop it."""
     dropped: list[_Obstacle] = []
-    doubtful: list[_Obstacle] = []
+    possibly_dropped: list[_Obstacle] = []
     if not tables:
-        return dropped, doubtful
+        return dropped, possibly_dropped
     traffic = [*_list_node_traffic(host), *_list_pod_traffic(host)]
     for table in tables:
-        effective = _apply_calico(table) if host.lists is not None else table
+        effective = _apply_calico(table) if host.uses_metalk8s else table
         for name, chain in table.chains.items():
-            certain: dict[str, None] = {}
-            possible: dict[str, None] = {}
-            for label, packet in traffic:
-                if chain.hook not in packet.hooks:
-                    continue
-                verdicts = trace(effective, name, packet)
-                if Verdict.DROP in verdicts:
-                    (possible if Verdict.ACCEPT in verdicts else certain)[label] = None
-            title = f"the chain {table.name} {name}"
+            hooked = [(label, packet) for label, packet in traffic if chain.hook in packet.hooks]
+            certain, possible = _trace_chain(effective, name, hooked)
+            chain_label = f"the chain {table.name} {name}"
             if table.is_legacy:
-                title += " of iptables-legacy"
+                chain_label += " of iptables-legacy"
             command = _format_list_command(table)
             if certain:
-                dropped.append(_Obstacle(f"{title} drops {', '.join(certain)}", command))
+                dropped.append(_Obstacle(f"{chain_label} drops {', '.join(certain)}", command))
             elif possible:
-                doubtful.append(_Obstacle(f"{title} may drop {', '.join(possible)}", command))
-    return dropped, doubtful
+                possibly_dropped.append(
+                    _Obstacle(f"{chain_label} may drop {', '.join(possible)}", command)
+                )
+    return dropped, possibly_dropped
+
+
+def _trace_chain(
+    table: Table, chain_name: str, traffic: Sequence[tuple[str, Packet]]
+) -> tuple[list[str], list[str]]:
+    """Return the labels of the traffic that a chain certainly drops, and that it may drop."""
+    certain = []
+    possible = []
+    for label, packet in traffic:
+        verdicts = trace(table, chain_name, packet)
+        if Verdict.DROP not in verdicts:
+            continue
+        if Verdict.ACCEPT in verdicts:
+            possible.append(label)
+        else:
+            certain.append(label)
+    return list(dict.fromkeys(certain)), list(dict.fromkeys(possible))
 
 
 def _apply_calico(table: Table) -> Table:
@@ -172,27 +202,30 @@ def _format_list_command(table: Table) -> str:
 
 
 def _list_node_traffic(host: CheckContext) -> Iterator[tuple[str, Packet]]:
-    """Yield the connections from other nodes, and their replies. ``etcd-inbound`` tests etcd's."""
-    api_servers = [item.host for item in host.surroundings.endpoints if item.check == "api"]
+    """Yield labeled packets for connections from other nodes, and for the replies.
+
+    The etcd ports are not included, because ``etcd-inbound`` tests them with real connections.
+    """
+    api_servers = [endpoint.host for endpoint in host.cluster.select_endpoints(CheckName.API)]
     clients = {KUBELET_PORT: api_servers}
     if roles.MASTER in host.node.roles:
-        nodes = (node for node in host.surroundings.nodes.values() if node.deployed)
+        nodes = (node for node in host.cluster.nodes.values() if node.deployed)
         addresses = [node.addresses[0] for node in islice(nodes, MAX_CLIENTS) if node.addresses]
         clients[API_PORT] = [*api_servers, *addresses]
-    own = parse_network(host.node.address)
+    node_address = parse_network(host.node.address)
     interface = _find_interface(host, host.node.address)
     for port, addresses in clients.items():
         for client in _parse_clients(host, addresses):
             request = {
                 Field.SOURCE: client,
                 Field.SOURCE_PORT: EPHEMERAL_PORTS,
-                Field.DESTINATION: own,
+                Field.DESTINATION: node_address,
                 Field.DESTINATION_PORT: (port, port),
                 Field.INPUT_INTERFACE: interface,
                 Field.OUTPUT_INTERFACE: "",
             }
             reply = {
-                Field.SOURCE: own,
+                Field.SOURCE: node_address,
                 Field.SOURCE_PORT: (port, port),
                 Field.DESTINATION: client,
                 Field.DESTINATION_PORT: EPHEMERAL_PORTS,
@@ -217,18 +250,18 @@ def _parse_clients(host: CheckContext, addresses: Sequence[str]) -> list[Range |
 
 def _list_pod_traffic(host: CheckContext) -> Iterator[tuple[str, Packet]]:
     """Yield the packets between a local Pod and other Pods, on this node and on others."""
-    pods = parse_network(host.surroundings.pod_cidr or "")
-    if host.lists is None:
+    pods = parse_network(host.cluster.pod_cidr or "")
+    if host.uses_metalk8s:
+        local = CALICO_INTERFACE
+        addresses = host.find_plane_addresses(host.cluster.workload_plane)
+        uplink = _find_interface(host, addresses[0]) if addresses else None
+    else:
         local = FLANNEL_INTERFACE
         uplink = _find_interface(host, host.node.address)
-    else:
-        local = CALICO_INTERFACE
-        addresses = host.find_plane_addresses(host.surroundings.workload_plane)
-        uplink = _find_interface(host, addresses[0]) if addresses else None
     directions = ((uplink, local), (local, uplink), (local, local))
     # Rules that accept only some ports are undecidable for any port, but every cluster needs DNS.
     services = (("tcp", ANY_PORT), ("udp", ANY_PORT), ("udp", (DNS_PORT, DNS_PORT)))
-    for (entry, exit_), (protocol, ports), state in product(
+    for (in_interface, out_interface), (protocol, ports), state in product(
         directions, services, TCP_FLAGS_BY_STATE
     ):
         is_reply = state == "established"
@@ -237,8 +270,8 @@ def _list_pod_traffic(host: CheckContext) -> Iterator[tuple[str, Packet]]:
             Field.SOURCE_PORT: ports if is_reply else EPHEMERAL_PORTS,
             Field.DESTINATION: pods,
             Field.DESTINATION_PORT: EPHEMERAL_PORTS if is_reply else ports,
-            Field.INPUT_INTERFACE: entry,
-            Field.OUTPUT_INTERFACE: exit_,
+            Field.INPUT_INTERFACE: in_interface,
+            Field.OUTPUT_INTERFACE: out_interface,
         }
         yield POD_TRAFFIC, _make_packet(host, FORWARD_HOOKS, protocol, state, fields)
 

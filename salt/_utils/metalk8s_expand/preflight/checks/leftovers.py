@@ -1,4 +1,4 @@
-"""Checks that the host is new: no earlier cluster on its disk, no earlier host of its name here."""
+"""Check that the host has no remains of another cluster, and that its node name is not taken."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from metalk8s_expand.preflight.checks.context import (
     CheckFailure,
     ExistingNode,
     UnknownFactError,
+    require_fact,
 )
 from metalk8s_expand.preflight.checks.registry import check
 
 MINION_KEY = "/etc/salt/pki/minion/minion.pem"
-# The deployment of a minion writes this file, and MetalK8s's the other one.
-MINION = "/etc/salt/minion"
-METALK8S_MINION = "/etc/salt/minion.d/99-metalk8s.conf"
-# Options of a minion that the deployment sets, and a later file would override.
+# The minion configuration that MetalK8s writes. The standalone deployment writes /etc/salt/minion.
+METALK8S_MINION_CONFIG = "/etc/salt/minion.d/99-metalk8s.conf"
+# The minion options that the deployment sets. A file that is read later would override them.
 DEPLOYED_OPTIONS = ("id", "master", "saltenv")
-# Interfaces of other Pod networks. The host takes their addresses for its own.
-INTERFACES = ("cni0", "flannel.1", "kube-ipvs0")
-SYSFS = "/sys/class/net/"
+# Interfaces of other Pod networks. The host would treat their addresses as its own.
+POD_NETWORK_INTERFACES = ("cni0", "flannel.1", "kube-ipvs0")
+SYSFS_NET = "/sys/class/net/"
 # Each entry is a file, a directory that must be empty, or a pattern for the files of a directory.
 LEFTOVERS = (
     "/etc/kubernetes/manifests",
@@ -42,116 +42,119 @@ LEFTOVERS = (
     "/var/lib/kubelet/pki",
     "/var/lib/kubelet/pods",
     MINION_KEY,
-    *(SYSFS + name for name in INTERFACES),
+    *(SYSFS_NET + name for name in POD_NETWORK_INTERFACES),
 )
 
 
 @check(CheckName.LEFTOVERS)
 def check_leftovers(host: CheckContext) -> CheckFailure | None:
-    """Check that no files or interfaces of an earlier cluster are on the host."""
-    found = host.fact("leftovers")
+    """Check that the host has no files or interfaces from a previous cluster."""
+    leftovers = require_fact(host.facts.get("leftovers"), "leftovers")
     if host.is_resumed:
         return None
-    interfaces = [path.removeprefix(SYSFS) for path in found if path.startswith(SYSFS)]
-    # This project's deployment removes them.
-    if interfaces and host.lists is not None:
-        remove = "; ".join(f"ip link delete {name}" for name in interfaces)
+    interfaces = [path.removeprefix(SYSFS_NET) for path in leftovers if path.startswith(SYSFS_NET)]
+    # The standalone deployment removes these interfaces itself.
+    if interfaces and host.uses_metalk8s:
+        delete_commands = "; ".join(f"ip link delete {name}" for name in interfaces)
         return CheckFailure(
-            f"the interfaces {', '.join(interfaces)} of another Pod network", "none", remove
+            f"the interfaces {', '.join(interfaces)} of another Pod network",
+            "none",
+            delete_commands,
+            code="leftovers-interfaces",
         )
-    # The system ships Podman's network, and its file sorts after the one of the cluster.
-    paths = [path for path in found if "podman" not in path and not path.startswith(SYSFS)]
-    # A run that failed has left the minion, and its key on this master.
-    shown, known = host.facts.get("minion_key"), host.surroundings.keys.get(host.name)
-    if shown and compute_fingerprint(str(shown)) == known:
+    # The OS ships Podman's CNI configuration, which is harmless: it sorts after the cluster's.
+    paths = [path for path in leftovers if "podman" not in path and not path.startswith(SYSFS_NET)]
+    # If this master knows the minion's key, the minion was left by a failed run.
+    minion_key = host.facts.get("minion_key")
+    if minion_key and compute_fingerprint(str(minion_key)) == host.cluster.keys.get(host.name):
         paths = [path for path in paths if path != MINION_KEY]
     if not paths:
         return None
-    minion = f" (of the minion {host.facts.get('minion_id') or 'without an ID'})"
-    named = [path + minion if path == MINION_KEY else path for path in paths]
+    key_owner = f" (of the minion {host.facts.get('minion_id') or 'without an ID'})"
+    descriptions = [path + key_owner if path == MINION_KEY else path for path in paths]
     return CheckFailure(
-        ", ".join(named), "none", "reset the host, or remove the remains of the earlier cluster"
+        ", ".join(descriptions),
+        "none",
+        "reset the host, or remove the remains of the earlier cluster",
+        code="leftovers-files",
     )
 
 
 @check(CheckName.MINION_OPTIONS)
 def check_minion_options(host: CheckContext) -> CheckFailure | None:
-    """Check that no file of an earlier minion, or of a VM template, overrides the new minion's
+    """Check that no file from a previous minion or a VM template overrides the new minion's
     configuration.
     """
-    files: dict[str, list[str]] = {}
-    for path, option, value in host.fact("minion_options"):
-        if not _is_harmless(host, path, option, value):
-            files.setdefault(path, []).append(f"{option}: {value}")
-    if not files:
-        _require_master_finger(host)
-        return None
-    named = "; ".join(f"{path} sets {', '.join(options)}" for path, options in files.items())
-    return CheckFailure(
-        named,
-        "a minion that the deployment configures",
-        f"remove these lines, or the files: rm {shlex.join(files)}",
-    )
-
-
-def _require_master_finger(host: CheckContext) -> None:
-    """Raise FactUnknown if a file pins a master key that cannot be compared with this master's."""
-    for path, option, value in host.fact("minion_options"):
-        if option == "master_finger" and value and not host.surroundings.master_finger:
+    options = require_fact(host.facts.get("minion_options"), "minion_options")
+    overrides_by_file: dict[str, list[str]] = {}
+    for path, option, value in options:
+        if not _is_harmless_option(host, path, option, value):
+            overrides_by_file.setdefault(path, []).append(f"{option}: {value}")
+    if overrides_by_file:
+        descriptions = [
+            f"{path} sets {', '.join(overrides)}" for path, overrides in overrides_by_file.items()
+        ]
+        files = shlex.join(overrides_by_file)
+        return CheckFailure(
+            "; ".join(descriptions),
+            "a minion that the deployment configures",
+            f"remove these lines, or the files: rm {files}",
+        )
+    for path, option, value in options:
+        if option == "master_finger" and value and not host.cluster.master_finger:
             raise UnknownFactError(
                 f"{path} sets master_finger, and the fingerprint of this master is unknown",
                 "compare it with master.pub in the output of: salt-key --finger-all",
             )
+    return None
 
 
-def _is_harmless(host: CheckContext, path: str, option: str, value: str) -> bool:
-    """Return whether an option says what the deployment says, or is overridden by it."""
-    if host.lists is not None:
-        # The minion reads the files in the order of their names, and the last value counts.
-        is_earlier = path < METALK8S_MINION and option in DEPLOYED_OPTIONS
-        if path == METALK8S_MINION or is_earlier:
+def _is_harmless_option(host: CheckContext, path: str, option: str, value: str) -> bool:
+    """Return whether a minion option agrees with the deployment or is overridden by it."""
+    if host.uses_metalk8s:
+        # The minion reads the files in alphabetical order, and the last value wins.
+        is_overridden = path < METALK8S_MINION_CONFIG and option in DEPLOYED_OPTIONS
+        if path == METALK8S_MINION_CONFIG or is_overridden:
             return True
     if option == "master_finger":
-        known = host.surroundings.master_finger
-        return not known or value in ("", known)
+        fingerprint = host.cluster.master_finger
+        return not fingerprint or value in ("", fingerprint)
     if option == "id":
         return value == host.name
-    masters = [one.host for one in host.surroundings.endpoints if one.check == "salt-master"]
+    masters = [endpoint.host for endpoint in host.cluster.select_endpoints(CheckName.SALT_MASTER)]
     return option == "master" and value in masters
 
 
 @check(CheckName.STALE_NODE)
 def check_stale_node(host: CheckContext) -> CheckFailure | None:
-    """Check that neither the cluster nor the master knows another machine by the node's name. The
-    host is no existing node of another name, and its Node is not terminating; these two findings
-    cannot be skipped.
+    """Check that neither the cluster nor the Salt master knows a different machine by the node's
+    name. The host must also not be in the cluster under another name, and its Node must not be
+    terminating; these two findings cannot be skipped.
 
-    ``findings`` reports those two instead of running any check on the host.
+    The module ``findings`` reports those two cases, and then runs no checks on the host.
     """
-    node = host.surroundings.nodes.get(host.name, ExistingNode(host.name))
-    own = host.facts.get("machine_id")
+    node = host.cluster.nodes.get(host.name, ExistingNode(host.name))
+    machine_id = host.facts.get("machine_id")
     conflicts = []
-    if node.deployed and node.machine_id and own and node.machine_id != own:
+    if node.deployed and node.machine_id and machine_id and node.machine_id != machine_id:
         conflicts.append(
-            f"the Node of this name is the machine {node.machine_id}, but this host is {own}"
+            f"the Node of this name is the machine {node.machine_id}, but this host is {machine_id}"
         )
-    known, shown = host.surroundings.keys.get(host.name), host.facts.get("minion_key")
-    if known and not shown and host.facts.get("uid") != 0:
-        raise UnknownFactError("only root can read the host's minion key")
-    if known and not shown:
-        conflicts.append("the master has a key of this name, but this host has no key")
-    elif known and compute_fingerprint(str(shown)) != known:
-        conflicts.append(
-            f"the master's key of this name is {known}, but this host's key is"
-            f" {compute_fingerprint(str(shown))}"
-        )
+    if key_conflict := _find_key_conflict(host):
+        conflicts.append(key_conflict)
     if conflicts:
+        command = format_command("remove_node", host.name, force=True)
         remedy = (
-            "if that node lives, correct the name or the address of this one; if its host is off"
-            f" for good: {format_command('remove_node', host.name, force=True)}"
+            "if that node is still in use, correct this node's name or address; if its host is"
+            f" permanently gone: {command}"
         )
-        return CheckFailure("; ".join(conflicts), "a new name, or the name of this host", remedy)
-    if node.deployed and not (node.machine_id and host.fact("machine_id")):
+        return CheckFailure(
+            "; ".join(conflicts),
+            "a new name, or the name of this host",
+            remedy,
+            code="stale-node-name-taken",
+        )
+    if node.deployed and not (node.machine_id and require_fact(machine_id, "machine_id")):
         raise UnknownFactError(
             "the Node of this name does not report its machine-id",
             f"kubectl get node {host.name} --output yaml",
@@ -159,26 +162,42 @@ def check_stale_node(host: CheckContext) -> CheckFailure | None:
     return None
 
 
+def _find_key_conflict(host: CheckContext) -> str | None:
+    """Describe a mismatch between the host's minion key and the master's key for that name."""
+    expected = host.cluster.keys.get(host.name)
+    if not expected:
+        return None
+    minion_key = host.facts.get("minion_key")
+    if not minion_key:
+        if host.facts.get("uid") != 0:
+            raise UnknownFactError("only root can read the host's minion key")
+        return "the master has a key of this name, but this host has no key"
+    actual = compute_fingerprint(str(minion_key))
+    if actual != expected:
+        return f"the master's key of this name is {expected}, but this host's key is {actual}"
+    return None
+
+
 @check(CheckName.VERSION)
 def check_version(host: CheckContext) -> CheckFailure | None:
-    """Check that the node's declared version is the version of the cluster."""
-    cluster = host.surroundings.version
-    if not cluster:
+    """Check that the node's declared version matches the cluster's version."""
+    cluster_version = host.cluster.version
+    if not cluster_version:
         raise UnknownFactError(
             "the cluster's version is unknown",
             "kubectl get nodes --label-columns metalk8s.scality.com/version",
         )
-    if host.node.version == cluster:
-        if cluster in host.surroundings.unreadable_versions:
-            name = saltenv.format_saltenv(cluster)
-            raise UnknownFactError(
-                f"{saltenv.LISTS_FILE} of {name} cannot be read, so MetalK8s's own requirements"
-                " were not checked",
-                f"salt-run fileserver.file_list saltenv={name}",
-            )
-        return None
-    return CheckFailure(
-        host.node.version,
-        cluster,
-        "correct the node's version in the pillar, or upgrade the cluster first",
-    )
+    if host.node.version != cluster_version:
+        return CheckFailure(
+            host.node.version,
+            cluster_version,
+            "correct the node's version in the pillar, or upgrade the cluster first",
+        )
+    if cluster_version in host.cluster.unreadable_versions:
+        name = saltenv.format_saltenv(cluster_version)
+        raise UnknownFactError(
+            f"{saltenv.LISTS_FILE} of {name} cannot be read, so MetalK8s's own requirements"
+            " were not checked",
+            f"salt-run fileserver.file_list saltenv={name}",
+        )
+    return None

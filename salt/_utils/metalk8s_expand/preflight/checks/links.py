@@ -5,45 +5,52 @@ from __future__ import annotations
 import ipaddress
 import shlex
 from collections.abc import Iterable, Iterator
+from typing import Literal
 
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight.checks.context import (
-    ERROR,
-    WARNING,
     CheckContext,
     CheckFailure,
     ClusterFacts,
+    Severity,
     UnknownFactError,
+    require_fact,
 )
 from metalk8s_expand.preflight.checks.registry import check
 
-# MetalK8s gives Pods the MTU of the workload plane minus this header of Calico's IP-in-IP tunnels.
-TUNNEL_HEADER = 20
+# The overhead of Calico's IP-in-IP tunnels. MetalK8s subtracts it from the workload plane's MTU.
+TUNNEL_HEADER_BYTES = 20
+# The IPv4 and ICMP headers, which ping's size argument excludes.
+PING_HEADER_BYTES = 28
+# How many existing nodes a host pings in the workload plane.
 MAX_PEERS = 3
-NO_ROUTE = ("no route to the host", "no route to the network")
+NO_ROUTE_ERRORS = ("no route to the host", "no route to the network")
 
 
 @check(CheckName.LINKS)
 def check_links(host: CheckContext) -> CheckFailure | None:
-    """Check that the interfaces of both planes are up and have a carrier. The workload plane
-    carries packets of the MTU in bootstrap.yaml to other nodes.
+    """Check that the interfaces of both planes are up and have a carrier, and that the workload
+    plane carries packets of the MTU set in bootstrap.yaml.
 
-    The checks ``address`` and ``planes`` report a missing address.
+    A missing address is reported by the ``address`` and ``planes`` checks.
     """
-    workload = host.find_plane_addresses(host.surroundings.workload_plane)
-    failures = list(_check_state(host, host.node.address, "control plane", ERROR))
+    workload = host.find_plane_addresses(host.cluster.workload_plane)
+    failures = list(_check_link_state(host, host.node.address, "control plane", Severity.ERROR))
     # MetalK8s uses the first address. Calico may detect any of them.
-    severities = {address: ERROR if address == workload[0] else WARNING for address in workload}
+    severities = {
+        address: Severity.ERROR if address == workload[0] else Severity.WARNING
+        for address in workload
+    }
     for address, severity in severities.items():
-        failures += _check_state(host, address, "workload plane", severity)
+        failures += _check_link_state(host, address, "workload plane", severity)
     # An unknown MTU must not hide a link that is down.
     if _find_error(failures) is None:
         for address, severity in severities.items():
             failures += _check_mtu(host, address, severity)
     if error := _find_error(failures):
         return error
-    if workload and _needs_own_probe(host.node, host.surroundings):
+    if workload and _has_separate_workload_plane(host.node, host.cluster):
         try:
             failure_on_path = _check_peers(host)
         except UnknownFactError:
@@ -56,18 +63,18 @@ def check_links(host: CheckContext) -> CheckFailure | None:
 
 
 def _find_error(failures: Iterable[CheckFailure]) -> CheckFailure | None:
-    return next((failure for failure in failures if failure.severity == ERROR), None)
+    return next((failure for failure in failures if failure.severity == Severity.ERROR), None)
 
 
 def select_peers(node: NodeSpec, cluster: ClusterFacts) -> list[str]:
     """Return the workload-plane addresses of the Ready nodes that the host has to probe."""
-    if not _needs_own_probe(node, cluster):
+    if not _has_separate_workload_plane(node, cluster):
         return []
     peers = []
     for other in cluster.nodes.values():
         if not other.workload_address or not other.owner.ready or other.name == node.name:
             continue
-        # A minion reports this address, so only the configured networks make it a target.
+        # A minion reports this address, so probe it only if it is in the configured networks.
         if _is_in_workload_plane(other.workload_address, cluster):
             peers.append(other.workload_address)
         if len(peers) == MAX_PEERS:
@@ -75,9 +82,11 @@ def select_peers(node: NodeSpec, cluster: ClusterFacts) -> list[str]:
     return peers
 
 
-def _needs_own_probe(node: NodeSpec, cluster: ClusterFacts) -> bool:
-    """Return whether Pods use another network than the one that ``api`` and ``mtu`` test."""
-    return node.version in cluster.lists and not _is_in_workload_plane(node.address, cluster)
+def _has_separate_workload_plane(node: NodeSpec, cluster: ClusterFacts) -> bool:
+    """Return whether Pods use a network that the ``api`` and ``mtu`` checks do not cover."""
+    return node.version in cluster.saltenv_lists and not _is_in_workload_plane(
+        node.address, cluster
+    )
 
 
 def _is_in_workload_plane(address: str, cluster: ClusterFacts) -> bool:
@@ -93,13 +102,16 @@ def _find_interfaces(host: CheckContext, address: str) -> list[str]:
 
     An idle interface may have a copy of the address, as kube-ipvs0 does on a deployed node.
     """
-    interfaces = host.fact("interfaces")
+    interfaces = host.require_interfaces()
     names = [name for name, interface in interfaces.items() if address in interface["addresses"]]
     return [name for name in names if interfaces[name].get("carrier")] or names
 
 
-def _get_property(host: CheckContext, name: str, key: str) -> int:
-    value = host.fact("interfaces")[name].get(key)
+def _require_link_property(
+    host: CheckContext, name: str, key: Literal["up", "carrier", "mtu"]
+) -> int:
+    """Return a property of an interface. Raise UnknownFactError if it was not reported."""
+    value = host.require_interfaces()[name].get(key)
     if value is None:
         raise UnknownFactError(
             f"the host does not report the state of {name}", f"ip link show {shlex.quote(name)}"
@@ -107,78 +119,85 @@ def _get_property(host: CheckContext, name: str, key: str) -> int:
     return int(value)
 
 
-def _check_state(
-    host: CheckContext, address: str, plane: str, severity: str
+def _check_link_state(
+    host: CheckContext, address: str, plane: str, severity: Severity
 ) -> Iterator[CheckFailure]:
     for name in _find_interfaces(host, address):
-        title = f"{name} ({address}, {plane})"
-        if not _get_property(host, name, "up"):
+        label = f"{name} ({address}, {plane})"
+        if not _require_link_property(host, name, "up"):
             remedy = f"ip link set {shlex.quote(name)} up"
-            yield CheckFailure(f"{title} is down", "an interface that is up", remedy, severity)
-        elif not _get_property(host, name, "carrier"):
             yield CheckFailure(
-                f"{title} has no carrier",
+                f"{label} is down", "an interface that is up", remedy, severity, code="links-down"
+            )
+        elif not _require_link_property(host, name, "carrier"):
+            yield CheckFailure(
+                f"{label} has no carrier",
                 "a connected interface",
                 f"connect its cable or virtual network; then: ip link show {shlex.quote(name)}",
                 severity,
+                code="links-no-carrier",
             )
 
 
-def _check_mtu(host: CheckContext, address: str, severity: str) -> Iterator[CheckFailure]:
-    required = host.surroundings.workload_mtu
+def _check_mtu(host: CheckContext, address: str, severity: Severity) -> Iterator[CheckFailure]:
+    required = host.cluster.workload_mtu
     if required is None:
-        if host.lists is None:
+        if not host.uses_metalk8s:
             return
         raise UnknownFactError(
             "the MTU of the workload plane is unknown",
             "read networks:workloadPlane:mtu in /etc/metalk8s/bootstrap.yaml on the bootstrap node",
         )
     for name in _find_interfaces(host, address):
-        actual = _get_property(host, name, "mtu")
+        actual = _require_link_property(host, name, "mtu")
         if actual >= required:
             continue
         # Calico tunnels only between subnets, and Flannel derives its MTU from the interface.
-        may_work = actual >= required - TUNNEL_HEADER or host.lists is None
+        may_work = actual >= required - TUNNEL_HEADER_BYTES or not host.uses_metalk8s
         yield CheckFailure(
             f"{name} ({address}, workload plane) has the MTU {actual}",
             f"at least {required} (networks:workloadPlane:mtu in bootstrap.yaml)",
             f"if the network carries such packets: ip link set {shlex.quote(name)} mtu {required}",
-            WARNING if may_work else severity,
+            Severity.WARNING if may_work else severity,
+            code="links-mtu-too-small",
         )
 
 
 def _check_peers(host: CheckContext) -> CheckFailure | None:
-    """Report a workload plane that loses packets. One peer that fails may be at fault itself."""
-    paths = host.fact("workload_paths")
+    """Report packet loss between the host and other nodes in the workload plane.
+
+    It is only an error if all peers are affected, since a single peer may itself be at fault.
+    """
+    paths = require_fact(host.facts.get("workload_paths"), "workload_paths")
     if not paths:
         raise UnknownFactError(
             "the workload-plane address of no Ready node is known, so the link was not tested",
             "ping the workload-plane address of another node from the host",
         )
-    mtu = host.surroundings.workload_mtu
+    mtu = host.cluster.workload_mtu
     problems = {}
     untested = []
     for address, path in paths.items():
-        if path and path["problem"] in NO_ROUTE:
+        if path and path["problem"] in NO_ROUTE_ERRORS:
             problems[address] = f"{address}: {path['problem']}"
         elif path and path["passes"] is False:
             problems[address] = f"packets of {mtu} bytes do not arrive at {address}"
         elif not path or path["passes"] is None:
             untested.append(address)
     address = next(iter(problems or paths))
-    # The size of ping's data excludes the headers of IPv4 and ICMP.
-    ping = f"ping -c 3 -M do -s {(mtu or 0) - 28} {address}"
+    ping = f"ping -c 3 -M do -s {(mtu or 0) - PING_HEADER_BYTES} {address}"
     if problems:
         return CheckFailure(
             "; ".join(problems.values()),
             "a workload plane that carries the packets of Pods",
             f"check the VLAN, the routes and the MTU of the switches; on the host: {ping}",
-            ERROR if len(problems) == len(paths) else WARNING,
+            Severity.ERROR if len(problems) == len(paths) else Severity.WARNING,
+            code="links-packet-loss",
         )
     if len(untested) == len(paths):
         raise UnknownFactError(
             f"no response to ping from {', '.join(untested)} in the workload plane",
             f"on the host: {ping}",
-            ("privilege",),
+            (CheckName.PRIVILEGE,),
         )
     return None

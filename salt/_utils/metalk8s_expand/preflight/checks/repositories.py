@@ -6,26 +6,26 @@ host's BaseOS and AppStream repositories, which may have any name.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.preflight.checks.context import (
-    ERROR,
-    WARNING,
     CheckContext,
     CheckFailure,
+    Severity,
     UnknownFactError,
+    require_fact,
 )
+from metalk8s_expand.preflight.checks.facts import RepositoryStatus
 from metalk8s_expand.preflight.checks.registry import check
 
-# The request asks which repositories have these words in their ID, name or URL.
+# A repository is recognized by one of these keywords in its ID, name or URL.
 CHANNELS = ("baseos", "appstream")
 # MetalK8s installs these from the OS repositories. A host that has them may have been prepared for
 # an offline installation.
 OS_PACKAGES = ("yum-utils", "container-selinux")
 WANTED = "working BaseOS and AppStream repositories"
-MAX_LISTED = 5
+MAX_LISTED_REPOSITORIES = 5
 
 
 @check(CheckName.REPOSITORIES)
@@ -34,27 +34,30 @@ def check_repositories(host: CheckContext) -> CheckFailure | None:
 
     It is an error only if dnf would certainly fail.
     """
-    if host.lists is None:
+    if not host.uses_metalk8s:
         return None
-    facts = host.fact("repositories")
-    enabled = facts["enabled"]
-    if not enabled and not facts["has_dnf"]:
+    dnf = require_fact(host.facts.get("repositories"), "repositories")
+    enabled = dnf["enabled"]
+    if not enabled and not dnf["has_dnf"]:
         raise UnknownFactError(
             "the host has no dnf, so its repositories were not tested",
             "use a system that MetalK8s supports",
-            ("os",),
+            (CheckName.OS,),
         )
-    # Plugins can add repositories and rewrite their URLs. A deployed node has its packages.
-    is_certain = not facts["plugins"] and not host.is_resumed
+    # Plugins can add repositories and rewrite their URLs. A deployed node already has its packages.
+    is_conclusive = not dnf["plugins"] and not host.is_resumed
     if not enabled:
-        return _report_none_enabled(host, is_certain and not facts["is_prepared"])
-    failed = [item for item in enabled if item["problem"]]
+        return _report_none_enabled(host, is_conclusive and not dnf["is_prepared"])
+    failed = [repo for repo in enabled if repo["problem"]]
     if failed:
-        is_fatal = any(item["is_certain"] and not item["is_optional"] for item in failed)
-        all_fail = all(item["problem"] and item["is_certain"] for item in enabled)
-        is_fatal = is_fatal or (all_fail and not facts["is_prepared"])
-        return _report_failed(host, failed, is_certain and is_fatal)
-    missing = [name for name in CHANNELS if not any(name in item["channels"] for item in enabled)]
+        required_repo_fails = any(repo["is_certain"] and not repo["is_optional"] for repo in failed)
+        all_repos_fail = all(repo["problem"] and repo["is_certain"] for repo in enabled)
+        dnf_fails = required_repo_fails or (all_repos_fail and not dnf["is_prepared"])
+        return _report_failed(host, failed, is_conclusive and dnf_fails)
+    missing = []
+    for channel in CHANNELS:
+        if not any(channel in repo["channels"] for repo in enabled):
+            missing.append(channel)
     if missing:
         raise UnknownFactError(
             f"no enabled repository is recognizable as {' or '.join(missing)}",
@@ -63,36 +66,46 @@ def check_repositories(host: CheckContext) -> CheckFailure | None:
     return None
 
 
-def _report_none_enabled(host: CheckContext, is_certain: bool) -> CheckFailure:
-    is_rhel = (host.facts.get("system") or {}).get("id") == "rhel"
-    severity = ERROR if is_certain else WARNING
-    if is_rhel:
+def _report_none_enabled(host: CheckContext, is_fatal: bool) -> CheckFailure:
+    release = host.facts.get("system")
+    severity = Severity.ERROR if is_fatal else Severity.WARNING
+    if release and release.get("id") == "rhel":
         remedy = "run subscription-manager register, or add a mirror; then: dnf makecache"
-        return CheckFailure("no OS repository is enabled", WANTED, remedy, severity)
+        return CheckFailure(
+            "no OS repository is enabled",
+            WANTED,
+            remedy,
+            severity,
+            code="repositories-none-enabled",
+        )
     return CheckFailure(
         "no OS repository is enabled",
         WANTED,
         "enable them in /etc/yum.repos.d; then: dnf makecache",
         severity,
+        code="repositories-none-enabled",
     )
 
 
 def _report_failed(
-    host: CheckContext, failed: Sequence[Mapping[str, Any]], is_certain: bool
+    host: CheckContext, failed: Sequence[RepositoryStatus], is_fatal: bool
 ) -> CheckFailure:
-    problems = [f"{item['id']}: {item['problem']}" for item in failed[:MAX_LISTED]]
-    if len(failed) > MAX_LISTED:
-        problems.append(f"and {len(failed) - MAX_LISTED} more")
-    severity = ERROR if is_certain else WARNING
-    if host.surroundings.has_proxy:
+    problems = [f"{repo['id']}: {repo['problem']}" for repo in failed[:MAX_LISTED_REPOSITORIES]]
+    if len(failed) > MAX_LISTED_REPOSITORIES:
+        problems.append(f"and {len(failed) - MAX_LISTED_REPOSITORIES} more")
+    severity = Severity.ERROR if is_fatal else Severity.WARNING
+    if host.cluster.has_proxy:
         remedy = (
             "check proxy in /etc/dnf/dnf.conf, since dnf does not use the proxies of"
             " bootstrap.yaml; then: dnf makecache"
         )
-        return CheckFailure("; ".join(problems), WANTED, remedy, severity)
+        return CheckFailure(
+            "; ".join(problems), WANTED, remedy, severity, code="repositories-unavailable"
+        )
     return CheckFailure(
         "; ".join(problems),
         WANTED,
         "make them reachable, or disable those that are not needed; then: dnf makecache",
         severity,
+        code="repositories-unavailable",
     )

@@ -1,73 +1,83 @@
-"""Checks that the host is large and fast enough for the roles of its node."""
+"""Check that the host has enough CPUs, memory and disk capacity for the node's roles."""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import NamedTuple
 
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.config.thresholds import get_largest
 from metalk8s_expand.preflight.checks.context import (
-    ERROR,
-    WARNING,
     CheckContext,
     CheckFailure,
+    Severity,
     UnknownFactError,
+    require_fact,
 )
+from metalk8s_expand.preflight.checks.facts import DirectoryFacts
 from metalk8s_expand.preflight.checks.registry import check
+
+
+class DiskUsage(NamedTuple):
+    """An amount of disk space and inodes."""
+
+    megabytes: int
+    inodes: int
+
 
 CONTAINERD = "/var/lib/containerd"
 KUBELET = "/var/lib/kubelet"
 ETCD = "/var/lib/etcd"
 DATA_DIRECTORIES = (CONTAINERD, KUBELET, ETCD)
-# The megabytes and inodes that the standalone deployment writes below other directories.
+# What the standalone deployment writes outside the data directories.
 STANDALONE_FOOTPRINT = {
-    "/etc": (10, 200),
+    "/etc": DiskUsage(10, 200),
     # Salt and the CNI plugins.
-    "/opt": (250, 12_000),
+    "/opt": DiskUsage(250, 12_000),
     # containerd, the kubelet and the clients.
-    "/usr/local": (350, 200),
-    # Archives are unpacked here before they are moved, and images wait here for their import.
-    "/var/cache": (300, 12_000),
-    "/var/log": (100, 200),
+    "/usr/local": DiskUsage(350, 200),
+    # Archives are unpacked here before they are moved, and images are kept until their import.
+    "/var/cache": DiskUsage(300, 12_000),
+    "/var/log": DiskUsage(100, 200),
     # salt-ssh unpacks itself here.
-    "/var/tmp": (50, 3_000),
+    "/var/tmp": DiskUsage(50, 3_000),
 }
 # The same for MetalK8s. These are low estimates, since its packages change with every release.
 METALK8S_FOOTPRINT = {
-    "/etc": (10, 200),
+    "/etc": DiskUsage(10, 200),
     # Calico's CNI plugins, and Salt since MetalK8s 134.
-    "/opt": (250, 12_000),
-    "/usr": (400, 5_000),
+    "/opt": DiskUsage(250, 12_000),
+    "/usr": DiskUsage(400, 5_000),
     # The metadata and the downloads of dnf.
-    "/var/cache": (300, 1_000),
+    "/var/cache": DiskUsage(300, 1_000),
     # The RPM database, backups and the image cache.
-    "/var/lib": (200, 200),
-    "/var/log": (100, 200),
-    "/var/tmp": (50, 3_000),
+    "/var/lib": DiskUsage(200, 200),
+    "/var/log": DiskUsage(100, 200),
+    "/var/tmp": DiskUsage(50, 3_000),
 }
 DIRECTORIES = tuple(dict.fromkeys((*DATA_DIRECTORIES, *STANDALONE_FOOTPRINT, *METALK8S_FOOTPRINT)))
-GOOD_FILESYSTEMS = ("ext4", "xfs", "btrfs", "zfs", "f2fs", "ext3")
-# The runtime unpacks images into overlays, which work neither on another overlay nor on a network
-# file system. A reboot clears what is in memory.
-BAD_FILESYSTEMS = (
+SUITABLE_FILESYSTEMS = ("ext4", "xfs", "btrfs", "zfs", "f2fs", "ext3")
+# The container runtime uses overlayfs, which works neither on another overlay nor on a network
+# file system. In-memory file systems lose their data on reboot.
+UNSUITABLE_FILESYSTEMS = (
     "overlay", "aufs", "ecryptfs", "tmpfs", "ramfs", "vfat", "exfat", "ntfs", "squashfs", "iso9660",
     "nfs", "nfs4", "cifs", "smb3", "ceph", "9p", "afs", "virtiofs", "gfs2", "ocfs2",
 )  # fmt: skip
-# The checks that report why no file can be written.
-WRITE_CAUSES = {
-    "ENOSPC": ("disk",),
-    "EROFS": ("filesystem",),
-    "EACCES": ("privilege",),
-    "EPERM": ("privilege",),
+# The checks that report the root cause when the fsync benchmark cannot write its file.
+CHECKS_BY_WRITE_ERROR = {
+    "ENOSPC": (CheckName.DISK,),
+    "EROFS": (CheckName.FILESYSTEM,),
+    "EACCES": (CheckName.PRIVILEGE,),
+    "EPERM": (CheckName.PRIVILEGE,),
 }
 
 
 @check(CheckName.CPU)
 def check_cpu(host: CheckContext) -> CheckFailure | None:
     """Check that the host has enough CPUs for the node's roles."""
-    cpus, wanted = host.fact("cpus"), get_largest(host.thresholds.cpus, host.node.roles)
+    cpus = require_fact(host.facts.get("cpus"), "cpus")
+    wanted = get_largest(host.thresholds.cpus, host.node.roles)
     if cpus >= wanted:
         return None
     return CheckFailure(
@@ -78,11 +88,14 @@ def check_cpu(host: CheckContext) -> CheckFailure | None:
 @check(CheckName.MEMORY)
 def check_memory(host: CheckContext) -> CheckFailure | None:
     """Check that the host has enough memory for the node's roles."""
-    size, wanted = host.fact("memory_mb"), get_largest(host.thresholds.memory_mb, host.node.roles)
-    if size >= wanted:
+    memory_mb = require_fact(host.facts.get("memory_mb"), "memory_mb")
+    wanted = get_largest(host.thresholds.memory_mb, host.node.roles)
+    if memory_mb >= wanted:
         return None
     return CheckFailure(
-        f"{size} MB", f"{wanted} MB", "use a larger host, or lower preflight:thresholds:memory_mb"
+        f"{memory_mb} MB",
+        f"{wanted} MB",
+        "use a larger host, or lower preflight:thresholds:memory_mb",
     )
 
 
@@ -90,24 +103,26 @@ def check_memory(host: CheckContext) -> CheckFailure | None:
 def check_disk(host: CheckContext) -> CheckFailure | None:
     """Check that every file system that the deployment writes to has enough free space and inodes.
 
-    The thresholds apply to the file systems of images, Pods and etcd. The others need room for
-    the software that the deployment installs.
+    The thresholds apply to the file systems of images, Pods and etcd. The others only need
+    space for the software that the deployment installs.
     """
     directories = _get_reported_directories(host)
     paths_by_mount: dict[str, list[str]] = {}
     for path, directory in directories.items():
         paths_by_mount.setdefault(directory["mount"], []).append(path)
-    shortages, needs, unmeasured = [], [], []
-    severity = WARNING
+    shortages = []
+    requirements = []
+    unmeasured = []
+    severity = Severity.WARNING
     for mount, paths in paths_by_mount.items():
-        megabytes, inodes = _compute_need(host, paths)
-        shortage = _find_shortage({path: directories[path] for path in paths}, megabytes, inodes)
+        required = _compute_required_space(host, paths)
+        shortage = _find_shortage({path: directories[path] for path in paths}, required)
         if shortage:
             shortages.append(shortage)
-            needs.append(f"{megabytes} MB and {inodes} inodes at {mount}")
-            # An earlier run may have used the space for the very software that needs it.
+            requirements.append(f"{required.megabytes} MB and {required.inodes} inodes at {mount}")
+            # On a resumed host, the software may be what has used up the space.
             if paths[0] in DATA_DIRECTORIES or not host.is_resumed:
-                severity = ERROR
+                severity = Severity.ERROR
         elif any(directories[path].get("free_mb") is None for path in paths):
             unmeasured.append(mount)
     if shortages:
@@ -115,106 +130,110 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
             "free disk space; for images, Pods and etcd you can also lower"
             " preflight:thresholds:disk_mb and disk_inodes"
         )
-        return CheckFailure("; ".join(shortages), "; ".join(needs), remedy, severity)
+        return CheckFailure("; ".join(shortages), "; ".join(requirements), remedy, severity)
     _require_directories(host)
     if unmeasured:
         raise UnknownFactError(
             f"the free space at {', '.join(unmeasured)} was not measured",
             f"df {shlex.join(unmeasured)}",
-            ("filesystem",),
+            (CheckName.FILESYSTEM,),
         )
     return None
 
 
-def _find_shortage(
-    directories: Mapping[str, Mapping[str, Any]], megabytes: int, inodes: int
-) -> str | None:
+def _find_shortage(directories: Mapping[str, DirectoryFacts], required: DiskUsage) -> str | None:
     """Describe the first directory of one file system that lacks space or inodes."""
     for path, directory in directories.items():
         free = directory.get("free_mb")
-        if free is not None and free < megabytes:
+        if free is not None and free < required.megabytes:
             return f"{free} MB free at {directory['mount']} for {path}"
         free_inodes = directory.get("free_inodes")
-        if free_inodes is not None and free_inodes < inodes:
+        if free_inodes is not None and free_inodes < required.inodes:
             return f"{free_inodes} inodes free at {directory['mount']} for {path}"
     return None
 
 
-def _compute_need(host: CheckContext, paths: Sequence[str]) -> tuple[int, int]:
+def _compute_required_space(host: CheckContext, paths: Sequence[str]) -> DiskUsage:
     """Return the megabytes and inodes that a file system with these directories needs."""
     footprint = _get_footprint(host)
-    megabytes = sum(footprint[path][0] for path in paths if path in footprint)
-    inodes = sum(footprint[path][1] for path in paths if path in footprint)
+    megabytes = sum(footprint[path].megabytes for path in paths if path in footprint)
+    inodes = sum(footprint[path].inodes for path in paths if path in footprint)
     if any(path in DATA_DIRECTORIES for path in paths):
         # The thresholds include the software, and an operator may lower them on a deployed host.
         if host.is_resumed:
             megabytes = inodes = 0
         megabytes = max(megabytes, get_largest(host.thresholds.disk_mb, host.node.roles))
         inodes = max(inodes, host.thresholds.disk_inodes)
-    return megabytes, inodes
+    return DiskUsage(megabytes, inodes)
 
 
 @check(CheckName.FILESYSTEM)
 def check_filesystem(host: CheckContext) -> CheckFailure | None:
-    """Check that the container runtime can unpack images, that etcd keeps what it has acknowledged,
-    and that the directories are writable.
+    """Check that the file systems are writable, suitable for container images, and durable enough
+    for etcd.
     """
     directories = _get_reported_directories(host)
-    read_only = [item["mount"] for item in directories.values() if item["read_only"]]
+    read_only = [facts["mount"] for facts in directories.values() if facts["read_only"]]
     if read_only:
         return CheckFailure(
             f"read-only: {', '.join(dict.fromkeys(read_only))}",
             "writable",
             "check dmesg and /etc/fstab",
+            code="filesystem-read-only",
         )
     _require_directories(host)
     runtime = directories[CONTAINERD]
-    if host.node.is_etcd and _is_unfit(directories[ETCD]["type"]):
-        # This file system forgets or delays what etcd has acknowledged. An overlay is as good as
-        # the disk below it, which the host does not report.
+    if host.node.is_etcd and _is_unsuitable(directories[ETCD]["type"]):
+        # Such a file system loses or delays writes that etcd has acknowledged. An overlay is as
+        # durable as the underlying disk, which the host does not report.
         return CheckFailure(
             f"{directories[ETCD]['type']} at {directories[ETCD]['mount']}",
             f"a local disk with ext4 or XFS below {ETCD}",
-            f"mount a local disk at {ETCD}",
-            WARNING if directories[ETCD]["type"] == "overlay" else ERROR,
+            "mount a local disk at /var/lib/etcd",
+            Severity.WARNING if directories[ETCD]["type"] == "overlay" else Severity.ERROR,
+            code="filesystem-unsuitable-for-etcd",
         )
-    kind = runtime["type"]
-    if kind == "xfs":
-        return _xfs(runtime)
-    if kind in GOOD_FILESYSTEMS:
+    fs_type = runtime["type"]
+    if fs_type == "xfs":
+        return _check_xfs_ftype(runtime)
+    if fs_type in SUITABLE_FILESYSTEMS:
         return None
     return CheckFailure(
-        f"{kind} at {runtime['mount']}",
+        f"{fs_type} at {runtime['mount']}",
         f"ext4 or XFS below {CONTAINERD}",
-        f"mount an ext4 or XFS file system at {CONTAINERD}",
-        ERROR if _is_unfit(kind) else WARNING,
+        "mount an ext4 or XFS file system at /var/lib/containerd",
+        Severity.ERROR if _is_unsuitable(fs_type) else Severity.WARNING,
+        code="filesystem-unsuitable-for-images",
     )
 
 
 @check(CheckName.FSYNC)
 def check_fsync(host: CheckContext) -> CheckFailure | None:
-    """Check that the disk of an etcd node is fast enough for etcd's log. Other nodes pass."""
+    """Check that the disk of an etcd node is fast enough for etcd's write-ahead log."""
     if not host.node.is_etcd:
         return None
-    result = host.fact("fsync")
+    result = require_fact(host.facts.get("fsync"), "fsync")
     if result["problem"]:
         raise UnknownFactError(
             f"no file can be written at {result['path']} ({result['problem']})",
-            explained_by=WRITE_CAUSES.get(result["problem"], ()),
+            explained_by=CHECKS_BY_WRITE_ERROR.get(result["problem"], ()),
         )
-    limits, p99 = host.thresholds, result["p99_ms"]
-    if p99 <= limits.fsync_warning_ms:
+    thresholds = host.thresholds
+    p99_ms = result["p99_ms"]
+    if p99_ms <= thresholds.fsync_warning_ms:
         return None
-    severity = ERROR if p99 > limits.fsync_error_ms else WARNING
-    wanted = f"at most {limits.fsync_error_ms if severity == ERROR else limits.fsync_warning_ms} ms"
-    text = f"fdatasync takes {p99:.1f} ms (p99 of {result['writes']} writes at {result['path']})"
+    is_fatal = p99_ms > thresholds.fsync_error_ms
+    limit_ms = thresholds.fsync_error_ms if is_fatal else thresholds.fsync_warning_ms
     return CheckFailure(
-        text, wanted, f"give {ETCD} a fast dedicated disk, without other load", severity
+        f"fdatasync takes {p99_ms:.1f} ms (p99 of {result['writes']} writes at {result['path']})",
+        f"at most {limit_ms} ms",
+        "give /var/lib/etcd a fast dedicated disk, without other load",
+        Severity.ERROR if is_fatal else Severity.WARNING,
     )
 
 
-def _get_footprint(host: CheckContext) -> Mapping[str, tuple[int, int]]:
-    return STANDALONE_FOOTPRINT if host.lists is None else METALK8S_FOOTPRINT
+def _get_footprint(host: CheckContext) -> Mapping[str, DiskUsage]:
+    return METALK8S_FOOTPRINT if host.uses_metalk8s else STANDALONE_FOOTPRINT
 
 
 def _list_used_directories(host: CheckContext) -> list[str]:
@@ -222,14 +241,18 @@ def _list_used_directories(host: CheckContext) -> list[str]:
     return [*data, *_get_footprint(host)]
 
 
-def _get_reported_directories(host: CheckContext) -> dict[str, Mapping[str, Any]]:
+def _get_reported_directories(host: CheckContext) -> dict[str, DirectoryFacts]:
     """Return the facts of the directories that the node uses, as far as the host reports them."""
-    facts = host.fact("directories")
-    return {path: facts[path] for path in _list_used_directories(host) if facts.get(path)}
+    facts = require_fact(host.facts.get("directories"), "directories")
+    directories = {}
+    for path in _list_used_directories(host):
+        if directory := facts.get(path):
+            directories[path] = directory
+    return directories
 
 
 def _require_directories(host: CheckContext) -> None:
-    """Raise FactUnknown unless the host reports every directory that the node uses."""
+    """Raise UnknownFactError unless the host reports every directory that the node uses."""
     reported = _get_reported_directories(host)
     unknown = [path for path in _list_used_directories(host) if path not in reported]
     if unknown:
@@ -239,11 +262,12 @@ def _require_directories(host: CheckContext) -> None:
         )
 
 
-def _is_unfit(kind: str) -> bool:
-    return kind in BAD_FILESYSTEMS or kind.startswith("fuse")
+def _is_unsuitable(fs_type: str) -> bool:
+    return fs_type in UNSUITABLE_FILESYSTEMS or fs_type.startswith("fuse")
 
 
-def _xfs(directory: Mapping[str, Any]) -> CheckFailure | None:
+def _check_xfs_ftype(directory: DirectoryFacts) -> CheckFailure | None:
+    """Report an XFS file system that was created with ftype=0, on which overlayfs fails."""
     if directory.get("ftype") is None:
         mount = directory["mount"]
         raise UnknownFactError(f"the XFS at {mount} does not report its ftype", f"xfs_info {mount}")
@@ -253,4 +277,5 @@ def _xfs(directory: Mapping[str, Any]) -> CheckFailure | None:
         f"XFS with ftype=0 at {directory['mount']}",
         "ftype=1",
         "create the file system again: mkfs.xfs -n ftype=1",
+        code="filesystem-xfs-ftype",
     )

@@ -1,6 +1,7 @@
-"""Checks for software on the host that conflicts with the software of the deployment.
+"""Check for software on the host that conflicts with the deployment.
 
-MetalK8s lists in its saltenv what it refuses, and these lists precede those below.
+A MetalK8s saltenv has its own lists of conflicting packages, services and ports. They take
+precedence over the lists in this module.
 """
 
 from __future__ import annotations
@@ -11,35 +12,41 @@ from collections.abc import Mapping, Sequence
 from metalk8s_expand.clients.salt.saltenv import ADDRESS_OF_NODE, SaltenvLists
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.nodes import roles
-from metalk8s_expand.preflight.checks.context import ERROR, WARNING, CheckContext, CheckFailure
+from metalk8s_expand.preflight.checks.context import (
+    CheckContext,
+    CheckFailure,
+    Severity,
+    require_fact,
+)
 from metalk8s_expand.preflight.checks.registry import check
 
-PORTS: Mapping[str, Sequence[int]] = {
-    "": (7443, 10248, 10249, 10250, 10256),
+COMMON_PORTS = (7443, 10248, 10249, 10250, 10256)
+PORTS_BY_ROLE: Mapping[str, Sequence[int]] = {
     roles.MASTER: (6443, 10257, 10259),
     roles.ETCD: (2379, 2380, 2381),
 }
-DOCKER = ("docker", "docker.io", "docker-ce", "docker-engine", "moby-engine")
-CONTAINERD = ("containerd", "containerd.io")
-KUBELET = ("kubelet", "kubeadm")
-CRIO = ("cri-o", "crio")
-PACKAGES = (*DOCKER, *CONTAINERD, *KUBELET, *CRIO)
-# Conflicting services and the packages that install them, so that only one check reports a cause.
+DOCKER_PACKAGES = ("docker", "docker.io", "docker-ce", "docker-engine", "moby-engine")
+CONTAINERD_PACKAGES = ("containerd", "containerd.io")
+KUBELET_PACKAGES = ("kubelet", "kubeadm")
+CRIO_PACKAGES = ("cri-o", "crio")
+PACKAGES = (*DOCKER_PACKAGES, *CONTAINERD_PACKAGES, *KUBELET_PACKAGES, *CRIO_PACKAGES)
+# Conflicting services, and the packages that install them. If such a package is installed, only
+# the ``packages`` check reports the conflict.
 SERVICES: Mapping[str, Sequence[str]] = {
     "firewalld": (),
     "ufw": (),
-    "docker": DOCKER,
-    "containerd": CONTAINERD,
-    "crio": CRIO,
-    "kubelet": KUBELET,
+    "docker": DOCKER_PACKAGES,
+    "containerd": CONTAINERD_PACKAGES,
+    "crio": CRIO_PACKAGES,
+    "kubelet": KUBELET_PACKAGES,
     "k3s": (),
     "k3s-agent": (),
     "rke2-server": (),
     "rke2-agent": (),
 }
-# The deployment installs services of these names, too.
-OWN_SERVICES = ("containerd", "kubelet")
-ALL_ADDRESSES = ("", "0.0.0.0", "::")
+# The deployment itself installs services with these names.
+DEPLOYED_SERVICES = ("containerd", "kubelet")
+WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")
 
 
 def list_packages_to_query(lists: SaltenvLists | None) -> tuple[str, ...]:
@@ -51,33 +58,38 @@ def list_packages_to_query(lists: SaltenvLists | None) -> tuple[str, ...]:
 
 def list_services_to_query(lists: SaltenvLists | None) -> tuple[str, ...]:
     """Return the services that the probe looks for."""
-    listed = lists.services if lists else None
-    return tuple(dict.fromkeys((*(listed or ()), *SERVICES)))
+    metalk8s_services = lists.services if lists else None
+    return tuple(dict.fromkeys([*(metalk8s_services or ()), *SERVICES]))
 
 
 def list_ports_to_query(lists: SaltenvLists | None, node_roles: Sequence[str]) -> tuple[int, ...]:
-    """Return the ports whose processes the probe names."""
-    listed = lists.ports_of(node_roles) if lists else ()
-    return tuple(dict.fromkeys(one.port for one in listed))
+    """Return the ports for which the probe identifies the listening process."""
+    port_rules = lists.ports_of(node_roles) if lists else ()
+    return tuple(dict.fromkeys(rule.port for rule in port_rules))
 
 
 @check(CheckName.PORTS)
 def check_ports(host: CheckContext) -> CheckFailure | None:
-    """Check that no other process listens on the ports of the node's roles."""
-    listed = host.lists.ports_of(host.node.roles) if host.lists else ()
-    wanted = {port for role in ("", *host.node.roles) for port in PORTS.get(role, ())}
-    wanted.difference_update(one.port for one in listed)
-    taken = [str(port) for port in sorted(wanted.intersection(host.fact("ports")))]
-    for address, port, process in host.fact("listeners") if listed else ():
-        for one in listed:
-            expected = host.node.address if one.address in ADDRESS_OF_NODE else one.address
-            meets = not expected or address in (*ALL_ADDRESSES, expected)
-            if port == one.port and meets and not one.permits(process):
-                taken.append(f"{port} ({process or 'an unknown process'})")
-    if not taken or host.is_resumed:
+    """Check that no other process listens on the ports that the node's roles need."""
+    # MetalK8s's rules permit a specific process on each port. All other ports must be free.
+    port_rules = host.saltenv_lists.ports_of(host.node.roles) if host.saltenv_lists else ()
+    required = set(COMMON_PORTS)
+    for role in host.node.roles:
+        required.update(PORTS_BY_ROLE.get(role, ()))
+    required.difference_update(rule.port for rule in port_rules)
+    listening_ports = require_fact(host.facts.get("ports"), "ports")
+    in_use = [str(port) for port in sorted(required.intersection(listening_ports))]
+    if port_rules:
+        for address, port, process in require_fact(host.facts.get("listeners"), "listeners"):
+            for rule in port_rules:
+                expected = host.node.address if rule.address in ADDRESS_OF_NODE else rule.address
+                overlaps = not expected or address in (*WILDCARD_ADDRESSES, expected)
+                if port == rule.port and overlaps and not rule.permits(process):
+                    in_use.append(f"{port} ({process or 'an unknown process'})")
+    if not in_use or host.is_resumed:
         return None
     return CheckFailure(
-        f"in use: {', '.join(dict.fromkeys(taken))}",
+        f"in use: {', '.join(dict.fromkeys(in_use))}",
         "free",
         "ss --listening --tcp --numeric --processes",
     )
@@ -85,13 +97,13 @@ def check_ports(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.PACKAGES)
 def check_packages(host: CheckContext) -> CheckFailure | None:
-    """Check that no other container runtime or kubelet is installed, and MetalK8s's kubelet package
-    still has its directory for static Pods.
+    """Check that no other container runtime or kubelet is installed, and that MetalK8s's kubelet
+    package still has its directory for static Pods.
 
-    Of MetalK8s's list, a package that conflicts in some versions only is a warning.
+    If MetalK8s rejects only some versions of a package, finding that package is a warning.
     """
     conflict = None if host.is_resumed else _find_conflicting_packages(host)
-    if conflict and conflict.severity == ERROR:
+    if conflict and conflict.severity == Severity.ERROR:
         return conflict
     return _find_missing_directories(host) or conflict
 
@@ -99,86 +111,108 @@ def check_packages(host: CheckContext) -> CheckFailure | None:
 def _find_missing_directories(host: CheckContext) -> CheckFailure | None:
     """Report package directories that MetalK8s needs but does not create.
 
-    The reset of release 0.1.0 deleted them. This project's own deployment creates them.
+    The host reset in release 0.1.0 deleted them. The standalone deployment creates them itself.
     """
-    if host.lists is None:
+    if not host.uses_metalk8s:
         return None
-    missing = host.fact("missing_directories")
+    missing = require_fact(host.facts.get("missing_directories"), "missing_directories")
     if not missing:
         return None
     return CheckFailure(
         f"the kubelet package is installed, but {', '.join(missing)} is missing",
         "the directories of the package, because MetalK8s does not create them",
         f"mkdir -p -Z {shlex.join(missing)}",
+        code="packages-missing-directory",
     )
 
 
 def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
-    asked = list_packages_to_query(host.lists)
-    installed = [name for name in host.fact("packages") if name in asked]
-    versions = (host.lists.packages or {}) if host.lists else {}
-    partly = [name for name in installed if versions.get(name)]
-    always = ", ".join(name for name in installed if name not in partly)
-    if always:
-        return CheckFailure(always, "none of them", f"remove them: {always}")
-    if not partly:
+    lists = host.saltenv_lists
+    queried = list_packages_to_query(lists)
+    packages = require_fact(host.facts.get("packages"), "packages")
+    installed = [name for name in packages if name in queried]
+    rejected_versions = lists.packages if lists and lists.packages else {}
+    version_dependent = [name for name in installed if rejected_versions.get(name)]
+    conflicting = ", ".join(name for name in installed if name not in version_dependent)
+    if conflicting:
+        return CheckFailure(
+            conflicting, "none of them", f"remove them: {conflicting}", code="packages-conflict"
+        )
+    if not version_dependent:
         return None
-    named = "; ".join(f"{name} is installed" for name in partly)
-    wanted = "; ".join(f"{name} not {' or '.join(versions[name])}" for name in partly)
+    names = " ".join(version_dependent)
+    requirements = [
+        f"{name} not {' or '.join(rejected_versions[name])}" for name in version_dependent
+    ]
     return CheckFailure(
-        named, wanted, f"compare the version: rpm --query {' '.join(partly)}", WARNING
+        "; ".join(f"{name} is installed" for name in version_dependent),
+        "; ".join(requirements),
+        f"compare the version: rpm --query {names}",
+        Severity.WARNING,
+        code="packages-possible-conflict",
     )
 
 
 @check(CheckName.SERVICES)
 def check_services(host: CheckContext) -> CheckFailure | None:
-    """Check that no firewall service, other runtime or other Kubernetes is active or enabled.
+    """Check that no firewall service, other container runtime or other Kubernetes distribution is
+    active or enabled.
 
-    An active service is an error, one that starts only at the next boot a warning. MetalK8s
-    refuses the services of its list in both cases, and no others.
+    For the standalone deployment, an active service is an error and one that is only enabled is a
+    warning. MetalK8s rejects the services on its own list in either state, and no others.
     """
-    states = host.fact("services")
-    names = [name for name in states if _is_in_the_way(host, name)]
-    active = [name for name in names if states[name]["active"]]
-    enabled = [name for name in names if states[name]["enabled"] and name not in active]
-    if not active and not enabled:
+    states = require_fact(host.facts.get("services"), "services")
+    conflicting = [name for name in states if _is_conflicting_service(host, name)]
+    active = [name for name in conflicting if states[name]["active"]]
+    enabled = [name for name in conflicting if states[name]["enabled"] and name not in active]
+    names = [*active, *enabled]
+    if not names:
         return None
-    found = [f"{name} runs" for name in active] + [f"{name} is enabled" for name in enabled]
-    remedy = f"systemctl disable --now {' '.join([*active, *enabled])}"
-    listed = host.lists.services if host.lists else None
-    is_refused = bool(active) if listed is None else not {*active, *enabled}.isdisjoint(listed)
+    descriptions = [f"{name} runs" for name in active]
+    descriptions += [f"{name} is enabled" for name in enabled]
+    rejected = host.saltenv_lists.services if host.saltenv_lists else None
+    is_fatal = bool(active) if rejected is None else any(name in rejected for name in names)
     return CheckFailure(
-        ", ".join(found), "neither running nor enabled", remedy, ERROR if is_refused else WARNING
+        ", ".join(descriptions),
+        "neither running nor enabled",
+        f"systemctl disable --now {' '.join(names)}",
+        Severity.ERROR if is_fatal else Severity.WARNING,
     )
 
 
-def _is_in_the_way(host: CheckContext, name: str) -> bool:
-    packaged = host.facts.get("packages") or ()
-    listed = host.lists.services if host.lists else None
-    if listed is not None and name in listed:
+def _is_conflicting_service(host: CheckContext, name: str) -> bool:
+    """Return whether a service is a conflict that the ``packages`` check does not report."""
+    rejected = host.saltenv_lists.services if host.saltenv_lists else None
+    if rejected is not None and name in rejected:
         return True
-    if name in OWN_SERVICES and (host.is_resumed or listed is not None):
+    if name in DEPLOYED_SERVICES and (host.is_resumed or rejected is not None):
         return False
-    return not any(package in packaged for package in SERVICES.get(name, ()))
+    installed = host.facts.get("packages") or ()
+    return not any(package in installed for package in SERVICES.get(name, ()))
 
 
 @check(CheckName.SELINUX)
 def check_selinux(host: CheckContext) -> CheckFailure | None:
-    """Check that SELinux lets static Pods read the deployment's files, which no policy covers.
+    """Check that SELinux does not keep static Pods from reading the standalone deployment's files,
+    which no policy covers.
 
-    MetalK8s installs the policy of its container runtime and runs with SELinux in any mode.
+    MetalK8s installs a policy for its container runtime and works in any SELinux mode.
     """
-    settings = host.fact("selinux")
-    if host.lists is not None:
+    selinux = require_fact(host.facts.get("selinux"), "selinux")
+    if host.uses_metalk8s:
         return None
     remedy = (
         "setenforce 0, and SELINUX=permissive in /etc/selinux/config; or skip this check if a"
         " policy is installed"
     )
-    if settings["mode"] == "enforcing":
-        return CheckFailure("enforcing", "permissive or disabled", remedy)
-    if settings["mode"] == "permissive" and settings["configured"] == "enforcing":
+    if selinux["mode"] == "enforcing":
+        return CheckFailure("enforcing", "permissive or disabled", remedy, code="selinux-enforcing")
+    if selinux["mode"] == "permissive" and selinux["configured"] == "enforcing":
         return CheckFailure(
-            "permissive until the next boot", "permissive or disabled permanently", remedy, WARNING
+            "permissive until the next boot",
+            "permissive or disabled permanently",
+            remedy,
+            Severity.WARNING,
+            code="selinux-enforcing-at-boot",
         )
     return None

@@ -1,7 +1,4 @@
-"""Checks of the host's system and kernel, and that the host is the declared one and no copy.
-
-The deployment sets some sysctls itself. For those, the check tests only that no file reverts them.
-"""
+"""Check the host's operating system, kernel and clock."""
 
 from __future__ import annotations
 
@@ -9,22 +6,17 @@ from collections.abc import Mapping
 from posixpath import basename
 
 from metalk8s_expand.config.check_names import CheckName
-from metalk8s_expand.nodes import address_conflicts
-from metalk8s_expand.parsing.addresses import parse_address
-from metalk8s_expand.preflight.checks import context
 from metalk8s_expand.preflight.checks.context import (
-    ERROR,
-    MACHINE_ID,
-    PRODUCT_UUID,
-    WARNING,
     CheckContext,
     CheckFailure,
+    Severity,
     UnknownFactError,
+    require_fact,
 )
 from metalk8s_expand.preflight.checks.registry import check
 
-# The first supported major version by ID of os-release.
-SYSTEMS: Mapping[str, int] = {
+# The oldest supported major version of each distribution, by its ID in os-release.
+STANDALONE_SYSTEMS: Mapping[str, int] = {
     "debian": 12,
     "ubuntu": 22,
     "rhel": 8,
@@ -32,54 +24,54 @@ SYSTEMS: Mapping[str, int] = {
     "almalinux": 8,
     "centos": 8,
 }
-# The same of MetalK8s's own deployment, whose packages are those of these systems.
-SYSTEMS_OF_METALK8S: Mapping[str, int] = {"rhel": 8, "rocky": 8}
-# The kernel's name of each architecture that Kubernetes has another name for.
-MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
-MACHINE_OF_METALK8S = "x86_64"
-# Salt's minion includes its own Python; the host's Python only has to run salt-ssh's thin.
-MINIMUM_PYTHON = (3, 9)
-# The deployment loads these modules, so they must be loadable.
+# MetalK8s builds its packages for these distributions only.
+METALK8S_SYSTEMS: Mapping[str, int] = {"rhel": 8, "rocky": 8}
+# Maps Kubernetes architecture names to the kernel's names.
+KERNEL_ARCHITECTURES = {"amd64": "x86_64", "arm64": "aarch64"}
+METALK8S_ARCHITECTURE = "x86_64"
+# The Salt minion bundles its own Python. The host's Python only has to run salt-ssh's thin.
+MIN_PYTHON_VERSION = (3, 9)
+# The deployment loads these kernel modules.
 MODULES = ("overlay", "br_netfilter", "nf_conntrack")
-CONTROLLERS = ("cpu", "cpuset", "memory", "pids")
-# The deployment sets these in DEPLOYED_FILE. A file that the host applies later must not set other
-# values.
-DEPLOYED: Mapping[str, str] = {
+CGROUP_CONTROLLERS = ("cpu", "cpuset", "memory", "pids")
+# The deployment sets these sysctls itself, so their current values do not matter. However, no file
+# that is applied after the deployment's file may set different values.
+STANDALONE_SYSCTLS: Mapping[str, str] = {
     "net.ipv4.ip_forward": "1",
     "net.bridge.bridge-nf-call-iptables": "1",
 }
-DEPLOYED_FILE = "90-metalk8s.conf"
-# MetalK8s sets one more, in a file that comes earlier.
-DEPLOYED_BY_METALK8S: Mapping[str, str] = {**DEPLOYED, "net.bridge.bridge-nf-call-ip6tables": "1"}
-FILE_OF_METALK8S = "60-metalk8s.conf"
-# The deployment does not set these. The kernel's defaults are enough; a host with lower values
-# fails under load.
-MINIMUM: Mapping[str, int] = {
+STANDALONE_SYSCTL_FILE = "90-metalk8s.conf"
+METALK8S_SYSCTLS: Mapping[str, str] = {
+    **STANDALONE_SYSCTLS,
+    "net.bridge.bridge-nf-call-ip6tables": "1",
+}
+METALK8S_SYSCTL_FILE = "60-metalk8s.conf"
+# The deployment does not set these. The kernel's defaults are sufficient, but a host with lower
+# values fails under load.
+MIN_SYSCTL_VALUES: Mapping[str, int] = {
     "fs.inotify.max_user_instances": 128,
     "fs.inotify.max_user_watches": 8_192,
     "kernel.pid_max": 32_768,
 }
-SYSCTLS = (*DEPLOYED_BY_METALK8S, *MINIMUM)
+SYSCTLS = (*METALK8S_SYSCTLS, *MIN_SYSCTL_VALUES)
 
 
 @check(CheckName.OS)
 def check_os(host: CheckContext) -> CheckFailure | None:
-    """Check that MetalK8s's deployment supports the operating system, or this project is tested on
-    it.
+    """Check that MetalK8s supports the operating system, or that the standalone deployment is
+    tested on it.
     """
-    system = host.fact("system")
-    systems = SYSTEMS if host.lists is None else SYSTEMS_OF_METALK8S
-    major = str(system["version"]).partition(".")[0]
-    first = systems.get(system["id"])
-    if first is not None and major.isdigit() and int(major) >= first:
+    release = require_fact(host.facts.get("system"), "system")
+    supported = METALK8S_SYSTEMS if host.uses_metalk8s else STANDALONE_SYSTEMS
+    major = str(release["version"]).partition(".")[0]
+    oldest = supported.get(release["id"])
+    if oldest is not None and major.isdigit() and int(major) >= oldest:
         return None
-    shown = f"{system['id'] or 'an unknown system'} {system['version'] or 'of unknown version'}"
-    wanted = ", ".join(f"{name} {version}" for name, version in systems.items()) + ", or newer"
     return CheckFailure(
-        shown,
-        wanted,
+        f"{release['id'] or 'an unknown system'} {release['version'] or 'of unknown version'}",
+        ", ".join(f"{name} {version}" for name, version in supported.items()) + ", or newer",
         "use a supported system, or continue and check the first node closely",
-        WARNING,
+        Severity.WARNING,
     )
 
 
@@ -90,38 +82,41 @@ def check_architecture(host: CheckContext) -> CheckFailure | None:
 
     The standalone deployment installs the same artifacts on every node.
     """
-    machine = host.fact("architecture")
-    expected = MACHINE_OF_METALK8S
-    if host.lists is None:
-        expected = MACHINES.get(host.surroundings.architecture, host.surroundings.architecture)
-    if machine == expected:
+    actual = require_fact(host.facts.get("architecture"), "architecture")
+    if host.uses_metalk8s:
+        expected = METALK8S_ARCHITECTURE
+    else:
+        expected = KERNEL_ARCHITECTURES.get(host.cluster.architecture, host.cluster.architecture)
+    if actual == expected:
         return None
-    if not expected and machine in MACHINES.values():
+    if not expected and actual in KERNEL_ARCHITECTURES.values():
         raise UnknownFactError(
-            f"the host is {machine}, and the architecture of the artifacts is unknown",
+            f"the host is {actual}, and the architecture of the artifacts is unknown",
             "kubectl get nodes --label-columns kubernetes.io/arch",
         )
-    return CheckFailure(machine, expected or " or ".join(MACHINES.values()), "use another machine")
+    wanted = expected or " or ".join(KERNEL_ARCHITECTURES.values())
+    return CheckFailure(actual, wanted, "use another machine")
 
 
 @check(CheckName.PYTHON)
 def check_python(host: CheckContext) -> CheckFailure | None:
-    """Check that the host's Python can run salt-ssh's thin."""
-    version = tuple(host.fact("python"))
-    if version >= MINIMUM_PYTHON:
+    """Check that the host's Python is recent enough for salt-ssh."""
+    version = tuple(require_fact(host.facts.get("python"), "python"))
+    if version >= MIN_PYTHON_VERSION:
         return None
-    shown, wanted = ".".join(map(str, version)), ".".join(map(str, MINIMUM_PYTHON)) + " or newer"
-    script = host.surroundings.pre_flight
+    actual = ".".join(map(str, version))
+    wanted = ".".join(map(str, MIN_PYTHON_VERSION)) + " or newer"
+    script = host.cluster.pre_flight
     if script:
         remedy = f"nothing: {script} of the master installs one when salt-ssh connects"
-        return CheckFailure(shown, wanted, remedy, WARNING)
-    return CheckFailure(shown, wanted, "install a newer python3")
+        return CheckFailure(actual, wanted, remedy, Severity.WARNING)
+    return CheckFailure(actual, wanted, "install a newer python3")
 
 
 @check(CheckName.PRIVILEGE)
 def check_privilege(host: CheckContext) -> CheckFailure | None:
-    """Check that the roster's user is root, by login or through sudo."""
-    uid = host.fact("uid")
+    """Check that the SSH user is root or becomes root through sudo."""
+    uid: int = require_fact(host.facts.get("uid"), "uid")
     if uid == 0:
         return None
     return CheckFailure(f"uid {uid}", "uid 0", "set ssh:sudo to true, or ssh:user to root")
@@ -129,8 +124,9 @@ def check_privilege(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.SYSTEMD)
 def check_systemd(host: CheckContext) -> CheckFailure | None:
-    """Check that systemd manages the services of the host."""
-    if host.fact("systemd"):
+    """Check that systemd is the host's init system."""
+    has_systemd: bool = require_fact(host.facts.get("systemd"), "systemd")
+    if has_systemd:
         return None
     return CheckFailure("another init system", "systemd", "use a host that runs systemd")
 
@@ -139,165 +135,78 @@ def check_systemd(host: CheckContext) -> CheckFailure | None:
 def check_clock(host: CheckContext) -> CheckFailure | None:
     """Check that the host's clock is close to the master's and to the median of all hosts.
 
-    Certificates and leases made on one host are then valid on the other.
+    This ensures that certificates and leases issued on one host are valid on the others.
     """
-    limit, skew, median = host.thresholds.clock_skew_s, host.skew, host.census.median_skew
-    among = 0.0 if median is None else skew - median
+    limit = host.thresholds.clock_skew_s
+    skew = host.clock_skew
+    median = host.index.median_clock_skew
+    skew_from_median = 0.0 if median is None else skew - median
     # If most hosts differ from the master, a host that agrees with the master is not an outlier.
-    is_outlier = median is not None and abs(median) <= limit < abs(among)
+    is_outlier = median is not None and abs(median) <= limit < abs(skew_from_median)
     if abs(skew) <= limit and not is_outlier:
         return None
-    shown = f"{skew:+.1f} s from the master, {among:+.1f} s from the median of the hosts"
-    remedy = "set up time synchronization on this host, or on the master if its clock is wrong"
-    return CheckFailure(shown, f"at most {limit} s", remedy)
-
-
-@check(CheckName.HOSTNAME)
-def check_hostname(host: CheckContext) -> CheckFailure | None:
-    """Check that the host has the name of its node.
-
-    The deployment sets the kubelet's node name, so a difference is a warning. The name of another
-    node is an error.
-    """
-    reported = str(host.fact("hostname")).lower()
-    short = reported.partition(".")[0]
-    if host.name in (reported, short) or host.name.partition(".")[0] == reported:
-        return None
-    names = {reported, short} - {host.replaces.name if host.replaces else None}
-    if any(name in host.everybody or name in host.surroundings.nodes for name in names):
-        return CheckFailure(
-            f"{reported}, which is another node",
-            host.name,
-            "correct the node's address or ssh:host in the pillar",
-        )
-    return CheckFailure(reported, host.name, f"hostnamectl set-hostname {host.name}", WARNING)
-
-
-@check(CheckName.MACHINE_ID)
-def check_machine_id(host: CheckContext) -> CheckFailure | None:
-    """Check that no other host or Node has the same machine ID."""
-    own = str(host.fact("machine_id"))
-    twins = host.find_duplicates(MACHINE_ID, [own])
-    if own and not twins:
-        return None
-    shown = f"{own}, also on {', '.join(twins)}" if own else "none"
     return CheckFailure(
-        shown, "a unique one", "rm /etc/machine-id; systemd-machine-id-setup; reboot"
-    )
-
-
-@check(CheckName.PRODUCT_UUID)
-def check_product_uuid(host: CheckContext) -> CheckFailure | None:
-    """Check that no other host or Node has the same product UUID.
-
-    The firmware of a container has none. That matters only if another host has one.
-    """
-    unknown = host.facts.get("product_uuid") is None
-    if unknown and PRODUCT_UUID not in host.census.kinds:
-        return None
-    own = str(host.fact("product_uuid"))
-    twins = host.find_duplicates(PRODUCT_UUID, [own])
-    if not twins:
-        return None
-    remedy = (
-        "give the virtual machine a unique UUID; if its firmware reports a constant, skip this"
-        " check"
-    )
-    return CheckFailure(f"{own}, also on {', '.join(twins)}", "a unique one", remedy)
-
-
-@check(CheckName.MAC)
-def check_mac(host: CheckContext) -> CheckFailure | None:
-    """Check that no other host or Node has the MAC of the interface with the declared address.
-
-    An interface without a MAC, such as a tunnel, cannot have the MAC of another host.
-    """
-    twins = host.find_duplicates(context.MAC, host.macs)
-    if twins:
-        shown = f"{', '.join(host.macs)}, also on {', '.join(twins)}"
-        return CheckFailure(
-            shown, "a unique one", "give the virtual machine's network card a unique MAC address"
-        )
-    own = host.node.address
-    listed = any(own in interface["addresses"] for interface in host.fact("interfaces").values())
-    if not listed and own in host.fact("addresses"):
-        raise UnknownFactError("the host does not report the interface with the node's address")
-    for name, interface in host.fact("interfaces").items():
-        if own in interface["addresses"] and interface["mac"] is None:
-            raise UnknownFactError(f"the host does not report the MAC of {name}")
-    return None
-
-
-@check(CheckName.ADDRESS)
-def check_address(host: CheckContext) -> CheckFailure | None:
-    """Check that the host has the declared address and that no other host or Node has it."""
-    own, addresses = host.node.address, host.fact("addresses")
-    if own not in addresses:
-        found = [one for one in map(parse_address, addresses) if one]
-        usable = [str(one) for one in found if not (one.is_loopback or one.is_link_local)]
-        return CheckFailure(
-            ", ".join(usable) or "none", own, "correct the node's address or ssh:host in the pillar"
-        )
-    if host.replaces:
-        return CheckFailure(
-            f"{own}, also on Node {host.replaces.name}, which is not installed on this host",
-            "a unique one",
-            address_conflicts.advise_replacement(host.node, host.replaces.owner),
-        )
-    twins = host.find_duplicates(context.ADDRESS, [own])
-    if not twins:
-        return None
-    return CheckFailure(
-        f"{own}, also on {', '.join(twins)}", "a unique one", "remove the address from one of them"
+        f"{skew:+.1f} s from the master, {skew_from_median:+.1f} s from the median of the hosts",
+        f"at most {limit} s",
+        "set up time synchronization on this host, or on the master if its clock is wrong",
     )
 
 
 @check(CheckName.SWAP)
 def check_swap(host: CheckContext) -> CheckFailure | None:
-    """Check that swap is off: the kubelet does not start with it, unless it is configured to
-    (failSwapOn).
+    """Check that swap is off. The kubelet does not start with swap unless failSwapOn is false.
 
-    MetalK8s's own deployment turns swap off.
+    MetalK8s turns swap off during the deployment.
     """
-    if not host.fact("swap"):
-        matters = host.lists is None and not host.surroundings.accepts_swap
-        if matters and host.fact("swap_at_boot"):
-            turn_off = "run swapoff --all, and remove swap from /etc/fstab"
-            return CheckFailure("on after the next boot", "off", turn_off, WARNING)
+    has_swap: bool = require_fact(host.facts.get("swap"), "swap")
+    if has_swap and host.uses_metalk8s:
+        return CheckFailure(
+            "on",
+            "off",
+            "nothing, if the memory is large enough: MetalK8s's deployment turns swap off",
+            Severity.WARNING,
+            code="swap-on",
+        )
+    remedy = "run swapoff --all, and remove swap from /etc/fstab"
+    if has_swap:
+        severity = Severity.WARNING if host.cluster.accepts_swap else Severity.ERROR
+        return CheckFailure("on", "off", remedy, severity, code="swap-on")
+    if host.uses_metalk8s or host.cluster.accepts_swap:
         return None
-    if host.lists is not None:
-        remedy = "nothing, if the memory is large enough: MetalK8s's deployment turns swap off"
-        return CheckFailure("on", "off", remedy, WARNING)
-    severity = WARNING if host.surroundings.accepts_swap else ERROR
-    return CheckFailure("on", "off", "run swapoff --all, and remove swap from /etc/fstab", severity)
+    has_swap_at_boot: bool = require_fact(host.facts.get("swap_at_boot"), "swap_at_boot")
+    if not has_swap_at_boot:
+        return None
+    return CheckFailure(
+        "on after the next boot", "off", remedy, Severity.WARNING, code="swap-at-boot"
+    )
 
 
 @check(CheckName.CGROUPS)
 def check_cgroups(host: CheckContext) -> CheckFailure | None:
     """Check that the cgroup controllers that the kubelet needs are enabled."""
-    cgroup_facts = host.fact("cgroups")
-    missing = [name for name in CONTROLLERS if name not in cgroup_facts["controllers"]]
+    cgroups = require_fact(host.facts.get("cgroups"), "cgroups")
+    missing = [name for name in CGROUP_CONTROLLERS if name not in cgroups["controllers"]]
     if not missing:
         return None
-    remedy = "enable them on the kernel's command line (cgroup_enable=...) and reboot"
     return CheckFailure(
-        f"version {cgroup_facts['version']} without {', '.join(missing)}",
-        ", ".join(CONTROLLERS),
-        remedy,
+        f"version {cgroups['version']} without {', '.join(missing)}",
+        ", ".join(CGROUP_CONTROLLERS),
+        "enable them on the kernel's command line (cgroup_enable=...) and reboot",
     )
 
 
 @check(CheckName.KERNEL_MODULES)
 def check_kernel_modules(host: CheckContext) -> CheckFailure | None:
-    """Check that each module is loaded, built in or loadable."""
-    states = host.fact("modules")
+    """Check that each required kernel module is loaded, built in or loadable."""
+    states = require_fact(host.facts.get("modules"), "modules")
     missing = [name for name in MODULES if states.get(name) == "missing"]
     if missing:
-        remedy = (
+        return CheckFailure(
+            f"no {', '.join(missing)}",
+            "loaded, built in or loadable",
             "reboot if the kernel was replaced; otherwise install the modules of the running kernel"
-            " (uname -r)"
+            " (uname -r)",
         )
-        return CheckFailure(f"no {', '.join(missing)}", "loaded, built in or loadable", remedy)
     unknown = [name for name in MODULES if states.get(name) is None]
     if unknown:
         raise UnknownFactError(
@@ -310,34 +219,44 @@ def check_kernel_modules(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.SYSCTLS)
 def check_sysctls(host: CheckContext) -> CheckFailure | None:
-    """Check that no file reverts the deployment's sysctls at boot, and that no limit is low.
+    """Check that no file overrides the deployment's sysctls at boot, and that no kernel limit is
+    too low.
 
-    A reverted value is an error. A low value alone is a warning.
+    An override is an error. A low limit alone is a warning.
     """
-    file, values = DEPLOYED_FILE, DEPLOYED
-    if host.lists is not None:
-        file, values = FILE_OF_METALK8S, DEPLOYED_BY_METALK8S
-    undone = [
-        f"{key} = {value} in {path}"
-        for path, key, value in host.fact("sysctl_files")
-        if basename(path) > file and value != values.get(key, value)
-    ]
-    current = {key: str(host.fact("sysctls").get(key) or "") for key in MINIMUM}
-    low = [
-        f"{key} = {value}"
-        for key, value in current.items()
-        if value.isdigit() and int(value) < MINIMUM[key]
-    ]
-    if undone:
-        remedy = f"remove these lines: the file is applied after /etc/sysctl.d/{file}"
-        wanted = ", ".join(f"{key} = {value}" for key, value in values.items())
-        return CheckFailure("; ".join([*undone, *low]), wanted, remedy)
-    if low:
-        wanted = ", ".join(f"{key} >= {value}" for key, value in MINIMUM.items())
+    deployed_file = METALK8S_SYSCTL_FILE if host.uses_metalk8s else STANDALONE_SYSCTL_FILE
+    deployed_values = METALK8S_SYSCTLS if host.uses_metalk8s else STANDALONE_SYSCTLS
+    overrides = []
+    for path, key, value in require_fact(host.facts.get("sysctl_files"), "sysctl_files"):
+        is_applied_later = basename(path) > deployed_file
+        if is_applied_later and key in deployed_values and value != deployed_values[key]:
+            overrides.append(f"{key} = {value} in {path}")
+
+    current_values = require_fact(host.facts.get("sysctls"), "sysctls")
+    too_low = []
+    unknown = []
+    for key, minimum in MIN_SYSCTL_VALUES.items():
+        value = str(current_values.get(key) or "")
+        if not value.isdigit():
+            unknown.append(key)
+        elif int(value) < minimum:
+            too_low.append(f"{key} = {value}")
+
+    if overrides:
         return CheckFailure(
-            "; ".join(low), wanted, "raise them with a file in /etc/sysctl.d", WARNING
+            "; ".join([*overrides, *too_low]),
+            ", ".join(f"{key} = {value}" for key, value in deployed_values.items()),
+            f"remove these lines: the file is applied after /etc/sysctl.d/{deployed_file}",
+            code="sysctls-overridden",
         )
-    unknown = [key for key, value in current.items() if not value.isdigit()]
+    if too_low:
+        return CheckFailure(
+            "; ".join(too_low),
+            ", ".join(f"{key} >= {minimum}" for key, minimum in MIN_SYSCTL_VALUES.items()),
+            "raise them with a file in /etc/sysctl.d",
+            Severity.WARNING,
+            code="sysctls-too-low",
+        )
     if unknown:
         raise UnknownFactError(
             f"the host does not report {', '.join(unknown)}", f"sysctl {' '.join(unknown)}"

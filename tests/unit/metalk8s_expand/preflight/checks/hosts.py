@@ -29,7 +29,7 @@ from metalk8s_expand.preflight.checks.context import (
 from metalk8s_expand.preflight.findings import Finding
 from tests.unit.metalk8s_expand.preflight.checks import firewalls
 
-E, W = checks_context.ERROR, checks_context.WARNING
+E, W = checks_context.Severity.ERROR, checks_context.Severity.WARNING
 NAME, ADDRESS, MAC = "cp-1", "10.200.0.11", "52:54:00:00:00:11"
 UUID = "4c4c4544-0031-3010-8051-b4c04f4d3232"
 NOW = 1000.0
@@ -114,7 +114,7 @@ FACTS: dict[str, Any] = {
     "time": NOW,
 }
 
-SURROUNDINGS = ClusterFacts(
+CLUSTER = ClusterFacts(
     nodes={
         "bootstrap": ExistingNode(
             "bootstrap", ("10.200.0.10",), "b" * 32, "uuid-b", ("52:54:00:00:00:10",), "2.0", True
@@ -163,7 +163,7 @@ def host(
     changes: Mapping[str, Any] | None = None,
     node: NodeSpec | None = None,
     others: Mapping[str, Mapping[str, Any]] | None = None,
-    surroundings: ClusterFacts = SURROUNDINGS,
+    cluster: ClusterFacts = CLUSTER,
     inbound: Mapping[str, Mapping[int, str]] = INBOUND,
     thresholds: Thresholds | None = None,
 ) -> CheckContext:
@@ -173,7 +173,7 @@ def host(
         facts(changes),
         others or {},
         NOW,
-        surroundings,
+        cluster,
         inbound,
         thresholds or Thresholds(),
     )
@@ -202,12 +202,12 @@ def checks(*hosts: CheckContext) -> list[tuple[str, str]]:
 
 
 def around(**changes: Any) -> ClusterFacts:
-    return dataclasses.replace(SURROUNDINGS, **changes)
+    return dataclasses.replace(CLUSTER, **changes)
 
 
 def existing(name: str, **changes: Any) -> ClusterFacts:
     """Return the cluster facts with one more Node."""
-    return around(nodes={**SURROUNDINGS.nodes, name: ExistingNode(name, **changes)})
+    return around(nodes={**CLUSTER.nodes, name: ExistingNode(name, **changes)})
 
 
 def place(path: str, **changes: Any) -> dict[str, Any]:
@@ -216,11 +216,11 @@ def place(path: str, **changes: Any) -> dict[str, Any]:
 
 CONTAINERD, KUBELET, ETCD = "/var/lib/containerd", "/var/lib/kubelet", "/var/lib/etcd"
 TWO_APIS = around(endpoints=(Endpoint("api", "A", "10.200.0.10", 6443), Endpoint("api", "B", "10.200.0.12", 6443),
-                             *SURROUNDINGS.endpoints[1:]))  # fmt: skip
+                             *CLUSTER.endpoints[1:]))  # fmt: skip
 NAMED = around(
     endpoints=(
         Endpoint("artifacts", "store", "store.example.com", 80),
-        *SURROUNDINGS.endpoints[:3],
+        *CLUSTER.endpoints[:3],
     )
 )
 
@@ -239,14 +239,16 @@ LISTS = saltenv.parse_lists(
 )  # fmt: skip
 PLANES = {"control_plane": ("192.0.2.0/24", "10.200.0.0/24"), "workload_plane": ("10.150.0.0/24",)}
 METALK8S = around(
-    lists={"2.0": LISTS}, control_plane=("10.200.0.0/24",), workload_plane=("10.200.0.0/16",)
+    saltenv_lists={"2.0": LISTS},
+    control_plane=("10.200.0.0/24",),
+    workload_plane=("10.200.0.0/16",),
 )
 
 
 def metalk8s(changes: dict[str, Any], *node_roles: str) -> CheckContext:
     """Return a host that MetalK8s's saltenv deploys, by default a control-plane host."""
     declared = node(node_roles=node_roles) if node_roles else None
-    return host({"system": ROCKY["system"], **changes}, node=declared, surroundings=METALK8S)
+    return host({"system": ROCKY["system"], **changes}, node=declared, cluster=METALK8S)
 
 
 # A bare Rocky 8.10 as its installer leaves it, from facts about the system: no such host was run.
@@ -274,10 +276,10 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("os", W, "debian 13", metalk8s({"system": {"id": "debian", "version": "13"}})),
     ("architecture", E, "riscv64", host({"architecture": "riscv64"})),
     ("architecture", E, "aarch64", host({"architecture": "aarch64"})),
-    ("architecture", E, "x86_64", host(surroundings=around(architecture="arm64"))),
+    ("architecture", E, "x86_64", host(cluster=around(architecture="arm64"))),
     ("architecture", E, "aarch64", metalk8s({"architecture": "aarch64"})),
     ("python", E, "3.8.10", host({"python": [3, 8, 10]})),
-    ("python", W, "3.6.8", host({"python": [3, 6, 8]}, surroundings=around(pre_flight="/etc/salt/ssh-preflight.sh"))),
+    ("python", W, "3.6.8", host({"python": [3, 6, 8]}, cluster=around(pre_flight="/etc/salt/ssh-preflight.sh"))),
     ("privilege", E, "uid 1000", host({"uid": 1000})),
     ("systemd", E, "another init system", host({"systemd": False})),
     ("clock", E, "+5.1 s from the master", host({"time": 1005.1})),
@@ -296,9 +298,9 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("address", E, "10.200.0.99", host({"addresses": ["10.200.0.99", "127.0.0.1"]})),
     ("address", E, "none", host({"addresses": ["127.0.0.1"]})),
     ("address", E, "also on cp-2", host(others={"cp-2": other(12, {"addresses": [ADDRESS, "10.200.0.12"]})})),
-    ("address", E, "also on old", host(surroundings=existing("old", addresses=(ADDRESS,)))),
+    ("address", E, "also on old", host(cluster=existing("old", addresses=(ADDRESS,)))),
     ("swap", E, "on", host({"swap": True})),
-    ("swap", W, "on", host({"swap": True}, surroundings=around(accepts_swap=True))),
+    ("swap", W, "on", host({"swap": True}, cluster=around(accepts_swap=True))),
     ("swap", W, "after the next boot", host({"swap_at_boot": True})),
     ("swap", W, "on", metalk8s({"swap": True})),
     ("cgroups", E, "version 2 without memory", host({"cgroups|controllers": ["cpuset", "cpu", "pids"]})),
@@ -359,15 +361,15 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("services", E, "firewalld runs", metalk8s({"services": {"firewalld": {"active": True, "enabled": True}}})),
     ("services", E, "firewalld is enabled", metalk8s({"services": {"firewalld": {"active": False, "enabled": True}}})),
     ("services", W, "k3s runs", metalk8s({"services": {"k3s": {"active": True, "enabled": True}}})),
-    ("network", E, f"{ADDRESS} inside the Pod network", host(surroundings=around(pod_cidr="10.200.0.0/16"))),
+    ("network", E, f"{ADDRESS} inside the Pod network", host(cluster=around(pod_cidr="10.200.0.0/16"))),
     ("network", E, f"{ADDRESS} is IPv4, but the Pod network fd00:233::/48 is IPv6",
-     host(surroundings=around(pod_cidr="fd00:233::/48"))),
+     host(cluster=around(pod_cidr="fd00:233::/48"))),
     ("network", W, "10.96.7.7 inside the Service", host({"interfaces|eth1": interface("10.96.7.7")})),
-    ("planes", E, "no address in the workload plane (10.150.0.0/24)", host(surroundings=around(**PLANES))),
+    ("planes", E, "no address in the workload plane (10.150.0.0/24)", host(cluster=around(**PLANES))),
     ("planes", E, "no address in the control plane (192.0.2.0/24)",
-     host(surroundings=around(control_plane=("192.0.2.0/24",), workload_plane=("10.200.0.0/24",)))),
+     host(cluster=around(control_plane=("192.0.2.0/24",), workload_plane=("10.200.0.0/24",)))),
     ("planes", E, f"{ADDRESS} is declared and is not in the control plane (10.7.0.0/24)",
-     host({"interfaces|eth1": interface("10.7.0.5")}, surroundings=around(control_plane=("10.7.0.0/24",)))),
+     host({"interfaces|eth1": interface("10.7.0.5")}, cluster=around(control_plane=("10.7.0.0/24",)))),
     ("planes", W, f"{ADDRESS}, 10.200.0.99 are all in the control plane",
      metalk8s({"interfaces|eth1": interface("10.200.0.99")})),
     ("planes", E, f"{ADDRESS}, 10.200.0.9 are all in the control plane",
@@ -376,19 +378,19 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("subnet", E, "10.200.0.10 is behind the gateway 10.7.0.1", host({"paths|10.200.0.10|gateway": "10.7.0.1"})),
     ("mtu", E, "packets of 9000 bytes do not arrive at 10.200.0.10", host({"paths|10.200.0.10": {"gateway": "", "mtu": 9000, "passes": False}})),
     ("links", E, "host0 (10.200.0.11, control plane) has no carrier", host({"interfaces|host0|carrier": False})),
-    ("links", E, "has no carrier", host({"system": ROCKY["system"], "interfaces|host0|carrier": False}, surroundings=replace(METALK8S, workload_mtu=None))),
+    ("links", E, "has no carrier", host({"system": ROCKY["system"], "interfaces|host0|carrier": False}, cluster=replace(METALK8S, workload_mtu=None))),
     ("firewall", E, "the chain inet site base drops TCP 10250, TCP 6443", host({"filters": FILTERS["nft: input, reject"]})),
     ("firewall", E, "the chain ip filter FORWARD drops the traffic of Pods", host({"filters": FILTERS["iptables-nft: forward policy"]})),
     ("repositories", E, "no OS repository", metalk8s({"repositories|enabled": []})),
     ("repositories", W, "no OS repository", metalk8s({"repositories|enabled": [], "repositories|is_prepared": True})),
     ("dns", E, "store.example.com: the name does not resolve",
      host({"resolve": {"store.example.com": "the name does not resolve"}, "connections|store.example.com:80": None},
-          surroundings=NAMED)),
-    ("dns", E, "no answer in time", host({"resolve": {"store.example.com": None}}, surroundings=NAMED)),
+          cluster=NAMED)),
+    ("dns", E, "no answer in time", host({"resolve": {"store.example.com": None}}, cluster=NAMED)),
     ("dns", E, "no answer from 10.200.0.53", host({"name_servers": {"10.200.0.53": False}})),
     ("dns", W, "no answer from 192.0.2.1", host({"name_servers": {"10.200.0.53": True, "192.0.2.1": False}})),
     ("api", E, "API server of bootstrap 10.200.0.10:6443: no answer", host({"connections|10.200.0.10:6443": "no answer"})),
-    ("api", W, "B 10.200.0.12:6443", host({"connections|10.200.0.12:6443": "no answer"}, surroundings=TWO_APIS)),
+    ("api", W, "B 10.200.0.12:6443", host({"connections|10.200.0.12:6443": "no answer"}, cluster=TWO_APIS)),
     ("artifacts", E, "8080: connection refused", host({"connections|10.200.0.10:8080": "connection refused"})),
     ("salt-master", E, "4506: no answer", host({"connections|10.200.0.10:4506": "no answer"})),
     ("etcd-peers", E, "bootstrap 10.200.0.10:2380: no answer", host({"connections|10.200.0.10:2380": "no answer"})),
@@ -398,16 +400,16 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("leftovers", E, "/var/lib/etcd/member", host({"leftovers": ["/var/lib/etcd/member"]})),
     ("leftovers", E, "of the minion w-7", host({"leftovers": ["/etc/salt/pki/minion/minion.pem"], "minion_id": "w-7"})),
     ("leftovers", E, "/etc/kubernetes/pki", host({"leftovers": ["/etc/kubernetes/pki"], "minion_id": NAME, "master_key": "xx"},
-                                                 surroundings=around(master_key=compute_fingerprint(MASTER_KEY)))),
+                                                 cluster=around(master_key=compute_fingerprint(MASTER_KEY)))),
     ("leftovers", E, "the interfaces cni0, kube-ipvs0 of another", metalk8s({"leftovers": ["/sys/class/net/cni0", "/sys/class/net/kube-ipvs0"]})),
     ("minion-options", E, "/etc/salt/minion.d/site.conf sets id: template, master: salt.corp",
      host({"minion_options": [["/etc/salt/minion.d/site.conf", "id", "template"], ["/etc/salt/minion.d/site.conf", "master", "salt.corp"]]})),
     ("minion-options", E, "a.conf sets master_finger: ab:cd",
-     host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "ab:cd"]]}, surroundings=around(master_finger="12:34"))),
+     host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "ab:cd"]]}, cluster=around(master_finger="12:34"))),
     ("minion-options", E, "z.conf sets id: template; /etc/salt/minion.d/a.conf sets pki_dir: /x",
      metalk8s({"minion_options": [["/etc/salt/minion.d/z.conf", "id", "template"], ["/etc/salt/minion.d/a.conf", "pki_dir", "/x"]]})),
-    ("stale-node", E, "is the machine " + "c" * 32, host(surroundings=existing(NAME, machine_id="c" * 32, deployed=True))),
-    ("stale-node", E, "this host has no key", host(surroundings=around(keys={NAME: compute_fingerprint(MINION_KEY)}))),
-    ("stale-node", E, "this host's key is", host({"minion_key": "other", "minion_id": NAME}, surroundings=around(keys={NAME: "ab:cd"}))),
-    ("version", E, "2.0", host(surroundings=around(version="2.1"))),
+    ("stale-node", E, "is the machine " + "c" * 32, host(cluster=existing(NAME, machine_id="c" * 32, deployed=True))),
+    ("stale-node", E, "this host has no key", host(cluster=around(keys={NAME: compute_fingerprint(MINION_KEY)}))),
+    ("stale-node", E, "this host's key is", host({"minion_key": "other", "minion_id": NAME}, cluster=around(keys={NAME: "ab:cd"}))),
+    ("version", E, "2.0", host(cluster=around(version="2.1"))),
 ]  # fmt: skip

@@ -50,7 +50,7 @@ from tests.unit.metalk8s_expand.preflight.checks.hosts import (
     place,
 )
 
-U = checks_context.UNKNOWN
+U = checks_context.Severity.UNKNOWN
 
 
 @pytest.mark.parametrize(
@@ -63,6 +63,7 @@ def test_fault_is_found_by_its_own_check_only(
 ) -> None:
     [finding] = found(faulty)
     assert (finding.node, finding.check, finding.severity) == (NAME, check, severity)
+    assert finding.code == check or finding.code.startswith(f"{check}-")
     assert words in finding.found
     assert finding.wanted
     assert finding.remedy
@@ -92,17 +93,17 @@ GOOD: list[Any] = [
     pytest.param(host(node=hosts.node(node_roles=(roles.NODE,)), changes={"fsync": None, "listen": None}), id="a worker"),
     pytest.param(host(node=hosts.node(node_roles=hosts.ALL_ROLES)), id="all roles"),
     pytest.param(host({"python": [3, 9, 0]}), id="the oldest python"),
-    pytest.param(host({"architecture": "aarch64"}, surroundings=around(architecture="arm64")), id="arm"),
+    pytest.param(host({"architecture": "aarch64"}, cluster=around(architecture="arm64")), id="arm"),
     pytest.param(host(place("/opt", mount="/opt", free_mb=1000)), id="a small /opt that is large enough"),
     pytest.param(host({"interfaces|host0|mac": ""}), id="an interface without a MAC"),
     pytest.param(host({"name_servers": {}}, hosts.node(node_roles=(roles.NODE,))), id="no name server, and no CoreDNS"),
     pytest.param(host({"product_uuid": None}, others={"cp-2": other(12, {"product_uuid": None})},
-                      surroundings=around(nodes={"bootstrap": ExistingNode("bootstrap", machine_id="b" * 32, product_uuid="B" * 32)})),
+                      cluster=around(nodes={"bootstrap": ExistingNode("bootstrap", machine_id="b" * 32, product_uuid="B" * 32)})),
                  id="a firmware without a UUID, as those of all hosts"),
     pytest.param(host({"system": {"id": "ubuntu", "version": "22.04"}}), id="ubuntu"),
     pytest.param(host({"system": {"id": "rocky", "version": "8.10"}}), id="rocky"),
-    pytest.param(host({"interfaces|eth1": interface("10.150.0.5")}, surroundings=around(**PLANES)), id="an address in each plane"),
-    pytest.param(host({"interfaces|eth1": interface("10.200.0.99")}, surroundings=around(control_plane=("10.200.0.0/24",))),
+    pytest.param(host({"interfaces|eth1": interface("10.150.0.5")}, cluster=around(**PLANES)), id="an address in each plane"),
+    pytest.param(host({"interfaces|eth1": interface("10.200.0.99")}, cluster=around(control_plane=("10.200.0.0/24",))),
                  id="two control-plane addresses without MetalK8s"),
     pytest.param(metalk8s({"packages": ["containerd.io", "kubelet"], "services": {"containerd": {"active": True, "enabled": True}}}),
                  id="packages of MetalK8s"),
@@ -119,8 +120,8 @@ GOOD: list[Any] = [
     pytest.param(host({"interfaces|bmc0": {"mac": "b0:3a:f2:b6:05:9f", "addresses": []}},
                       others={"cp-2": other(12, {"interfaces|bmc0": {"mac": "b0:3a:f2:b6:05:9f", "addresses": []}})}),
                  id="the same management controller"),
-    pytest.param(host(surroundings=existing(NAME, addresses=(ADDRESS,), machine_id="a" * 32, deployed=True)), id="its own Node"),
-    pytest.param(host(surroundings=existing(NAME)), id="its own Node, registered only"),
+    pytest.param(host(cluster=existing(NAME, addresses=(ADDRESS,), machine_id="a" * 32, deployed=True)), id="its own Node"),
+    pytest.param(host(cluster=existing(NAME)), id="its own Node, registered only"),
     pytest.param(host({"memory_mb": 1700}), id="just enough memory"),
     pytest.param(host(place(CONTAINERD, free_mb=5000)), id="just enough disk"),
     pytest.param(host(place(CONTAINERD, type="btrfs", free_inodes=None)), id="a file system without inodes"),
@@ -133,7 +134,7 @@ GOOD: list[Any] = [
     pytest.param(host({"leftovers": ["/etc/cni/net.d/87-podman-bridge.conflist"]}), id="podman's network"),
     pytest.param(hosts.metalk8s({"leftovers": ["/sys/class/net/kube-ipvs0"], "minion_id": NAME}), id="an interface of a resumed node"),
     pytest.param(host({"leftovers": ["/sys/class/net/cni0"]}), id="an interface that the deployment removes"),
-    pytest.param(host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "12:34"]]}, surroundings=around(master_finger="12:34")),
+    pytest.param(host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "12:34"]]}, cluster=around(master_finger="12:34")),
                  id="finger of this master"),
     pytest.param(host({"minion_options": [["/etc/salt/minion.d/a.conf", "id", NAME], ["/etc/salt/minion.d/a.conf", "master", "10.200.0.10"]]}),
                  id="a minion of this master"),
@@ -144,9 +145,9 @@ GOOD: list[Any] = [
     pytest.param(host({"selinux": {"mode": "permissive", "configured": "permissive"}}), id="permissive"),
     pytest.param(host({"listen|2380|heard": ["10.200.0.10"]}, inbound={"bootstrap": {2379: ""}}), id="heard, not asked"),
     pytest.param(host(others={"cp-2": other(12, {f"connections|{ADDRESS}:2380": ""})}), id="heard by another new one"),
-    pytest.param(host(surroundings=around(keys={NAME: compute_fingerprint(MINION_KEY)}), changes={"minion_key": MINION_KEY}), id="its key"),
+    pytest.param(host(cluster=around(keys={NAME: compute_fingerprint(MINION_KEY)}), changes={"minion_key": MINION_KEY}), id="its key"),
     pytest.param(
-        host({"leftovers": ["/etc/salt/pki/minion/minion.pem"], "minion_key": MINION_KEY}, surroundings=around(keys={NAME: compute_fingerprint(MINION_KEY)})),
+        host({"leftovers": ["/etc/salt/pki/minion/minion.pem"], "minion_key": MINION_KEY}, cluster=around(keys={NAME: compute_fingerprint(MINION_KEY)})),
         id="the key of a run that failed",
     ),
 ]  # fmt: skip
@@ -158,11 +159,11 @@ def test_good_host_has_no_finding(good: CheckContext) -> None:
 
 
 def test_bare_rocky_8_lacks_what_its_operator_must_change() -> None:
-    surroundings = dataclasses.replace(METALK8S, pre_flight="/etc/salt/ssh-preflight.sh")
-    faulty = host(ROCKY, surroundings=surroundings)
+    cluster = dataclasses.replace(METALK8S, pre_flight="/etc/salt/ssh-preflight.sh")
+    faulty = host(ROCKY, cluster=cluster)
     assert checks(faulty) == [("python", W), ("swap", W), ("services", E)]
     ready = {**ROCKY, "services": {}, "swap": False}
-    assert checks(host(ready, surroundings=surroundings)) == [("python", W)]
+    assert checks(host(ready, cluster=cluster)) == [("python", W)]
 
 
 RESUMED = {
@@ -180,7 +181,7 @@ def test_resumed_host_has_no_finding(known: str) -> None:
             host(
                 RESUMED,
                 inbound={"bootstrap": {2379: "connection refused"}},
-                surroundings=around(master_key=known),
+                cluster=around(master_key=known),
             )
         )
         == []
@@ -188,7 +189,7 @@ def test_resumed_host_has_no_finding(known: str) -> None:
 
 
 def test_host_of_other_cluster_with_same_name_is_not_resumed() -> None:
-    faulty = host(RESUMED, surroundings=around(master_key="of:another"))
+    faulty = host(RESUMED, cluster=around(master_key="of:another"))
     assert {check for check, _ in checks(faulty)} == {"ports", "packages", "services", "leftovers"}
 
 
@@ -217,7 +218,7 @@ def test_missing_fact_is_unknown(check: str, fact: str) -> None:
 UNKNOWN: list[tuple[list[str], CheckContext]] = [
     (["mac", "network", "links"], host({"interfaces": None})),
     (["mac"], host({"interfaces|host0|mac": None})),
-    (["architecture"], host(surroundings=around(architecture=""))),
+    (["architecture"], host(cluster=around(architecture=""))),
     (["swap"], host({"swap_at_boot": None})),
     (["sysctls"], host({"sysctls|kernel.pid_max": None})),
     (["disk"], host(place(KUBELET, type="nfs4", mount=KUBELET, free_mb=None))),
@@ -228,12 +229,12 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
     (["firewall"], host({"filters": None})),
     (["packages"], metalk8s({"missing_directories": None})),
     (["repositories"], metalk8s({"repositories": None})),
-    (["network"], host(surroundings=around(pod_cidr=None))),
+    (["network"], host(cluster=around(pod_cidr=None))),
     (
         ["planes"],
         host(
             {"system": ROCKY["system"]},
-            surroundings=dataclasses.replace(METALK8S, control_plane=()),
+            cluster=dataclasses.replace(METALK8S, control_plane=()),
         ),
     ),
     (["etcd-inbound"], host({"listen": {}})),
@@ -241,7 +242,7 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
         ["minion-options"],
         host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "12:34"]]}),
     ),
-    (["version"], host(surroundings=around(unreadable_versions={"2.0"}))),
+    (["version"], host(cluster=around(unreadable_versions={"2.0"}))),
     (["mac"], host({"interfaces|host0|addresses": []})),
     (["mac", "address"], host({"addresses": None, "interfaces|host0|addresses": []})),
     (["sysctls"], host({"sysctl_files": None})),
@@ -259,12 +260,12 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
     (["etcd-inbound"], host(inbound={})),
     (["etcd-inbound"], host({"listen|2379|problem": "EPERM"})),
     (["etcd-inbound"], host(others={"cp-2": other(12, {f"connections|{ADDRESS}:2380": None})})),
-    (["etcd-peers", "etcd-inbound"], host(surroundings=around(etcd_peers={NAME: ADDRESS}))),
-    (["network", "route"], host(surroundings=around(pod_cidr=None, service_cidr=None))),
-    (["api", "artifacts", "salt-master"], host(surroundings=around(endpoints=()))),
-    (["version"], host(surroundings=around(version=""))),
-    (["planes"], host({"system": ROCKY["system"]}, surroundings=around(lists={"2.0": LISTS}))),
-    (["stale-node"], host(surroundings=existing(NAME, deployed=True))),
+    (["etcd-peers", "etcd-inbound"], host(cluster=around(etcd_peers={NAME: ADDRESS}))),
+    (["network", "route"], host(cluster=around(pod_cidr=None, service_cidr=None))),
+    (["api", "artifacts", "salt-master"], host(cluster=around(endpoints=()))),
+    (["version"], host(cluster=around(version=""))),
+    (["planes"], host({"system": ROCKY["system"]}, cluster=around(saltenv_lists={"2.0": LISTS}))),
+    (["stale-node"], host(cluster=existing(NAME, deployed=True))),
 ]
 
 
@@ -274,7 +275,7 @@ def test_incomplete_facts_are_unknown(names: list[str], silent: CheckContext) ->
 
 
 def test_minion_key_that_only_root_can_read_is_unknown() -> None:
-    faulty = host({"uid": 1000}, surroundings=around(keys={NAME: "ab:cd"}))
+    faulty = host({"uid": 1000}, cluster=around(keys={NAME: "ab:cd"}))
     assert checks(faulty) == [("privilege", E), ("stale-node", U)]
 
 
@@ -293,7 +294,7 @@ def test_minion_key_that_only_root_can_read_is_unknown() -> None:
 def test_untested_check_is_unknown_unless_its_cause_is_reported(
     cause: str, untested: str, changes: dict[str, Any]
 ) -> None:
-    context = host(changes, surroundings=hosts.NAMED if cause == "dns" else hosts.SURROUNDINGS)
+    context = host(changes, cluster=hosts.NAMED if cause == "dns" else hosts.CLUSTER)
     assert checks(context) == [(cause, E)]
 
     [finding] = findings.run_checks([context], lambda name: {cause})
@@ -317,7 +318,7 @@ def test_new_peer_without_outbound_connections_is_reported_alone() -> None:
         second,
         {NAME: first.facts},
         hosts.NOW,
-        hosts.SURROUNDINGS,
+        hosts.CLUSTER,
         hosts.INBOUND,
     )
     assert [(item.node, item.check) for item in found(first, faulty)] == [("cp-2", "etcd-peers")]
@@ -340,19 +341,17 @@ def test_unreachable_new_peer_causes_no_finding_on_other_hosts() -> None:
 
 @pytest.mark.parametrize(("address", "name"), [(ADDRESS, "cp-9"), ("10.200.0.12", "cp-2")])
 def test_host_needs_no_connection_to_itself(address: str, name: str) -> None:
-    own = around(endpoints=(*hosts.SURROUNDINGS.endpoints, Endpoint("api", "own", address, 6443)))
+    own = around(endpoints=(*hosts.CLUSTER.endpoints, Endpoint("api", "own", address, 6443)))
     reached = {"connections|10.200.0.12:6443": ""}
-    assert found(host(reached, surroundings=own)) == []
+    assert found(host(reached, cluster=own)) == []
 
 
 def test_clones_are_both_reported() -> None:
     first, second = host(), hosts.node("cp-2", address="10.200.0.12")
     twin = other(12, {"machine_id": "a" * 32, "hostname": "cp-2"})
     both = found(
-        dataclasses.replace(first, everybody={"cp-2": twin}),
-        CheckContext(
-            second, twin, {NAME: first.facts}, hosts.NOW, hosts.SURROUNDINGS, hosts.INBOUND
-        ),
+        dataclasses.replace(first, all_host_facts={"cp-2": twin}),
+        CheckContext(second, twin, {NAME: first.facts}, hosts.NOW, hosts.CLUSTER, hosts.INBOUND),
     )
     assert [(item.node, item.check) for item in both] == [
         (NAME, "machine-id"),
@@ -367,7 +366,7 @@ def fleet(*skews: float) -> list[CheckContext]:
         node = hosts.node(f"host-{20 + index}", (roles.NODE,), f"10.200.0.{20 + index}")
         now = hosts.NOW + index * 100
         made.append(
-            CheckContext(node, other(20 + index, {"time": now + skew}), {}, now, hosts.SURROUNDINGS)
+            CheckContext(node, other(20 + index, {"time": now + skew}), {}, now, hosts.CLUSTER)
         )
     return made
 
@@ -442,6 +441,7 @@ def test_exception_in_check_does_not_stop_other_checks() -> None:
     with mock.patch.dict(findings.CHECKS, {"swap": mock.Mock(side_effect=KeyError("oops"))}):
         faults = found(host({"uid": 5}))
     assert [(item.check, item.severity) for item in faults] == [("privilege", E), ("swap", E)]
+    assert faults[1].code == "swap-internal-error"
     assert "KeyError('oops')" in faults[1].found
     assert "preflight:skip: swap" in faults[1].remedy
 
@@ -466,7 +466,7 @@ def test_check_is_skipped_on_named_node_only() -> None:
         other(12, {"uid": 5}),
         {},
         hosts.NOW,
-        hosts.SURROUNDINGS,
+        hosts.CLUSTER,
         hosts.INBOUND,
     )
     told = findings.run_checks(
@@ -490,9 +490,29 @@ def test_errors_leave_out_warnings_and_unknown_facts() -> None:
 def test_finding_as_dict_has_all_fields() -> None:
     [finding] = found(host({"uid": 5}))
     assert finding.as_dict() == {
-        "node": NAME, "check": "privilege", "found": "uid 5", "wanted": "uid 0",
+        "node": NAME, "check": "privilege", "code": "privilege", "found": "uid 5", "wanted": "uid 0",
         "remedy": "set ssh:sudo to true, or ssh:user to root", "severity": "error",
     }  # fmt: skip
+
+
+def test_finding_as_dict_has_plain_strings() -> None:
+    """Salt's YAML outputter cannot represent enum members."""
+    [finding] = found(host({"swap_at_boot": True}))
+    assert {type(value) for value in finding.as_dict().values()} == {str}
+
+
+@pytest.mark.parametrize(
+    ("code", "faulty"),
+    [
+        ("swap-on", host({"swap": True})),
+        ("swap-at-boot", host({"swap_at_boot": True})),
+        ("machine-id-missing", host({"machine_id": ""})),
+        ("machine-id-duplicate", host({"machine_id": "b" * 32})),
+    ],
+)
+def test_code_tells_causes_of_one_check_apart(code: str, faulty: CheckContext) -> None:
+    [finding] = found(faulty)
+    assert finding.code == code
 
 
 def test_second_check_of_same_name_is_refused() -> None:
@@ -507,9 +527,9 @@ def test_500_hosts_and_5000_nodes_are_compared_by_index() -> None:
     """The index compares every host with every other one without a loop over all pairs."""
     nodes = {f"n-{index}": ExistingNode(f"n-{index}", (f"10.1.{index // 250}.{index % 250}",), f"{index:032x}", "", (), "2.0", True)
              for index in range(5000)}  # fmt: skip
-    surroundings = around(nodes=nodes)
+    cluster = around(nodes=nodes)
     made = [CheckContext(hosts.node(f"w-{index}", (roles.NODE,), f"10.2.{index // 250}.{index % 250}"),
-                 other(20, {"machine_id": f"m{index}", "product_uuid": f"u{index}"}), {}, hosts.NOW, surroundings)
+                 other(20, {"machine_id": f"m{index}", "product_uuid": f"u{index}"}), {}, hosts.NOW, cluster)
             for index in range(500)]  # fmt: skip
     twins = [item for item in found(*made) if item.check == "machine-id"]
     assert twins == []
@@ -539,9 +559,7 @@ V6_FACTS = {
 
 def v6(**changes: Any) -> CheckContext:
     """Return a good host of an IPv6 control-plane network, with changed facts."""
-    return host(
-        {**copy.deepcopy(V6_FACTS), **changes}, hosts.node(address=V6), surroundings=V6_AROUND
-    )
+    return host({**copy.deepcopy(V6_FACTS), **changes}, hosts.node(address=V6), cluster=V6_AROUND)
 
 
 def test_host_of_ipv6_network_passes_every_check() -> None:
@@ -577,9 +595,9 @@ def test_facts_of_all_hosts_are_read_once_for_all() -> None:
             return super().__getitem__(name)
 
     names = [f"host-{number}" for number in range(50)]
-    everybody = Counted({name: hosts.facts({"hostname": name}) for name in names})
+    all_host_facts = Counted({name: hosts.facts({"hostname": name}) for name in names})
     contexts = [
-        host({"hostname": name}, hosts.node(name, (roles.NODE,)), others=everybody)
+        host({"hostname": name}, hosts.node(name, (roles.NODE,)), others=all_host_facts)
         for name in names
     ]
     findings.run_checks(contexts)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import os
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from metalk8s_expand.nodes import roles
 from metalk8s_expand.parsing.schema import find_schema_error
 from metalk8s_expand.preflight import findings
 from metalk8s_expand.preflight.checks.context import Endpoint
+from metalk8s_expand.preflight.checks.facts import HostFacts
 from metalk8s_expand.preflight.facts_request import DEFAULT_REQUEST, build_request
 from metalk8s_expand.remote import host_facts
 from tests.unit.metalk8s_expand.preflight.checks import hosts
@@ -34,10 +36,10 @@ def asked(
     node: Any = MEMBER, thresholds: Thresholds | None = None, **changes: Any
 ) -> dict[str, Any]:
     joining, sources = changes.pop("joining", {}), changes.pop("sources", {})
-    around = dataclasses.replace(hosts.SURROUNDINGS, **changes)
+    around = dataclasses.replace(hosts.CLUSTER, **changes)
     found = build_request(node, around, thresholds or Thresholds(), joining, sources)
-    assert json.loads(json.dumps(found)) == found
-    return found
+    # The request as the probe receives it.
+    return json.loads(json.dumps(found))
 
 
 def test_request_of_worker_has_common_questions() -> None:
@@ -78,7 +80,7 @@ def test_joining_node_that_is_member_is_not_retried() -> None:
 
 
 def test_request_leaves_out_endpoint_of_own_address() -> None:
-    own = (*hosts.SURROUNDINGS.endpoints, Endpoint("api", "own", hosts.ADDRESS, 6443))
+    own = (*hosts.CLUSTER.endpoints, Endpoint("api", "own", hosts.ADDRESS, 6443))
     assert [hosts.ADDRESS, 6443] not in asked(endpoints=own)["connect"]
 
 
@@ -132,23 +134,30 @@ ODD = st.recursive(
 
 
 def test_facts_of_good_host_have_their_shape() -> None:
-    assert find_schema_error(hosts.facts(), host_facts.ANSWER) == ""
-    assert set(hosts.FACTS) == set(host_facts.ANSWER)
+    assert find_schema_error(hosts.facts(), host_facts.FACTS_SCHEMA) == ""
+    assert set(hosts.FACTS) == set(host_facts.FACTS_SCHEMA)
+
+
+def test_typed_dict_has_the_keys_of_the_schema() -> None:
+    assert set(HostFacts.__annotations__) == set(host_facts.FACTS_SCHEMA)
 
 
 def test_facts_of_this_machine_have_their_shape() -> None:
-    request = build_request(hosts.node(), hosts.SURROUNDINGS, Thresholds())
-    request.update(listen=None, connect=[], retry=[], seconds=5)
+    request = build_request(hosts.node(), hosts.CLUSTER, Thresholds())
+    request.update(listen=None, connect=[], retry=[], paths=[], seconds=5)
+    request["sources"] = {"/etc/resolv.conf": os.devnull}
     found = host_facts.facts(request)  # type: ignore[no-untyped-call]
-    assert find_schema_error(json.loads(json.dumps(found)), host_facts.ANSWER) == ""
-    assert set(found) == set(host_facts.ANSWER)
+    assert find_schema_error(json.loads(json.dumps(found)), host_facts.FACTS_SCHEMA) == ""
+    assert set(found) == set(host_facts.FACTS_SCHEMA)
 
 
-@given(st.dictionaries(st.sampled_from(sorted(host_facts.ANSWER)), ODD, min_size=1, max_size=4))
+@given(
+    st.dictionaries(st.sampled_from(sorted(host_facts.FACTS_SCHEMA)), ODD, min_size=1, max_size=4)
+)
 def test_odd_facts_have_no_effect_on_other_hosts(odd: dict[str, Any]) -> None:
     """Either the shape shows them, or the checks find them on their own host."""
     facts = {**hosts.facts(), **odd}
-    if find_schema_error(facts, host_facts.ANSWER):
+    if find_schema_error(facts, host_facts.FACTS_SCHEMA):
         return
     other = hosts.other(12)
     around = {"cp-1": facts}

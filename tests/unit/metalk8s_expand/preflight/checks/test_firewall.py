@@ -90,9 +90,9 @@ def test_one_program_alone_proves_only_a_block(name: str, missing: str, expected
 
 def test_firewall_service_is_reported_once_unless_its_check_is_skipped() -> None:
     context = host({**FIREWALLD, "filters": FILTERS["nft: input, reject"]})
-    assert checks(context) == [("services", checks_context.ERROR)]
+    assert checks(context) == [("services", checks_context.Severity.ERROR)]
     [finding] = findings.run_checks([context], lambda name: {"services"})
-    assert (finding.check, finding.severity) == ("firewall", checks_context.ERROR)
+    assert (finding.check, finding.severity) == ("firewall", checks_context.Severity.ERROR)
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def make_host(changes: dict[str, Any], cluster: ClusterFacts = SEPARATE) -> Chec
         "interfaces|eth1": interface("10.150.0.5"),
         "workload_paths": {"10.150.0.1": WORKS},
     }
-    return hosts.host({**facts, **changes}, surroundings=cluster)
+    return hosts.host({**facts, **changes}, cluster=cluster)
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_configured_mtu_applies_to_a_shared_plane(mtu: int | None, severity: str
 
 
 def test_small_mtu_is_only_a_warning_with_flannel() -> None:
-    cluster = dataclasses.replace(SEPARATE, lists={})
+    cluster = dataclasses.replace(SEPARATE, saltenv_lists={})
     assert checks(make_host({"interfaces|eth1|mtu": 1280}, cluster)) == [("links", WARNING)]
 
 

@@ -76,13 +76,13 @@ def test_probe_looks_for_what_the_saltenv_lists() -> None:
             "networks": {"listening_process_per_role": {"node": {"127.0.0.1:9099": {}}}},
         }
     )
-    around = ClusterFacts(lists={"1": lists})
+    around = ClusterFacts(saltenv_lists={"1": lists})
     ours = build_request(NodeSpec("w", "2", (roles.NODE,), ()), around, Thresholds())
     theirs = build_request(NodeSpec("w", "1", (roles.NODE,), ()), around, Thresholds())
-    assert (theirs["packages"], theirs["ports"]) == (["docker"], [9099])
-    assert theirs["services"] == ["iptables", *software.SERVICES]
+    assert (theirs["packages"], theirs["ports"]) == (("docker",), (9099,))
+    assert theirs["services"] == ("iptables", *software.SERVICES)
     assert (ours["packages"], ours["services"], ours["ports"]) == (
-        list(software.PACKAGES),
-        list(software.SERVICES),
-        [],
+        software.PACKAGES,
+        tuple(software.SERVICES),
+        (),
     )

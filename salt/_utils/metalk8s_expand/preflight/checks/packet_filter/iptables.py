@@ -130,12 +130,12 @@ def _parse_target(option: str, target: str, chains: dict[str, str]) -> Verdict:
 
 def _parse_condition(option: str, values: Sequence[str], negated: bool) -> Condition:
     if option == "--tcp-flags":
-        mask, expected = (TCP_FLAGS.intersection(item.lower().split(",")) for item in values)
+        mask, expected = (TCP_FLAGS.intersection(flags.lower().split(",")) for flags in values)
         return FlagsMatch(mask, expected, negated)
     if option not in FIELDS:
         return Undecidable()
     field = FIELDS[option]
-    return Match(field, [_parse_value(field, item) for item in values[0].split(",")], negated)
+    return Match(field, [_parse_value(field, text) for text in values[0].split(",")], negated)
 
 
 def _parse_value(field: Field, text: str) -> Range | str | None:

@@ -38,9 +38,9 @@ VERDICTS = {
     "goto": Verdict.GOTO,
 }
 # These statements neither test a packet nor decide on it.
-NEUTRAL = frozenset({"counter", "log", "mangle", "notrack", "flow", "ct helper", "dup"})
+NEUTRAL_STATEMENTS = frozenset({"counter", "log", "mangle", "notrack", "flow", "ct helper", "dup"})
 # These statements end a rule early, depending on earlier traffic.
-STATEFUL = frozenset({"limit", "quota", "meter", "ct count", "set"})
+STATEFUL_STATEMENTS = frozenset({"limit", "quota", "meter", "ct count", "set"})
 FIELDS = {
     "meta iif": Field.INPUT_INTERFACE,  # codespell:ignore iif
     "meta iifname": Field.INPUT_INTERFACE,
@@ -101,12 +101,12 @@ def _parse_chains(objects: Sequence[tuple[str, Any]]) -> dict[str, Chain]:
             policy = VERDICTS[body.get("policy", "accept")]
             chain_rules = rules[body["name"]]
             if hook == "ingress":
-                chain_rules.insert(0, _skip_other_devices(body.get("dev")))
+                chain_rules.insert(0, _make_device_filter(body.get("dev")))
             chains[body["name"]] = Chain(chain_rules, hook, policy)
     return chains
 
 
-def _skip_other_devices(devices: Any) -> Rule:
+def _make_device_filter(devices: Any) -> Rule:
     """Return a rule that accepts the packets of devices that an ingress chain is not bound to."""
     return Rule([Match(Field.INPUT_INTERFACE, _as_list(devices), negated=True)], Verdict.ACCEPT)
 
@@ -128,9 +128,9 @@ def _parse_rule(statements: Sequence[Any], sets: Sets) -> Iterator[Rule]:
                 yield _make_rule([*conditions, *matches], verdict)
         elif kind == "xt" and body and body["type"] == "target":
             fallback = _parse_xt_target(body["name"])
-        elif kind in STATEFUL or (kind == "xt" and body):
+        elif kind in STATEFUL_STATEMENTS or (kind == "xt" and body):
             conditions.append(Undecidable())
-        elif kind not in NEUTRAL:
+        elif kind not in NEUTRAL_STATEMENTS:
             conditions.append(Undecidable())
             fallback = Verdict.UNKNOWN
     yield Rule(conditions, fallback)
@@ -155,8 +155,8 @@ def _parse_xt_target(name: str) -> Verdict:
 
 
 def _parse_match(left: Any, operator: str, right: Any, sets: Sets) -> list[Condition]:
-    name = _name_expression(left)
-    if name == "tcp flags" or ("&" in left and _name_expression(left["&"][0]) == "tcp flags"):
+    name = _format_expression(left)
+    if name == "tcp flags" or ("&" in left and _format_expression(left["&"][0]) == "tcp flags"):
         return [*_match_header("tcp"), _parse_flags(left, operator, right)]
     conditions = _match_header(name.partition(" ")[0])
     if name not in FIELDS or operator not in ("==", "!=", "in"):
@@ -166,8 +166,8 @@ def _parse_match(left: Any, operator: str, right: Any, sets: Sets) -> list[Condi
     return [*conditions, Match(field, values, negated=operator == "!=")]
 
 
-def _name_expression(expression: Mapping[str, Any]) -> str:
-    """Return an expression as nft writes it, such as "tcp dport"; empty if it is a compound."""
+def _format_expression(expression: Mapping[str, Any]) -> str:
+    """Return an expression in nft syntax, such as "tcp dport". A compound one has no name."""
     [(kind, body)] = expression.items()
     if kind == "payload":
         return f"{body.get('protocol')} {body.get('field')}"
@@ -233,7 +233,7 @@ def _parse_compound_value(field: Field, value: Mapping[str, Any]) -> Range | str
     if "prefix" in value:
         return parse_network(f"{value['prefix']['addr']}/{value['prefix']['len']}")
     if "range" in value:
-        low, high = (_parse_value(field, end) for end in value["range"])
+        low, high = (_parse_value(field, bound) for bound in value["range"])
         if isinstance(low, tuple) and isinstance(high, tuple):
             return low[0], high[1]
     return None

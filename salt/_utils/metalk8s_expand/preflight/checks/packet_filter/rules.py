@@ -56,7 +56,7 @@ class Verdict(enum.Enum):
 
 @dataclass(frozen=True)
 class Packet:
-    """A class of packets."""
+    """A set of similar packets, described by ranges of header values."""
 
     # The netfilter hooks that the packets pass.
     hooks: tuple[str, ...]
@@ -80,7 +80,7 @@ class Undecidable:
 
 @dataclass(frozen=True)
 class Match:
-    """A field has one of these values. A name may end with the wildcard ``*``."""
+    """A condition that a field has one of these values. A name may end with the wildcard ``*``."""
 
     field: Field
     # None stands for a value that could not be parsed.
@@ -89,15 +89,17 @@ class Match:
 
     def test(self, packet: Packet) -> bool | None:
         actual = packet.fields.get(self.field)
-        results = {_compare(actual, value) for value in self.values}
+        results = {_match_value(actual, value) for value in self.values}
         if True in results:
             return not self.negated
-        return None if None in results else self.negated
+        if None in results:
+            return None
+        return self.negated
 
 
 @dataclass(frozen=True)
 class FlagsMatch:
-    """Of the TCP flags in ``mask``, exactly those in ``expected`` are set."""
+    """A condition that, of the TCP flags in ``mask``, exactly those in ``expected`` are set."""
 
     mask: frozenset[str]
     expected: frozenset[str]
@@ -181,11 +183,13 @@ class _Tracer:
             return self.run(rule.target)
         if rule.verdict is Verdict.JUMP:
             verdicts = self.run(rule.target)
-            return {Verdict.CONTINUE if item is Verdict.RETURN else item for item in verdicts}
+            return {
+                Verdict.CONTINUE if verdict is Verdict.RETURN else verdict for verdict in verdicts
+            }
         return {rule.verdict}
 
 
-def _compare(actual: Range | str | None, value: Range | str | None) -> bool | None:
+def _match_value(actual: Range | str | None, value: Range | str | None) -> bool | None:
     if isinstance(actual, str) and isinstance(value, str):
         return actual.startswith(value[:-1]) if value.endswith("*") else actual == value
     if not isinstance(actual, tuple) or not isinstance(value, tuple):

@@ -1,0 +1,207 @@
+"""Check the TCP connections between the host and the cluster.
+
+A new etcd member and the existing members must be able to reach each other, and this has to be
+known before etcd runs on the host. Both etcd ports are therefore tested in both directions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import product
+from typing import NamedTuple
+
+from metalk8s_expand.config.check_names import CheckName
+from metalk8s_expand.etcd.members import CLIENT_PORT, PEER_PORT
+from metalk8s_expand.parsing.addresses import join_host_port
+from metalk8s_expand.preflight.checks.context import (
+    CheckContext,
+    CheckFailure,
+    Severity,
+    UnknownFactError,
+    require_fact,
+)
+from metalk8s_expand.preflight.checks.registry import check
+
+ETCD_PORTS = (CLIENT_PORT, PEER_PORT)
+# The check that reports the root cause when the host cannot listen on a port.
+CHECK_BY_LISTEN_ERROR = {"EADDRINUSE": CheckName.PORTS, "EADDRNOTAVAIL": CheckName.ADDRESS}
+
+
+class _Attempt(NamedTuple):
+    """One connection attempt."""
+
+    description: str
+    # Empty if the connection succeeded, None if the result is unknown.
+    error: str | None
+
+
+@check(CheckName.API)
+def check_api(host: CheckContext) -> CheckFailure | None:
+    """Check that the host can reach the API servers.
+
+    Reaching only some of them is a warning, because the node's API proxy can use the others.
+    """
+    failures, endpoint_count = _list_failed_connections(host, CheckName.API)
+    if not failures:
+        return None
+    return CheckFailure(
+        "; ".join(failures),
+        "a connection",
+        "allow TCP 6443 from this host to the API servers",
+        Severity.ERROR if len(failures) == endpoint_count else Severity.WARNING,
+    )
+
+
+@check(CheckName.ARTIFACTS)
+def check_artifacts(host: CheckContext) -> CheckFailure | None:
+    """Check that the host can reach the artifact store or package repository."""
+    failures, _ = _list_failed_connections(host, CheckName.ARTIFACTS)
+    if not failures:
+        return None
+    remedy = "start the artifact store, or allow connections from this host to it"
+    return CheckFailure("; ".join(failures), "a connection", remedy)
+
+
+@check(CheckName.SALT_MASTER)
+def check_salt_master(host: CheckContext) -> CheckFailure | None:
+    """Check that the host can reach both Salt master ports, which its minion needs."""
+    failures, _ = _list_failed_connections(host, CheckName.SALT_MASTER)
+    if not failures:
+        return None
+    remedy = "allow TCP 4505 and 4506 from this host to the Salt master"
+    return CheckFailure("; ".join(failures), "connections", remedy)
+
+
+def _list_failed_connections(host: CheckContext, check_name: CheckName) -> tuple[list[str], int]:
+    """Return the failed connections to a check's endpoints, and the number of endpoints.
+
+    Endpoints whose name does not resolve are left to the ``dns`` check.
+    """
+    endpoints = [
+        endpoint
+        for endpoint in host.cluster.select_endpoints(check_name)
+        if endpoint.host != host.node.address
+    ]
+    if not endpoints:
+        raise UnknownFactError("no endpoint is known")
+    lookups = host.facts.get("resolve") or {}
+    failures = []
+    unreported = []
+    unresolved = []
+    for endpoint in endpoints:
+        if lookups.get(endpoint.host, "") != "":
+            unresolved.append(endpoint.host)
+            continue
+        host_port = join_host_port(endpoint.host, endpoint.port)
+        error = require_fact(host.facts.get("connections"), "connections").get(host_port)
+        if error is None:
+            unreported.append(host_port)
+        elif error:
+            failures.append(f"{endpoint.description} {host_port}: {error}")
+    if unreported and not failures:
+        raise UnknownFactError(
+            f"the host does not report whether it reaches {', '.join(unreported)}",
+            "nc -zv HOST PORT on the host",
+        )
+    if unresolved and not failures:
+        raise UnknownFactError(
+            f"{unresolved[0]} does not resolve, so the connection was not tested",
+            f"on the host: getent hosts {unresolved[0]}",
+            (CheckName.DNS,),
+        )
+    return failures, len(endpoints)
+
+
+@check(CheckName.ETCD_PEERS)
+def check_etcd_peers(host: CheckContext) -> CheckFailure | None:
+    """Check that the host can reach every current etcd member.
+
+    Connections to other new etcd nodes are covered by the ``etcd-inbound`` check of those nodes.
+    """
+    if not host.node.is_etcd:
+        return None
+    members = _require_members(host)
+    connections = require_fact(host.facts.get("connections"), "connections")
+    attempts = []
+    for (name, address), port in product(members.items(), ETCD_PORTS):
+        host_port = join_host_port(address, port)
+        attempts.append(_Attempt(f"{name} {host_port}", connections.get(host_port)))
+    failures = _list_failed_attempts(attempts, manual_test="nc -zv on the host")
+    if not failures:
+        return None
+    remedy = "allow TCP 2379 and 2380 from this host to the etcd members"
+    return CheckFailure("; ".join(failures), "connections", remedy)
+
+
+@check(CheckName.ETCD_INBOUND)
+def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
+    """Check that every current etcd member and every other new etcd node can reach the host."""
+    if not host.node.is_etcd or host.is_resumed:
+        return None
+    listeners = require_fact(host.facts.get("listen"), "listen")
+    if not listeners:
+        raise UnknownFactError(
+            "the host has a minion of this name, so its ports were not tested",
+            explained_by=(CheckName.LEFTOVERS,),
+        )
+    errors = {port: result["problem"] for port, result in listeners.items() if result["problem"]}
+    open_ports = [int(port) for port in listeners if port not in errors]
+    attempts = []
+    for (name, address), port in product(_require_members(host).items(), open_ports):
+        # If the host received the connection, it works. Otherwise rely on the member's result,
+        # which is None if the member did not respond.
+        was_received = address in listeners[str(port)]["heard"]
+        error = "" if was_received else host.inbound.get(name, {}).get(port)
+        attempts.append(_Attempt(f"from {name} to {port}", error))
+    attempts.extend(_list_attempts_from_new_nodes(host, open_ports))
+    failures = _list_failed_attempts(attempts, "nc -zv from the members, with nc -l here")
+    if failures:
+        remedy = "allow TCP 2379 and 2380 from the etcd members to this host"
+        return CheckFailure("; ".join(failures), "connections", remedy)
+    if errors:
+        details = ", ".join(f"{port}: {error}" for port, error in errors.items())
+        causes = tuple(
+            CHECK_BY_LISTEN_ERROR[error]
+            for error in errors.values()
+            if error in CHECK_BY_LISTEN_ERROR
+        )
+        raise UnknownFactError(f"the host cannot listen on {details}", explained_by=causes)
+    return None
+
+
+def _require_members(host: CheckContext) -> dict[str, str]:
+    """Return the other etcd members' addresses by name. Raise UnknownFactError if none is known."""
+    members = dict(host.cluster.etcd_peers)
+    members.pop(host.name, None)
+    if not members:
+        raise UnknownFactError("no etcd member is known")
+    return members
+
+
+def _list_attempts_from_new_nodes(host: CheckContext, ports: Sequence[int]) -> Iterator[_Attempt]:
+    """Yield the connection attempts from the other new etcd nodes to this host.
+
+    A failure is omitted if that node cannot reach a current member on the same port either. The
+    fault is then on its side, and its ``etcd-peers`` check reports it.
+    """
+    for (name, facts), port in product(host.all_host_facts.items(), ports):
+        connections = facts.get("connections") or {}
+        host_port = join_host_port(host.node.address, port)
+        if name == host.name or host_port not in connections:
+            continue
+        error = connections[host_port]
+        members = host.cluster.etcd_peers.values()
+        is_sender_at_fault = any(connections.get(join_host_port(peer, port)) for peer in members)
+        if not (error and is_sender_at_fault):
+            yield _Attempt(f"from {name} to {port}", error)
+
+
+def _list_failed_attempts(attempts: Sequence[_Attempt], manual_test: str) -> list[str]:
+    """Describe the failed attempts. If none failed but some are unknown, raise UnknownFactError."""
+    failures = [f"{attempt.description}: {attempt.error}" for attempt in attempts if attempt.error]
+    unknown = [attempt.description for attempt in attempts if attempt.error is None]
+    if unknown and not failures:
+        raise UnknownFactError(
+            f"it is unknown whether a connection works {', '.join(unknown)}", manual_test
+        )
+    return failures

@@ -1,0 +1,198 @@
+"""The facts that ``remote/host_facts.py`` reports about a host.
+
+A fact that the script could not determine is None. Where the script reports the result of an
+attempt, such as a connection, an empty string means success and any other string is the error.
+"""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+
+class OsRelease(TypedDict):
+    """ID and VERSION_ID from /etc/os-release."""
+
+    id: str
+    version: str
+
+
+class InterfaceFacts(TypedDict, total=False):
+    """A network interface. The link state is missing if it could not be read."""
+
+    mac: str | None
+    addresses: list[str]
+    # Whether the interface is administratively up.
+    up: bool
+    carrier: bool
+    mtu: int
+
+
+class CgroupFacts(TypedDict):
+    """The cgroup version and the enabled controllers."""
+
+    version: int
+    controllers: list[str]
+
+
+class SelinuxFacts(TypedDict):
+    """The current SELinux mode, and the mode that is configured for the next boot."""
+
+    mode: str
+    configured: str
+
+
+class DirectoryFacts(TypedDict, total=False):
+    """The file system that contains a directory, or would contain it once it is created."""
+
+    mount: str
+    type: str
+    read_only: bool
+    # Missing for network file systems.
+    free_mb: int
+    # None if the file system creates inodes on demand.
+    free_inodes: int | None
+    # XFS only: whether it was created with ftype=1.
+    ftype: bool | None
+
+
+class ListenResult(TypedDict):
+    """The result of listening on an etcd port."""
+
+    # Why the host cannot listen, such as EADDRINUSE.
+    problem: str
+    # The addresses that connected.
+    heard: list[str]
+
+
+class FsyncResult(TypedDict, total=False):
+    """The result of the disk benchmark."""
+
+    path: str
+    # Why no file could be written, such as ENOSPC. The other keys are then missing.
+    problem: str
+    writes: int
+    p99_ms: float
+
+
+class ServiceState(TypedDict):
+    """Whether a systemd service is running, and whether it starts at boot."""
+
+    active: bool
+    enabled: bool
+
+
+class PathFacts(TypedDict):
+    """The network path from the host to an API server."""
+
+    # Empty if the API server is on the same subnet.
+    gateway: str
+    # The MTU of the outgoing interface.
+    mtu: int
+    # Whether packets of that size arrive. None if small pings get no response either.
+    passes: bool | None
+
+
+class WorkloadPathFacts(TypedDict):
+    """The network path from the host to another node in the workload plane."""
+
+    # Whether packets of the plane's MTU arrive. None if small pings get no response either.
+    passes: bool | None
+    # The result of a TCP connection, which is only attempted if pings get no response.
+    problem: str
+
+
+class FirewallRules(TypedDict):
+    """The rule listing of each firewall backend, or None where it could not be read."""
+
+    nftables: str | None
+    iptables: str | None
+    iptables_legacy: str | None
+
+
+class RepositoryStatus(TypedDict):
+    """The result of downloading the index of one dnf repository."""
+
+    id: str
+    problem: str
+    # False if dnf might succeed despite the problem.
+    is_certain: bool
+    # Whether skip_if_unavailable is set.
+    is_optional: bool
+    # The requested keywords, such as baseos, that occur in the ID, name or URL.
+    channels: list[str]
+
+
+class RepositoryFacts(TypedDict):
+    """The host's dnf setup."""
+
+    has_dnf: bool
+    enabled: list[RepositoryStatus]
+    # The enabled plugins that may add repositories or modify requests.
+    plugins: list[str]
+    # Whether the packages that MetalK8s needs from the OS are already installed.
+    is_prepared: bool
+
+
+class HostFacts(TypedDict, total=False):
+    """All facts about one host. The keys are those of ``host_facts.FACTS_SCHEMA``."""
+
+    python: list[int] | None
+    architecture: str | None
+    system: OsRelease | None
+    hostname: str | None
+    # The effective user ID of the script.
+    uid: int | None
+    machine_id: str | None
+    product_uuid: str | None
+    interfaces: dict[str, InterfaceFacts] | None
+    addresses: list[str] | None
+    # The result of a route lookup for the Service network.
+    route: str | None
+    cpus: int | None
+    memory_mb: int | None
+    swap: bool | None
+    swap_at_boot: bool | None
+    systemd: bool | None
+    cgroups: CgroupFacts | None
+    # The state of each kernel module: loaded, builtin, loadable or missing.
+    modules: dict[str, str | None] | None
+    sysctls: dict[str, str | None] | None
+    # (file, key, value) of the sysctls that are set at boot.
+    sysctl_files: list[tuple[str, str, str]] | None
+    selinux: SelinuxFacts | None
+    directories: dict[str, DirectoryFacts | None] | None
+    # The requested paths that exist.
+    leftovers: list[str] | None
+    minion_id: str | None
+    # (file, option, value) of the options in /etc/salt/minion.d.
+    minion_options: list[tuple[str, str, str]] | None
+    # The minion's public key.
+    minion_key: str | None
+    # The public key of the master that the minion trusts.
+    master_key: str | None
+    # All listening TCP ports.
+    ports: list[int] | None
+    # (address, port, process) of the sockets that listen on a requested port.
+    listeners: list[tuple[str, int, str]] | None
+    # The result of each outgoing connection, by "host:port".
+    connections: dict[str, str | None] | None
+    # By port number.
+    listen: dict[str, ListenResult] | None
+    # The result of each DNS lookup, by name.
+    resolve: dict[str, str | None] | None
+    # Whether each name server responds.
+    name_servers: dict[str, bool | None] | None
+    fsync: FsyncResult | None
+    # The requested packages that are installed.
+    packages: list[str] | None
+    # Directories that belong to an installed package but do not exist.
+    missing_directories: list[str] | None
+    services: dict[str, ServiceState] | None
+    paths: dict[str, PathFacts | None] | None
+    workload_paths: dict[str, WorkloadPathFacts | None] | None
+    filters: FirewallRules | None
+    repositories: RepositoryFacts | None
+    # How long the script ran, in seconds.
+    elapsed: float | None
+    # The host's clock when the script finished, in seconds since the epoch.
+    time: float | None

@@ -1,0 +1,122 @@
+"""Find the endpoints that a new host must reach: API servers, artifact store and Salt master."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+from urllib.parse import urlsplit
+
+from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
+from metalk8s_expand.clients.salt.master import read_extension_options
+from metalk8s_expand.clients.salt.saltenv import SaltenvLists
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.config.check_names import CheckName
+from metalk8s_expand.nodes import health, roles
+from metalk8s_expand.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.parsing.addresses import canonicalize
+from metalk8s_expand.preflight.checks.context import Endpoint
+
+log = logging.getLogger(__name__)
+
+API_PORT = 6443
+DEFAULT_PORT_BY_SCHEME = {"http": 80, "https": 443}
+DESCRIPTIONS = {CheckName.ARTIFACTS: "artifact store", CheckName.SALT_MASTER: "Salt master"}
+# MetalK8s minions take their endpoints from these Services.
+SERVICE_NAMESPACE = "kube-system"
+SERVICE_NAMES = {CheckName.ARTIFACTS: "repositories", CheckName.SALT_MASTER: "salt-master"}
+
+
+def list_endpoints(
+    cluster: ClusterContext,
+    cluster_pillar: Mapping[str, Any],
+    nodes: Sequence[NodeObject],
+    saltenv_lists: Iterable[SaltenvLists],
+) -> tuple[Endpoint, ...]:
+    """Return all endpoints. ``cluster_pillar`` is the pillar ``metalk8s:cluster``."""
+    # A new host is not to blame for an API server that is down.
+    ready_nodes = [node for node in nodes if not health.find_ready_problems(node)]
+    api_servers = [
+        Endpoint(CheckName.API, f"API server of {name}", address, API_PORT)
+        for name, address in collect_role_addresses(ready_nodes, roles.MASTER).items()
+    ]
+    artifacts = _list_artifact_endpoints(cluster, cluster_pillar)
+    if not artifacts:
+        # MetalK8s serves its packages from the bootstrap node, even if the Service is missing.
+        ports = [lists.repository_port for lists in saltenv_lists if lists.repository_port]
+        for address in collect_role_addresses(nodes, roles.BOOTSTRAP).values():
+            for port in dict.fromkeys(ports):
+                artifacts.append(Endpoint(CheckName.ARTIFACTS, "package repository", address, port))
+    return (*api_servers, *artifacts, *_list_master_endpoints(cluster, cluster_pillar, nodes))
+
+
+def collect_role_addresses(nodes: Iterable[NodeObject], role: str) -> dict[str, str]:
+    """Return the internal IP addresses of the Nodes that have a role, by name."""
+    label = roles.format_label_key(role)
+    addresses = {}
+    for node in nodes:
+        if label in get_labels(node) and (address := get_internal_ip(node)):
+            addresses[get_name(node)] = address
+    return addresses
+
+
+def _list_artifact_endpoints(
+    cluster: ClusterContext, cluster_pillar: Mapping[str, Any]
+) -> list[Endpoint]:
+    """Find the artifact store in the master's configuration, the pillar or MetalK8s's Service."""
+    url = read_extension_options(cluster.opts).get("artifacts")
+    if not url:
+        url = (cluster_pillar.get("artifacts") or {}).get("url")
+    if not url:
+        return _list_service_endpoints(cluster, CheckName.ARTIFACTS)
+    try:
+        parts = urlsplit(str(url))
+        host = parts.hostname
+        port = parts.port or DEFAULT_PORT_BY_SCHEME.get(parts.scheme)
+    except ValueError:
+        host = port = None
+    if not host or not port:
+        log.warning(
+            "the URL of the artifact store, %r, has no host or no known port, so it is not checked",
+            url,
+        )
+        return []
+    return [_make_endpoint(CheckName.ARTIFACTS, canonicalize(host), port)]
+
+
+def _list_master_endpoints(
+    cluster: ClusterContext, cluster_pillar: Mapping[str, Any], nodes: Sequence[NodeObject]
+) -> list[Endpoint]:
+    """Find the Salt master in the pillar, in MetalK8s's Service, or on the bootstrap Node."""
+    ports = [int(cluster.opts[key]) for key in ("publish_port", "ret_port")]
+    address = (cluster_pillar.get("bootstrap") or {}).get("address")
+    if not address:
+        service_endpoints = _list_service_endpoints(cluster, CheckName.SALT_MASTER)
+        # The Service also exposes salt-api, which minions do not use.
+        minion_endpoints = [endpoint for endpoint in service_endpoints if endpoint.port in ports]
+        if minion_endpoints:
+            return minion_endpoints
+        address = next(iter(collect_role_addresses(nodes, roles.BOOTSTRAP).values()), None)
+    if not address:
+        return []
+    host = canonicalize(str(address))
+    return [_make_endpoint(CheckName.SALT_MASTER, host, port) for port in ports]
+
+
+def _list_service_endpoints(cluster: ClusterContext, check: CheckName) -> list[Endpoint]:
+    """Return the ready endpoints of a MetalK8s Service, if it exists."""
+    path = f"/apis/discovery.k8s.io/v1/namespaces/{SERVICE_NAMESPACE}/endpointslices"
+    query = {"labelSelector": f"kubernetes.io/service-name={SERVICE_NAMES[check]}"}
+    endpoints = []
+    for endpoint_slice in cluster.kube.listed(path, query):
+        port_entries = endpoint_slice.get("ports") or ()
+        ports = [int(entry["port"]) for entry in port_entries if entry.get("port")]
+        for address in health.list_ready_addresses(endpoint_slice):
+            for port in ports:
+                endpoints.append(_make_endpoint(check, address, port))
+    return endpoints
+
+
+def _make_endpoint(check: CheckName, host: str, port: int) -> Endpoint:
+    return Endpoint(check, DESCRIPTIONS[check], host, port)
