@@ -18,7 +18,7 @@ from tests.lab.hosts import PILLAR, kubectl, on
 CONFIGURATION = "/etc/salt/master.d/fault.conf"
 MASTER_KEYS = "/etc/salt/pki/master"
 # In memory, so that the comparison of the disk does not see it.
-PLACE = "/run/fault"
+OVERRIDE_ROOT = "/run/fault"
 
 Make = Callable[[], AbstractContextManager[None]]
 
@@ -28,7 +28,7 @@ serving = [socket.create_server(("", port)) for port in {ports}]
 subprocess.run(["systemd-notify", "--ready"], check=True)
 time.sleep(600)
 """
-# Returns each query unchanged, which the resolver accepts as an answer.
+# Returns each query unchanged, which the resolver accepts as a response.
 NAME_SERVER = """
 import socket, subprocess
 serving = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -62,7 +62,7 @@ class Fault:
     always: bool = False
 
     @property
-    def told_of(self) -> tuple[str, ...]:
+    def nodes_with_finding(self) -> tuple[str, ...]:
         return self.on or self.nodes
 
 
@@ -70,27 +70,27 @@ def shell(host: str, do: str, undo: str) -> Make:
     """Run ``do``, and ``undo`` at the end; ``undo`` must work even if ``do`` failed halfway."""
 
     @contextmanager
-    def made() -> Iterator[None]:
+    def inject() -> Iterator[None]:
         try:
             on(host, "sh", "-ec", do)
             yield
         finally:
             on(host, "sh", "-c", undo)
 
-    return made
+    return inject
 
 
 def all_of(*makes: Make) -> Make:
     """Introduce several faults at once."""
 
     @contextmanager
-    def made() -> Iterator[None]:
+    def inject() -> Iterator[None]:
         with ExitStack() as stack:
             for make in makes:
                 stack.enter_context(make())
             yield
 
-    return made
+    return inject
 
 
 # Files and mounts.
@@ -100,25 +100,25 @@ def new_file(host: str, path: str, text: str, mode: str = "644") -> Make:
     """Create a file and its missing directories, and remove all of them at the end."""
 
     @contextmanager
-    def made() -> Iterator[None]:
+    def inject() -> Iterator[None]:
         script = (
             'p=$1; test ! -e "$p"; while d=$(dirname "$p"); [ ! -e "$d" ]; do p=$d; done; echo "$p"'
         )
-        highest = on(host, "sh", "-ec", script, "sh", path).stdout.strip()
+        topmost_created = on(host, "sh", "-ec", script, "sh", path).stdout.strip()
         try:
             on(host, "install", "-D", "-m", mode, "/dev/stdin", path, stdin=text)
             yield
         finally:
-            on(host, "rm", "-rf", highest)
+            on(host, "rm", "-rf", topmost_created)
 
-    return made
+    return inject
 
 
 def changed_file(host: str, path: str, change: Callable[[str], str]) -> Make:
     """Change the text of a file."""
 
     @contextmanager
-    def made() -> Iterator[None]:
+    def inject() -> Iterator[None]:
         before = on(host, "cat", path).stdout
         try:
             on(host, "tee", path, stdin=change(before))
@@ -126,7 +126,7 @@ def changed_file(host: str, path: str, change: Callable[[str], str]) -> Make:
         finally:
             on(host, "tee", path, stdin=before)
 
-    return made
+    return inject
 
 
 def mounted(host: str, target: str, options: str) -> Make:
@@ -186,41 +186,44 @@ def configured(more: Mapping[str, Any]) -> Make:
 def source(sources: Mapping[str, Any], *hosts: str) -> Make:
     """Replace sources that the probe reads on the hosts.
 
-    A text replaces a file and a mapping replaces a directory; None is a missing path.
+    A string replaces a file and a mapping replaces a directory; None is a missing path.
     """
-    chosen = hosts or ("worker-1",)
+    selected = hosts or ("worker-1",)
 
     @contextmanager
-    def made() -> Iterator[None]:
+    def inject() -> Iterator[None]:
         with ExitStack() as stack:
-            places = {
-                name: {path: _placed(stack, name, path, value) for path, value in sources.items()}
-                for name in chosen
+            overrides = {
+                name: {
+                    path: _write_override(stack, name, path, value)
+                    for path, value in sources.items()
+                }
+                for name in selected
             }
-            stack.enter_context(configured({"probe_sources": places})())
+            stack.enter_context(configured({"probe_sources": overrides})())
             yield
 
-    return made
+    return inject
 
 
-def _placed(stack: ExitStack, host: str, path: str, value: Any) -> Any:
+def _write_override(stack: ExitStack, host: str, path: str, value: Any) -> Any:
     """Write the file or directory and return its path; return the value if ``path`` is no path."""
     if not path.startswith("/"):
         return value
-    place = PLACE + path
+    location = OVERRIDE_ROOT + path
     files = value if isinstance(value, Mapping) else {"": value}
     if value is None:
         files = {}
     for name, text in files.items():
-        stack.enter_context(new_file(host, f"{place}/{name}" if name else place, text)())
-    return place
+        stack.enter_context(new_file(host, f"{location}/{name}" if name else location, text)())
+    return location
 
 
 def declared(change: Mapping[str, Any]) -> Make:
     """Change values of the declaration in the pillar."""
 
     @contextmanager
-    def made() -> Iterator[None]:
+    def inject() -> Iterator[None]:
         import yaml
 
         before = on("bootstrap", "cat", PILLAR).stdout
@@ -233,7 +236,7 @@ def declared(change: Mapping[str, Any]) -> Make:
         finally:
             on("bootstrap", "tee", PILLAR, stdin=before)
 
-    return made
+    return inject
 
 
 def merged(old: Any, new: Any) -> Any:
@@ -244,15 +247,15 @@ def merged(old: Any, new: Any) -> Any:
 
 def minion_key(directory: str, minion: str) -> Make:
     """Store another minion's key under this name at the master."""
-    place = f"{MASTER_KEYS}/{directory}/{minion}"
-    return shell("bootstrap", f"cp {MASTER_KEYS}/minions/bootstrap {place}", f"rm {place}")
+    location = f"{MASTER_KEYS}/{directory}/{minion}"
+    return shell("bootstrap", f"cp {MASTER_KEYS}/minions/bootstrap {location}", f"rm {location}")
 
 
 def node(name: str, status: Mapping[str, Any]) -> Make:
     """Create a Node with this status."""
 
     @contextmanager
-    def made() -> Iterator[None]:
+    def inject() -> Iterator[None]:
         try:
             kubectl(
                 "create",
@@ -271,4 +274,4 @@ def node(name: str, status: Mapping[str, Any]) -> Make:
         finally:
             kubectl("delete", "node", name, "--ignore-not-found")
 
-    return made
+    return inject

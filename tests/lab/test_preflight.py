@@ -62,12 +62,12 @@ def mac(of: str) -> faults.Make:
     """
 
     @contextmanager
-    def made() -> Iterator[None]:
+    def inject() -> Iterator[None]:
         path = "/sys/class/net/host0/address"
         with faults.source({path: on(of, "cat", path).stdout})():
             yield
 
-    return made
+    return inject
 
 
 def output(port: int, verdict: str = "drop") -> str:
@@ -241,8 +241,8 @@ def untouched() -> dict[str, Any]:
 def lists_of_metalk8s(lists: dict[str, Any]) -> faults.Make:
     """Give the saltenv of the nodes the lists of MetalK8s, in its first root."""
     version = get("node", "bootstrap")["metadata"]["labels"]["metalk8s.scality.com/version"]
-    shown = on("bootstrap", "salt-run", "--out=json", "config.get", "file_roots").stdout
-    [root, *_] = json.loads(shown)[f"metalk8s-{version}"]
+    file_roots = on("bootstrap", "salt-run", "--out=json", "config.get", "file_roots").stdout
+    [root, *_] = json.loads(file_roots)[f"metalk8s-{version}"]
     return faults.new_file("bootstrap", f"{root}/metalk8s/defaults.yaml", json.dumps(lists))
 
 
@@ -257,11 +257,13 @@ def test_conflicts_come_from_the_lists_of_the_saltenv() -> None:
         faults.source({"/sys/fs/selinux/enforce": "1"}),
     )
     with several():
-        before = [(item["check"], item["severity"]) for item in told(preflight(["worker-1"])[1])]
+        before = [
+            (item["check"], item["severity"]) for item in get_findings(preflight(["worker-1"])[1])
+        ]
         with lists_of_metalk8s(lists)():
-            code, found = preflight(["worker-1"])
+            code, result = preflight(["worker-1"])
     assert before == [("packages", "error"), ("selinux", "error")]
-    debian, finding = told(found)
+    debian, finding = get_findings(result)
     assert (debian["check"], debian["severity"]) == ("os", "warning")
     assert (code, finding["check"], finding["found"]) == (3, "services", "cron-of-metalk8s runs")
 
@@ -280,7 +282,7 @@ def test_conflicts_come_from_the_lists_of_the_saltenv() -> None:
 def test_requirement_of_metalk8s_is_an_error(check: str, fault: faults.Make) -> None:
     with faults.all_of(fault, lists_of_metalk8s({"conflicting_services": []}))():
         code, result = preflight(["worker-1"])
-    results = [(item["check"], item["severity"]) for item in told(result)]
+    results = [(item["check"], item["severity"]) for item in get_findings(result)]
     assert (code, results) == (3, [("os", "warning"), (check, "error")])
 
 
@@ -295,21 +297,21 @@ def test_probe_runs_on_the_python_of_the_platform() -> None:
         "755",
     )
     with faults.all_of(old, platform)():
-        code, found = preflight(["worker-1"])
-    assert (code, told(found)) == (0, [])
+        code, result = preflight(["worker-1"])
+    assert (code, get_findings(result)) == (0, [])
 
 
 def preflight(nodes: Sequence[str]) -> tuple[int, dict[str, Any]]:
-    code, found, done = runner("preflight", f"nodes={','.join(nodes)}")
-    assert "findings" in found, json.dumps(found, indent=1) + done.stderr
-    return code, found
+    code, result, done = runner("preflight", f"nodes={','.join(nodes)}")
+    assert "findings" in result, json.dumps(result, indent=1) + done.stderr
+    return code, result
 
 
-def told(found: dict[str, Any]) -> list[dict[str, str]]:
+def get_findings(result: dict[str, Any]) -> list[dict[str, str]]:
     """Return the findings, without those that are unknown on every container."""
     return [
         item
-        for item in found["findings"]
+        for item in result["findings"]
         if (item["severity"], item["check"] in UNKNOWN) != ("unknown", True)
     ]
 
@@ -319,12 +321,12 @@ def test_blank_hosts_have_no_findings_and_stay_unchanged(untouched: dict[str, An
 
     They report no finding, and no file, time stamp, service or process changes.
     """
-    code, found, _ = runner("check_ssh")
-    assert (code, sorted(found["reached"]), found["unreachable"]) == (0, list(HOSTS), {})
-    assert (len(found["warnings"]), others(found["warnings"])) == (1, [])
-    code, found = preflight(HOSTS)
-    assert told(found) == []
-    assert (code, found["retcode"], found["hosts"], found["unreachable"]) == (
+    code, result, _ = runner("check_ssh")
+    assert (code, sorted(result["reached"]), result["unreachable"]) == (0, list(HOSTS), {})
+    assert (len(result["warnings"]), others(result["warnings"])) == (1, [])
+    code, result = preflight(HOSTS)
+    assert get_findings(result) == []
+    assert (code, result["retcode"], result["hosts"], result["unreachable"]) == (
         0,
         0,
         dict.fromkeys(HOSTS, "passed"),
@@ -347,10 +349,10 @@ def test_blank_hosts_have_no_findings_and_stay_unchanged(untouched: dict[str, An
 def test_fault_is_found_by_its_own_check_alone(fault: Fault) -> None:
     with fault.make():
         before = inventory.of(fault.nodes)
-        code, found = preflight(fault.nodes)
+        code, result = preflight(fault.nodes)
         changed = inventory.differences(before, inventory.of(fault.nodes))
-    findings = told(found)
-    expected = [(name, fault.check, fault.severity) for name in fault.told_of]
+    findings = get_findings(result)
+    expected = [(name, fault.check, fault.severity) for name in fault.nodes_with_finding]
     assert [(item["node"], item["check"], item["severity"]) for item in findings] == expected, (
         json.dumps(findings, indent=1)
     )
@@ -358,9 +360,10 @@ def test_fault_is_found_by_its_own_check_alone(fault: Fault) -> None:
         fault.words in item["found"] and item["wanted"] and item["remedy"] for item in findings
     ), findings
     fails = fault.severity == "error"
-    assert code == found["retcode"] == (3 if fails else 0)
-    assert found["hosts"] == {
-        name: "failed" if fails and name in fault.told_of else "passed" for name in fault.nodes
+    assert code == result["retcode"] == (3 if fails else 0)
+    assert result["hosts"] == {
+        name: "failed" if fails and name in fault.nodes_with_finding else "passed"
+        for name in fault.nodes
     }
     assert changed == []
 
@@ -375,23 +378,21 @@ def test_link_local_name_server_is_no_fault() -> None:
         faults.service("worker-1", server),
         faults.changed_file("worker-1", "/etc/resolv.conf", lambda _: "nameserver fe80::9%lo\n"),
     )():
-        code, found = preflight(["worker-1"])
+        code, result = preflight(["worker-1"])
     assert code == 0
-    assert "dns" not in [item["check"] for item in found["findings"]]
+    assert "dns" not in [item["check"] for item in result["findings"]]
 
 
 @pytest.mark.parametrize(
-    "odd", ['"soon"', pytest.param("1" * 400, marks=pytest.mark.full)], ids=["text", "digits"]
+    "malformed", ['"soon"', pytest.param("1" * 400, marks=pytest.mark.full)], ids=["text", "digits"]
 )
-def test_odd_answer_is_the_failure_of_its_host_alone(odd: str) -> None:
-    script = (
-        f"""#!/bin/sh\n/usr/bin/python3 "$@" | sed -E 's/"elapsed": ?[0-9.]+/"elapsed": {odd}/'\n"""
-    )
+def test_malformed_facts_fail_only_their_own_host(malformed: str) -> None:
+    script = f"""#!/bin/sh\n/usr/bin/python3 "$@" | sed -E 's/"elapsed": ?[0-9.]+/"elapsed": {malformed}/'\n"""
     with faults.new_file("worker-1", "/usr/local/bin/python3", script, "755")():
-        code, found = preflight(["infra-1", "worker-1"])
+        code, result = preflight(["infra-1", "worker-1"])
     assert code
-    assert found["hosts"]["infra-1"] == "passed"
-    assert "elapsed is not a number" in json.dumps(found["unreachable"]["worker-1"])
+    assert result["hosts"]["infra-1"] == "passed"
+    assert "elapsed is not a number" in json.dumps(result["unreachable"]["worker-1"])
 
 
 def test_every_check_has_a_fault() -> None:
@@ -427,8 +428,8 @@ def test_skipped_check_is_skipped_on_its_node_alone() -> None:
     with faults.all_of(
         skip, faults.new_file("worker-1", path, ""), faults.new_file("infra-1", path, "")
     )():
-        code, found = preflight(["infra-1", "worker-1"])
-    assert (code, [(item["node"], item["check"]) for item in told(found)]) == (
+        code, result = preflight(["infra-1", "worker-1"])
+    assert (code, [(item["node"], item["check"]) for item in get_findings(result)]) == (
         3,
         [("infra-1", "leftovers")],
     )
@@ -437,9 +438,9 @@ def test_skipped_check_is_skipped_on_its_node_alone() -> None:
 @pytest.mark.full
 def test_network_that_drops_large_packets_is_named_by_check_ssh() -> None:
     with faults.firewall("worker-1", "input", "tcp dport 22 meta length gt 600 drop")():
-        code, found, _ = runner("check_ssh", "worker-1")
+        code, result, _ = runner("check_ssh", "worker-1")
     assert code == 4
-    assert "compare the MTU" in found["unreachable"]["worker-1"]["hint"], found
+    assert "compare the MTU" in result["unreachable"]["worker-1"]["hint"], result
 
 
 @pytest.mark.full
@@ -448,10 +449,11 @@ def test_bridge_of_an_earlier_cluster_is_a_leftover_on_metalk8s() -> None:
     lists = {"conflicting_services": ["docker"], "repo": {"conflicting_packages": {"docker-ce": None}}}  # fmt: skip
     bridge = faults.shell("worker-1", "ip link add cni0 type bridge", "ip link delete cni0")
     with faults.all_of(bridge, lists_of_metalk8s(lists))():
-        code, found = preflight(["worker-1"])
-    debian, finding = told(found)
+        code, result = preflight(["worker-1"])
+    debian, finding = get_findings(result)
     assert (debian["check"], debian["severity"]) == ("os", "warning")
-    assert (code, finding["check"], finding["remedy"]) == (3, "leftovers", "ip link delete cni0")
+    assert (code, finding["code"]) == (3, "leftovers-interfaces")
+    assert finding["remedy"] == "ip link delete cni0"
 
 
 @pytest.mark.full
@@ -478,25 +480,27 @@ def crashed() -> Iterator[str]:
 
 
 def test_check_ssh_reports_crashed_host_and_reached_hosts(crashed: str) -> None:
-    code, found, _ = runner("check_ssh")
-    assert (code, found["retcode"]) == (4, 4)
-    assert sorted(found["reached"]) == ["cp-1", "cp-2", "worker-1"]
-    assert list(found["unreachable"]) == [crashed]
-    assert crashed in found["unreachable"][crashed]["text"]
-    assert found["unreachable"][crashed]["hint"]
+    code, result, _ = runner("check_ssh")
+    assert (code, result["retcode"]) == (4, 4)
+    assert sorted(result["reached"]) == ["cp-1", "cp-2", "worker-1"]
+    assert list(result["unreachable"]) == [crashed]
+    assert crashed in result["unreachable"][crashed]["text"]
+    assert result["unreachable"][crashed]["hint"]
 
 
 @pytest.mark.full
-def test_preflight_reports_findings_beside_crashed_host(crashed: str) -> None:
+def test_preflight_reports_findings_despite_crashed_host(crashed: str) -> None:
     """The unreachable host decides the exit code."""
     with faults.listening("worker-1", 10250)():
-        code, found = preflight(HOSTS)
-    assert (code, found["retcode"], list(found["unreachable"])) == (4, 4, [crashed])
-    assert found["hosts"] == {
+        code, result = preflight(HOSTS)
+    assert (code, result["retcode"], list(result["unreachable"])) == (4, 4, [crashed])
+    assert result["hosts"] == {
         "cp-1": "passed",
         "cp-2": "passed",
         "infra-1": "unreachable",
         "worker-1": "failed",
     }
-    assert [(item["node"], item["check"]) for item in told(found)] == [("worker-1", "ports")]
-    assert found["unreachable"][crashed]["hint"]
+    assert [(item["node"], item["check"]) for item in get_findings(result)] == [
+        ("worker-1", "ports")
+    ]
+    assert result["unreachable"][crashed]["hint"]

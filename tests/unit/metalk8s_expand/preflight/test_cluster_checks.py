@@ -1,6 +1,4 @@
-"""Tests that an unhealthy, busy or differently versioned cluster is refused, unless the run may
-repair it.
-"""
+"""An unhealthy, busy or partly upgraded cluster is rejected, unless the run may repair it."""
 
 from __future__ import annotations
 
@@ -36,14 +34,14 @@ WORKER = NodeSpec("w-1", "2.0", ("node",), (), address="192.0.2.9")
 FIFTH = NodeSpec("e-5", "2.0", ("etcd",), (), address="192.0.2.5")
 SIXTH = replace(FIFTH, name="e-6", address="192.0.2.6")
 SETTINGS = Settings(nodes={node.name: node for node in (WORKER, FIFTH, SIXTH)})
-ILL: dict[str, Any] = {"healthy": False, "error": "no answer"}
+UNHEALTHY: dict[str, Any] = {"healthy": False, "error": "no answer"}
 
 
 def control_plane(name: str, version: str, role: str = "master") -> dict[str, Any]:
     return {"metadata": {"name": name, "labels": {f"{ROLE}{role}": "", VERSION: version}}}
 
 
-def cluster(
+def make_cluster(
     *members: Member, nodes: Sequence[dict[str, Any]] = (), readyz: tuple[int, str] = (200, "ok")
 ) -> FakeCluster:
     kube = FakeKube(*(nodes or [control_plane("boot", "2.0", "bootstrap")]))
@@ -53,41 +51,44 @@ def cluster(
 
 
 @pytest.fixture(autouse=True)
-def others() -> Iterator[list[Runner]]:
+def running() -> Iterator[list[Runner]]:
     """The operations that run on the master: none yet."""
-    found: list[Runner] = []
-    with mock.patch.object(running_jobs, "list_runners", return_value=found):
-        yield found
+    runners: list[Runner] = []
+    with mock.patch.object(running_jobs, "list_runners", return_value=runners):
+        yield runners
 
 
-def refusal(
-    world: ClusterContext, *nodes: NodeSpec, settings: Settings = SETTINGS
+def check_cluster(
+    context: ClusterContext, *nodes: NodeSpec, settings: Settings = SETTINGS
 ) -> ExpandError | None:
-    return cluster_checks.check_cluster(world, settings, nodes)
+    return cluster_checks.check_cluster(context, settings, nodes)
 
 
 def test_healthy_cluster_is_accepted() -> None:
-    assert refusal(cluster(), WORKER, FIFTH) is None
+    assert check_cluster(make_cluster(), WORKER, FIFTH) is None
     assert (
-        refusal(cluster(*(voter(number, name=f"e-{number}") for number in (1, 2, 3))), FIFTH, SIXTH)
+        check_cluster(
+            make_cluster(*(voter(number, name=f"e-{number}") for number in (1, 2, 3))), FIFTH, SIXTH
+        )
         is None
     )
 
 
 class TestHealth:
-    def test_api_that_is_not_ready_is_refused(self) -> None:
-        error = refusal(cluster(readyz=(500, "etcd failed")), WORKER)
+    def test_api_that_is_not_ready_is_rejected(self) -> None:
+        error = check_cluster(make_cluster(readyz=(500, "etcd failed")), WORKER)
         assert isinstance(error, QuorumError)
         assert error.problems == ("the API answers /readyz with 500: etcd failed",)
+        assert error.code == "cluster-unhealthy"
         assert error.hint
         assert error.log
 
-    def test_cluster_without_etcd_is_refused(self) -> None:
-        world = replace(cluster(), etcd=None)
-        assert "no Node has the etcd role" in str(refusal(world, WORKER))
+    def test_cluster_without_etcd_is_rejected(self) -> None:
+        context = replace(make_cluster(), etcd=None)
+        assert "no Node has the etcd role" in str(check_cluster(context, WORKER))
 
-    def test_etcd_without_answer_is_refused(self) -> None:
-        error = refusal(replace(cluster(), etcd=dead_etcd()), WORKER)
+    def test_unresponsive_etcd_is_rejected(self) -> None:
+        error = check_cluster(replace(make_cluster(), etcd=dead_etcd()), WORKER)
         assert isinstance(error, QuorumError)
         assert error.problems == ("no etcd member answers",)
 
@@ -99,10 +100,10 @@ class TestHealth:
         self, voters: int, healthy: int, allowed: bool
     ) -> None:
         members = [
-            voter(10 + number, name=f"m-{number}", **({} if number < healthy else ILL))
+            voter(10 + number, name=f"m-{number}", **({} if number < healthy else UNHEALTHY))
             for number in range(voters)
         ]
-        error = refusal(cluster(*members), FIFTH)
+        error = check_cluster(make_cluster(*members), FIFTH)
         assert (error is None) is allowed
         assert allowed or "e-5" in str(error)
 
@@ -111,89 +112,92 @@ class TestHealth:
     )
     def test_worker_needs_only_a_quorum(self, voters: int, healthy: int, allowed: bool) -> None:
         members = [
-            voter(10 + number, name=f"m-{number}", **({} if number < healthy else ILL))
+            voter(10 + number, name=f"m-{number}", **({} if number < healthy else UNHEALTHY))
             for number in range(voters)
         ]
-        error = refusal(cluster(*members), WORKER)
+        error = check_cluster(make_cluster(*members), WORKER)
         assert (error is None) is allowed
         assert allowed or "no quorum" in str(error)
 
     def test_member_that_lost_its_data_may_be_repaired(self) -> None:
-        members = [voter(1, name="boot"), voter(2, name="e-2"), voter(5, name="e-5", **ILL)]
-        assert refusal(cluster(*members), FIFTH) is None
+        members = [voter(1, name="boot"), voter(2, name="e-2"), voter(5, name="e-5", **UNHEALTHY)]
+        assert check_cluster(make_cluster(*members), FIFTH) is None
 
     def test_learner_of_interrupted_run_is_accepted(self) -> None:
         learner = voter(6, name="", learner=True, healthy=None)
-        assert refusal(cluster(voter(1, name="boot"), learner), FIFTH) is None
-        assert refusal(cluster(voter(1, name="boot"), learner), WORKER) is None
+        assert check_cluster(make_cluster(voter(1, name="boot"), learner), FIFTH) is None
+        assert check_cluster(make_cluster(voter(1, name="boot"), learner), WORKER) is None
 
     def test_voter_that_never_started_is_accepted_for_its_own_node(self) -> None:
         """MetalK8s adds voters, and an interrupted run leaves one without a name."""
         unstarted = voter(5, name="", healthy=None)
-        assert refusal(cluster(voter(1, name="boot"), unstarted), FIFTH) is None
-        refused = refusal(cluster(voter(1, name="boot"), unstarted), WORKER)
-        assert "has never started" in str(refused)
+        assert check_cluster(make_cluster(voter(1, name="boot"), unstarted), FIFTH) is None
+        error = check_cluster(make_cluster(voter(1, name="boot"), unstarted), WORKER)
+        assert "has never started" in str(error)
 
     @pytest.mark.parametrize("node", [WORKER, FIFTH])
-    def test_foreign_learner_is_refused(self, node: NodeSpec) -> None:
+    def test_learner_added_by_another_tool_is_rejected(self, node: NodeSpec) -> None:
         assert isinstance(
-            refusal(cluster(voter(1, name="boot"), voter(99, name="x", learner=True)), node),
+            check_cluster(
+                make_cluster(voter(1, name="boot"), voter(99, name="x", learner=True)), node
+            ),
             QuorumError,
         )
 
     @pytest.mark.parametrize("node", [WORKER, FIFTH])
-    def test_members_of_two_clusters_are_refused(self, node: NodeSpec) -> None:
-        error = refusal(
-            cluster(voter(1, name="a"), voter(2, name="b", cluster_id=8), voter(3, name="c")), node
+    def test_members_of_two_clusters_are_rejected(self, node: NodeSpec) -> None:
+        error = check_cluster(
+            make_cluster(voter(1, name="a"), voter(2, name="b", cluster_id=8), voter(3, name="c")),
+            node,
         )
         assert "belong to different clusters" in str(error)
 
     def test_member_at_former_address_of_host_is_no_second_member(self) -> None:
-        """The plan refuses that node alone."""
-        members = [voter(1, name="boot"), voter(3), voter(2, name="e-6", **ILL)]
-        assert refusal(cluster(*members), SIXTH) is None
+        """The plan rejects only that node."""
+        members = [voter(1, name="boot"), voter(3), voter(2, name="e-6", **UNHEALTHY)]
+        assert check_cluster(make_cluster(*members), SIXTH) is None
 
-    def test_remedy_names_commands_for_member_that_is_down(self) -> None:
-        """The guard refuses a fourth member, and would let the dead one go."""
-        members = [voter(1, name="boot"), voter(2, name="x"), voter(6, name="renamed", **ILL)]
-        error = refusal(cluster(*members), FIFTH)
+    def test_hint_names_commands_for_member_that_is_down(self) -> None:
+        """The quorum rules reject a fourth member, but allow removing the dead one."""
+        members = [voter(1, name="boot"), voter(2, name="x"), voter(6, name="renamed", **UNHEALTHY)]
+        error = check_cluster(make_cluster(*members), FIFTH)
         assert error
         assert error.hint == (
             "make the control plane healthy first; start etcd on e-6, or replace its member:"
             " salt-run metalk8s_expand.remove_node e-6, then salt-run metalk8s_expand.expand e-6"
         )
 
-    def test_api_without_answer_is_an_error(self) -> None:
+    def test_unresponsive_api_is_an_error(self) -> None:
         class Gone(FakeCluster):
             def access(self) -> ClusterAccess:
                 raise UnreachableError("no API")
 
         with pytest.raises(UnreachableError):
-            refusal(Gone({}, FakeKube()), WORKER)
+            check_cluster(Gone({}, FakeKube()), WORKER)
 
 
 class TestOperations:
     @pytest.mark.parametrize(
-        "words",
+        "arguments",
         [
             ("state.orchestrate", "metalk8s.orchestrate.upgrade", "pillar=secret"),
             ("-l", "debug", "state.orch", "mods=metalk8s.orchestrate.upgrade"),
             ("state.sls", "metalk8s.orchestrate.upgrade"),
         ],
     )
-    def test_running_orchestration_is_refused(
-        self, others: list[Runner], words: tuple[str, ...]
+    def test_running_orchestration_is_rejected(
+        self, running: list[Runner], arguments: tuple[str, ...]
     ) -> None:
-        others.append(Runner(words, 77, "20260101"))
-        error = refusal(cluster(), WORKER)
+        running.append(Runner(arguments, 77, "20260101"))
+        error = check_cluster(make_cluster(), WORKER)
         assert isinstance(error, LockedError)
         assert error.problems == (
             "metalk8s.orchestrate.upgrade runs on this master, process 77, job 20260101",
         )
         assert "kill PROCESS" in str(error.hint)
 
-    def test_orchestration_of_user_interface_is_refused(self, others: list[Runner]) -> None:
-        others.append(Runner(("fun=state.orchestrate",), 77, "20260101"))
+    def test_orchestration_of_user_interface_is_rejected(self, running: list[Runner]) -> None:
+        running.append(Runner(("fun=state.orchestrate",), 77, "20260101"))
         deployed = control_plane("w-7", "2.0", "node")
         deployed["metadata"]["annotations"] = {"metalk8s.scality.com/version-in-progress": "2.0"}
         boot = control_plane("boot", "2.0", "bootstrap")
@@ -201,21 +205,24 @@ class TestOperations:
             "an orchestration, started through Salt's API, as by MetalK8s's user interface, runs on"
             " this master, process 77, job 20260101"
         )
-        for nodes, shown in (([boot], text), ([boot, deployed], f"{text}; MetalK8s deploys w-7")):
-            error = refusal(cluster(nodes=nodes), WORKER)
+        for nodes, expected in (
+            ([boot], text),
+            ([boot, deployed], f"{text}; MetalK8s deploys w-7"),
+        ):
+            error = check_cluster(make_cluster(nodes=nodes), WORKER)
             assert isinstance(error, LockedError)
-            assert error.problems == (shown,)
+            assert error.problems == (expected,)
 
-    def test_orchestration_left_by_dead_run_is_refused(self, others: list[Runner]) -> None:
-        others.append(
+    def test_orchestration_left_by_dead_run_is_rejected(self, running: list[Runner]) -> None:
+        running.append(
             Runner(
                 ("metalk8s_expand.expand", "ProcessFunc(x,", "fun=state.orchestrate", "jid=1)"), 77
             )
         )
-        assert isinstance(refusal(cluster(), WORKER), LockedError)
+        assert isinstance(check_cluster(make_cluster(), WORKER), LockedError)
 
     @pytest.mark.parametrize(
-        "words",
+        "arguments",
         [
             ("metalk8s_expand.expand",),
             ("metalk8s_expand.status",),
@@ -228,53 +235,61 @@ class TestOperations:
         ],
     )
     def test_harmless_operations_are_accepted(
-        self, others: list[Runner], words: tuple[str, ...]
+        self, running: list[Runner], arguments: tuple[str, ...]
     ) -> None:
-        others.append(Runner(words, 77))
-        assert refusal(cluster(), WORKER) is None
+        running.append(Runner(arguments, 77))
+        assert check_cluster(make_cluster(), WORKER) is None
 
 
 class TestVersions:
-    def test_node_of_other_version_is_refused_alone(self) -> None:
+    def test_node_of_other_version_is_rejected_alone(self) -> None:
         nodes = [WORKER, replace(FIFTH, version="2.1")]
-        [(name, reason)] = cluster_checks.find_version_blockers(cluster(), SETTINGS, nodes).items()
+        [(name, reason)] = cluster_checks.find_version_blockers(
+            make_cluster(), SETTINGS, nodes
+        ).items()
         assert name == "e-5"
         assert reason.startswith(
             "e-5 is declared with the version 2.1, but the cluster's version is 2.0, from label"
             " metalk8s.scality.com/version of Node boot: correct"
         )
-        assert refusal(cluster(), *nodes) is None
+        assert check_cluster(make_cluster(), *nodes) is None
 
     def test_skipped_version_check_accepts_other_version(self) -> None:
         settings = replace(SETTINGS, node_skip={"e-5": ("version",)})
         nodes = [replace(FIFTH, version="2.1")]
-        assert cluster_checks.find_version_blockers(cluster(), settings, nodes) == {}
+        assert cluster_checks.find_version_blockers(make_cluster(), settings, nodes) == {}
 
-    def test_half_upgraded_control_plane_is_refused(self) -> None:
+    def test_half_upgraded_control_plane_is_rejected(self) -> None:
         nodes = [
             control_plane("boot", "2.0", "bootstrap"),
             control_plane("m-1", "1.9"),
             control_plane("m-2", "2.0"),
         ]
-        error = refusal(cluster(nodes=nodes), WORKER)
+        error = check_cluster(make_cluster(nodes=nodes), WORKER)
         assert isinstance(error, ConflictError)
+        assert error.code == "upgrade-incomplete"
         [problem] = error.problems
         assert "m-1: 1.9" in problem
 
     def test_label_that_this_run_corrects_is_accepted(self) -> None:
         nodes = [control_plane("boot", "2.0", "bootstrap"), control_plane("m-1", "1.9")]
-        assert refusal(cluster(nodes=nodes), NodeSpec("m-1", "2.0", ("master",), ())) is None
+        assert (
+            check_cluster(make_cluster(nodes=nodes), NodeSpec("m-1", "2.0", ("master",), ()))
+            is None
+        )
 
     @pytest.mark.parametrize(
         "nodes", [[control_plane("w", "9.9", "node")], [control_plane("m", "", "master")]]
     )
     def test_cluster_without_version_is_accepted(self, nodes: list[dict[str, Any]]) -> None:
-        assert refusal(cluster(nodes=nodes), WORKER) is None
+        assert check_cluster(make_cluster(nodes=nodes), WORKER) is None
 
 
-def test_problems_are_reported_together_and_gravest_selects_class(others: list[Runner]) -> None:
-    others.append(Runner(("state.orchestrate", "metalk8s.orchestrate.x"), 7))
-    error = refusal(cluster(readyz=(500, "x")), WORKER)
+def test_problems_are_reported_together_and_most_serious_selects_class(
+    running: list[Runner],
+) -> None:
+    running.append(Runner(("state.orchestrate", "metalk8s.orchestrate.x"), 7))
+    error = check_cluster(make_cluster(readyz=(500, "x")), WORKER)
     assert isinstance(error, QuorumError)
     assert len(error.problems) == 2
-    assert isinstance(refusal(cluster(), WORKER), LockedError)
+    assert isinstance(check_cluster(make_cluster(), WORKER), LockedError)

@@ -1,4 +1,4 @@
-"""Tests of the cluster facts: unknown facts stay empty, and no minion decides on roles."""
+"""Tests of the cluster facts: unknown facts stay empty, and roles never come from minions."""
 
 from __future__ import annotations
 
@@ -54,15 +54,15 @@ def node(
 
 
 BOOT = node("boot", "192.0.2.1", "bootstrap", "master", "etcd", machineID="m", systemUUID="u")
-Make = Callable[..., ClusterContext]
+ContextFactory = Callable[..., ClusterContext]
 pytestmark = pytest.mark.usefixtures("rendered_pillars")
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Make:
-    """A master with this description of the cluster in its pillar, and these options."""
+def make_context(tmp_path: Path) -> ContextFactory:
+    """Return a factory for a master with the given ``metalk8s:cluster`` pillar and options."""
 
-    def made(kube: FakeKube, cluster: Any = CLUSTER, **options: Any) -> ClusterContext:
+    def make(kube: FakeKube, cluster: Any = CLUSTER, **options: Any) -> ClusterContext:
         (tmp_path / "pillar").mkdir(exist_ok=True)
         (tmp_path / "pillar" / "top.sls").write_text(json.dumps({"base": {"*": ["cluster"]}}))
         declared = {"metalk8s": {"cluster": cluster}} if cluster else {}
@@ -74,66 +74,68 @@ def world(tmp_path: Path) -> Make:
         opts["__role"] = "master"
         return ClusterContext(opts, kube)
 
-    return made
+    return make
 
 
-def titled(found: Any, check: str) -> list[str]:
+def format_endpoints(facts: Any, check: str) -> list[str]:
     return [
-        f"{one.description} {one.host}:{one.port}" for one in found.endpoints if one.check == check
+        f"{endpoint.description} {endpoint.host}:{endpoint.port}"
+        for endpoint in facts.endpoints
+        if endpoint.check == check
     ]
 
 
-def test_facts_of_node_come_from_api(world: Make) -> None:
+def test_facts_of_node_come_from_api(make_context: ContextFactory) -> None:
     kube = FakeKube(BOOT, node("new", None, "node"))
-    found = cluster_facts.collect_cluster_facts(world(kube), SETTINGS)
-    assert found.nodes["boot"] == ExistingNode(
+    facts = cluster_facts.collect_cluster_facts(make_context(kube), SETTINGS)
+    assert facts.nodes["boot"] == ExistingNode(
         "boot", ("192.0.2.1",), "m", "u", (), "2.0-boot", True, Owner("boot", bootstrap=True)
     )
-    assert found.nodes["new"] == ExistingNode("new", version="2.0-new", state=Owner("new"))
+    assert facts.nodes["new"] == ExistingNode("new", version="2.0-new", state=Owner("new"))
     assert kube.lists == 1, "one list is enough"
 
 
 @pytest.mark.parametrize("bank", [BEFORE_3008, SINCE_3008])
-def test_macs_come_from_grains_of_minions(world: Make, bank: str) -> None:
-    made = world(FakeKube(BOOT, node("w-9")))
+def test_macs_come_from_grains_of_minions(make_context: ContextFactory, bank: str) -> None:
+    context = make_context(FakeKube(BOOT, node("w-9")))
     grains = {"hwaddr_interfaces": {"lo": "00:00:00:00:00:00", "eth0": "52:54:00:AA:00:01"}}
     if bank == SINCE_3008:
-        salt.cache.factory(made.opts).store(bank, "boot", grains)
+        salt.cache.factory(context.opts).store(bank, "boot", grains)
     else:
-        salt.cache.factory(made.opts).store(bank.format("boot"), "data", {"grains": grains})
-    found = cluster_facts.collect_cluster_facts(made, SETTINGS)
-    assert found.nodes["boot"].macs == ("00:00:00:00:00:00", "52:54:00:aa:00:01")
-    assert found.nodes["w-9"].macs == ()
+        salt.cache.factory(context.opts).store(bank.format("boot"), "data", {"grains": grains})
+    facts = cluster_facts.collect_cluster_facts(context, SETTINGS)
+    assert facts.nodes["boot"].macs == ("00:00:00:00:00:00", "52:54:00:aa:00:01")
+    assert facts.nodes["w-9"].macs == ()
 
 
 @pytest.mark.parametrize(
     "grains", [{"x": 1}, {"hwaddr_interfaces": None}, {"hwaddr_interfaces": ["a"]}, ["nonsense"]]
 )
-def test_malformed_grains_are_tolerated(world: Make, grains: Any) -> None:
-    made = world(FakeKube(BOOT))
-    salt.cache.factory(made.opts).store("grains", "boot", grains)
-    assert cluster_facts.collect_cluster_facts(made, SETTINGS).nodes["boot"].macs == ()
+def test_malformed_grains_are_tolerated(make_context: ContextFactory, grains: Any) -> None:
+    context = make_context(FakeKube(BOOT))
+    salt.cache.factory(context.opts).store("grains", "boot", grains)
+    assert cluster_facts.collect_cluster_facts(context, SETTINGS).nodes["boot"].macs == ()
 
 
-def test_workload_address_comes_from_grain_of_metalk8s(world: Make) -> None:
-    cluster = world(FakeKube(BOOT))
+def test_workload_address_comes_from_grain_of_metalk8s(make_context: ContextFactory) -> None:
+    cluster = make_context(FakeKube(BOOT))
     grains = {"metalk8s": {"workload_plane_ip": "192.0.2.129"}}
     salt.cache.factory(cluster.opts).store("grains", "boot", grains)
     facts = cluster_facts.collect_cluster_facts(cluster, SETTINGS)
     assert facts.nodes["boot"].workload_address == "192.0.2.129"
 
 
-def test_architecture_is_that_of_the_bootstrap_node(world: Make) -> None:
+def test_architecture_is_that_of_the_bootstrap_node(make_context: ContextFactory) -> None:
     worker = node("a-worker", "192.0.2.2", "node", architecture="amd64")
     bootstrap = node("boot", "192.0.2.1", "bootstrap", architecture="arm64")
-    facts = cluster_facts.collect_cluster_facts(world(FakeKube(worker, bootstrap)), SETTINGS)
+    facts = cluster_facts.collect_cluster_facts(make_context(FakeKube(worker, bootstrap)), SETTINGS)
     assert facts.architecture == "arm64"
 
 
-def test_missing_grains_cache_is_tolerated(world: Make) -> None:
+def test_missing_grains_cache_is_tolerated(make_context: ContextFactory) -> None:
     assert (
         cluster_facts.collect_cluster_facts(
-            world(FakeKube(BOOT), minion_data_cache=False), SETTINGS
+            make_context(FakeKube(BOOT), minion_data_cache=False), SETTINGS
         )
         .nodes["boot"]
         .macs
@@ -141,33 +143,35 @@ def test_missing_grains_cache_is_tolerated(world: Make) -> None:
     )
 
 
-def test_members_of_etcd_are_the_nodes_of_that_role_that_have_an_address(world: Make) -> None:
+def test_members_of_etcd_are_the_nodes_of_that_role_that_have_an_address(
+    make_context: ContextFactory,
+) -> None:
     kube = FakeKube(
         BOOT,
         node("e-1", None, "etcd"),
         node("m-1", "192.0.2.2", "master"),
         node("e-2", "192.0.2.3", "etcd", ready=False),
     )
-    assert cluster_facts.collect_cluster_facts(world(kube), SETTINGS).etcd_peers == {
+    assert cluster_facts.collect_cluster_facts(make_context(kube), SETTINGS).etcd_peers == {
         "boot": "192.0.2.1",
         "e-2": "192.0.2.3",
     }
 
 
-def test_minion_keys_come_from_master(world: Make, tmp_path: Path) -> None:
-    made = world(FakeKube())
+def test_minion_keys_come_from_master(make_context: ContextFactory, tmp_path: Path) -> None:
+    context = make_context(FakeKube())
     for directory, name in (("minions_pre", "w-1"), ("minions_denied", "w-1"), ("minions", "w-9")):
         (tmp_path / "pki" / directory).mkdir(parents=True, exist_ok=True)
         (tmp_path / "pki" / directory / name).write_text(KEY.format(directory))
     (tmp_path / "pki" / "master.pub").write_text(KEY.format("master"))
-    found = cluster_facts.collect_cluster_facts(made, SETTINGS)
-    assert found.keys == {"w-1": compute_fingerprint(KEY.format("minions_pre"))}
-    assert found.master_key == compute_fingerprint(KEY.format("master"))
+    facts = cluster_facts.collect_cluster_facts(context, SETTINGS)
+    assert facts.keys == {"w-1": compute_fingerprint(KEY.format("minions_pre"))}
+    assert facts.master_key == compute_fingerprint(KEY.format("master"))
 
 
-def test_master_without_keys_is_tolerated(world: Make) -> None:
-    found = cluster_facts.collect_cluster_facts(world(FakeKube()), SETTINGS)
-    assert (found.keys, found.master_key) == ({}, "")
+def test_master_without_keys_is_tolerated(make_context: ContextFactory) -> None:
+    facts = cluster_facts.collect_cluster_facts(make_context(FakeKube()), SETTINGS)
+    assert (facts.keys, facts.master_key) == ({}, "")
 
 
 @pytest.mark.parametrize(
@@ -180,44 +184,49 @@ def test_master_without_keys_is_tolerated(world: Make) -> None:
     ],
 )
 def test_the_version_is_that_of_the_control_plane(
-    world: Make, nodes: list[dict[str, Any]], version: str
+    make_context: ContextFactory, nodes: list[dict[str, Any]], version: str
 ) -> None:
-    assert cluster_facts.collect_cluster_facts(world(FakeKube(*nodes)), SETTINGS).version == version
-
-
-def test_networks_are_those_declared_else_those_of_the_cluster(world: Make) -> None:
-    found = cluster_facts.collect_cluster_facts(
-        world(FakeKube(BOOT)), Settings(pod_cidr="10.1.0.0/16")
+    assert (
+        cluster_facts.collect_cluster_facts(make_context(FakeKube(*nodes)), SETTINGS).version
+        == version
     )
-    assert (found.pod_cidr, found.service_cidr) == ("10.1.0.0/16", "10.96.0.0/12")
-    found = cluster_facts.collect_cluster_facts(world(FakeKube(BOOT), None), Settings())
-    assert (found.pod_cidr, found.service_cidr) == (None, None)
+
+
+def test_networks_are_those_declared_else_those_of_the_cluster(
+    make_context: ContextFactory,
+) -> None:
+    facts = cluster_facts.collect_cluster_facts(
+        make_context(FakeKube(BOOT)), Settings(pod_cidr="10.1.0.0/16")
+    )
+    assert (facts.pod_cidr, facts.service_cidr) == ("10.1.0.0/16", "10.96.0.0/12")
+    facts = cluster_facts.collect_cluster_facts(make_context(FakeKube(BOOT), None), Settings())
+    assert (facts.pod_cidr, facts.service_cidr) == (None, None)
 
 
 class TestEndpoints:
-    def test_api_servers_of_nodes_that_are_ready(self, world: Make) -> None:
+    def test_api_servers_of_nodes_that_are_ready(self, make_context: ContextFactory) -> None:
         kube = FakeKube(
             BOOT,
             node("m-1", "192.0.2.2", "master", ready=False),
             node("m-2", None, "master"),
             node("w", "192.0.2.3"),
         )
-        assert titled(cluster_facts.collect_cluster_facts(world(kube), SETTINGS), "api") == [
-            "API server of boot 192.0.2.1:6443"
-        ]
+        assert format_endpoints(
+            cluster_facts.collect_cluster_facts(make_context(kube), SETTINGS), "api"
+        ) == ["API server of boot 192.0.2.1:6443"]
 
-    def test_by_the_clusters_description(self, world: Make) -> None:
-        found = cluster_facts.collect_cluster_facts(
-            world(FakeKube(BOOT), publish_port=14505, ret_port=14506), SETTINGS
+    def test_endpoints_come_from_the_cluster_pillar(self, make_context: ContextFactory) -> None:
+        facts = cluster_facts.collect_cluster_facts(
+            make_context(FakeKube(BOOT), publish_port=14505, ret_port=14506), SETTINGS
         )
-        assert titled(found, "artifacts") == ["artifact store 192.0.2.1:8080"]
-        assert titled(found, "salt-master") == [
+        assert format_endpoints(facts, "artifacts") == ["artifact store 192.0.2.1:8080"]
+        assert format_endpoints(facts, "salt-master") == [
             "Salt master 192.0.2.1:14505",
             "Salt master 192.0.2.1:14506",
         ]
 
     @pytest.mark.parametrize(
-        ("url", "wanted"),
+        ("url", "expected"),
         [
             (
                 "https://store.example",
@@ -234,14 +243,18 @@ class TestEndpoints:
         ],
     )
     def test_the_masters_configuration_wins(
-        self, world: Make, url: str, wanted: list[Endpoint]
+        self, make_context: ContextFactory, url: str, expected: list[Endpoint]
     ) -> None:
-        found = cluster_facts.collect_cluster_facts(
-            world(FakeKube(BOOT), metalk8s_expand={"artifacts": url}), SETTINGS
+        facts = cluster_facts.collect_cluster_facts(
+            make_context(FakeKube(BOOT), metalk8s_expand={"artifacts": url}), SETTINGS
         )
-        assert [one for one in found.endpoints if one.check == "artifacts"] == wanted
+        assert [
+            endpoint for endpoint in facts.endpoints if endpoint.check == "artifacts"
+        ] == expected
 
-    def test_by_the_services_of_metalk8s(self, world: Make) -> None:
+    def test_endpoints_fall_back_to_the_metalk8s_services(
+        self, make_context: ContextFactory
+    ) -> None:
         ready = {
             "endpoints": [
                 {"addresses": ["192.0.2.7"]},
@@ -253,32 +266,36 @@ class TestEndpoints:
         kube = FakeKube(BOOT)
         for service, body in slices.items():
             kube.put_slice("kube-system", service, body)
-        found = cluster_facts.collect_cluster_facts(world(kube, None), SETTINGS)
-        assert titled(found, "artifacts") == ["artifact store 192.0.2.7:8080"]
-        assert titled(found, "salt-master") == [
+        facts = cluster_facts.collect_cluster_facts(make_context(kube, None), SETTINGS)
+        assert format_endpoints(facts, "artifacts") == ["artifact store 192.0.2.7:8080"]
+        assert format_endpoints(facts, "salt-master") == [
             "Salt master 192.0.2.7:4505",
             "Salt master 192.0.2.7:4506",
         ]
 
-    def test_a_master_on_the_bootstrap_node(self, world: Make) -> None:
-        found = cluster_facts.collect_cluster_facts(world(FakeKube(BOOT), None), SETTINGS)
-        assert titled(found, "salt-master") == [
+    def test_master_falls_back_to_the_bootstrap_node(self, make_context: ContextFactory) -> None:
+        facts = cluster_facts.collect_cluster_facts(make_context(FakeKube(BOOT), None), SETTINGS)
+        assert format_endpoints(facts, "salt-master") == [
             "Salt master 192.0.2.1:4505",
             "Salt master 192.0.2.1:4506",
         ]
-        assert titled(found, "artifacts") == []
+        assert format_endpoints(facts, "artifacts") == []
 
     @pytest.mark.parametrize("cluster", [{}, "{{ broken", {"artifacts": None, "bootstrap": None}])
-    def test_unknown_endpoints_are_left_out(self, world: Make, cluster: Any) -> None:
+    def test_unknown_endpoints_are_left_out(
+        self, make_context: ContextFactory, cluster: Any
+    ) -> None:
         assert (
             cluster_facts.collect_cluster_facts(
-                world(FakeKube(node("w", "192.0.2.9")), cluster), SETTINGS
+                make_context(FakeKube(node("w", "192.0.2.9")), cluster), SETTINGS
             ).endpoints
             == ()
         )
         assert (
-            titled(
-                cluster_facts.collect_cluster_facts(world(FakeKube(BOOT), cluster), SETTINGS),
+            format_endpoints(
+                cluster_facts.collect_cluster_facts(
+                    make_context(FakeKube(BOOT), cluster), SETTINGS
+                ),
                 "artifacts",
             )
             == []
@@ -291,7 +308,7 @@ repo: {port: 8080, conflicting_packages: {docker: null}}
 """
 
 
-def saltenvs_of(tmp_path: Path, **trees: str) -> dict[str, Any]:
+def write_saltenvs(tmp_path: Path, **trees: str) -> dict[str, Any]:
     """Return the file_roots of saltenvs with these files of lists."""
     roots = {}
     for version, text in trees.items():
@@ -303,20 +320,24 @@ def saltenvs_of(tmp_path: Path, **trees: str) -> dict[str, Any]:
     return {"file_roots": roots}
 
 
-def test_lists_come_from_the_saltenvs_of_the_nodes(world: Make, tmp_path: Path) -> None:
+def test_lists_come_from_the_saltenvs_of_the_nodes(
+    make_context: ContextFactory, tmp_path: Path
+) -> None:
     declared = Settings(
         nodes={name: NodeSpec(name, name, ("node",), ()) for name in ("a", "b", "c", "d", "e")}
     )
-    roots = saltenvs_of(tmp_path, a=LISTS, b="", c="{", e=LISTS)
-    made = world(FakeKube(BOOT), **roots)
-    found = cluster_facts.collect_cluster_facts(made, declared, ["a", "b", "c", "d"])
-    assert set(found.saltenv_lists) == {"a"}
-    assert found.unreadable_versions == {"c"}
-    assert found.saltenv_lists["a"].packages == {"docker": ()}
+    roots = write_saltenvs(tmp_path, a=LISTS, b="", c="{", e=LISTS)
+    context = make_context(FakeKube(BOOT), **roots)
+    facts = cluster_facts.collect_cluster_facts(context, declared, ["a", "b", "c", "d"])
+    assert set(facts.saltenv_lists) == {"a"}
+    assert facts.unreadable_versions == {"c"}
+    assert facts.saltenv_lists["a"].packages == {"docker": ()}
 
 
-def test_repository_without_service_is_on_the_bootstrap_node(world: Make, tmp_path: Path) -> None:
+def test_repository_without_service_is_on_the_bootstrap_node(
+    make_context: ContextFactory, tmp_path: Path
+) -> None:
     declared = Settings(nodes={"a": NodeSpec("a", "a", ("node",), ())})
-    made = world(FakeKube(BOOT), None, **saltenvs_of(tmp_path, a=LISTS))
-    found = cluster_facts.collect_cluster_facts(made, declared)
-    assert titled(found, "artifacts") == ["package repository 192.0.2.1:8080"]
+    context = make_context(FakeKube(BOOT), None, **write_saltenvs(tmp_path, a=LISTS))
+    facts = cluster_facts.collect_cluster_facts(context, declared)
+    assert format_endpoints(facts, "artifacts") == ["package repository 192.0.2.1:8080"]

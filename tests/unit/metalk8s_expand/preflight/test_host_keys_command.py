@@ -18,7 +18,7 @@ from tests.unit.metalk8s_expand.conftest import Sshd, free_port
 
 
 class Context:
-    """What ``host_keys`` uses of a call: the declaration, and data in place of text."""
+    """A fake CommandContext with a declaration, which returns data instead of rendering it."""
 
     def __init__(self, **ssh: Any) -> None:
         entry = {**PILLAR["nodes"]["w-1"], "ssh": {"host": "127.0.0.1", **ssh}}
@@ -31,7 +31,7 @@ class Context:
         return data
 
 
-def shown(**ssh: Any) -> dict[str, Any]:
+def run_host_keys(**ssh: Any) -> dict[str, Any]:
     return host_keys(Context(**ssh))  # type: ignore[arg-type]
 
 
@@ -41,7 +41,7 @@ def public(sshd: Sshd) -> str:
 
 
 def test_keys_are_lines_for_the_pillar(sshd: Sshd) -> None:
-    data = shown(port=sshd.port)
+    data = run_host_keys(port=sshd.port)
     [key] = data["hosts"]["w-1"]["keys"]
     assert key["key"] == public(sshd)
     assert (data["verified"], data["hosts"]["w-1"]["declared"], data["retcode"]) == (False, None, 0)
@@ -52,23 +52,23 @@ def test_keys_are_lines_for_the_pillar(sshd: Sshd) -> None:
     entry = lines["metalk8s_expand"]["nodes"]["w-1"]
     assert (entry["profile"], entry["ssh"]["host"]) == ("worker", "127.0.0.1"), "a whole entry"
     declared = entry["ssh"]["host_key"]
-    assert shown(port=sshd.port, host_key=declared)["hosts"]["w-1"]["declared"] == "same"
+    assert run_host_keys(port=sshd.port, host_key=declared)["hosts"]["w-1"]["declared"] == "same"
 
 
 def test_declared_key_needs_no_line(sshd: Sshd) -> None:
-    text = render_host_keys(shown(port=sshd.port, host_key=public(sshd)))
+    text = render_host_keys(run_host_keys(port=sshd.port, host_key=public(sshd)))
     assert text == "w-1: shows its declared key"
 
 
 def test_undeclared_key_of_host_is_named(sshd: Sshd) -> None:
     other = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPJ0dRLQyBC2Jp2OJ6gSZOOwRZqdW9UzoTzjfjJUk0hH"
-    data = shown(port=sshd.port, host_key=other)
+    data = run_host_keys(port=sshd.port, host_key=other)
     assert data["hosts"]["w-1"]["declared"] == "other"
     assert "w-1: does NOT show its declared key" in render_host_keys(data)
 
 
 def test_host_without_ssh_server_is_reported() -> None:
-    data = shown(port=free_port())
+    data = run_host_keys(port=free_port())
     assert (data["hosts"], data["retcode"]) == ({}, 4)
     assert "no SSH server shows a host key" in data["unreachable"]["w-1"]["message"]
     assert "w-1" in render_host_keys(data)

@@ -1,6 +1,4 @@
-"""Tests that a real OpenSSH reaches all hosts in parallel, and that all problems are reported
-together.
-"""
+"""The host preflight against a real sshd: hosts are probed in parallel and reported together."""
 
 from __future__ import annotations
 
@@ -53,7 +51,7 @@ def node(name: str = "w-1", address: str = "127.0.0.1", *role: str) -> NodeSpec:
     return NodeSpec(name, "2.0", role or (roles.NODE,), (), address=address)
 
 
-def good(number: int) -> NodeSpec:
+def good_node(number: int) -> NodeSpec:
     """The node whose host returns ``hosts.other(number)``."""
     return hosts.node(f"host-{number}", (roles.NODE,), f"10.200.0.{number}")
 
@@ -64,13 +62,12 @@ def echo_facts(facts: Mapping[str, Any]) -> str:
     return line.replace('"time": null', "\"time\": '$(date +%s.%N)'")
 
 
-def say(sshd: Sshd, *answers: Mapping[str, Any]) -> None:
-    """Make hosts answer with these facts: each with those of its node's number, or all with the
-    only ones.
+def respond_with(sshd: Sshd, *responses: Mapping[str, Any]) -> None:
+    """Make host-N respond with the Nth set of facts. A single set applies to every host.
 
-    The time in the facts is the time of the answer.
+    The fact ``time`` is set to the time of the response.
     """
-    lines = [echo_facts(answer) for answer in answers]
+    lines = [echo_facts(facts) for facts in responses]
     if len(lines) == 1:
         sshd.force(f"cat >/dev/null; {lines[0]}")
         return
@@ -78,25 +75,25 @@ def say(sshd: Sshd, *answers: Mapping[str, Any]) -> None:
     sshd.force(f'cat >/dev/null; case "$SSH_ORIGINAL_COMMAND" in {cases} esac')
 
 
-def ask(
-    sshd: Sshd, nodes: Sequence[NodeSpec], settings: Settings = NO_CHECKS, **more: Any
+def run_preflight(
+    sshd: Sshd, nodes: Sequence[NodeSpec], settings: Settings = NO_CHECKS, **options: Any
 ) -> PreflightResult:
     """Run the preflight of all these nodes on the only server."""
-    around = more.pop("around", ClusterFacts())
-    targets = [sshd.target(one.name) for one in nodes]
-    clock = more.pop("clock", Clock())
-    return collect_host_facts(nodes, settings, around, targets, clock, **more)
+    cluster = options.pop("cluster", ClusterFacts())
+    targets = [sshd.target(spec.name) for spec in nodes]
+    clock = options.pop("clock", Clock())
+    return collect_host_facts(nodes, settings, cluster, targets, clock, **options)
 
 
 def test_probe_reports_facts_of_host(sshd: Sshd) -> None:
-    found = ask(sshd, [node()])
-    assert found.error() is None
-    said = found.facts["w-1"]
-    assert sshd.port in said["ports"]
-    assert "127.0.0.1" in said["addresses"]
-    assert said["uid"] == (0 if getpass.getuser() == "root" else said["uid"])
-    assert abs(said["time"] - time.time()) < GENEROUS_S
-    assert set(said) >= {
+    result = run_preflight(sshd, [node()])
+    assert result.error() is None
+    reported = result.facts["w-1"]
+    assert sshd.port in reported["ports"]
+    assert "127.0.0.1" in reported["addresses"]
+    assert reported["uid"] == (0 if getpass.getuser() == "root" else reported["uid"])
+    assert abs(reported["time"] - time.time()) < GENEROUS_S
+    assert set(reported) >= {
         "python",
         "architecture",
         "memory_mb",
@@ -109,14 +106,16 @@ def test_probe_reports_facts_of_host(sshd: Sshd) -> None:
 
 def test_probe_receives_facts_of_cluster(sshd: Sshd) -> None:
     port = free_port()
-    around = ClusterFacts(
+    cluster = ClusterFacts(
         endpoints=(
             Endpoint("api", "a", "127.77.0.9", sshd.port),
             Endpoint("artifacts", "s", "127.0.0.1", port),
         )
     )
-    said = ask(sshd, [node(address="127.77.0.11")], around=around).facts["w-1"]["connections"]
-    assert said == {
+    reported = run_preflight(sshd, [node(address="127.77.0.11")], cluster=cluster).facts["w-1"][
+        "connections"
+    ]
+    assert reported == {
         f"127.77.0.9:{sshd.port}": "connection refused",
         f"127.0.0.1:{port}": "connection refused",
     }
@@ -125,11 +124,11 @@ def test_probe_receives_facts_of_cluster(sshd: Sshd) -> None:
 def test_files_and_clock_are_replaced_by_the_labs_sources(sshd: Sshd, tmp_path: Path) -> None:
     (tmp_path / "id").write_text("from a file\n")
     sources = {"w-1": {"/etc/machine-id": str(tmp_path / "id"), "clock": 3600}}
-    found = ask(
+    result = run_preflight(
         sshd, [node(), node("w-2")], replace(NO_CHECKS, skip=_all_but("clock")), sources=sources
     )
-    assert found.facts["w-1"]["machine_id"] == "from a file" != found.facts["w-2"]["machine_id"]
-    assert {item.node: item.check for item in found.findings}["w-1"] == "clock"
+    assert result.facts["w-1"]["machine_id"] == "from a file" != result.facts["w-2"]["machine_id"]
+    assert {finding.node: finding.check for finding in result.findings}["w-1"] == "clock"
 
 
 def _all_but(*names: str) -> tuple[str, ...]:
@@ -137,13 +136,13 @@ def _all_but(*names: str) -> tuple[str, ...]:
 
 
 def test_suitable_host_has_no_findings(sshd: Sshd) -> None:
-    say(sshd, hosts.other(1))
-    found = ask(sshd, [good(1)], STRICT, around=hosts.CLUSTER)
-    assert (found.findings, found.failed, found.error(), found.retcode) == ((), (), None, 0)
+    respond_with(sshd, hosts.other(1))
+    result = run_preflight(sshd, [good_node(1)], STRICT, cluster=hosts.CLUSTER)
+    assert (result.findings, result.failed, result.error(), result.retcode) == ((), (), None, 0)
 
 
 @pytest.mark.parametrize(
-    ("odd", "words"),
+    ("malformed", "expected_text"),
     [
         ({"elapsed": "soon"}, "elapsed is not a number: 'soon'"),
         ({"elapsed": 10**400}, "elapsed is not a number: a number of too many digits"),
@@ -152,161 +151,168 @@ def test_suitable_host_has_no_findings(sshd: Sshd) -> None:
         (None, "node host-1"),
     ],
 )
-def test_odd_answer_is_the_failure_of_its_host_alone(
-    sshd: Sshd, odd: dict[str, Any] | None, words: str
+def test_malformed_facts_fail_only_their_own_host(
+    sshd: Sshd, malformed: dict[str, Any] | None, expected_text: str
 ) -> None:
     """A program on a host can print any facts."""
-    say(sshd, hosts.other(1, odd), hosts.other(2))
-    if odd is None:
+    respond_with(sshd, hosts.other(1, malformed), hosts.other(2))
+    if malformed is None:
         deep = f"echo '{host_facts.MARK}' | tr -d '\\n'; yes '{{\"too deep\":' | head -n 100000 | tr -d '\\n'"
         good_one = echo_facts(hosts.other(2))
         sshd.force(
             f'cat >/dev/null; case "$SSH_ORIGINAL_COMMAND" in *host-1\\"*) {deep};; *) {good_one};; esac'
         )
-    found = ask(sshd, [good(1), good(2)], STRICT, around=hosts.CLUSTER)
-    assert (list(found.unreachable), found.findings) == (["host-1"], ())
-    assert words in str(found.unreachable["host-1"])
-    assert "node host-1" in str(found.unreachable["host-1"])
+    result = run_preflight(sshd, [good_node(1), good_node(2)], STRICT, cluster=hosts.CLUSTER)
+    assert (list(result.unreachable), result.findings) == (["host-1"], ())
+    assert expected_text in str(result.unreachable["host-1"])
+    assert "node host-1" in str(result.unreachable["host-1"])
 
 
 def test_unreachable_and_unfit_hosts_are_reported_together(sshd: Sshd) -> None:
-    say(sshd, hosts.other(1, {"uid": 1000, "cpus": 0}))
-    unfit = good(1)
+    respond_with(sshd, hosts.other(1, {"uid": 1000, "cpus": 0}))
+    unfit = good_node(1)
     targets = [Target("gone", "127.0.0.1", free_port()), sshd.target(unfit.name)]
-    found = collect_host_facts([node("gone"), unfit], STRICT, hosts.CLUSTER, targets, Clock())
-    assert found.failed == ("gone", "host-1")
-    error = found.error()
+    result = collect_host_facts([node("gone"), unfit], STRICT, hosts.CLUSTER, targets, Clock())
+    assert result.failed == ("gone", "host-1")
+    error = result.error()
     assert isinstance(error, UnreachableError)
+    assert error.code == "hosts-unreachable"
     assert "gone" in error.message
     assert ["connection refused" in str(problem) for problem in error.problems] == [
         True,
         False,
         False,
     ]
-    assert {"privilege", "cpu"} <= {item.check for item in found.findings}
-    assert set(found.reasons) == {"gone", "host-1"}
-    assert "privilege" in found.reasons["host-1"]
-    assert "cpu" in found.reasons["host-1"]
-    data = found.as_dict()
+    assert {"privilege", "cpu"} <= {finding.check for finding in result.findings}
+    assert set(result.reasons) == {"gone", "host-1"}
+    assert "privilege" in result.reasons["host-1"]
+    assert "cpu" in result.reasons["host-1"]
+    data = result.as_dict()
     assert (data["hosts"], data["retcode"]) == ({"host-1": "failed", "gone": "unreachable"}, 4)
     assert data["unreachable"]["gone"]["hint"]
     json.dumps(data)
 
 
-def test_unfit_hosts_alone_are_a_different_error(sshd: Sshd) -> None:
-    say(sshd, hosts.other(1, {"uid": 1000, "systemd": False}))
-    found = ask(sshd, [good(1)], STRICT, around=hosts.CLUSTER)
-    error = found.error()
+def test_failed_checks_alone_are_a_preflight_error(sshd: Sshd) -> None:
+    respond_with(sshd, hosts.other(1, {"uid": 1000, "systemd": False}))
+    result = run_preflight(sshd, [good_node(1)], STRICT, cluster=hosts.CLUSTER)
+    error = result.error()
     assert isinstance(error, PreflightError)
-    assert (len(error.problems), found.retcode) == (2, 3)
+    assert (len(error.problems), result.retcode) == (2, 3)
 
 
 def test_clones_are_found_among_the_hosts_and_the_nodes(sshd: Sshd) -> None:
     clone = {"machine_id": "b" * 32}
-    say(sshd, hosts.other(1, clone), hosts.other(2, clone), hosts.other(3))
-    found = ask(sshd, [good(1), good(2), good(3)], STRICT, around=hosts.CLUSTER)
-    assert [(item.node, item.check) for item in found.findings] == [
+    respond_with(sshd, hosts.other(1, clone), hosts.other(2, clone), hosts.other(3))
+    result = run_preflight(
+        sshd, [good_node(1), good_node(2), good_node(3)], STRICT, cluster=hosts.CLUSTER
+    )
+    assert [(finding.node, finding.check) for finding in result.findings] == [
         ("host-1", "machine-id"),
         ("host-2", "machine-id"),
     ]
-    assert "bootstrap, host-2" in found.findings[0].found
+    assert "bootstrap, host-2" in result.findings[0].found
 
 
 def test_check_skipped_on_first_node_runs_on_second(sshd: Sshd) -> None:
-    say(sshd, hosts.other(1, {"uid": 1000}), hosts.other(2, {"uid": 1000}))
+    respond_with(sshd, hosts.other(1, {"uid": 1000}), hosts.other(2, {"uid": 1000}))
     settings = replace(STRICT, node_skip={"host-1": ("privilege",)})
-    assert ask(sshd, [good(1), good(2)], settings, around=hosts.CLUSTER).failed == ("host-2",)
+    assert run_preflight(
+        sshd, [good_node(1), good_node(2)], settings, cluster=hosts.CLUSTER
+    ).failed == ("host-2",)
 
 
 def test_warnings_and_unknown_facts_stop_nothing(sshd: Sshd) -> None:
-    say(sshd, hosts.other(1, {"product_uuid": None, "selinux": None}))
-    found = ask(sshd, [good(1)], STRICT, around=hosts.CLUSTER)
-    assert {item.severity for item in found.findings} == {checks_context.Severity.UNKNOWN}
-    assert (found.failed, found.error(), found.as_dict()["hosts"]) == (
+    respond_with(sshd, hosts.other(1, {"product_uuid": None, "selinux": None}))
+    result = run_preflight(sshd, [good_node(1)], STRICT, cluster=hosts.CLUSTER)
+    assert {finding.severity for finding in result.findings} == {checks_context.Severity.UNKNOWN}
+    assert (result.failed, result.error(), result.as_dict()["hosts"]) == (
         (),
         None,
         {"host-1": "passed"},
     )
 
 
-def test_the_clock_is_compared_at_the_moment_of_the_answer(sshd: Sshd) -> None:
+def test_the_clock_is_compared_when_the_response_arrives(sshd: Sshd) -> None:
     settings = replace(NO_CHECKS, skip=_all_but("clock"))
     sshd.force('sleep 1; eval "$SSH_ORIGINAL_COMMAND"')
-    assert ask(sshd, [node()], settings).findings == ()
+    assert run_preflight(sshd, [node()], settings).findings == ()
 
 
-class TestAnswers:
+class TestProbeOutput:
     @pytest.mark.parametrize(
         "noise", ["Welcome!", "5", "null", f"{host_facts.MARK}[1]", f"{host_facts.MARK}{{", ""]
     )
-    def test_invalid_answer_is_an_error(self, sshd: Sshd, noise: str) -> None:
+    def test_invalid_output_is_an_error(self, sshd: Sshd, noise: str) -> None:
         sshd.force(f"cat >/dev/null; echo '{noise}'")
-        error = ask(sshd, [node()]).unreachable["w-1"]
+        error = run_preflight(sshd, [node()]).unreachable["w-1"]
         assert error.as_dict()["cause"] == "shell-runs-no-command"
 
-    def test_noise_beside_the_answer(self, sshd: Sshd) -> None:
+    def test_shell_noise_before_the_facts_is_an_error(self, sshd: Sshd) -> None:
         sshd.force('echo "Last login"; eval "$SSH_ORIGINAL_COMMAND"')
-        error = ask(sshd, [node()]).unreachable["w-1"]
+        error = run_preflight(sshd, [node()]).unreachable["w-1"]
         assert error.as_dict()["cause"] == "shell-noise"
         assert "Last login" in error.message
 
     def test_a_host_without_python(self, sshd: Sshd) -> None:
         sshd.force('PATH=/nonexistent; export PATH; eval "$SSH_ORIGINAL_COMMAND"')
-        assert ask(sshd, [node()]).unreachable["w-1"].as_dict()["cause"] == "no-python"
+        assert run_preflight(sshd, [node()]).unreachable["w-1"].as_dict()["cause"] == "no-python"
 
     def test_a_python_that_does_not_run_the_probe(self, sshd: Sshd) -> None:
         sshd.force(
             'case "$SSH_ORIGINAL_COMMAND" in *-BIS*) echo broken >&2; exit 3;; esac; eval "$SSH_ORIGINAL_COMMAND"'
         )
-        error = ask(sshd, [node()]).unreachable["w-1"]
+        error = run_preflight(sshd, [node()]).unreachable["w-1"]
         assert "the probe exited with 3: broken" in error.message
-        assert error.node == "w-1"
+        assert (error.code, error.node) == ("probe-failed", "w-1")
 
     @pytest.mark.slow
-    def test_a_silent_host_does_not_hold_up_the_others(self, sshd: Sshd, silent_port: int) -> None:
+    def test_unresponsive_host_does_not_block_the_others(
+        self, sshd: Sshd, silent_port: int
+    ) -> None:
         nodes = [node("silent"), node("good")]
         targets = [Target("silent", "127.0.0.1", silent_port), sshd.target("good")]
         settings = replace(NO_CHECKS, ssh_timeout=HANG_S)
         with mock.patch.object(command, "BANNER_S", 5.0), does_not_hang():
-            found = collect_host_facts(nodes, settings, ClusterFacts(), targets, Clock())
-        assert (list(found.unreachable), list(found.facts)) == (["silent"], ["good"])
+            result = collect_host_facts(nodes, settings, ClusterFacts(), targets, Clock())
+        assert (list(result.unreachable), list(result.facts)) == (["silent"], ["good"])
 
     def test_empty_list_of_nodes_has_no_findings(self) -> None:
-        found = collect_host_facts([], NO_CHECKS, ClusterFacts(), [], Clock())
-        assert (found.error(), found.as_dict()) == (
+        result = collect_host_facts([], NO_CHECKS, ClusterFacts(), [], Clock())
+        assert (result.error(), result.as_dict()) == (
             None,
             {"hosts": {}, "findings": [], "unreachable": {}, "retcode": 0},
         )
 
 
-class Members:
+class FakeMember:
     """The minion of an existing member, at its address.
 
-    It connects for real, unless ``says`` sets its answer.
+    It connects for real, unless ``response`` is given.
     """
 
-    def __init__(self, says: Any = None) -> None:
-        self.says = says
-        self.places: list[tuple[str, int]] = []
+    def __init__(self, response: Any = None) -> None:
+        self.response = response
+        self.targets: list[tuple[str, int]] = []
         self.window = 0.0
 
     def ask(
         self, minions: Iterable[str], function: str, arguments: Sequence[Any]
     ) -> Mapping[str, Any]:
-        places, self.window = arguments
-        self.places = [(address, port) for address, port in places]
-        said = (
-            {host_facts.place(place): self._knock(place) for place in self.places}
-            if self.says is None
-            else self.says
+        targets, self.window = arguments
+        self.targets = [(address, port) for address, port in targets]
+        reported = (
+            {host_facts.place(target): self._connect(target) for target in self.targets}
+            if self.response is None
+            else self.response
         )
-        return dict.fromkeys(minions, said)
+        return dict.fromkeys(minions, reported)
 
-    def _knock(self, place: tuple[str, int]) -> str:
+    def _connect(self, target: tuple[str, int]) -> str:
         until = time.monotonic() + self.window
         while time.monotonic() < until:
             try:
-                socket.create_connection(place, 1, source_address=(MEMBER, 0)).close()
+                socket.create_connection(target, 1, source_address=(MEMBER, 0)).close()
             except OSError:
                 time.sleep(0.05)
             else:
@@ -355,7 +361,7 @@ def member() -> Iterator[None]:
 
 @pytest.mark.usefixtures("member")
 class TestEtcd:
-    around = ClusterFacts(
+    cluster = ClusterFacts(
         nodes={"boot": ExistingNode("boot", (MEMBER,))}, etcd_peers={"boot": MEMBER}
     )
     settings = replace(
@@ -367,52 +373,57 @@ class TestEtcd:
 
     @pytest.mark.usefixtures("probes_start_together")
     def test_new_members_and_existing_member_reach_each_other(self, sshd: Sshd) -> None:
-        nodes, peers = [node("e-1", FIRST, roles.ETCD), node("e-2", SECOND, roles.ETCD)], Members()
-        found = ask(sshd, nodes, self.settings, around=self.around, peers=peers)
-        assert found.findings == ()
-        assert sorted(set(peers.places)) == [
+        nodes, peers = (
+            [node("e-1", FIRST, roles.ETCD), node("e-2", SECOND, roles.ETCD)],
+            FakeMember(),
+        )
+        result = run_preflight(sshd, nodes, self.settings, cluster=self.cluster, peers=peers)
+        assert result.findings == ()
+        assert sorted(set(peers.targets)) == [
             (address, port) for address in (FIRST, SECOND) for port in ETCD_PORTS
         ]
         assert peers.window == self.settings.ssh_timeout + LIMITS.etcd_window_s
 
     def test_result_of_existing_member_counts(self, sshd: Sshd) -> None:
-        says = {f"{FIRST}:2379": "", f"{FIRST}:2380": "no answer"}
-        found = ask(
+        response = {f"{FIRST}:2379": "", f"{FIRST}:2380": "no answer"}
+        result = run_preflight(
             sshd,
             [node("e-1", FIRST, roles.ETCD)],
             self.settings,
-            around=self.around,
-            peers=Members(says),
+            cluster=self.cluster,
+            peers=FakeMember(response),
         )
-        [finding] = found.findings
+        [finding] = result.findings
         assert (finding.check, finding.severity, finding.found) == (
             "etcd-inbound",
             "error",
             "from boot to 2380: no answer",
         )
 
-    def test_member_that_was_asked_too_late_gives_no_result(self, sshd: Sshd) -> None:
+    def test_member_that_connects_too_late_is_unknown(self, sshd: Sshd) -> None:
         clock = ThreadClock()
 
-        class Late(Members):
-            def ask(self, *question: Any) -> Mapping[str, Any]:
+        class Late(FakeMember):
+            def ask(self, *arguments: Any) -> Mapping[str, Any]:
                 # The job starts only when its window is over, and then tries for a whole window.
-                _, window = question[2]
+                _, window = arguments[2]
                 clock.ahead = 2 * window
                 return {"boot": {f"{FIRST}:{port}": "connection refused" for port in ETCD_PORTS}}
 
         nodes = [node("e-1", FIRST, roles.ETCD)]
-        found = ask(sshd, nodes, self.settings, around=self.around, peers=Late(), clock=clock)
-        assert [(item.check, item.severity) for item in found.findings] == [
+        result = run_preflight(
+            sshd, nodes, self.settings, cluster=self.cluster, peers=Late(), clock=clock
+        )
+        assert [(finding.check, finding.severity) for finding in result.findings] == [
             ("etcd-inbound", checks_context.Severity.UNKNOWN)
         ]
 
-    @pytest.mark.parametrize("peers", [None, Members("Minion did not return")])
-    def test_member_without_answer_is_unknown(self, sshd: Sshd, peers: Members | None) -> None:
-        found = ask(
-            sshd, [node("e-1", FIRST, roles.ETCD)], self.settings, around=self.around, peers=peers
+    @pytest.mark.parametrize("peers", [None, FakeMember("Minion did not return")])
+    def test_unresponsive_member_is_unknown(self, sshd: Sshd, peers: FakeMember | None) -> None:
+        result = run_preflight(
+            sshd, [node("e-1", FIRST, roles.ETCD)], self.settings, cluster=self.cluster, peers=peers
         )
-        assert [(item.check, item.severity) for item in found.findings] == [
+        assert [(finding.check, finding.severity) for finding in result.findings] == [
             ("etcd-inbound", checks_context.Severity.UNKNOWN)
         ]
 
@@ -420,16 +431,16 @@ class TestEtcd:
     def test_new_members_listen_together_despite_low_parallelism(self, sshd: Sshd) -> None:
         nodes = [node("w-1"), node("e-1", FIRST, roles.ETCD), node("e-2", SECOND, roles.ETCD)]
         settings = replace(self.settings, ssh_parallel=1)
-        # A probe that waits must not count as hanging, which would free its place for the other.
+        # A probe that waits must not count as hanging, which would free its slot for the other.
         with mock.patch.object(process, "HANGS_S", HANG_S):
-            found = ask(sshd, nodes, settings, around=self.around, peers=Members())
-        assert found.findings == ()
-        assert list(found.facts) == ["w-1", "e-1", "e-2"]
+            result = run_preflight(sshd, nodes, settings, cluster=self.cluster, peers=FakeMember())
+        assert result.findings == ()
+        assert list(result.facts) == ["w-1", "e-1", "e-2"]
 
     def test_workers_alone_need_no_member(self, sshd: Sshd) -> None:
-        peers = Members()
-        ask(sshd, [node()], self.settings, around=self.around, peers=peers)
-        assert peers.places == []
+        peers = FakeMember()
+        run_preflight(sshd, [node()], self.settings, cluster=self.cluster, peers=peers)
+        assert peers.targets == []
 
     @pytest.mark.usefixtures("probes_start_together")
     def test_remains_of_interrupted_run_are_no_member_and_no_api_server(self, sshd: Sshd) -> None:
@@ -437,18 +448,18 @@ class TestEtcd:
             Endpoint("api", "API server of e-1", FIRST, 1),
             Endpoint("artifacts", "store", FIRST, 1),
         )
-        around = replace(
-            self.around, etcd_peers={**self.around.etcd_peers, "e-1": FIRST}, endpoints=endpoints
+        cluster = replace(
+            self.cluster, etcd_peers={**self.cluster.etcd_peers, "e-1": FIRST}, endpoints=endpoints
         )
         nodes = [node("e-1", FIRST, roles.ETCD), node("e-2", SECOND, roles.ETCD)]
         before = set(threading.enumerate())
-        found = ask(sshd, nodes, self.settings, around=around, peers=Members())
-        assert found.findings == ()
-        assert f"{FIRST}:1" in found.facts["e-2"]["connections"], "of the artifact store"
-        assert _no_more_than(before), "nothing is left running"
+        result = run_preflight(sshd, nodes, self.settings, cluster=cluster, peers=FakeMember())
+        assert result.findings == ()
+        assert f"{FIRST}:1" in result.facts["e-2"]["connections"], "of the artifact store"
+        assert _new_threads_have_exited(before), "nothing is left running"
 
 
-def _no_more_than(before: set[threading.Thread]) -> bool:
+def _new_threads_have_exited(before: set[threading.Thread]) -> bool:
     """Return whether every new thread has ended.
 
     A session's thread needs a moment to notice that the session is closed.
@@ -458,7 +469,7 @@ def _no_more_than(before: set[threading.Thread]) -> bool:
     return set(threading.enumerate()) <= before
 
 
-def test_by_the_masters_configuration(sshd: Sshd, tmp_path: Path) -> None:
+def test_probe_sources_come_from_the_master_configuration(sshd: Sshd, tmp_path: Path) -> None:
     opts = salt.config.master_config(None)
     opts.update(id="boot", cachedir=str(tmp_path), known_hosts_file=str(sshd.known_hosts))
     opts["metalk8s_expand"] = {"probe_sources": {"w-1": {"clock": 3600}}}
@@ -466,24 +477,24 @@ def test_by_the_masters_configuration(sshd: Sshd, tmp_path: Path) -> None:
     with mock.patch.object(
         preflight_hosts,
         "collect_cluster_facts",
-        lambda world, settings, names: hosts.CLUSTER,
+        lambda cluster, settings, names: hosts.CLUSTER,
     ):
         settings = replace(NO_CHECKS, skip=_all_but("clock"))
-        found = preflight_hosts.run_host_preflight(
+        result = preflight_hosts.run_host_preflight(
             ClusterContext(opts, None),
             [replace(node(), ssh=ssh)],
             settings,
             Clock(),
             lambda *_: None,
         )  # type: ignore[arg-type]
-        assert [item.check for item in found.findings] == ["clock"]
+        assert [finding.check for finding in result.findings] == ["clock"]
 
 
 @pytest.mark.parametrize(("count", "lines"), [(1, 1), (10, 10), (300, 1)])
 def test_progress_shows_many_hosts_in_one_line(count: int, lines: int) -> None:
-    shown: list[tuple[str, str, str]] = []
+    progress: list[tuple[str, str, str]] = []
     nodes = [NodeSpec(f"w-{number}", "1", (), ()) for number in range(count)]
-    announce_hosts(lambda *line: shown.append(line), nodes)
-    assert len(shown) == lines
+    announce_hosts(lambda *line: progress.append(line), nodes)
+    assert len(progress) == lines
     if count == 300:
-        assert shown == [("", "check_ssh, preflight", "asking 300 hosts: w-[0-299]")]
+        assert progress == [("", "check_ssh, preflight", "asking 300 hosts: w-[0-299]")]

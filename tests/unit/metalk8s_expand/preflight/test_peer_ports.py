@@ -1,6 +1,4 @@
-"""Tests that existing members connect in parallel with the probes; one without an answer blocks no
-other.
-"""
+"""Existing members connect while the probes run. An unresponsive one does not block the others."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ from tests.fakes.minions import FakeMinions
 NOW = 1000.0
 
 
-def asked(
+def probe(
     peers: FakeMinions | None,
     members: Sequence[str] = ("a",),
     addresses: Sequence[str] = ("192.0.2.1",),
@@ -31,13 +29,13 @@ def asked(
 
 def test_every_member_tries_both_ports_of_every_new_member() -> None:
     peers = FakeMinions()
-    asked(peers, ["cp-0", "cp-9"], ["192.0.2.1", "fd00::2"])
-    places = [["192.0.2.1", 2379], ["192.0.2.1", 2380], ["fd00::2", 2379], ["fd00::2", 2380]]
-    assert peers.asked == [(["cp-0", "cp-9"], "metalk8s_expand_host.connect", [places, 12.0])]
+    probe(peers, ["cp-0", "cp-9"], ["192.0.2.1", "fd00::2"])
+    targets = [["192.0.2.1", 2379], ["192.0.2.1", 2380], ["fd00::2", 2379], ["fd00::2", 2380]]
+    assert peers.asked == [(["cp-0", "cp-9"], "metalk8s_expand_host.connect", [targets, 12.0])]
 
 
 def test_results_are_given_by_host_and_port() -> None:
-    said = {
+    returned = {
         "192.0.2.1:2379": "",
         "192.0.2.1:2380": "no answer",
         "192.0.2.2:2379": "",
@@ -45,16 +43,20 @@ def test_results_are_given_by_host_and_port() -> None:
         "[fd00::2]:2379": "",
         "[fd00::2]:2380": "connection refused",
     }
-    found = asked(FakeMinions({"cp-0": said}), ["cp-0"], ["192.0.2.1", "192.0.2.2", "fd00::2"])
-    wanted = {"cp-0": {2379: "", 2380: "connection refused"}}
-    assert found.get_results("fd00::2", NOW, NOW + 10) == wanted
-    assert found.get_results("192.0.2.1", NOW, NOW + 10) == {"cp-0": {2379: "", 2380: "no answer"}}
-    assert found.get_results("192.0.2.2", NOW, NOW + 10) == {"cp-0": {2379: "", 2380: ""}}
-    assert found.get_results("192.0.2.3", NOW, NOW + 10) == {"cp-0": {}}
+    connectivity = probe(
+        FakeMinions({"cp-0": returned}), ["cp-0"], ["192.0.2.1", "192.0.2.2", "fd00::2"]
+    )
+    expected = {"cp-0": {2379: "", 2380: "connection refused"}}
+    assert connectivity.get_results("fd00::2", NOW, NOW + 10) == expected
+    assert connectivity.get_results("192.0.2.1", NOW, NOW + 10) == {
+        "cp-0": {2379: "", 2380: "no answer"}
+    }
+    assert connectivity.get_results("192.0.2.2", NOW, NOW + 10) == {"cp-0": {2379: "", 2380: ""}}
+    assert connectivity.get_results("192.0.2.3", NOW, NOW + 10) == {"cp-0": {}}
 
 
 @pytest.mark.parametrize(
-    ("since", "until", "counts"),
+    ("listen_start", "listen_end", "counts"),
     [
         (0, 10, True),
         (9, 19, True),
@@ -65,52 +67,54 @@ def test_results_are_given_by_host_and_port() -> None:
     ],
 )
 def test_failure_counts_if_members_tried_while_host_listened(
-    since: float, until: float, counts: bool
+    listen_start: float, listen_end: float, counts: bool
 ) -> None:
-    said = PeerConnectivity(
+    connectivity = PeerConnectivity(
         {"a": {"192.0.2.1:2379": "", "192.0.2.1:2380": "connection refused"}}, NOW, NOW + 12
     )
     failed = {2380: "connection refused"} if counts else {}
-    assert said.get_results("192.0.2.1", NOW + since, NOW + until) == {"a": {2379: "", **failed}}
+    assert connectivity.get_results("192.0.2.1", NOW + listen_start, NOW + listen_end) == {
+        "a": {2379: "", **failed}
+    }
 
 
 def test_late_job_counts_from_its_latest_possible_start() -> None:
     class Slow(FakeMinions):
-        def ask(self, *question: Any) -> dict[str, Any]:
+        def ask(self, *arguments: Any) -> dict[str, Any]:
             clock.sleep(20)
             return {}
 
     clock = FakeClock()
-    found = probe_peer_ports(Slow(), ["a"], ["192.0.2.1"], 12.0, clock)()
-    assert (found.started_at, found.finished_at) == (NOW + 8, NOW + 12)
+    connectivity = probe_peer_ports(Slow(), ["a"], ["192.0.2.1"], 12.0, clock)()
+    assert (connectivity.started_at, connectivity.finished_at) == (NOW + 8, NOW + 12)
 
 
 @pytest.mark.parametrize(
-    "answer", ["Minion did not return.", "'x' is not available.", False, None, ["a"]]
+    "returned", ["Minion did not return.", "'x' is not available.", False, None, ["a"]]
 )
-def test_malformed_answer_is_left_out(answer: Any) -> None:
+def test_malformed_return_is_ignored(returned: Any) -> None:
     good = {"192.0.2.1:2379": ""}
-    assert asked(FakeMinions({"a": answer, "b": good}), ["a", "b"]).results == {"b": good}
+    assert probe(FakeMinions({"a": returned, "b": good}), ["a", "b"]).results == {"b": good}
 
 
 @pytest.mark.parametrize("error", [UnreachableError("no master"), RuntimeError("a defect")])
-def test_master_that_cannot_ask_makes_result_unknown(
+def test_failed_job_makes_result_unknown(
     error: Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING):
-        assert asked(FakeMinions(limit=0, error=error)).results == {}
+        assert probe(FakeMinions(limit=0, error=error)).results == {}
     assert str(error) in caplog.text
 
 
 def test_empty_list_of_members_sends_no_job() -> None:
     peers = FakeMinions()
-    assert asked(peers, []) == asked(peers, addresses=[]) == asked(None) == PeerConnectivity()
+    assert probe(peers, []) == probe(peers, addresses=[]) == probe(None) == PeerConnectivity()
     assert peers.asked == []
 
 
-def test_job_that_hangs_is_left_behind() -> None:
+def test_job_that_hangs_is_abandoned() -> None:
     class Hanging(FakeMinions):
-        def ask(self, *question: Any) -> dict[str, Any]:
+        def ask(self, *arguments: Any) -> dict[str, Any]:
             released.wait(30)
             return {"a": {"192.0.2.1:2379": ""}}
 

@@ -27,22 +27,22 @@ def data(*findings: dict[str, str], **unreachable: UnreachableError) -> dict[str
     }
 
 
-def shown(found: dict[str, Any], height: int | None = HEIGHT) -> str:
-    return render_text(render_preflight(found), height=height)
+def render(result: dict[str, Any], height: int | None = HEIGHT) -> str:
+    return render_text(render_preflight(result), height=height)
 
 
 def test_preflight_without_findings_is_one_line() -> None:
-    assert shown({**data(), "hosts": {"a": "passed", "b": "passed"}}) == (
+    assert render({**data(), "hosts": {"a": "passed", "b": "passed"}}) == (
         "Preflight of 2 hosts: all hosts meet the requirements"
     )
-    assert shown(data()).startswith("Preflight of 0 hosts")
+    assert render(data()).startswith("Preflight of 0 hosts")
 
 
 def test_errors_come_first_and_hosts_of_one_cause_are_together() -> None:
-    found = data(
+    result = data(
         finding("a", "swap", "warning"), finding("a"), finding("a", "disk"), finding("b")
     )  # fmt: skip
-    assert shown(found).splitlines() == [
+    assert render(result).splitlines() == [
         "Preflight of 2 hosts: 3 errors, 1 warning",
         "",
         "error a, b (2 nodes) ports: found in use: 10250, wanted free",
@@ -55,16 +55,16 @@ def test_errors_come_first_and_hosts_of_one_cause_are_together() -> None:
 
 
 def test_hosts_whose_numbers_differ_show_one_example() -> None:
-    found = data(*(finding(f"w-{n}", "memory", found=f"{n} GiB", remedy="") for n in range(1, 9)))
-    assert shown(found).splitlines()[2] == (
+    result = data(*(finding(f"w-{n}", "memory", found=f"{n} GiB", remedy="") for n in range(1, 9)))
+    assert render(result).splitlines()[2] == (
         "error w-[1-8] (8 nodes), such as w-1 memory: found 1 GiB, wanted free"
     )
 
 
 def test_unknown_fact_is_one_line_with_number_of_hosts() -> None:
     texts = {"found": "the host has no product_uuid", "remedy": "compare by hand"}
-    found = data(*(finding(name, "product-uuid", "unknown", **texts) for name in ("a", "b")))
-    assert shown(found).splitlines() == [
+    result = data(*(finding(name, "product-uuid", "unknown", **texts) for name in ("a", "b")))
+    assert render(result).splitlines() == [
         "Preflight of 2 hosts: 2 unknown",
         "",
         "Unknown, neither passed nor failed:",
@@ -74,17 +74,17 @@ def test_unknown_fact_is_one_line_with_number_of_hosts() -> None:
 
 
 def test_unknown_check_with_several_reasons_is_one_line_with_example() -> None:
-    found = [
+    result = [
         finding(name, "dns", "unknown", found=f"why {name}", remedy="look") for name in "abcdefg"
     ]
-    assert format_unknown_checks(found) == [
+    assert format_unknown_checks(result) == [
         "dns is unknown on 7 nodes (a, b, c, d, e, …): on a, why a; look"
     ]
 
 
 def test_unreachable_host_has_cause_and_remedy() -> None:
-    found = data(gone=UnreachableError("connection refused", hint="start sshd", log="/log"))
-    assert shown(found).splitlines() == [
+    result = data(gone=UnreachableError("connection refused", hint="start sshd", log="/log"))
+    assert render(result).splitlines() == [
         "Preflight of 1 host: 1 host unreachable",
         "",
         "Unreachable:",
@@ -94,7 +94,7 @@ def test_unreachable_host_has_cause_and_remedy() -> None:
     ]
 
 
-def test_fleet_that_does_not_answer_is_one_cause() -> None:
+def test_unresponsive_fleet_is_one_cause() -> None:
     errors = {
         f"worker-{n:03}": UnreachableError(
             f"SSH to 192.0.2.{n % 200} port 22: no answer within 10 s",
@@ -102,7 +102,7 @@ def test_fleet_that_does_not_answer_is_one_cause() -> None:
         )
         for n in range(1, 301)
     }
-    assert shown(data(**errors)).splitlines() == [
+    assert render(data(**errors)).splitlines() == [
         "Preflight of 300 hosts: 300 hosts unreachable",
         "",
         "Unreachable:",
@@ -113,7 +113,7 @@ def test_fleet_that_does_not_answer_is_one_cause() -> None:
 
 
 def test_line_breaks_in_facts_do_not_break_lines() -> None:
-    assert "found a b c, wanted" in shown(data(finding(found="a\n\tb\r\nc")))
+    assert "found a b c, wanted" in render(data(finding(found="a\n\tb\r\nc")))
 
 
 @pytest.mark.parametrize("length", [10, 40, 200])
@@ -123,10 +123,10 @@ def test_preflight_with_long_texts_fits_into_terminal(length: int) -> None:
         for key in ("found", "wanted", "remedy")
     }
     error = UnreachableError("why " * length, hint="x" * length, log="log " * length)
-    found = data(
+    result = data(
         finding(f"{'n' * 63}", **texts), finding("b", "mac", "unknown", **texts), gone=error
     )
-    text = shown(found, height=None)
+    text = render(result, height=None)
     assert max(map(len, text.splitlines())) <= WIDTH
     assert all(word in text for words in texts.values() for word in words.split())
-    assert len(shown(found).splitlines()) <= HEIGHT
+    assert len(render(result).splitlines()) <= HEIGHT

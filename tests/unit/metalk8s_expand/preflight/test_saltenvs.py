@@ -1,4 +1,4 @@
-"""What a saltenv deploys: IPv6 is refused where MetalK8s's own states do it."""
+"""IPv6 is rejected for nodes that a MetalK8s saltenv deploys."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from metalk8s_expand.config.address_families import ensure_families_supported
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import SettingsError
 
-OURS, THEIRS = "metalk8s-2.0", "metalk8s-134.0"
+STANDALONE, METALK8S = "metalk8s-2.0", "metalk8s-134.0"
 SERVED = {
-    (saltenv.ORCHESTRATION, OURS),
-    (saltenv.RENEWAL, OURS),
-    (saltenv.ORCHESTRATION, THEIRS),
+    (saltenv.ORCHESTRATION, STANDALONE),
+    (saltenv.RENEWAL, STANDALONE),
+    (saltenv.ORCHESTRATION, METALK8S),
 }
 
 
 def is_of_metalk8s(version: str) -> bool:
-    return f"metalk8s-{version}" == THEIRS
+    return f"metalk8s-{version}" == METALK8S
 
 
 def declared(address: str, version: str, **networks: str) -> Settings:
@@ -32,24 +32,26 @@ def declared(address: str, version: str, **networks: str) -> Settings:
     return settings.parse({"nodes": {"w-1": node}, "networks": networks})
 
 
-@pytest.mark.parametrize("name", [OURS, THEIRS, "metalk8s-9"])
+@pytest.mark.parametrize("name", [STANDALONE, METALK8S, "metalk8s-9"])
 def test_tree_of_metalk8s_has_its_deployment_and_not_our_roles(name: str) -> None:
-    found = saltenv.uses_metalk8s(lambda sls, env: (sls, env) in SERVED, name)
-    assert found == (name == THEIRS)
+    uses_metalk8s = saltenv.uses_metalk8s(lambda sls, env: (sls, env) in SERVED, name)
+    assert uses_metalk8s == (name == METALK8S)
 
 
-def test_command_reads_the_answer_once_for_each_version() -> None:
-    found = {f"{sls.replace('.', '/')}.sls": env for sls, env in sorted(SERVED) if env == THEIRS}
+def test_command_queries_each_saltenv_only_once() -> None:
+    saltenv_by_path = {
+        f"{sls.replace('.', '/')}.sls": env for sls, env in sorted(SERVED) if env == METALK8S
+    }
     served = mock.Mock()
     served.find_file.side_effect = lambda path, env: {
-        "path": path if found.get(path) == env else ""
+        "path": path if saltenv_by_path.get(path) == env else ""
     }
     with mock.patch.object(FileServer, "_server", served):
-        world = ClusterContext({}, mock.Mock())
-        assert (world.is_of_metalk8s("134.0"), world.is_of_metalk8s("2.0")) == (True, False)
-        asked = served.find_file.call_count
-        assert (world.is_of_metalk8s("134.0"), world.is_of_metalk8s("2.0")) == (True, False)
-    assert served.find_file.call_count == asked > 0
+        cluster = ClusterContext({}, mock.Mock())
+        assert (cluster.is_of_metalk8s("134.0"), cluster.is_of_metalk8s("2.0")) == (True, False)
+        call_count = served.find_file.call_count
+        assert (cluster.is_of_metalk8s("134.0"), cluster.is_of_metalk8s("2.0")) == (True, False)
+    assert served.find_file.call_count == call_count > 0
 
 
 @pytest.mark.parametrize(
@@ -85,7 +87,7 @@ def test_ipv6_is_refused_on_tree_of_metalk8s_only(
     assert caught.value.retcode == 2
 
 
-def test_ipv4_declaration_asks_the_file_server_nothing() -> None:
-    asked = mock.Mock()
-    ensure_families_supported(asked, declared("192.0.2.1", "134.0"))
-    asked.assert_not_called()
+def test_ipv4_declaration_does_not_query_the_file_server() -> None:
+    query = mock.Mock()
+    ensure_families_supported(query, declared("192.0.2.1", "134.0"))
+    query.assert_not_called()

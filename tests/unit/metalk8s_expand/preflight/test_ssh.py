@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,13 +20,13 @@ from tests.unit.metalk8s_expand.conftest import Sshd, free_port
 
 
 def test_good_and_bad_hosts_at_once(sshd: Sshd) -> None:
-    found = check_ssh(
+    result = check_ssh(
         [sshd.target("good"), Target("gone", "127.0.0.1", free_port())], timeout=GENEROUS_S
     )
-    assert isinstance(found["good"], ReachableHost)
-    assert found["good"].python >= (3, 6)
-    assert isinstance(found["gone"], UnreachableError)
-    assert found["gone"].cause == "connection-refused"
+    assert isinstance(result["good"], ReachableHost)
+    assert result["good"].python >= (3, 6)
+    assert isinstance(result["gone"], UnreachableError)
+    assert result["gone"].cause == "connection-refused"
 
 
 def test_empty_list_of_hosts() -> None:
@@ -36,11 +35,11 @@ def test_empty_list_of_hosts() -> None:
 
 def test_a_shell_that_fails(sshd: Sshd) -> None:
     sshd.force("exit 5")
-    found = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
-    assert isinstance(found, UnreachableError)
-    assert found.cause == "shell-runs-no-command"
-    assert "exited with 5" in found.message
-    assert "printed: nothing" in found.message
+    result = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
+    assert isinstance(result, UnreachableError)
+    assert result.cause == "shell-runs-no-command"
+    assert "exited with 5" in result.message
+    assert "printed: nothing" in result.message
 
 
 @pytest.mark.parametrize(
@@ -55,16 +54,16 @@ def test_a_shell_that_fails(sshd: Sshd) -> None:
 )
 def test_noise_on_login(sshd: Sshd, noise: str) -> None:
     sshd.force(f'{noise}; eval "$SSH_ORIGINAL_COMMAND"')
-    found = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
-    assert isinstance(found, UnreachableError)
-    assert found.cause == "shell-noise"
+    result = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
+    assert isinstance(result, UnreachableError)
+    assert result.cause == "shell-noise"
 
 
 def test_noise_afterwards(sshd: Sshd) -> None:
     sshd.force('eval "$SSH_ORIGINAL_COMMAND"; echo Goodbye')
-    found = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
-    assert isinstance(found, UnreachableError)
-    assert found.cause == "shell-noise"
+    result = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
+    assert isinstance(result, UnreachableError)
+    assert result.cause == "shell-noise"
 
 
 def test_old_python_is_a_note_where_the_master_has_a_pre_flight_script(
@@ -77,8 +76,8 @@ def test_old_python_is_a_note_where_the_master_has_a_pre_flight_script(
     sshd.force(f'PATH={tmp_path}:$PATH; export PATH; eval "$SSH_ORIGINAL_COMMAND"')
     script = "/etc/salt/ssh-preflight.sh"
     hosts = [sshd.target("refused"), replace(sshd.target("noted"), pre_flight=script)]
-    found = check_ssh(hosts, timeout=GENEROUS_S)
-    refused, noted = found["refused"], found["noted"]
+    result = check_ssh(hosts, timeout=GENEROUS_S)
+    refused, noted = result["refused"], result["noted"]
     assert isinstance(refused, UnreachableError)
     assert refused.cause == "python-too-old"
     assert isinstance(noted, ReachableHost)
@@ -87,16 +86,16 @@ def test_old_python_is_a_note_where_the_master_has_a_pre_flight_script(
 
 
 def test_new_python_needs_no_note(sshd: Sshd) -> None:
-    found = check_ssh([replace(sshd.target(), pre_flight="/x")], timeout=GENEROUS_S)["w-1"]
-    assert isinstance(found, ReachableHost)
-    assert "note" not in found.as_dict()
+    result = check_ssh([replace(sshd.target(), pre_flight="/x")], timeout=GENEROUS_S)["w-1"]
+    assert isinstance(result, ReachableHost)
+    assert "note" not in result.as_dict()
 
 
 def test_interrupted_command_is_an_error(sshd: Sshd) -> None:
     sshd.force('eval "$(echo "$SSH_ORIGINAL_COMMAND" | sed \'s/p=;.*/exit 3\'"\'"\'/\')"')
-    found = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
-    assert isinstance(found, UnreachableError)
-    assert found.cause == "shell-runs-no-command"
+    result = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
+    assert isinstance(result, UnreachableError)
+    assert result.cause == "shell-runs-no-command"
 
 
 @pytest.mark.parametrize("sudo", [False, True])
@@ -107,7 +106,7 @@ def test_every_login_shell_passes_the_command_on(sudo: bool) -> None:
 
 
 @pytest.mark.parametrize("shell", ["sh", "bash", "dash", "busybox sh"])
-def test_the_command_is_of_every_sh(shell: str) -> None:
+def test_script_runs_in_every_posix_shell(shell: str) -> None:
     words = shell.split()
     if not shutil.which(words[0]):
         words = ["sh"]
@@ -125,4 +124,3 @@ def test_the_command_is_of_every_sh(shell: str) -> None:
 
 def test_at_most_one_python_runs_in_the_ordinary_case() -> None:
     assert build_script(False, "mark").count("sys.version_info") == 1
-    assert sys.version_info >= (3, 10)

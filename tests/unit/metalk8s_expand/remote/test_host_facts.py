@@ -38,34 +38,34 @@ from tests.unit.metalk8s_expand.preflight.checks import hosts
 SOURCE = Path(host_facts.__file__).read_text(encoding="utf-8")
 LOCAL = "127.0.0.1"
 # Longer than a DNS label may be, so the resolver sends no query for it.
-NOBODY = "x" * 64
+UNRESOLVABLE = "x" * 64
 ROOTS = ("etc", "proc", "sys", "run", "var", "usr", "lib")
 
 
 def interpreters() -> list[str]:
-    """The Pythons beside the one that runs this, as version managers lay them out, and that of the system."""
-    beside = [str(path) for path in sorted(Path(sys.base_prefix).parent.glob("3.*/bin/python3"))]
+    """Return this Python, other versions installed by the same version manager, and the system's."""
+    siblings = [str(path) for path in sorted(Path(sys.base_prefix).parent.glob("3.*/bin/python3"))]
     system = [path for path in ("/usr/bin/python3",) if Path(path).exists()]
-    return [sys.executable, *beside, *system]
+    return [sys.executable, *siblings, *system]
 
 
 def run(
     request: dict[str, Any], python: str = sys.executable, timeout: float = GENEROUS_S
 ) -> dict[str, Any]:
-    """The probe as it is run on a host."""
+    """Run the probe the way the master runs it on a host, and return its facts."""
     command = [python, *OPTIONS, json.dumps(request)]
     done = subprocess.run(
         command, input=SOURCE, capture_output=True, text=True, timeout=timeout, check=False
     )
     assert (done.returncode, done.stderr) == (0, "")
-    found = host_facts.answer(done.stdout)
-    assert found is not None
-    return found
+    result = host_facts.answer(done.stdout)
+    assert result is not None
+    return result
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Any:
-    """Make a host of files below a directory: ``place({"/etc/os-release": "ID=x"}, key=value of the request)``."""
+def make_host(tmp_path: Path) -> Any:
+    """Return a factory for a host with fake files. Keyword arguments become keys of the request."""
 
     def make(files: dict[str, str], **request: Any) -> host_facts.InspectedHost:
         for path, text in files.items():
@@ -80,12 +80,12 @@ def place(tmp_path: Path) -> Any:
     return make
 
 
-# The whole.
+# The script as a whole.
 
 
 @pytest.mark.parametrize("python", interpreters())
 def test_script_runs_on_every_python(python: str) -> None:
-    around = ClusterFacts(
+    cluster = ClusterFacts(
         endpoints=(Endpoint("api", "API", LOCAL, free_port()),),
         etcd_peers={"b": LOCAL},
         service_cidr="127.0.0.0/8",
@@ -93,9 +93,9 @@ def test_script_runs_on_every_python(python: str) -> None:
     )
     node = NodeSpec("w-1", "1", (roles.MASTER, roles.ETCD), (), address="127.0.0.77")
     request = build_request(
-        node, around, Thresholds(), {"c": "127.0.0.78"}, {"/etc/resolv.conf": os.devnull}
+        node, cluster, Thresholds(), {"c": "127.0.0.78"}, {"/etc/resolv.conf": os.devnull}
     )
-    found = run(
+    result = run(
         {
             **request,
             "seconds": GENEROUS_S,
@@ -104,7 +104,7 @@ def test_script_runs_on_every_python(python: str) -> None:
         },
         python,
     )
-    unknown = {key for key, value in found.items() if value is None} - {
+    unknown = {key for key, value in result.items() if value is None} - {
         "product_uuid",
         "minion_id",
         "minion_key",
@@ -114,14 +114,16 @@ def test_script_runs_on_every_python(python: str) -> None:
         "swap",
     }
     assert not unknown, f"return an empty value where there is nothing to report: {unknown}"
-    assert found["python"][0] == 3
-    assert LOCAL in found["addresses"]
-    assert LOCAL in found["interfaces"]["lo"]["addresses"]
-    assert abs(found["time"] - time.time()) < GENEROUS_S
-    assert found["connections"]["127.0.0.78:2380"] is not None
-    assert found["fsync"]["writes"] == 3
-    told = findings.run_checks([CheckContext(node, found, {}, time.time(), around)])
-    assert [item.found for item in told if "the check itself failed" in item.found] == []
+    assert result["python"][0] == 3
+    assert LOCAL in result["addresses"]
+    assert LOCAL in result["interfaces"]["lo"]["addresses"]
+    assert abs(result["time"] - time.time()) < GENEROUS_S
+    assert result["connections"]["127.0.0.78:2380"] is not None
+    assert result["fsync"]["writes"] == 3
+    reported = findings.run_checks([CheckContext(node, result, {}, time.time(), cluster)])
+    assert [
+        finding.found for finding in reported if "the check itself failed" in finding.found
+    ] == []
 
 
 def test_script_has_syntax_of_python_3_6() -> None:
@@ -181,30 +183,30 @@ def test_script_leaves_no_files(tmp_path: Path) -> None:
     assert sorted(tmp_path.rglob("*")) == [tmp_path / "cache", tmp_path / "etcd"]
 
 
-def test_script_without_request_answers() -> None:
+def test_script_works_without_a_request() -> None:
     assert run({})["architecture"] == os.uname().machine
 
 
 def test_hanging_call_is_abandoned(tmp_path: Path) -> None:
     """Opening a pipe without a writer hangs forever."""
     os.mkfifo(tmp_path / "pipe")
-    found = run(
+    result = run(
         {
             "seconds": 1,
             "sources": {"/etc/os-release": str(tmp_path / "pipe"), "/etc/resolv.conf": os.devnull},
         }
     )
-    assert found["elapsed"] < host_facts.DEFAULT_TIMEOUTS["seconds"], "the requested limit applies"
-    assert (found["system"], found["architecture"]) == (None, os.uname().machine)
+    assert result["elapsed"] < host_facts.DEFAULT_TIMEOUTS["seconds"], "the requested limit applies"
+    assert (result["system"], result["architecture"]) == (None, os.uname().machine)
 
 
-def test_failure_of_a_fact_does_not_affect_other_facts(place: Any) -> None:
-    found = host_facts.facts(
-        place(
+def test_failure_of_a_fact_does_not_affect_other_facts(make_host: Any) -> None:
+    result = host_facts.facts(
+        make_host(
             {"/proc/meminfo": "nonsense", "/proc/cgroups": "a b", "/proc/sys/kernel/hostname": "h"}
         ).request
     )
-    assert (found["memory_mb"], found["cgroups"], found["swap"], found["hostname"]) == (
+    assert (result["memory_mb"], result["cgroups"], result["swap"], result["hostname"]) == (
         None,
         None,
         None,
@@ -213,7 +215,7 @@ def test_failure_of_a_fact_does_not_affect_other_facts(place: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "found"),
+    ("text", "expected"),
     [
         (f"Last login\n{host_facts.MARK}" + '{"a": 1}\n', {"a": 1}),
         (f'{host_facts.MARK}{{"a": 1}}\n{host_facts.MARK}{{"a": 2}}\nbye', {"a": 2}),
@@ -223,8 +225,8 @@ def test_failure_of_a_fact_does_not_affect_other_facts(place: Any) -> None:
         ("", None),
     ],
 )
-def test_answer_is_found_among_other_output(text: str, found: Any) -> None:
-    assert host_facts.answer(text) == found
+def test_output_is_found_among_other_output(text: str, expected: Any) -> None:
+    assert host_facts.answer(text) == expected
 
 
 def test_the_clock_is_shifted() -> None:
@@ -237,7 +239,7 @@ def test_the_clock_is_shifted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("look", "files", "request_", "wanted"),
+    ("fact", "files", "request_", "expected"),
     [
         ("system", {"/etc/os-release": 'ID="rocky"\nVERSION_ID="8.10"\nNAME=x\n'}, {}, {"id": "rocky", "version": "8.10"}),
         ("system", {"/usr/lib/os-release": "ID=debian"}, {}, {"id": "debian", "version": ""}),
@@ -272,19 +274,21 @@ def test_the_clock_is_shifted() -> None:
          ["/etc/a", "/etc/b", "/etc/c", "/etc/n/1", "/etc/n/2"]),
     ],
 )  # fmt: skip
-def test_files(
-    place: Any, look: str, files: dict[str, str], request_: dict[str, Any], wanted: Any
+def test_fact_is_read_from_files(
+    make_host: Any, fact: str, files: dict[str, str], request_: dict[str, Any], expected: Any
 ) -> None:
-    assert host_facts.call_or_none(host_facts.QUICK[look], place(files, **request_)) == wanted
+    assert host_facts.call_or_none(host_facts.QUICK[fact], make_host(files, **request_)) == expected
 
 
-def test_empty_directory_is_not_a_leftover(place: Any, tmp_path: Path) -> None:
+def test_empty_directory_is_not_a_leftover(make_host: Any, tmp_path: Path) -> None:
     (tmp_path / "etc" / "empty").mkdir(parents=True)
-    assert host_facts.find_leftovers(place({}, leftovers=["/etc/empty", "/etc/empty/*"])) == []
+    assert host_facts.find_leftovers(make_host({}, leftovers=["/etc/empty", "/etc/empty/*"])) == []
 
 
-def test_architecture_of_another_machine(place: Any) -> None:
-    assert host_facts.get_architecture(place({}, sources={"architecture": "riscv64"})) == "riscv64"
+def test_architecture_of_another_machine(make_host: Any) -> None:
+    assert (
+        host_facts.get_architecture(make_host({}, sources={"architecture": "riscv64"})) == "riscv64"
+    )
 
 
 LISTS = {
@@ -295,7 +299,7 @@ LISTS = {
 
 
 @pytest.mark.parametrize(
-    ("files", "wanted"),
+    ("files", "expected"),
     [
         (LISTS, ["loadable", "loadable", "builtin"]),
         ({**LISTS, "/lib/modules/6.1/modules.dep": ""}, ["missing", "missing", "builtin"]),
@@ -319,9 +323,9 @@ LISTS = {
         ),
     ],
 )
-def test_modules(place: Any, files: dict[str, str], wanted: list[Any]) -> None:
+def test_modules(make_host: Any, files: dict[str, str], expected: list[Any]) -> None:
     names = ["overlay", "br_netfilter", "nf_conntrack"]
-    assert list(host_facts.read_module_states(place(files, modules=names)).values()) == wanted
+    assert list(host_facts.read_module_states(make_host(files, modules=names)).values()) == expected
 
 
 TCP = """  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
@@ -334,9 +338,9 @@ TCP6 = """  sl  local_address                         remote_address            
 """
 
 
-def test_listening_ports(place: Any) -> None:
+def test_listening_ports(make_host: Any) -> None:
     assert host_facts.list_listening_ports(
-        place({"/proc/net/tcp": TCP, "/proc/net/tcp6": TCP6})
+        make_host({"/proc/net/tcp": TCP, "/proc/net/tcp6": TCP6})
     ) == [
         22,
         7443,
@@ -344,11 +348,11 @@ def test_listening_ports(place: Any) -> None:
     ]
 
 
-def test_listeners_of_asked_ports_with_their_processes(place: Any, tmp_path: Path) -> None:
+def test_listeners_of_requested_ports_with_their_processes(make_host: Any, tmp_path: Path) -> None:
     lines = TCP.replace("    0 2 1 0 100", "    0 777 1 0 100")
     files = {"/proc/net/tcp": lines, "/proc/net/tcp6": "", "/proc/44/comm": "kube-controller\n",
              "/proc/44/cmdline": "/usr/local/bin/kube-controller-manager\0--x\0", "/proc/45/comm": "sh"}  # fmt: skip
-    host = place(files, ports=[7443, 22])
+    host = make_host(files, ports=[7443, 22])
     (tmp_path / "proc" / "44" / "fd").mkdir()
     (tmp_path / "proc" / "44" / "fd" / "3").symlink_to("socket:[777]")
     (tmp_path / "proc" / "44" / "fd" / "4").symlink_to("/dev/null")
@@ -358,7 +362,7 @@ def test_listeners_of_asked_ports_with_their_processes(place: Any, tmp_path: Pat
         ["0.0.0.0", 22, ""],
         ["127.0.0.1", 7443, "kube-controller-manager"],
     ]
-    assert host_facts.listeners(place(files)) == []
+    assert host_facts.listeners(make_host(files)) == []
 
 
 @pytest.mark.parametrize("address", [LOCAL, "::1"])
@@ -366,9 +370,9 @@ def test_a_listener_of_this_machine(address: str) -> None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.create_server((address, 0), family=family) as server:
         port = server.getsockname()[1]
-        [found] = host_facts.listeners(host_facts.InspectedHost({"ports": [port]}))
-    assert found[:2] == [address, port]
-    assert found[2]
+        [result] = host_facts.listeners(host_facts.InspectedHost({"ports": [port]}))
+    assert result[:2] == [address, port]
+    assert result[2]
 
 
 def test_a_listening_port_of_this_machine() -> None:
@@ -397,30 +401,32 @@ MOUNTS = """22 1 0:21 / / rw,relatime - ext4 /dev/root rw
         ("/mnt/a b/c", "/mnt/a b", "btrfs", False),
     ],
 )
-def test_the_mount_of_a_path(place: Any, path: str, mount: str, kind: str, read_only: bool) -> None:
+def test_the_mount_of_a_path(
+    make_host: Any, path: str, mount: str, kind: str, read_only: bool
+) -> None:
     with mock.patch.object(
         os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 0, 0, 512, 0, 0, 9, 0, 255))
     ):
-        found = host_facts.inspect_directory(
-            path, host_facts.read_mounts(place({"/proc/self/mountinfo": MOUNTS}))
+        result = host_facts.inspect_directory(
+            path, host_facts.read_mounts(make_host({"/proc/self/mountinfo": MOUNTS}))
         )
-        assert (found["mount"], found["type"], found["read_only"]) == (mount, kind, read_only)
-        assert (found["free_mb"], found["free_inodes"]) == (2, None)
+        assert (result["mount"], result["type"], result["read_only"]) == (mount, kind, read_only)
+        assert (result["free_mb"], result["free_inodes"]) == (2, None)
 
 
-def test_network_file_system_is_not_queried_for_space(place: Any) -> None:
+def test_network_file_system_is_not_queried_for_space(make_host: Any) -> None:
     with mock.patch.object(os, "statvfs", lambda path: pytest.fail("the server may be gone")):
         mounts = host_facts.read_mounts(
-            place({"/proc/self/mountinfo": MOUNTS.replace("overlay overlay", "nfs4 x")})
+            make_host({"/proc/self/mountinfo": MOUNTS.replace("overlay overlay", "nfs4 x")})
         )
         assert "free_mb" not in host_facts.inspect_directory("/var/lib", mounts)
 
 
 def test_directories_that_are_not_there_yet(tmp_path: Path) -> None:
     path = str(tmp_path / "not" / "yet")
-    found = host_facts.inspect_directories(host_facts.InspectedHost({"directories": [path]}))[path]
-    assert found["free_mb"] > 0
-    assert found["type"]
+    result = host_facts.inspect_directories(host_facts.InspectedHost({"directories": [path]}))[path]
+    assert result["free_mb"] > 0
+    assert result["type"]
 
 
 # Commands of other systems.
@@ -459,9 +465,9 @@ RPM = (
 NAMES = ["docker.io", "containerd", "containerd.io", "kubelet", "cri-o", "docker-ce"]
 
 
-def test_packages_of_dpkg(place: Any) -> None:
+def test_packages_of_dpkg(make_host: Any) -> None:
     assert host_facts.list_installed_packages(
-        place({"/var/lib/dpkg/status": STATUS}, packages=NAMES)
+        make_host({"/var/lib/dpkg/status": STATUS}, packages=NAMES)
     ) == [
         "docker.io",
         "kubelet",
@@ -471,9 +477,9 @@ def test_packages_of_dpkg(place: Any) -> None:
 @pytest.mark.parametrize(
     "database", ["/var/lib/rpm/Packages", "/usr/lib/sysimage/rpm/rpmdb.sqlite"]
 )
-def test_packages_of_rpm(place: Any, script: Any, database: str) -> None:
+def test_packages_of_rpm(make_host: Any, script: Any, database: str) -> None:
     script("rpm", f'echo "$@" >> "$0.called"; {RPM}')
-    assert host_facts.list_installed_packages(place({database: ""}, packages=NAMES)) == [
+    assert host_facts.list_installed_packages(make_host({database: ""}, packages=NAMES)) == [
         "containerd.io"
     ]
 
@@ -487,20 +493,20 @@ def test_packages_of_rpm(place: Any, script: Any, database: str) -> None:
     ],
 )
 def test_missing_directory_of_kubelet_package(
-    place: Any, script: Any, installed: str, files: dict[str, str], missing: list[str]
+    make_host: Any, script: Any, installed: str, files: dict[str, str], missing: list[str]
 ) -> None:
     script("rpm", f"echo {installed}")
-    host = place({"/var/lib/rpm/Packages": "", **files})
+    host = make_host({"/var/lib/rpm/Packages": "", **files})
     assert host_facts.find_missing_directories(host) == missing
 
 
-def test_packages_of_neither(place: Any, script: Any) -> None:
+def test_packages_are_unknown_without_dpkg_or_rpm(make_host: Any, script: Any) -> None:
     script("rpm", "echo docker-ce")
-    assert host_facts.list_installed_packages(place({}, packages=NAMES)) is None
+    assert host_facts.list_installed_packages(make_host({}, packages=NAMES)) is None
 
 
-def test_packages_of_an_rpm_that_cannot_be_run(place: Any) -> None:
-    broken = place({"/var/lib/rpm/Packages": ""}, packages=NAMES)
+def test_packages_of_an_rpm_that_cannot_be_run(make_host: Any) -> None:
+    broken = make_host({"/var/lib/rpm/Packages": ""}, packages=NAMES)
     with pytest.MonkeyPatch.context() as patched:
         patched.setenv("PATH", "/nonexistent")
         assert host_facts.call_or_none(host_facts.list_installed_packages, broken) is None
@@ -520,10 +526,10 @@ UNITS = {
 }
 
 
-def test_services(place: Any, script: Any) -> None:
+def test_services(make_host: Any, script: Any) -> None:
     script("systemctl", SYSTEMCTL)
     assert host_facts.read_service_states(
-        place(UNITS, services=["firewalld", "ufw", "absent", "docker", "crio"])
+        make_host(UNITS, services=["firewalld", "ufw", "absent", "docker", "crio"])
     ) == {
         "firewalld": {"active": True, "enabled": True},
         "docker": {"active": False, "enabled": True},
@@ -531,15 +537,15 @@ def test_services(place: Any, script: Any) -> None:
     }
 
 
-def test_ufw_counts_when_its_own_file_says_so(place: Any, script: Any) -> None:
+def test_ufw_counts_only_if_ufw_conf_enables_it(make_host: Any, script: Any) -> None:
     script("systemctl", "printf 'Id=ufw.service\\nActiveState=active\\nUnitFileState=enabled\\n'")
-    enabled = place({**UNITS, "/etc/ufw/ufw.conf": "# x\nENABLED=yes\n"}, services=["ufw"])
+    enabled = make_host({**UNITS, "/etc/ufw/ufw.conf": "# x\nENABLED=yes\n"}, services=["ufw"])
     assert host_facts.read_service_states(enabled) == {"ufw": {"active": True, "enabled": True}}
 
 
-def test_systemctl_does_not_run_without_installed_service(place: Any, script: Any) -> None:
+def test_systemctl_does_not_run_without_installed_service(make_host: Any, script: Any) -> None:
     script("systemctl", "sleep 60")
-    assert host_facts.read_service_states(place({}, services=["firewalld"])) == {}
+    assert host_facts.read_service_states(make_host({}, services=["firewalld"])) == {}
 
 
 def test_hanging_command_is_killed(script: Any) -> None:
@@ -553,7 +559,7 @@ def test_hanging_command_is_killed(script: Any) -> None:
 
 @pytest.fixture
 def full_port() -> Iterator[int]:
-    """A port whose queue is full: who connects gets no answer."""
+    """A port whose accept queue is full, so connections time out."""
     with socket.create_server((LOCAL, 0), backlog=0) as server:
         waiting = []
         for _ in range(4):
@@ -570,23 +576,28 @@ def test_connections(silent_port: int, full_port: int) -> None:
     closed = free_port()
     host = host_facts.InspectedHost(
         {
-            "connect": [[LOCAL, silent_port], [LOCAL, closed], [LOCAL, full_port], [NOBODY, 1]],
+            "connect": [
+                [LOCAL, silent_port],
+                [LOCAL, closed],
+                [LOCAL, full_port],
+                [UNRESOLVABLE, 1],
+            ],
             "timeout": 1,
         }
     )
-    # Postpone the deadline of the whole, so that only the timeout of each connection applies.
+    # Postpone the overall deadline, so that only the timeout of each connection applies.
     host.started += GENEROUS_S
     host.deadline += GENEROUS_S
     assert host_facts.probe_connections(host) == {
         f"{LOCAL}:{silent_port}": "",
         f"{LOCAL}:{closed}": "connection refused",
         f"{LOCAL}:{full_port}": "no answer",
-        f"{NOBODY}:1": "the name does not resolve",
+        f"{UNRESOLVABLE}:1": "the name does not resolve",
     }
 
 
 @pytest.mark.parametrize(
-    ("number", "wanted"),
+    ("number", "expected"),
     [
         (errno.ENETUNREACH, "no route to the network"),
         (errno.EACCES, "EACCES"),
@@ -594,26 +605,26 @@ def test_connections(silent_port: int, full_port: int) -> None:
         (None, "no answer"),
     ],
 )
-def test_reasons(number: int | None, wanted: str) -> None:
+def test_error_descriptions(number: int | None, expected: str) -> None:
     assert (
         host_facts.describe_error(OSError(number, "x") if number else OSError("timed out"))
-        == wanted
+        == expected
     )
 
 
 def test_connecting_until_it_works() -> None:
-    knock = host_facts.try_connect
+    try_connect = host_facts.try_connect
     with socket.socket() as server:
         server.bind((LOCAL, 0))
         port = server.getsockname()[1]
 
-        def knock_then_listen(*arguments: Any) -> str:
-            problem: str = knock(*arguments)
+        def connect_then_listen(*arguments: Any) -> str:
+            problem: str = try_connect(*arguments)
             server.listen()
             return problem
 
         with mock.patch.object(
-            host_facts, "try_connect", side_effect=knock_then_listen
+            host_facts, "try_connect", side_effect=connect_then_listen
         ) as attempts:
             assert host_facts.connect_all([(LOCAL, port)], GENEROUS_S) == {f"{LOCAL}:{port}": ""}
     assert attempts.call_count == 2
@@ -638,7 +649,7 @@ def etcd_request(ports: list[int], peers: list[str], **changes: Any) -> dict[str
     }
 
 
-def test_two_new_members_hear_each_other() -> None:
+def test_two_new_members_reach_each_other() -> None:
     """Both listen and connect, and neither waits for the end of the window."""
     first, second = [free_port(), free_port()], [free_port(), free_port()]
     requests = [
@@ -647,20 +658,20 @@ def test_two_new_members_hear_each_other() -> None:
     ]
     # A script that waits for the end of the window exceeds the timeout of `run`.
     with ThreadPoolExecutor(2) as pool:
-        found = list(pool.map(run, requests))
-    for own, others, told in ((first, second, found[0]), (second, first, found[1])):
-        assert told["listen"] == {str(port): {"problem": "", "heard": [LOCAL]} for port in own}
-        assert told["connections"] == {f"{LOCAL}:{port}": "" for port in others}
-        assert set(own).isdisjoint(told["ports"])
+        result = list(pool.map(run, requests))
+    for own, others, facts in ((first, second, result[0]), (second, first, result[1])):
+        assert facts["listen"] == {str(port): {"problem": "", "heard": [LOCAL]} for port in own}
+        assert facts["connections"] == {f"{LOCAL}:{port}": "" for port in others}
+        assert set(own).isdisjoint(facts["ports"])
 
 
 def test_listening_ends_with_the_window() -> None:
     ports = [free_port(), free_port()]
     host = host_facts.InspectedHost(etcd_request(ports, ["127.0.0.9"], window=0.3))
     with does_not_hang():
-        found = host_facts.listen_for_peers(host)
+        result = host_facts.listen_for_peers(host)
     assert time.monotonic() >= host.started + 0.3
-    assert found == {str(port): {"problem": "", "heard": []} for port in ports}
+    assert result == {str(port): {"problem": "", "heard": []} for port in ports}
 
 
 def test_listening_without_peers_does_not_wait() -> None:
@@ -670,10 +681,10 @@ def test_listening_without_peers_does_not_wait() -> None:
 
 def test_a_port_that_is_taken(silent_port: int) -> None:
     free = free_port()
-    found = host_facts.listen_for_peers(
+    result = host_facts.listen_for_peers(
         host_facts.InspectedHost(etcd_request([silent_port, free], ["127.0.0.9"], window=0.1))
     )
-    assert {port: entry["problem"] for port, entry in found.items()} == {
+    assert {port: entry["problem"] for port, entry in result.items()} == {
         str(silent_port): "EADDRINUSE",
         str(free): "",
     }
@@ -688,18 +699,18 @@ def test_address_of_another_host_is_reported() -> None:
     ] == ["EADDRNOTAVAIL"]
 
 
-def test_host_of_an_earlier_run_does_not_listen(place: Any) -> None:
+def test_host_of_an_earlier_run_does_not_listen(make_host: Any) -> None:
     assert (
         host_facts.listen_for_peers(
-            place({"/etc/salt/minion": "id: a"}, **etcd_request([free_port()], [LOCAL]))
+            make_host({"/etc/salt/minion": "id: a"}, **etcd_request([free_port()], [LOCAL]))
         )
         == {}
     )
 
 
-def test_names() -> None:
-    assert host_facts.resolve_names(host_facts.InspectedHost({"resolve": ["localhost", NOBODY]})) == {
-        "localhost": "", NOBODY: "the name does not resolve",
+def test_names_are_resolved() -> None:
+    assert host_facts.resolve_names(host_facts.InspectedHost({"resolve": ["localhost", UNRESOLVABLE]})) == {
+        "localhost": "", UNRESOLVABLE: "the name does not resolve",
     }  # fmt: skip
     with mock.patch.object(socket, "getaddrinfo", lambda *arguments: time.sleep(30)):
         assert host_facts.resolve_names(
@@ -707,35 +718,35 @@ def test_names() -> None:
         ) == {"slow": None}
 
 
-def test_name_servers_of_resolv_conf(place: Any) -> None:
-    """Nothing listens there, and only the first three are ever asked."""
+def test_name_servers_of_resolv_conf(make_host: Any) -> None:
+    """Nothing listens there, and only the first three are queried."""
     text = "search x\n nameserver 127.0.0.71\nnameserver 127.0.0.72 # x\n#nameserver 127.0.0.70\nnameserver ::1\nnameserver 127.0.0.74\n"
-    found = host_facts.probe_name_servers(place({"/etc/resolv.conf": text}, timeout=0.2))
-    assert list(found) == ["127.0.0.71", "127.0.0.72", "::1"]
+    result = host_facts.probe_name_servers(make_host({"/etc/resolv.conf": text}, timeout=0.2))
+    assert list(result) == ["127.0.0.71", "127.0.0.72", "::1"]
 
 
 @pytest.mark.parametrize(
-    ("reply", "wanted"),
-    [(lambda asked: asked[:2] + b"\x81\x82", True), (lambda asked: b"no", False), (None, False)],
+    ("reply", "expected"),
+    [(lambda query: query[:2] + b"\x81\x82", True), (lambda query: b"no", False), (None, False)],
 )
-def test_name_server_with_any_reply_counts_as_answering(reply: Any, wanted: bool) -> None:
+def test_name_server_with_any_reply_counts_as_responsive(reply: Any, expected: bool) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
         server.bind((LOCAL, 0))
         server.settimeout(GENEROUS_S)
 
         def serve() -> None:
-            asked, client = server.recvfrom(512)
+            query, client = server.recvfrom(512)
             if reply:
-                server.sendto(reply(asked), client)
+                server.sendto(reply(query), client)
 
         thread = threading.Thread(target=serve)
         thread.start()
         timeout = GENEROUS_S if reply else 0.2
-        assert host_facts.query_name_server(LOCAL, timeout, server.getsockname()[1]) is wanted
+        assert host_facts.query_name_server(LOCAL, timeout, server.getsockname()[1]) is expected
         thread.join()
 
 
-def in_own_network(script: str) -> str:
+def run_in_network_namespace(script: str) -> str:
     """Run Python statements after the script's, in a network namespace of their own."""
     if subprocess.run(["unshare", "--net", "true"], check=False, capture_output=True).returncode:
         pytest.skip("network namespaces need root")
@@ -750,7 +761,7 @@ def in_own_network(script: str) -> str:
     return done.stdout.strip()
 
 
-def test_link_local_name_server_is_asked_over_its_interface() -> None:
+def test_link_local_name_server_is_queried_over_its_interface() -> None:
     serve = """
 server = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
 server.bind(("::", 53))
@@ -760,11 +771,11 @@ def reply():
 threading.Thread(target=reply, daemon=True).start()
 print(query_name_server("fe80::9%lo", 2), query_name_server("fe80::9%nothing", 0.2))
 """
-    assert in_own_network(serve) == "True False"
+    assert run_in_network_namespace(serve) == "True False"
 
 
 def test_paths_have_gateway_and_packets_of_the_whole_mtu() -> None:
-    assert in_own_network(
+    assert run_in_network_namespace(
         'print(probe_paths(InspectedHost({"paths": ["127.0.0.1", "192.0.2.1"]})))'
     ) == ("{'127.0.0.1': {'gateway': '', 'mtu': 65536, 'passes': True}, '192.0.2.1': None}")
 
@@ -792,13 +803,15 @@ while read_link("work0")["carrier"] != {carrier} and time.monotonic() < until:
     time.sleep(0.05)
 print(json.dumps(read_interfaces(InspectedHost({{}}))["work0"]))
 """
-    link = json.loads(in_own_network(script))
+    link = json.loads(run_in_network_namespace(script))
     assert (link["up"], link["carrier"], link["mtu"]) == (up, carrier, 1400)
 
 
 def test_workload_plane_is_probed_for_each_peer() -> None:
     request = {"workload_paths": {"peers": ["127.0.0.1", "192.0.2.1"], "mtu": 1460}}
-    output = in_own_network(f"print(json.dumps(probe_workload_plane(InspectedHost({request}))))")
+    output = run_in_network_namespace(
+        f"print(json.dumps(probe_workload_plane(InspectedHost({request}))))"
+    )
     assert json.loads(output) == {
         "127.0.0.1": {"passes": True, "problem": ""},
         "192.0.2.1": {"passes": None, "problem": "no route to the network"},
@@ -808,16 +821,16 @@ def test_workload_plane_is_probed_for_each_peer() -> None:
 @pytest.mark.parametrize(
     "body", ["exit 1", "echo '{'; exit 1", "kill -9 $$", "yes | head -c 2000000"]
 )
-def test_rules_of_failing_programs_are_unknown(place: Any, script: Any, body: str) -> None:
+def test_rules_of_failing_programs_are_unknown(make_host: Any, script: Any, body: str) -> None:
     for name in ("nft", "iptables-nft-save", "iptables-legacy-save"):
         script(name, body)
-    host = place({"/proc/net/ip_tables_names": "filter"}, filters=4)
+    host = make_host({"/proc/net/ip_tables_names": "filter"}, filters=4)
     assert run(host.request)["filters"] == dict.fromkeys(
         ["nftables", "iptables", "iptables_legacy"]
     )
 
 
-def test_rules_of_a_large_cluster_are_left_out(place: Any, script: Any, tmp_path: Path) -> None:
+def test_rules_of_a_large_cluster_are_left_out(make_host: Any, script: Any, tmp_path: Path) -> None:
     def make_rule(table: str, chain: str) -> dict[str, Any]:
         return {"rule": {"family": "ip", "table": table, "chain": chain, "expr": [{"xt": None}]}}
 
@@ -836,7 +849,7 @@ def test_rules_of_a_large_cluster_are_left_out(place: Any, script: Any, tmp_path
     script("nft", f"cat {tmp_path}/nft.txt")
     script("iptables-nft-save", f"cat {tmp_path}/iptables.txt")
     request = build_request(hosts.node(), hosts.METALK8S, Thresholds())
-    host = place({}, **{key: request[key] for key in ("filters", "cluster_rules")})
+    host = make_host({}, **{key: request[key] for key in ("filters", "cluster_rules")})
 
     filters = run(host.request)["filters"]
 
@@ -845,11 +858,11 @@ def test_rules_of_a_large_cluster_are_left_out(place: Any, script: Any, tmp_path
 
 
 def test_plain_iptables_save_is_used_for_its_own_backend_only(
-    place: Any, script: Any, tmp_path: Path
+    make_host: Any, script: Any, tmp_path: Path
 ) -> None:
     script("xtables-nft-multi", "echo rules")
     (tmp_path / "bin" / "iptables-save").symlink_to("xtables-nft-multi")
-    host = place({"/proc/net/ip_tables_names": "filter"}, filters=4)
+    host = make_host({"/proc/net/ip_tables_names": "filter"}, filters=4)
     with mock.patch.dict(os.environ, PATH=str(tmp_path / "bin")):
         filters = run(host.request)["filters"]
     assert filters == {"nftables": None, "iptables": "rules\n", "iptables_legacy": None}
@@ -872,9 +885,9 @@ def test_plain_iptables_save_is_used_for_its_own_backend_only(
     ],
 )
 def test_unreadable_file_makes_its_fact_unknown(
-    place: Any, tmp_path: Path, fact: str, path: str
+    make_host: Any, tmp_path: Path, fact: str, path: str
 ) -> None:
-    host = place({"/proc/net/tcp": TCP, "/var/lib/dpkg/status": STATUS}, services=["firewalld"])
+    host = make_host({"/proc/net/tcp": TCP, "/var/lib/dpkg/status": STATUS}, services=["firewalld"])
     assert run(host.request)[fact] is not None
     # Unlike missing permissions, a loop of links also stops root.
     loop = tmp_path / path.lstrip("/")
@@ -885,8 +898,8 @@ def test_unreadable_file_makes_its_fact_unknown(
 
 
 @pytest.mark.parametrize("fact", ["ports", "listeners", "missing_directories"])
-def test_fact_without_its_source_is_unknown(place: Any, fact: str) -> None:
-    assert run(place({}, ports=[22]).request)[fact] is None
+def test_fact_without_its_source_is_unknown(make_host: Any, fact: str) -> None:
+    assert run(make_host({}, ports=[22]).request)[fact] is None
 
 
 @pytest.mark.parametrize(
@@ -897,18 +910,18 @@ def test_fact_without_its_source_is_unknown(place: Any, fact: str) -> None:
         "echo kubelet; kill -9 $$",
     ],
 )
-def test_packages_of_failing_rpm_are_unknown(place: Any, script: Any, body: str) -> None:
+def test_packages_of_failing_rpm_are_unknown(make_host: Any, script: Any, body: str) -> None:
     script("rpm", body)
-    assert run(place({"/var/lib/rpm/Packages": ""}, packages=NAMES).request)["packages"] is None
+    assert run(make_host({"/var/lib/rpm/Packages": ""}, packages=NAMES).request)["packages"] is None
 
 
-def test_options_of_a_minion_from_a_template(place: Any) -> None:
+def test_options_of_a_minion_from_a_template(make_host: Any) -> None:
     files = {
         "/etc/salt/minion.d/site.conf": "id: 'template' # of the VM\nlog_level: info\nmaster:\n  - a\n",
         "/etc/salt/minion.d/site.conf.rpmsave": "id: x",
     }
     path = "/etc/salt/minion.d/site.conf"
-    assert host_facts.read_minion_options(place(files)) == [
+    assert host_facts.read_minion_options(make_host(files)) == [
         [path, "id", "template"],
         [path, "master", ""],
     ]
@@ -918,12 +931,12 @@ def test_options_of_a_minion_from_a_template(place: Any) -> None:
     ("fstab", "is_on"),
     [("/swap.img none swap sw 0 0", True), ("#/a none swap sw\n/b none swap sw,noauto", False)],
 )
-def test_script_finds_what_takes_effect_later(place: Any, fstab: str, is_on: bool) -> None:
+def test_script_finds_settings_that_apply_later(make_host: Any, fstab: str, is_on: bool) -> None:
     path = "/etc/salt/minion.d/site.conf"
-    host = place({"/etc/fstab": fstab, path: '\ufeffid: template\r\n"master": old\r\n'})
-    found = run({"sources": host.sources})
-    assert found["swap_at_boot"] is is_on
-    assert found["minion_options"] == [[path, "id", "template"], [path, "master", "old"]]
+    host = make_host({"/etc/fstab": fstab, path: '\ufeffid: template\r\n"master": old\r\n'})
+    result = run({"sources": host.sources})
+    assert result["swap_at_boot"] is is_on
+    assert result["minion_options"] == [[path, "id", "template"], [path, "master", "old"]]
 
 
 FILES = [
@@ -938,20 +951,20 @@ TEXTS = st.lists(st.lists(WORDS | st.text(max_size=4), max_size=12).map(" ".join
 
 
 @hypothesis.given(st.dictionaries(st.sampled_from(FILES), TEXTS.map("\n".join), min_size=1))
-def test_facts_of_any_files_have_their_shape(place: Any, files: dict[str, str]) -> None:
-    """A file may hold anything: the fact is unknown then, or has its shape."""
-    host = place(dict.fromkeys(FILES, "") | files, **DEFAULT_REQUEST)
-    for name, look in host_facts.QUICK.items():
-        found = json.loads(json.dumps(host_facts.call_or_none(look, host)))
-        assert find_schema_error(found, host_facts.FACTS_SCHEMA[name]) == "", name
+def test_facts_of_any_files_match_the_schema(make_host: Any, files: dict[str, str]) -> None:
+    """A file may hold anything: the fact is either unknown or valid."""
+    host = make_host(dict.fromkeys(FILES, "") | files, **DEFAULT_REQUEST)
+    for name, gather in host_facts.QUICK.items():
+        result = json.loads(json.dumps(host_facts.call_or_none(gather, host)))
+        assert find_schema_error(result, host_facts.FACTS_SCHEMA[name]) == "", name
 
 
 @hypothesis.given(st.text(alphabet='{}[]"\\:,0e-n \n', max_size=60))
-def test_any_output_is_an_answer_or_none(text: str) -> None:
+def test_any_output_parses_to_a_dict_or_none(text: str) -> None:
     assert isinstance(host_facts.answer(f"noise\n{host_facts.MARK}{text}"), dict | None)
 
 
-def test_a_route() -> None:
+def test_reachable_address_has_a_route() -> None:
     assert host_facts.probe_route(host_facts.InspectedHost({"route": "127.0.0.9"})) == ""
     assert host_facts.probe_route(host_facts.InspectedHost({})) is None
 
@@ -974,11 +987,11 @@ def test_fsync_is_measured(tmp_path: Path) -> None:
         "sources": {"fsync": 0.02},
     }
     started = time.monotonic()
-    found = host_facts.benchmark_fsync(host_facts.InspectedHost(request))
+    result = host_facts.benchmark_fsync(host_facts.InspectedHost(request))
     total_ms = (time.monotonic() - started) * 1000
-    assert (found["path"], found["problem"], found["writes"]) == (str(tmp_path), "", 20)
+    assert (result["path"], result["problem"], result["writes"]) == (str(tmp_path), "", 20)
     # The slowest write cannot include the 20 ms of each of the other 19.
-    assert 20 <= found["p99_ms"] <= total_ms - 19 * 20
+    assert 20 <= result["p99_ms"] <= total_ms - 19 * 20
 
 
 def test_fsync_of_a_slow_disk_ends(tmp_path: Path) -> None:
@@ -995,10 +1008,10 @@ def test_fsync_where_nothing_can_be_written(tmp_path: Path, number: int) -> None
         raise OSError(number, "x")
 
     with mock.patch.object(host_facts.os, "open", refuse):
-        found = host_facts.benchmark_fsync(
+        result = host_facts.benchmark_fsync(
             host_facts.InspectedHost({"fsync": {"path": str(tmp_path), "writes": 1, "seconds": 1}})
         )
-        assert found == {"path": str(tmp_path), "problem": errno.errorcode[number]}
+        assert result == {"path": str(tmp_path), "problem": errno.errorcode[number]}
 
 
 def test_fsync_on_a_full_disk(tmp_path: Path) -> None:
@@ -1006,31 +1019,31 @@ def test_fsync_on_a_full_disk(tmp_path: Path) -> None:
         raise OSError(errno.ENOSPC, "x")
 
     with mock.patch.object(host_facts.os, "posix_fallocate", full):
-        found = host_facts.benchmark_fsync(
+        result = host_facts.benchmark_fsync(
             host_facts.InspectedHost({"fsync": {"path": str(tmp_path), "writes": 1, "seconds": 1}})
         )
-        assert found["problem"] == "ENOSPC"
+        assert result["problem"] == "ENOSPC"
 
 
 @pytest.mark.parametrize("number", [errno.EOPNOTSUPP, errno.EISDIR])
-def test_a_file_without_a_name_where_the_file_system_has_none(tmp_path: Path, number: int) -> None:
-    really = os.open
+def test_temporary_file_is_unlinked_without_o_tmpfile(tmp_path: Path, number: int) -> None:
+    real_open = os.open
 
     def old(path: str, flags: int, *arguments: Any) -> int:
         if flags & os.O_TMPFILE == os.O_TMPFILE:
             raise OSError(number, "x")
-        return really(path, flags, *arguments)
+        return real_open(path, flags, *arguments)
 
     with mock.patch.object(host_facts.os, "open", old):
         os.close(host_facts.open_temporary_file(str(tmp_path)))
         assert list(tmp_path.iterdir()) == []
 
 
-def test_fsync_is_not_measured_unless_asked() -> None:
+def test_fsync_is_not_measured_unless_requested() -> None:
     assert host_facts.benchmark_fsync(host_facts.InspectedHost({})) is None
 
 
-def test_script_finds_master_finger(place: Any) -> None:
+def test_script_finds_master_finger(make_host: Any) -> None:
     path = "/etc/salt/minion.d/site.conf"
-    found = run({"sources": place({path: "master_finger: 'ab:cd'"}).sources})
-    assert found["minion_options"] == [[path, "master_finger", "ab:cd"]]
+    result = run({"sources": make_host({path: "master_finger: 'ab:cd'"}).sources})
+    assert result["minion_options"] == [[path, "master_finger", "ab:cd"]]

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.config.thresholds import Thresholds
-from metalk8s_expand.preflight.checks.context import ERROR, UNKNOWN, WARNING
+from metalk8s_expand.preflight.checks.context import Severity
 from metalk8s_expand.preflight.facts_request import build_request
 from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.conftest import free_port
@@ -128,29 +128,32 @@ def baseos(options: str) -> dict[str, str]:
         # EPEL's URL has variables that only some distributions define.
         (baseos("metalink={url}/metalink?arch=$basearch&infra=$infra"), None),
         # An unregistered RHEL has this file without any repository.
-        ({"/etc/yum.repos.d/redhat.repo": "# Certificate-Based Repositories\n"}, ERROR),
-        ({REPO_FILE: "[metalk8s-scality]\nbaseurl={url}/8/x86_64"}, ERROR),
-        (baseos("baseurl={closed}"), ERROR),
-        (baseos("mirrorlist={closed}"), ERROR),
-        (baseos("baseurl={url}/gone"), ERROR),
-        (baseos("baseurl={url}/portal"), ERROR),
-        (baseos("baseurl=file://{root}/dvd"), ERROR),
-        (baseos("baseurl={url}/8/x86_64\nproxy={closed}"), ERROR),
-        (baseos("baseurl={url}/8/x86_64\n[epel]\nbaseurl={closed}"), ERROR),
-        ({REPO_FILE: "[baseos]\nbaseurl={closed}\nskip_if_unavailable=True"}, ERROR),
-        (baseos("baseurl={closed}\nskip_if_unavailable=True"), WARNING),
-        (baseos("baseurl={url}/busy"), WARNING),
-        (baseos("baseurl={url}/8/x86_64 # no comment for dnf"), WARNING),
-        (baseos("baseurl={url}/private"), WARNING),
-        (baseos("baseurl={url}/$region"), WARNING),
-        (baseos("mirrorlist={url}/gone?repo=$channel"), WARNING),
-        (baseos("mirrorlist={url}/dead-mirrors"), WARNING),
-        (baseos("baseurl={url}/8/x86_64\nproxy=socks5://127.0.0.1:1"), WARNING),
-        (baseos("baseurl={url}/8/x86_64\nsslclientcert={root}/missing.pem"), WARNING),
-        ({**baseos("baseurl={closed}"), "/etc/dnf/plugins/amazon-id.conf": "[main]"}, WARNING),
-        ({"/etc/pki/consumer/cert.pem": "registered"}, WARNING),
-        (baseos("baseurl={url}/8/x86_64\nenabled=0"), UNKNOWN),
-        ({REPO_FILE: "no section"}, UNKNOWN),
+        ({"/etc/yum.repos.d/redhat.repo": "# Certificate-Based Repositories\n"}, Severity.ERROR),
+        ({REPO_FILE: "[metalk8s-scality]\nbaseurl={url}/8/x86_64"}, Severity.ERROR),
+        (baseos("baseurl={closed}"), Severity.ERROR),
+        (baseos("mirrorlist={closed}"), Severity.ERROR),
+        (baseos("baseurl={url}/gone"), Severity.ERROR),
+        (baseos("baseurl={url}/portal"), Severity.ERROR),
+        (baseos("baseurl=file://{root}/dvd"), Severity.ERROR),
+        (baseos("baseurl={url}/8/x86_64\nproxy={closed}"), Severity.ERROR),
+        (baseos("baseurl={url}/8/x86_64\n[epel]\nbaseurl={closed}"), Severity.ERROR),
+        ({REPO_FILE: "[baseos]\nbaseurl={closed}\nskip_if_unavailable=True"}, Severity.ERROR),
+        (baseos("baseurl={closed}\nskip_if_unavailable=True"), Severity.WARNING),
+        (baseos("baseurl={url}/busy"), Severity.WARNING),
+        (baseos("baseurl={url}/8/x86_64 # no comment for dnf"), Severity.WARNING),
+        (baseos("baseurl={url}/private"), Severity.WARNING),
+        (baseos("baseurl={url}/$region"), Severity.WARNING),
+        (baseos("mirrorlist={url}/gone?repo=$channel"), Severity.WARNING),
+        (baseos("mirrorlist={url}/dead-mirrors"), Severity.WARNING),
+        (baseos("baseurl={url}/8/x86_64\nproxy=socks5://127.0.0.1:1"), Severity.WARNING),
+        (baseos("baseurl={url}/8/x86_64\nsslclientcert={root}/missing.pem"), Severity.WARNING),
+        (
+            {**baseos("baseurl={closed}"), "/etc/dnf/plugins/amazon-id.conf": "[main]"},
+            Severity.WARNING,
+        ),
+        ({"/etc/pki/consumer/cert.pem": "registered"}, Severity.WARNING),
+        (baseos("baseurl={url}/8/x86_64\nenabled=0"), Severity.UNKNOWN),
+        ({REPO_FILE: "no section"}, Severity.UNKNOWN),
     ],
     ids=str,
 )
@@ -169,7 +172,7 @@ def test_every_python_probes_repositories(rocky: RockyHost, python: str) -> None
 
 def test_silent_mirror_is_a_warning(rocky: RockyHost, silent_port: int) -> None:
     files = {REPO_FILE: f"[baseos]\nbaseurl=http://127.0.0.1:{silent_port}"}
-    assert rocky.check(files, timeout=0.2) == [("repositories", WARNING)]
+    assert rocky.check(files, timeout=0.2) == [("repositories", Severity.WARNING)]
 
 
 def test_credentials_in_urls_are_used_but_not_reported(rocky: RockyHost) -> None:
@@ -181,15 +184,15 @@ def test_credentials_in_urls_are_used_but_not_reported(rocky: RockyHost) -> None
 
 def test_deployed_node_without_repositories_is_a_warning(rocky: RockyHost) -> None:
     host = hosts.metalk8s({"repositories": rocky.probe({}), "minion_id": hosts.NAME})
-    assert hosts.checks(host) == [("repositories", WARNING)]
+    assert hosts.checks(host) == [("repositories", Severity.WARNING)]
 
 
 def test_host_without_dnf_is_reported_by_os_alone(rocky: RockyHost) -> None:
     (rocky.root / "dnf").unlink()
     facts = {"repositories": rocky.probe({})}
     debian = {"system": {"id": "debian", "version": "13"}}
-    assert hosts.checks(hosts.metalk8s({**facts, **debian})) == [("os", WARNING)]
-    assert hosts.checks(hosts.metalk8s(facts)) == [("repositories", UNKNOWN)]
+    assert hosts.checks(hosts.metalk8s({**facts, **debian})) == [("os", Severity.WARNING)]
+    assert hosts.checks(hosts.metalk8s(facts)) == [("repositories", Severity.UNKNOWN)]
 
 
 def test_standalone_deployment_does_not_probe_repositories() -> None:

@@ -29,7 +29,8 @@ from metalk8s_expand.preflight.checks.context import (
 from metalk8s_expand.preflight.findings import Finding
 from tests.unit.metalk8s_expand.preflight.checks import firewalls
 
-E, W = checks_context.Severity.ERROR, checks_context.Severity.WARNING
+E = checks_context.Severity.ERROR
+W = checks_context.Severity.WARNING
 NAME, ADDRESS, MAC = "cp-1", "10.200.0.11", "52:54:00:00:00:11"
 UUID = "4c4c4544-0031-3010-8051-b4c04f4d3232"
 NOW = 1000.0
@@ -149,14 +150,14 @@ def facts(changes: Mapping[str, Any] | None = None) -> dict[str, Any]:
 
     A path such as ``selinux|mode`` names a nested value.
     """
-    found = copy.deepcopy(FACTS)
+    changed = copy.deepcopy(FACTS)
     for path, value in (changes or {}).items():
-        place: Any = found
+        container: Any = changed
         *parents, last = path.split("|")
         for parent in parents:
-            place = place[parent]
-        place[last] = value
-    return found
+            container = container[parent]
+        container[last] = value
+    return changed
 
 
 def host(
@@ -182,42 +183,42 @@ def host(
 def other(number: int, changes: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Return the facts of another good host."""
     address, mac = f"10.200.0.{number}", f"52:54:00:00:00:{number}"
-    own = {
+    identity = {
         "hostname": f"host-{number}",
         "machine_id": f"{number}" * 16,
         "product_uuid": f"uuid-{number}",
         "interfaces": {"host0": interface(address, mac=mac)},
         "addresses": [address, "127.0.0.1"],
     }
-    return facts({**own, **(changes or {})})
+    return facts({**identity, **(changes or {})})
 
 
-def found(*hosts: CheckContext) -> list[Finding]:
+def run_checks(*hosts: CheckContext) -> list[Finding]:
     return findings.run_checks(hosts)
 
 
 def checks(*hosts: CheckContext) -> list[tuple[str, str]]:
     """Return (check, severity) of every finding."""
-    return [(item.check, item.severity) for item in found(*hosts)]
+    return [(finding.check, finding.severity) for finding in run_checks(*hosts)]
 
 
-def around(**changes: Any) -> ClusterFacts:
+def cluster_with(**changes: Any) -> ClusterFacts:
     return dataclasses.replace(CLUSTER, **changes)
 
 
-def existing(name: str, **changes: Any) -> ClusterFacts:
+def cluster_with_node(name: str, **changes: Any) -> ClusterFacts:
     """Return the cluster facts with one more Node."""
-    return around(nodes={**CLUSTER.nodes, name: ExistingNode(name, **changes)})
+    return cluster_with(nodes={**CLUSTER.nodes, name: ExistingNode(name, **changes)})
 
 
-def place(path: str, **changes: Any) -> dict[str, Any]:
+def directory_with(path: str, **changes: Any) -> dict[str, Any]:
     return {f"directories|{path}": {**EXT4, **changes}}
 
 
 CONTAINERD, KUBELET, ETCD = "/var/lib/containerd", "/var/lib/kubelet", "/var/lib/etcd"
-TWO_APIS = around(endpoints=(Endpoint("api", "A", "10.200.0.10", 6443), Endpoint("api", "B", "10.200.0.12", 6443),
+TWO_APIS = cluster_with(endpoints=(Endpoint("api", "A", "10.200.0.10", 6443), Endpoint("api", "B", "10.200.0.12", 6443),
                              *CLUSTER.endpoints[1:]))  # fmt: skip
-NAMED = around(
+NAMED = cluster_with(
     endpoints=(
         Endpoint("artifacts", "store", "store.example.com", 80),
         *CLUSTER.endpoints[:3],
@@ -238,7 +239,7 @@ LISTS = saltenv.parse_lists(
     }
 )  # fmt: skip
 PLANES = {"control_plane": ("192.0.2.0/24", "10.200.0.0/24"), "workload_plane": ("10.150.0.0/24",)}
-METALK8S = around(
+METALK8S = cluster_with(
     saltenv_lists={"2.0": LISTS},
     control_plane=("10.200.0.0/24",),
     workload_plane=("10.200.0.0/16",),
@@ -262,8 +263,8 @@ ROCKY: dict[str, Any] = {
     "sysctls|kernel.pid_max": "32768",
     "sysctl_files": [["/usr/lib/sysctl.d/50-pid-max.conf", "kernel.pid_max", "4194304"],
                      ["/usr/lib/sysctl.d/60-libvirtd.conf", "fs.aio-max-nr", "1048576"]],
-    **place("/var/lib/containerd", type="xfs", ftype=True), **place("/var/lib/kubelet", type="xfs", ftype=True),
-    **place("/var/lib/etcd", type="xfs", ftype=True),
+    **directory_with("/var/lib/containerd", type="xfs", ftype=True), **directory_with("/var/lib/kubelet", type="xfs", ftype=True),
+    **directory_with("/var/lib/etcd", type="xfs", ftype=True),
     "swap": True,
 }  # fmt: skip
 
@@ -276,10 +277,10 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("os", W, "debian 13", metalk8s({"system": {"id": "debian", "version": "13"}})),
     ("architecture", E, "riscv64", host({"architecture": "riscv64"})),
     ("architecture", E, "aarch64", host({"architecture": "aarch64"})),
-    ("architecture", E, "x86_64", host(cluster=around(architecture="arm64"))),
+    ("architecture", E, "x86_64", host(cluster=cluster_with(architecture="arm64"))),
     ("architecture", E, "aarch64", metalk8s({"architecture": "aarch64"})),
     ("python", E, "3.8.10", host({"python": [3, 8, 10]})),
-    ("python", W, "3.6.8", host({"python": [3, 6, 8]}, cluster=around(pre_flight="/etc/salt/ssh-preflight.sh"))),
+    ("python", W, "3.6.8", host({"python": [3, 6, 8]}, cluster=cluster_with(pre_flight="/etc/salt/ssh-preflight.sh"))),
     ("privilege", E, "uid 1000", host({"uid": 1000})),
     ("systemd", E, "another init system", host({"systemd": False})),
     ("clock", E, "+5.1 s from the master", host({"time": 1005.1})),
@@ -298,9 +299,9 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("address", E, "10.200.0.99", host({"addresses": ["10.200.0.99", "127.0.0.1"]})),
     ("address", E, "none", host({"addresses": ["127.0.0.1"]})),
     ("address", E, "also on cp-2", host(others={"cp-2": other(12, {"addresses": [ADDRESS, "10.200.0.12"]})})),
-    ("address", E, "also on old", host(cluster=existing("old", addresses=(ADDRESS,)))),
+    ("address", E, "also on old", host(cluster=cluster_with_node("old", addresses=(ADDRESS,)))),
     ("swap", E, "on", host({"swap": True})),
-    ("swap", W, "on", host({"swap": True}, cluster=around(accepts_swap=True))),
+    ("swap", W, "on", host({"swap": True}, cluster=cluster_with(accepts_swap=True))),
     ("swap", W, "after the next boot", host({"swap_at_boot": True})),
     ("swap", W, "on", metalk8s({"swap": True})),
     ("cgroups", E, "version 2 without memory", host({"cgroups|controllers": ["cpuset", "cpu", "pids"]})),
@@ -311,26 +312,26 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("sysctls", W, "max_user_instances = 16", host({"sysctls|fs.inotify.max_user_instances": "16"})),
     ("cpu", E, "1", host({"cpus": 1})),
     ("memory", E, "1699 MB", host({"memory_mb": 1699})),
-    ("disk", E, "4999 MB free at /data for /var/lib/containerd", host(place(CONTAINERD, mount="/data", free_mb=4999))),
-    ("disk", E, "/var/lib/etcd", host(place(ETCD, mount="/etcd", free_mb=10))),
-    *(("disk", E, f"5 MB free at {path}", host(place(path, mount=path, free_mb=5)))
+    ("disk", E, "4999 MB free at /data for /var/lib/containerd", host(directory_with(CONTAINERD, mount="/data", free_mb=4999))),
+    ("disk", E, "/var/lib/etcd", host(directory_with(ETCD, mount="/etcd", free_mb=10))),
+    *(("disk", E, f"5 MB free at {path}", host(directory_with(path, mount=path, free_mb=5)))
       for path in ("/opt", "/usr/local", "/var/cache", "/var/log", "/var/tmp")),
-    *(("disk", E, f"5 MB free at {path}", metalk8s(place(path, mount=path, free_mb=5))) for path in ("/opt", "/usr", "/var/lib")),
-    ("disk", E, "900 inodes free at /opt", host(place("/opt", mount="/opt", free_inodes=900))),
+    *(("disk", E, f"5 MB free at {path}", metalk8s(directory_with(path, mount=path, free_mb=5))) for path in ("/opt", "/usr", "/var/lib")),
+    ("disk", E, "900 inodes free at /opt", host(directory_with("/opt", mount="/opt", free_inodes=900))),
     # Each directory would fit alone.
-    ("disk", E, "400 MB free at /sw", host({**place("/opt", mount="/sw", free_mb=400), **place("/usr/local", mount="/sw", free_mb=400)})),
-    ("disk", W, "5 MB free at /opt", host({**place("/opt", mount="/opt", free_mb=5), "minion_id": NAME})),
-    ("filesystem", E, "read-only: /usr", metalk8s(place("/usr", mount="/usr", read_only=True))),
-    ("disk", E, "7 inodes", host(place(KUBELET, free_inodes=7))),
-    ("filesystem", E, "nfs4 at /mnt", host(place(CONTAINERD, type="nfs4", mount="/mnt", free_mb=None))),
-    ("filesystem", E, "overlay at /", host(place(CONTAINERD, type="overlay"))),
-    ("filesystem", E, "tmpfs at /run/etcd", host(place(ETCD, type="tmpfs", mount="/run/etcd"))),
-    ("filesystem", E, "nfs4 at /", host(place(ETCD, type="nfs4"))),
-    ("filesystem", W, "overlay at /", host(place(ETCD, type="overlay"))),
-    ("filesystem", E, "fuse.sshfs", host(place(CONTAINERD, type="fuse.sshfs"))),
-    ("filesystem", E, "ftype=0", host(place(CONTAINERD, type="xfs", ftype=False))),
-    ("filesystem", E, "read-only: /etcd", host(place(ETCD, read_only=True, mount="/etcd"))),
-    ("filesystem", W, "bcachefs", host(place(CONTAINERD, type="bcachefs"))),
+    ("disk", E, "400 MB free at /sw", host({**directory_with("/opt", mount="/sw", free_mb=400), **directory_with("/usr/local", mount="/sw", free_mb=400)})),
+    ("disk", W, "5 MB free at /opt", host({**directory_with("/opt", mount="/opt", free_mb=5), "minion_id": NAME})),
+    ("filesystem", E, "read-only: /usr", metalk8s(directory_with("/usr", mount="/usr", read_only=True))),
+    ("disk", E, "7 inodes", host(directory_with(KUBELET, free_inodes=7))),
+    ("filesystem", E, "nfs4 at /mnt", host(directory_with(CONTAINERD, type="nfs4", mount="/mnt", free_mb=None))),
+    ("filesystem", E, "overlay at /", host(directory_with(CONTAINERD, type="overlay"))),
+    ("filesystem", E, "tmpfs at /run/etcd", host(directory_with(ETCD, type="tmpfs", mount="/run/etcd"))),
+    ("filesystem", E, "nfs4 at /", host(directory_with(ETCD, type="nfs4"))),
+    ("filesystem", W, "overlay at /", host(directory_with(ETCD, type="overlay"))),
+    ("filesystem", E, "fuse.sshfs", host(directory_with(CONTAINERD, type="fuse.sshfs"))),
+    ("filesystem", E, "ftype=0", host(directory_with(CONTAINERD, type="xfs", ftype=False))),
+    ("filesystem", E, "read-only: /etcd", host(directory_with(ETCD, read_only=True, mount="/etcd"))),
+    ("filesystem", W, "bcachefs", host(directory_with(CONTAINERD, type="bcachefs"))),
     ("fsync", W, "10.1 ms", host({"fsync|p99_ms": 10.1})),
     ("fsync", E, "100.1 ms", host({"fsync|p99_ms": 100.1})),
     ("ports", E, "10250", host({"ports": [22, 10250]})),
@@ -361,15 +362,15 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("services", E, "firewalld runs", metalk8s({"services": {"firewalld": {"active": True, "enabled": True}}})),
     ("services", E, "firewalld is enabled", metalk8s({"services": {"firewalld": {"active": False, "enabled": True}}})),
     ("services", W, "k3s runs", metalk8s({"services": {"k3s": {"active": True, "enabled": True}}})),
-    ("network", E, f"{ADDRESS} inside the Pod network", host(cluster=around(pod_cidr="10.200.0.0/16"))),
+    ("network", E, f"{ADDRESS} inside the Pod network", host(cluster=cluster_with(pod_cidr="10.200.0.0/16"))),
     ("network", E, f"{ADDRESS} is IPv4, but the Pod network fd00:233::/48 is IPv6",
-     host(cluster=around(pod_cidr="fd00:233::/48"))),
+     host(cluster=cluster_with(pod_cidr="fd00:233::/48"))),
     ("network", W, "10.96.7.7 inside the Service", host({"interfaces|eth1": interface("10.96.7.7")})),
-    ("planes", E, "no address in the workload plane (10.150.0.0/24)", host(cluster=around(**PLANES))),
+    ("planes", E, "no address in the workload plane (10.150.0.0/24)", host(cluster=cluster_with(**PLANES))),
     ("planes", E, "no address in the control plane (192.0.2.0/24)",
-     host(cluster=around(control_plane=("192.0.2.0/24",), workload_plane=("10.200.0.0/24",)))),
+     host(cluster=cluster_with(control_plane=("192.0.2.0/24",), workload_plane=("10.200.0.0/24",)))),
     ("planes", E, f"{ADDRESS} is declared and is not in the control plane (10.7.0.0/24)",
-     host({"interfaces|eth1": interface("10.7.0.5")}, cluster=around(control_plane=("10.7.0.0/24",)))),
+     host({"interfaces|eth1": interface("10.7.0.5")}, cluster=cluster_with(control_plane=("10.7.0.0/24",)))),
     ("planes", W, f"{ADDRESS}, 10.200.0.99 are all in the control plane",
      metalk8s({"interfaces|eth1": interface("10.200.0.99")})),
     ("planes", E, f"{ADDRESS}, 10.200.0.9 are all in the control plane",
@@ -400,16 +401,16 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("leftovers", E, "/var/lib/etcd/member", host({"leftovers": ["/var/lib/etcd/member"]})),
     ("leftovers", E, "of the minion w-7", host({"leftovers": ["/etc/salt/pki/minion/minion.pem"], "minion_id": "w-7"})),
     ("leftovers", E, "/etc/kubernetes/pki", host({"leftovers": ["/etc/kubernetes/pki"], "minion_id": NAME, "master_key": "xx"},
-                                                 cluster=around(master_key=compute_fingerprint(MASTER_KEY)))),
+                                                 cluster=cluster_with(master_key=compute_fingerprint(MASTER_KEY)))),
     ("leftovers", E, "the interfaces cni0, kube-ipvs0 of another", metalk8s({"leftovers": ["/sys/class/net/cni0", "/sys/class/net/kube-ipvs0"]})),
     ("minion-options", E, "/etc/salt/minion.d/site.conf sets id: template, master: salt.corp",
      host({"minion_options": [["/etc/salt/minion.d/site.conf", "id", "template"], ["/etc/salt/minion.d/site.conf", "master", "salt.corp"]]})),
     ("minion-options", E, "a.conf sets master_finger: ab:cd",
-     host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "ab:cd"]]}, cluster=around(master_finger="12:34"))),
+     host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "ab:cd"]]}, cluster=cluster_with(master_finger="12:34"))),
     ("minion-options", E, "z.conf sets id: template; /etc/salt/minion.d/a.conf sets pki_dir: /x",
      metalk8s({"minion_options": [["/etc/salt/minion.d/z.conf", "id", "template"], ["/etc/salt/minion.d/a.conf", "pki_dir", "/x"]]})),
-    ("stale-node", E, "is the machine " + "c" * 32, host(cluster=existing(NAME, machine_id="c" * 32, deployed=True))),
-    ("stale-node", E, "this host has no key", host(cluster=around(keys={NAME: compute_fingerprint(MINION_KEY)}))),
-    ("stale-node", E, "this host's key is", host({"minion_key": "other", "minion_id": NAME}, cluster=around(keys={NAME: "ab:cd"}))),
-    ("version", E, "2.0", host(cluster=around(version="2.1"))),
+    ("stale-node", E, "is the machine " + "c" * 32, host(cluster=cluster_with_node(NAME, machine_id="c" * 32, deployed=True))),
+    ("stale-node", E, "this host has no key", host(cluster=cluster_with(keys={NAME: compute_fingerprint(MINION_KEY)}))),
+    ("stale-node", E, "this host's key is", host({"minion_key": "other", "minion_id": NAME}, cluster=cluster_with(keys={NAME: "ab:cd"}))),
+    ("version", E, "2.0", host(cluster=cluster_with(version="2.1"))),
 ]  # fmt: skip

@@ -1,4 +1,4 @@
-"""Each fault is found by its own check only; a missing fact is neither a pass nor a failure."""
+"""Each fault is reported by exactly one check. A missing fact is neither a pass nor a failure."""
 
 from __future__ import annotations
 
@@ -39,32 +39,32 @@ from tests.unit.metalk8s_expand.preflight.checks.hosts import (
     ROCKY,
     E,
     W,
-    around,
     checks,
-    existing,
-    found,
+    cluster_with,
+    cluster_with_node,
+    directory_with,
     host,
     interface,
     metalk8s,
     other,
-    place,
+    run_checks,
 )
 
 U = checks_context.Severity.UNKNOWN
 
 
 @pytest.mark.parametrize(
-    ("check", "severity", "words", "faulty"),
+    ("check", "severity", "expected_text", "faulty"),
     FAULTS,
-    ids=[f"{check}: {words}" for check, _, words, _ in FAULTS],
+    ids=[f"{check}: {expected_text}" for check, _, expected_text, _ in FAULTS],
 )
 def test_fault_is_found_by_its_own_check_only(
-    check: str, severity: str, words: str, faulty: CheckContext
+    check: str, severity: str, expected_text: str, faulty: CheckContext
 ) -> None:
-    [finding] = found(faulty)
+    [finding] = run_checks(faulty)
     assert (finding.node, finding.check, finding.severity) == (NAME, check, severity)
     assert finding.code == check or finding.code.startswith(f"{check}-")
-    assert words in finding.found
+    assert expected_text in finding.found
     assert finding.wanted
     assert finding.remedy
     assert (
@@ -78,9 +78,9 @@ def test_faults_cover_every_check() -> None:
     assert not missing, f"add a host with the fault to FAULTS in hosts.py for {missing}"
 
 
-@pytest.mark.parametrize(("check", "severity", "words", "faulty"), FAULTS[::3])
+@pytest.mark.parametrize(("check", "severity", "expected_text", "faulty"), FAULTS[::3])
 def test_check_is_skipped_by_name(
-    check: str, severity: str, words: str, faulty: CheckContext
+    check: str, severity: str, expected_text: str, faulty: CheckContext
 ) -> None:
     # Another check that relied on the skipped one may now be unknown.
     for finding in findings.run_checks([faulty], lambda name: {check}):
@@ -93,17 +93,17 @@ GOOD: list[Any] = [
     pytest.param(host(node=hosts.node(node_roles=(roles.NODE,)), changes={"fsync": None, "listen": None}), id="a worker"),
     pytest.param(host(node=hosts.node(node_roles=hosts.ALL_ROLES)), id="all roles"),
     pytest.param(host({"python": [3, 9, 0]}), id="the oldest python"),
-    pytest.param(host({"architecture": "aarch64"}, cluster=around(architecture="arm64")), id="arm"),
-    pytest.param(host(place("/opt", mount="/opt", free_mb=1000)), id="a small /opt that is large enough"),
+    pytest.param(host({"architecture": "aarch64"}, cluster=cluster_with(architecture="arm64")), id="arm"),
+    pytest.param(host(directory_with("/opt", mount="/opt", free_mb=1000)), id="a small /opt that is large enough"),
     pytest.param(host({"interfaces|host0|mac": ""}), id="an interface without a MAC"),
     pytest.param(host({"name_servers": {}}, hosts.node(node_roles=(roles.NODE,))), id="no name server, and no CoreDNS"),
     pytest.param(host({"product_uuid": None}, others={"cp-2": other(12, {"product_uuid": None})},
-                      cluster=around(nodes={"bootstrap": ExistingNode("bootstrap", machine_id="b" * 32, product_uuid="B" * 32)})),
+                      cluster=cluster_with(nodes={"bootstrap": ExistingNode("bootstrap", machine_id="b" * 32, product_uuid="B" * 32)})),
                  id="a firmware without a UUID, as those of all hosts"),
     pytest.param(host({"system": {"id": "ubuntu", "version": "22.04"}}), id="ubuntu"),
     pytest.param(host({"system": {"id": "rocky", "version": "8.10"}}), id="rocky"),
-    pytest.param(host({"interfaces|eth1": interface("10.150.0.5")}, cluster=around(**PLANES)), id="an address in each plane"),
-    pytest.param(host({"interfaces|eth1": interface("10.200.0.99")}, cluster=around(control_plane=("10.200.0.0/24",))),
+    pytest.param(host({"interfaces|eth1": interface("10.150.0.5")}, cluster=cluster_with(**PLANES)), id="an address in each plane"),
+    pytest.param(host({"interfaces|eth1": interface("10.200.0.99")}, cluster=cluster_with(control_plane=("10.200.0.0/24",))),
                  id="two control-plane addresses without MetalK8s"),
     pytest.param(metalk8s({"packages": ["containerd.io", "kubelet"], "services": {"containerd": {"active": True, "enabled": True}}}),
                  id="packages of MetalK8s"),
@@ -111,30 +111,30 @@ GOOD: list[Any] = [
     pytest.param(metalk8s({"ports": [9100], "listeners": [["192.0.2.1", 9100, "nginx"]]}), id="a port at another address"),
     pytest.param(metalk8s({"ports": [4505], "listeners": []}), id="a port of the bootstrap node"),
     pytest.param(metalk8s({"selinux": {"mode": "enforcing", "configured": "enforcing"}}), id="SELinux on MetalK8s"),
-    pytest.param(metalk8s({"sysctl_files": [["/usr/lib/sysctl.d/50-x.conf", "net.ipv4.ip_forward", "0"]]}), id="undone by MetalK8s"),
+    pytest.param(metalk8s({"sysctl_files": [["/usr/lib/sysctl.d/50-x.conf", "net.ipv4.ip_forward", "0"]]}), id="overridden by MetalK8s"),
     pytest.param(host({"hostname": "CP-1.example.com"}), id="a full host name"),
     pytest.param(host({"hostname": "cp-1"}, node=hosts.node("cp-1.example.com")), id="a node with a domain"),
     pytest.param(host({"time": 1005.0}), id="5 s ahead"),
     pytest.param(host({"time": 995.0}), id="5 s behind"),
-    pytest.param(host(others={"cp-2": other(12)}), id="another host beside it"),
+    pytest.param(host(others={"cp-2": other(12)}), id="a second new host"),
     pytest.param(host({"interfaces|bmc0": {"mac": "b0:3a:f2:b6:05:9f", "addresses": []}},
                       others={"cp-2": other(12, {"interfaces|bmc0": {"mac": "b0:3a:f2:b6:05:9f", "addresses": []}})}),
                  id="the same management controller"),
-    pytest.param(host(cluster=existing(NAME, addresses=(ADDRESS,), machine_id="a" * 32, deployed=True)), id="its own Node"),
-    pytest.param(host(cluster=existing(NAME)), id="its own Node, registered only"),
+    pytest.param(host(cluster=cluster_with_node(NAME, addresses=(ADDRESS,), machine_id="a" * 32, deployed=True)), id="its own Node"),
+    pytest.param(host(cluster=cluster_with_node(NAME)), id="its own Node, registered only"),
     pytest.param(host({"memory_mb": 1700}), id="just enough memory"),
-    pytest.param(host(place(CONTAINERD, free_mb=5000)), id="just enough disk"),
-    pytest.param(host(place(CONTAINERD, type="btrfs", free_inodes=None)), id="a file system without inodes"),
-    pytest.param(host(place(CONTAINERD, type="xfs", ftype=True)), id="xfs"),
+    pytest.param(host(directory_with(CONTAINERD, free_mb=5000)), id="just enough disk"),
+    pytest.param(host(directory_with(CONTAINERD, type="btrfs", free_inodes=None)), id="a file system without inodes"),
+    pytest.param(host(directory_with(CONTAINERD, type="xfs", ftype=True)), id="xfs"),
     pytest.param(host({"fsync|p99_ms": 10.0}), id="just fast enough"),
     pytest.param(host({"ports": [22, 10257]}, node=hosts.node(node_roles=(roles.NODE,))), id="ports of other roles"),
-    pytest.param(host({"sysctl_files": [["/usr/lib/sysctl.d/50-x.conf", "net.ipv4.ip_forward", "0"]]}), id="undone by ours"),
+    pytest.param(host({"sysctl_files": [["/usr/lib/sysctl.d/50-x.conf", "net.ipv4.ip_forward", "0"]]}), id="overridden by the standalone deployment"),
     pytest.param(host({"sysctl_files": [["/etc/sysctl.d/99-x.conf", "net.ipv4.ip_forward", "1"]]}), id="set twice"),
     pytest.param(host({"interfaces|cni0": interface("10.233.1.1")}), id="a Pod network's own interface"),
     pytest.param(host({"leftovers": ["/etc/cni/net.d/87-podman-bridge.conflist"]}), id="podman's network"),
     pytest.param(hosts.metalk8s({"leftovers": ["/sys/class/net/kube-ipvs0"], "minion_id": NAME}), id="an interface of a resumed node"),
     pytest.param(host({"leftovers": ["/sys/class/net/cni0"]}), id="an interface that the deployment removes"),
-    pytest.param(host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "12:34"]]}, cluster=around(master_finger="12:34")),
+    pytest.param(host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "12:34"]]}, cluster=cluster_with(master_finger="12:34")),
                  id="finger of this master"),
     pytest.param(host({"minion_options": [["/etc/salt/minion.d/a.conf", "id", NAME], ["/etc/salt/minion.d/a.conf", "master", "10.200.0.10"]]}),
                  id="a minion of this master"),
@@ -143,11 +143,11 @@ GOOD: list[Any] = [
     pytest.param(metalk8s({"paths|10.200.0.10|gateway": "10.7.0.1"}), id="another subnet with the tunnels of MetalK8s"),
     pytest.param(host({"services": {"firewalld": {"active": False, "enabled": False}}}), id="a firewall that is off"),
     pytest.param(host({"selinux": {"mode": "permissive", "configured": "permissive"}}), id="permissive"),
-    pytest.param(host({"listen|2380|heard": ["10.200.0.10"]}, inbound={"bootstrap": {2379: ""}}), id="heard, not asked"),
-    pytest.param(host(others={"cp-2": other(12, {f"connections|{ADDRESS}:2380": ""})}), id="heard by another new one"),
-    pytest.param(host(cluster=around(keys={NAME: compute_fingerprint(MINION_KEY)}), changes={"minion_key": MINION_KEY}), id="its key"),
+    pytest.param(host({"listen|2380|heard": ["10.200.0.10"]}, inbound={"bootstrap": {2379: ""}}), id="connection received without a result from the member"),
+    pytest.param(host(others={"cp-2": other(12, {f"connections|{ADDRESS}:2380": ""})}), id="reached by another new member"),
+    pytest.param(host(cluster=cluster_with(keys={NAME: compute_fingerprint(MINION_KEY)}), changes={"minion_key": MINION_KEY}), id="its key"),
     pytest.param(
-        host({"leftovers": ["/etc/salt/pki/minion/minion.pem"], "minion_key": MINION_KEY}, cluster=around(keys={NAME: compute_fingerprint(MINION_KEY)})),
+        host({"leftovers": ["/etc/salt/pki/minion/minion.pem"], "minion_key": MINION_KEY}, cluster=cluster_with(keys={NAME: compute_fingerprint(MINION_KEY)})),
         id="the key of a run that failed",
     ),
 ]  # fmt: skip
@@ -155,7 +155,7 @@ GOOD: list[Any] = [
 
 @pytest.mark.parametrize("good", GOOD)
 def test_good_host_has_no_finding(good: CheckContext) -> None:
-    assert found(good) == []
+    assert run_checks(good) == []
 
 
 def test_bare_rocky_8_lacks_what_its_operator_must_change() -> None:
@@ -177,11 +177,11 @@ RESUMED = {
 @pytest.mark.parametrize("known", ["", compute_fingerprint(MASTER_KEY)])
 def test_resumed_host_has_no_finding(known: str) -> None:
     assert (
-        found(
+        run_checks(
             host(
                 RESUMED,
                 inbound={"bootstrap": {2379: "connection refused"}},
-                cluster=around(master_key=known),
+                cluster=cluster_with(master_key=known),
             )
         )
         == []
@@ -189,17 +189,17 @@ def test_resumed_host_has_no_finding(known: str) -> None:
 
 
 def test_host_of_other_cluster_with_same_name_is_not_resumed() -> None:
-    faulty = host(RESUMED, cluster=around(master_key="of:another"))
+    faulty = host(RESUMED, cluster=cluster_with(master_key="of:another"))
     assert {check for check, _ in checks(faulty)} == {"ports", "packages", "services", "leftovers"}
 
 
-def test_foreign_runtime_on_resumed_host_is_found() -> None:
+def test_other_distribution_on_resumed_host_is_found() -> None:
     assert checks(host({**RESUMED, "services": {"k3s": {"active": True, "enabled": True}}})) == [
         ("services", E)
     ]
 
 
-FACTS_OF: dict[str, str] = {
+FACT_BY_CHECK: dict[str, str] = {
     "os": "system", "architecture": "architecture", "python": "python", "privilege": "uid", "systemd": "systemd", "clock": "time",
     "hostname": "hostname", "machine-id": "machine_id", "product-uuid": "product_uuid", "swap": "swap", "cgroups": "cgroups",
     "kernel-modules": "modules", "cpu": "cpus", "memory": "memory_mb", "fsync": "fsync", "ports": "ports", "packages": "packages",
@@ -207,9 +207,9 @@ FACTS_OF: dict[str, str] = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize(("check", "fact"), FACTS_OF.items())
+@pytest.mark.parametrize(("check", "fact"), FACT_BY_CHECK.items())
 def test_missing_fact_is_unknown(check: str, fact: str) -> None:
-    [finding] = found(host({fact: None}))
+    [finding] = run_checks(host({fact: None}))
     assert (finding.check, finding.severity) == (check, U)
     assert fact in finding.found
     assert f"preflight:skip: {check}" in finding.remedy
@@ -218,10 +218,10 @@ def test_missing_fact_is_unknown(check: str, fact: str) -> None:
 UNKNOWN: list[tuple[list[str], CheckContext]] = [
     (["mac", "network", "links"], host({"interfaces": None})),
     (["mac"], host({"interfaces|host0|mac": None})),
-    (["architecture"], host(cluster=around(architecture=""))),
+    (["architecture"], host(cluster=cluster_with(architecture=""))),
     (["swap"], host({"swap_at_boot": None})),
     (["sysctls"], host({"sysctls|kernel.pid_max": None})),
-    (["disk"], host(place(KUBELET, type="nfs4", mount=KUBELET, free_mb=None))),
+    (["disk"], host(directory_with(KUBELET, type="nfs4", mount=KUBELET, free_mb=None))),
     (["disk", "filesystem"], host({"directories|/opt": None})),
     (["subnet", "mtu"], host({"paths": {}})),
     (["subnet", "mtu"], host({"paths|10.200.0.10": None})),
@@ -229,7 +229,7 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
     (["firewall"], host({"filters": None})),
     (["packages"], metalk8s({"missing_directories": None})),
     (["repositories"], metalk8s({"repositories": None})),
-    (["network"], host(cluster=around(pod_cidr=None))),
+    (["network"], host(cluster=cluster_with(pod_cidr=None))),
     (
         ["planes"],
         host(
@@ -242,14 +242,14 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
         ["minion-options"],
         host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "12:34"]]}),
     ),
-    (["version"], host(cluster=around(unreadable_versions={"2.0"}))),
+    (["version"], host(cluster=cluster_with(unreadable_versions={"2.0"}))),
     (["mac"], host({"interfaces|host0|addresses": []})),
     (["mac", "address"], host({"addresses": None, "interfaces|host0|addresses": []})),
     (["sysctls"], host({"sysctl_files": None})),
     (["sysctls"], host({"sysctls": None})),
     (["disk", "filesystem"], host({"directories": None})),
     (["disk", "filesystem"], host({"directories|/var/lib/kubelet": None})),
-    (["filesystem"], host(place(CONTAINERD, type="xfs", ftype=None))),
+    (["filesystem"], host(directory_with(CONTAINERD, type="xfs", ftype=None))),
     (["kernel-modules"], host({"modules|overlay": None})),
     (["fsync"], host({"fsync": {"path": "/", "problem": "EIO"}})),
     (["dns"], host({"name_servers": {}}, hosts.node(node_roles=(roles.INFRA,)))),
@@ -260,30 +260,37 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
     (["etcd-inbound"], host(inbound={})),
     (["etcd-inbound"], host({"listen|2379|problem": "EPERM"})),
     (["etcd-inbound"], host(others={"cp-2": other(12, {f"connections|{ADDRESS}:2380": None})})),
-    (["etcd-peers", "etcd-inbound"], host(cluster=around(etcd_peers={NAME: ADDRESS}))),
-    (["network", "route"], host(cluster=around(pod_cidr=None, service_cidr=None))),
-    (["api", "artifacts", "salt-master"], host(cluster=around(endpoints=()))),
-    (["version"], host(cluster=around(version=""))),
-    (["planes"], host({"system": ROCKY["system"]}, cluster=around(saltenv_lists={"2.0": LISTS}))),
-    (["stale-node"], host(cluster=existing(NAME, deployed=True))),
+    (["etcd-peers", "etcd-inbound"], host(cluster=cluster_with(etcd_peers={NAME: ADDRESS}))),
+    (["network", "route"], host(cluster=cluster_with(pod_cidr=None, service_cidr=None))),
+    (["api", "artifacts", "salt-master"], host(cluster=cluster_with(endpoints=()))),
+    (["version"], host(cluster=cluster_with(version=""))),
+    (
+        ["planes"],
+        host({"system": ROCKY["system"]}, cluster=cluster_with(saltenv_lists={"2.0": LISTS})),
+    ),
+    (["stale-node"], host(cluster=cluster_with_node(NAME, deployed=True))),
 ]
 
 
-@pytest.mark.parametrize(("names", "silent"), UNKNOWN)
-def test_incomplete_facts_are_unknown(names: list[str], silent: CheckContext) -> None:
-    assert checks(silent) == [(name, U) for name in names]
+@pytest.mark.parametrize(("names", "context"), UNKNOWN)
+def test_incomplete_facts_are_unknown(names: list[str], context: CheckContext) -> None:
+    assert checks(context) == [(name, U) for name in names]
 
 
 def test_minion_key_that_only_root_can_read_is_unknown() -> None:
-    faulty = host({"uid": 1000}, cluster=around(keys={NAME: "ab:cd"}))
+    faulty = host({"uid": 1000}, cluster=cluster_with(keys={NAME: "ab:cd"}))
     assert checks(faulty) == [("privilege", E), ("stale-node", U)]
 
 
 @pytest.mark.parametrize(
     ("cause", "untested", "changes"),
     [
-        ("disk", "fsync", {"fsync|problem": "ENOSPC", **place(ETCD, mount=ETCD, free_mb=0)}),
-        ("filesystem", "fsync", {"fsync|problem": "EROFS", **place(ETCD, read_only=True)}),
+        (
+            "disk",
+            "fsync",
+            {"fsync|problem": "ENOSPC", **directory_with(ETCD, mount=ETCD, free_mb=0)},
+        ),
+        ("filesystem", "fsync", {"fsync|problem": "EROFS", **directory_with(ETCD, read_only=True)}),
         ("privilege", "fsync", {"fsync|problem": "EACCES", "uid": 1000}),
         ("privilege", "firewall", {"filters|nftables": None, "uid": 1000}),
         ("privilege", "mtu", {"paths|10.200.0.10|passes": None, "uid": 1000}),
@@ -321,13 +328,15 @@ def test_new_peer_without_outbound_connections_is_reported_alone() -> None:
         hosts.CLUSTER,
         hosts.INBOUND,
     )
-    assert [(item.node, item.check) for item in found(first, faulty)] == [("cp-2", "etcd-peers")]
+    assert [(finding.node, finding.check) for finding in run_checks(first, faulty)] == [
+        ("cp-2", "etcd-peers")
+    ]
 
 
 def test_unreachable_new_peer_causes_no_finding_on_other_hosts() -> None:
     """Without SSH to the new peer, there are no connections from it or to it."""
     assert (
-        found(
+        run_checks(
             host(
                 {
                     "connections|10.200.0.12:2379": "no answer",
@@ -341,19 +350,21 @@ def test_unreachable_new_peer_causes_no_finding_on_other_hosts() -> None:
 
 @pytest.mark.parametrize(("address", "name"), [(ADDRESS, "cp-9"), ("10.200.0.12", "cp-2")])
 def test_host_needs_no_connection_to_itself(address: str, name: str) -> None:
-    own = around(endpoints=(*hosts.CLUSTER.endpoints, Endpoint("api", "own", address, 6443)))
+    cluster = cluster_with(
+        endpoints=(*hosts.CLUSTER.endpoints, Endpoint("api", "own", address, 6443))
+    )
     reached = {"connections|10.200.0.12:6443": ""}
-    assert found(host(reached, cluster=own)) == []
+    assert run_checks(host(reached, cluster=cluster)) == []
 
 
 def test_clones_are_both_reported() -> None:
     first, second = host(), hosts.node("cp-2", address="10.200.0.12")
     twin = other(12, {"machine_id": "a" * 32, "hostname": "cp-2"})
-    both = found(
+    both = run_checks(
         dataclasses.replace(first, all_host_facts={"cp-2": twin}),
         CheckContext(second, twin, {NAME: first.facts}, hosts.NOW, hosts.CLUSTER, hosts.INBOUND),
     )
-    assert [(item.node, item.check) for item in both] == [
+    assert [(finding.node, finding.check) for finding in both] == [
         (NAME, "machine-id"),
         ("cp-2", "machine-id"),
     ]
@@ -361,14 +372,14 @@ def test_clones_are_both_reported() -> None:
 
 def fleet(*skews: float) -> list[CheckContext]:
     """Return workers with these clock skews, which report their facts 100 s apart."""
-    made = []
+    contexts = []
     for index, skew in enumerate(skews):
         node = hosts.node(f"host-{20 + index}", (roles.NODE,), f"10.200.0.{20 + index}")
         now = hosts.NOW + index * 100
-        made.append(
+        contexts.append(
             CheckContext(node, other(20 + index, {"time": now + skew}), {}, now, hosts.CLUSTER)
         )
-    return made
+    return contexts
 
 
 @pytest.mark.parametrize(
@@ -389,12 +400,16 @@ def fleet(*skews: float) -> list[CheckContext]:
 def test_clocks_are_compared_with_master_and_with_each_other(
     skews: tuple[float, ...], wrong: list[str]
 ) -> None:
-    told = [item for item in found(*fleet(*skews)) if item.severity != U]
-    assert [(item.node, item.check) for item in told] == [(name, "clock") for name in wrong]
+    reported = [finding for finding in run_checks(*fleet(*skews)) if finding.severity != U]
+    assert [(finding.node, finding.check) for finding in reported] == [
+        (name, "clock") for name in wrong
+    ]
 
 
 def test_master_clock_that_differs_from_all_hosts_is_recognizable() -> None:
-    assert "+30.0 s from the master, +0.0 s from the median" in found(*fleet(30.0, 30.0))[0].found
+    assert (
+        "+30.0 s from the master, +0.0 s from the median" in run_checks(*fleet(30.0, 30.0))[0].found
+    )
 
 
 @pytest.mark.parametrize(
@@ -412,7 +427,7 @@ def test_master_clock_that_differs_from_all_hosts_is_recognizable() -> None:
 def test_threshold_changes_result_of_its_check(
     check: str, changes: dict[str, Any], thresholds: dict[str, Any]
 ) -> None:
-    [finding] = found(host(changes, thresholds=Thresholds(**thresholds)))
+    [finding] = run_checks(host(changes, thresholds=Thresholds(**thresholds)))
     assert finding.check == check
 
 
@@ -423,24 +438,29 @@ def test_checks_of_other_roles_are_not_run() -> None:
         "cpus": 1,
         "memory_mb": 900,
         "ports": [2379, 6443],
-        **place(ETCD, free_mb=1),
+        **directory_with(ETCD, free_mb=1),
     }
     assert (
-        found(host({**slow, "connections|10.200.0.10:2379": "no answer"}, node=worker, inbound={}))
+        run_checks(
+            host({**slow, "connections|10.200.0.10:2379": "no answer"}, node=worker, inbound={})
+        )
         == []
     )
 
 
 def test_full_mount_is_reported_once() -> None:
     small = {path: {**hosts.EXT4, "free_mb": 1} for path in hosts.FACTS["directories"]}
-    [finding] = found(host({"directories": small}))
+    [finding] = run_checks(host({"directories": small}))
     assert finding.found.count("1 MB free at /") == 1
 
 
 def test_exception_in_check_does_not_stop_other_checks() -> None:
     with mock.patch.dict(findings.CHECKS, {"swap": mock.Mock(side_effect=KeyError("oops"))}):
-        faults = found(host({"uid": 5}))
-    assert [(item.check, item.severity) for item in faults] == [("privilege", E), ("swap", E)]
+        faults = run_checks(host({"uid": 5}))
+    assert [(finding.check, finding.severity) for finding in faults] == [
+        ("privilege", E),
+        ("swap", E),
+    ]
     assert faults[1].code == "swap-internal-error"
     assert "KeyError('oops')" in faults[1].found
     assert "preflight:skip: swap" in faults[1].remedy
@@ -450,14 +470,14 @@ def test_exception_in_check_does_not_stop_other_checks() -> None:
 @pytest.mark.parametrize("fact", sorted(hosts.FACTS))
 def test_malformed_fact_raises_no_exception(fact: str, nonsense: Any) -> None:
     """The checks return findings or none, but raise no exception."""
-    assert all(item.remedy for item in found(host({fact: nonsense})))
+    assert all(finding.remedy for finding in run_checks(host({fact: nonsense})))
 
 
 def test_host_without_facts_has_only_unknown_findings() -> None:
-    told = findings.run_checks([CheckContext(hosts.node(), {}, {}, 0.0)])
-    assert {item.severity for item in told} == {U}
+    reported = findings.run_checks([CheckContext(hosts.node(), {}, {}, 0.0)])
+    assert {finding.severity for finding in reported} == {U}
     # Some checks do not apply without facts of the cluster.
-    assert len(told) >= len(CHECK_NAMES) - 4
+    assert len(reported) >= len(CHECK_NAMES) - 4
 
 
 def test_check_is_skipped_on_named_node_only() -> None:
@@ -469,10 +489,10 @@ def test_check_is_skipped_on_named_node_only() -> None:
         hosts.CLUSTER,
         hosts.INBOUND,
     )
-    told = findings.run_checks(
+    reported = findings.run_checks(
         [host({"uid": 5}), second], lambda name: {"privilege"} if name == NAME else ()
     )
-    assert [(item.node, item.check) for item in told] == [("host-12", "privilege")]
+    assert [(finding.node, finding.check) for finding in reported] == [("host-12", "privilege")]
 
 
 def test_findings_of_all_hosts_are_in_order() -> None:
@@ -482,13 +502,13 @@ def test_findings_of_all_hosts_are_in_order() -> None:
 
 
 def test_errors_leave_out_warnings_and_unknown_facts() -> None:
-    told = found(host({"uid": 5, "hostname": "x", "selinux": None}))
-    assert [item.severity for item in told] == [E, W, U]
-    assert [item.check for item in findings.select_errors(told)] == ["privilege"]
+    reported = run_checks(host({"uid": 5, "hostname": "x", "selinux": None}))
+    assert [finding.severity for finding in reported] == [E, W, U]
+    assert [finding.check for finding in findings.select_errors(reported)] == ["privilege"]
 
 
 def test_finding_as_dict_has_all_fields() -> None:
-    [finding] = found(host({"uid": 5}))
+    [finding] = run_checks(host({"uid": 5}))
     assert finding.as_dict() == {
         "node": NAME, "check": "privilege", "code": "privilege", "found": "uid 5", "wanted": "uid 0",
         "remedy": "set ssh:sudo to true, or ssh:user to root", "severity": "error",
@@ -497,7 +517,7 @@ def test_finding_as_dict_has_all_fields() -> None:
 
 def test_finding_as_dict_has_plain_strings() -> None:
     """Salt's YAML outputter cannot represent enum members."""
-    [finding] = found(host({"swap_at_boot": True}))
+    [finding] = run_checks(host({"swap_at_boot": True}))
     assert {type(value) for value in finding.as_dict().values()} == {str}
 
 
@@ -511,7 +531,7 @@ def test_finding_as_dict_has_plain_strings() -> None:
     ],
 )
 def test_code_tells_causes_of_one_check_apart(code: str, faulty: CheckContext) -> None:
-    [finding] = found(faulty)
+    [finding] = run_checks(faulty)
     assert finding.code == code
 
 
@@ -527,16 +547,16 @@ def test_500_hosts_and_5000_nodes_are_compared_by_index() -> None:
     """The index compares every host with every other one without a loop over all pairs."""
     nodes = {f"n-{index}": ExistingNode(f"n-{index}", (f"10.1.{index // 250}.{index % 250}",), f"{index:032x}", "", (), "2.0", True)
              for index in range(5000)}  # fmt: skip
-    cluster = around(nodes=nodes)
-    made = [CheckContext(hosts.node(f"w-{index}", (roles.NODE,), f"10.2.{index // 250}.{index % 250}"),
+    cluster = cluster_with(nodes=nodes)
+    contexts = [CheckContext(hosts.node(f"w-{index}", (roles.NODE,), f"10.2.{index // 250}.{index % 250}"),
                  other(20, {"machine_id": f"m{index}", "product_uuid": f"u{index}"}), {}, hosts.NOW, cluster)
             for index in range(500)]  # fmt: skip
-    twins = [item for item in found(*made) if item.check == "machine-id"]
-    assert twins == []
+    duplicates = [finding for finding in run_checks(*contexts) if finding.check == "machine-id"]
+    assert duplicates == []
 
 
 V6 = "fd00:200::11"
-V6_AROUND = around(
+V6_CLUSTER = cluster_with(
     pod_cidr="fd00:233::/48",
     service_cidr="fd00:96::/112",
     etcd_peers={"bootstrap": "fd00:200::10"},
@@ -559,15 +579,15 @@ V6_FACTS = {
 
 def v6(**changes: Any) -> CheckContext:
     """Return a good host of an IPv6 control-plane network, with changed facts."""
-    return host({**copy.deepcopy(V6_FACTS), **changes}, hosts.node(address=V6), cluster=V6_AROUND)
+    return host({**copy.deepcopy(V6_FACTS), **changes}, hosts.node(address=V6), cluster=V6_CLUSTER)
 
 
 def test_host_of_ipv6_network_passes_every_check() -> None:
-    assert found(v6()) == []
+    assert run_checks(v6()) == []
 
 
 @pytest.mark.parametrize(
-    ("check", "words", "faulty"),
+    ("check", "expected_text", "faulty"),
     [
         ("api", "bootstrap [fd00:200::10]:6443: no answer",
          v6(**{"connections|[fd00:200::10]:6443": "no answer"})),
@@ -580,9 +600,9 @@ def test_host_of_ipv6_network_passes_every_check() -> None:
         ("address", "10.200.0.11", v6(addresses=["::1", "fe80::1", "10.200.0.11"])),
     ],
 )  # fmt: skip
-def test_fault_of_ipv6_host_is_found(check: str, words: str, faulty: CheckContext) -> None:
-    [finding] = [item for item in found(faulty) if item.check == check]
-    assert words in finding.found
+def test_fault_of_ipv6_host_is_found(check: str, expected_text: str, faulty: CheckContext) -> None:
+    [finding] = [finding for finding in run_checks(faulty) if finding.check == check]
+    assert expected_text in finding.found
 
 
 def test_facts_of_all_hosts_are_read_once_for_all() -> None:

@@ -32,56 +32,56 @@ ENDPOINTS = [
 JOINING = {"cp-1": hosts.ADDRESS, "cp-2": "10.200.0.12"}
 
 
-def asked(
+def make_request(
     node: Any = MEMBER, thresholds: Thresholds | None = None, **changes: Any
 ) -> dict[str, Any]:
     joining, sources = changes.pop("joining", {}), changes.pop("sources", {})
-    around = dataclasses.replace(hosts.CLUSTER, **changes)
-    found = build_request(node, around, thresholds or Thresholds(), joining, sources)
+    cluster = dataclasses.replace(hosts.CLUSTER, **changes)
+    request = build_request(node, cluster, thresholds or Thresholds(), joining, sources)
     # The request as the probe receives it.
-    return json.loads(json.dumps(found))
+    return json.loads(json.dumps(request))
 
 
-def test_request_of_worker_has_common_questions() -> None:
-    found = asked(WORKER)
-    assert {key: tuple(value) for key, value in found.items() if key in DEFAULT_REQUEST} == dict(
+def test_request_of_worker_has_the_default_facts() -> None:
+    request = make_request(WORKER)
+    assert {key: tuple(value) for key, value in request.items() if key in DEFAULT_REQUEST} == dict(
         DEFAULT_REQUEST
     )
-    assert (found["node"], found["seconds"], found["timeout"]) == ("w-1", 20, 3)
-    assert found["connect"] == ENDPOINTS
-    assert found["route"] == "10.96.0.1"
-    assert found["sources"] == {}
+    assert (request["node"], request["seconds"], request["timeout"]) == ("w-1", 20, 3)
+    assert request["connect"] == ENDPOINTS
+    assert request["route"] == "10.96.0.1"
+    assert request["sources"] == {}
 
 
 def test_request_of_worker_has_no_etcd_tests() -> None:
-    assert {"retry", "listen", "fsync", "window"}.isdisjoint(asked(WORKER, joining=JOINING))
+    assert {"retry", "listen", "fsync", "window"}.isdisjoint(make_request(WORKER, joining=JOINING))
 
 
 def test_request_of_etcd_node_has_peers_and_fsync() -> None:
-    found = asked(joining=JOINING)
-    assert found["connect"] == [*ENDPOINTS, ["10.200.0.10", 2379], ["10.200.0.10", 2380]]
-    assert found["retry"] == [["10.200.0.12", 2379], ["10.200.0.12", 2380]]
-    assert found["listen"] == {
+    request = make_request(joining=JOINING)
+    assert request["connect"] == [*ENDPOINTS, ["10.200.0.10", 2379], ["10.200.0.10", 2380]]
+    assert request["retry"] == [["10.200.0.12", 2379], ["10.200.0.12", 2380]]
+    assert request["listen"] == {
         "address": hosts.ADDRESS,
         "ports": [2379, 2380],
         "peers": ["10.200.0.10", "10.200.0.12"],
     }
-    assert found["fsync"]["path"] == "/var/lib/etcd"
-    assert found["window"] == 10
+    assert request["fsync"]["path"] == "/var/lib/etcd"
+    assert request["window"] == 10
 
 
 def test_joining_node_that_is_member_is_not_retried() -> None:
-    found = asked(
+    request = make_request(
         joining={"bootstrap": "10.200.0.10"},
         etcd_peers={"bootstrap": "10.200.0.10", "cp-1": hosts.ADDRESS},
     )
-    assert found["retry"] == []
-    assert found["listen"]["peers"] == ["10.200.0.10"]
+    assert request["retry"] == []
+    assert request["listen"]["peers"] == ["10.200.0.10"]
 
 
 def test_request_leaves_out_endpoint_of_own_address() -> None:
     own = (*hosts.CLUSTER.endpoints, Endpoint("api", "own", hosts.ADDRESS, 6443))
-    assert [hosts.ADDRESS, 6443] not in asked(endpoints=own)["connect"]
+    assert [hosts.ADDRESS, 6443] not in make_request(endpoints=own)["connect"]
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,9 @@ def test_request_leaves_out_endpoint_of_own_address() -> None:
 )
 def test_request_resolves_names_but_no_addresses(names: list[str], resolved: list[str]) -> None:
     assert (
-        asked(endpoints=tuple(Endpoint("artifacts", "x", name, 80) for name in names))["resolve"]
+        make_request(endpoints=tuple(Endpoint("artifacts", "x", name, 80) for name in names))[
+            "resolve"
+        ]
         == resolved
     )
 
@@ -109,15 +111,15 @@ def test_request_resolves_names_but_no_addresses(names: list[str], resolved: lis
     ],
 )
 def test_route_request_uses_first_service_address(cidr: str | None, address: str | None) -> None:
-    assert asked(service_cidr=cidr)["route"] == address
+    assert make_request(service_cidr=cidr)["route"] == address
 
 
 def test_thresholds_and_sources_are_part_of_request() -> None:
-    found = asked(
+    request = make_request(
         thresholds=Thresholds(connect_timeout_s=7, etcd_window_s=8, probe_timeout_s=99),
         sources={"clock": 30.0},
     )
-    assert (found["timeout"], found["window"], found["seconds"], found["sources"]) == (
+    assert (request["timeout"], request["window"], request["seconds"], request["sources"]) == (
         7,
         8,
         99,
@@ -126,14 +128,14 @@ def test_thresholds_and_sources_are_part_of_request() -> None:
 
 
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=9)
-ODD = st.recursive(
+ANY_JSON = st.recursive(
     SCALARS | st.just(10**400),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=5), inner),
     max_leaves=5,
 )
 
 
-def test_facts_of_good_host_have_their_shape() -> None:
+def test_facts_of_good_host_match_the_schema() -> None:
     assert find_schema_error(hosts.facts(), host_facts.FACTS_SCHEMA) == ""
     assert set(hosts.FACTS) == set(host_facts.FACTS_SCHEMA)
 
@@ -142,29 +144,31 @@ def test_typed_dict_has_the_keys_of_the_schema() -> None:
     assert set(HostFacts.__annotations__) == set(host_facts.FACTS_SCHEMA)
 
 
-def test_facts_of_this_machine_have_their_shape() -> None:
+def test_facts_of_this_machine_match_the_schema() -> None:
     request = build_request(hosts.node(), hosts.CLUSTER, Thresholds())
     request.update(listen=None, connect=[], retry=[], paths=[], seconds=5)
     request["sources"] = {"/etc/resolv.conf": os.devnull}
-    found = host_facts.facts(request)  # type: ignore[no-untyped-call]
-    assert find_schema_error(json.loads(json.dumps(found)), host_facts.FACTS_SCHEMA) == ""
-    assert set(found) == set(host_facts.FACTS_SCHEMA)
+    facts = host_facts.facts(request)  # type: ignore[no-untyped-call]
+    assert find_schema_error(json.loads(json.dumps(facts)), host_facts.FACTS_SCHEMA) == ""
+    assert set(facts) == set(host_facts.FACTS_SCHEMA)
 
 
 @given(
-    st.dictionaries(st.sampled_from(sorted(host_facts.FACTS_SCHEMA)), ODD, min_size=1, max_size=4)
+    st.dictionaries(
+        st.sampled_from(sorted(host_facts.FACTS_SCHEMA)), ANY_JSON, min_size=1, max_size=4
+    )
 )
-def test_odd_facts_have_no_effect_on_other_hosts(odd: dict[str, Any]) -> None:
-    """Either the shape shows them, or the checks find them on their own host."""
-    facts = {**hosts.facts(), **odd}
+def test_malformed_facts_have_no_effect_on_other_hosts(malformed: dict[str, Any]) -> None:
+    """Either schema validation rejects them, or only their own host has findings."""
+    facts = {**hosts.facts(), **malformed}
     if find_schema_error(facts, host_facts.FACTS_SCHEMA):
         return
     other = hosts.other(12)
-    around = {"cp-1": facts}
-    good = hosts.host(other, hosts.node("host-12", address="10.200.0.12"), around)
-    bad = hosts.host(odd, others={"host-12": other})
+    others = {"cp-1": facts}
+    good = hosts.host(other, hosts.node("host-12", address="10.200.0.12"), others)
+    bad = hosts.host(malformed, others={"host-12": other})
     assert [
-        item
-        for item in findings.run_checks([bad, good])
-        if item.node == "host-12" and "the check itself failed" in item.found
+        finding
+        for finding in findings.run_checks([bad, good])
+        if finding.node == "host-12" and "the check itself failed" in finding.found
     ] == []

@@ -24,7 +24,9 @@ FIREWALLD = {"services": {"firewalld": {"active": True, "enabled": True}}}
 def run_check(context: CheckContext) -> str:
     results = checks(context)
     assert [name for name, _ in results] in ([], ["firewall"])
-    assert not any("the check itself failed" in item.found for item in hosts.found(context))
+    assert not any(
+        "the check itself failed" in finding.found for finding in hosts.run_checks(context)
+    )
     return results[0][1] if results else OPEN
 
 
@@ -103,7 +105,7 @@ def test_firewall_service_is_reported_once_unless_its_check_is_skipped() -> None
     ],
 )
 def test_remedy_lists_the_rules_of_the_right_backend(name: str, command: str) -> None:
-    [finding] = hosts.found(host({"filters": FILTERS[name]}))
+    [finding] = hosts.run_checks(host({"filters": FILTERS[name]}))
     assert finding.remedy.endswith(command)
 
 
@@ -118,10 +120,10 @@ EXPRESSIONS = st.recursive(
 
 @given(st.lists(EXPRESSIONS, max_size=3))
 def test_unfamiliar_rule_never_opens_a_closed_chain(statements: list[Any]) -> None:
-    place = {"family": "inet", "table": "t"}
+    directory_with = {"family": "inet", "table": "t"}
     objects = [
         {"table": {"family": "inet", "name": "t"}},
-        {"chain": {**place, "name": "c", "hook": "forward", "policy": "drop"}},
-        {"rule": {**place, "chain": "c", "expr": statements}},
+        {"chain": {**directory_with, "name": "c", "hook": "forward", "policy": "drop"}},
+        {"rule": {**directory_with, "chain": "c", "expr": statements}},
     ]
     assert run_check(host({"filters|nftables": json.dumps({"nftables": objects})})) != OPEN

@@ -10,12 +10,10 @@ import pytest
 from metalk8s_expand.config.thresholds import Thresholds
 from metalk8s_expand.nodes.address_conflicts import Owner
 from metalk8s_expand.preflight.checks.context import (
-    ERROR,
-    UNKNOWN,
-    WARNING,
     CheckContext,
     ClusterFacts,
     ExistingNode,
+    Severity,
 )
 from metalk8s_expand.preflight.facts_request import build_request
 from tests.unit.metalk8s_expand.preflight.checks import hosts
@@ -25,7 +23,7 @@ SEPARATE = dataclasses.replace(hosts.METALK8S, workload_plane=("10.150.0.0/24",)
 WORKS = {"passes": True, "problem": ""}
 LOSES_LARGE_PACKETS = {"passes": False, "problem": ""}
 UNREACHABLE = {"passes": None, "problem": "no route to the host"}
-SILENT = {"passes": None, "problem": "no answer"}
+NO_RESPONSE = {"passes": None, "problem": "no answer"}
 
 
 def make_host(changes: dict[str, Any], cluster: ClusterFacts = SEPARATE) -> CheckContext:
@@ -42,17 +40,17 @@ def make_host(changes: dict[str, Any], cluster: ClusterFacts = SEPARATE) -> Chec
     ("changes", "severity"),
     [
         ({}, None),
-        ({"interfaces|eth1|up": False}, ERROR),
-        ({"interfaces|eth1|carrier": False}, ERROR),
-        ({"interfaces|host0|carrier": False}, ERROR),
-        ({"interfaces|eth1|carrier": None}, UNKNOWN),
+        ({"interfaces|eth1|up": False}, Severity.ERROR),
+        ({"interfaces|eth1|carrier": False}, Severity.ERROR),
+        ({"interfaces|host0|carrier": False}, Severity.ERROR),
+        ({"interfaces|eth1|carrier": None}, Severity.UNKNOWN),
         ({"interfaces|eth1|mtu": 1460}, None),
         # Packets of Pods fit, but not with the header of a tunnel.
-        ({"interfaces|eth1|mtu": 1440}, WARNING),
-        ({"interfaces|eth1|mtu": 1439}, ERROR),
+        ({"interfaces|eth1|mtu": 1440}, Severity.WARNING),
+        ({"interfaces|eth1|mtu": 1439}, Severity.ERROR),
         ({"interfaces|host0|mtu": 1280}, None),
-        ({"interfaces|eth2": interface("10.150.0.10", carrier=False)}, WARNING),
-        ({"interfaces|eth2": interface("10.150.0.4", carrier=False)}, ERROR),
+        ({"interfaces|eth2": interface("10.150.0.10", carrier=False)}, Severity.WARNING),
+        ({"interfaces|eth2": interface("10.150.0.4", carrier=False)}, Severity.ERROR),
         ({"interfaces|eth2": interface("192.0.2.4", carrier=False)}, None),
     ],
 )
@@ -69,12 +67,12 @@ def test_copy_of_an_address_on_an_idle_interface_is_ignored() -> None:
 @pytest.mark.parametrize(
     ("peers", "severity"),
     [
-        ([WORKS, SILENT], None),
-        ([UNREACHABLE, UNREACHABLE], ERROR),
-        ([LOSES_LARGE_PACKETS], ERROR),
-        ([UNREACHABLE, WORKS], WARNING),
-        ([SILENT, None], UNKNOWN),
-        ([], UNKNOWN),
+        ([WORKS, NO_RESPONSE], None),
+        ([UNREACHABLE, UNREACHABLE], Severity.ERROR),
+        ([LOSES_LARGE_PACKETS], Severity.ERROR),
+        ([UNREACHABLE, WORKS], Severity.WARNING),
+        ([NO_RESPONSE, None], Severity.UNKNOWN),
+        ([], Severity.UNKNOWN),
     ],
 )
 def test_paths_to_other_nodes(peers: list[Any], severity: str | None) -> None:
@@ -83,7 +81,7 @@ def test_paths_to_other_nodes(peers: list[Any], severity: str | None) -> None:
     assert checks(make_host({"workload_paths": paths})) == expected
 
 
-@pytest.mark.parametrize(("mtu", "severity"), [(9000, ERROR), (None, UNKNOWN)])
+@pytest.mark.parametrize(("mtu", "severity"), [(9000, Severity.ERROR), (None, Severity.UNKNOWN)])
 def test_configured_mtu_applies_to_a_shared_plane(mtu: int | None, severity: str) -> None:
     cluster = dataclasses.replace(hosts.METALK8S, workload_mtu=mtu)
     assert checks(make_host({}, cluster)) == [("links", severity)]
@@ -91,7 +89,9 @@ def test_configured_mtu_applies_to_a_shared_plane(mtu: int | None, severity: str
 
 def test_small_mtu_is_only_a_warning_with_flannel() -> None:
     cluster = dataclasses.replace(SEPARATE, saltenv_lists={})
-    assert checks(make_host({"interfaces|eth1|mtu": 1280}, cluster)) == [("links", WARNING)]
+    assert checks(make_host({"interfaces|eth1|mtu": 1280}, cluster)) == [
+        ("links", Severity.WARNING)
+    ]
 
 
 def test_only_ready_nodes_in_the_workload_plane_are_probed() -> None:

@@ -17,7 +17,7 @@ from metalk8s_expand.preflight.facts_request import build_request
 
 
 @pytest.mark.parametrize(
-    ("listed", "wanted"),
+    ("listed", "expected"),
     [
         ("docker", {"docker": ()}),
         (["docker", "docker-ce"], {"docker": (), "docker-ce": ()}),
@@ -27,15 +27,15 @@ from metalk8s_expand.preflight.facts_request import build_request
         (7, None),
     ],
 )  # fmt: skip
-def test_conflicting_packages(listed: Any, wanted: Any) -> None:
-    assert saltenv.parse_lists({"repo": {"conflicting_packages": listed}}).packages == wanted
+def test_conflicting_packages(listed: Any, expected: Any) -> None:
+    assert saltenv.parse_lists({"repo": {"conflicting_packages": listed}}).packages == expected
 
 
 @pytest.mark.parametrize(
-    ("listed", "wanted"), [("a", ("a",)), (["a", "b"], ("a", "b")), ([], ()), (None, None)]
+    ("listed", "expected"), [("a", ("a",)), (["a", "b"], ("a", "b")), ([], ()), (None, None)]
 )
-def test_conflicting_services(listed: Any, wanted: Any) -> None:
-    assert saltenv.parse_lists({"conflicting_services": listed}).services == wanted
+def test_conflicting_services(listed: Any, expected: Any) -> None:
+    assert saltenv.parse_lists({"conflicting_services": listed}).services == expected
 
 
 @pytest.mark.parametrize("document", [None, [], "x", {}, {"repo": 1, "networks": []}])
@@ -76,12 +76,12 @@ def test_probe_looks_for_what_the_saltenv_lists() -> None:
             "networks": {"listening_process_per_role": {"node": {"127.0.0.1:9099": {}}}},
         }
     )
-    around = ClusterFacts(saltenv_lists={"1": lists})
-    ours = build_request(NodeSpec("w", "2", (roles.NODE,), ()), around, Thresholds())
-    theirs = build_request(NodeSpec("w", "1", (roles.NODE,), ()), around, Thresholds())
-    assert (theirs["packages"], theirs["ports"]) == (("docker",), (9099,))
-    assert theirs["services"] == ("iptables", *software.SERVICES)
-    assert (ours["packages"], ours["services"], ours["ports"]) == (
+    cluster = ClusterFacts(saltenv_lists={"1": lists})
+    standalone = build_request(NodeSpec("w", "2", (roles.NODE,), ()), cluster, Thresholds())
+    metalk8s = build_request(NodeSpec("w", "1", (roles.NODE,), ()), cluster, Thresholds())
+    assert (metalk8s["packages"], metalk8s["ports"]) == (("docker",), (9099,))
+    assert metalk8s["services"] == ("iptables", *software.SERVICES)
+    assert (standalone["packages"], standalone["services"], standalone["ports"]) == (
         software.PACKAGES,
         tuple(software.SERVICES),
         (),
