@@ -1,4 +1,4 @@
-"""Texts of one cause are shown once, with every name that they hold for."""
+"""Messages that share a cause are shown once, with the names of all their nodes."""
 
 from __future__ import annotations
 
@@ -14,31 +14,31 @@ from metalk8s_expand.console.grouping import (
 )
 
 
-def test_same_text_of_several_nodes_is_there_once() -> None:
+def test_identical_messages_of_several_nodes_are_merged() -> None:
     texts = [(f"w-{n}", "no answer") for n in range(1, 8)]
     assert group_by_cause(texts, lambda text: text) == [("w-[1-7] (7 nodes)", texts)]
 
 
-def test_few_nodes_have_a_row_each_and_more_share_it_if_it_is_equal() -> None:
+def test_equal_rows_are_merged_only_for_many_nodes() -> None:
     nodes = [(f"w-{n}", "ready") for n in range(MAX_UNGROUPED)]
     assert group_rows(nodes, lambda node: node) == [(node[0], [node]) for node in nodes]
     more = [*nodes, ("cp-1", "not ready")]
     assert group_rows(more, lambda node: node) == [("w-[0-15] (16)", nodes), ("cp-1", more[-1:])]
 
 
-def test_texts_that_differ_in_numbers_and_names_show_an_example() -> None:
+def test_messages_that_differ_in_numbers_and_names_show_an_example() -> None:
     found = group_messages(
         [f"node w-{n}: no answer of 192.0.2.{n}, see w-{n}" for n in range(1, 8)]
     )
     assert found == ["w-[1-7] (7 nodes), such as w-1: no answer of 192.0.2.1, see w-1"]
 
 
-def test_sentences_about_something_else_stay() -> None:
+def test_messages_about_something_else_are_unchanged() -> None:
     texts = ["node w-1: no answer", "Node w-2 is not Ready", "etcd: no quorum", "etcd has alarms"]
     assert group_messages(texts) == texts
 
 
-def test_known_names_need_no_word_before_them() -> None:
+def test_known_names_are_recognized_without_the_word_node() -> None:
     texts = ["w-1: nothing to change", "w-2: nothing to change", "swap: nothing to change"]
     assert group_messages(texts, {"w-1", "w-2"}) == [
         "w-1, w-2 (2 nodes): nothing to change",
@@ -49,11 +49,11 @@ def test_known_names_need_no_word_before_them() -> None:
     ]
 
 
-def test_sentences_without_name_are_counted() -> None:
+def test_messages_without_name_are_counted() -> None:
     assert group_messages(["try 1 failed", "try 2 failed"]) == ["try 1 failed (and 1 more like it)"]
 
 
-def test_second_sentence_of_one_node_is_counted() -> None:
+def test_second_message_of_one_node_is_counted() -> None:
     texts = ["node w-1: disk 1 is full", "node w-1: disk 2 is full"]
     assert group_messages(texts) == ["node w-1: disk 1 is full (and 1 more like it)"]
     assert group_messages([texts[0], texts[0]]) == texts[:1]
@@ -68,7 +68,7 @@ NAMES = st.builds("{}-{}".format, st.sampled_from(["w", "cp", "infra"]), st.inte
 
 
 @given(st.lists(st.tuples(NAMES, st.sampled_from(["no answer", "port 22 of 1.2.3.4", "full"]))))
-def test_every_text_is_kept(texts: list[tuple[str, str]]) -> None:
+def test_no_message_is_lost(texts: list[tuple[str, str]]) -> None:
     causes = group_by_cause(texts, lambda text: text)
     assert sorted(text for _, similar in causes for text in similar) == sorted(texts)
     assert all(len({text for _, text in similar}) == 1 for _, similar in causes)

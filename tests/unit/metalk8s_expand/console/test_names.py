@@ -1,4 +1,4 @@
-"""Ranges stand for exactly the names that they were made from."""
+"""Compressing node names into ranges neither adds nor loses a name."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def expanded(text: str) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("names", "wanted"),
+    ("names", "expected"),
     [
         ([], []),
         (["w-1"], ["w-1"]),
@@ -51,8 +51,8 @@ def expanded(text: str) -> list[str]:
         (["w-2", "infra", "w-1", "w-2"], ["w-[1-2]", "infra"]),
     ],
 )
-def test_ranges_of_names(names: list[str], wanted: list[str]) -> None:
-    assert compress_names(names) == wanted
+def test_ranges_of_names(names: list[str], expected: list[str]) -> None:
+    assert compress_names(names) == expected
 
 
 @given(st.one_of(NAMES, NUMBERED))

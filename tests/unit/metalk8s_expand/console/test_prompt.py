@@ -1,4 +1,4 @@
-"""A question is asked on a pseudo-terminal, whose other end is the operator."""
+"""Prompts, tested on a pseudo-terminal with a simulated operator."""
 
 from __future__ import annotations
 
@@ -79,14 +79,14 @@ def test_answer_is_the_typed_line(terminal: type[Operator], typed: bytes, answer
     assert operator.rest().startswith(f"the plan\n\n{QUESTION}")
 
 
-def test_line_typed_before_the_question_is_no_answer(terminal: type[Operator]) -> None:
+def test_line_typed_before_the_question_is_discarded(terminal: type[Operator]) -> None:
     operator = terminal(b"no\n", typed_early=b"yes\n")
     # The line discipline has the early line only after a moment.
     assert select.select([operator.process], [], [], GENEROUS_S)[0]
     assert OperatorTerminal().ask("the plan", QUESTION) == "no"
 
 
-def test_bytes_that_are_no_text_are_no_answer(terminal: type[Operator]) -> None:
+def test_undecodable_input_gives_an_empty_reply(terminal: type[Operator]) -> None:
     operator = terminal(b"yes\xff\n")
     with mock.patch.object(
         sys, "stdin", os.fdopen(operator.process, encoding="utf-8", closefd=False)
@@ -94,7 +94,7 @@ def test_bytes_that_are_no_text_are_no_answer(terminal: type[Operator]) -> None:
         assert OperatorTerminal().ask("the plan", QUESTION) == ""
 
 
-def test_interrupt_is_no_answer_and_the_handler_returns(terminal: type[Operator]) -> None:
+def test_ctrl_c_gives_an_empty_reply_and_restores_the_handler(terminal: type[Operator]) -> None:
     """The handler of salt-run would end the process with exit code 0."""
     terminal(b"yes\n")
     with mock.patch.object(
@@ -111,7 +111,7 @@ def test_interrupt_is_no_answer_and_the_handler_returns(terminal: type[Operator]
 @pytest.mark.parametrize(
     ("stream", "title"), [("stdin", "standard input"), ("stderr", "standard error")]
 )
-def test_stream_that_is_no_terminal_is_named(
+def test_stream_that_is_not_a_terminal_is_named(
     terminal: type[Operator], patches: ExitStack, stream: str, title: str
 ) -> None:
     terminal(b"")

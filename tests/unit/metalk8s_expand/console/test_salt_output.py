@@ -1,4 +1,4 @@
-"""A result names the outputter only if Salt finds it; else Salt's own prints the same text."""
+"""A result selects our outputter only if it is installed, and is printable without it."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_text_comes_without_outputter(tmp_path: Path) -> None:
     assert max(map(len, text.splitlines())) <= 76
 
 
-def test_broken_options_of_salt_are_no_error() -> None:
+def test_broken_salt_options_do_not_raise() -> None:
     assert build_printable_result({}, "text", DOCUMENT)["text"] == "run 1 FAILED"
 
 

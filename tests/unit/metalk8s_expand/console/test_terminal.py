@@ -1,4 +1,4 @@
-"""Lines are rewritten on an emulated terminal, which other output does not spoil."""
+"""Lines are redrawn in place on an emulated terminal, without mixing with other output."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_log_line_does_not_mix_with_lines() -> None:
         log.removeHandler(handler)
 
 
-def test_closed_terminal_stops_nothing() -> None:
+def test_closed_terminal_does_not_raise() -> None:
     stream = Stream()
     block = TerminalBlock(stream)
     stream.close()

@@ -1,4 +1,4 @@
-"""Tests of the lines of the log that the terminal of ``salt-run`` does not get."""
+"""Which log messages are hidden from the terminal of ``salt-run``."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_result_is_printed_on_terminal_once(
         assert logged == ["no quorum", "another line"]
 
 
-def test_warnings_on_open_objects_of_salt_run_alone_are_dropped(
+def test_only_resource_warnings_of_salt_run_are_hidden(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     filters = {name: list(logging.getLogger(name).filters) for name in RESOURCE_WARNINGS}

@@ -1,4 +1,4 @@
-"""A document fits into its width and height, and its styles are places of its text."""
+"""A document fits its width and height, and its style ranges match its text."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_document_is_at_most_as_high_as_its_limit(seed: int) -> None:
 
 
 @SEEDS
-def test_styles_are_places_of_text(seed: int) -> None:
+def test_style_ranges_match_the_text(seed: int) -> None:
     lines = lay_out(Source(seed).document())
     text = strip_styles(lines).split("\n")
     assert all(line.isprintable() for line in text)

@@ -40,7 +40,7 @@ def once(error: Exception) -> Callable[[], None]:
 # Acquire
 
 
-def test_second_candidate_is_refused_with_holder(leases: FakeLeases, clock: FakeClock) -> None:
+def test_second_candidate_is_rejected_with_holder(leases: FakeLeases, clock: FakeClock) -> None:
     held = hold(leases, clock)
     with pytest.raises(LockedError) as error:
         hold(leases, clock, "b")
@@ -63,7 +63,7 @@ def test_epoch_grows_with_each_holder(leases: FakeLeases, clock: FakeClock) -> N
     assert leases.holder == ""
 
 
-def test_candidate_that_waits_gets_lock_and_holder_title(
+def test_candidate_that_waits_gets_lock_and_reports_the_holder(
     leases: FakeLeases, clock: FakeClock
 ) -> None:
     first = hold(leases, clock)
@@ -120,7 +120,7 @@ def test_dates_of_other_hosts_do_not_matter(leases: FakeLeases, clock: FakeClock
     assert clock.time - start > 60
 
 
-def test_loser_of_simultaneous_create_is_refused(leases: FakeLeases, clock: FakeClock) -> None:
+def test_loser_of_simultaneous_create_is_rejected(leases: FakeLeases, clock: FakeClock) -> None:
     """The other candidate creates the Lease between the read and the write of the first."""
 
     def other() -> None:
@@ -145,7 +145,7 @@ def test_endless_conflicts_end_acquire(leases: FakeLeases, clock: FakeClock) -> 
 
 
 @pytest.mark.parametrize("exists", [False, True])
-def test_lost_reply_to_acquire_is_detected(
+def test_lost_response_to_acquire_is_detected(
     leases: FakeLeases, clock: FakeClock, exists: bool
 ) -> None:
     before = 0
@@ -178,7 +178,7 @@ def test_unreachable_api_server_is_reported_after_wait(
     hold(leases, Restarting(), wait_s=5).check()
 
 
-def test_permanent_refusal_ends_the_wait_for_the_lock(leases: FakeLeases, clock: FakeClock) -> None:
+def test_permanent_error_aborts_the_wait_for_the_lock(leases: FakeLeases, clock: FakeClock) -> None:
     def refuse(request: str) -> None:
         raise UnreachableError("was answered 403: leases is forbidden", retry=False)
 
@@ -300,7 +300,7 @@ def test_retries_of_renewal_are_paced(leases: FakeLeases, clock: FakeClock) -> N
     assert 4 <= len(tried) <= 5
 
 
-def test_short_outage_of_api_is_no_warning(
+def test_short_outage_of_api_logs_no_warning(
     leases: FakeLeases, clock: FakeClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     """API servers and their proxy restart during an expansion."""
@@ -432,7 +432,7 @@ def test_expired_lease_without_new_holder_is_released(leases: FakeLeases, clock:
     assert leases.holder == ""
 
 
-def test_release_without_api_server_raises_nothing(leases: FakeLeases, clock: FakeClock) -> None:
+def test_release_without_api_server_does_not_raise(leases: FakeLeases, clock: FakeClock) -> None:
     held = hold(leases, clock)
     leases.down = True
     held.release()
@@ -441,7 +441,7 @@ def test_release_without_api_server_raises_nothing(leases: FakeLeases, clock: Fa
     hold(leases, clock, "b", wait_s=61)
 
 
-def test_forked_job_releases_nothing(leases: FakeLeases, clock: FakeClock) -> None:
+def test_forked_job_does_not_release_the_lock(leases: FakeLeases, clock: FakeClock) -> None:
     held = hold(leases, clock)
     pid = os.getpid()
     with mock.patch.object(os, "getpid", lambda: pid + 1):

@@ -1,4 +1,4 @@
-"""Rules of the Lease: who may take it, what is written then, and which foreign fields stay."""
+"""Rules of the Lease: who may take it, what is written, and which fields are preserved."""
 
 from __future__ import annotations
 
@@ -33,22 +33,22 @@ def lease(**spec: Any) -> Lease:
 
 
 def annotations(body: dict[str, Any]) -> dict[str, str]:
-    found: dict[str, str] = body["metadata"]["annotations"]
-    return found
+    parsed: dict[str, str] = body["metadata"]["annotations"]
+    return parsed
 
 
 @pytest.mark.parametrize(
     "item", [{}, {"spec": None, "metadata": None}, {"spec": {"holderIdentity": None}}]
 )
 def test_empty_lease_has_no_holder(item: dict[str, Any]) -> None:
-    found = Lease.from_stored(item)
-    assert (found.holder, found.epoch, found.duration, found.host) == (
+    parsed = Lease.from_stored(item)
+    assert (parsed.holder, parsed.epoch, parsed.duration, parsed.host) == (
         "",
         0,
         60.0,
         "the holder's host",
     )
-    assert RenewalWatch().observe(found, 1.0).can_take(found, "me", 1.0)
+    assert RenewalWatch().observe(parsed, 1.0).can_take(parsed, "me", 1.0)
 
 
 def test_new_lease_has_higher_epoch_than_deleted_lease() -> None:
@@ -66,7 +66,7 @@ def test_new_lease_has_higher_epoch_than_deleted_lease() -> None:
     ), "a clock that was never set"
 
 
-def test_takeover_raises_epoch_and_keeps_foreign_fields() -> None:
+def test_takeover_raises_epoch_and_preserves_unknown_fields() -> None:
     body = lock_rules.build_acquired(
         lease(strategy="OldestEmulationVersion"), CLAIM, STAMP, NOW, 60
     )
@@ -165,19 +165,19 @@ def test_write_without_new_time_restarts_lease_duration() -> None:
     "renewed", ["1970-01-01T00:00:00.000000Z", "2999-01-01T00:00:00.000000Z", "", "nonsense"]
 )
 def test_times_in_lease_do_not_matter(renewed: str) -> None:
-    found = lease(renewTime=renewed)
-    watch = RenewalWatch().observe(found, 5.0)
-    assert not watch.can_take(found, "me", 35.0)
-    assert watch.can_take(found, "me", 35.1)
+    parsed = lease(renewTime=renewed)
+    watch = RenewalWatch().observe(parsed, 5.0)
+    assert not watch.can_take(parsed, "me", 35.0)
+    assert watch.can_take(parsed, "me", 35.1)
 
 
 def test_duration_of_holder_applies() -> None:
-    found = lease(leaseDurationSeconds=2)
-    assert RenewalWatch().observe(found, 0.0).can_take(found, "me", 2.1)
+    parsed = lease(leaseDurationSeconds=2)
+    assert RenewalWatch().observe(parsed, 0.0).can_take(parsed, "me", 2.1)
 
 
 @pytest.mark.parametrize(
-    ("moment", "over"), [(10.0, False), (63.9, False), (64.0, True), (1e9, True)]
+    ("now", "expired"), [(10.0, False), (63.9, False), (64.0, True), (1e9, True)]
 )
-def test_holder_stops_before_lease_expires(moment: float, over: bool) -> None:
-    assert lock_rules.has_expired(10.0, 60.0, moment) is over
+def test_holder_stops_before_lease_expires(now: float, expired: bool) -> None:
+    assert lock_rules.has_expired(10.0, 60.0, now) is expired
