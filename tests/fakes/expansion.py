@@ -1,4 +1,4 @@
-"""The runner's functions on a fake cluster whose hosts and deployments are in memory, too."""
+"""Run the runner's functions against an in-memory cluster, hosts and deployments."""
 
 from __future__ import annotations
 

@@ -42,29 +42,29 @@ def no_other_runners() -> Iterator[None]:
 
 @pytest.fixture
 def missing_files() -> Iterator[dict[str, Any]]:
-    """Return what the hosts say over SSH, by node name: their absent files, or the error.
+    """Return a dictionary in which a test sets, by node name, missing files or an SSH error.
 
-    Every other host has all files of its deployment.
+    Every other host has all its deployed files.
     """
-    said: dict[str, Any] = {}
+    responses: dict[str, Any] = {}
 
-    def absent_files(world: Any, declared: Any, files: Any) -> dict[str, Any]:
-        return {name: said.get(name, []) for name in files}
+    def find_missing_files(cluster: Any, settings: Any, files: Any) -> dict[str, Any]:
+        return {name: responses.get(name, []) for name in files}
 
     with (
-        mock.patch.object(planner, "find_missing_files", absent_files),
-        mock.patch.object(node_conditions, "find_missing_files", absent_files),
+        mock.patch.object(planner, "find_missing_files", find_missing_files),
+        mock.patch.object(node_conditions, "find_missing_files", find_missing_files),
     ):
-        yield said
+        yield responses
 
 
 @pytest.fixture
 def make_runner(
     tmp_path: Path, clock: FakeClock, rendered_pillars, no_other_runners, missing_files
 ) -> MakeRunner:
-    """Return a call with this pillar, these Nodes and these additional options."""
+    """Return a factory for runners, which takes Nodes, a pillar and additional master options."""
 
-    def made(
+    def make(
         *nodes: dict[str, Any], pillar: Any = PILLAR, connect: Any = None, **more: Any
     ) -> RunnerCalls:
         (tmp_path / "pillar").mkdir(exist_ok=True)
@@ -89,29 +89,36 @@ def make_runner(
         cluster = FakeCluster(opts, kube)
         return RunnerCalls.on(opts, clock, connect or (lambda opts: cluster))
 
-    return made
+    return make
 
 
-def identify_host(cluster, declared, contact, mode):
+def pass_host_checks(cluster, nodes, *arguments, **keywords) -> PreflightResult:
+    """Stand in for the preflight: every host is reachable and blank."""
+    return PreflightResult({node.name: {"leftovers": []} for node in nodes})
+
+
+def identify_host(cluster, settings, contact, mode):
     """Return what the host of a deployed node without an API server reports to a removal."""
     return {**LIVES, "names": [contact.name], "api_server": False}
 
 
 @pytest.fixture
 def jobs_of(patches: ExitStack) -> Callable[[RunnerCalls], FakeOrchestrations]:
-    """Return a function after which the hosts of calls pass all checks, and jobs deploy them."""
+    """Return a function that makes a runner's hosts pass all checks, and fakes their deployments."""
 
-    def made(call: RunnerCalls) -> FakeOrchestrations:
-        jobs = FakeOrchestrations(call.clock, call.cluster.deployed)
+    def fake_deployments(runner: RunnerCalls) -> FakeOrchestrations:
+        jobs = FakeOrchestrations(runner.clock, runner.cluster.deployed)
         for owner, name, value in (
             (operation, "Orchestrations", jobs),
             (salt_ssh, "prepare_salt_ssh", None),
-            (preflight_hosts, "run_host_preflight", PreflightResult()),
             (host_reset, "apply_action", ([], [])),
-            (discovery, "connect_to_remaining_members", call.cluster.etcd),
+            (discovery, "connect_to_remaining_members", runner.cluster.etcd),
         ):
             patches.enter_context(mock.patch.object(owner, name, return_value=value))
         patches.enter_context(mock.patch.object(host_reset, "run_action", identify_host))
+        patches.enter_context(
+            mock.patch.object(preflight_hosts, "run_host_preflight", pass_host_checks)
+        )
         return jobs
 
-    return made
+    return fake_deployments

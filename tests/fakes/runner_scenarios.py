@@ -30,8 +30,8 @@ WITHOUT_SSH: dict[str, Any] = {
 
 
 def unreachable(opts: Any) -> ClusterContext:
-    """Fail as a cluster that a mistake in the pillar must not ask."""
-    raise AssertionError("the API was asked")
+    """Fail the test if the cluster is contacted, which an invalid pillar must prevent."""
+    raise AssertionError("the API was contacted")
 
 
 BOOTSTRAP = """\
@@ -48,19 +48,19 @@ NAMES_ONLY = {"nodes": {"w-1": {"profile": "worker", "address": "192.0.2.3"}}}
 def on_metalk8s(
     make_runner: MakeRunner, tmp_path: Path, pillar: Any, file: str = BOOTSTRAP, **more: Any
 ) -> RunnerCalls:
-    """Return calls on a master with MetalK8s's file and its annotation of the version."""
+    """Return a runner on a master that has MetalK8s's bootstrap.yaml and version annotation."""
     path = tmp_path / "bootstrap.yaml"
     path.write_text(file)
-    call = make_runner(pillar=pillar, ext_pillar=[{"metalk8s": str(path)}], **more)
+    runner = make_runner(pillar=pillar, ext_pillar=[{"metalk8s": str(path)}], **more)
     annotations = {VERSION_ANNOTATION: "2.0"}
     namespace = {"metadata": {"name": "kube-system", "annotations": annotations}}
-    call.cluster.kube.put("/api/v1/namespaces", namespace)
-    return call
+    runner.cluster.kube.put("/api/v1/namespaces", namespace)
+    return runner
 
 
 @contextmanager
 def operation_during_the_checks() -> Iterator[None]:
-    """Let another operation begin while a run checks its hosts."""
+    """Let another operation start while a run checks its hosts."""
     running: list[running_jobs.Runner] = []
 
     def check_hosts(*arguments: Any) -> PreflightResult:
@@ -96,12 +96,12 @@ def with_one_more() -> dict[str, Any]:
     }
 
 
-def heard(call: RunnerCalls) -> list[tuple[str, ...]]:
+def heard(runner: RunnerCalls) -> list[tuple[str, ...]]:
     """Return the bus events: the tag without the run, the state or retcode, the error class."""
     return [
-        (tag.replace(f"metalk8s_expand/{call.progress.run}/", ""), str(found.get("state", found.get("retcode", ""))),
-         (found.get("error") or {}).get("type", ""))
-        for tag, found in call.bus.events
+        (tag.replace(f"metalk8s_expand/{runner.progress.run}/", ""), str(payload.get("state", payload.get("retcode", ""))),
+         (payload.get("error") or {}).get("type", ""))
+        for tag, payload in runner.bus.events
     ]  # fmt: skip
 
 
@@ -110,15 +110,15 @@ def reported(name: str, retcode: int = 0, skipped: str | None = None) -> NodeRep
     return NodeReport(name, (), error is None and skipped is None, error, skipped)
 
 
-def interrupt_at(call: RunnerCalls, path: str) -> None:
-    """Send SIGTERM to this process when the run, which holds the lock, asks for this path."""
+def interrupt_at(runner: RunnerCalls, path: str) -> None:
+    """Send SIGTERM to this process when the run, which holds the lock, requests this path."""
     requests = iter([path])
 
     def interrupt(request: str) -> None:
-        if path in request and call.cluster.leases().holder and next(requests, None):
+        if path in request and runner.cluster.leases().holder and next(requests, None):
             signal.raise_signal(signal.SIGTERM)
 
-    call.cluster.kube.fail = interrupt
+    runner.cluster.kube.fail = interrupt
 
 
 NO_SNAPSHOT = {**CONTROL_PLANE, "etcd_snapshot": {"enabled": False}}

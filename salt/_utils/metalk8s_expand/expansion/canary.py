@@ -1,9 +1,11 @@
 """Add one node first if a batch could cut the existing nodes off from the Pod network.
 
-``nodes/pod_network.py`` explains the danger.
+``nodes/pod_network.py`` explains the risk.
 """
 
 from __future__ import annotations
+
+import logging
 
 from metalk8s_expand.clients.clock import Pending, Wait, retry_until
 from metalk8s_expand.clients.salt.orchestration_result import truncate_failures
@@ -17,63 +19,68 @@ from metalk8s_expand.expansion.scheduler import ControlPlaneProgress, schedule
 from metalk8s_expand.nodes import health
 from metalk8s_expand.runs.operation import build_node_error
 
-STEP = "canary"
-# Each poll lists all Nodes.
-POLL_S = 3.0
+log = logging.getLogger(__name__)
+
+PROGRESS_LABEL = "canary"
+# This is longer than usual because each poll lists all Nodes.
+POLL_INTERVAL_S = 3.0
 
 
 def deploy_nodes(expansion: Expansion, plan: Plan) -> None:
-    """Deploy the nodes of this plan, starting with one alone if the plan has a canary."""
+    """Deploy the plan's nodes. If it has a canary, one new node must succeed before the rest."""
     if plan.canary is None:
         schedule(expansion, plan)
         return
     control_plane = ControlPlaneProgress()
-    # Nodes that have already joined change no majority, and may be what needs the repair.
+    # Nodes that have already joined go first. They cannot shift the majority, and the Pod network
+    # may depend on their repair.
     schedule(expansion, plan.without(plan.new_nodes), control_plane)
-    untried = list(plan.new_nodes)
+
+    remaining = list(plan.new_nodes)
     streak = FailureStreak()
     has_canary_joined = False
-    while untried and not streak.has_stopped_batch:
+    while remaining and not streak.has_stopped_batch:
         error = _confirm_pod_network(expansion)
         if error is not None:
-            _hold_back(expansion, untried, error)
+            _hold_back(expansion, remaining, error)
             return
         if has_canary_joined or expansion.run.stop_requested():
             break
-        # A host that fails before it joins says nothing about the network, so the next one tries.
-        name = untried.pop(0)
+        # If a canary fails before it joins, the network is still untested, so try the next node.
+        name = remaining.pop(0)
+        log.debug("deploying %s as the canary for %d more nodes", name, len(remaining))
         schedule(expansion, plan.only([name]), control_plane, streak)
         has_canary_joined = name in expansion.finished
-    # A canary that worked says little about what the other hosts have in common.
-    schedule(expansion, plan.only(untried), control_plane, None if has_canary_joined else streak)
+    # After a successful canary, start a new streak: the other hosts may still share a fault.
+    schedule(expansion, plan.only(remaining), control_plane, None if has_canary_joined else streak)
 
 
 def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:
-    """Wait until every Ready node reports a working Pod network. Return the error if one fails."""
+    """Wait until every Ready node reports a working Pod network. Return an error on failure."""
     run = expansion.run
-    is_shown = False
+    has_announced_wait = False
 
-    def attempt() -> Pending | None:
-        nonlocal is_shown
+    def check_network() -> Pending | None:
+        nonlocal has_announced_wait
         network = health.observe_pod_network(run.cluster.kube.nodes())
         if network is None:
             return Pending(["no Ready node reports on the Pod network any longer"])
         if not network.problems:
             return None
         problems = truncate_failures(list(network.problems.values()))
-        if not network.problems.keys().isdisjoint(expansion.errors):
-            # The verification of that node has already waited for its network.
+        if any(name in expansion.errors for name in network.problems):
+            # Give up now: the verify step of that node has already waited for its network.
             raise DeadlineError("a new node is cut off", problems=problems, retry=False)
-        if not is_shown:
-            is_shown = True
+        if not has_announced_wait:
+            has_announced_wait = True
             names = format_first_names(list(network.problems))
-            run.progress("", STEP, f"waiting for {names} to reach the Pods of the other nodes")
+            message = f"waiting for {names} to reach the Pods of the other nodes"
+            run.progress("", PROGRESS_LABEL, message)
         return Pending(problems)
 
+    wait = Wait("the Pod network", POD_NETWORK_TIMEOUT_S, POLL_INTERVAL_S)
     try:
-        retry_until(
-            Wait("the Pod network", POD_NETWORK_TIMEOUT_S, POLL_S), attempt, run.patient_clock
-        )
+        retry_until(wait, check_network, run.patient_clock)
     except StoppedError:
         # The scheduler skips the remaining nodes.
         return None
@@ -82,6 +89,7 @@ def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:
             "not added, because the Pod network between the cluster's nodes is not confirmed. If"
             " the new nodes outnumbered the others without reaching them, MetalK8s would evict the"
             " workloads of the existing nodes",
+            code="pod-network-unconfirmed",
             problems=error.problems,
             hint=(
                 "fix the Pod network of these nodes, and run the same command again. If only"
@@ -94,11 +102,10 @@ def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:
 
 
 def _hold_back(expansion: Expansion, names: list[str], error: ExpandError) -> None:
-    """Fail the next node with this error, and skip the others."""
+    """Fail the first of these nodes with the error, and skip the others."""
     first, *others = names
-    expansion.run.progress(
-        "", STEP, f"the Pod network is not confirmed; not adding {format_first_names(names)}"
-    )
+    message = f"the Pod network is not confirmed; not adding {format_first_names(names)}"
+    expansion.run.progress("", PROGRESS_LABEL, message)
     expansion.errors[first] = build_node_error(first, error)
     for name in others:
         expansion.skipped[name] = f"the Pod network is not confirmed; see the error of {first}"

@@ -1,7 +1,7 @@
 """Stop a batch whose first deployments all fail for the same reason.
 
-Such a reason is usually the cluster's or the declaration's, so every further host would be left
-half installed too.
+The cause is then usually in the cluster or the declaration, so continuing would only leave more
+hosts half installed.
 """
 
 from __future__ import annotations
@@ -14,39 +14,41 @@ from metalk8s_expand.errors import ExpandError, StoppedError
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.runs.lock_rules import LockLostError
 
-# Two equal failures may be two hosts with the same fault.
+# Two identical failures could still be two hosts that happen to have the same fault.
 MAX_FAILURES = 3
-# Addresses, job IDs, durations and the random parts of names differ between equal failures.
-_VARYING = re.compile(r"\w*\d\w*")
+# Matches what varies between identical failures: addresses, job IDs, durations and random suffixes.
+_WORD_WITH_DIGIT = re.compile(r"\w*\d\w*")
 
 
 class FailureStreak:
-    """The first deployments of a batch, until one succeeds or fails for another reason."""
+    """Counts identical failures at the start of a batch.
+
+    The streak is broken for good once a deployment succeeds or fails for a different reason.
+    """
 
     def __init__(self) -> None:
         self._running: set[str] = set()
         self._failed: list[str] = []
-        self._reason: str | None = None
-        self._has_ended = False
+        self._cause: str | None = None
+        self._is_broken = False
 
     @property
     def has_stopped_batch(self) -> bool:
-        return len(self._failed) >= MAX_FAILURES and not self._running and not self._has_ended
+        return len(self._failed) >= MAX_FAILURES and not self._running and not self._is_broken
 
     def admit(self, name: str) -> Generator[None, None, str | None]:
-        """Wait until this node may start. Return None, or why it is skipped.
+        """Yield until this node may start. Return None, or the reason to skip it.
 
-        After a first failure, no node starts until the running ones show whether it was an
-        exception. They may be slower than those that fail.
+        After the first failure, no node starts until the running ones have shown whether it was an
+        isolated case. A successful deployment can take much longer than a failing one.
         """
-        while self._failed and self._running and not self._has_ended:
+        while self._failed and self._running and not self._is_broken:
             yield None
         if self.has_stopped_batch:
             return (
-                f"the first {len(self._failed)} deployments"
-                f" ({format_first_names(self._failed)}) all"
-                " failed for the same reason; fix it, or leave those nodes out, and run the command"
-                " again"
+                f"the first {len(self._failed)} deployments ({format_first_names(self._failed)})"
+                " all failed for the same reason; fix it, or leave those nodes out, and run the"
+                " command again"
             )
         self._running.add(name)
         return None
@@ -54,17 +56,23 @@ class FailureStreak:
     def record(self, node: NodeSpec, error: ExpandError | None) -> None:
         """Record the outcome of a node that was admitted."""
         self._running.discard(node.name)
-        is_interrupted = isinstance(error, (StoppedError, LockLostError))
-        reason = _normalize(node, error) if error and not is_interrupted else None
-        if reason is None or self._reason not in (None, reason):
-            self._has_ended = True
+        if error is None or isinstance(error, (StoppedError, LockLostError)):
+            self._is_broken = True
             return
-        self._reason = reason
+        cause = _normalize_cause(node, error)
+        if self._cause not in (None, cause):
+            self._is_broken = True
+            return
+        self._cause = cause
         self._failed.append(node.name)
 
 
-def _normalize(node: NodeSpec, error: ExpandError) -> str:
-    """Return the first cause of an error, without what is specific to its node."""
-    cause = f"{type(error).__name__} {error.message} {next(iter(error.problems), '')}"
+def _normalize_cause(node: NodeSpec, error: ExpandError) -> str:
+    """Return the error and its first problem as text, without anything specific to the node.
+
+    An error code would be too coarse, because every failed Salt state has the same one.
+    """
+    first_problem = error.problems[0] if error.problems else ""
+    cause = f"{type(error).__name__} {error.message} {first_problem}"
     without_name = re.sub(rf"(?<!\w){re.escape(node.name)}(?!\w)", "", cause)
-    return _VARYING.sub("", without_name)
+    return _WORD_WITH_DIGIT.sub("", without_name)

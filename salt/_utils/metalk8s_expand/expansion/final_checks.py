@@ -15,15 +15,17 @@ from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.expansion.probe_image import ProbeImages
 from metalk8s_expand.runs.context import RunContext
 
+# How long a background thread keeps renewing the lock during these checks.
 FINAL_CHECKS_TIMEOUT_S = 900.0
 
 
 def run_final_checks(
     expansion: Expansion, plan: Plan, names: Sequence[str] | None, probe: bool
 ) -> list[str]:
-    """Return the problems of the whole cluster; run the smoke tests if ``probe`` is set.
+    """Return cluster-wide problems. If ``probe`` is set, also run the smoke test.
 
-    A stopped run checks nothing, and a request to stop ends the checks with StoppedError.
+    Nothing is checked if the run was already stopped. A stop request during the checks raises
+    StoppedError.
     """
     run = expansion.run
     if run.stop_requested():
@@ -33,9 +35,11 @@ def run_final_checks(
             problems = [] if plan.empty else wait_for_addons(run)
             if probe:
                 run_smoke_test(expansion, plan, names)
-        except (LockedError, StoppedError) as error:
-            # Neither says anything about the cluster, but a probe that did not run is no success.
-            if probe and isinstance(error, LockedError):
+        except StoppedError:
+            raise
+        except LockedError as error:
+            # Losing the lock is not a cluster problem, but a requested probe must not pass unrun.
+            if probe:
                 return [f"probe=True was not completed: {error.as_problem}"]
             raise
         except ExpandError as error:
@@ -44,7 +48,7 @@ def run_final_checks(
 
 
 def wait_for_addons(run: RunContext) -> list[str]:
-    """Return problems that only the whole cluster shows: DNS must have its replicas."""
+    """Wait for CoreDNS to have its replicas. Return the problems that remain after the timeout."""
     access = run.cluster.access()
     wait = Wait("the addons to be available", VERIFY_TIMEOUT_S)
     try:
@@ -55,37 +59,37 @@ def wait_for_addons(run: RunContext) -> list[str]:
 
 
 def run_smoke_test(expansion: Expansion, plan: Plan, names: Sequence[str] | None) -> None:
-    """Run a Pod on each selected worker, connect to it through a Service, and remove both.
+    """Run the smoke test on the selected workers, and record an error for each one that fails.
 
-    The workers are unchanged or were deployed by this run. One without such a Pod has failed. A
-    cordoned one takes no Pods and is left out.
+    Unchanged workers are tested too. Workers that have already failed are left out, and so are
+    cordoned ones, because no Pod can be scheduled on them.
     """
     run = expansion.run
-    done = [item.node.name for item in plan.nodes if expansion.report(item.node.name).ok]
-    ready = {*plan.unchanged, *done}
-    workers = [
-        node
-        for node in expansion.settings.chosen(names)
-        if node.name in ready and not node.is_control_plane
-    ]
-    cordoned = {get_name(item) for item in run.cluster.kube.cordoned_nodes()}
-    free = [node for node in workers if node.name not in cordoned]
-    expansion.notes += [
-        f"{node.name} is cordoned, so probe=True runs no Pod there"
-        for node in workers
-        if node.name in cordoned
-    ]
-    if not free:
+    healthy_names = set(plan.unchanged)
+    healthy_names.update(
+        node_plan.name for node_plan in plan.nodes if expansion.report(node_plan.name).ok
+    )
+    cordoned_names = {get_name(node_obj) for node_obj in run.cluster.kube.cordoned_nodes()}
+    workers = []
+    for node in expansion.settings.chosen(names):
+        if node.is_control_plane or node.name not in healthy_names:
+            continue
+        if node.name in cordoned_names:
+            expansion.notes.append(f"{node.name} is cordoned, so probe=True runs no Pod there")
+        else:
+            workers.append(node)
+    if not workers:
         return
-    titles = ", ".join(node.name for node in free)
-    run.progress("", "probe", f"a Pod on each of {titles}, reached through a Service")
+
+    worker_names = ", ".join(node.name for node in workers)
+    run.progress("", "probe", f"a Pod on each of {worker_names}, reached through a Service")
     run.lock.check()
-    failed = smoke_test.probe(
+    failures = smoke_test.probe(
         run.cluster.kube,
-        free,
+        workers,
         run.progress.run,
         image=ProbeImages(run.cluster, expansion.settings.probe_image).select,
         timeout=smoke_test.TIMEOUT_S,
         clock=run.patient_clock,
     )
-    expansion.errors.update(failed)
+    expansion.errors.update(failures)

@@ -1,80 +1,85 @@
-"""Check that the minions an expansion depends on respond."""
+"""Check that the minions which an expansion depends on are responding."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
 from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt.minions import find_unreachable_minions, find_unresponsive_minions
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import ExpandError, UnreachableError
-from metalk8s_expand.expansion.plan import Plan
+from metalk8s_expand.expansion.plan import NodePlan, Plan
 from metalk8s_expand.nodes import termination
 from metalk8s_expand.preflight.cluster_checks import SHOWN, format_minion_hints
+from metalk8s_expand.runs.steps import StepName
 
 
 def check_ca_minion(
-    world: ClusterContext, declared: Settings, plan: Plan
+    cluster: ClusterContext, settings: Settings, plan: Plan
 ) -> UnreachableError | None:
-    """Return the error of a plan that deploys nodes while the CA's minion does not answer."""
-    signer = declared.ca_minion
-    if not signer or not plan.deploying:
+    """Return an error if the plan deploys nodes, but the CA minion is unreachable."""
+    ca_minion = settings.ca_minion
+    if not ca_minion or not plan.deploying:
         return None
-    reasons = find_unreachable_minions(world.minions(), [signer])
+    reasons = find_unreachable_minions(cluster.minions(), [ca_minion])
     if not reasons:
         return None
     return UnreachableError(
-        "a new node gets its certificates from the minion of the CA's node, which is not reached,"
-        " so nothing was started",
-        problems=[f"minion {signer}: {reason}" for reason in reasons.values()],
-        hint="; ".join(format_minion_hints(declared.nodes, [signer])),
+        "cannot reach the CA minion, which signs the certificates of new nodes, so nothing was"
+        " started",
+        code="ca-minion-unreachable",
+        problems=[f"minion {ca_minion}: {reason}" for reason in reasons.values()],
+        hint="; ".join(format_minion_hints(settings.nodes, [ca_minion])),
     )
 
 
 def describe_unresponsive_minions(
-    world: ClusterContext, declared: Settings, plan: Plan
+    cluster: ClusterContext, settings: Settings, plan: Plan
 ) -> list[str]:
-    """Return a note that names the silent minions, with the time that they cost.
-
-    The minions of the plan's own nodes do not count.
-    """
+    """Return a warning if minions outside the plan do not respond, which slows deployments down."""
     if not plan.deploying:
         return []
-    minions, planned = world.minions(), {item.node.name for item in plan.nodes}
+    minions = cluster.minions()
+    planned_names = {node_plan.name for node_plan in plan.nodes}
     try:
-        silent = find_unresponsive_minions(minions, sorted(minions.accepted() - planned))
-        existing = world.kube.nodes() if silent else []
+        other_minions = sorted(minions.accepted() - planned_names)
+        unresponsive = find_unresponsive_minions(minions, other_minions)
+        if not unresponsive:
+            return []
+        node_objects = cluster.kube.nodes()
     except ExpandError as error:
-        return [f"whether all minions answer is unknown: {error.message}"]
-    if not silent:
-        return []
-    price = ""
-    if list_metalk8s_deployments(world, plan):
-        # The time that Salt waits for an answer, and then for a sign that the job still runs.
-        waited = sum(int(world.opts.get(key) or 0) for key in ("timeout", "gather_job_timeout"))
-        price = f", but MetalK8s waits {waited} s or more for them with each node that it deploys"
-    terminating = {get_name(item): item for item in existing if termination.is_terminating(item)}
-    remedies = [
-        *format_minion_hints(declared.nodes, [name for name in silent if name not in terminating]),
-        *(
-            termination.explain(terminating[name], declared.nodes.get(name))
-            for name in silent[:SHOWN]
-            if name in terminating
-        ),
-        "delete the key of a host that is gone: salt-key --delete NAME",
-    ]
+        return [f"cannot check whether all minions respond: {error.message}"]
+
+    impact = "which does not stop the run"
+    if list_metalk8s_deployments(cluster, plan):
+        # Salt first waits for a response, and then for a sign that the job is still running.
+        delay_s = sum(int(cluster.opts.get(key) or 0) for key in ("timeout", "gather_job_timeout"))
+        impact += f", but MetalK8s waits {delay_s} s or more for them on each node that it deploys"
+    hints = "; ".join(_list_hints(settings, unresponsive, node_objects))
+    return [f"these minions do not respond, {impact}: {format_first_names(unresponsive)}; {hints}"]
+
+
+def list_metalk8s_deployments(cluster: ClusterContext, plan: Plan) -> list[NodePlan]:
+    """Return the nodes that the plan deploys with MetalK8s's Salt states."""
     return [
-        f"these minions do not answer, which does not stop the run{price}:"
-        f" {format_first_names(silent)};"
-        f" {'; '.join(remedies)}"
+        node_plan
+        for node_plan in plan.nodes
+        if node_plan.has_step(StepName.DEPLOY) and cluster.is_of_metalk8s(node_plan.node.version)
     ]
 
 
-def list_metalk8s_deployments(world: ClusterContext, plan: Plan) -> list[str]:
-    """Return the nodes that the plan deploys with MetalK8s's own tree."""
-    names = plan.deploying
-    return [
-        item.node.name
-        for item in plan.nodes
-        if item.node.name in names and world.is_of_metalk8s(item.node.version)
-    ]
+def _list_hints(
+    settings: Settings, unresponsive: Sequence[str], node_objects: Iterable[NodeObject]
+) -> list[str]:
+    """Return how to bring back, or get rid of, the unresponsive minions."""
+    terminating = {get_name(obj): obj for obj in node_objects if termination.is_terminating(obj)}
+    active = [name for name in unresponsive if name not in terminating]
+    hints = list(format_minion_hints(settings.nodes, active))
+    for name in unresponsive[:SHOWN]:
+        if name in terminating:
+            hints.append(termination.explain(terminating[name], settings.nodes.get(name)))
+    hints.append("delete the key of a host that is gone: salt-key --delete NAME")
+    return hints

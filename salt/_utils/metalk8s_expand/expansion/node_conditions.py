@@ -1,9 +1,11 @@
-"""Find out what is wrong with nodes that are already deployed."""
+"""Diagnose nodes that are already deployed."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.types import NodeObject
@@ -34,143 +36,197 @@ from metalk8s_expand.preflight.cluster_checks import select_control_plane
 from metalk8s_expand.preflight.hosts import find_missing_files
 from metalk8s_expand.runs.journal_reader import read_journal
 
+log = logging.getLogger(__name__)
+
+
+def read_last_deployments(
+    cluster: ClusterContext, names: Sequence[str]
+) -> dict[str, LastDeployment]:
+    """Return the deployments of these nodes that the journal records as unfinished.
+
+    An orchestration keeps running if its runner is killed, so it may have finished since. Its
+    result is therefore looked up in the master's job cache.
+    """
+    journal = read_journal(cluster.kube) if names else None
+    unfinished_jobs = journal.unfinished if journal else {}
+    orchestrations = Orchestrations(cluster.opts)
+    deployments = {}
+    for name in names:
+        if name not in unfinished_jobs:
+            continue
+        job = unfinished_jobs[name]
+        result = orchestrations.result(job) if job.isdigit() else None
+        succeeded = None if result is None else not orchestration_result.find_problems(result)
+        log.debug("node %s: unfinished job %r in the journal, succeeded=%s", name, job, succeeded)
+        deployments[name] = LastDeployment(job, succeeded)
+    return deployments
+
 
 def find_unfinished_deployments(
-    world: ClusterContext,
+    cluster: ClusterContext,
     nodes: Sequence[NodeSpec],
-    observed: Mapping[str, NodeObject],
-    last: Mapping[str, LastDeployment],
+    node_objects: Mapping[str, NodeObject],
+    last_deployments: Mapping[str, LastDeployment],
 ) -> dict[str, str]:
-    """Return by node why its last deployment is unfinished, without the finished ones."""
-    reasons = {
-        node.name: explain_unfinished_deployment(
-            observed[node.name], last.get(node.name), world.is_of_metalk8s(node.version)
+    """Return the nodes whose last deployment did not finish, each with an explanation."""
+    reasons = {}
+    for node in nodes:
+        reason = explain_unfinished_deployment(
+            node_objects[node.name],
+            last_deployments.get(node.name),
+            cluster.is_of_metalk8s(node.version),
         )
-        for node in nodes
-    }
-    return {name: reason for name, reason in reasons.items() if reason}
-
-
-def read_last_deployments(world: ClusterContext, names: Sequence[str]) -> dict[str, LastDeployment]:
-    """Return the last deployment of each of these nodes that the journal does not show as finished.
-
-    The journal says which deployments have begun, and the master's job cache how they ended, if
-    that is known: an orchestration outlives a killed runner.
-    """
-    record = read_journal(world.kube) if names else None
-    begun = record.unfinished if record else {}
-    jobs, last = Orchestrations(world.opts), {}
-    for name in (name for name in names if name in begun):
-        answer = jobs.result(begun[name]) if begun[name].isdigit() else None
-        succeeded = None if answer is None else not orchestration_result.find_problems(answer)
-        last[name] = LastDeployment(begun[name], succeeded)
-    return last
+        if reason:
+            reasons[node.name] = reason
+    return reasons
 
 
 def observe_conditions(
-    world: ClusterContext,
-    declared: Settings,
-    deployed: Sequence[NodeSpec],
-    observed: Mapping[str, NodeObject],
+    cluster: ClusterContext,
+    settings: Settings,
+    nodes: Sequence[NodeSpec],
+    node_objects: Mapping[str, NodeObject],
     members: Sequence[Member] | None,
-    last: Mapping[str, LastDeployment],
+    last_deployments: Mapping[str, LastDeployment],
     clock: Clock,
 ) -> dict[str, NodeCondition]:
-    """Return what was found on each deployed node, and what helps."""
-    if not deployed:
+    """Check the health of deployed nodes, and decide what would repair each of them."""
+    if not nodes:
         return {}
-    ready = [node.name for node in deployed if not health.find_ready_problems(observed[node.name])]
-    silent = find_unresponsive_kubelets(world.kube, ready, clock) if ready else {}
-    # A host without a live kubelet may be blank: its deployment brings the minion, too.
-    alive = [name for name in ready if name not in silent]
-    with ThreadPoolExecutor(1) as beside:
-        # The minions take most of the time to answer.
-        asked = beside.submit(find_runtime_problems, world.access(), deployed, observed, members)
-        unreached = find_unreachable_minions(world.minions(), alive)
-        problems_of = asked.result()
-    for name, problem in silent.items():
-        problems_of[name].insert(0, problem)
-    unfinished = find_unfinished_deployments(world, deployed, observed, last)
-    suspects = [
-        node
-        for node in deployed
-        if node.name not in unfinished and (problems_of[node.name] or node.name in unreached)
-    ]
-    files = {node.name: list_deployed_files(node) for node in suspects}
-    hosts = find_missing_files(world, declared, files) if files else {}
+    ready = [node.name for node in nodes if not health.find_ready_problems(node_objects[node.name])]
+    unresponsive_kubelets = find_unresponsive_kubelets(cluster.kube, ready, clock) if ready else {}
+    # A host without a running kubelet may be blank. Deploying it would install the minion too, so
+    # its minion is not checked.
+    running = [name for name in ready if name not in unresponsive_kubelets]
+    # Pinging the minions is the slowest part, so the other checks run concurrently.
+    with ThreadPoolExecutor(1) as executor:
+        future = executor.submit(
+            find_runtime_problems, cluster.access(), nodes, node_objects, members
+        )
+        unreachable_minions = find_unreachable_minions(cluster.minions(), running)
+        problems = future.result()
+    for name, problem in unresponsive_kubelets.items():
+        problems[name].insert(0, problem)
+
+    unfinished = find_unfinished_deployments(cluster, nodes, node_objects, last_deployments)
+    unhealthy = [node for node in nodes if problems[node.name] or node.name in unreachable_minions]
+    log.debug(
+        "of %d deployed nodes, %d are unhealthy and %d have an unfinished deployment",
+        len(nodes),
+        len(unhealthy),
+        len(unfinished),
+    )
+    # A node with an unfinished deployment is deployed again, whatever its host contains.
+    hosts = _inspect_hosts(
+        cluster, settings, [node for node in unhealthy if node.name not in unfinished]
+    )
+
     conditions = {}
-    for node in deployed:
-        name = node.name
-        problems, deploy, remedy = problems_of[name], unfinished.get(name, ""), ""
-        if name in hosts:
-            answer = hosts[name]
-            host = (
-                HostState(silence=answer.message, hint=answer.hint or "")
-                if isinstance(answer, UnreachableError)
-                else HostState(answer)
-            )
-            of_metalk8s = world.is_of_metalk8s(node.version)
-            deploy = explain_lost_deployment(node, host, members, of_metalk8s)
-            remedy = format_repair_hint(node, host, members) if problems and not deploy else ""
-            if problems and host.silence:
-                problems = [*problems, f"its host does not answer over SSH: {host.silence}"]
-        minion = unreached.get(name, "")
-        conditions[name] = NodeCondition(tuple(problems), minion, deploy=deploy, remedy=remedy)
+    for node in nodes:
+        condition = NodeCondition(
+            problems=tuple(problems[node.name]),
+            reconnect_reason=unreachable_minions.get(node.name),
+            deploy_reason=unfinished.get(node.name),
+        )
+        if node.name in hosts:
+            condition = _add_host_diagnosis(cluster, node, condition, hosts[node.name], members)
+        conditions[node.name] = condition
     return conditions
 
 
+def _inspect_hosts(
+    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+) -> dict[str, HostState]:
+    """Check over SSH whether these hosts still have the files that their deployment wrote."""
+    if not nodes:
+        return {}
+    expected_files = {node.name: list_deployed_files(node) for node in nodes}
+    hosts = {}
+    for name, response in find_missing_files(cluster, settings, expected_files).items():
+        if isinstance(response, UnreachableError):
+            hosts[name] = HostState(connection_error=response.message, hint=response.hint)
+        else:
+            hosts[name] = HostState(missing_files=response)
+    return hosts
+
+
+def _add_host_diagnosis(
+    cluster: ClusterContext,
+    node: NodeSpec,
+    condition: NodeCondition,
+    host: HostState,
+    members: Sequence[Member] | None,
+) -> NodeCondition:
+    """Add a reason to deploy the node again or, failing that, a hint for the operator."""
+    uses_metalk8s = cluster.is_of_metalk8s(node.version)
+    if deploy_reason := explain_lost_deployment(node, host, members, uses_metalk8s):
+        return replace(condition, deploy_reason=deploy_reason)
+    if not condition.problems:
+        return condition
+    problems = condition.problems
+    if host.connection_error:
+        problems += (f"its host is unreachable over SSH: {host.connection_error}",)
+    return replace(condition, problems=problems, hint=format_repair_hint(node, host, members))
+
+
 def list_etcd_members(access: ClusterAccess, nodes: Iterable[NodeSpec]) -> list[Member] | None:
-    """Return the members of etcd, or None if none of these nodes has one."""
-    return access.etcd.members() if access.etcd and any(node.is_etcd for node in nodes) else None
+    """Return all etcd members, or None without a request if none of these nodes runs etcd."""
+    if access.etcd and any(node.is_etcd for node in nodes):
+        return access.etcd.members()
+    return None
 
 
 def find_runtime_problems(
     access: ClusterAccess,
     nodes: Sequence[NodeSpec],
-    observed: Mapping[str, NodeObject],
+    node_objects: Mapping[str, NodeObject],
     members: Sequence[Member] | None,
 ) -> dict[str, list[str]]:
-    """Return what is wrong on each of these nodes itself, by node.
+    """Return the problems of the components that run on each node, by node name.
 
-    Registration corrects drift of the Node object. The check of the cluster reports the problems of
-    etcd as a whole.
+    Label and taint drift is left out, because registration corrects it. So are problems of the etcd
+    cluster as a whole, which the cluster checks report.
     """
-    common = set(quorum.find_cluster_problems(members or ()))
     problems = {}
     for node in nodes:
-        node_obj = observed[node.name]
+        node_obj = node_objects[node.name]
         if termination.is_terminating(node_obj):
             problems[node.name] = [termination.explain(node_obj, node)]
             continue
-        others = set(health.find_node_problems(node, node_obj)) - set(
-            health.find_ready_problems(node_obj)
-        )
-        found = verification.find_node_problems(access, node, members, node_obj)
-        problems[node.name] = [item for item in found if item not in others | common]
-    well = [observed[node.name] for node in nodes if not problems[node.name]]
-    return problems | verification.find_kubelet_problems(well)
+        problems[node.name] = _find_local_problems(access, node, node_obj, members)
+    otherwise_healthy = [node_objects[node.name] for node in nodes if not problems[node.name]]
+    return problems | verification.find_kubelet_problems(otherwise_healthy)
+
+
+def _find_local_problems(
+    access: ClusterAccess, node: NodeSpec, node_obj: NodeObject, members: Sequence[Member] | None
+) -> list[str]:
+    ignored = set(health.find_node_problems(node, node_obj))
+    ignored.difference_update(health.find_ready_problems(node_obj))
+    ignored.update(quorum.find_cluster_problems(members or ()))
+    problems = verification.find_node_problems(access, node, members, node_obj)
+    return [problem for problem in problems if problem not in ignored]
 
 
 def find_interrupted_upgrades(
     cluster: ClusterContext,
     nodes: Sequence[NodeSpec],
-    observed: Mapping[str, NodeObject],
+    node_objects: Mapping[str, NodeObject],
     conditions: Mapping[str, NodeCondition],
 ) -> dict[str, str]:
-    """Return the refusal of each of these deployed nodes at which an upgrade has stopped.
+    """Return a blocker for each deployed node on which a MetalK8s upgrade was interrupted.
 
     Only nodes that the run would deploy, or that MetalK8s has left cordoned, are examined.
     """
-    refusals = {}
+    blockers = {}
     for node in nodes:
-        node_obj, condition = observed[node.name], conditions[node.name]
-        would_deploy = condition.deploy or condition.redeploy
-        is_suspect = would_deploy or is_cordoned_by_deployment(node_obj)
-        if not is_suspect or not cluster.is_of_metalk8s(node.version):
+        node_obj = node_objects[node.name]
+        condition = conditions[node.name]
+        would_deploy = condition.deploy_reason or condition.redeploy
+        is_candidate = would_deploy or is_cordoned_by_deployment(node_obj)
+        if not is_candidate or not cluster.is_of_metalk8s(node.version):
             continue
-        refusal = versions.explain_interrupted_upgrade(
-            node, node_obj, select_control_plane(cluster)
-        )
-        if refusal:
-            refusals[node.name] = refusal
-    return refusals
+        control_plane = select_control_plane(cluster)
+        if blocker := versions.explain_interrupted_upgrade(node, node_obj, control_plane):
+            blockers[node.name] = blocker
+    return blockers

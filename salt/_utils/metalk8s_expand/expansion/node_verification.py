@@ -1,4 +1,4 @@
-"""The ``verify`` step: wait until a node works as declared."""
+"""The ``verify`` step: wait until a node is healthy and matches its declaration."""
 
 from __future__ import annotations
 
@@ -12,45 +12,50 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.steps import StepName
 
-# Seconds to wait for a node to be as declared: a kubelet starts a Pod that has ended several times
-# again after up to five minutes.
+# The kubelet waits up to five minutes before it restarts a crash-looping Pod.
 VERIFY_TIMEOUT_S = 420.0
-# The components that MetalK8s's deployment kills on all masters, unless that state is skipped.
-KILLED_COMPONENTS = ("kube-controller-manager",)
 # node-problem-detector checks the Pod network every 30 seconds.
 POD_NETWORK_TIMEOUT_S = 120.0
+# MetalK8s's deployment kills these components on all masters, unless that state is skipped.
+KILLED_COMPONENTS = ("kube-controller-manager",)
 
 
 def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
-    """Wait until the node is as declared, and its kubelet renews its Lease during the run.
+    """Wait until the node is healthy and its kubelet has renewed its Lease during this run.
 
-    The next node need not wait for a controller that an unadjusted deployment has killed: the run
-    waits for all of them at its end.
+    ``KILLED_COMPONENTS`` may still be restarting. The run waits for them once, at its end, so that
+    they do not hold up the next node.
     """
-    item = expansion.plans[node.name]
-    if VERIFY_DAEMON_SETS in item.adjustments.follow_up:
+    node_plan = expansion.plans[node.name]
+    if VERIFY_DAEMON_SETS in node_plan.adjustments.deferred_work:
         yield from expansion.deferred_work.verify_daemon_sets(node.name)
-    checks_pod_network = expansion.monitors_pod_network and item.has(StepName.DEPLOY)
+    checks_pod_network = expansion.monitors_pod_network and node_plan.has_step(StepName.DEPLOY)
     if checks_pod_network:
         yield from _wait_for_pod_network(expansion, node)
 
-    def problems() -> list[str]:
+    def find_problems() -> list[str]:
         access = expansion.run.cluster.access()
-        found = verification.find_node_problems(access, node, later=KILLED_COMPONENTS)
-        return [*found, *expansion.heartbeats.problems(node.name)]
+        problems = verification.find_node_problems(access, node, later=KILLED_COMPONENTS)
+        return [*problems, *expansion.heartbeats.problems(node.name)]
 
-    what, hint = "the node to be as declared", item.remedy or RETRY_HINT
-    wait = Wait(what, VERIFY_TIMEOUT_S, hint=hint, log=verification.LOG, error=DeployError)
-    yield from poll_problems(wait, problems, expansion.run.clock)
+    wait = Wait(
+        "the node to be healthy and match its declaration",
+        VERIFY_TIMEOUT_S,
+        hint=node_plan.hint or RETRY_HINT,
+        log=verification.LOG,
+        error=DeployError,
+        code="node-unhealthy",
+    )
+    yield from poll_problems(wait, find_problems, expansion.run.clock)
     if checks_pod_network and not _has_pod_network_report(expansion, node):
         expansion.notes.append(
-            f"{node.name}: whether it reaches the Pods of the other nodes is unknown, because"
+            f"{node.name}: cannot verify that it reaches the Pods of the other nodes, because"
             f" node-problem-detector has not reported {pod_network.CONDITION} for it"
         )
 
 
 def _wait_for_pod_network(expansion: Expansion, node: NodeSpec) -> Task:
-    """Wait for the first checks of the node's Pod network. Raise DeployError if they all fail."""
+    """Wait until the node reports a working Pod network. Raise DeployError if it stays broken."""
 
     def find_problems() -> list[str]:
         node_obj = expansion.run.cluster.kube.node(node.name)
@@ -59,14 +64,18 @@ def _wait_for_pod_network(expansion: Expansion, node: NodeSpec) -> Task:
             return [f"Node {node.name} has not reported {pod_network.CONDITION} yet"]
         return pod_network.find_problems(node_obj)
 
-    what = "the node to reach the Pods of the other nodes"
     wait = Wait(
-        what, POD_NETWORK_TIMEOUT_S, hint=RETRY_HINT, log=verification.LOG, error=DeployError
+        "the node to reach the Pods of the other nodes",
+        POD_NETWORK_TIMEOUT_S,
+        hint=RETRY_HINT,
+        log=verification.LOG,
+        error=DeployError,
+        code="pod-network-unavailable",
     )
     try:
         yield from poll_problems(wait, find_problems, expansion.run.clock)
     except DeployError:
-        # Without a report, the rest of the verification may find out why.
+        # If the node has not reported at all, continue: the other checks may reveal why.
         if _has_pod_network_report(expansion, node):
             raise
 

@@ -25,39 +25,37 @@ from metalk8s_expand.runs.reports.report import NodeReport, StepResult
 from metalk8s_expand.runs.steps import HOST_CHECKS, StepName
 
 RETRY_HINT = "fix these problems and run the same command again"
+MINION_LOG = "/var/log/salt/minion on the node"
 
 
 @dataclass
 class Expansion(Operation):
-    """One expansion.
-
-    ``created`` are Nodes of this run, or of the run that it resumes, on which no kubelet has
-    reported yet. ``prepared`` are nodes whose hosts this run has prepared, ``finished`` those whose
-    last step has succeeded, and ``behind`` those whose API proxy this run could not update.
-    ``plans`` are those of the nodes that the scheduler has been given.
-    """
+    """A running expansion. All sets and mappings are keyed by node name."""
 
     orchestrations: Orchestrations = field(kw_only=True)
-    # The kubelets as they were when the run began.
+    # Detects whether kubelets have renewed their Leases since the run started.
     heartbeats: HeartbeatWatch = field(kw_only=True)
+    # Nodes created by this run, or by the run that it resumes, whose kubelet has not reported yet.
     created: set[str] = field(default_factory=set)
+    # Nodes whose prepare step has succeeded in this run.
     prepared: set[str] = field(default_factory=set)
+    # Nodes whose last step has succeeded.
     finished: set[str] = field(default_factory=set)
-    behind: set[str] = field(default_factory=set)
+    # Nodes whose API proxy this run has failed to update.
+    stale_proxies: set[str] = field(default_factory=set)
+    # The plans that have been passed to the scheduler so far.
     plans: dict[str, NodePlan] = field(default_factory=dict)
+    # The etcd learners that this run has added.
     learners: dict[str, Learner] = field(default_factory=dict)
-    # The preflight's facts of the etcd nodes, by name.
+    # The facts that the preflight checks collected from etcd hosts.
     etcd_host_facts: dict[str, HostFacts] = field(default_factory=dict)
     background_snapshot: BackgroundSnapshot | None = None
+    # Whether node-problem-detector reports on the Pod network, so that it can be verified.
     monitors_pod_network: bool = False
 
-    @cached_property
-    def deferred_work(self) -> DeferredWork:
-        return DeferredWork(self.run, self.notes)
-
     @classmethod
-    def begin(cls, run: RunContext, settings: Settings) -> Expansion:
-        """Return the expansion of this run, which knows the Nodes of an interrupted run."""
+    def create(cls, run: RunContext, settings: Settings) -> Expansion:
+        """Start tracking an expansion, taking over the Nodes that an interrupted run created."""
         return cls(
             run,
             settings,
@@ -66,26 +64,32 @@ class Expansion(Operation):
             created=set(run.journal.now.created),
         )
 
-    def reports(self, current: Plan) -> list[NodeReport]:
-        """Return the reports of all nodes of the plan, and of others that have failed.
+    @cached_property
+    def deferred_work(self) -> DeferredWork:
+        return DeferredWork(self.run, self.notes)
 
-        The probe may fail on an unchanged node.
+    def build_node_reports(self, plan: Plan) -> list[NodeReport]:
+        """Return a report for each node of the plan, and for any other node that has failed.
+
+        The smoke test can fail on a node that the plan left unchanged.
         """
-        names = dict.fromkeys([*(item.node.name for item in current.nodes), *self.errors])
+        planned_names = [node_plan.name for node_plan in plan.nodes]
+        names = dict.fromkeys([*planned_names, *self.errors])
         return [self.report(name) for name in names]
 
-    def fail_deleted_nodes(self, current: Plan) -> None:
+    def fail_deleted_nodes(self, plan: Plan) -> None:
         """Record an error for each successful node whose Node was deleted after its last step."""
         unsuccessful = self.errors.keys() | self.skipped.keys()
-        nodes = [item.node for item in current.nodes if item.node.name not in unsuccessful]
+        nodes = [node_plan.node for node_plan in plan.without(unsuccessful).nodes]
         if not nodes:
             return
-        existing = {get_name(item): item for item in self.run.cluster.kube.nodes()}
+        node_objects = {get_name(node_obj): node_obj for node_obj in self.run.cluster.kube.nodes()}
         for node in nodes:
-            node_obj = existing.get(node.name)
+            node_obj = node_objects.get(node.name)
             if node_obj is None:
                 error = ConflictError(
                     "cannot add the node: its Node was deleted during the run",
+                    code="node-deleted",
                     hint=f"to add it again: {node.command()}",
                 )
             elif termination.is_terminating(node_obj):
@@ -95,32 +99,32 @@ class Expansion(Operation):
             self.errors[node.name] = build_node_error(node.name, error)
             self.run.journal.node_finished(node.name, error.message)
 
-    def record_host_checks(self, current: Plan, hosts: PreflightResult) -> None:
-        """Record and publish the result of the host checks, which took until now.
+    def record_host_checks(self, plan: Plan, hosts: PreflightResult) -> None:
+        """Record and publish the results of the host checks, timed from the start of the run.
 
-        An unreachable host gets no preflight step.
+        No preflight event is published for an unreachable host.
         """
         progress = self.run.progress
         elapsed = progress.elapsed()
-        for name in (node.name for node in current.touched):
-            passed = name not in hosts.failed
-            self.record(name, StepResult(HOST_CHECKS, progress.started, elapsed, passed))
-            outcomes: dict[str, ExpandError | None] = {
-                StepName.CHECK_SSH: hosts.unreachable.get(name)
-            }
+
+        def publish(name: str, step: StepName, error: ExpandError | None) -> None:
+            state = events.FAILED if error else events.DONE
+            progress.step(name, step, state, elapsed, None, error)
+
+        for node in plan.hosts_to_check:
+            name = node.name
+            has_passed = name not in hosts.failed
+            self.record(name, StepResult(HOST_CHECKS, progress.started, elapsed, has_passed))
+            publish(name, StepName.CHECK_SSH, hosts.unreachable.get(name))
             if name not in hosts.unreachable:
-                outcomes[StepName.PREFLIGHT] = (
-                    None if passed else PreflightError(hosts.reasons[name])
-                )
-            for step, error in outcomes.items():
-                state = events.FAILED if error else events.DONE
-                progress.step(name, step, state, elapsed, None, error)
+                error = None if has_passed else PreflightError(hosts.reasons[name])
+                publish(name, StepName.PREFLIGHT, error)
+            if node.is_etcd and name in hosts.facts:
+                self.etcd_host_facts[name] = hosts.facts[name]
         self.skipped = dict(hosts.reasons)
-        etcd_nodes = {node.name for node in current.touched if node.is_etcd}
-        self.etcd_host_facts = {name: hosts.facts[name] for name in etcd_nodes & hosts.facts.keys()}
 
 
 def ensure_not_terminating(expansion: Expansion, node: NodeSpec, operation: str) -> None:
-    """Raise ConflictError if the Node was deleted since the plan was made."""
+    """Raise ConflictError if deletion of the Node has been requested since the plan was made."""
     node_obj = expansion.run.cluster.kube.node(node.name)
     termination.ensure_not_terminating(node_obj, operation, node)

@@ -1,9 +1,11 @@
-"""Run a Salt orchestration for one node, and turn its return into step results."""
+"""Run a Salt orchestration for one node, and record its states as step results."""
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Generator, Mapping, Sequence
+from dataclasses import dataclass
 
 from metalk8s_expand.clients.salt import orchestration_result
 from metalk8s_expand.clients.salt.saltenv import format_saltenv
@@ -17,7 +19,7 @@ from metalk8s_expand.errors import (
 )
 from metalk8s_expand.expansion.adjustments.learners import REGISTRATION_TIMEOUT_S
 from metalk8s_expand.expansion.adjustments.rules import REGISTER_ETCD
-from metalk8s_expand.expansion.operation import Expansion, ensure_not_terminating
+from metalk8s_expand.expansion.operation import MINION_LOG, Expansion, ensure_not_terminating
 from metalk8s_expand.nodes import termination
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.runs import events
@@ -26,73 +28,68 @@ from metalk8s_expand.runs.orphaned_jobs import JobWatch
 from metalk8s_expand.runs.reports.report import StepResult
 from metalk8s_expand.sanitize import sanitize
 
-# The state of this project's deployment that changes the other nodes.
-PROXY_STATE = "Let every API proxy know"
-# The answer of a minion that applies the states of another job, as a problem of an orchestration.
-OTHERS_JOB = re.compile(
+log = logging.getLogger(__name__)
+
+# The ID of the state in ``orchestrate/deploy_node.sls`` that updates the API proxies of the other
+# nodes. The ID is an interface between that file and this module: change both or neither.
+PROXY_STATE_ID = "Let every API proxy know {node}"
+# Salt's error for a minion that is already applying states for another job.
+CONFLICTING_JOB_PATTERN = re.compile(
     r'on (?P<minion>\S+): The function "(?P<function>state\.\w+)" is running as PID \d+ and was'
     r" started at .*? with jid (?P<job>\d+)"
 )
-# Seconds until a state that still runs is shown again.
-SHOWN_AGAIN_S = 60.0
+# How long a state runs before the first reminder that it is still running.
+FIRST_REMINDER_S = 60.0
 
 
-def _lost_race_with_learner(
-    expansion: Expansion, node: NodeSpec, answer: object
-) -> Generator[object, None, bool]:
-    """Return whether the deployment has failed only because the member was still a learner.
+@dataclass(frozen=True)
+class ConflictingJob:
+    """A state job from outside this run that made a minion reject the orchestration's states."""
 
-    MetalK8s asks the first etcd node that responds for the member list, without a retry. If that
-    is the new node, the request fails between the learner's start and its promotion.
-    """
-    learner = expansion.learners.get(node.name)
-    states = orchestration_result.parse_states(answer)
-    failed = [state for state in states if state.ran and not state.ok]
-    if learner is None or [state.name for state in failed] != [REGISTER_ETCD]:
-        return False
-    # The learner gets the rest of the time that MetalK8s would have waited.
-    return (yield from learner.wait_for_promotion(REGISTRATION_TIMEOUT_S - failed[0].elapsed))
+    minion: str
+    job: str
+    function: str
 
 
 def run_orchestration(
     expansion: Expansion, node: NodeSpec, step: str, sls: str, options: Mapping[str, object]
 ) -> Task:
-    """Run an orchestration for one node as a step; raise DeployError if a state of it fails.
+    """Run an orchestration as a step of a node. Raises DeployError if one of its states fails.
 
-    A minion applies one state job at a time, and refuses the next one before its first change. So
-    the step waits for a job that is not of this run, such as a highstate by cron, and begins again.
+    ``options`` are passed to the SLS in the ``orchestrate`` pillar.
+
+    A minion applies one state job at a time, and rejects a second one before making any change. If
+    that happens, for example because of a scheduled highstate, the step waits for the other job and
+    starts again.
     """
     run = expansion.run
     deadline = run.clock.monotonic() + expansion.settings.deploy_timeout
-    has_lost_race = False
+    has_retried_for_learner = False
     while True:
         ensure_not_terminating(expansion, node, step)
-        started = run.clock.now()
-        job = _start(expansion, node, step, sls, options)
-        answer = yield from _result(expansion, node, step, sls, deadline)
-        if not has_lost_race and (yield from _lost_race_with_learner(expansion, node, answer)):
-            has_lost_race = True
+        started_at = run.clock.now()
+        job = _start_job(expansion, node, step, sls, options)
+        result = yield from _wait_for_result(expansion, node, step, sls, deadline)
+        if not has_retried_for_learner and (
+            yield from _recover_from_learner_race(expansion, node, result)
+        ):
+            has_retried_for_learner = True
             run.ensure_may_begin(step)
             run.progress(node.name, step, "MetalK8s ran into the etcd learner, so it runs again")
             continue
-        problems = orchestration_result.find_problems(answer)
-        other = OTHERS_JOB.search("\n".join(problems))
-        if other is None:
+        problems = orchestration_result.find_problems(result)
+        log.debug("node %s: job %s returned with %d problems", node.name, job, len(problems))
+        conflict = _find_conflicting_job(problems)
+        if conflict is None:
             break
-        yield from _until_ended(expansion, node, step, other, deadline)
-    for state in orchestration_result.parse_states(answer):
-        if state.ran:
-            title = f"{step}: {state.name}"
-            result = StepResult(title, started, state.elapsed, state.ok, state.job or "")
-            expansion.record(node.name, result)
-        if state.ok and state.failures:
-            # A state that may fail on other nodes than the one that is added.
-            expansion.notes.append(_behind(expansion, node, state))
-    expansion.notes += orchestration_result.find_replaced_members(answer)
+        yield from _wait_for_conflicting_job(expansion, node, step, conflict, deadline)
+
+    _record_states(expansion, node, step, result, started_at)
     if problems:
-        _explain_failure_by_termination(expansion, node, step, problems, job)
+        _raise_if_terminating(expansion, node, step, problems, job)
         raise DeployError(
             f"{sls} failed",
+            code="orchestration-failed",
             node=node.name,
             problems=problems,
             hint=(
@@ -103,131 +100,189 @@ def run_orchestration(
         )
 
 
-def _explain_failure_by_termination(
+def _start_job(
+    expansion: Expansion, node: NodeSpec, step: str, sls: str, options: Mapping[str, object]
+) -> str:
+    """Record a new job ID in the journal and the report, start the job, and return the ID."""
+    run = expansion.run
+    start_time = run.clock.monotonic()
+    job = expansion.orchestrations.new()
+    run.progress(node.name, step, f"job {job}")
+    # Record the job first, because it may be running even if starting it raises an error.
+    run.journal.job_started(node.name, job)
+    expansion.jobs[node.name, step] = job
+    pillar = {"orchestrate": {"node_name": node.name, "epoch": run.lock.epoch, **options}}
+    excluded = expansion.plans[node.name].adjustments.excluded
+    log.debug("node %s: starting %s as job %s, excluding %s", node.name, sls, job, list(excluded))
+    expansion.orchestrations.start(job, sls, format_saltenv(node.version), pillar, excluded)
+    run.progress.step(node.name, step, events.STARTED, run.clock.monotonic() - start_time, job)
+    return job
+
+
+def _wait_for_result(
+    expansion: Expansion, node: NodeSpec, step: str, sls: str, deadline: float
+) -> Generator[object, None, object]:
+    """Wait for the step's job to return, and print each state as it starts.
+
+    A highstate takes minutes on a slow host, so a long-running state is printed again at doubling
+    intervals.
+    """
+    run = expansion.run
+    job = expansion.jobs[node.name, step]
+    current_state = None
+    state_start_time = run.clock.monotonic()
+    next_reminder_s = FIRST_REMINDER_S
+    try:
+        while (result := expansion.orchestrations.result(job)) is None:
+            _ensure_job_is_running(expansion, node, sls, job, deadline)
+            for state in expansion.orchestrations.begun_states(job):
+                current_state = state
+                state_start_time = run.clock.monotonic()
+                next_reminder_s = FIRST_REMINDER_S
+                run.progress(node.name, step, f"runs {state}")
+            elapsed = run.clock.monotonic() - state_start_time
+            if current_state and elapsed > next_reminder_s:
+                next_reminder_s *= 2
+                run.progress(node.name, step, f"runs {current_state} for {elapsed / 60:.0f} min")
+            yield None
+    finally:
+        expansion.orchestrations.forget_states(job)
+    return result
+
+
+def _ensure_job_is_running(
+    expansion: Expansion, node: NodeSpec, sls: str, job: str, deadline: float
+) -> None:
+    """Raise an error if the job has timed out, or its process has died without a result."""
+    if expansion.run.clock.monotonic() > deadline:
+        raise DeadlineError(
+            f"{sls} has not returned after {expansion.settings.deploy_timeout:.0f} s",
+            code="orchestration-timeout",
+            node=node.name,
+            hint=f"it may still be running: salt-run jobs.active, salt-run jobs.lookup_jid {job}",
+            job=job,
+        )
+    if expansion.orchestrations.is_dead(job):
+        raise DeployError(
+            f"the process of {sls} exited without a result; it may have been killed, or the master"
+            " may be out of memory",
+            code="orchestration-died",
+            node=node.name,
+            hint=(
+                "run the same command again: it waits for any jobs that are still running on the"
+                " node, and then continues"
+            ),
+            job=job,
+        )
+
+
+def _recover_from_learner_race(
+    expansion: Expansion, node: NodeSpec, result: object
+) -> Generator[object, None, bool]:
+    """If the job failed only because of the node's etcd learner, wait for its promotion.
+
+    Return whether the job should be retried. MetalK8s requests the member list from the first etcd
+    node that responds, and does not retry. If that is the new node, the request fails between the
+    learner's start and its promotion.
+    """
+    learner = expansion.learners.get(node.name)
+    states = orchestration_result.parse_states(result)
+    failed_states = [state for state in states if state.ran and not state.ok]
+    if learner is None or [state.name for state in failed_states] != [REGISTER_ETCD]:
+        return False
+    # Give the learner the rest of the time that MetalK8s would have waited.
+    remaining_s = REGISTRATION_TIMEOUT_S - failed_states[0].elapsed
+    return (yield from learner.wait_for_promotion(remaining_s))
+
+
+def _find_conflicting_job(problems: Sequence[str]) -> ConflictingJob | None:
+    match = CONFLICTING_JOB_PATTERN.search("\n".join(problems))
+    if match is None:
+        return None
+    return ConflictingJob(match["minion"], match["job"], match["function"])
+
+
+def _wait_for_conflicting_job(
+    expansion: Expansion, node: NodeSpec, step: str, conflict: ConflictingJob, deadline: float
+) -> Task:
+    """Wait for the other job to finish, and tell the operator which job it is."""
+    run = expansion.run
+    minion = conflict.minion
+    description = f"job {conflict.job} ({conflict.function}) on {minion}"
+    printed_description = None
+    watch = JobWatch(run)
+    while True:
+        running_jobs = watch.ask([minion]).get(minion, {})
+        # Go through the loop at least once, so that every retry is announced and checks the time.
+        if printed_description and conflict.job not in running_jobs and not watch.undecided():
+            return
+        description = running_jobs.get(conflict.job, description)
+        if description != printed_description:
+            printed_description = description
+            run.progress(node.name, step, f"waits for {description}; this run did not start it")
+        run.ensure_may_begin(step)
+        if run.clock.monotonic() > deadline:
+            raise LockedError(
+                f"another state job kept {minion} busy until the {step} step timed out; nothing was"
+                " changed there, and nothing is broken",
+                code="minion-busy",
+                node=node.name,
+                problems=[description],
+                hint=(
+                    "wait for the job to finish, or kill it:"
+                    f" salt {minion} saltutil.kill_job {conflict.job}; then run the same command"
+                    " again"
+                ),
+                log=MINION_LOG,
+            )
+        yield from watch.pause()
+
+
+def _record_states(
+    expansion: Expansion, node: NodeSpec, step: str, result: object, started_at: float
+) -> None:
+    """Add the job's states to the report, with notes on how they affected other nodes."""
+    for state in orchestration_result.parse_states(result):
+        if state.ran:
+            label = f"{step}: {state.name}"
+            step_result = StepResult(label, started_at, state.elapsed, state.ok, state.job or "")
+            expansion.record(node.name, step_result)
+        if state.ok and state.failures:
+            _record_tolerated_failures(expansion, node, state)
+    expansion.notes += orchestration_result.find_replaced_members(result)
+
+
+def _record_tolerated_failures(
+    expansion: Expansion, node: NodeSpec, state: orchestration_result.State
+) -> None:
+    """Add a note for a state that is allowed to fail on other nodes, and did.
+
+    If those nodes missed an update of their API proxy, mark them so that the next run retries it.
+    """
+    failures = "; ".join(orchestration_result.truncate_failures(state.failures))
+    note = f"{node.name}: {state.name!r} failed on other nodes: {failures}"
+    if state.name == PROXY_STATE_ID.format(node=node.name):
+        expansion.stale_proxies.update(state.failed_minions)
+        try:
+            standalone_proxies.mark_stale(expansion.run.cluster.kube, state.failed_minions)
+        except ExpandError as error:
+            note += f"; they are not marked for the next run: {error.message}"
+        else:
+            note += "; their API proxies use the other API servers until an expand updates them"
+    expansion.notes.append(note)
+
+
+def _raise_if_terminating(
     expansion: Expansion, node: NodeSpec, step: str, problems: Sequence[str], job: str
 ) -> None:
-    """Raise ConflictError for a failed job whose Node is terminating: a retry would be refused."""
+    """Raise ConflictError if the Node of a failed job is terminating, since no retry can work."""
     try:
         node_obj = expansion.run.cluster.kube.node(node.name)
     except UnreachableError:
-        # A failed deployment may take the API down, and then its own error says more.
+        # The failed deployment may have taken the API down. Its own error is more useful then.
         return
     if node_obj is not None and termination.is_terminating(node_obj):
         error = termination.build_error(node_obj, step, node)
         error.problems = tuple(sanitize(problem) for problem in problems)
         error.job = job
         raise error
-
-
-def _start(
-    expansion: Expansion, node: NodeSpec, step: str, sls: str, options: Mapping[str, object]
-) -> str:
-    """Start an orchestration and return its job, which the journal and the report then know."""
-    run, began = expansion.run, expansion.run.clock.monotonic()
-    job = expansion.orchestrations.new()
-    run.progress(node.name, step, f"job {job}")
-    run.journal.job_started(node.name, job)
-    # An error of the start does not say that nothing has started.
-    expansion.jobs[node.name, step] = job
-    pillar = {"orchestrate": {"node_name": node.name, "epoch": run.lock.epoch, **options}}
-    excluded = expansion.plans[node.name].adjustments.excluded
-    expansion.orchestrations.start(job, sls, format_saltenv(node.version), pillar, excluded)
-    run.progress.step(node.name, step, events.STARTED, run.clock.monotonic() - began, job)
-    return job
-
-
-def _result(
-    expansion: Expansion, node: NodeSpec, step: str, sls: str, deadline: float
-) -> Generator[object, None, object]:
-    """Wait for the return of a step's orchestration, and show its states as they begin.
-
-    A highstate takes minutes on a slow host, so a state that goes on is shown again, each time
-    after twice as long.
-    """
-    job, clock = expansion.jobs[node.name, step], expansion.run.clock
-    shown, began, pause = "", clock.monotonic(), SHOWN_AGAIN_S
-    try:
-        while (answer := expansion.orchestrations.result(job)) is None:
-            _ensure_job_runs(expansion, node, sls, job, deadline)
-            for name in expansion.orchestrations.begun_states(job):
-                shown, began, pause = name, clock.monotonic(), SHOWN_AGAIN_S
-                expansion.run.progress(node.name, step, f"runs {name}")
-            if shown and clock.monotonic() - began > pause:
-                pause *= 2
-                minutes = (clock.monotonic() - began) / 60
-                expansion.run.progress(node.name, step, f"runs {shown} for {minutes:.0f} min")
-            yield None
-    finally:
-        expansion.orchestrations.forget_states(job)
-    return answer
-
-
-def _until_ended(
-    expansion: Expansion, node: NodeSpec, step: str, other: re.Match[str], deadline: float
-) -> Task:
-    """Wait until a state job that is not of this run has ended, and show whose it is."""
-    run, minion, job = expansion.run, other["minion"], other["job"]
-    title = f"job {job} ({other['function']}) on {minion}"
-    watch, shown = JobWatch(run), ""
-    while True:
-        jobs = watch.ask([minion]).get(minion, {})
-        if job not in jobs and shown and not watch.undecided():
-            return
-        title = jobs.get(job, title)
-        if title != shown:
-            shown = title
-            run.progress(node.name, step, f"waits for {title}; it is not of this run")
-        expansion.run.ensure_may_begin(step)
-        if run.clock.monotonic() > deadline:
-            raise LockedError(
-                f"another state job has worked on {minion} for the whole time of the step {step},"
-                " so nothing was changed there; nothing is broken",
-                node=node.name,
-                problems=[title],
-                hint=(
-                    f"wait for its end, or end it: salt {minion} saltutil.kill_job {job}; then run"
-                    " the same command again"
-                ),
-                log="/var/log/salt/minion on the node",
-            )
-        yield from watch.pause()
-
-
-def _behind(expansion: Expansion, node: NodeSpec, state: orchestration_result.State) -> str:
-    """Return a note on a state that failed on other nodes, where it is allowed to.
-
-    Mark the nodes whose API proxy does not list the new API server: the next run updates them.
-    """
-    failures = "; ".join(orchestration_result.truncate_failures(state.failures))
-    note = f"{node.name}: {state.name!r} failed on other nodes: {failures}"
-    if not state.name.startswith(PROXY_STATE):
-        return note
-    expansion.behind.update(state.failed_minions)
-    try:
-        standalone_proxies.mark_stale(expansion.run.cluster.kube, state.failed_minions)
-    except ExpandError as error:
-        return f"{note}; they are not marked for the next run: {error.message}"
-    return f"{note}; their API proxies use the other API servers until an expand updates them"
-
-
-def _ensure_job_runs(
-    expansion: Expansion, node: NodeSpec, sls: str, job: str, deadline: float
-) -> None:
-    if expansion.run.clock.monotonic() > deadline:
-        raise DeadlineError(
-            f"{sls} has not returned after {expansion.settings.deploy_timeout:.0f} s",
-            node=node.name,
-            hint=f"it may still run: salt-run jobs.active, salt-run jobs.lookup_jid {job}",
-            job=job,
-        )
-    if expansion.orchestrations.is_dead(job):
-        raise DeployError(
-            f"the process of {sls} is gone and has returned nothing: was it killed, or is"
-            " memory short?",
-            node=node.name,
-            hint=(
-                "run the same command again: it waits for the jobs that still run on the node, and"
-                " continues"
-            ),
-            job=job,
-        )

@@ -19,32 +19,42 @@ from metalk8s_expand.runs.steps import select_steps
 
 
 def build_plan(
-    declared: Settings,
-    observed: Mapping[str, NodeObject],
+    settings: Settings,
+    node_objects: Mapping[str, NodeObject],
     names: Iterable[str] | None = None,
     conditions: Mapping[str, NodeCondition] | None = None,
     owned: Mapping[str, OwnedFields] | None = None,
     can_prepare: Callable[[NodeSpec], bool] = lambda node: False,
 ) -> Plan:
-    """Return the plan for these nodes, given the existing Nodes by name.
+    """Return the plan for the named nodes, or for all declared nodes if ``names`` is None.
 
-    If ``names`` is None, the plan covers all declared nodes. ``conditions`` are those of the
-    deployed nodes; a node without one is not healthy. ``owned`` is what earlier registrations set
-    on each node. ``can_prepare`` says whether a node's version has a preparation of hosts.
-    SettingsError if a name is not declared.
+    All mappings are keyed by node name. A deployed node that is missing from ``conditions`` counts
+    as unhealthy. ``owned`` has the fields that earlier registrations set. ``can_prepare`` returns
+    whether the deployment of a node has a separate prepare step.
+
+    Raises SettingsError if a name is not declared.
     """
-    known, found = owned or {}, conditions or {}
-    plans = []
-    for node in declared.chosen(names):
-        owned_by_us = known.get(node.name, manifest.NOTHING_OWNED)
-        node_obj, condition = observed.get(node.name), found.get(node.name)
-        plan = build_node_plan(node, node_obj, condition, owned_by_us, can_prepare)
-        plans.append(replace(plan, skip=tuple(sorted(declared.skipped(node.name)))))
-    needed = [plan for plan in plans if plan.needed]
+    conditions = conditions or {}
+    owned = owned or {}
+    node_plans = []
+    for node in settings.chosen(names):
+        node_plan = build_node_plan(
+            node,
+            node_objects.get(node.name),
+            conditions.get(node.name),
+            owned.get(node.name, manifest.NOTHING_OWNED),
+            can_prepare,
+        )
+        skipped_checks = tuple(sorted(settings.skipped(node.name)))
+        node_plans.append(replace(node_plan, skipped_checks=skipped_checks))
+
+    needed = [plan for plan in node_plans if plan.is_needed]
+    control_plane = [plan for plan in needed if plan.node.is_control_plane]
+    workers = [plan for plan in needed if not plan.node.is_control_plane]
     return Plan(
-        nodes=tuple(sorted(needed, key=lambda plan: not plan.node.is_control_plane)),
-        unchanged=tuple(plan.node.name for plan in plans if not plan.needed),
-        max_parallel=declared.max_parallel,
+        nodes=(*control_plane, *workers),
+        unchanged=tuple(plan.name for plan in node_plans if not plan.is_needed),
+        max_parallel=settings.max_parallel,
     )
 
 
@@ -55,22 +65,22 @@ def build_node_plan(
     owned: OwnedFields = manifest.NOTHING_OWNED,
     can_prepare: Callable[[NodeSpec], bool] = lambda node: False,
 ) -> NodePlan:
-    """Return the plan of one node; ``node_obj`` is its Node object, or None."""
+    """Return the plan for one node. ``node_obj`` is None if the node is not registered."""
     changes = manifest.find_drift(node, node_obj or {}, owned)
-    found = condition or NodeCondition()
-    blocker = None if node_obj is None else find_blocker(node, node_obj, found.refused)
-    refused = blocker or found.refused
-    if refused:
-        return NodePlan(node, (), changes, refused)
-    deployed = node_obj is not None and is_deployed(node_obj)
-    declared = DeclaredNode(node_obj, len(changes), condition, lambda: can_prepare(node))
-    steps = select_steps(EXPANSION_STEPS, declared)
+    diagnosis = condition or NodeCondition()
+    blocker = diagnosis.blocker
+    if node_obj is not None:
+        blocker = find_blocker(node, node_obj, blocker or "") or blocker
+    if blocker:
+        return NodePlan(node, changes=changes, blocker=blocker)
+
+    declared_node = DeclaredNode(node_obj, len(changes), condition, lambda: can_prepare(node))
     return NodePlan(
         node,
-        steps,
-        changes,
-        problems=found.problems,
-        deployed=deployed,
-        remedy=found.remedy,
-        is_requested_redeploy=found.redeploy and not found.deploy,
+        steps=select_steps(EXPANSION_STEPS, declared_node),
+        changes=changes,
+        problems=diagnosis.problems,
+        is_deployed=node_obj is not None and is_deployed(node_obj),
+        hint=diagnosis.hint,
+        is_requested_redeploy=diagnosis.redeploy and not diagnosis.deploy_reason,
     )

@@ -1,8 +1,8 @@
-"""Select the image of the probe's Pods. The default must not need the internet.
+"""Select the image for the smoke test's Pods. The default must work without internet access.
 
 On MetalK8s, every node runs its API proxy from the Alpine build of nginx, which also has a shell
-and ``wget``. That image is already on the node, and its Pod has the exact name, whatever the
-version calls its registry. The standalone deployment imports busybox on every node.
+and ``wget``. That image is already on the node, and the proxy's Pod has its exact name, whichever
+registry the version uses. The standalone deployment imports busybox on every node.
 """
 
 from __future__ import annotations
@@ -13,48 +13,49 @@ from metalk8s_expand.clients.salt import saltenv
 from metalk8s_expand.clients.salt.pillar import read_master_pillar
 from metalk8s_expand.cluster.context import ClusterContext
 
-# What the standalone deployment imports if the master's pillar does not say.
+# The image that the standalone deployment imports unless the master's pillar names another.
 BUSYBOX = "docker.io/library/busybox:1.37"
-PROXY_POD = "/api/v1/namespaces/kube-system/pods/apiserver-proxy-{node}"
-# MetalK8s configures containerd to pull this name from the bootstrap node.
+PROXY_POD_PATH = "/api/v1/namespaces/kube-system/pods/apiserver-proxy-{node}"
+# MetalK8s configures containerd to pull images with this prefix from the bootstrap node.
 METALK8S_REGISTRY = "metalk8s-registry-from-config.invalid"
 
 
 class ProbeImages:
-    """The images of one probe. ``declared`` is the setting ``probe_image``."""
+    """Selects an image for each node. The ``probe_image`` setting, if given, applies to all."""
 
-    def __init__(self, cluster: ClusterContext, declared: str | None) -> None:
+    def __init__(self, cluster: ClusterContext, configured_image: str | None) -> None:
         self._cluster = cluster
-        self._declared = declared
+        self._configured_image = configured_image
 
     def select(self, node: str, version: str) -> str:
-        """Return the image for a Pod on this node of a cluster with this version."""
-        if self._declared:
-            return self._declared
+        """Return the image for a Pod on this node, in a cluster of this version."""
+        if self._configured_image:
+            return self._configured_image
         if not self._cluster.is_of_metalk8s(version):
             return self._standalone_image
-        return self._read_proxy_image(node) or self._name_utils_image(version)
+        return self._read_proxy_image(node) or self._format_utils_image(version)
 
     @cached_property
     def _standalone_image(self) -> str:
         pillar = read_master_pillar(self._cluster.opts)
-        return _look_up(pillar, "metalk8s", "cluster", "images", "busybox") or BUSYBOX
+        return _get_nested_string(pillar, "metalk8s", "cluster", "images", "busybox") or BUSYBOX
 
     def _read_proxy_image(self, node: str) -> str | None:
-        pod = self._cluster.kube.get(PROXY_POD.format(node=node)) or {}
-        containers = (pod.get("spec") or {}).get("containers") or ()
-        images = [item.get("image") for item in containers if item.get("name") == "nginx"]
-        return images[0] if images else None
+        pod = self._cluster.kube.get(PROXY_POD_PATH.format(node=node)) or {}
+        for container in (pod.get("spec") or {}).get("containers") or ():
+            if container.get("name") == "nginx":
+                return _get_nested_string(container, "image")
+        return None
 
-    def _name_utils_image(self, version: str) -> str:
-        """Return MetalK8s's toolbox: it is large, but its tag is simply the version."""
-        name = saltenv.format_saltenv(version)
-        defaults = self._cluster.files.document(saltenv.LISTS_FILE, name)
-        registry = _look_up(defaults, "repo", "registry_endpoint") or METALK8S_REGISTRY
-        return f"{registry}/{name}/metalk8s-utils:{version}"
+    def _format_utils_image(self, version: str) -> str:
+        """Return the metalk8s-utils image. It is large, but its tag is simply the version."""
+        environment = saltenv.format_saltenv(version)
+        defaults = self._cluster.files.document(saltenv.LISTS_FILE, environment)
+        registry = _get_nested_string(defaults, "repo", "registry_endpoint") or METALK8S_REGISTRY
+        return f"{registry}/{environment}/metalk8s-utils:{version}"
 
 
-def _look_up(value: object, *keys: str) -> str | None:
+def _get_nested_string(value: object, *keys: str) -> str | None:
     for key in keys:
         value = value.get(key) if isinstance(value, dict) else None
     return value if isinstance(value, str) else None

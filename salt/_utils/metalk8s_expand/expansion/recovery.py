@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 from metalk8s_expand.clients.clock import Wait, wait_until
@@ -17,96 +17,150 @@ from metalk8s_expand.expansion.plan import NodePlan, Plan
 from metalk8s_expand.expansion.scheduler import skip_if_stopped
 from metalk8s_expand.nodes import termination
 from metalk8s_expand.nodes.heartbeat_rules import find_stale
+from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.reports.report import StepResult
 from metalk8s_expand.runs.steps import StepName
 
-# Seconds between two looks at nodes and Pods that recover, and the key of the Pods.
-RECOVERY_POLL_S = 2.0
-PODS = "Pods"
+POLL_INTERVAL_S = 2.0
 
 
-def find_unready_pods(run: RunContext, plan: Plan) -> Mapping[str, Sequence[str]]:
-    """Return the static Pods of the control plane that are not Ready before the plan deploys."""
-    return verification.find_restarting_pods(run.cluster.kube) if plan.deploying else {}
+def find_unready_pods(run: RunContext, plan: Plan) -> set[str]:
+    """Return the names of the control-plane Pods that are not Ready before any deployment."""
+    if not plan.deploying:
+        return set()
+    return set(verification.find_restarting_pods(run.cluster.kube))
 
 
 def wait_for_recovery(
-    expansion: Expansion, plan: Plan, down: Mapping[str, Sequence[str]]
+    expansion: Expansion, plan: Plan, already_unready: Collection[str]
 ) -> list[str]:
-    """Wait until the plan's unhealthy nodes recover, and the Pods that its deployments restarted.
+    """Wait for the plan's unhealthy nodes, and for the Pods that its deployments have restarted.
 
-    An unadjusted deployment kills a controller on all masters. ``down`` are the static Pods that
-    were not Ready before. Records the nodes that do not recover as failed, and returns the
-    problems of the Pods.
+    Unless it is adjusted, MetalK8s's deployment kills a controller on every master. The Pods in
+    ``already_unready`` were down before the run, and are not waited for.
+
+    Nodes that do not recover are recorded as failed. The Pods' remaining problems are returned.
     """
     run = expansion.run
-    waiting = [item for item in plan.waiting if not skip_if_stopped(expansion, item.node.name)]
+    waiting = [
+        node_plan for node_plan in plan.waiting if not skip_if_stopped(expansion, node_plan.name)
+    ]
     if run.stop_requested() or not (waiting or plan.deploying):
         return []
-    started, began = run.clock.now(), run.clock.monotonic()
-    names = [item.node.name for item in waiting]
-    # A host that has been off for longer than this wait will hardly start during it.
-    lost = find_stale(expansion.heartbeats.first, names, VERIFY_TIMEOUT_S, started)
-    broken: dict[str, str] = {}
-    # A look that fails leaves the result of the last one.
-    found = {name: ["its state is unknown: the API gave no whole answer"] for name in names}
-    shown: set[str] = set()
 
-    def look() -> list[str]:
-        # The renewal of the lock also brings a request to stop.
-        run.lock.tick()
-        problems, beyond_repair = _unrecovered(expansion, waiting)
-        found.update(problems)
-        broken.update(beyond_repair)
-        if plan.deploying:
-            # A failed deployment may have written no Pods, and its node has its error already.
-            pods = verification.find_restarting_pods(run.cluster.kube, besides=expansion.errors)
-            found[PODS] = [text for pod, texts in pods.items() if pod not in down for text in texts]
-        hopeless = {*lost, *broken}
-        left = [text for name, texts in found.items() if name not in hopeless for text in texts]
-        if left and not shown:
-            shown.update(left)
-            run.progress("", StepName.VERIFY, f"waiting until this recovers: {'; '.join(left)}")
-        return [] if run.stop_requested() else left
-
+    started_at = run.clock.now()
+    start_time = run.clock.monotonic()
+    nodes = [node_plan.node for node_plan in waiting]
+    monitor = _RecoveryMonitor(expansion, nodes, bool(plan.deploying), already_unready)
+    wait = Wait("the cluster to recover", VERIFY_TIMEOUT_S, POLL_INTERVAL_S)
     with run.lock.renewing(VERIFY_TIMEOUT_S + FINAL_CHECKS_TIMEOUT_S), suppress(DeadlineError):
-        wait_until(
-            Wait("the cluster to recover", VERIFY_TIMEOUT_S, RECOVERY_POLL_S), look, run.clock
-        )
-    elapsed = run.clock.monotonic() - began
-    for item in waiting:
-        name, problems = item.node.name, found[item.node.name]
-        expansion.record(name, StepResult(StepName.VERIFY, started, elapsed, not problems))
-        if problems and not skip_if_stopped(expansion, name):
-            error = DeployError(
-                f"the node is deployed, and not healthy after a wait of {elapsed:.0f} s",
-                problems=[broken[name]] if name in broken else problems,
-                hint=None if name in broken else item.remedy or None,
-                log=verification.LOG,
-            )
+        wait_until(wait, monitor.poll, run.clock)
+    elapsed = run.clock.monotonic() - start_time
+
+    for node_plan in waiting:
+        name = node_plan.name
+        has_recovered = not monitor.node_problems[name]
+        expansion.record(name, StepResult(StepName.VERIFY, started_at, elapsed, has_recovered))
+        if not has_recovered and not skip_if_stopped(expansion, name):
+            error = monitor.build_error(node_plan, elapsed)
             expansion.errors[name] = build_node_error(name, error)
-    return found.get(PODS, [])
+    return monitor.pod_problems
 
 
-def _unrecovered(
-    expansion: Expansion, waiting: Sequence[NodePlan]
-) -> tuple[dict[str, list[str]], dict[str, str]]:
-    """Return the problems that each of these nodes has now, and why no wait helps some of them."""
-    if not waiting:
-        return {}, {}
-    access, nodes = expansion.run.cluster.access(), [item.node for item in waiting]
-    observed = {get_name(item): item for item in access.kube.nodes()}
-    there = [node for node in nodes if node.name in observed]
-    problems = {node.name: [f"Node {node.name} is not registered"] for node in nodes}
-    members = list_etcd_members(access, there)
-    problems.update(find_runtime_problems(access, there, observed, members))
-    for name, problem in expansion.heartbeats.silent([node.name for node in there]).items():
-        problems[name].append(problem)
-    ill = [node for node in nodes if problems[node.name]]
-    broken = verification.find_broken_members(access, ill, expansion.settings.nodes, members)
-    for node in there:
-        if termination.is_terminating(observed[node.name]):
-            broken[node.name] = termination.explain(observed[node.name], node)
-    return problems, broken
+class _RecoveryMonitor:
+    """Polls nodes and Pods, and keeps the last known problems in case a later poll fails."""
+
+    def __init__(
+        self,
+        expansion: Expansion,
+        nodes: Sequence[NodeSpec],
+        checks_pods: bool,
+        ignored_pods: Collection[str],
+    ) -> None:
+        self._expansion = expansion
+        self._nodes = nodes
+        self._checks_pods = checks_pods
+        self._ignored_pods = ignored_pods
+        self._has_announced_wait = False
+        names = [node.name for node in nodes]
+        # A host that has been off for longer than the timeout is unlikely to start during it.
+        self._long_offline = find_stale(
+            expansion.heartbeats.first, names, VERIFY_TIMEOUT_S, expansion.run.clock.now()
+        )
+        # Why waiting cannot help, by node name.
+        self._unrecoverable: dict[str, str] = {}
+        self.node_problems = {
+            name: ["its state is unknown: the API requests did not all succeed"] for name in names
+        }
+        self.pod_problems: list[str] = []
+
+    def poll(self) -> list[str]:
+        """Check everything once, and return the problems that are worth waiting for."""
+        run = self._expansion.run
+        # Renewing the lock also picks up a stop request.
+        run.lock.tick()
+        if self._nodes:
+            self._check_nodes()
+        if self._checks_pods:
+            self._check_pods()
+
+        remaining = []
+        for name, problems in self.node_problems.items():
+            if name not in self._long_offline and name not in self._unrecoverable:
+                remaining += problems
+        remaining += self.pod_problems
+        if remaining and not self._has_announced_wait:
+            self._has_announced_wait = True
+            message = f"waiting until this recovers: {'; '.join(remaining)}"
+            run.progress("", StepName.VERIFY, message)
+        return [] if run.stop_requested() else remaining
+
+    def build_error(self, node_plan: NodePlan, elapsed: float) -> DeployError:
+        """Return the error for a node that has not recovered."""
+        problems = self.node_problems[node_plan.name]
+        hint = node_plan.hint
+        if node_plan.name in self._unrecoverable:
+            # This explanation already includes the commands to run.
+            problems = [self._unrecoverable[node_plan.name]]
+            hint = None
+        return DeployError(
+            f"the node is deployed, but still not healthy after {elapsed:.0f} s",
+            code="node-unhealthy",
+            problems=problems,
+            hint=hint,
+            log=verification.LOG,
+        )
+
+    def _check_nodes(self) -> None:
+        expansion = self._expansion
+        access = expansion.run.cluster.access()
+        node_objects = {get_name(node_obj): node_obj for node_obj in access.kube.nodes()}
+        registered = [node for node in self._nodes if node.name in node_objects]
+        members = list_etcd_members(access, registered)
+        problems = {node.name: [f"Node {node.name} is not registered"] for node in self._nodes}
+        problems.update(find_runtime_problems(access, registered, node_objects, members))
+        unresponsive_kubelets = expansion.heartbeats.silent([node.name for node in registered])
+        for name, problem in unresponsive_kubelets.items():
+            problems[name].append(problem)
+
+        unhealthy = [node for node in self._nodes if problems[node.name]]
+        self._unrecoverable.update(
+            verification.find_broken_members(access, unhealthy, expansion.settings.nodes, members)
+        )
+        for node in registered:
+            node_obj = node_objects[node.name]
+            if termination.is_terminating(node_obj):
+                self._unrecoverable[node.name] = termination.explain(node_obj, node)
+        self.node_problems.update(problems)
+
+    def _check_pods(self) -> None:
+        # Skip failed nodes. They already have an error, and their Pods may never have been created.
+        problems_by_pod = verification.find_restarting_pods(
+            self._expansion.run.cluster.kube, self._expansion.errors
+        )
+        self.pod_problems = []
+        for pod, problems in problems_by_pod.items():
+            if pod not in self._ignored_pods:
+                self.pod_problems += problems

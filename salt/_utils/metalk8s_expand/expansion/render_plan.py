@@ -1,9 +1,9 @@
-"""Render the plan of an expansion."""
+"""Render the plan of an expansion for the terminal."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from metalk8s_expand.console.error_text import render_error
 from metalk8s_expand.console.formatting import format_count
@@ -34,6 +34,7 @@ from metalk8s_expand.console.text import (
     strip_styles,
 )
 from metalk8s_expand.expansion.adjustments.render import render_adjustments
+from metalk8s_expand.expansion.plan_data import ChangeData, NodePlanData, PlanData, PreviewData
 from metalk8s_expand.expansion.step_reasons import NEVER_DEPLOYED, NO_NODE
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes.spec import SshSpec
@@ -41,161 +42,210 @@ from metalk8s_expand.preflight.render import render_preflight
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.steps import StepName
 
-Object = Mapping[str, Any]
-
-# The order of the nodes: what is refused first, what stays last.
-ORDER = (REFUSED, WAITING, CHANGED, ADDED)
-SUMMARY = {
-    ADDED: "to add", CHANGED: "to change", UNCHANGED: "unchanged", WAITING: "to wait for",
+# Nodes are sorted by action, so that those which need attention come first.
+ACTION_ORDER = (REFUSED, WAITING, CHANGED, ADDED)
+SUMMARY_LABELS = {
+    ADDED: "to add",
+    CHANGED: "to change",
+    UNCHANGED: "unchanged",
+    WAITING: "to wait for",
     REFUSED: "refused",
-}  # fmt: skip
-HEADER = ("node", "profile", "address", "action", "steps")
+}
+TABLE_HEADER = ("node", "profile", "address", "action", "steps")
+MAX_ADDRESS_COLUMN_WIDTH = 60
 
 
-def render_plan(data: Object) -> list[Block]:
-    """Return the document for the result of ``plan`` or of a dry run of ``expand``.
+class _RowValues(NamedTuple):
+    """The values that nodes must have in common to share a row of the table."""
 
-    The refusal of the run comes first: it may explain the problems of the nodes.
+    profile: str | None
+    action: str
+    step_count: int
+
+
+class _NodeDetails(NamedTuple):
+    """The lines that a section of the plan shows for one node."""
+
+    name: str
+    # The same lines without styles, by which nodes are grouped.
+    text: str
+    lines: list[Paragraph]
+
+
+def render_plan(plan: PreviewData) -> list[Block]:
+    """Render the result of ``plan``, or of a dry run of ``expand``.
+
+    An error that would stop the run comes first, because it may explain the nodes' problems.
     """
     blocks: list[Block] = []
-    if data.get("refusal"):
-        code = data["refusal"]["retcode"]
-        blocks += render_error(data["refusal"], f"expand would be refused (exit code {code})")
-    blocks += render_confirmation(data)
-    if data.get("dry_run"):
-        verdict = "would be refused, as above" if data["refusal"] else "would start"
+    error = plan.get("refusal")
+    if error:
+        blocks += render_error(error, f"expand would be refused (exit code {error['retcode']})")
+    blocks += render_confirmation(plan)
+    if plan.get("dry_run"):
+        outcome = "would be refused, as above" if error else "would start"
         blocks.append(
-            build_text_block(f"Nothing was changed: this was a dry run. The run itself {verdict}.")
+            build_text_block(f"Nothing was changed: this was a dry run. The run itself {outcome}.")
         )
-    elif data["waves"] and not data.get("refusal"):
-        command = format_command("expand", plan=data["digest"][:SHORT_DIGEST_LENGTH])
+    elif plan["waves"] and not error:
+        command = format_command("expand", plan=plan["digest"][:SHORT_DIGEST_LENGTH])
         blocks.append(Block(build_paragraph("To run exactly this plan: ", command), joined=True))
     return blocks
 
 
-def render_confirmation(data: Object) -> list[Block]:
-    """Return the document of a plan without what to do next, as an operator confirms it."""
-    nodes = [*data["control_plane"], *data["workers"]]
-    nodes.sort(key=lambda node: ORDER.index(get_action(node)))
-    if nodes:
-        blocks = [Block(header=HEADER, rows=_rows(nodes, data["unchanged"]), noun="rows")]
-    elif data.get("pending_work"):
-        blocks = [build_text_block("Every declared node matches its declaration.")]
-    else:
-        blocks = [build_text_block("Nothing to do: every declared node matches its declaration.")]
-    if data["waves"]:
-        order = []
-        if data.get("canary"):
-            order.append(f"first {data['canary']} alone, until it reaches the existing Pods")
-        for wave in data["waves"]:
-            pace = "one after another" if wave["at_once"] == 1 else f"{wave['at_once']} at a time"
-            order.append(f"{wave['title']} {pace}: {format_names(wave['nodes'])}")
-        blocks.append(build_text_block(Segment("Order: ", "title"), "; ".join(order)))
-    for name, body in (("Steps, with their reasons:", _steps), ("Differences:", _differences)):
-        # What is the same for several nodes is there once.
-        said = [
-            (node["node"], strip_styles(part.segments for part in lines), lines)
-            for node in nodes
-            if (lines := body(node))
-        ]
-        entries = tuple(
-            (build_paragraph(Segment(f"{names}:", "title"), indent=2), *equal[0][2])
-            for names, equal in group_by_cause(said, lambda item: item[:2], SHORT)
-        )
-        if entries:
-            title = build_paragraph(Segment(name, "title"))
-            blocks.append(Block(title, entries=entries, noun="groups of nodes"))
-    blocks += render_adjustments(nodes, data.get("pending_work") or {})
-    if "preflight" in data:
-        blocks += render_preflight(data["preflight"])
-    blocks += render_warnings(data.get("warnings") or ())
-    blocks.append(build_text_block(Segment("Plan: ", "title"), *_summary(data)))
+def render_confirmation(plan: PreviewData) -> list[Block]:
+    """Render a plan for the confirmation prompt, which needs no command to run next."""
+    nodes = [*plan["control_plane"], *plan["workers"]]
+    nodes.sort(key=lambda node: ACTION_ORDER.index(get_action(node)))
+    blocks = [_render_table(plan, nodes)]
+    if plan["waves"]:
+        blocks.append(_render_order(plan))
+    blocks += _render_section("Steps, with their reasons:", nodes, _render_steps)
+    blocks += _render_section("Differences:", nodes, _render_changes)
+    blocks += render_adjustments(nodes, plan.get("pending_work") or {})
+    if "preflight" in plan:
+        blocks += render_preflight(plan["preflight"])
+    blocks += render_warnings(plan.get("warnings") or ())
+    blocks.append(_render_summary(plan))
     return blocks
 
 
-def _summary(plan: Object) -> list[Segment]:
-    """Return the numbers of nodes to add, to change and so on, by kind."""
-    parts: list[Segment] = []
-    for action, words in SUMMARY.items():
-        kinds = []
-        for key, noun in (("control_plane", "control-plane node"), ("workers", "worker")):
-            number = [get_action(node) for node in plan[key]].count(action)
-            kinds += [format_count(number, noun)] if number else []
-        if action == UNCHANGED:
-            kinds = [str(len(plan["unchanged"]))]
-        if kinds or action in (ADDED, CHANGED):
-            text = f"{' and '.join(kinds) or 0} {words}"
-            parts += [Segment(", "), Segment(text, STYLES[action] if kinds else "")]
-    return parts[1:]
-
-
-def get_action(node: Object) -> str:
-    """Return what the plan does with a node: add, change or refuse it, or wait for it."""
+def get_action(node: NodePlanData) -> str:
+    """Return what the plan does with a node: add it, change it, reject it or wait for it."""
     if node["refused"]:
         return REFUSED
     if {step["name"] for step in node["steps"]} == {StepName.VERIFY}:
         return WAITING
-    reasons = {step["reason"] for step in node["steps"]}
-    return ADDED if reasons & {NO_NODE, NEVER_DEPLOYED} else CHANGED
+    is_new = any(step["reason"] in (NO_NODE, NEVER_DEPLOYED) for step in node["steps"])
+    return ADDED if is_new else CHANGED
 
 
-def _rows(nodes: Sequence[Object], unchanged: Sequence[str]) -> tuple[Row, ...]:
-    """Return one row for each node, or for those with the same profile, action and steps."""
+def _render_table(plan: PlanData, nodes: Sequence[NodePlanData]) -> Block:
+    """Render the table of nodes, or one sentence if no node needs anything."""
+    if nodes:
+        return Block(header=TABLE_HEADER, rows=_build_rows(nodes, plan["unchanged"]), noun="rows")
+    if plan.get("pending_work"):
+        return build_text_block("Every declared node matches its declaration.")
+    return build_text_block("Nothing to do: every declared node matches its declaration.")
 
-    def about(node: Object) -> tuple[str, tuple[Any, ...]]:
-        return node["node"], (node["profile"], get_action(node), len(node["steps"]))
 
+def _build_rows(nodes: Sequence[NodePlanData], unchanged: Sequence[str]) -> tuple[Row, ...]:
+    """Return one row per node. In a large plan, similar nodes share a row."""
     rows: list[Row] = []
-    for names, equal in group_rows(nodes, about):
-        _, (profile, action, steps) = about(equal[0])
-        places = []
-        for node in equal:
-            # YAML may have read another port than was written, so an unusual one is shown.
-            port = node["ssh"]["port"]
-            suffix = "" if port == SshSpec.port else f" port {port}"
-            places.append(f"{node['address']}{suffix}")
-        shown = Segment(f"{SIGNS[action]} {action}", STYLES[action])
-        rows.append((names, profile, format_names(places, longest=60), shown, str(steps)))
+    for label, group in group_rows(nodes, lambda node: (node["node"], _get_row_values(node))):
+        profile, action, step_count = _get_row_values(group[0])
+        addresses = [_format_address(node) for node in group]
+        address_cell = format_names(addresses, MAX_ADDRESS_COLUMN_WIDTH)
+        action_cell = Segment(f"{SIGNS[action]} {action}", STYLES[action])
+        rows.append((label, profile or "", address_cell, action_cell, str(step_count)))
     if unchanged:
-        rows.append(
-            (
-                format_group_label(unchanged, SHORT, ""),
-                "",
-                "",
-                f"{SIGNS[UNCHANGED]} {UNCHANGED}",
-                "0",
-            )
-        )
+        label = format_group_label(unchanged, SHORT, "")
+        rows.append((label, "", "", f"{SIGNS[UNCHANGED]} {UNCHANGED}", "0"))
     return tuple(rows)
 
 
-def _steps(node: Object) -> list[Paragraph]:
-    """Return the steps of a node with their reasons, and what was found on it."""
+def _get_row_values(node: NodePlanData) -> _RowValues:
+    return _RowValues(node["profile"], get_action(node), len(node["steps"]))
+
+
+def _format_address(node: NodePlanData) -> str:
+    # Show any unusual SSH port, because YAML may have parsed it differently than intended.
+    port = node["ssh"]["port"]
+    if port == SshSpec.port:
+        return node["address"]
+    return f"{node['address']} port {port}"
+
+
+def _render_order(plan: PlanData) -> Block:
+    phases = []
+    if plan.get("canary"):
+        phases.append(f"first {plan['canary']} alone, until it reaches the existing Pods")
+    for wave in plan["waves"]:
+        pace = "one after another" if wave["at_once"] == 1 else f"{wave['at_once']} at a time"
+        phases.append(f"{wave['title']} {pace}: {format_names(wave['nodes'])}")
+    return build_text_block(Segment("Order: ", "title"), "; ".join(phases))
+
+
+def _render_section(
+    title: str,
+    nodes: Sequence[NodePlanData],
+    render_node: Callable[[NodePlanData], list[Paragraph]],
+) -> list[Block]:
+    """Render details under a title, once for each group of nodes that have the same details."""
+    all_details = []
+    for node in nodes:
+        if lines := render_node(node):
+            text = strip_styles(line.segments for line in lines)
+            all_details.append(_NodeDetails(node["node"], text, lines))
+    if not all_details:
+        return []
+
+    groups = group_by_cause(all_details, lambda details: (details.name, details.text), SHORT)
+    entries = []
+    for label, group in groups:
+        heading = build_paragraph(Segment(f"{label}:", "title"), indent=2)
+        entries.append((heading, *group[0].lines))
+    heading = build_paragraph(Segment(title, "title"))
+    return [Block(heading, entries=tuple(entries), noun="groups of nodes")]
+
+
+def _render_steps(node: NodePlanData) -> list[Paragraph]:
+    """Render a node's steps, grouped by reason, followed by its health problems."""
     lines = []
     if node["refused"]:
         lines.append(build_paragraph(Segment("REFUSED: ", "bad"), node["refused"], indent=4))
-    reasons: dict[str, list[str]] = {}
+    steps_by_reason: dict[str, list[str]] = {}
     for step in node["steps"]:
-        reasons.setdefault(step["reason"], []).append(step["name"])
-    for reason, names in reasons.items():
-        lines.append(build_paragraph(f"{', '.join(names)}: {reason}", indent=4))
-    lines += [
-        build_paragraph(Segment("found: ", "warn"), item, indent=6) for item in node["problems"]
-    ]
+        steps_by_reason.setdefault(step["reason"], []).append(step["name"])
+    for reason, step_names in steps_by_reason.items():
+        lines.append(build_paragraph(f"{', '.join(step_names)}: {reason}", indent=4))
+    for problem in node["problems"]:
+        lines.append(build_paragraph(Segment("found: ", "warn"), problem, indent=6))
     if node.get("remedy"):
-        lines.append(build_paragraph("if it stays so: ", node["remedy"], indent=6))
+        lines.append(build_paragraph("if this persists: ", node["remedy"], indent=6))
     return lines
 
 
-def _differences(node: Object) -> list[Paragraph]:
-    """Return the differences of a node: ``+`` is added, ``-`` removed, ``~`` changed."""
-    lines = []
-    for change in node["changes"]:
-        path, before, wanted = change["path"], change["found"], change["wanted"]
-        line = Segment(f"~ {path}: {before!r} -> {wanted!r}", "change")
-        if before is None:
-            line = Segment(f"+ {path} = {wanted!r}", "add")
-        elif wanted is None:
-            line = Segment(f"- {path} = {before!r}", "remove")
-        lines.append(build_paragraph(line, indent=4))
-    return lines
+def _render_changes(node: NodePlanData) -> list[Paragraph]:
+    return [build_paragraph(_render_change(change), indent=4) for change in node["changes"]]
+
+
+def _render_change(change: ChangeData) -> Segment:
+    """Render a field that is added (``+``), removed (``-``) or modified (``~``)."""
+    path = change["path"]
+    actual = change["found"]
+    desired = change["wanted"]
+    if actual is None:
+        return Segment(f"+ {path} = {desired!r}", "add")
+    if desired is None:
+        return Segment(f"- {path} = {actual!r}", "remove")
+    return Segment(f"~ {path}: {actual!r} -> {desired!r}", "change")
+
+
+def _render_summary(plan: PlanData) -> Block:
+    """Render the last line, which counts the nodes by action."""
+    segments: list[Segment] = []
+    for action, label in SUMMARY_LABELS.items():
+        count = _format_node_count(plan, action)
+        if count:
+            segment = Segment(f"{count} {label}", STYLES[action])
+        elif action in (ADDED, CHANGED):
+            segment = Segment(f"0 {label}", "")
+        else:
+            continue
+        if segments:
+            segments.append(Segment(", "))
+        segments.append(segment)
+    return build_text_block(Segment("Plan: ", "title"), *segments)
+
+
+def _format_node_count(plan: PlanData, action: str) -> str | None:
+    """Count the nodes with this action, as in "1 control-plane node and 2 workers"."""
+    if action == UNCHANGED:
+        return str(len(plan["unchanged"]))
+    counts = []
+    for noun, nodes in (("control-plane node", plan["control_plane"]), ("worker", plan["workers"])):
+        count = sum(get_action(node) == action for node in nodes)
+        if count:
+            counts.append(format_count(count, noun))
+    return " and ".join(counts) or None

@@ -1,4 +1,4 @@
-"""Decide whether a deployed node needs another deployment."""
+"""Decide whether a node that is already deployed has to be deployed again."""
 
 from __future__ import annotations
 
@@ -15,105 +15,123 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.runs.journal_record import UNDONE
 from metalk8s_expand.sanitize import sanitize
 
-# This project's deployment and MetalK8s's write these files.
-KUBELET = "/etc/kubernetes/kubelet.conf"
-STATIC_POD = "/etc/kubernetes/manifests/{}.yaml"
-# etcd makes the directory above its log even if it has no data to start with.
+# Both MetalK8s and the standalone deployment write these files.
+KUBELET_KUBECONFIG = "/etc/kubernetes/kubelet.conf"
+STATIC_POD_MANIFEST = "/etc/kubernetes/manifests/{component}.yaml"
+# The parent directory proves nothing: etcd creates it even if it has no data to start from.
 ETCD_DATA = "/var/lib/etcd/member/wal"
 
 
 @dataclass(frozen=True)
 class LastDeployment:
-    """The last deployment of a node by this project, if it is not known to have succeeded.
+    """A deployment that the journal records as started, but not as finished."""
 
-    ``succeeded`` is None if its result is lost. An older release has recorded no ``job``.
-    """
-
+    # The Salt job ID. It is ``UNDONE`` if a removal has started, and empty if the record comes from
+    # an older release.
     job: str
+    # The result in the master's job cache, or None if the cache does not have it.
     succeeded: bool | None = None
 
 
 @dataclass(frozen=True)
 class HostState:
-    """What a host says over SSH: the absent ones of the files that it was asked for.
+    """The result of checking a host's deployed files over SSH."""
 
-    If it gives no answer, ``silence`` is the reason, and ``hint`` what helps.
-    """
+    missing_files: Sequence[str] = ()
+    # Why the host could not be checked, if it is unreachable.
+    connection_error: str | None = None
+    # How to fix that connection error.
+    hint: str | None = None
 
-    absent: Sequence[str] = ()
-    silence: str = ""
-    hint: str = ""
 
-
-def list_deployed_files(node: NodeSpec) -> tuple[str, ...]:
-    """Return the files that each deployment of this node leaves on its host."""
-    pods = [STATIC_POD.format(name) for name in health.list_static_pod_components(node)]
-    return (KUBELET, *pods, *((ETCD_DATA,) if node.is_etcd else ()))
+def list_deployed_files(node: NodeSpec) -> list[str]:
+    """Return the files that every deployment of this node leaves on its host."""
+    files = [KUBELET_KUBECONFIG]
+    for component in health.list_static_pod_components(node):
+        files.append(STATIC_POD_MANIFEST.format(component=component))
+    if node.is_etcd:
+        files.append(ETCD_DATA)
+    return files
 
 
 def explain_unfinished_deployment(
-    observed: NodeObject, last: LastDeployment | None, of_metalk8s: bool
-) -> str:
-    """Return why the last deployment of this Node is unfinished, or an empty text.
+    node_obj: NodeObject, last: LastDeployment | None, uses_metalk8s: bool
+) -> str | None:
+    """Return why the node's last deployment counts as unfinished, or None if it finished.
 
-    ``of_metalk8s`` says that MetalK8s's own states deploy the node. They cordon it first, and
-    uncordon it at their end. A cordon of an operator does not count.
+    MetalK8s's states cordon the node first and uncordon it near the end, so their cordon shows that
+    they did not get that far. A cordon set by an operator does not count.
     """
-    if manifest.is_self_registered(observed):
+    if manifest.is_self_registered(node_obj):
         return "its kubelet has registered it by itself, without a finished deployment"
-    annotations = (observed.get("metadata") or {}).get("annotations") or {}
-    if of_metalk8s and annotations.get(manifest.IN_PROGRESS_ANNOTATION):
+    annotations = (node_obj.get("metadata") or {}).get("annotations") or {}
+    if uses_metalk8s and annotations.get(manifest.IN_PROGRESS_ANNOTATION):
         version = sanitize(annotations[manifest.IN_PROGRESS_ANNOTATION])
         return f"MetalK8s's deployment of version {version} has begun and not ended"
     if last is None or last.succeeded:
-        return ""
+        return None
+    return _explain_journal_entry(node_obj, last, uses_metalk8s)
+
+
+def _explain_journal_entry(
+    node_obj: NodeObject, last: LastDeployment, uses_metalk8s: bool
+) -> str | None:
+    """Return why a deployment that is not known to have succeeded must be repeated, or None."""
     if last.job == UNDONE:
         return "its removal has begun and not ended"
-    if last.job and not of_metalk8s:
+    if last.job and not uses_metalk8s:
         return f"its last deployment has not succeeded: salt-run jobs.lookup_jid {last.job}"
-    is_left = is_cordoned_by_deployment(observed)
-    is_theirs = last.job or not is_cordoned_by_us(observed)
-    left = "its last deployment has not succeeded and left it cordoned"
-    return left if is_left and is_theirs else ""
+    if not is_cordoned_by_deployment(node_obj):
+        return None
+    if not last.job and is_cordoned_by_us(node_obj):
+        # Without a recorded job, nothing shows that a deployment followed the registration.
+        return None
+    return "its last deployment has not succeeded and left it cordoned"
 
 
 def explain_lost_deployment(
-    node: NodeSpec, host: HostState, members: Sequence[Member] | None, of_metalk8s: bool
-) -> str:
-    """Return what a deployment has to bring to the host again, or an empty text.
+    node: NodeSpec, host: HostState, members: Sequence[Member] | None, uses_metalk8s: bool
+) -> str | None:
+    """Return what the node has lost that a new deployment would restore, or None.
 
-    ``members`` are etcd's, None if no node is asked for its member.
+    ``members`` is None if etcd was not queried.
     """
-    if host.silence:
-        return ""
-    lost = [path for path in host.absent if path != ETCD_DATA]
-    if lost:
-        return f"its host is blank or was changed: it lacks {', '.join(lost)}"
+    if host.connection_error:
+        return None
+    lost_files = [path for path in host.missing_files if path != ETCD_DATA]
+    if lost_files:
+        return f"its host is blank or was changed: it lacks {', '.join(lost_files)}"
     if not node.is_etcd or not members:
-        return ""
+        return None
     member = find_by_peer_url(members, etcd_members.format_peer_url(node.address))
+    return _explain_lost_member(member, host, uses_metalk8s)
+
+
+def _explain_lost_member(member: Member | None, host: HostState, uses_metalk8s: bool) -> str | None:
     if member is not None and (member.learner or not member.name):
         return "the addition of its etcd member is unfinished"
-    lost_member = "etcd has no member at its address" if member is None else ""
-    if ETCD_DATA in host.absent:
-        lost_member = lost_member or "the data directory of its etcd member is empty"
-    # MetalK8s's states do not remove a member, and keep the data of a removed one.
-    return "" if of_metalk8s else lost_member
+    if uses_metalk8s:
+        # MetalK8s's states cannot replace a member: they never remove one, nor its old data.
+        return None
+    if member is None:
+        return "etcd has no member at its address"
+    if ETCD_DATA in host.missing_files:
+        return "the data directory of its etcd member is empty"
+    return None
 
 
 def format_repair_hint(node: NodeSpec, host: HostState, members: Sequence[Member] | None) -> str:
-    """Return what the operator does if the node does not recover by itself."""
-    name = node.name
-    if host.silence:
+    """Return what the operator should do if the node does not recover by itself."""
+    if host.connection_error:
         return (
-            f"power on its host, or make it reachable ({host.hint or host.silence}); if it is gone"
-            f" for good: {format_command('remove_node', name, force=True)}"
+            f"power on its host, or make it reachable ({host.hint or host.connection_error}); if it"
+            f" is gone for good: {format_command('remove_node', node.name, force=True)}"
         )
     if node.is_etcd and members:
         member = find_by_peer_url(members, etcd_members.format_peer_url(node.address))
         if member is None or not member.healthy:
             return f"replace its etcd member: {node.replace_commands()}"
     return (
-        f"find the cause: {format_command('logs', name)}; to deploy it again, which may drain it:"
-        f" {node.command(redeploy=True)}"
+        f"find the cause: {format_command('logs', node.name)}; to deploy it again, which may drain"
+        f" it: {node.command(redeploy=True)}"
     )

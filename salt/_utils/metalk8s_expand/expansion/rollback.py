@@ -11,8 +11,11 @@ promoted, because MetalK8s's own etcd requests can fail while it exists.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Generator
+from dataclasses import dataclass
 
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.cluster import former_hosts
 from metalk8s_expand.errors import (
     ConflictError,
@@ -39,17 +42,167 @@ from metalk8s_expand.runs.lock_rules import LockLostError
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
 
-# Seconds before a bad answer counts: a starting member or a recovering network answers within this.
+log = logging.getLogger(__name__)
+
+# How long a member may be unresponsive before it is removed. This is enough for a member that is
+# starting, or for a brief network outage.
 GRACE_PERIOD_S = 15.0
-# After these errors a different run or job may work on the node or resume it: no rollback.
-KEEP_AS_IS = (LockLostError, StoppedError, DeadlineError)
+# After these errors, another run or job may be working on the node, or may resume it later.
+ERRORS_WITHOUT_ROLLBACK = (LockLostError, StoppedError, DeadlineError)
+
+
+@dataclass(frozen=True)
+class ActiveJob:
+    """A Salt job that is, or may be, still running on a failed node."""
+
+    # The job, or the reason why the minion could not be queried.
+    description: str
+    # False if the minion could not be queried, so that a job cannot be ruled out.
+    is_confirmed: bool
+
+
+def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task:
+    """Roll back a failed node and record its final state.
+
+    A step can fail while its job keeps running. As long as that is possible, the Node is kept, and
+    the job stays in the journal for the next run to find.
+    """
+    run = expansion.run
+    error = expansion.errors[node.name]
+    notes = expansion.rolled_back.setdefault(node.name, [])
+    if isinstance(error, StoppedError):
+        run.journal.node_stopped(node.name)
+    else:
+        job = yield from _find_active_job(expansion, node)
+        log.debug("node %s: cleaning up after %s; active job: %r", node.name, error.code, job)
+        if job and job.is_confirmed:
+            notes.append(
+                "nothing was rolled back, because a job is still running on its host:"
+                f" {job.description}"
+            )
+        elif not isinstance(error, ERRORS_WITHOUT_ROLLBACK):
+            yield from roll_back(expansion, node, keeps_node=job is not None)
+            if job:
+                notes.append(
+                    "its Node was kept, because a job may still be running on its host:"
+                    f" {job.description}"
+                )
+        if job is None and not isinstance(error, DeadlineError):
+            run.journal.node_finished(node.name, error.message)
+    expansion.states[node.name] = describe_final_state(run, node)
+
+
+def _find_active_job(
+    expansion: Expansion, node: NodeSpec
+) -> Generator[None, None, ActiveJob | None]:
+    """Return the job that may still be running on a failed node, or None if there is none.
+
+    An unresponsive minion gets a grace period, because it has to reconnect after a master restart.
+    """
+    name = node.name
+    job_ids = [job for (job_node, _step), job in expansion.jobs.items() if job_node == name]
+    if not job_ids or isinstance(expansion.errors[name], LockLostError):
+        return None
+    last_job = job_ids[-1]
+    watch = JobWatch(expansion.run)
+    while True:
+        if expansion.orchestrations.is_running(last_job):
+            return ActiveJob(f"the orchestration {last_job}", is_confirmed=True)
+        try:
+            running_jobs = watch.ask([name]).get(name, {})
+            if not watch.silent:
+                description = "; ".join(running_jobs.values())
+                return ActiveJob(description, is_confirmed=True) if description else None
+            reason = "its minion does not respond"
+        except UnreachableError as error:
+            reason = error.message
+        if not watch.undecided():
+            return ActiveJob(reason, is_confirmed=False)
+        yield from watch.pause()
+
+
+def roll_back(expansion: Expansion, node: NodeSpec, keeps_node: bool = False) -> Task:
+    """Undo the changes that are unsafe to leave, and report what was undone or kept.
+
+    Unless ``keeps_node`` is set, the journal stops tracking the Node as created by this run.
+    """
+    run = expansion.run
+    notes = expansion.rolled_back.setdefault(node.name, [])
+    try:
+        learner = expansion.learners.get(node.name)
+        if learner and (outcome := (yield from learner.promote_or_remove())):
+            notes.append(outcome)
+        if node.is_etcd and (outcome := (yield from remove_unstarted_member(run, node))):
+            notes.append(outcome)
+        may_delete_node = node.name in expansion.created and not keeps_node
+        if may_delete_node and (outcome := delete_unclaimed_node(run, node)):
+            notes.append(outcome)
+    except ExpandError as error:
+        notes.append(f"the rollback could not be completed: {error.message}")
+    if not keeps_node:
+        run.journal.node_claimed(node.name)
+
+
+def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Generator[None, None, str | None]:
+    """Remove the node's etcd member if it is an unresponsive learner or a voter that never started.
+
+    This handles members that the deployment's own states have added, and never promotes one. A
+    learner that the run added itself is handled by ``Learner.promote_or_remove``.
+
+    Return a note for the report, or None if there was nothing to decide.
+    """
+    etcd = run.cluster.access().etcd
+    if etcd is None:
+        return None
+    deadline = run.clock.monotonic() + GRACE_PERIOD_S
+    while True:
+        members = etcd.members()
+        member = find_by_peer_url(members, etcd_members.format_peer_url(node.address))
+        if member is None:
+            return None
+        # A member has no name until it has started.
+        if not member.learner and (member.healthy or member.name):
+            return None
+        if member.healthy:
+            return "its etcd learner is kept: it has started, the next run promotes it"
+        if run.clock.monotonic() >= deadline:
+            break
+        yield None
+
+    kind = "learner" if member.learner else "member"
+    label = f"its etcd {kind} {member.title}"
+    if problems := quorum.find_remove_problems(members, member.id):
+        return f"{label} is kept: {'; '.join(problems)}"
+    run.lock.check()
+    etcd.remove(member.id)
+    return f"{label} was removed: {member.error or 'it did not respond'}"
+
+
+def delete_unclaimed_node(run: RunContext, node: NodeSpec) -> str | None:
+    """Delete a Node that this run created, unless a kubelet has reported on it.
+
+    The Node is kept if it is modified concurrently. Return a note for the report, or None if
+    deletion was not attempted.
+    """
+    kube = run.cluster.kube
+    node_obj = kube.node(node.name)
+    if node_obj is None or health.is_deployed(node_obj) or not has_our_cordon_mark(node_obj):
+        return None
+    former_hosts.remember(run.cluster.opts, node)
+    if termination.is_terminating(node_obj):
+        return None
+    run.lock.check()
+    metadata = node_obj["metadata"]
+    try:
+        kube.delete_node(node.name, metadata["uid"], metadata["resourceVersion"])
+    except ConflictError:
+        return "its Node is kept: another client changed it at the same time"
+    delete_record(kube, node.name)
+    return "its Node was deleted: no kubelet has ever reported on it"
 
 
 def describe_final_state(run: RunContext, node: NodeSpec) -> str:
-    """Return one sentence that describes the final state of the node.
-
-    A failed deployment leaves its cordon, which the next run removes. An operator's cordon stays.
-    """
+    """Describe the state in which a failed node was left, in one line."""
     try:
         node_obj = run.cluster.kube.node(node.name)
     except ExpandError as error:
@@ -58,140 +211,26 @@ def describe_final_state(run: RunContext, node: NodeSpec) -> str:
         return "there is no Node of this name"
     if termination.is_terminating(node_obj):
         return termination.describe(node_obj)
-    cordon, other = "not cordoned", describe_external_cordon(node_obj)
-    if is_cordoned_by_us(node_obj):
-        cordon = "cordoned by us, so it takes no Pods"
-    elif is_cordoned_by_deployment(node_obj):
-        cordon = f"cordoned by {other}, so it takes no Pods: the next expand deploys it again"
-    elif other:
-        cordon = (
-            f"cordoned by {other}, not by us, so it takes no Pods: kubectl uncordon {node.name},"
-            " once it is healthy"
-        )
+    cordon = _describe_cordon(node, node_obj)
     if not health.is_deployed(node_obj):
         return f"registered, {cordon}; no kubelet has reported"
-    return f"{'; '.join(health.find_ready_problems(node_obj)) or 'Ready'}; {cordon}"
+    readiness = "; ".join(health.find_ready_problems(node_obj)) or "Ready"
+    return f"{readiness}; {cordon}"
 
 
-def remove_unstarted_member(run: RunContext, node: NodeSpec, done: list[str]) -> Task:
-    """Remove the node's learner that does not answer, or its voter that never started."""
-    etcd = run.cluster.access().etcd
-    if etcd is None:
-        return
-    deadline = run.clock.monotonic() + GRACE_PERIOD_S
-    while True:
-        members = etcd.members()
-        own = find_by_peer_url(members, etcd_members.format_peer_url(node.address))
-        if own is None:
-            return
-        # A voter that never started has no name.
-        if own.healthy is True or (own.name and not own.learner):
-            if own.learner:
-                done.append("its etcd learner is kept: it has started, the next run promotes it")
-            return
-        if run.clock.monotonic() >= deadline:
-            break
-        yield None
-    title = f"its etcd {'learner' if own.learner else 'member'} {own.title}"
-    problems = quorum.find_remove_problems(members, own.id)
-    if problems:
-        done.append(f"{title} is kept: {'; '.join(problems)}")
-        return
-    run.lock.check()
-    etcd.remove(own.id)
-    done.append(f"{title} was removed: {own.error or 'it did not answer'}")
+def _describe_cordon(node: NodeSpec, node_obj: NodeObject) -> str:
+    """Describe who cordoned the Node.
 
-
-def delete_unclaimed_node(run: RunContext, node: NodeSpec, done: list[str]) -> None:
-    """Delete a Node that this expansion created and no kubelet has reported on.
-
-    A Node that changes meanwhile is kept.
+    The next run removes the cordon of a failed deployment, but never that of an operator.
     """
-    kube = run.cluster.kube
-    node_obj = kube.node(node.name)
-    if node_obj is None or health.is_deployed(node_obj) or not has_our_cordon_mark(node_obj):
-        return
-    former_hosts.remember(run.cluster.opts, node)
-    if termination.is_terminating(node_obj):
-        return
-    run.lock.check()
-    try:
-        kube.delete_node(
-            node.name, node_obj["metadata"]["uid"], node_obj["metadata"]["resourceVersion"]
+    if is_cordoned_by_us(node_obj):
+        return "cordoned by us, so it takes no Pods"
+    owner = describe_external_cordon(node_obj)
+    if is_cordoned_by_deployment(node_obj):
+        return f"cordoned by {owner}, so it takes no Pods: the next expand deploys it again"
+    if owner:
+        return (
+            f"cordoned by {owner}, not by us, so it takes no Pods: kubectl uncordon {node.name},"
+            " once it is healthy"
         )
-    except ConflictError:
-        done.append("its Node is kept: another client changed it at the same time")
-        return
-    delete_record(kube, node.name)
-    done.append("its Node was deleted: no kubelet has ever reported on it")
-
-
-def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task:
-    """Roll back a failed node and record its final state.
-
-    An error of a job is not its end. While a job may work on the node, its Node stays, and the
-    journal names the job to the next run.
-    """
-    run, name = expansion.run, node.name
-    error, changes = expansion.errors[name], expansion.rolled_back.setdefault(name, [])
-    if isinstance(error, StoppedError):
-        run.journal.node_stopped(name)
-    else:
-        running, known = yield from _job_on(expansion, node)
-        if running and known:
-            changes.append(
-                f"nothing was rolled back, because its host still works on it: {running}"
-            )
-        elif not isinstance(error, KEEP_AS_IS):
-            yield from roll_back(expansion, node, keeps_node=bool(running))
-            if running:
-                changes.append(f"its Node was kept, because a job may work on its host: {running}")
-        if not running and not isinstance(error, DeadlineError):
-            run.journal.node_finished(name, error.message)
-    expansion.states[name] = describe_final_state(expansion.run, node)
-
-
-def _job_on(expansion: Expansion, node: NodeSpec) -> Generator[None, None, tuple[str, bool]]:
-    """Return the job that works on a node whose step has failed, and whether the minion says so.
-
-    The job is empty if there is none. A minion that does not answer gets some time: after the
-    master was restarted it connects again.
-    """
-    run, name = expansion.run, node.name
-    jobs = [job for (owner, _), job in expansion.jobs.items() if owner == name]
-    if not jobs or isinstance(expansion.errors[name], LockLostError):
-        return "", True
-    watch = JobWatch(run)
-    while True:
-        if expansion.orchestrations.is_running(jobs[-1]):
-            return f"the orchestration {jobs[-1]}", True
-        try:
-            running = watch.ask([name]).get(name, {})
-            if not watch.silent:
-                return "; ".join(running.values()), True
-            reason = "its minion does not answer"
-        except UnreachableError as error:
-            reason = error.message
-        if not watch.undecided():
-            return reason, False
-        yield from watch.pause()
-
-
-def roll_back(expansion: Expansion, node: NodeSpec, keeps_node: bool = False) -> Task:
-    """Roll back what removal makes safer, and note that this run has no claim on the Node.
-
-    The report gets each rolled back change, or the reason against it.
-    """
-    run, done = expansion.run, expansion.rolled_back.setdefault(node.name, [])
-    try:
-        learner = expansion.learners.get(node.name)
-        if learner and (outcome := (yield from learner.promote_or_remove())):
-            done.append(outcome)
-        if node.is_etcd:
-            yield from remove_unstarted_member(run, node, done)
-        if node.name in expansion.created and not keeps_node:
-            delete_unclaimed_node(run, node, done)
-    except ExpandError as error:
-        done.append(f"what else to roll back is unknown: {error.message}")
-    if not keeps_node:
-        run.journal.node_claimed(node.name)
+    return "not cordoned"

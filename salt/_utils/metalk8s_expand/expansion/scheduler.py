@@ -1,15 +1,16 @@
 """Schedule the steps of all nodes of an expansion.
 
-One thread alternates between the nodes. Each node is a generator that yields while it waits. Salt
-forks to start a job, and threads do not survive a fork. A single order of events is also easier to
-reason about.
+A single thread takes turns between the nodes. Each node is a generator that yields while it waits.
+Threads are not an option, because Salt forks to start a job and threads do not survive a fork. A
+single order of events is also easier to reason about.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from metalk8s_expand.errors import INTERNAL_HINT, ExpandError, StoppedError
 from metalk8s_expand.expansion.failure_streak import FailureStreak
@@ -19,27 +20,30 @@ from metalk8s_expand.expansion.rollback import clean_up_failed, roll_back
 from metalk8s_expand.expansion.step_table import HEALTH_STEP
 from metalk8s_expand.nodes import termination
 from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Task, build_node_error
 from metalk8s_expand.runs.steps import Step, StepName
 from metalk8s_expand.sanitize import escape_control_chars
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
 
+# The pause after every task has had its turn.
 TICK_S = 0.2
-_ENDED = object()
+_EXHAUSTED = object()
 
 
 @dataclass
 class ControlPlaneProgress:
-    """The control-plane nodes that are prepared or cannot be, and the one that failed to join.
+    """How far the control-plane nodes of a run have got."""
 
-    ``joined`` says that one has joined during this run.
-    """
-
+    # The nodes whose preparation is over, successfully or not, or that need none.
     ready: set[str] = field(default_factory=set)
-    failed: str = ""
-    joined: bool = False
+    # The node that failed to join, after which no other may try.
+    failed_node: str | None = None
+    # Whether any control-plane node has joined during this run.
+    has_joined: bool = False
 
 
 def schedule(
@@ -48,140 +52,178 @@ def schedule(
     progress: ControlPlaneProgress | None = None,
     streak: FailureStreak | None = None,
 ) -> None:
-    """Execute the plan: prepare all hosts in parallel, and deploy workers beside them.
+    """Run the steps of all nodes in the plan, and record their results in ``expansion``.
 
-    Control-plane nodes are deployed one after another, each as soon as its host is prepared. At
-    most ``max_parallel`` hosts are prepared, or workers deployed, at a time. The hosts of
-    control-plane nodes come first, because the others wait for nobody. If a deployment adds voters,
-    all workers wait for the first control-plane node: from then on two voters run.
+    Control-plane nodes join one at a time, each as soon as its host is prepared. Preparing those
+    hosts and deploying workers share ``max_parallel`` slots. The preparations get the slots first,
+    because nothing waits for a worker. If ``plan.workers_wait`` is true, no worker starts until the
+    first control-plane node has joined, because only then are two voters running.
 
-    ``progress`` and ``streak`` continue those of an earlier part of the same plan.
+    Pass ``progress`` and ``streak`` to continue from an earlier part of the same plan.
     """
-    expansion.plans.update({item.node.name: item for item in plan.nodes})
+    expansion.plans.update({node_plan.name: node_plan for node_plan in plan.nodes})
     progress = progress or ControlPlaneProgress()
     streak = streak or FailureStreak()
-    workers = [run_worker(expansion, item, streak) for item in reversed(plan.workers)]
-    waiting: list[Task] = []
-    for item in reversed(plan.control_plane):
-        if item.has(StepName.PREPARE):
-            waiting.append(prepare_member(expansion, item, progress))
+    # Both lists are in reverse order, because tasks are popped from the end.
+    held_workers = [run_worker(expansion, worker, streak) for worker in reversed(plan.workers)]
+    queued: list[Task] = []
+    for node_plan in reversed(plan.control_plane):
+        if node_plan.has_step(StepName.PREPARE):
+            queued.append(prepare_control_plane_node(expansion, node_plan, progress))
         else:
-            progress.ready.add(item.node.name)
+            progress.ready.add(node_plan.name)
     serial = [run_control_plane(expansion, plan, progress)] if plan.control_plane else []
     parallel: list[Task] = []
     workers_wait = plan.workers_wait
+
     with expansion.run.journal.gathered():
-        while serial or parallel or waiting or workers:
-            beside = progress.joined and plan.workers_join_beside
-            if workers and (beside or not (serial and workers_wait)):
-                waiting, workers = workers + waiting, []
-            while waiting and len(parallel) < plan.max_parallel:
-                parallel.append(waiting.pop())
-            serial, parallel = advance_all(expansion, serial), advance_all(expansion, parallel)
-            # A learner may outlive its step: a deployment goes on after its timeout.
+        while serial or parallel or queued or held_workers:
+            may_overlap = progress.has_joined and plan.waves_may_overlap
+            must_hold_workers = bool(serial) and workers_wait and not may_overlap
+            if held_workers and not must_hold_workers:
+                queued = held_workers + queued
+                held_workers = []
+            while queued and len(parallel) < plan.max_parallel:
+                parallel.append(queued.pop())
+            serial = advance_all(expansion, serial)
+            parallel = advance_all(expansion, parallel)
+            # A learner can outlive its step, because a deployment keeps running after a timeout.
             for learner in expansion.learners.values():
                 learner.promote_if_ready()
             expansion.run.journal.catch_up()
-            if not streak.has_stopped_batch or not waiting:
+            # Once the batch has stopped, the queued nodes are only skipped, which needs no pause.
+            if not streak.has_stopped_batch or not queued:
                 expansion.run.clock.sleep(TICK_S)
-    ended = expansion.finished | expansion.errors.keys() | expansion.skipped.keys()
-    for item in plan.nodes:
-        name = item.node.name
-        if name not in ended:
-            lost = ExpandError("its steps ended without a result", hint=INTERNAL_HINT)
-            expansion.errors[name] = build_node_error(name, lost)
+    _fail_nodes_without_result(expansion, plan)
+
+
+def _fail_nodes_without_result(expansion: Expansion, plan: Plan) -> None:
+    """Make sure that a node whose task has crashed is not reported as successful."""
+    with_result = expansion.finished | expansion.errors.keys() | expansion.skipped.keys()
+    for node_plan in plan.without(with_result).nodes:
+        error = ExpandError("its steps ended without a result", hint=INTERNAL_HINT)
+        expansion.errors[node_plan.name] = build_node_error(node_plan.name, error)
 
 
 def advance_all(expansion: Expansion, tasks: list[Task]) -> list[Task]:
-    """Advance each node once, and return the nodes that have further steps.
+    """Give each task one turn, and return those that are not finished.
 
-    An unexpected error ends its task alone: jobs of other nodes run.
+    An unexpected error only ends its own task, because other nodes may have jobs running.
     """
-    remaining = []
+    unfinished = []
     for task in tasks:
-        # One step of a node may take long.
+        # A single turn can take long, so renew the lock before each one.
         expansion.run.lock.tick()
         try:
-            if next(task, _ENDED) is not _ENDED:
-                remaining.append(task)
+            if next(task, _EXHAUSTED) is not _EXHAUSTED:
+                unfinished.append(task)
         except Exception:
             log.exception("the steps of a node ended with an unexpected error")
-    return remaining
+    return unfinished
+
+
+def run_task(run: RunContext, task: Generator[object, None, T]) -> T:
+    """Run a single task to completion, and return its result.
+
+    Like ``schedule``, and unlike ``clock.run_polling``, this ignores the values that the task
+    yields, which may be None.
+    """
+    while True:
+        try:
+            next(task)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+        run.clock.sleep(TICK_S)
 
 
 def run_control_plane(expansion: Expansion, plan: Plan, progress: ControlPlaneProgress) -> Task:
-    """Deploy the control-plane nodes one after another.
+    """Deploy the control-plane nodes one at a time.
 
-    After a failure, add no further member to the unhealthy cluster. A host that could not be
-    prepared has not changed the cluster, so the other nodes go on.
+    Once a node has failed to join, the cluster may be unhealthy, so the remaining nodes are
+    skipped. A failed preparation has not changed the cluster, so it only affects its own node.
     """
-    for item in plan.control_plane:
-        name = item.node.name
+    for node_plan in plan.control_plane:
+        name = node_plan.name
         while name not in progress.ready:
             yield None
         if name in expansion.errors or name in expansion.skipped:
             continue
-        if progress.failed:
+        if progress.failed_node:
             expansion.skipped[name] = (
-                f"{progress.failed} failed before it; fix that node, then run the same command"
+                f"{progress.failed_node} failed before it; fix that node, then run the same command"
                 " again"
             )
             if name in expansion.created:
-                yield from roll_back(expansion, item.node)
+                yield from roll_back(expansion, node_plan.node)
             if name in expansion.prepared:
                 expansion.run.journal.node_stopped(name)
             continue
         if skip_if_stopped(expansion, name):
-            # Its Node stays for the next run, which finds it in the journal.
+            # Keep the Node. The next run finds it in the journal.
             if name in expansion.prepared:
                 expansion.run.journal.node_stopped(name)
             continue
-        # What is done early has been done, if there was a preparation.
-        prepared = item.has(StepName.PREPARE)
-        left = [step for step in item.own_steps if not (prepared and step.early)]
-        yield from run_node(expansion, item.node, [HEALTH_STEP, *left])
-        stopped = isinstance(expansion.errors.get(name), StoppedError)
-        # A deleted Node says nothing about etcd, and the next node begins with a health check.
-        deleted = termination.is_cause_of(expansion.errors.get(name))
-        progress.failed = name if name in expansion.errors and not (stopped or deleted) else ""
-        progress.joined = progress.joined or name in expansion.finished
+        yield from _join_control_plane(expansion, node_plan, progress)
 
 
-def prepare_member(expansion: Expansion, item: NodePlan, progress: ControlPlaneProgress) -> Task:
-    """Run the steps of a control-plane node until its host is prepared."""
-    name = item.node.name
-    if progress.failed or skip_if_stopped(expansion, name):
+def _join_control_plane(
+    expansion: Expansion, node_plan: NodePlan, progress: ControlPlaneProgress
+) -> Task:
+    """Run the remaining steps of a control-plane node whose turn has come."""
+    steps = node_plan.runnable_steps
+    if node_plan.has_step(StepName.PREPARE):
+        # The early steps have already run with the preparation.
+        steps = [step for step in steps if not step.early]
+    yield from run_node(expansion, node_plan.node, [HEALTH_STEP, *steps])
+
+    error = expansion.errors.get(node_plan.name)
+    # A deleted Node does not mean that etcd is unhealthy, and the next node checks that anyway.
+    if error and not isinstance(error, StoppedError) and not termination.is_cause_of(error):
+        progress.failed_node = node_plan.name
+    if node_plan.name in expansion.finished:
+        progress.has_joined = True
+
+
+def prepare_control_plane_node(
+    expansion: Expansion, node_plan: NodePlan, progress: ControlPlaneProgress
+) -> Task:
+    """Run the steps that a control-plane node may run before its turn to join."""
+    name = node_plan.name
+    if progress.failed_node or skip_if_stopped(expansion, name):
         progress.ready.add(name)
         return
-    early = [step for step in item.own_steps if step.early]
+    early_steps = [step for step in node_plan.runnable_steps if step.early]
     try:
-        yield from run_node(expansion, item.node, early, ends=False)
+        yield from run_node(expansion, node_plan.node, early_steps, is_final=False)
         if name not in expansion.errors:
             expansion.run.progress(
                 name, StepName.PREPARE, "the host is prepared and waits for its turn"
             )
     finally:
-        # The control plane waits for this without a limit.
+        # ``run_control_plane`` waits for this without a timeout.
         progress.ready.add(name)
 
 
-def run_worker(expansion: Expansion, item: NodePlan, streak: FailureStreak) -> Task:
-    name = item.node.name
-    if item.has(StepName.DEPLOY) and (reason := (yield from streak.admit(name))):
+def run_worker(expansion: Expansion, node_plan: NodePlan, streak: FailureStreak) -> Task:
+    """Run all steps of a worker, unless the run or the batch has been stopped."""
+    name = node_plan.name
+    is_deployment = node_plan.has_step(StepName.DEPLOY)
+    if is_deployment and (reason := (yield from streak.admit(name))):
         if reason not in expansion.skipped.values():
             expansion.run.progress("", StepName.DEPLOY, f"starting no more deployments: {reason}")
         expansion.skipped[name] = reason
         return
     try:
         if not skip_if_stopped(expansion, name):
-            yield from run_node(expansion, item.node, item.own_steps)
+            yield from run_node(expansion, node_plan.node, node_plan.runnable_steps)
     finally:
-        if item.has(StepName.DEPLOY):
-            streak.record(item.node, expansion.errors.get(name))
+        if is_deployment:
+            streak.record(node_plan.node, expansion.errors.get(name))
 
 
 def skip_if_stopped(expansion: Expansion, name: str) -> bool:
-    """Skip a node that has not begun when a stop is requested; return whether it is skipped."""
+    """Mark the node as skipped if a stop has been requested. Return whether it was skipped."""
     requested_by = expansion.run.stop_requested()
     if requested_by:
         expansion.skipped[name] = f"the run was stopped before it began ({requested_by})"
@@ -189,16 +231,16 @@ def skip_if_stopped(expansion: Expansion, name: str) -> bool:
 
 
 def run_node(
-    expansion: Expansion, node: NodeSpec, steps: Iterable[Step], ends: bool = True
+    expansion: Expansion, node: NodeSpec, steps: Iterable[Step], is_final: bool = True
 ) -> Task:
-    """Run steps of one node, and clean up after an error, which ends this node's steps only.
+    """Run these steps of a node. If one fails, clean up that node and leave the others running.
 
-    ``ends`` says that these are the node's last steps.
+    If ``is_final`` is true, the node is marked as finished once the steps have succeeded.
     """
     name = node.name
     yield from expansion.run_steps(name, steps, expansion, node)
     if name not in expansion.errors:
-        if ends:
+        if is_final:
             expansion.finished.add(name)
             expansion.run.journal.node_finished(name)
         return
@@ -206,5 +248,5 @@ def run_node(
         yield from clean_up_failed(expansion, node)
     except Exception as error:
         log.exception("node %s: its rollback ended with an unexpected error", name)
-        what = f"what else to roll back is unknown: {type(error).__name__}: {error}"
-        expansion.rolled_back.setdefault(name, []).append(escape_control_chars(what))
+        note = f"the rollback could not be completed: {type(error).__name__}: {error}"
+        expansion.rolled_back.setdefault(name, []).append(escape_control_chars(note))

@@ -1,15 +1,16 @@
-"""Run a Pod on a worker and reach it by name through a Service from a second node.
+"""Run a Pod on a worker, and connect to it from a second node through a Service's DNS name.
 
 This tests scheduling, CNI, kube-proxy and DNS together.
 
-The namespace is always the same: rights on Pods can be granted for a known namespace, but not for
-future ones.
+The namespace is always the same, because RBAC can grant access to Pods in a known namespace, but
+not in namespaces that are created later.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from dataclasses import dataclass
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.kubernetes.client import Kube
@@ -19,25 +20,27 @@ from metalk8s_expand.errors import DeployError, ExpandError, StoppedError
 from metalk8s_expand.nodes import health
 from metalk8s_expand.nodes.spec import NodeSpec
 
+log = logging.getLogger(__name__)
+
 NAMESPACE = "metalk8s-expand-probe"
-# Same as in the manifest of the master's rights, for a master with administrator rights.
-MANIFEST = {
+# The RBAC manifest defines the same namespace. A master with admin credentials creates it itself.
+NAMESPACE_MANIFEST = {
     "metadata": {"name": NAMESPACE, "labels": {"pod-security.kubernetes.io/enforce": "baseline"}}
 }
-PODS = f"/api/v1/namespaces/{NAMESPACE}/pods"
-SERVICES = f"/api/v1/namespaces/{NAMESPACE}/services"
-EVENTS = f"/api/v1/namespaces/{NAMESPACE}/events"
+PODS_PATH = f"/api/v1/namespaces/{NAMESPACE}/pods"
+SERVICES_PATH = f"/api/v1/namespaces/{NAMESPACE}/services"
+EVENTS_PATH = f"/api/v1/namespaces/{NAMESPACE}/events"
 PORT = 8080
 TIMEOUT_S = 120.0
-ANSWER = "metalk8s-expand-probe"
-# The last characters of an event that an error shows; the kubelet puts the cause last.
-SHOWN = 400
-# The server runs what its image has: MetalK8s's nginx, busybox, or the toolbox's socat.
+RESPONSE_BODY = "metalk8s-expand-probe"
+# Longer event messages are cut at the start, because the kubelet puts the cause last.
+MAX_EVENT_LENGTH = 400
+# Use whichever server the image has: nginx on MetalK8s, httpd in busybox, socat in metalk8s-utils.
 SERVER_SCRIPT = f"""\
 set -e
 mkdir /tmp/www
 cd /tmp/www
-echo {ANSWER} > index.html
+echo {RESPONSE_BODY} > index.html
 if command -v nginx; then
   echo 'user root; events {{}} http {{ server {{ listen {PORT}; root /tmp/www; }} }}' > nginx.conf
   exec nginx -c /tmp/www/nginx.conf -g 'daemon off; pid /tmp/nginx.pid;'
@@ -49,113 +52,88 @@ else
 fi
 """
 
-# Returns the image for the name of a Pod's node and the version of the probed node.
+# Takes the name of the Pod's node and the version of the tested worker, and returns an image.
 SelectImage = Callable[[str, str], str]
+
+
+@dataclass(frozen=True)
+class _Probe:
+    """The test of one worker."""
+
+    # Ends the names of the probe's objects. Those must be RFC 1035 labels, so it has no dots.
+    id: str
+    worker: NodeSpec
+    # The name of the node that runs the client Pod.
+    client_node: str
+
+    @property
+    def server_pod(self) -> str:
+        return f"server-{self.id}"
+
+    @property
+    def client_pod(self) -> str:
+        return f"client-{self.id}"
+
+    @property
+    def service(self) -> str:
+        return f"probe-{self.id}"
 
 
 def probe(
     kube: Kube,
     workers: Sequence[NodeSpec],
-    run: str,
+    run_id: str,
     image: SelectImage,
     timeout: float,
     clock: Clock,
 ) -> dict[str, DeployError]:
-    """Probe every worker and return the failures by node name.
+    """Test all workers concurrently, and return the failures by node name.
 
-    The objects are named after this run and are always removed.
+    The Pods and Services are named after the run, and are always deleted afterwards.
     """
     if kube.namespace(NAMESPACE) is None:
-        kube.create("/api/v1/namespaces", MANIFEST)
+        kube.create("/api/v1/namespaces", NAMESPACE_MANIFEST)
     try:
-        clients = _client_nodes(kube, workers)
-        # The names are RFC 1035 labels: no dots, a letter first.
-        names = [f"{run.lower()}-{number}" for number in range(len(workers))]
-        for name, node, client in zip(names, workers, clients, strict=True):
-            _create(kube, name, node, client, image)
-        deadline, failures = clock.monotonic() + timeout, {}
-        for name, node in zip(names, workers, strict=True):
-            left = max(1.0, deadline - clock.monotonic())
-            if failure := _failure(kube, name, node, left, clock):
-                failures[node.name] = failure
+        probes = _plan_probes(kube, workers, run_id)
+        for worker_probe in probes:
+            _create_objects(kube, worker_probe, image)
+        deadline = clock.monotonic() + timeout
+        failures = {}
+        for worker_probe in probes:
+            remaining_s = max(1.0, deadline - clock.monotonic())
+            if error := _wait_for_probe(kube, worker_probe, remaining_s, clock):
+                failures[worker_probe.worker.name] = error
+        log.debug("the smoke test failed on %d of %d workers", len(failures), len(probes))
         return failures
     finally:
-        # Delete all objects, including those that a killed run has left.
-        for collection in (PODS, SERVICES):
-            kube.request("DELETE", collection)
+        # Deleting whole collections also removes whatever a killed run has left behind.
+        kube.request("DELETE", PODS_PATH)
+        kube.request("DELETE", SERVICES_PATH)
 
 
-def _failure(
-    kube: Kube, name: str, node: NodeSpec, timeout: float, clock: Clock
-) -> DeployError | None:
-    """Wait until the client Pod has reached the server Pod on this node; return why it has not."""
-    pods = (f"server-{name}", f"client-{name}")
+def _plan_probes(kube: Kube, workers: Sequence[NodeSpec], run_id: str) -> list[_Probe]:
+    """Pair each worker with a different Ready node, so that the request crosses the network.
 
-    def problems() -> list[str]:
-        found = [kube.get(f"{PODS}/{pod}") or {} for pod in pods]
-        server, client = ((pod.get("status") or {}).get("phase") for pod in found)
-        if client == "Succeeded":
-            return []
-        return [f"the server Pod is {server}, the client Pod {client}"]
-
-    what = f"a Pod on {node.name} to be reached through a Service"
-    try:
-        wait_until(Wait(what, timeout, node=node.name, error=DeployError), problems, clock)
-    except StoppedError:
-        # It says nothing about the node.
-        raise
-    except ExpandError as exc:
-        events = [event for pod in pods for event in _events(kube, pod)]
-        return DeployError(
-            "a Pod on this node could not be reached through a Service",
-            node=node.name,
-            problems=events or [exc.summary],
-            hint="fix the cause on the node, then run the same command again",
-            log="journalctl --unit kubelet --unit containerd on the node",
-        )
-    return None
-
-
-def _events(kube: Kube, pod: str) -> list[str]:
-    """Return the newest warning about a Pod, if the API tells it, such as why it has no sandbox.
-
-    A role that was applied for an earlier version of this project lacks the right.
+    The clients are spread over the nodes, because a node can only run a limited number of Pods.
     """
-    try:
-        events = kube.listed(EVENTS, {"fieldSelector": f"involvedObject.name={pod}"})
-    except ExpandError:
-        return []
-    warnings = []
-    for event in events:
-        if event.get("type") == "Warning" and event["involvedObject"].get("name") == pod:
-            last = event.get("lastTimestamp") or event.get("eventTime") or ""
-            message = str(event.get("message") or "")
-            shown = message if len(message) <= SHOWN else f"…{message[-SHOWN:]}"
-            warnings.append((last, f"{pod}: {event.get('reason')}: {shown}"))
-    return [max(warnings)[1]] if warnings else []
-
-
-def _client_nodes(kube: Kube, workers: Sequence[NodeSpec]) -> list[str]:
-    """Return a second Ready node for each worker, so that the request crosses the network.
-
-    A node has room for some Pods only, so each worker gets another one.
-    """
-    ready = [get_name(item) for item in kube.nodes() if _takes_client(item)]
-    clients = []
-    for number, node in enumerate(workers):
-        others = [name for name in ready if name != node.name]
-        if not others:
+    eligible = [get_name(node_obj) for node_obj in kube.nodes() if _can_run_client(node_obj)]
+    probes = []
+    for index, worker in enumerate(workers):
+        candidates = [name for name in eligible if name != worker.name]
+        if not candidates:
             raise DeployError(
-                "there is no second Ready node that takes the client Pod",
-                node=node.name,
-                hint="see cordons, taints and conditions: kubectl describe nodes",
+                "there is no second Ready node that can run the client Pod",
+                code="probe-no-client-node",
+                node=worker.name,
+                hint="check cordons, taints and conditions: kubectl describe nodes",
             )
-        clients.append(others[number % len(others)])
-    return clients
+        client_node = candidates[index % len(candidates)]
+        probes.append(_Probe(f"{run_id.lower()}-{index}", worker, client_node))
+    return probes
 
 
-def _takes_client(node_obj: NodeObject) -> bool:
-    """Return whether the client Pod may run there: it skips the scheduler, and so NoSchedule."""
+def _can_run_client(node_obj: NodeObject) -> bool:
+    """Return whether the client Pod can run here. It skips the scheduler, so NoSchedule is fine."""
     spec = node_obj.get("spec") or {}
     return not (
         health.find_ready_problems(node_obj)
@@ -165,30 +143,43 @@ def _takes_client(node_obj: NodeObject) -> bool:
     )
 
 
-def _create(kube: Kube, name: str, node: NodeSpec, client: str, image: SelectImage) -> None:
-    """Create a server Pod on the probed node, its Service, and a client Pod on a second node."""
-    url = f"http://probe-{name}.{NAMESPACE}:{PORT}/"
-    ask = f"for i in $(seq 100); do wget -q -T 3 -O - {url} && exit 0; sleep 1; done; exit 1"
-    where = {"nodeSelector": {"kubernetes.io/hostname": node.name}}
-    server = _pod(f"server-{name}", image(node.name, node.version), SERVER_SCRIPT, where)
-    server["metadata"]["labels"] = {"probe": name}
-    server["spec"]["tolerations"] = [
-        {"key": taint.key, "operator": "Exists", "effect": taint.effect} for taint in node.taints
+def _create_objects(kube: Kube, worker_probe: _Probe, select_image: SelectImage) -> None:
+    """Create the server Pod on the worker, its Service, and the client Pod on the second node."""
+    worker = worker_probe.worker
+    labels = {"probe": worker_probe.id}
+    tolerations = [
+        {"key": taint.key, "operator": "Exists", "effect": taint.effect} for taint in worker.taints
     ]
-    kube.create(PODS, server)
+    server = _build_pod(
+        {"name": worker_probe.server_pod, "labels": labels},
+        select_image(worker.name, worker.version),
+        SERVER_SCRIPT,
+        {"nodeSelector": {"kubernetes.io/hostname": worker.name}, "tolerations": tolerations},
+    )
+    kube.create(PODS_PATH, server)
+
     service = {
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": {"name": f"probe-{name}"},
-        "spec": {"selector": {"probe": name}, "ports": [{"port": PORT, "targetPort": PORT}]},
+        "metadata": {"name": worker_probe.service},
+        "spec": {"selector": labels, "ports": [{"port": PORT, "targetPort": PORT}]},
     }
-    kube.create(SERVICES, service)
-    kube.create(
-        PODS, _pod(f"client-{name}", image(client, node.version), ask, {"nodeName": client})
+    kube.create(SERVICES_PATH, service)
+
+    url = f"http://{worker_probe.service}.{NAMESPACE}:{PORT}/"
+    client = _build_pod(
+        {"name": worker_probe.client_pod},
+        select_image(worker_probe.client_node, worker.version),
+        f"for i in $(seq 100); do wget -q -T 3 -O - {url} && exit 0; sleep 1; done; exit 1",
+        {"nodeName": worker_probe.client_node},
     )
+    kube.create(PODS_PATH, client)
 
 
-def _pod(name: str, image: str, script: str, where: Mapping[str, Any]) -> dict[str, Any]:
+def _build_pod(
+    metadata: Mapping[str, object], image: str, script: str, placement: Mapping[str, object]
+) -> dict[str, object]:
+    """Return the manifest of a Pod that runs a shell script. ``placement`` is added to its spec."""
     container = {
         "name": "probe",
         "image": image,
@@ -197,10 +188,73 @@ def _pod(name: str, image: str, script: str, where: Mapping[str, Any]) -> dict[s
         "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}},
     }
     spec = {
-        **where,
+        **placement,
         "restartPolicy": "Never",
         "terminationGracePeriodSeconds": 0,
         "automountServiceAccountToken": False,
         "containers": [container],
     }
-    return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
+
+
+def _wait_for_probe(
+    kube: Kube, worker_probe: _Probe, timeout: float, clock: Clock
+) -> DeployError | None:
+    """Wait until the client Pod has reached the server Pod. Return an error if it does not."""
+    name = worker_probe.worker.name
+
+    def find_problems() -> list[str]:
+        server_phase = _read_phase(kube, worker_probe.server_pod)
+        client_phase = _read_phase(kube, worker_probe.client_pod)
+        if client_phase == "Succeeded":
+            return []
+        return [f"the server Pod is {server_phase}, the client Pod {client_phase}"]
+
+    description = f"a Pod on {name} to be reached through a Service"
+    try:
+        wait_until(Wait(description, timeout, node=name, error=DeployError), find_problems, clock)
+    except StoppedError:
+        # A stop request is not a failure of the node.
+        raise
+    except ExpandError as error:
+        warnings = []
+        for pod in (worker_probe.server_pod, worker_probe.client_pod):
+            if warning := _read_latest_warning(kube, pod):
+                warnings.append(warning)
+        return DeployError(
+            "a Pod on this node could not be reached through a Service",
+            code="probe-failed",
+            node=name,
+            problems=warnings or [error.summary],
+            hint="fix the cause on the node, then run the same command again",
+            log="journalctl --unit kubelet --unit containerd on the node",
+        )
+    return None
+
+
+def _read_phase(kube: Kube, pod_name: str) -> str | None:
+    pod = kube.get(f"{PODS_PATH}/{pod_name}") or {}
+    phase: str | None = (pod.get("status") or {}).get("phase")
+    return phase
+
+
+def _read_latest_warning(kube: Kube, pod: str) -> str | None:
+    """Return the Pod's latest Warning event, which may explain why it has no sandbox."""
+    try:
+        events = kube.listed(EVENTS_PATH, {"fieldSelector": f"involvedObject.name={pod}"})
+    except ExpandError:
+        # The RBAC role of an earlier release does not allow listing events.
+        return None
+    warnings = []
+    for event in events:
+        if event.get("type") != "Warning" or event["involvedObject"].get("name") != pod:
+            continue
+        timestamp = event.get("lastTimestamp") or event.get("eventTime") or ""
+        message = str(event.get("message") or "")
+        if len(message) > MAX_EVENT_LENGTH:
+            message = f"…{message[-MAX_EVENT_LENGTH:]}"
+        warnings.append((timestamp, f"{pod}: {event.get('reason')}: {message}"))
+    if not warnings:
+        return None
+    _timestamp, latest = max(warnings)
+    return latest

@@ -1,57 +1,81 @@
-"""Turn the report of an expansion into the return value of a Salt state."""
+"""Convert the result of an expansion to the return value of a Salt state."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Mapping
+from typing import TypedDict, cast
 
 from metalk8s_expand.console.text import render_text
-from metalk8s_expand.expansion import render_plan
+from metalk8s_expand.expansion.plan_data import PreviewData
+from metalk8s_expand.expansion.render_plan import render_plan
 from metalk8s_expand.expansion.step_table import EXPANSION_STEPS
 from metalk8s_expand.runs.reports.render import render_report
+from metalk8s_expand.runs.reports.schema import ReportData
 
-Object = Mapping[str, Any]
-
-# The steps that change something; the other steps only check.
+# The other steps only run checks, so Salt should not report them as changes.
 CHANGING_STEPS = {step.name for step in EXPANSION_STEPS if step.changes}
+MAX_QUOTED_RESULT_LENGTH = 2000
 
-Changes = dict[str, list[str]]
+
+class StateResult(TypedDict):
+    """The return value of a Salt state."""
+
+    name: str
+    # None means that a test run would make changes.
+    result: bool | None
+    # The names of the steps that change something, by node.
+    changes: dict[str, list[str]]
+    comment: str
 
 
-def build_state_result(name: str, answer: object) -> dict[str, Any]:
-    """Return the state's return for the result of ``expand`` or ``add_node``.
+def build_state_result(name: str, runner_result: object) -> StateResult:
+    """Convert what ``expand`` or ``add_node`` returned. Anything unexpected is a failure."""
+    if isinstance(runner_result, Mapping):
+        if "error" in runner_result:
+            return _build_failure(name, _format_error(runner_result["error"]))
+        if runner_result.get("dry_run"):
+            return _convert_preview(name, cast(PreviewData, runner_result))
+        if "nodes" in runner_result:
+            return _convert_report(name, cast(ReportData, runner_result))
+    quoted = str(runner_result)[:MAX_QUOTED_RESULT_LENGTH]
+    return _build_failure(name, f"the runner returned no report: {quoted}")
 
-    Any other value is a failure. A dry run with planned changes and no refusal has the result None.
-    """
-    result: bool | None = False
-    changes: Changes = {}
-    comment = f"the runner returned no report: {str(answer)[:2000]}"
-    data = answer if isinstance(answer, Mapping) else {}
-    if "error" in data:
-        error = data["error"]
-        text = error.get("text") or error.get("message") if isinstance(error, Mapping) else error
-        comment = str(text)
-    elif data.get("dry_run"):
-        comment = render_text(render_plan.render_plan(data))
-        if not data["refusal"]:
-            changes = _changes((*data["control_plane"], *data["workers"]), "node")
-            result = None if changes else True
-    elif "nodes" in data:
-        changes = _changes(data["nodes"], "name")
-        comment = render_text(render_report(data))
-        result = data.get("retcode") == 0
+
+def _build_failure(name: str, comment: str) -> StateResult:
+    return {"name": name, "result": False, "changes": {}, "comment": comment}
+
+
+def _format_error(error: object) -> str:
+    if isinstance(error, Mapping):
+        return str(error.get("text") or error.get("message"))
+    return str(error)
+
+
+def _convert_preview(name: str, plan: PreviewData) -> StateResult:
+    comment = render_text(render_plan(plan))
+    if plan["refusal"]:
+        return _build_failure(name, comment)
+    changes: dict[str, list[str]] = {}
+    for node in (*plan["control_plane"], *plan["workers"]):
+        for step in node["steps"]:
+            if step["name"] in CHANGING_STEPS:
+                changes.setdefault(node["node"], []).append(step["name"])
+    result = None if changes else True
     return {"name": name, "result": result, "changes": changes, "comment": comment}
 
 
-def _changes(nodes: Iterable[Object], name: str) -> Changes:
-    """Return the changing steps that are planned or ran, by node; ``name`` is the key of its name.
-
-    Failed steps are included, because a step may have changed something before it failed.
-    """
-    changes: Changes = {}
-    for node in nodes:
+def _convert_report(name: str, report: ReportData) -> StateResult:
+    changes: dict[str, list[str]] = {}
+    for node in report["nodes"]:
         for step in node["steps"]:
-            if step["name"] in CHANGING_STEPS:
-                failed = "" if step.get("ok", True) else ": failed"
-                changes.setdefault(node[name], []).append(step["name"] + failed)
-    return changes
+            if step["name"] not in CHANGING_STEPS:
+                continue
+            # A failed step is listed too, because it may have made changes before it failed.
+            label = step["name"] if step.get("ok", True) else f"{step['name']}: failed"
+            changes.setdefault(node["name"], []).append(label)
+    return {
+        "name": name,
+        "result": report.get("retcode") == 0,
+        "changes": changes,
+        "comment": render_text(render_report(report)),
+    }

@@ -13,55 +13,60 @@ from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.nodes import health
 from metalk8s_expand.nodes.cordon import is_cordoned_by_us
 
-# The reasons of the steps of a node that is new to the cluster.
+# The renderer recognizes a new node by these two reasons.
 NO_NODE = "no Node of this name exists"
 NEVER_DEPLOYED = "it was never deployed"
-RECOVERS = "it is deployed and not healthy: expand waits until it recovers, and does not deploy it"
+AWAITS_RECOVERY = (
+    "it is deployed and not healthy: expand waits until it recovers, and does not deploy it"
+)
 
 
 @dataclass(frozen=True)
 class NodeCondition:
-    """What was found on a deployed node: ``problems`` are sentences, ``remedy`` helps if they stay.
+    """The planner's diagnosis of a node. The default value describes a healthy node."""
 
-    ``deploy`` is the reason why only a deployment helps, ``refused`` why none can, with the
-    commands that do. ``minion`` is the reason why the master does not reach the minion of a live
-    host. ``redeploy`` says that the operator requests a deployment.
-    """
-
+    # The node's current health problems.
     problems: tuple[str, ...] = ()
-    minion: str = ""
+    # Why the master cannot reach the minion, although the host is up.
+    reconnect_reason: str | None = None
+    # Whether the operator passed ``redeploy=True``.
     redeploy: bool = False
-    deploy: str = ""
-    remedy: str = ""
-    refused: str = ""
+    # Why only a new deployment can repair the node.
+    deploy_reason: str | None = None
+    # What the operator should do if the problems persist.
+    hint: str | None = None
+    # Why a deployment cannot help, and which commands can.
+    blocker: str | None = None
 
 
 @dataclass(frozen=True)
 class DeclaredNode:
-    """What the steps of a declared node follow from.
+    """Everything that determines the steps of one declared node."""
 
-    ``node_obj`` is its Node object, which differs from the declaration in ``changes`` places. A
-    deployed node without a condition is not healthy. ``can_prepare`` says whether its version has a
-    preparation of hosts.
-    """
-
+    # The Node in the API, or None if it is not registered.
     node_obj: NodeObject | None
-    changes: int
+    # The number of fields in which the Node differs from its declaration.
+    change_count: int
+    # None if the node was not examined. A deployed node then counts as unhealthy.
     condition: NodeCondition | None
+    # Returns whether the node's deployment has a prepare step. It queries the file server, so it is
+    # only called for nodes that will be deployed.
     can_prepare: Callable[[], bool]
 
 
 def reason_to_register(node: DeclaredNode) -> str | None:
     if node.node_obj is None:
         return NO_NODE
-    places = f"{node.changes} place{'s' if node.changes > 1 else ''}"
-    return f"the Node differs from the declaration in {places}" if node.changes else None
+    if not node.change_count:
+        return None
+    noun = "place" if node.change_count == 1 else "places"
+    return f"the Node differs from the declaration in {node.change_count} {noun}"
 
 
 def reason_to_reconnect(node: DeclaredNode) -> str | None:
     if node.condition is None:
         return None
-    return node.condition.minion or None
+    return node.condition.reconnect_reason
 
 
 def reason_to_deploy(node: DeclaredNode) -> str | None:
@@ -69,8 +74,9 @@ def reason_to_deploy(node: DeclaredNode) -> str | None:
         return NEVER_DEPLOYED
     if node.condition is None:
         return None
-    requested = "redeploy=True requests it" if node.condition.redeploy else None
-    return node.condition.deploy or requested
+    if node.condition.deploy_reason:
+        return node.condition.deploy_reason
+    return "redeploy=True requests it" if node.condition.redeploy else None
 
 
 def reason_to_check_host(node: DeclaredNode) -> str | None:
@@ -83,13 +89,12 @@ def reason_to_prepare(node: DeclaredNode) -> str | None:
 
 
 def reason_to_verify(node: DeclaredNode) -> str | None:
-    condition = node.condition
-    ill = condition is None or condition.problems or health.find_ready_problems(node.node_obj or {})
-    return RECOVERS if ill else None
+    if node.condition is None or node.condition.problems:
+        return AWAITS_RECOVERY
+    return AWAITS_RECOVERY if health.find_ready_problems(node.node_obj or {}) else None
 
 
 def reason_to_uncordon(node: DeclaredNode) -> str | None:
     if node.node_obj is None:
         return "its registration cordons it"
-    is_ours = is_cordoned_by_us(node.node_obj)
-    return "its registration left it cordoned" if is_ours else None
+    return "its registration left it cordoned" if is_cordoned_by_us(node.node_obj) else None

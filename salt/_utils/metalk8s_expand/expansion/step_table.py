@@ -17,7 +17,7 @@ HEALTH_STEP = Step(
 EXPANSION_STEPS = (
     Step(
         name=StepName.CHECK_SSH,
-        purpose="the host answers over SSH with the declared key",
+        purpose="the host accepts SSH connections with the declared key",
         reason=step_reasons.reason_to_check_host,
         run=None,
         changes=False,
@@ -38,14 +38,14 @@ EXPANSION_STEPS = (
     ),
     Step(
         name=StepName.RECONNECT,
-        purpose="the master reaches the node's minion",
+        purpose="the master can reach the node's minion",
         reason=step_reasons.reason_to_reconnect,
         run=steps.reconnect_minion,
         early=True,
     ),
     Step(
         name=StepName.PREPARE,
-        purpose="the host has all that the cluster does not see; not on MetalK8s",
+        purpose="everything that does not affect the cluster is installed; standalone only",
         reason=step_reasons.reason_to_prepare,
         run=steps.prepare_host,
         early=True,
@@ -67,7 +67,7 @@ EXPANSION_STEPS = (
     ),
     Step(
         name=StepName.UNCORDON,
-        purpose="the node takes Pods",
+        purpose="Pods can be scheduled on the node",
         reason=step_reasons.reason_to_uncordon,
         run=steps.uncordon_node,
     ),

@@ -1,7 +1,7 @@
-"""Refuse a deployment that may restart an etcd voter which the quorum needs.
+"""Reject a deployment that may restart an etcd voter which the quorum needs.
 
-MetalK8s lists the current members in the flags of each etcd Pod. A second deployment therefore
-restarts the member if the cluster has changed since the first.
+MetalK8s lists the current members in the flags of each etcd Pod. Deploying a node again therefore
+restarts its member if the membership has changed since the last deployment.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from metalk8s_expand.etcd import members as etcd_members
 from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.expansion.plan import NodePlan
-from metalk8s_expand.runs.steps import StepName
 
-INITIAL_CLUSTER = "--initial-cluster="
+INITIAL_CLUSTER_FLAG = "--initial-cluster="
 
 
-def find_error(cluster: ClusterContext, items: Iterable[NodePlan]) -> QuorumError | None:
-    """Return the error of a plan that would redeploy a voter which the quorum needs."""
-    problems = find_problems(cluster, items)
+def find_error(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> QuorumError | None:
+    """Return an error if deploying any of these nodes could make etcd lose its quorum."""
+    problems = find_problems(cluster, node_plans)
     if not problems:
         return None
     return QuorumError(
         "a deployment may restart an etcd voter that the quorum needs, so nothing was started",
+        code="voter-restart-unsafe",
         problems=problems,
         hint=(
             "repair the other etcd members first. A cluster of two needs a third member; or remove"
@@ -37,36 +37,42 @@ def find_error(cluster: ClusterContext, items: Iterable[NodePlan]) -> QuorumErro
     )
 
 
-def find_problems(cluster: ClusterContext, items: Iterable[NodePlan]) -> list[str]:
-    """Return why the voters of these nodes may not be deployed now, one at a time."""
-    deploying = [item for item in items if item.node.is_etcd and item.has(StepName.DEPLOY)]
-    # The check of the cluster reports an etcd that does not respond.
-    members = (list_members(cluster.access()) if deploying else None) or []
+def find_problems(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> list[str]:
+    """Return why it is unsafe to deploy these nodes now, even one at a time."""
+    etcd_plans = [node_plan for node_plan in node_plans if node_plan.deploys_etcd]
+    if not etcd_plans:
+        return []
+    # If etcd does not respond, the cluster checks report that.
+    members = list_members(cluster.access()) or []
     problems = []
-    for item in deploying:
-        member = find_by_peer_url(members, etcd_members.format_peer_url(item.node.address))
-        obstacles = quorum.find_restart_problems(members, member) if member else []
-        if obstacles and _may_restart(cluster, item, members):
-            problems += [f"{item.node.name}: {obstacle}" for obstacle in obstacles]
+    for node_plan in etcd_plans:
+        member = find_by_peer_url(members, etcd_members.format_peer_url(node_plan.node.address))
+        if member is None:
+            continue
+        restart_problems = quorum.find_restart_problems(members, member)
+        if restart_problems and _may_restart_member(cluster, node_plan, members):
+            problems += [f"{node_plan.name}: {problem}" for problem in restart_problems]
     return problems
 
 
-def _may_restart(cluster: ClusterContext, item: NodePlan, members: Sequence[Member]) -> bool:
-    """Return whether the deployment of this node has to be counted as a restart of its member.
+def _may_restart_member(
+    cluster: ClusterContext, node_plan: NodePlan, members: Sequence[Member]
+) -> bool:
+    """Return whether deploying this node has to be treated as a restart of its etcd member.
 
-    A deployment that only finishes an earlier one writes the same Pod again, unless the members
-    have changed. It must be allowed then, or no run could resume the addition of a second voter.
+    A deployment that only completes an earlier one writes the same Pod again, unless the membership
+    has changed. That must be allowed, or no run could resume adding a second voter.
     """
-    if item.is_requested_redeploy:
+    if node_plan.is_requested_redeploy:
         return True
-    if not cluster.is_of_metalk8s(item.node.version):
+    if not cluster.is_of_metalk8s(node_plan.node.version):
         return False
-    listed = _read_initial_cluster(cluster, item.node.name)
-    if listed is None:
-        # Three voters can first get their third back. Two cannot, and only the deployment can
-        # repair the kubelet that would report the Pod.
+    initial_cluster = _read_initial_cluster(cluster, node_plan.name)
+    if initial_cluster is None:
+        # With three voters, the operator can repair the third one first. With two, there is no such
+        # option, and only the deployment can repair the kubelet that would report the Pod.
         return len(quorum.list_voters(members)) > 2
-    return listed != {member.name for member in members if member.name}
+    return initial_cluster != {member.name for member in members if member.name}
 
 
 def _read_initial_cluster(cluster: ClusterContext, name: str) -> set[str] | None:
@@ -74,7 +80,7 @@ def _read_initial_cluster(cluster: ClusterContext, name: str) -> set[str] | None
     pod = cluster.kube.pod(verification.NAMESPACE, f"etcd-{name}") or {}
     for container in (pod.get("spec") or {}).get("containers") or ():
         for flag in container.get("command") or ():
-            if flag.startswith(INITIAL_CLUSTER):
-                entries = flag.removeprefix(INITIAL_CLUSTER).split(",")
+            if flag.startswith(INITIAL_CLUSTER_FLAG):
+                entries = flag.removeprefix(INITIAL_CLUSTER_FLAG).split(",")
                 return {entry.partition("=")[0] for entry in entries}
     return None

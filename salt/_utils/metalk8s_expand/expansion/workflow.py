@@ -1,15 +1,17 @@
-"""The phases of an expansion that precede the steps of its nodes."""
+"""The checks and preparations that ``expand`` runs before the steps of the individual nodes."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import logging
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from metalk8s_expand.clients.salt import orchestrations, salt_ssh
 from metalk8s_expand.cluster import running_operations
+from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import ConflictError, LockedError
 from metalk8s_expand.expansion import background_snapshot
-from metalk8s_expand.expansion.operation import Expansion
+from metalk8s_expand.expansion.operation import MINION_LOG, Expansion
 from metalk8s_expand.expansion.plan import Plan, adds_etcd_member
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.preflight import hosts as preflight_hosts
@@ -21,53 +23,63 @@ from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.steps import StepName
 
-# Seconds that the preflight of all hosts, and the final checks, may block while a thread renews
-# the lock.
-HOST_PREFLIGHT_S = 1800.0
-# The same for all that a run reads before its first change, in a cluster of thousands of nodes.
+log = logging.getLogger(__name__)
+
+# How long a background thread keeps renewing the lock while the hosts are checked.
+HOST_CHECKS_TIMEOUT_S = 1800.0
+# The same limit for the whole planning phase. It allows for clusters with thousands of nodes.
 PLANNING_TIMEOUT_S = 3600.0
 
 
-def exclude_busy_nodes(expansion: Expansion, plan: Plan) -> Plan:
-    """Return the plan without the nodes on which a job of an earlier run still works.
+def announce_plan(expansion: Expansion, plan: Plan, warnings: Sequence[str]) -> None:
+    """Add the unchanged nodes and all warnings to the report, and print the plan's own warnings."""
+    expansion.notes += [f"{name}: nothing to change" for name in plan.unchanged]
+    expansion.notes += warnings
+    for warning in plan.warnings:
+        expansion.run.progress("", "warning", warning)
 
-    Their error names the job. The other nodes do not wait for them, except new etcd members if the
-    job may add one, too.
+
+def exclude_busy_nodes(expansion: Expansion, plan: Plan) -> Plan:
+    """Fail the nodes on which a job of an earlier run is still running, and return the rest.
+
+    Other nodes are not affected, except new etcd members if that job may be adding one too.
     """
-    busy = [item.node.name for item in plan.nodes if item.node.name in expansion.run.busy]
-    for name in busy:
+    run = expansion.run
+    excluded = [node_plan.name for node_plan in plan.nodes if node_plan.name in run.busy]
+    for name in excluded:
         expansion.errors[name] = LockedError(
-            "a job of an interrupted run still works on this node, so it was left alone",
+            "a job of an interrupted run is still running on this node, so the node was skipped",
+            code="node-busy",
             node=name,
-            problems=[expansion.run.busy[name]],
+            problems=[run.busy[name]],
             hint=(
-                "wait for its end and run the same command again. To end the job: salt"
-                f" {name} saltutil.kill_job JOB; to give the node up:"
+                "wait for the job to finish and run the same command again. To kill the job: salt"
+                f" {name} saltutil.kill_job JOB; to abandon the node:"
                 f" {format_command('remove_node', name)}"
             ),
-            log="/var/log/salt/minion on the node",
+            log=MINION_LOG,
         )
-    for item in plan.without(busy).nodes:
-        name = item.node.name
-        adds_member = item.node.is_etcd and item.has(StepName.DEPLOY)
-        if adds_member and (
-            conflict := orphaned_jobs.find_membership_conflict(expansion.run, name)
-        ):
-            expansion.errors[name] = conflict
-            busy.append(name)
-    return plan.without(busy)
+    for node_plan in plan.without(excluded).nodes:
+        if not node_plan.deploys_etcd:
+            continue
+        if conflict := orphaned_jobs.find_membership_conflict(run, node_plan.name):
+            expansion.errors[node_plan.name] = conflict
+            excluded.append(node_plan.name)
+    if excluded:
+        log.debug("excluded because of earlier jobs: %s", format_first_names(excluded))
+    return plan.without(excluded)
 
 
 def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
-    """Check all hosts of the plan over SSH. Nothing is changed yet."""
+    """Run the preflight checks over SSH on every host that the plan will change."""
     if plan.empty:
         return PreflightResult()
     run = expansion.run
-    with run.lock.renewing(HOST_PREFLIGHT_S):
-        for node in plan.touched:
+    with run.lock.renewing(HOST_CHECKS_TIMEOUT_S):
+        for node in plan.hosts_to_check:
             run.progress.step(node.name, StepName.CHECK_SSH, events.STARTED)
         hosts = preflight_hosts.run_host_preflight(
-            run.cluster, plan.touched, expansion.settings, run.clock, run.progress
+            run.cluster, plan.hosts_to_check, expansion.settings, run.clock, run.progress
         )
     expansion.record_host_checks(plan, hosts)
     run.ensure_not_stopped()
@@ -76,9 +88,9 @@ def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
 
 
 def exclude_failed_hosts(plan: Plan, hosts: PreflightResult, skip_failed: bool) -> Plan:
-    """Return the plan without the hosts that failed.
+    """Return the plan without the hosts that failed their checks.
 
-    Raises UnreachableError or PreflightError for them unless ``skip_failed`` is set.
+    Unless ``skip_failed`` is set, a failed host raises UnreachableError or PreflightError instead.
     """
     error = hosts.error()
     if error and not skip_failed:
@@ -86,10 +98,34 @@ def exclude_failed_hosts(plan: Plan, hosts: PreflightResult, skip_failed: bool) 
     return plan.without(hosts.failed)
 
 
-def ensure_no_other_operation(run: RunContext, plan: Plan) -> None:
-    """Raise LockedError if another operation has begun since the check of the cluster.
+def format_host_warnings(hosts: PreflightResult) -> list[str]:
+    """Return the preflight warnings, followed by one line for each inconclusive check."""
+    warnings = [
+        str(finding) for finding in hosts.findings if finding.severity == checks_context.WARNING
+    ]
+    return warnings + format_unknown_checks([finding.as_dict() for finding in hosts.findings])
 
-    MetalK8s's user interface does not know the lock, and the checks of many hosts take minutes.
+
+def ensure_job_cache_has_space(run: RunContext, plan: Plan) -> None:
+    """Raise SettingsError if the master lacks the disk space to store the deployments' results."""
+    if plan.deploying:
+        orchestrations.ensure_job_cache_has_space(run.cluster.opts)
+
+
+def select_nodes_to_change(expansion: Expansion, plan: Plan) -> Plan:
+    """Record the rejected nodes as failed, and return the plan of the nodes to change."""
+    for node_plan in plan.rejected:
+        error = ConflictError(
+            node_plan.blocker or "", code="node-rejected", hint="see: salt-run metalk8s_expand.plan"
+        )
+        expansion.errors[node_plan.name] = build_node_error(node_plan.name, error)
+    return plan.only([node_plan.name for node_plan in plan.nodes if node_plan.changes_node])
+
+
+def ensure_no_other_operation(run: RunContext, plan: Plan) -> None:
+    """Raise LockedError if another operation has started since the cluster was checked.
+
+    MetalK8s's UI does not take the lock, and checking many hosts takes minutes.
     """
     if plan.deploying:
         running_operations.ensure_none(run.cluster, run.earlier_jobs)
@@ -99,7 +135,8 @@ def ensure_no_other_operation(run: RunContext, plan: Plan) -> None:
 def take_snapshot_if_needed(expansion: Expansion, plan: Plan) -> Iterator[None]:
     """Take an etcd snapshot if the plan adds a member.
 
-    A large one is taken during the block if the block has other work; see ``background_snapshot``.
+    A large snapshot is taken in the background while the ``with`` block does other work, and is
+    cancelled when the block exits.
     """
     run = expansion.run
     if adds_etcd_member(plan):
@@ -115,33 +152,10 @@ def take_snapshot_if_needed(expansion: Expansion, plan: Plan) -> Iterator[None]:
             expansion.background_snapshot.cancel()
 
 
-def ensure_job_cache_has_space(run: RunContext, plan: Plan) -> None:
-    """Raise SettingsError if the master has no room for the results of the deployments."""
-    if plan.deploying:
-        orchestrations.ensure_job_cache_has_space(run.cluster.opts)
-
-
 def prepare_salt_ssh(run: RunContext, plan: Plan) -> None:
-    """Prepare the files that the deployments of several nodes would write at once.
+    """Create salt-ssh's shared files up front, so that concurrent deployments do not race for them.
 
-    Only MetalK8s's own deployment uses salt-ssh.
+    Only MetalK8s's deployment uses salt-ssh.
     """
-    if any(item.has(StepName.DEPLOY) and not item.has(StepName.PREPARE) for item in plan.nodes):
+    if any(node_plan.is_deployed_by_metalk8s for node_plan in plan.nodes):
         salt_ssh.prepare_salt_ssh(run.cluster.opts)
-
-
-def select_nodes_to_change(expansion: Expansion, plan: Plan) -> Plan:
-    """Return the plan of the nodes that the run changes. Record refused nodes as failed."""
-    for item in plan.refused:
-        error = ConflictError(item.refused or "", hint="see: salt-run metalk8s_expand.plan")
-        expansion.errors[item.node.name] = build_node_error(item.node.name, error)
-    return plan.only([item.node.name for item in plan.nodes if item.changes_node])
-
-
-def format_host_warnings(hosts: PreflightResult) -> list[str]:
-    """Return the findings of the hosts that do not fail the preflight.
-
-    What is unknown is one line for each check.
-    """
-    notes = [str(item) for item in hosts.findings if item.severity == checks_context.WARNING]
-    return notes + format_unknown_checks([item.as_dict() for item in hosts.findings])

@@ -22,7 +22,9 @@ SNAPSHOT = {"path": "/snapshot.db", "bytes": 10**9}
 @pytest.fixture
 def expand_with(metalk8s, tmp_path):
     """Return a function that expands, with a snapshot that ends once the worker is deployed."""
-    metalk8s.etcd.put(replace(metalk8s.member("boot"), db_size=background_snapshot.MIN_BYTES))
+    metalk8s.etcd.put(
+        replace(metalk8s.member("boot"), db_size=background_snapshot.MIN_DATABASE_BYTES)
+    )
     metalk8s.declare("cp-1", "w-1")
     worker_is_done = tmp_path / "worker-is-done"
 

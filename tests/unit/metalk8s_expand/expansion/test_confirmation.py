@@ -55,13 +55,13 @@ class TestConfirmation:
         """Return calls on a cluster where one Node differs in a way that needs no host."""
         return make_runner(drifted("w-1"), *everyone()[1:])
 
-    def untouched(self, call: RunnerCalls) -> bool:
-        reports = cache.list_reports(call.opts)
-        return (call.cluster.kube.writes, call.cluster.shared.stored, reports) == ([], None, [])
+    def untouched(self, runner: RunnerCalls) -> bool:
+        reports = cache.list_reports(runner.opts)
+        return (runner.cluster.kube.writes, runner.cluster.shared.stored, reports) == ([], None, [])
 
     def test_confirmed_plan_runs(self, make_runner: MakeRunner) -> None:
-        call, operator = self.drifted(make_runner), FakeOperator("yes")
-        report = call.asking(operator).expand(confirm=True)
+        runner, operator = self.drifted(make_runner), FakeOperator("yes")
+        report = runner.asking(operator).expand(confirm=True)
         assert (report["ok"], [item["name"] for item in report["nodes"]]) == (True, ["w-1"])
         [shown] = operator.asked
         assert shown == SHOWN
@@ -70,42 +70,44 @@ class TestConfirmation:
     def test_time_of_the_question_is_not_part_of_the_run(
         self, make_runner: MakeRunner, clock: FakeClock
     ) -> None:
-        call = self.drifted(make_runner)
-        call.ctx.progress._clock = clock
+        runner = self.drifted(make_runner)
+        runner.ctx.progress._clock = clock
         operator = FakeOperator(meddle=lambda: clock.sleep(3600.0))
-        assert call.asking(operator).expand(confirm=True)["elapsed"] < 3600.0
+        assert runner.asking(operator).expand(confirm=True)["elapsed"] < 3600.0
 
     @pytest.mark.parametrize("answer", ["", "no", "y", "YES", "yes please"])
     def test_plan_without_yes_changes_nothing(self, make_runner: MakeRunner, answer: str) -> None:
-        call = self.drifted(make_runner)
+        runner = self.drifted(make_runner)
         with pytest.raises(StoppedError, match="expand w-1 was not confirmed") as error:
-            call.asking(FakeOperator(answer)).add_node("w-1", confirm=True)
-        assert (error.value.retcode, self.untouched(call)) == (10, True)
+            runner.asking(FakeOperator(answer)).add_node("w-1", confirm=True)
+        assert (error.value.retcode, self.untouched(runner)) == (10, True)
 
     def test_lock_is_free_while_the_question_is_open(self, make_runner: MakeRunner) -> None:
-        call = self.drifted(make_runner)
+        runner = self.drifted(make_runner)
         held: list[Any] = []
-        operator = FakeOperator("no", meddle=lambda: held.append(call.cluster.shared.stored))
+        operator = FakeOperator("no", meddle=lambda: held.append(runner.cluster.shared.stored))
         with pytest.raises(StoppedError):
-            call.asking(operator).expand(confirm=True)
+            runner.asking(operator).expand(confirm=True)
         assert held == [None]
 
     def test_plan_that_changes_after_it_was_shown_is_refused(self, make_runner: MakeRunner) -> None:
-        call = self.drifted(make_runner)
-        labels = call.cluster.kube.nodes_by_name["w-2"]["metadata"]["labels"]
+        runner = self.drifted(make_runner)
+        labels = runner.cluster.kube.nodes_by_name["w-2"]["metadata"]["labels"]
         drifts = FakeOperator(meddle=lambda: labels.pop(manifest.VERSION_LABEL))
         with pytest.raises(ConflictError, match="plan has changed") as error:
-            call.asking(drifts).expand(confirm=True)
+            runner.asking(drifts).expand(confirm=True)
         assert error.value.problems == ("node w-2: was not in the plan, and now needs steps",)
-        assert "metadata" not in call.cluster.kube.writes
+        assert "metadata" not in runner.cluster.kube.writes
 
     @pytest.mark.parametrize("dry_run", [True, False])
     def test_operator_is_not_asked_without_changes(
         self, make_runner: MakeRunner, dry_run: bool
     ) -> None:
         operator = FakeOperator("no")
-        call = (self.drifted(make_runner) if dry_run else make_runner(*everyone())).asking(operator)
-        assert call.expand(confirm=True, dry_run=dry_run)["retcode"] == 0
+        runner = (self.drifted(make_runner) if dry_run else make_runner(*everyone())).asking(
+            operator
+        )
+        assert runner.expand(confirm=True, dry_run=dry_run)["retcode"] == 0
         assert operator.asked == []
 
     def test_dry_run_needs_no_terminal(self, make_runner: MakeRunner) -> None:
@@ -113,24 +115,28 @@ class TestConfirmation:
 
     def test_refusal_comes_before_the_question(self, make_runner: MakeRunner) -> None:
         operator = FakeOperator()
-        call = self.drifted(make_runner).asking(operator)
-        call.cluster.kube.readyz = (500, "etcd failed")
+        runner = self.drifted(make_runner).asking(operator)
+        runner.cluster.kube.readyz = (500, "etcd failed")
         with pytest.raises(QuorumError):
-            call.expand(confirm=True)
+            runner.expand(confirm=True)
         assert operator.asked == []
 
     def test_caller_without_terminal_is_refused_before_the_api_is_asked(
         self, make_runner: MakeRunner
     ) -> None:
-        call = make_runner(connect=unreachable).asking(
+        runner = make_runner(connect=unreachable).asking(
             FakeOperator(absent="standard input is no terminal")
         )
-        for ask in (call.expand, partial(call.add_node, "w-1"), partial(call.remove_node, "w-1")):
+        for ask in (
+            runner.expand,
+            partial(runner.add_node, "w-1"),
+            partial(runner.remove_node, "w-1"),
+        ):
             with pytest.raises(SettingsError, match="input is no terminal") as error:
                 ask(confirm=True)
             assert error.value.retcode == 2
         with pytest.raises(SettingsError, match="plan=DIGEST"):
-            call.expand(confirm=True)
+            runner.expand(confirm=True)
 
     @pytest.mark.parametrize(
         "caller",
@@ -146,17 +152,17 @@ class TestConfirmation:
         self, make_runner: MakeRunner, caller: dict[str, Any]
     ) -> None:
         operator = FakeOperator()
-        call = make_runner(connect=unreachable, **caller)
-        call.ctx = replace(call.ctx, operator=operator)
+        runner = make_runner(connect=unreachable, **caller)
+        runner.ctx = replace(runner.ctx, operator=operator)
         with pytest.raises(SettingsError, match="no operator has called"):
-            call.expand(confirm=True)
+            runner.expand(confirm=True)
         assert operator.asked == []
 
     def test_queue_asks_nothing(self, make_runner: MakeRunner) -> None:
         operator = FakeOperator("no")
-        call = self.drifted(make_runner)
-        call.request("w-1")
-        assert call.asking(operator).work()["report"]["ok"] is True
+        runner = self.drifted(make_runner)
+        runner.request("w-1")
+        assert runner.asking(operator).work()["report"]["ok"] is True
         assert operator.asked == []
 
     @pytest.mark.parametrize("function", ["expand", "remove_node"])
@@ -172,45 +178,45 @@ class TestDryRun:
         return {**PILLAR, "nodes": {"w-1": entry}}
 
     def test_dry_run_returns_the_plan_and_changes_nothing(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
-        found = call.expand(dry_run=True)
+        runner = make_runner(*everyone())
+        found = runner.expand(dry_run=True)
         assert (found["digest"], found["refusal"], found["retcode"]) == (
-            call.plan()["digest"],
+            runner.plan()["digest"],
             None,
             0,
         )
-        assert set(call.plan()) <= set(found)
-        assert (call.cluster.leases().stored, heard(call)) == (None, [])
-        assert call.cluster.kube.writes == []
-        assert cache.list_reports(call.opts) == []
+        assert set(runner.plan()) <= set(found)
+        assert (runner.cluster.leases().stored, heard(runner)) == (None, [])
+        assert runner.cluster.kube.writes == []
+        assert cache.list_reports(runner.opts) == []
 
     def test_dry_run_needs_no_lock(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
+        runner = make_runner(*everyone())
         with acquire(
-            call.cluster.leases(),
+            runner.cluster.leases(),
             describe_this_process("20260101000000", "expand w-1"),
             clock=FakeClock(),
         ):
-            assert call.expand(dry_run=True)["retcode"] == 0
+            assert runner.expand(dry_run=True)["retcode"] == 0
 
     def test_dry_run_reports_unreachable_host(
         self, make_runner: MakeRunner, declared: dict[str, Any]
     ) -> None:
-        call = make_runner(pillar=declared)
-        found = call.expand(dry_run=True)
+        runner = make_runner(pillar=declared)
+        found = runner.expand(dry_run=True)
         assert (found["retcode"], found["refusal"]["type"]) == (4, "UnreachableError")
         assert list(found["preflight"]["unreachable"]) == ["w-1"]
-        assert call.expand(None, skip_failed=True, dry_run=True)["retcode"] == 0
+        assert runner.expand(None, skip_failed=True, dry_run=True)["retcode"] == 0
         with pytest.raises(UnreachableError):
-            call.expand(plan=found["digest"])
-        assert call.cluster.kube.nodes() == []
+            runner.expand(plan=found["digest"])
+        assert runner.cluster.kube.nodes() == []
 
     def test_dry_run_reports_cluster_refusal_and_host_findings(
         self, make_runner: MakeRunner, declared: dict[str, Any]
     ) -> None:
-        call = make_runner(pillar=declared)
-        call.cluster.kube.readyz = (500, "etcd failed")
-        found = call.add_node("w-1", dry_run=True)
+        runner = make_runner(pillar=declared)
+        runner.cluster.kube.readyz = (500, "etcd failed")
+        found = runner.add_node("w-1", dry_run=True)
         assert (found["retcode"], found["refusal"]["type"]) == (6, "QuorumError")
         assert list(found["preflight"]["unreachable"]) == ["w-1"]
 
@@ -224,10 +230,10 @@ class TestDryRun:
         )
 
     def test_dry_run_reports_changed_plan(self, make_runner: MakeRunner) -> None:
-        call = make_runner(node("w-1"))
-        digest = call.plan("w-1")["digest"]
-        call.cluster.kube.nodes_by_name["w-1"]["metadata"]["labels"] = {}
-        found = call.expand(plan=digest, dry_run=True)
+        runner = make_runner(node("w-1"))
+        digest = runner.plan("w-1")["digest"]
+        runner.cluster.kube.nodes_by_name["w-1"]["metadata"]["labels"] = {}
+        found = runner.expand(plan=digest, dry_run=True)
         assert found["refusal"]["problems"] == [
             "node w-1: was not in the plan, and now needs steps"
         ]
@@ -245,15 +251,15 @@ class TestDryRun:
 
     def test_approved_plan_stores_undeclared_node(self, make_runner: MakeRunner) -> None:
         """The plan stores the description, so the next call needs only the digest."""
-        call = make_runner()
+        runner = make_runner()
         given = {
             "profile": "worker",
             "address": "192.0.2.9",
             "ssh": {"host": "127.0.0.1", "port": free_port()},
         }
-        found = call.add_node("w-9", dry_run=True, **given)
+        found = runner.add_node("w-9", dry_run=True, **given)
         assert [item["node"] for item in found["workers"]] == ["w-9"]
-        assert call.expand(plan=found["digest"], dry_run=True)["digest"] == found["digest"]
+        assert runner.expand(plan=found["digest"], dry_run=True)["digest"] == found["digest"]
 
     def test_add_node_refuses_a_glob(self, make_runner: MakeRunner) -> None:
         with pytest.raises(SettingsError, match="node: is not one name"):
@@ -262,20 +268,20 @@ class TestDryRun:
     def test_removal_names_all_wrong_arguments(self, make_runner: MakeRunner) -> None:
         """``remove_node 0012`` reaches the function as 12, which is the name of another node."""
         pillar = {**PILLAR, "nodes": {"12": PILLAR["nodes"]["w-1"]}}
-        call = make_runner(pillar=pillar, connect=unreachable)
+        runner = make_runner(pillar=pillar, connect=unreachable)
         with pytest.raises(SettingsError) as error:
-            call.remove_node(12, wait_s="soon", force="no")
+            runner.remove_node(12, wait_s="soon", force="no")
         text = str(error.value)
         assert "node: is a number or a truth value to Salt" in text
         assert "wait_s is 'soon'" in text
         assert "force is 'no'" in text
 
     def test_register_under_dry_run_changes_nothing(self, make_runner: MakeRunner) -> None:
-        call = make_runner()
-        shown = call.register("w-1", dry_run=True)
-        assert call.cluster.kube.nodes() == []
-        assert shown == {**call.register("w-1"), "dry_run": True}
-        assert call.register("w-1", dry_run=True)["changes"] == []
+        runner = make_runner()
+        shown = runner.register("w-1", dry_run=True)
+        assert runner.cluster.kube.nodes() == []
+        assert shown == {**runner.register("w-1"), "dry_run": True}
+        assert runner.register("w-1", dry_run=True)["changes"] == []
 
 
 @pytest.mark.parametrize(

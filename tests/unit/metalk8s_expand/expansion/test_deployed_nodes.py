@@ -44,24 +44,24 @@ class TestRecovery:
 
     def ill(self, make_runner: MakeRunner, **more: Any) -> RunnerCalls:
         """Return calls on a cluster whose node w-1 is not Ready."""
-        call = make_runner(*everyone(), **more)
+        runner = make_runner(*everyone(), **more)
         conditions = [{"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"}]
-        call.cluster.kube.nodes_by_name["w-1"]["status"]["conditions"] = conditions
-        return call
+        runner.cluster.kube.nodes_by_name["w-1"]["status"]["conditions"] = conditions
+        return runner
 
-    def heal(self, call: RunnerCalls, after: float) -> None:
+    def heal(self, runner: RunnerCalls, after: float) -> None:
         """Let the kubelet of w-1 report again after some seconds."""
-        at = call.ctx.clock.now() + after
+        at = runner.ctx.clock.now() + after
 
         def revive(request: str) -> None:
-            if call.ctx.clock.now() >= at:
-                call.cluster.kube.nodes_by_name["w-1"]["status"] = node("w-1")["status"]
+            if runner.ctx.clock.now() >= at:
+                runner.cluster.kube.nodes_by_name["w-1"]["status"] = node("w-1")["status"]
 
-        call.cluster.kube.fail = revive
+        runner.cluster.kube.fail = revive
 
     def test_plan_waits_for_a_node_that_is_not_ready(self, make_runner: MakeRunner) -> None:
-        call = self.ill(make_runner)
-        found = call.plan()
+        runner = self.ill(make_runner)
+        found = runner.plan()
         [item] = found["workers"]
         assert (steps_of(item), found["waves"], found["retcode"]) == (["verify"], [], 0)
         assert "w-1 is not Ready: Unknown, NodeStatusUnknown" in item["problems"][0]
@@ -73,9 +73,9 @@ class TestRecovery:
     def test_expand_waits_longer_than_a_kubelet_does(
         self, make_runner: MakeRunner, clock: FakeClock
     ) -> None:
-        call, begun = self.ill(make_runner), clock.now()
-        self.heal(call, 330.0)
-        report = call.expand()
+        runner, begun = self.ill(make_runner), clock.now()
+        self.heal(runner, 330.0)
+        report = runner.expand()
         [found] = report["nodes"]
         assert (report["ok"], steps_of(found)) == (True, ["verify"])
         assert 330 <= clock.now() - begun < 400
@@ -83,48 +83,48 @@ class TestRecovery:
     def test_clock_of_another_host_ends_no_wait(
         self, make_runner: MakeRunner, clock: FakeClock
     ) -> None:
-        call = self.ill(make_runner)
-        call.cluster.kube.put_lease("w-1", format_micro_time(clock.now() - 30))
-        call.cluster.kube.put_lease("ahead", format_micro_time(clock.now() + 3600))
-        self.heal(call, 60.0)
-        assert call.expand()["ok"]
+        runner = self.ill(make_runner)
+        runner.cluster.kube.put_lease("w-1", format_micro_time(clock.now() - 30))
+        runner.cluster.kube.put_lease("ahead", format_micro_time(clock.now() + 3600))
+        self.heal(runner, 60.0)
+        assert runner.expand()["ok"]
 
     def test_expand_reports_what_does_not_recover_with_its_remedy(
         self, make_runner: MakeRunner, clock: FakeClock
     ) -> None:
-        call, begun = self.ill(make_runner), clock.now()
-        call.cluster.kube.put_lease("w-1", format_micro_time(clock.now() - 30))
-        report = call.expand()
+        runner, begun = self.ill(make_runner), clock.now()
+        runner.cluster.kube.put_lease("w-1", format_micro_time(clock.now() - 30))
+        report = runner.expand()
         [found] = report["nodes"]
         assert (report["retcode"], found["error"]["type"]) == (8, "DeployError")
         assert "NodeStatusUnknown" in found["error"]["text"]
         assert "salt-run metalk8s_expand.logs w-1" in found["error"]["hint"]
         assert clock.now() - begun < 500
-        assert "unschedulable" not in (call.cluster.kube.nodes_by_name["w-1"].get("spec") or {})
+        assert "unschedulable" not in (runner.cluster.kube.nodes_by_name["w-1"].get("spec") or {})
 
     def test_remedy_is_told_although_the_node_is_changed(self, make_runner: MakeRunner) -> None:
-        call = self.ill(make_runner)
-        labels = call.cluster.kube.nodes_by_name["w-1"]["metadata"]["labels"]
+        runner = self.ill(make_runner)
+        labels = runner.cluster.kube.nodes_by_name["w-1"]["metadata"]["labels"]
         del labels[manifest.VERSION_LABEL]
-        call.cluster.kube.nodes_by_name["w-1"]["metadata"]["uid"] = "uid-w-1"
-        [found] = call.expand()["nodes"]
+        runner.cluster.kube.nodes_by_name["w-1"]["metadata"]["uid"] = "uid-w-1"
+        [found] = runner.expand()["nodes"]
         assert found["error"]["retcode"] == 8
         assert "salt-run metalk8s_expand.logs w-1" in found["error"]["hint"]
 
     def test_wait_outlasts_a_restart_of_the_api(
         self, make_runner: MakeRunner, clock: FakeClock
     ) -> None:
-        call = self.ill(make_runner)
+        runner = self.ill(make_runner)
         begun = clock.now()
 
         def fail(request: str) -> None:
             if begun + 20 < clock.now() < begun + 200:
                 raise UnreachableError("the API restarts")
             if clock.now() > begun + 220:
-                call.cluster.kube.nodes_by_name["w-1"]["status"] = node("w-1")["status"]
+                runner.cluster.kube.nodes_by_name["w-1"]["status"] = node("w-1")["status"]
 
-        call.cluster.kube.fail = fail
-        report = call.expand()
+        runner.cluster.kube.fail = fail
+        report = runner.expand()
         assert (report["ok"], clock.now() - begun > 220) == (True, True)
 
     @pytest.mark.parametrize(
@@ -133,14 +133,14 @@ class TestRecovery:
     def test_wait_that_fails_is_no_success(
         self, make_runner: MakeRunner, clock: FakeClock, error: Exception
     ) -> None:
-        call, begun = self.ill(make_runner), clock.now()
+        runner, begun = self.ill(make_runner), clock.now()
 
         def refuse(request: str) -> None:
             if clock.now() > begun + 15 and request.endswith(NODES):
                 raise error
 
-        call.cluster.kube.fail = refuse
-        report = call.expand()
+        runner.cluster.kube.fail = refuse
+        report = runner.expand()
         [found] = report["nodes"]
         assert (report["ok"], report["retcode"], found["ok"]) == (False, 8, False)
         assert "NodeStatusUnknown" in found["error"]["text"]
@@ -149,12 +149,12 @@ class TestRecovery:
     def test_host_that_is_off_for_long_delays_nothing(
         self, make_runner: MakeRunner, missing_files: dict[str, Any], clock: FakeClock
     ) -> None:
-        call, begun = self.ill(make_runner), clock.now()
-        call.cluster.kube.put_lease("w-1", format_micro_time(clock.now() - 3600))
+        runner, begun = self.ill(make_runner), clock.now()
+        runner.cluster.kube.put_lease("w-1", format_micro_time(clock.now() - 3600))
         missing_files["w-1"] = UnreachableError("no route to 192.0.2.3", hint="check the cable")
-        [item] = call.plan()["workers"]
-        assert item["problems"][-1] == "its host does not answer over SSH: no route to 192.0.2.3"
-        report = call.expand()
+        [item] = runner.plan()["workers"]
+        assert item["problems"][-1] == "its host is unreachable over SSH: no route to 192.0.2.3"
+        report = runner.expand()
         [found] = report["nodes"]
         assert found["error"]["retcode"] == 8
         assert "salt-run metalk8s_expand.remove_node w-1 force=True" in found["error"]["hint"]
@@ -166,10 +166,10 @@ class TestRecovery:
         member = manifest.build_manifest(config_settings.parse(CONTROL_PLANE).node("e-1"))
         former = [{"type": "InternalIP", "address": "192.0.2.8"}]
         member["status"] = {**node("w-1")["status"], "addresses": former}
-        call = make_runner(*everyone(), member, pillar=CONTROL_PLANE)
+        runner = make_runner(*everyone(), member, pillar=CONTROL_PLANE)
         for each in (voter(1, name="boot"), voter(2, name="cp-1"), voter(8, None, name="e-1")):
-            call.cluster.etcd.put(each)
-        [problem] = call.plan("e-1")["refusal"]["problems"]
+            runner.cluster.etcd.put(each)
+        [problem] = runner.plan("e-1")["refusal"]["problems"]
         assert "remove_node e-1, then salt-run metalk8s_expand.expand e-1" in problem
 
     def test_wait_ends_when_etcd_panics_at_each_start(
@@ -178,10 +178,10 @@ class TestRecovery:
         """No wait helps a member whose data is damaged; the report names what does."""
         member = manifest.build_manifest(config_settings.parse(CONTROL_PLANE).node("e-1"))
         member["status"] = node("w-1")["status"]
-        call = make_runner(*everyone(), member, pillar=CONTROL_PLANE)
-        kube, begun = call.cluster.kube, clock.now()
+        runner = make_runner(*everyone(), member, pillar=CONTROL_PLANE)
+        kube, begun = runner.cluster.kube, clock.now()
         for each in (voter(1, name="boot"), voter(2, name="cp-1"), voter(9, None, name="e-1")):
-            call.cluster.etcd.put(each)
+            runner.cluster.etcd.put(each)
         pod: dict[str, Any] = {"metadata": {"name": "etcd-e-1", "namespace": "kube-system"}}
         kube.put_pod(pod, "e-1")
 
@@ -194,7 +194,7 @@ class TestRecovery:
                 kube.put_pod(pod, "e-1")
 
         kube.fail = panic
-        [found] = call.expand()["nodes"]
+        [found] = runner.expand()["nodes"]
         [problem] = found["error"]["problems"]
         assert "panics at each start" in problem
         assert "remove_node e-1, then salt-run metalk8s_expand.expand e-1" in problem
@@ -205,10 +205,10 @@ class TestRecovery:
         self, make_runner: MakeRunner, missing_files: dict[str, Any], silent: bool
     ) -> None:
         """Its Node may be Ready for a while, and its minion's key may be lost with it."""
-        call = self.ill(make_runner) if silent else make_runner(*everyone())
-        call.cluster.salt.without_key = {"w-1"}
+        runner = self.ill(make_runner) if silent else make_runner(*everyone())
+        runner.cluster.salt.without_key = {"w-1"}
         missing_files["w-1"] = ["/etc/kubernetes/kubelet.conf"]
-        [item] = call.plan()["workers"]
+        [item] = runner.plan()["workers"]
         assert [name for name in steps_of(item) if name != "reconnect"] == DEPLOYED_AGAIN
         assert "lacks /etc/kubernetes/kubelet.conf" in item["steps"][-2]["reason"]
 
@@ -225,17 +225,17 @@ class TestRecovery:
     def test_waiting_ends_with_a_request_to_stop(
         self, make_runner: MakeRunner, clock: FakeClock
     ) -> None:
-        call, begun = self.ill(make_runner), clock.now()
+        runner, begun = self.ill(make_runner), clock.now()
 
         asked: list[Any] = []
 
         def ask(request: str) -> None:
             if clock.now() > begun + 60 and not asked:
                 asked.append(request)
-                asked.append(call.stop())
+                asked.append(runner.stop())
 
-        call.cluster.kube.fail = ask
-        report = call.expand()
+        runner.cluster.kube.fail = ask
+        report = runner.expand()
         assert (report["retcode"], clock.now() - begun < 120) == (10, True)
         assert "was stopped" in report["nodes"][0]["skipped"]
 
@@ -249,7 +249,7 @@ class TestUnfinishedDeployment:
         "fieldsV1": {"f:spec": {"f:unschedulable": {}}},
     }
 
-    def call(
+    def build_runner(
         self, make_runner: MakeRunner, manager: str = "OpenAPI-Generator", **more: Any
     ) -> RunnerCalls:
         """Return calls on a cluster whose node w-1 is Ready and cordoned by this client."""
@@ -258,9 +258,9 @@ class TestUnfinishedDeployment:
         cordoned["metadata"]["managedFields"] = [{**self.THEIRS, "manager": manager}]
         return make_runner(cordoned, node("w-2"), node("i-1"), **more)
 
-    def record(self, call: RunnerCalls, name: str = "w-1") -> None:
+    def record(self, runner: RunnerCalls, name: str = "w-1") -> None:
         """Write the journal of a run whose deployment of the node has failed."""
-        written = journal.writer(call.cluster.kube)
+        written = journal.writer(runner.cluster.kube)
         written.step_started(name, "deploy")
         written.job_started(name, "20260101000000000000")
         written.node_finished(name, "the drain failed")
@@ -271,32 +271,32 @@ class TestUnfinishedDeployment:
     ) -> None:
         """The kubelet of a failed deployment may start when the operator has mended its cause."""
         alone = {"metadata": {"name": "w-1", "labels": {"kubernetes.io/hostname": "w-1"}}}
-        call = make_runner({**alone, "status": node("w-1")["status"]}, node("w-2"), node("i-1"))
-        [item] = call.plan()["workers"]
+        runner = make_runner({**alone, "status": node("w-1")["status"]}, node("w-2"), node("i-1"))
+        [item] = runner.plan()["workers"]
         assert item["refused"] is None
         assert {"register", "deploy", "verify"} <= set(steps_of(item))
-        [problem] = [text for text in call.health()["error"]["problems"] if "by itself" in text]
+        [problem] = [text for text in runner.health()["error"]["problems"] if "by itself" in text]
         assert "finish it: salt-run metalk8s_expand.expand w-1" in problem
 
     def test_next_run_finishes_a_deployment_that_left_its_cordon(
         self, make_runner: MakeRunner
     ) -> None:
-        call = self.call(make_runner)
-        self.record(call)
-        [item] = call.plan()["workers"]
+        runner = self.build_runner(make_runner)
+        self.record(runner)
+        [item] = runner.plan()["workers"]
         assert (item["node"], steps_of(item)) == ("w-1", DEPLOYED_AGAIN)
         assert "has not succeeded and left it cordoned" in item["steps"][2]["reason"]
-        [problem] = call.health()["error"]["problems"]
+        [problem] = runner.health()["error"]["problems"]
         assert "salt-run metalk8s_expand.expand w-1" in problem
 
     def test_failure_after_the_cordon_is_a_warning(self, make_runner: MakeRunner) -> None:
         """The node works, but the second run must not look as if the first had succeeded."""
-        call = make_runner(*everyone())
-        self.record(call)
-        assert call.plan()["warnings"] == []
+        runner = make_runner(*everyone())
+        self.record(runner)
+        assert runner.plan()["warnings"] == []
         failed = {"data": {"m": {"x_|-a_|-a_|-b": {"result": False, "comment": "no ingress"}}}}
         with mock.patch.object(orchestrations.Orchestrations, "result", return_value=failed):
-            found = call.plan()
+            found = runner.plan()
             assert found["workers"] == []
             [warning] = found["warnings"]
             assert "jobs.lookup_jid 20260101000000000000" in warning
@@ -306,53 +306,53 @@ class TestUnfinishedDeployment:
         self, make_runner: MakeRunner, tmp_path: Path
     ) -> None:
         """The master forgets the results of jobs after a day."""
-        call = make_runner(*everyone())
+        runner = make_runner(*everyone())
         (tmp_path / "tree/metalk8s/orchestrate/renew_certificates.sls").touch()
-        written = journal.writer(call.cluster.kube)
+        written = journal.writer(runner.cluster.kube)
         written.step_started("w-1", "deploy")
         written.job_started("w-1", "20260101000000000000")
         succeeded = {"data": {"m": {"x_|-a_|-a_|-b": {"result": True}}}}
         with mock.patch.object(orchestrations.Orchestrations, "result", return_value=succeeded):
-            assert call.expand()["unchanged"] is True
-        assert call.plan()["workers"] == []
+            assert runner.expand()["unchanged"] is True
+        assert runner.plan()["workers"] == []
 
     def test_record_of_older_release_is_understood(self, make_runner: MakeRunner) -> None:
         """It has named the failed node, and not its deployment."""
-        call = self.call(make_runner)
-        self.record(call)
-        stored = call.cluster.kube.config_map("kube-system", "metalk8s-expand-run")
+        runner = self.build_runner(make_runner)
+        self.record(runner)
+        stored = runner.cluster.kube.config_map("kube-system", "metalk8s-expand-run")
         assert stored is not None
         run = json.loads(stored["data"]["run"])
         del run["unfinished"]
         stored["data"]["run"] = json.dumps(run)
-        call.cluster.kube.put("/api/v1/namespaces/kube-system/configmaps", stored)
-        assert [item["node"] for item in call.plan()["workers"]] == ["w-1"]
+        runner.cluster.kube.put("/api/v1/namespaces/kube-system/configmaps", stored)
+        assert [item["node"] for item in runner.plan()["workers"]] == ["w-1"]
 
     def test_node_of_an_interrupted_removal_is_deployed_again(
         self, make_runner: MakeRunner
     ) -> None:
         """Before its host was changed, the node has only lost its Pods."""
-        call = make_runner(*everyone())
-        written = journal.writer(call.cluster.kube)
+        runner = make_runner(*everyone())
+        written = journal.writer(runner.cluster.kube)
         written.step_started("w-1", "drain")
         written.step_started("w-2", "drain")
         written.step_started("w-2", "retire")
-        [item] = call.plan()["workers"]
+        [item] = runner.plan()["workers"]
         assert (item["node"], steps_of(item)) == ("w-2", DEPLOYED_AGAIN)
 
     def test_cordon_of_an_operator_stays(self, make_runner: MakeRunner) -> None:
-        call = self.call(make_runner, "kubectl-cordon")
-        self.record(call)
-        found = call.plan()
+        runner = self.build_runner(make_runner, "kubectl-cordon")
+        self.record(runner)
+        found = runner.plan()
         assert found["workers"] == []
         [warning] = found["warnings"]
         assert warning == (
             "Node w-1 is cordoned by kubectl cordon at 2026-01-01T10:00:00Z: kubectl uncordon w-1;"
-            " expand keeps it"
+            " expand leaves it cordoned"
         )
 
     def test_cordon_of_a_deployment_by_others_is_a_warning(self, make_runner: MakeRunner) -> None:
-        found = self.call(make_runner).plan()
+        found = self.build_runner(make_runner).plan()
         assert found["workers"] == []
         [warning] = found["warnings"]
         assert "by MetalK8s's deployment at 2026-01-01T10:00:00Z" in warning
@@ -361,12 +361,12 @@ class TestUnfinishedDeployment:
     def test_mark_of_metalk8s_says_that_its_deployment_has_not_ended(
         self, make_runner: MakeRunner
     ) -> None:
-        call = make_runner(*everyone())
-        annotations = call.cluster.kube.nodes_by_name["w-2"]["metadata"]["annotations"]
+        runner = make_runner(*everyone())
+        annotations = runner.cluster.kube.nodes_by_name["w-2"]["metadata"]["annotations"]
         annotations["metalk8s.scality.com/version-in-progress"] = "2.0"
-        [item] = call.plan()["workers"]
+        [item] = runner.plan()["workers"]
         assert (item["node"], steps_of(item)) == ("w-2", DEPLOYED_AGAIN)
-        [problem] = call.health()["error"]["problems"]
+        [problem] = runner.health()["error"]["problems"]
         assert "w-2" in problem
         assert "version 2.0 has begun and not ended" in problem
 
@@ -384,10 +384,10 @@ class TestMinionContact:
     def test_plan_reconnects_the_minion(
         self, make_runner: MakeRunner, change: dict[str, Any], reason: str
     ) -> None:
-        call = make_runner(*everyone())
+        runner = make_runner(*everyone())
         for name, value in change.items():
-            setattr(call.cluster.salt, name, value)
-        found = call.plan()
+            setattr(runner.cluster.salt, name, value)
+        found = runner.plan()
         [item] = found["workers"]
         assert item["node"] == "w-1"
         assert item["steps"] == [
@@ -397,24 +397,24 @@ class TestMinionContact:
         assert found["retcode"] == 0
 
     def test_all_minions_are_asked_in_one_job(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
-        assert call.plan()["unchanged"] == list(PILLAR["nodes"])
-        assert call.cluster.salt.asked == [(list(PILLAR["nodes"]), "test.ping", [])]
+        runner = make_runner(*everyone())
+        assert runner.plan()["unchanged"] == list(PILLAR["nodes"])
+        assert runner.cluster.salt.asked == [(list(PILLAR["nodes"]), "test.ping", [])]
 
     def test_minion_of_a_dead_host_is_not_asked(self, make_runner: MakeRunner) -> None:
-        call = make_runner(node("w-1"))
-        call.cluster.kube.dead_kubelets.add("w-1")
-        [found] = call.plan("w-1")["workers"]
+        runner = make_runner(node("w-1"))
+        runner.cluster.kube.dead_kubelets.add("w-1")
+        [found] = runner.plan("w-1")["workers"]
         assert steps_of(found) == ["verify"]
 
     def test_expand_reconnects_and_verifies(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
-        call.cluster.salt.answers = {"w-1": None}
+        runner = make_runner(*everyone())
+        runner.cluster.salt.answers = {"w-1": None}
         reached: list[str] = []
 
         def reconnect(keys: Any, minions: Any, target: Any, clock: Any) -> Any:
             reached.append(target.name)
-            call.cluster.salt.answers = {}
+            runner.cluster.salt.answers = {}
             yield 1.0
 
         prepared: list[Any] = []
@@ -422,24 +422,26 @@ class TestMinionContact:
             mock.patch.object(minion_key, "reconnect", reconnect),
             mock.patch.object(salt_ssh, "prepare_salt_ssh", prepared.append),
         ):
-            report = call.expand()
+            report = runner.expand()
             [found] = report["nodes"]
             assert [step["name"] for step in found["steps"]] == ["reconnect", "verify"]
             assert (report["ok"], reached, prepared) == (True, ["w-1"], [])
-            assert call.expand()["unchanged"] is True
+            assert runner.expand()["unchanged"] is True
 
 
-class TestSilentMinions:
+class TestUnresponsiveMinions:
     """A minion that is down costs time. Only that of the CA's node stops a deployment."""
 
-    def test_silent_minion_is_warning_with_its_price(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone()[1:], timeout=20)
-        call.cluster.salt.others = ["boot", "gone", "w-2"]
-        call.cluster.salt.answers = {"gone": None}
-        found = call.plan("w-1")
+    def test_unresponsive_minion_causes_a_warning_about_the_delay(
+        self, make_runner: MakeRunner
+    ) -> None:
+        runner = make_runner(*everyone()[1:], timeout=20)
+        runner.cluster.salt.others = ["boot", "gone", "w-2"]
+        runner.cluster.salt.answers = {"gone": None}
+        found = runner.plan("w-1")
         assert found["refusal"] is None
-        [warning] = [text for text in found["warnings"] if "do not answer" in text]
-        assert "MetalK8s waits 30 s or more for them with each node" in warning
+        [warning] = [text for text in found["warnings"] if "do not respond" in text]
+        assert "MetalK8s waits 30 s or more for them on each node" in warning
         assert ": gone;" in warning
         assert "start salt-minion on the hosts of gone" in warning
         assert "salt-key --delete" in warning
@@ -447,72 +449,72 @@ class TestSilentMinions:
     def test_remedy_for_a_declared_node_is_the_command_of_this_project(
         self, make_runner: MakeRunner
     ) -> None:
-        call = make_runner(*everyone()[1:])
-        call.cluster.salt.others = ["w-2"]
-        call.cluster.salt.answers = {"w-2": None}
-        assert "salt-run metalk8s_expand.expand w-2" in str(call.plan("w-1")["warnings"])
-        assert "do not answer" not in str(call.plan("w-1,w-2")["warnings"])
+        runner = make_runner(*everyone()[1:])
+        runner.cluster.salt.others = ["w-2"]
+        runner.cluster.salt.answers = {"w-2": None}
+        assert "salt-run metalk8s_expand.expand w-2" in str(runner.plan("w-1")["warnings"])
+        assert "do not respond" not in str(runner.plan("w-1,w-2")["warnings"])
 
-    def test_silent_minion_of_ca_is_refused_before_anything_starts(
+    def test_unresponsive_ca_minion_blocks_the_run(
         self, make_runner: MakeRunner, tmp_path: Path
     ) -> None:
-        call = on_metalk8s(make_runner, tmp_path, NAMES_ONLY)
-        call.cluster.salt.others = ["boot"]
-        call.cluster.salt.answers = {"boot": None}
-        found = call.plan("w-1")
+        runner = on_metalk8s(make_runner, tmp_path, NAMES_ONLY)
+        runner.cluster.salt.others = ["boot"]
+        runner.cluster.salt.answers = {"boot": None}
+        found = runner.plan("w-1")
         assert found["retcode"] == 4
         assert found["refusal"]["problems"] == [
             "minion boot: its minion does not answer the master"
         ]
-        with pytest.raises(UnreachableError, match="from the minion of the CA's node") as error:
-            call.expand("w-1")
+        with pytest.raises(UnreachableError, match="cannot reach the CA minion") as error:
+            runner.expand("w-1")
         assert "start salt-minion on the hosts of boot" in str(error.value.hint)
-        assert call.cluster.kube.nodes_by_name == {}
-        call.cluster.salt.answers = {}
-        assert call.plan("w-1")["refusal"] is None
+        assert runner.cluster.kube.nodes_by_name == {}
+        runner.cluster.salt.answers = {}
+        assert runner.plan("w-1")["refusal"] is None
 
-    def test_own_deployment_has_note_without_price(self, make_runner: MakeRunner) -> None:
+    def test_standalone_deployment_warns_without_a_delay(self, make_runner: MakeRunner) -> None:
         with mock.patch.object(saltenv, "uses_metalk8s", return_value=False):
-            call = make_runner(*everyone()[1:])
-            call.cluster.salt.others = ["gone"]
-            call.cluster.salt.answers = {"gone": None}
-            assert call.plan("w-1")["refusal"] is None
-            settings = call.settings()
-            planned = planner.compute_plan(call.cluster, settings, ["w-1"], call.clock)
-            [note] = describe_unresponsive_minions(call.cluster, settings, planned)
-            assert "do not answer, which does not stop the run: gone" in note
-            call.cluster.salt.limit = 0
-            [note] = describe_unresponsive_minions(call.cluster, settings, planned)
-            assert note == "whether all minions answer is unknown: no master"
+            runner = make_runner(*everyone()[1:])
+            runner.cluster.salt.others = ["gone"]
+            runner.cluster.salt.answers = {"gone": None}
+            assert runner.plan("w-1")["refusal"] is None
+            settings = runner.settings()
+            planned = planner.compute_plan(runner.cluster, settings, ["w-1"], runner.clock)
+            [note] = describe_unresponsive_minions(runner.cluster, settings, planned)
+            assert "do not respond, which does not stop the run: gone" in note
+            runner.cluster.salt.limit = 0
+            [note] = describe_unresponsive_minions(runner.cluster, settings, planned)
+            assert note == "cannot check whether all minions respond: no master"
 
     def test_plan_without_deployment_asks_no_other_minion(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
-        call.cluster.salt.others = ["gone"]
-        call.cluster.salt.answers = {"gone": None}
-        assert call.plan()["refusal"] is None
-        assert all("gone" not in names for names, _, _ in call.cluster.salt.asked)
+        runner = make_runner(*everyone())
+        runner.cluster.salt.others = ["gone"]
+        runner.cluster.salt.answers = {"gone": None}
+        assert runner.plan()["refusal"] is None
+        assert all("gone" not in names for names, _, _ in runner.cluster.salt.asked)
 
 
 class TestRedeploy:
     def test_named_node_is_deployed_again(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
-        found = call.plan("w-1", redeploy=True)
+        runner = make_runner(*everyone())
+        found = runner.plan("w-1", redeploy=True)
         [item] = found["workers"]
         assert item["steps"][2] == {"name": "deploy", "reason": "redeploy=True requests it"}
-        assert found["digest"] != call.plan("w-1")["digest"]
+        assert found["digest"] != runner.plan("w-1")["digest"]
         assert found["warnings"] == [
             "MetalK8s's deployment drains these nodes, which run Pods now: w-1"
         ]
 
     def test_digest_alone_keeps_the_request(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone(), pillar=WITHOUT_SSH)
-        digest = call.plan("w-1", redeploy=True)["digest"]
-        assert call.expand(plan=digest, skip_failed=True, dry_run=True)["digest"] == digest
+        runner = make_runner(*everyone(), pillar=WITHOUT_SSH)
+        digest = runner.plan("w-1", redeploy=True)["digest"]
+        assert runner.expand(plan=digest, skip_failed=True, dry_run=True)["digest"] == digest
 
     def test_report_names_the_flag(self, make_runner: MakeRunner) -> None:
-        call = make_runner(node("w-1"), pillar=WITHOUT_SSH)
-        call.cluster.kube.nodes_by_name.clear()
-        found = call.expand("w-1", redeploy=True, skip_failed=True)
+        runner = make_runner(node("w-1"), pillar=WITHOUT_SSH)
+        runner.cluster.kube.nodes_by_name.clear()
+        found = runner.expand("w-1", redeploy=True, skip_failed=True)
         assert (
             found["command"]
             == "salt-run metalk8s_expand.expand nodes=w-1 skip_failed=True redeploy=True"
@@ -529,31 +531,31 @@ class TestRedeploy:
 class TestOrphanedMember:
     """A killed run has left a job on e-1, which may add its etcd member at any time."""
 
-    def call(self, make_runner, running):
+    def build_runner(self, make_runner, running):
         nodes = {**CONTROL_PLANE["nodes"], "e-2": {"profile": "member", "address": "192.0.2.10"}}
         registered = manifest.build_registration(config_settings.parse(CONTROL_PLANE).node("e-1"))
-        call = make_runner(registered, pillar={**NO_SNAPSHOT, "nodes": nodes})
-        journal.writer(call.cluster.kube, epoch=0).step_started("e-1", "deploy")
+        runner = make_runner(registered, pillar={**NO_SNAPSHOT, "nodes": nodes})
+        journal.writer(runner.cluster.kube, epoch=0).step_started("e-1", "deploy")
         job = {"jid": "44", "fun": "state.sls"}
-        call.cluster.salt.every = lambda name: [job] if name == "e-1" and running() else True
-        return call
+        runner.cluster.salt.every = lambda name: [job] if name == "e-1" and running() else True
+        return runner
 
     @pytest.mark.parametrize("selection", ["e-2,w-1", "e-1,e-2,w-1"])
     def test_no_other_member_is_added_while_it_runs(self, make_runner, jobs_of, selection):
-        call = self.call(make_runner, lambda: True)
-        jobs = jobs_of(call)
+        runner = self.build_runner(make_runner, lambda: True)
+        jobs = jobs_of(runner)
 
-        results = {node["name"]: node for node in call.expand(selection)["nodes"]}
+        results = {node["name"]: node for node in runner.expand(selection)["nodes"]}
 
         assert results["e-2"]["error"]["retcode"] == 9
         assert jobs.names == ["w-1"]
 
     def test_other_member_waits_until_it_has_ended(self, make_runner, jobs_of, clock):
         ends_at = clock.now() + 100
-        call = self.call(make_runner, lambda: clock.now() < ends_at)
-        jobs = jobs_of(call)
+        runner = self.build_runner(make_runner, lambda: clock.now() < ends_at)
+        jobs = jobs_of(runner)
 
-        call.expand("e-2")
+        runner.expand("e-2")
 
         [(started_at, name)] = jobs.started
         assert (name, started_at >= ends_at) == ("e-2", True)

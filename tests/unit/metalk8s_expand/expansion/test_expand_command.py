@@ -56,8 +56,8 @@ class TestExpand:
     def test_expand_with_nothing_to_do_succeeds_and_reports_it(
         self, make_runner: MakeRunner
     ) -> None:
-        call = make_runner(*everyone())
-        found = call.expand(None)
+        runner = make_runner(*everyone())
+        found = runner.expand(None)
         assert (found["ok"], found["retcode"], found["unchanged"], found["nodes"]) == (
             True,
             0,
@@ -75,7 +75,7 @@ class TestExpand:
             ["i-1", "w-1", "w-2"],
             found["cluster"]["after"],
         )
-        assert call.report(None)["id"] == found["id"]
+        assert runner.report(None)["id"] == found["id"]
 
     def test_a_decision_compiles_the_pillar_once(self, make_runner: MakeRunner) -> None:
         """The pillar of thousands of nodes takes seconds."""
@@ -83,8 +83,8 @@ class TestExpand:
         with mock.patch.object(
             salt.pillar.Pillar, "compile_pillar", autospec=True, side_effect=real
         ) as compiled:
-            call = make_runner(node("w-1"), node("w-2", deployed=False), pillar=WITHOUT_SSH)
-            for work in (partial(call.plan, preflight=True), call.expand):
+            runner = make_runner(node("w-1"), node("w-2", deployed=False), pillar=WITHOUT_SSH)
+            for work in (partial(runner.plan, preflight=True), runner.expand):
                 compiled.reset_mock()
                 with suppress(ExpandError):
                     work()
@@ -93,8 +93,8 @@ class TestExpand:
 
     def test_a_decision_lists_all_nodes_once(self, make_runner: MakeRunner) -> None:
         """A cluster may have thousands of Nodes."""
-        call = make_runner(node("w-1"), node("w-2", deployed=False), pillar=WITHOUT_SSH)
-        kube = call.cluster.kube
+        runner = make_runner(node("w-1"), node("w-2", deployed=False), pillar=WITHOUT_SSH)
+        kube = runner.cluster.kube
         lists: list[str] = []
         answer = kube.request
 
@@ -109,10 +109,10 @@ class TestExpand:
         kube.request = counted
         found = {}
         for work in (
-            partial(call.plan, preflight=True),
-            partial(call.expand, dry_run=True),
-            call.expand,
-            call.status,
+            partial(runner.plan, preflight=True),
+            partial(runner.expand, dry_run=True),
+            runner.expand,
+            runner.status,
         ):
             lists.clear()
             with suppress(ExpandError):
@@ -131,23 +131,23 @@ class TestExpand:
         assert [note for note in found["notes"] if "w-2 is cordoned, so probe=True" in note]
 
     def test_unhealthy_cluster_is_not_changed(self, make_runner: MakeRunner) -> None:
-        call = make_runner()
-        call.cluster.kube.readyz = (500, "etcd failed")
+        runner = make_runner()
+        runner.cluster.kube.readyz = (500, "etcd failed")
         with pytest.raises(QuorumError, match="nothing was started"):
-            call.expand(None)
-        assert call.cluster.kube.nodes() == []
+            runner.expand(None)
+        assert runner.cluster.kube.nodes() == []
 
     def test_digest_alone_runs_approved_plan(self, make_runner: MakeRunner) -> None:
-        call = make_runner(node("w-1"))
-        digest = call.plan("w-1")["digest"]
-        assert call.expand(None, plan=digest[:12])["ok"] is True
+        runner = make_runner(node("w-1"))
+        digest = runner.plan("w-1")["digest"]
+        assert runner.expand(None, plan=digest[:12])["ok"] is True
 
     def test_plan_of_changed_cluster_is_refused(self, make_runner: MakeRunner) -> None:
-        call = make_runner(node("w-1"))
-        digest = call.plan("w-1")["digest"]
-        call.cluster.kube.nodes_by_name["w-1"]["metadata"]["labels"] = {}
+        runner = make_runner(node("w-1"))
+        digest = runner.plan("w-1")["digest"]
+        runner.cluster.kube.nodes_by_name["w-1"]["metadata"]["labels"] = {}
         with pytest.raises(ConflictError, match="the plan has changed") as error:
-            call.expand(None, plan=digest)
+            runner.expand(None, plan=digest)
         assert error.value.problems == ("node w-1: was not in the plan, and now needs steps",)
 
     @pytest.mark.parametrize("digest", ["0" * 64, "0" * 8, 12345678])
@@ -169,16 +169,16 @@ class TestExpand:
     def test_expand_is_refused_while_a_different_run_holds_the_lock(
         self, make_runner: MakeRunner
     ) -> None:
-        call = make_runner(*everyone())
+        runner = make_runner(*everyone())
         with acquire(
-            call.cluster.leases(),
+            runner.cluster.leases(),
             describe_this_process("20260101000000", "expand w-1"),
             clock=FakeClock(),
         ):
             with pytest.raises(LockedError, match="20260101000000") as error:
-                call.expand(None)
+                runner.expand(None)
             assert error.value.retcode == 9
-        assert call.expand(None)["ok"] is True
+        assert runner.expand(None)["ok"] is True
 
     @pytest.mark.parametrize("wait_s", ["soon", -1, None, True])
     def test_invalid_wait_is_refused(self, make_runner: MakeRunner, wait_s: Any) -> None:
@@ -188,13 +188,13 @@ class TestExpand:
     def test_version_without_saltenv_is_refused_before_first_change(
         self, make_runner: MakeRunner
     ) -> None:
-        call = make_runner(file_roots={"metalk8s-1.9": []})
+        runner = make_runner(file_roots={"metalk8s-1.9": []})
         with pytest.raises(
             SettingsError,
             match=r"the saltenv metalk8s-2\.0, needed to deploy w-1, does not exist",
         ):
-            call.expand("w-1")
-        assert call.cluster.kube.nodes() == []
+            runner.expand("w-1")
+        assert runner.cluster.kube.nodes() == []
 
     def test_node_without_saltenv_does_not_stop_the_others(self, make_runner: MakeRunner) -> None:
         nodes = {**WITHOUT_SSH["nodes"], "w-2": {**PILLAR["nodes"]["w-2"], "version": "9"}}
@@ -231,15 +231,15 @@ class TestExpand:
         self, make_runner: MakeRunner
     ) -> None:
         """MetalK8s's user interface does not know the lock."""
-        call = make_runner()
+        runner = make_runner()
         with (
             operation_during_the_checks(),
             mock.patch.object(expansion_commands, "schedule", return_value=None),
         ):
             with pytest.raises(LockedError, match="another operation") as error:
-                call.expand("w-1")
+                runner.expand("w-1")
             assert "MetalK8s's user interface" in str(error.value.problems[0])
-            assert call.cluster.kube.nodes() == []
+            assert runner.cluster.kube.nodes() == []
 
     def test_unreachable_host_stops_run_before_first_change(self, make_runner: MakeRunner) -> None:
         port = free_port()
@@ -247,10 +247,10 @@ class TestExpand:
             name: {**entry, "ssh": {"host": "127.0.0.1", "port": port}}
             for name, entry in PILLAR["nodes"].items()
         }
-        call = make_runner(pillar={**PILLAR, "nodes": {"w-1": nodes["w-1"]}})
+        runner = make_runner(pillar={**PILLAR, "nodes": {"w-1": nodes["w-1"]}})
         with pytest.raises(UnreachableError, match="w-1"):
-            call.expand(None)
-        assert call.cluster.kube.nodes() == []
+            runner.expand(None)
+        assert runner.cluster.kube.nodes() == []
 
     def test_progress_goes_to_standard_error(
         self, make_runner: MakeRunner, capsys: pytest.CaptureFixture[str]
@@ -269,32 +269,32 @@ class TestExpand:
 
 class TestEvents:
     def test_run_publishes_start_and_result(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
-        call.expand(None)
-        assert heard(call) == [("started", "", ""), ("ended", "0", "")]
+        runner = make_runner(*everyone())
+        runner.expand(None)
+        assert heard(runner) == [("started", "", ""), ("ended", "0", "")]
 
     def test_failed_run_publishes_its_error(self, make_runner: MakeRunner) -> None:
-        call = make_runner()
-        call.cluster.kube.readyz = (500, "etcd failed")
+        runner = make_runner()
+        runner.cluster.kube.readyz = (500, "etcd failed")
         with pytest.raises(QuorumError):
-            call.expand(None)
-        assert heard(call) == [("started", "", ""), ("ended", "6", "QuorumError")]
+            runner.expand(None)
+        assert heard(runner) == [("started", "", ""), ("ended", "6", "QuorumError")]
 
     def test_failed_ssh_check_is_published(self, make_runner: MakeRunner) -> None:
         entry = {**PILLAR["nodes"]["w-1"], "ssh": {"host": "127.0.0.1", "port": free_port()}}
-        call = make_runner(pillar={**PILLAR, "nodes": {"w-1": entry}})
+        runner = make_runner(pillar={**PILLAR, "nodes": {"w-1": entry}})
         with pytest.raises(UnreachableError):
-            call.expand(None)
-        assert heard(call) == [
+            runner.expand(None)
+        assert heard(runner) == [
             ("started", "", ""), ("w-1/check_ssh", "started", ""), ("w-1/check_ssh", "failed", "UnreachableError"),
             ("ended", "4", "UnreachableError"),
         ]  # fmt: skip
 
     def test_plan_and_status_publish_no_events(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
-        call.plan(None)
-        call.status()
-        assert heard(call) == []
+        runner = make_runner(*everyone())
+        runner.plan(None)
+        runner.status()
+        assert heard(runner) == []
 
 
 class TestSignal:
@@ -302,72 +302,72 @@ class TestSignal:
     def test_signal_ends_a_run_that_decides(
         self, make_runner: MakeRunner, capsys: pytest.CaptureFixture[str], path: str
     ) -> None:
-        call = make_runner(__cli="salt-run", output="json")
+        runner = make_runner(__cli="salt-run", output="json")
         with pytest.raises(StoppedError, match="SIGTERM"):
-            interrupt_at(call, path)
-            call.expand()
-        assert call.cluster.kube.nodes() == []
+            interrupt_at(runner, path)
+            runner.expand()
+        assert runner.cluster.kube.nodes() == []
         assert "SIGTERM: the run ends now" in capsys.readouterr().err
 
     def test_signal_ends_the_wait_for_the_lock(
         self, make_runner: MakeRunner, capsys: pytest.CaptureFixture[str]
     ) -> None:
-        call = make_runner(*everyone(), __cli="salt-run", output="json")
-        acquire(call.cluster.leases(), who("a"), clock=call.clock)
-        sleep = call.clock.sleep
+        runner = make_runner(*everyone(), __cli="salt-run", output="json")
+        acquire(runner.cluster.leases(), who("a"), clock=runner.clock)
+        sleep = runner.clock.sleep
 
         def interrupt(seconds: float) -> None:
             sleep(seconds)
             signal.raise_signal(signal.SIGINT)
 
-        call.clock.sleep = interrupt
+        runner.clock.sleep = interrupt
         with pytest.raises(StoppedError, match="waited for the lock"):
-            call.expand(wait_s=3600)
-        assert call.clock.time < 1001
+            runner.expand(wait_s=3600)
+        assert runner.clock.time < 1001
         assert "SIGINT: the run ends now" in capsys.readouterr().err
 
 
 class TestWaitForTheLock:
     def test_declaration_is_read_again_after_the_wait(self, make_runner: MakeRunner) -> None:
         """The operator deletes two nodes from the pillar while another run holds the lock."""
-        call = make_runner(node("w-1"))
-        holder = acquire(call.cluster.leases(), who("a"), clock=call.clock)
-        sleep = call.clock.sleep
+        runner = make_runner(node("w-1"))
+        holder = acquire(runner.cluster.leases(), who("a"), clock=runner.clock)
+        sleep = runner.clock.sleep
 
         def edit(seconds: float) -> None:
             sleep(seconds)
             make_runner(node("w-1"), pillar={**PILLAR, "nodes": {"w-1": PILLAR["nodes"]["w-1"]}})
             holder.release()
 
-        call.clock.sleep = edit
-        found = call.expand(wait_s=60)
+        runner.clock.sleep = edit
+        found = runner.expand(wait_s=60)
         assert (found["ok"], found["unchanged"], found["unchanged_nodes"]) == (True, True, ["w-1"])
 
     def test_removal_reads_the_declaration_again(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
-        holder = acquire(call.cluster.leases(), who("a"), clock=call.clock)
-        sleep = call.clock.sleep
+        runner = make_runner(*everyone())
+        holder = acquire(runner.cluster.leases(), who("a"), clock=runner.clock)
+        sleep = runner.clock.sleep
 
         def edit(seconds: float) -> None:
             sleep(seconds)
             make_runner(pillar={**PILLAR, "defaults": {"version": 7}})
             holder.release()
 
-        call.clock.sleep = edit
+        runner.clock.sleep = edit
         with pytest.raises(SettingsError):
-            call.remove_node("w-1", wait_s=60)
+            runner.remove_node("w-1", wait_s=60)
 
     def test_refusal_of_the_api_is_not_repeated(self, make_runner: MakeRunner) -> None:
-        call, requests = make_runner(*everyone()), []
+        runner, requests = make_runner(*everyone()), []
 
         def refuse(request: str) -> None:
             requests.append(request)
             raise UnreachableError("was answered 403: leases is forbidden", retry=False)
 
-        call.cluster.leases().kube.fail = refuse
+        runner.cluster.leases().kube.fail = refuse
         with pytest.raises(UnreachableError, match="leases is forbidden"):
-            call.expand(wait_s=3600)
-        assert (len(requests), call.clock.time) == (1, 1000.0)
+            runner.expand(wait_s=3600)
+        assert (len(requests), runner.clock.time) == (1, 1000.0)
 
     @pytest.fixture
     def short_lease(self, patches: ExitStack) -> None:
@@ -378,39 +378,39 @@ class TestWaitForTheLock:
     @pytest.mark.usefixtures("short_lease")
     def test_long_decision_keeps_the_lock(self, make_runner: MakeRunner) -> None:
         """A question to a silent minion takes longer than the lock lasts without a renewal."""
-        call = make_runner(*everyone())
-        call.cluster.salt.every = lambda name: (
-            outlast_lease(call.cluster.shared, call.clock) or True
+        runner = make_runner(*everyone())
+        runner.cluster.salt.every = lambda name: (
+            outlast_lease(runner.cluster.shared, runner.clock) or True
         )
-        found = call.expand()
+        found = runner.expand()
         assert found["ok"]
         assert found["elapsed"] > 1
 
     @pytest.mark.usefixtures("short_lease")
     def test_long_decision_of_a_removal_keeps_the_lock(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone(), pillar=WITHOUT_SSH)
+        runner = make_runner(*everyone(), pillar=WITHOUT_SSH)
 
         def slow(request: str) -> None:
             if request == "GET /api/v1/pods":
-                outlast_lease(call.cluster.shared, call.clock)
+                outlast_lease(runner.cluster.shared, runner.clock)
 
-        call.cluster.kube.fail = slow
+        runner.cluster.kube.fail = slow
         with pytest.raises(UnreachableError, match="the plan is refused"):
-            call.remove_node("w-1")
+            runner.remove_node("w-1")
         # Between the acquisition and the release.
-        assert call.cluster.shared.writes - 2 >= 2
+        assert runner.cluster.shared.writes - 2 >= 2
 
 
 def test_master_without_room_for_results_changes_nothing(
     make_runner: MakeRunner, jobs_of: Any
 ) -> None:
-    call = make_runner()
-    jobs = jobs_of(call)
-    directory = cache.ensure_directory(call.opts).with_name("jobs")
+    runner = make_runner()
+    jobs = jobs_of(runner)
+    directory = cache.ensure_directory(runner.opts).with_name("jobs")
     directory.touch()
     with pytest.raises(SettingsError, match=f"cannot store results of jobs in {directory}"):
-        call.expand()
-    assert (jobs.names, call.cluster.kube.nodes_by_name) == ([], {})
+        runner.expand()
+    assert (jobs.names, runner.cluster.kube.nodes_by_name) == ([], {})
 
 
 def test_copy_of_snapshot_without_its_mount_adds_no_member(
@@ -418,9 +418,9 @@ def test_copy_of_snapshot_without_its_mount_adds_no_member(
 ) -> None:
     (tmp_path / "mount").mkdir()
     places = {"directory": str(tmp_path / "snapshots"), "copy_to": str(tmp_path / "mount")}
-    call = make_runner(pillar={**CONTROL_PLANE, "etcd_snapshot": places})
-    jobs = jobs_of(call)
-    call.cluster.etcd.put(voter(1, name="boot", client_url="https://127.0.0.1:1"))
+    runner = make_runner(pillar={**CONTROL_PLANE, "etcd_snapshot": places})
+    jobs = jobs_of(runner)
+    runner.cluster.etcd.put(voter(1, name="boot", client_url="https://127.0.0.1:1"))
     with (
         # The snapshot of this run is on a file system of its own.
         mock.patch.object(snapshots_backup, "_kept"),
@@ -428,7 +428,7 @@ def test_copy_of_snapshot_without_its_mount_adds_no_member(
         mock.patch.object(snapshot_directory, "ROOT", (str(tmp_path),)),
         pytest.raises(ExpandError, match="its mount is missing"),
     ):
-        call.expand("e-1")
+        runner.expand("e-1")
     assert (jobs.names, list((tmp_path / "mount").iterdir())) == ([], [])
 
 
@@ -442,15 +442,15 @@ def test_decision_asks_etcd_once_and_the_guard_asks_again(
         **other["status"],
         "addresses": [{"type": "InternalIP", "address": "192.0.2.1"}],
     }
-    call = make_runner(other, pillar={**NO_SNAPSHOT, "nodes": nodes})
-    jobs, etcd = jobs_of(call), call.cluster.etcd
+    runner = make_runner(other, pillar={**NO_SNAPSHOT, "nodes": nodes})
+    jobs, etcd = jobs_of(runner), runner.cluster.etcd
     listed = mock.Mock(side_effect=lambda: MemberList(0, tuple(etcd.members())))
     with (
         mock.patch.object(FakeCluster, "access", ClusterContext.access),
         mock.patch.object(Etcd, "_listed", listed),
         mock.patch.object(Etcd, "_with_status", lambda self, member, listed: member),
     ):
-        assert call.plan()["refusal"] is None
+        assert runner.plan()["refusal"] is None
         assert listed.call_count == 1
         # The member fails between the decision and the turn of the node.
         with mock.patch.object(
@@ -458,7 +458,7 @@ def test_decision_asks_etcd_once_and_the_guard_asks_again(
             "take_etcd_snapshot",
             lambda *_: etcd.put(voter(1, name="boot", healthy=None)),
         ):
-            [refused] = call.expand()["nodes"]
+            [refused] = runner.expand()["nodes"]
     assert refused["error"]["type"] == "QuorumError"
     assert jobs.started == []
 
@@ -466,10 +466,10 @@ def test_decision_asks_etcd_once_and_the_guard_asks_again(
 def test_durations_survive_a_clock_that_is_set_back(
     make_runner: MakeRunner, jobs_of: Any, clock: FakeClock
 ) -> None:
-    call, begun = make_runner(), clock.time
-    jobs_of(call)
+    runner, begun = make_runner(), clock.time
+    jobs_of(runner)
     with mock.patch.object(clock, "now", lambda: clock.time - 900 * (clock.time > begun + 3)):
-        report = call.expand("w-1")
+        report = runner.expand("w-1")
     [deploy] = [step for step in report["nodes"][0]["steps"] if step["name"] == "deploy"]
     assert deploy["elapsed"] == pytest.approx(10, abs=1)
     assert report["elapsed"] == pytest.approx(clock.time - begun, abs=1)

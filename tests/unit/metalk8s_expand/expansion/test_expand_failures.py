@@ -124,30 +124,30 @@ class TestOneOddNode:
 
     def busy(self, make_runner: MakeRunner, jobs: int = 1) -> RunnerCalls:
         """Return calls after a killed run, whose jobs on w-1 never end."""
-        call = make_runner(drifted("w-1"), drifted("w-2"), node("i-1"))
-        journal.writer(call.cluster.kube, epoch=0).step_started("w-1", "deploy")
+        runner = make_runner(drifted("w-1"), drifted("w-2"), node("i-1"))
+        journal.writer(runner.cluster.kube, epoch=0).step_started("w-1", "deploy")
         running = [{"jid": str(44 + number), "fun": "state.sls"} for number in range(jobs)]
-        call.cluster.salt.answers["w-1"] = running
-        return call
+        runner.cluster.salt.answers["w-1"] = running
+        return runner
 
     def test_job_that_never_ends_leaves_other_nodes_and_the_removal(
         self, make_runner: MakeRunner, jobs_of: Any
     ) -> None:
-        call = self.busy(make_runner)
-        jobs_of(call)
-        left, done = call.expand()["nodes"]
+        runner = self.busy(make_runner)
+        jobs_of(runner)
+        left, done = runner.expand()["nodes"]
         assert (left["error"]["retcode"], done["ok"]) == (9, True)
         assert "job 44 (state.sls) on w-1" in left["error"]["text"]
         assert "remove_node w-1" in left["error"]["hint"]
-        assert call.remove_node("w-1")["ok"]
-        assert "w-1" not in call.cluster.kube.nodes_by_name
+        assert runner.remove_node("w-1")["ok"]
+        assert "w-1" not in runner.cluster.kube.nodes_by_name
 
     def test_minion_that_names_many_jobs_fills_no_report(
         self, make_runner: MakeRunner, jobs_of: Any
     ) -> None:
-        call = self.busy(make_runner, jobs=1000)
-        jobs_of(call)
-        assert max(map(len, call.remove_node("w-1")["notes"])) < 3000
+        runner = self.busy(make_runner, jobs=1000)
+        jobs_of(runner)
+        assert max(map(len, runner.remove_node("w-1")["notes"])) < 3000
 
     @pytest.mark.parametrize("function", ["plan", "status", "health", "expand"])
     def test_long_texts_of_a_kubelet_are_cut(self, make_runner: MakeRunner, function: str) -> None:
@@ -173,56 +173,56 @@ class TestOneOddNode:
         ]
         for item, reported in zip(nodes, (address, "127.0.0.9"), strict=True):
             item["status"] = {"addresses": [{"type": "InternalIP", "address": reported}]}
-        call = make_runner(*everyone())
-        access = build_access(call.cluster.kube, nodes)
+        runner = make_runner(*everyone())
+        access = build_access(runner.cluster.kube, nodes)
         with (
             mock.patch.object(FakeCluster, "access", return_value=access),
             mock.patch.object(Etcd, "tls"),
         ):
-            assert "127.0.0.9:2379 does not answer" in json.dumps(call.status()["overview"])
+            assert "127.0.0.9:2379 does not answer" in json.dumps(runner.status()["overview"])
 
 
 def test_stop_during_the_first_member_is_no_failure(make_runner: MakeRunner, jobs_of: Any) -> None:
     second = {"profile": "member", "address": "192.0.2.10"}
-    call = make_runner(pillar={**NO_SNAPSHOT, "nodes": {**CONTROL_PLANE["nodes"], "e-2": second}})
-    jobs = jobs_of(call)
-    jobs.deployed = lambda name: (call.cluster.deployed(name), call.stop())
-    report = call.expand("e-1,e-2")
+    runner = make_runner(pillar={**NO_SNAPSHOT, "nodes": {**CONTROL_PLANE["nodes"], "e-2": second}})
+    jobs = jobs_of(runner)
+    jobs.deployed = lambda name: (runner.cluster.deployed(name), runner.stop())
+    report = runner.expand("e-1,e-2")
     assert (report["retcode"], jobs.names) == (10, ["e-1"])
     assert "was stopped" in report["nodes"][1]["skipped"]
 
 
 def test_long_error_of_one_host_stops_no_other_node(make_runner: MakeRunner, jobs_of: Any) -> None:
-    call = make_runner()
-    jobs_of(call).returns = {"w-1": UnreachableError("x" * 4_000_000)}
-    report = call.expand(max_parallel=1)
+    runner = make_runner()
+    jobs_of(runner).returns = {"w-1": UnreachableError("x" * 4_000_000)}
+    report = runner.expand(max_parallel=1)
     assert [item["ok"] for item in report["nodes"]] == [False, True, True]
-    stored = call.cluster.kube.config_map("kube-system", "metalk8s-expand-run")
+    stored = runner.cluster.kube.config_map("kube-system", "metalk8s-expand-run")
     assert len(json.dumps([report, stored])) < 100_000
 
 
 def test_killed_orchestration_leaves_its_node_to_the_job_of_the_minion(
     make_runner: MakeRunner, jobs_of: Any
 ) -> None:
-    call = make_runner()
-    jobs = jobs_of(call)
+    runner = make_runner()
+    jobs = jobs_of(runner)
     jobs.returns = {"w-1": DEAD}
-    call.cluster.salt.answers["w-1"] = [{"jid": "44", "fun": "state.sls"}]
-    [found] = call.expand("w-1")["nodes"]
-    assert "its host still works on it: job 44" in found["undone"][0]
-    assert "w-1" in call.cluster.kube.nodes_by_name
+    runner.cluster.salt.answers["w-1"] = [{"jid": "44", "fun": "state.sls"}]
+    [found] = runner.expand("w-1")["nodes"]
+    assert "a job is still running on its host: job 44" in found["undone"][0]
+    assert "w-1" in runner.cluster.kube.nodes_by_name
     with pytest.raises(LockedError, match="job 44"):
-        call.expand("w-1")
-    jobs.returns, call.cluster.salt.answers = {}, {}
-    assert call.expand("w-1")["ok"]
+        runner.expand("w-1")
+    jobs.returns, runner.cluster.salt.answers = {}, {}
+    assert runner.expand("w-1")["ok"]
 
 
 def test_job_has_not_ended_when_its_busy_minion_misses_one_question(
     make_runner: MakeRunner, jobs_of: Any, clock: FakeClock
 ) -> None:
-    call, begun = make_runner(), clock.time
-    jobs = jobs_of(call)
-    journal.writer(call.cluster.kube, epoch=0).step_started("w-1", "deploy")
+    runner, begun = make_runner(), clock.time
+    jobs = jobs_of(runner)
+    journal.writer(runner.cluster.kube, epoch=0).step_started("w-1", "deploy")
 
     def running(minions: Any, function: str, *more: Any, **options: Any) -> dict[str, Any]:
         if function != "saltutil.running":
@@ -231,8 +231,8 @@ def test_job_has_not_ended_when_its_busy_minion_misses_one_question(
             return {}
         return {"w-1": [{"jid": "44", "fun": "state.sls"}] if clock.time - begun < 120 else []}
 
-    with mock.patch.object(call.cluster.salt, "ask", running):
-        assert call.expand("w-1")["ok"]
+    with mock.patch.object(runner.cluster.salt, "ask", running):
+        assert runner.expand("w-1")["ok"]
     [(started, _)] = jobs.started
     assert started - begun >= 120
 
@@ -241,21 +241,24 @@ def test_restart_of_the_master_removes_the_silent_learner_and_keeps_the_node(
     make_runner: MakeRunner, jobs_of: Any
 ) -> None:
     nodes = {"cp-1": {"profile": "control-plane", "address": "192.0.2.9"}}
-    call = make_runner(infra("other"), pillar={**NO_SNAPSHOT, "nodes": nodes})
-    jobs, etcd = jobs_of(call), call.cluster.etcd
+    runner = make_runner(infra("other"), pillar={**NO_SNAPSHOT, "nodes": nodes})
+    jobs, etcd = jobs_of(runner), runner.cluster.etcd
     jobs.returns["cp-1"] = DEAD
     start = jobs.start
 
     def restarts(*arguments: Any) -> None:
         start(*arguments)
         etcd.put(voter(2, learner=True, healthy=None, peer_urls=("https://192.0.2.9:2380",)))
-        call.cluster.salt.every = None
+        runner.cluster.salt.every = None
 
     with mock.patch.object(jobs, "start", restarts):
-        [failed] = call.expand()["nodes"]
+        [failed] = runner.expand()["nodes"]
     assert [member.name for member in etcd.members()] == ["boot"]
-    assert "a job may work on its host: its minion does not answer" in failed["undone"][-1]
-    assert "cp-1" in call.cluster.kube.nodes_by_name
+    assert (
+        "a job may still be running on its host: its minion does not respond"
+        in failed["undone"][-1]
+    )
+    assert "cp-1" in runner.cluster.kube.nodes_by_name
 
 
 def test_run_waits_for_no_pod_of_a_failed_deployment(
@@ -263,11 +266,11 @@ def test_run_waits_for_no_pod_of_a_failed_deployment(
 ) -> None:
     """Its kubelet is Ready, and the deployment has ended before it wrote the API server's Pod."""
     nodes = {"cp-1": {"profile": "control-plane", "address": "192.0.2.9"}}
-    call = make_runner(infra("other"), pillar={**PILLAR, "nodes": nodes})
-    jobs, begun = jobs_of(call), clock.now()
+    runner = make_runner(infra("other"), pillar={**PILLAR, "nodes": nodes})
+    jobs, begun = jobs_of(runner), clock.now()
     jobs.returns["cp-1"] = FAILURE
     jobs.also_deployed.add("cp-1")
     with mock.patch.object(etcd_snapshot, "take_etcd_snapshot", return_value=None):
-        [failed] = call.expand()["nodes"]
+        [failed] = runner.expand()["nodes"]
     assert "it broke" in failed["error"]["text"]
     assert clock.now() - begun < 60

@@ -92,7 +92,7 @@ def test_waves_keep_the_declared_order() -> None:
 
 def test_refused_node_is_in_no_wave() -> None:
     found = build_plan(declared(), {"w-1": ready(node("w-1", "worker"))}, ["w-1"])
-    assert (found.waves, [p.node.name for p in found.refused]) == ([], ["w-1"])
+    assert (found.waves, [p.node.name for p in found.rejected]) == ([], ["w-1"])
 
 
 def test_plan_without_names_keeps_remaining_nodes() -> None:
@@ -102,11 +102,11 @@ def test_plan_without_names_keeps_remaining_nodes() -> None:
 
 
 def test_plan_knows_which_nodes_it_deploys() -> None:
-    conditions = {"w-1": NodeCondition(minion="no key")}
+    conditions = {"w-1": NodeCondition(reconnect_reason="no key")}
     found = build_plan(declared(), {"w-1": ready(W)}, ["w-1", "w-2"], conditions)
     assert found.deploying == {"w-2"}
     assert [p.node.name for p in found.only(found.deploying).nodes] == ["w-2"]
-    assert {p.node.name: p.deployed for p in found.nodes} == {"w-1": True, "w-2": False}
+    assert {p.node.name: p.is_deployed for p in found.nodes} == {"w-1": True, "w-2": False}
 
 
 def test_plan_covers_named_nodes_only() -> None:
@@ -135,7 +135,9 @@ def test_plan_covers_named_nodes_only() -> None:
         pytest.param(ready(W), ILL, ["verify"], id="deployed, ill"),
         pytest.param(ready(W), None, ["verify"], id="health unknown"),
         pytest.param(ready(W, "False"), HEALTHY, ["verify"], id="not ready"),
-        pytest.param(ready(W), NodeCondition(deploy="blank"), DEPLOYED_AGAIN, id="host is blank"),
+        pytest.param(
+            ready(W), NodeCondition(deploy_reason="blank"), DEPLOYED_AGAIN, id="host is blank"
+        ),
         pytest.param(
             ready(W, body=manifest.build_registration),
             HEALTHY,
@@ -143,12 +145,15 @@ def test_plan_covers_named_nodes_only() -> None:
             id="left cordoned",
         ),
         pytest.param(
-            ready(W), NodeCondition(minion="no key"), ["reconnect", "verify"], id="minion lost"
+            ready(W),
+            NodeCondition(reconnect_reason="no key"),
+            ["reconnect", "verify"],
+            id="minion lost",
         ),
         pytest.param(ready(W), NodeCondition(redeploy=True), DEPLOYED_AGAIN, id="redeploy"),
         pytest.param(
             ready(W),
-            NodeCondition(minion="no key", redeploy=True),
+            NodeCondition(reconnect_reason="no key", redeploy=True),
             ["check_ssh", "preflight", "reconnect", "deploy", "verify"],
             id="redeploy, minion lost",
         ),
@@ -201,8 +206,8 @@ def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
 @pytest.mark.parametrize("condition", [None, HEALTHY])
 def test_role_change_of_deployed_node_is_refused(condition: NodeCondition | None) -> None:
     found = build_node_plan(W, ready(node("w-1", "worker")), condition)
-    assert found.refused is not None
-    assert "roles of a deployed node" in found.refused
+    assert found.blocker is not None
+    assert "roles of a deployed node" in found.blocker
     assert (found.steps, bool(found.changes)) == ((), True)
 
 
@@ -226,22 +231,22 @@ def test_name_of_node_that_lives_elsewhere_is_refused(
         *({"type": "InternalIP", "address": address} for address in addresses),
     ]
     found = build_node_plan(W, observed, HEALTHY)
-    assert bool(found.refused) is refused
-    if found.refused:
-        assert "Ready at 192.0.2.7" in found.refused
-        assert "declared at 192.0.2.1" in found.refused
-        assert "wait a minute until the Node is not Ready" in found.refused
+    assert bool(found.blocker) is refused
+    if found.blocker:
+        assert "Ready at 192.0.2.7" in found.blocker
+        assert "declared at 192.0.2.1" in found.blocker
+        assert "wait a minute until the Node is not Ready" in found.blocker
 
 
 def test_role_change_of_registered_node_is_planned() -> None:
-    assert build_node_plan(W, manifest.build_manifest(node("w-1", "worker"))).has("register")
+    assert build_node_plan(W, manifest.build_manifest(node("w-1", "worker"))).has_step("register")
 
 
 def test_bootstrap_node_is_refused() -> None:
     observed = manifest.build_manifest(W)
     observed["metadata"]["labels"]["node-role.kubernetes.io/bootstrap"] = ""
     found = build_plan(declared(), {"w-1": observed})
-    assert [p.node.name for p in found.refused] == ["w-1"]
+    assert [p.node.name for p in found.rejected] == ["w-1"]
 
 
 def test_digest_is_stable_and_changes_with_cluster() -> None:
@@ -339,7 +344,7 @@ def test_text_of_plan_shows_old_and_new_values() -> None:
 
 
 def test_plan_gives_a_report_each_difference_once_with_its_nodes() -> None:
-    found = build_plan(declared(), {}, ["cp-1", "cp-2"]).as_report()
+    found = build_plan(declared(), {}, ["cp-1", "cp-2"]).summarize()
     assert found["unchanged_nodes"] == []
     label = "metadata.labels[node-role.kubernetes.io/master]"
     [entry] = [item for item in found["changes"] if item["path"] == label]
@@ -362,7 +367,7 @@ class TestPreparation:
         assert [step.name for step in found["w-2"].steps] == ALL
 
     def test_node_without_deployment_is_not_prepared(self) -> None:
-        conditions = {"w-1": NodeCondition(minion="no key")}
+        conditions = {"w-1": NodeCondition(reconnect_reason="no key")}
         found = build_plan(
             declared(), {"w-1": ready(W)}, ["w-1"], conditions, can_prepare=lambda node: True
         )
@@ -400,10 +405,10 @@ class TestPreparation:
 
         Without a preparation the workers follow the first of them.
         """
-        assert self.build(prepared, max_parallel=max_parallel).at_once == wanted
+        assert self.build(prepared, max_parallel=max_parallel).concurrency == wanted
 
     def test_single_node_is_one_in_parallel(self) -> None:
         found = self.build(DECLARED).only(["cp-1"])
-        assert found.at_once == 1
-        assert self.build().only([]).at_once == 0
-        assert self.build().only(["cp-1"]).at_once == 1
+        assert found.concurrency == 1
+        assert self.build().only([]).concurrency == 0
+        assert self.build().only(["cp-1"]).concurrency == 1

@@ -55,8 +55,8 @@ class TestPlan:
     def test_plan_has_as_many_nodes_at_once_as_worker_threads_allow(
         self, make_runner: MakeRunner, threads: int, parallel: int, warned: bool
     ) -> None:
-        call = make_runner(worker_threads=threads)
-        found = call.plan(None, max_parallel=parallel)
+        runner = make_runner(worker_threads=threads)
+        found = runner.plan(None, max_parallel=parallel)
         assert [
             item for item in found["warnings"] if "worker_threads to 4 or more" in item
         ] == found["warnings"]
@@ -82,16 +82,16 @@ class TestPlan:
     def test_names_profiles_and_addresses_suffice_on_metalk8s(
         self, make_runner: MakeRunner, tmp_path: Path
     ) -> None:
-        call = on_metalk8s(make_runner, tmp_path, NAMES_ONLY)
-        [found] = call.plan(None)["workers"]
+        runner = on_metalk8s(make_runner, tmp_path, NAMES_ONLY)
+        [found] = runner.plan(None)["workers"]
         assert "version" in json.dumps(found)
-        assert "metalk8s.scality.com/version: '2.0'" in call.manifest("w-1")
-        assert "version: '2.0'" in call.manifest("w-9", profile="worker", address="192.0.2.9")
+        assert "metalk8s.scality.com/version: '2.0'" in runner.manifest("w-1")
+        assert "version: '2.0'" in runner.manifest("w-9", profile="worker", address="192.0.2.9")
 
     def test_check_ssh_needs_no_version_and_no_api(self, make_runner: MakeRunner) -> None:
-        call = make_runner(pillar=NAMES_ONLY, connect=unreachable)
+        runner = make_runner(pillar=NAMES_ONLY, connect=unreachable)
         with pytest.raises(SettingsError, match="does not declare"):
-            call.check_ssh("w-9")
+            runner.check_ssh("w-9")
 
     def test_healthy_nodes_are_unchanged(self, make_runner: MakeRunner) -> None:
         found = make_runner(*everyone()).plan(None)
@@ -123,8 +123,8 @@ class TestPlan:
             make_runner().plan(names, profile="worker")
 
     def test_plan_is_text_for_people_and_data_for_programs(self, make_runner: MakeRunner) -> None:
-        call = make_runner(__cli="salt-run")
-        shown = call.plan(None)
+        runner = make_runner(__cli="salt-run")
+        shown = runner.plan(None)
         assert (shown.get("retcode"), "w-1" in shown["text"]) == (None, True)
         assert set(shown) <= {"text", "styles", "outputter"}
         assert "workers" in make_runner(__cli="salt-run", output="json").plan(None)
@@ -135,48 +135,50 @@ class TestPlan:
             make_runner(pillar=None).plan(None)
 
     def test_declaration_error_is_reported_without_api(self, make_runner: MakeRunner) -> None:
-        call = make_runner(pillar={"nodes": {"w-1": {"profile": "wroker"}}}, connect=unreachable)
+        runner = make_runner(pillar={"nodes": {"w-1": {"profile": "wroker"}}}, connect=unreachable)
         with pytest.raises(SettingsError, match="did you mean worker"):
-            call.plan(None)
+            runner.plan(None)
 
     def test_api_is_reached_through_configured_kubeconfig(
         self, make_runner: MakeRunner, tmp_path: Path
     ) -> None:
-        call = make_runner(
+        runner = make_runner(
             metalk8s_expand={"kubeconfig": str(tmp_path / "nowhere")},
             connect=ClusterContext.from_opts,
         )
         with pytest.raises(UnreachableError, match="nowhere"):
-            call.plan(None)
+            runner.plan(None)
 
 
 class TestAlarm:
     """An alarm of etcd is a problem of the cluster, not of its nodes."""
 
     @pytest.fixture
-    def call(self, make_runner: MakeRunner) -> RunnerCalls:
+    def runner(self, make_runner: MakeRunner) -> RunnerCalls:
         return self.with_alarm(make_runner)
 
     def with_alarm(self, make_runner: MakeRunner, **more: Any) -> RunnerCalls:
         member = manifest.build_manifest(config_settings.parse(CONTROL_PLANE).node("e-1"))
         member["status"] = node("w-1")["status"]
-        call = make_runner(*everyone(), member, pillar=CONTROL_PLANE, **more)
-        call.cluster.kube.put_static_pods("e-1", "etcd")
+        runner = make_runner(*everyone(), member, pillar=CONTROL_PLANE, **more)
+        runner.cluster.kube.put_static_pods("e-1", "etcd")
         for number, name in ((1, "boot"), (9, "e-1")):
-            call.cluster.etcd.put(voter(number, name=name, alarms=(Alarm(9, "NOSPACE"),)))
-        return call
+            runner.cluster.etcd.put(voter(number, name=name, alarms=(Alarm(9, "NOSPACE"),)))
+        return runner
 
-    def test_plan_reports_the_refusal_and_deploys_no_healthy_node(self, call: RunnerCalls) -> None:
-        found = call.plan()
+    def test_plan_reports_the_refusal_and_deploys_no_healthy_node(
+        self, runner: RunnerCalls
+    ) -> None:
+        found = runner.plan()
         assert found["unchanged"] == [*PILLAR["nodes"], "e-1"]
         assert (found["retcode"], found["refusal"]["type"]) == (6, "QuorumError")
         [problem] = found["refusal"]["problems"]
         assert "etcd has the alarm NOSPACE of member e-1 (9)" in problem
 
-    def test_plan_shows_the_problems_of_a_node_itself(self, call: RunnerCalls) -> None:
-        call.cluster.etcd.put(voter(9, False, name="e-1", error="it has no leader"))
-        call.cluster.kube.request("DELETE", "/api/v1/namespaces/kube-system/pods/etcd-e-1")
-        [found] = call.plan()["control_plane"]
+    def test_plan_shows_the_problems_of_a_node_itself(self, runner: RunnerCalls) -> None:
+        runner.cluster.etcd.put(voter(9, False, name="e-1", error="it has no leader"))
+        runner.cluster.kube.request("DELETE", "/api/v1/namespaces/kube-system/pods/etcd-e-1")
+        [found] = runner.plan()["control_plane"]
         assert found["problems"][0] == "Pod kube-system/etcd-e-1 does not exist"
         assert found["problems"][1].endswith("is unhealthy: it has no leader")
         assert not any("NOSPACE" in problem for problem in found["problems"])
@@ -186,46 +188,46 @@ class TestAlarm:
         assert found["retcode"] == 6
         assert found["text"].startswith("expand would be refused (exit code 6): ")
 
-    def test_health_reports_alarm_and_members_once(self, call: RunnerCalls) -> None:
-        call.cluster.etcd.put(voter(9, False, name="e-1", alarms=(Alarm(9, "NOSPACE"),)))
-        first, *others = call.health()["error"]["problems"]
+    def test_health_reports_alarm_and_members_once(self, runner: RunnerCalls) -> None:
+        runner.cluster.etcd.put(voter(9, False, name="e-1", alarms=(Alarm(9, "NOSPACE"),)))
+        first, *others = runner.health()["error"]["problems"]
         assert first.startswith("etcd has the alarm NOSPACE of member e-1 (9)")
         assert len([item for item in others if "etcd" in item]) == 1
 
-    def test_alarm_refuses_a_run_before_its_lease_is_written(self, call: RunnerCalls) -> None:
+    def test_alarm_refuses_a_run_before_its_lease_is_written(self, runner: RunnerCalls) -> None:
         with pytest.raises(QuorumError, match="alarm NOSPACE"):
-            call.expand()
-        assert call.cluster.leases().stored is None
+            runner.expand()
+        assert runner.cluster.leases().stored is None
 
 
 class TestStaleReady:
     """The API shows the last status of a kubelet for a while after its host has died."""
 
     @pytest.fixture
-    def call(self, make_runner: MakeRunner) -> RunnerCalls:
+    def runner(self, make_runner: MakeRunner) -> RunnerCalls:
         """Return a call on a cluster whose node w-1 still shows Ready, 20 seconds too late."""
-        call = make_runner(*everyone())
-        kube = call.cluster.kube
+        runner = make_runner(*everyone())
+        kube = runner.cluster.kube
         kube.dead_kubelets.add("w-1")
         kube.put_lease("w-1", format_micro_time(kube.clock.now() - 20))
-        return call
+        return runner
 
-    def test_plan_waits_for_a_ready_node_whose_kubelet_is_silent(self, call: RunnerCalls) -> None:
-        [found] = call.plan()["workers"]
+    def test_plan_waits_for_a_ready_node_whose_kubelet_is_silent(self, runner: RunnerCalls) -> None:
+        [found] = runner.plan()["workers"]
         assert (found["node"], steps_of(found)) == ("w-1", ["verify"])
         assert "w-1 is not Ready: its kubelet does not renew its Lease" in found["problems"][0]
 
     def test_plan_waits_for_a_kubelet_that_is_late(
-        self, call: RunnerCalls, clock: FakeClock
+        self, runner: RunnerCalls, clock: FakeClock
     ) -> None:
         begun = clock.now()
 
         def revive(request: str) -> None:
             if clock.now() > begun + 5:
-                call.cluster.kube.dead_kubelets.clear()
+                runner.cluster.kube.dead_kubelets.clear()
 
-        call.cluster.kube.fail = revive
-        assert call.plan()["workers"] == []
+        runner.cluster.kube.fail = revive
+        assert runner.plan()["workers"] == []
         assert clock.now() <= begun + 7
 
     def test_plan_of_renewed_leases_does_not_wait(
@@ -234,18 +236,18 @@ class TestStaleReady:
         assert make_runner(*everyone()).plan()["unchanged"] == list(PILLAR["nodes"])
         assert clock.now() == FakeClock().now()
 
-    def test_health_needs_a_renewal_of_each_kubelet(self, call: RunnerCalls) -> None:
-        call.cluster.kube.put_lease("w-1", format_micro_time(call.cluster.kube.clock.now()))
-        [problem] = call.health()["error"]["problems"]
+    def test_health_needs_a_renewal_of_each_kubelet(self, runner: RunnerCalls) -> None:
+        runner.cluster.kube.put_lease("w-1", format_micro_time(runner.cluster.kube.clock.now()))
+        [problem] = runner.health()["error"]["problems"]
         assert "w-1 is not Ready: its kubelet does not renew its Lease" in problem
 
-    def test_missing_right_names_the_role(self, call: RunnerCalls) -> None:
+    def test_missing_right_names_the_role(self, runner: RunnerCalls) -> None:
         def refuse(request: str) -> None:
             if "kube-node-lease" in request:
                 raise UnreachableError("was answered 403: leases is forbidden", cause=FORBIDDEN)
 
-        call.cluster.kube.fail = refuse
-        for function in (call.plan, call.health, call.expand):
+        runner.cluster.kube.fail = refuse
+        for function in (runner.plan, runner.health, runner.expand):
             with pytest.raises(UnreachableError, match="may not read the Leases") as error:
                 function()
             assert "expand-rbac.yaml.j2" in str(error.value.hint)
@@ -256,7 +258,9 @@ class TestSavedPlan:
 
     SAVED = Path(__file__).with_name("saved") / "first_release_plan.json"
 
-    def call(self, make_runner: MakeRunner, label: str | None = None) -> tuple[RunnerCalls, str]:
+    def build_runner(
+        self, make_runner: MakeRunner, label: str | None = None
+    ) -> tuple[RunnerCalls, str]:
         """Return a runner and the digest of a plan that replaces this version label of w-2."""
         saved = json.loads(self.SAVED.read_text().replace('"1.0"', json.dumps(label)))
         nodes = {
@@ -273,41 +277,45 @@ class TestSavedPlan:
             body = manifest.build_manifest(config_settings.parse(pillar).node(name))
             found[name] = {**body, "status": node("w-1")["status"]}
         merge(found["w-2"]["metadata"]["labels"], {manifest.VERSION_LABEL: label})
-        call = make_runner(*found.values(), pillar=pillar)
-        cache.save_plan(call.opts, saved)
-        return call, saved["digest"]
+        runner = make_runner(*found.values(), pillar=pillar)
+        cache.save_plan(runner.opts, saved)
+        return runner, saved["digest"]
 
     @pytest.mark.parametrize("length", [12, 64])
     def test_plan_of_the_first_release_is_accepted(
         self, make_runner: MakeRunner, length: int
     ) -> None:
-        call, digest = self.call(make_runner)
-        assert call.expand(plan=digest[:length], skip_failed=True, dry_run=True)["refusal"] is None
+        runner, digest = self.build_runner(make_runner)
+        assert (
+            runner.expand(plan=digest[:length], skip_failed=True, dry_run=True)["refusal"] is None
+        )
 
     def test_plan_of_the_first_release_does_not_relabel_a_node(
         self, make_runner: MakeRunner
     ) -> None:
-        call, digest = self.call(make_runner, label="1.0")
-        assert call.expand(plan=digest, skip_failed=True, dry_run=True)["retcode"] == 5
+        runner, digest = self.build_runner(make_runner, label="1.0")
+        assert runner.expand(plan=digest, skip_failed=True, dry_run=True)["retcode"] == 5
 
     def test_plan_of_the_first_release_is_refused_after_a_change(
         self, make_runner: MakeRunner
     ) -> None:
-        call, digest = self.call(make_runner)
-        call.cluster.kube.nodes_by_name["i-1"]["metadata"]["labels"].pop(
+        runner, digest = self.build_runner(make_runner)
+        runner.cluster.kube.nodes_by_name["i-1"]["metadata"]["labels"].pop(
             "metalk8s.scality.com/version"
         )
-        found = call.expand(plan=digest, skip_failed=True, dry_run=True)["refusal"]
+        found = runner.expand(plan=digest, skip_failed=True, dry_run=True)["refusal"]
         assert found["problems"] == ["node i-1: was not in the plan, and now needs steps"]
 
 
 def test_plan_of_api_server_warns_of_restarts_of_proxies(make_runner: MakeRunner) -> None:
     """MetalK8s's proxies learn a new API server by a restart on each other node."""
     members = {"cp-1": {"profile": "control-plane", "address": "192.0.2.1"}}
-    call = make_runner(*everyone(), pillar={**PILLAR, "nodes": {**PILLAR["nodes"], **members}})
-    [warning] = [text for text in call.plan("cp-1")["warnings"] if "API proxy" in text]
-    assert "restarts on each other node at the end, one after another, to list cp-1" in warning
-    assert not [text for text in call.plan("w-1", redeploy=True)["warnings"] if "API proxy" in text]
+    runner = make_runner(*everyone(), pillar={**PILLAR, "nodes": {**PILLAR["nodes"], **members}})
+    [warning] = [text for text in runner.plan("cp-1")["warnings"] if "API proxy" in text]
+    assert "restarts on every other node, one at a time, to add cp-1" in warning
+    assert not [
+        text for text in runner.plan("w-1", redeploy=True)["warnings"] if "API proxy" in text
+    ]
 
 
 class TestSelection:
@@ -344,9 +352,9 @@ class TestSelection:
     ) -> None:
         boot = {"node-role.kubernetes.io/bootstrap": "", "node-role.kubernetes.io/master": ""}
         bootstrap = {"metadata": {"name": "boot", "labels": boot}, "status": node("w-1")["status"]}
-        call = make_runner(*everyone(), bootstrap)
-        call.cluster.kube.put_static_pods("boot", "kube-apiserver", "kube-scheduler")
-        [problem] = call.health()["error"]["problems"]
+        runner = make_runner(*everyone(), bootstrap)
+        runner.cluster.kube.put_static_pods("boot", "kube-apiserver", "kube-scheduler")
+        [problem] = runner.health()["error"]["problems"]
         assert problem == "Pod kube-system/kube-controller-manager-boot does not exist"
 
     def test_health_asks_once_for_the_pods_of_each_control_plane_node(
@@ -361,37 +369,37 @@ class TestSelection:
             {"metadata": {"name": name, "labels": roles_of}, "status": node("w-1")["status"]}
             for name in ("boot", "other")
         ]
-        call = make_runner(*masters, pillar=declared)
+        runner = make_runner(*masters, pillar=declared)
         with mock.patch.object(
-            call.cluster.kube, "pods_of", wraps=call.cluster.kube.pods_of
+            runner.cluster.kube, "pods_of", wraps=runner.cluster.kube.pods_of
         ) as asked:
-            call.health()
+            runner.health()
         assert sorted(name for (name,), _ in asked.call_args_list) == ["boot", "other"]
 
     def test_health_covers_selected_nodes(self, make_runner: MakeRunner) -> None:
-        call = make_runner(node("w-1"), infra("other"))
-        assert call.health("w-1", "worker")["healthy"] is True
-        [problem] = call.health(None, "worker")["error"]["problems"]
+        runner = make_runner(node("w-1"), infra("other"))
+        assert runner.health("w-1", "worker")["healthy"] is True
+        [problem] = runner.health(None, "worker")["error"]["problems"]
         assert problem == "Node w-2 is declared and not registered"
-        assert "salt-run metalk8s_expand.expand" in call.health()["error"]["hint"]
+        assert "salt-run metalk8s_expand.expand" in runner.health()["error"]["hint"]
 
     def test_approved_plan_covers_nodes_that_matched_then(self, make_runner: MakeRunner) -> None:
-        call = make_runner(node("w-1"), node("w-2"))
-        found = call.plan("w-*", max_parallel=1)
+        runner = make_runner(node("w-1"), node("w-2"))
+        found = runner.plan("w-*", max_parallel=1)
         assert found["asked"] == ("w-1", "w-2")
-        later = make_runner(*call.cluster.kube.nodes_by_name.values(), pillar=with_one_more())
+        later = make_runner(*runner.cluster.kube.nodes_by_name.values(), pillar=with_one_more())
         assert later.expand(plan=found["digest"])["unchanged"] is True
         with pytest.raises(ConflictError, match="plan has changed"):
             later.expand("w-*", plan=found["digest"])
 
     def test_report_and_event_show_given_arguments(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
-        report = call.expand("w-*", profiles="worker", max_parallel=2)
+        runner = make_runner(*everyone())
+        report = runner.expand("w-*", profiles="worker", max_parallel=2)
         assert (
             report["command"]
             == "salt-run metalk8s_expand.expand 'nodes=w-*' profiles=worker max_parallel=2"
         )
-        assert call.bus.events[0][1]["doing"] == "expand w-*, profile worker"
+        assert runner.bus.events[0][1]["doing"] == "expand w-*, profile worker"
 
 
 class TestMaxParallel:
@@ -403,10 +411,10 @@ class TestMaxParallel:
 
     def test_approved_plan_includes_max_parallel(self, make_runner: MakeRunner) -> None:
         """The next call recognizes the plan by its digest, without the same argument."""
-        call = make_runner(pillar=WITHOUT_SSH)
-        found = call.plan("w-1", max_parallel=3)
-        assert call.expand(plan=found["digest"], dry_run=True)["digest"] == found["digest"]
-        refused = call.expand(plan=found["digest"], dry_run=True, max_parallel=4)["refusal"]
+        runner = make_runner(pillar=WITHOUT_SSH)
+        found = runner.plan("w-1", max_parallel=3)
+        assert runner.expand(plan=found["digest"], dry_run=True)["digest"] == found["digest"]
+        refused = runner.expand(plan=found["digest"], dry_run=True, max_parallel=4)["refusal"]
         assert refused["problems"] == ["the waves changed"]
 
     @pytest.mark.parametrize("wrong", [0, "2", True])
@@ -435,46 +443,46 @@ def test_plan_prepares_hosts_if_the_tree_has_the_orchestration(
     sls.parent.mkdir(parents=True, exist_ok=True)
     sls.touch()
     assert "prepare" in steps()
-    call = make_runner()
-    for item in (*call.plan()["control_plane"], *call.plan()["workers"]):
+    runner = make_runner()
+    for item in (*runner.plan()["control_plane"], *runner.plan()["workers"]):
         names = [step["name"] for step in item["steps"]]
         assert names.index("prepare") + 1 == names.index("deploy")
 
 
 def test_plan_predicts_missing_space_for_the_snapshot(make_runner, tmp_path):
     snapshots = {"directory": str(tmp_path / "snapshots")}
-    call = make_runner(pillar={**CONTROL_PLANE, "etcd_snapshot": snapshots})
-    call.cluster.etcd.put(voter(1, name="boot", db_size=2**60))
+    runner = make_runner(pillar={**CONTROL_PLANE, "etcd_snapshot": snapshots})
+    runner.cluster.etcd.put(voter(1, name="boot", db_size=2**60))
 
-    assert (call.plan("e-1")["retcode"], call.plan("w-1")["retcode"]) == (3, 0)
+    assert (runner.plan("e-1")["retcode"], runner.plan("w-1")["retcode"]) == (3, 0)
 
 
 @pytest.mark.parametrize("name", ["e-1.example.com", "restored"])
 def test_member_of_another_name_is_found_by_plan_and_health(
     make_runner: MakeRunner, name: str
 ) -> None:
-    call = make_runner(
+    runner = make_runner(
         manifest.build_manifest(config_settings.parse(CONTROL_PLANE).node("e-1")),
         pillar=NO_SNAPSHOT,
     )
-    call.cluster.deployed("e-1")
-    call.cluster.etcd.put(replace(call.cluster.etcd.listed[2], name=name))
-    assert call.plan("e-1")["unchanged"] == ["e-1"]
-    assert "error" not in call.health("e-1")
+    runner.cluster.deployed("e-1")
+    runner.cluster.etcd.put(replace(runner.cluster.etcd.listed[2], name=name))
+    assert runner.plan("e-1")["unchanged"] == ["e-1"]
+    assert "error" not in runner.health("e-1")
 
 
 def test_pillar_file_of_all_minions_may_use_grains(make_runner: MakeRunner, tmp_path: Path) -> None:
-    call = make_runner(*everyone())
+    runner = make_runner(*everyone())
     top = {"base": {"*": ["common"], "lab_master": ["declared"]}}
     (tmp_path / "pillar" / "top.sls").write_text(json.dumps(top))
     (tmp_path / "pillar" / "common.sls").write_text("kernel: {{ grains['kernel'] }}\n")
-    assert call.plan()["unchanged"] == list(PILLAR["nodes"])
+    assert runner.plan()["unchanged"] == list(PILLAR["nodes"])
 
 
 @pytest.mark.parametrize("options", ["keep_reports:20", [{"keep_reports": 20}]])
 def test_options_of_the_master_without_keys_are_refused(
     make_runner: MakeRunner, options: Any
 ) -> None:
-    call = make_runner(connect=ClusterContext.from_opts, metalk8s_expand=options)
+    runner = make_runner(connect=ClusterContext.from_opts, metalk8s_expand=options)
     with pytest.raises(SettingsError, match=r"master's configuration is .*keep_reports"):
-        call.expand()
+        runner.expand()

@@ -23,7 +23,7 @@ def probe(runner: RunnerCalls) -> list[str]:
     images = []
 
     def create_finished(path: str, body: dict[str, Any]) -> Any:
-        if path == smoke_test.PODS:
+        if path == smoke_test.PODS_PATH:
             images.append(body["spec"]["containers"][0]["image"])
         return create(path, {**body, "status": {"phase": "Succeeded"}})
 

@@ -114,7 +114,9 @@ class Setting:
     ) -> None:
         """Run the plan; the hosts of ``prepared`` are prepared before they are deployed."""
         conditions = dict.fromkeys(healthy, NodeCondition())
-        conditions.update(dict.fromkeys(unfinished, NodeCondition(deploy="the last one failed")))
+        conditions.update(
+            dict.fromkeys(unfinished, NodeCondition(deploy_reason="the last one failed"))
+        )
         plan = build_plan(
             self.settings,
             self.kube.nodes_by_name,
@@ -499,7 +501,7 @@ def test_job_without_process_fails_immediately(setting: Any) -> None:
     error = made.expansion.errors["w-1"]
     assert isinstance(error, DeployError)
     assert error.job == "job-1"
-    assert "returned nothing" in str(error)
+    assert error.code == "orchestration-died"
     assert made.expansion.report("w-2").ok
 
 
@@ -657,7 +659,7 @@ class TestRunningJob:
         made.execute()
         assert len(made.etcd.listed) == 1
         assert set(made.kube.nodes_by_name) == {"cp-1", "w-1"}
-        assert "its minion does not answer" in made.expansion.report("cp-1").undone[-1]
+        assert "its minion does not respond" in made.expansion.report("cp-1").undone[-1]
         assert ("node_claimed", "cp-1") not in made.journal.written
         assert made.expansion.report("w-1").ok
 
@@ -955,7 +957,7 @@ class TestPreparation:
         made = setting(node("w-1"))
         made.jobs.prepared_returns = {"w-1": DEAD}
         made.prepare_all()
-        assert "the process of metalk8s.orchestrate.prepare_node is gone" in str(
+        assert "the process of metalk8s.orchestrate.prepare_node exited" in str(
             made.expansion.errors["w-1"]
         )
 

@@ -38,7 +38,7 @@ class ProbedKube(FakeKube):
         """Create an object; a Pod has its last phase at once."""
         name = body["metadata"]["name"]
         self.created[name] = body
-        if path != smoke_test.PODS:
+        if path != smoke_test.PODS_PATH:
             return super().create(path, body)
         role, pair = name.split("-", 1)
         server = self.created[f"server-{pair}"]["spec"]
@@ -107,7 +107,7 @@ def test_failure_has_the_newest_event_of_the_sandbox() -> None:
     ):
         seen = f"2026-12-19T00:00:0{number}Z"
         event = {"type": kind, "message": message, "lastTimestamp": seen, **pod}
-        kube.put(smoke_test.EVENTS, {"metadata": {"name": f"e{number}"}, **event})
+        kube.put(smoke_test.EVENTS_PATH, {"metadata": {"name": f"e{number}"}, **event})
     failed = probed(kube, worker("a"))["a"]
     assert (len(failed.problems), failed.node) == (1, "a")
     assert reason in str(failed)
@@ -133,7 +133,7 @@ def test_api_outage_is_reported_after_the_wait() -> None:
     kube = ProbedKube({"a": True, "b": True}, {})
 
     def away(request: str) -> None:
-        if request.startswith(f"GET {smoke_test.PODS}"):
+        if request.startswith(f"GET {smoke_test.PODS_PATH}"):
             raise UnreachableError("the API is gone")
 
     kube.fail = away

@@ -15,16 +15,16 @@ import pytest
 from metalk8s_expand.clients.kubernetes.client import NODES
 from metalk8s_expand.cluster import etcd_snapshot, standalone_proxies
 from metalk8s_expand.errors import ConflictError
-from metalk8s_expand.expansion import workflow
 from metalk8s_expand.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.nodes.cordon import CORDON_ANNOTATION, is_cordoned
-from metalk8s_expand.preflight.findings import PreflightResult
+from metalk8s_expand.preflight import hosts as preflight_hosts
 from metalk8s_expand.registration import node_registration
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import voter
 from tests.fakes.expansion import FakeSite
 from tests.fakes.orchestrations import FAILURE
 from tests.fakes.runner import PILLAR, drifted, node
+from tests.fakes.runner_fixtures import pass_host_checks
 
 pytestmark = pytest.mark.usefixtures("rendered_pillars")
 
@@ -44,7 +44,7 @@ WITH_ETCD_NODES = {
 def site(tmp_path: Path, clock: FakeClock, patches: ExitStack) -> FakeSite:
     """Return a site with the healthy node i-1, whose other hosts pass the preflight."""
     patches.enter_context(
-        mock.patch.object(workflow, "check_hosts", return_value=PreflightResult())
+        mock.patch.object(preflight_hosts, "run_host_preflight", pass_host_checks)
     )
     fake_site = FakeSite(tmp_path, clock, patches, PILLAR)
     fake_site.kube.put(NODES, node("i-1"))

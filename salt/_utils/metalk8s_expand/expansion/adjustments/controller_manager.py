@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 
 from metalk8s_expand.clients.clock import Clock, Wait, poll_problems
 from metalk8s_expand.clients.kubernetes.client import Kube
@@ -12,20 +12,21 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.expansion.adjustments.rules import CONTROLLER_MANAGER
 from metalk8s_expand.nodes import health, roles
+from metalk8s_expand.runs.operation import Task
 
-# The kubelet waits up to five minutes before it restarts a container that has exited often.
+# The kubelet waits up to five minutes before it restarts a crash-looping container.
 RESTART_TIMEOUT_S = 360.0
-POLL_S = 2.0
+POLL_INTERVAL_S = 2.0
 KILL_TIMEOUT_S = 15.0
 
 
 def restart_all(
     cluster: ClusterContext, clock: Clock, before_restart: Callable[[str], None]
-) -> Iterator[object]:
+) -> Task:
     """Restart the running controller managers one at a time; yield while waiting for one.
 
-    ``before_restart`` gets the name of each master, and may raise to stop. Raises DeployError, and
-    leaves the others alone, if one does not become Ready again.
+    ``before_restart`` is called with the name of each master, and may raise to abort. If one does
+    not become Ready again, DeployError is raised and the remaining ones are not restarted.
     """
     for master in map(get_name, cluster.kube.nodes(roles.format_label_key(roles.MASTER))):
         restart_count = _count_restarts_if_ready(cluster.kube, master)
@@ -38,14 +39,13 @@ def restart_all(
         if not isinstance(responses.get(master), Mapping):
             raise DeployError(
                 f"cannot restart {CONTROLLER_MANAGER} on {master}: its minion did not stop it",
+                code="controller-manager-restart-failed",
                 hint=f"on {master}, run: pkill --full {CONTROLLER_MANAGER}",
             )
         yield from _wait_for_restart(cluster.kube, master, restart_count, clock)
 
 
-def _wait_for_restart(
-    kube: Kube, master: str, restart_count: int, clock: Clock
-) -> Iterator[object]:
+def _wait_for_restart(kube: Kube, master: str, restart_count: int, clock: Clock) -> Task:
     pod = f"{CONTROLLER_MANAGER}-{master}"
 
     def find_problems() -> list[str]:
@@ -53,7 +53,14 @@ def _wait_for_restart(
         return [] if has_restarted else [f"Pod {pod} is not Ready after its restart"]
 
     hint = f"kubectl --namespace {health.NAMESPACE} describe pod {pod}"
-    wait = Wait(f"{pod} to restart", RESTART_TIMEOUT_S, POLL_S, hint=hint, error=DeployError)
+    wait = Wait(
+        f"{pod} to restart",
+        RESTART_TIMEOUT_S,
+        POLL_INTERVAL_S,
+        hint=hint,
+        error=DeployError,
+        code="controller-manager-restart-failed",
+    )
     yield from poll_problems(wait, find_problems, clock)
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, MERGE_PATCH
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
@@ -19,7 +17,7 @@ def restart(kube: Kube, now: float) -> None:
 
 
 def may_restart(kube: Kube) -> bool:
-    """Return whether this client is allowed to restart CoreDNS. Nothing is changed."""
+    """Return whether this client is allowed to restart CoreDNS, using a server-side dry run."""
     try:
         kube.request("PATCH", DEPLOYMENT, _build_patch(0.0), {"dryRun": "All"}, MERGE_PATCH)
     except UnreachableError as error:
@@ -29,7 +27,6 @@ def may_restart(kube: Kube) -> bool:
     return True
 
 
-def _build_patch(now: float) -> dict[str, Any]:
-    return {
-        "spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: format_micro_time(now)}}}}
-    }
+def _build_patch(now: float) -> dict[str, object]:
+    annotations = {RESTARTED_AT: format_micro_time(now)}
+    return {"spec": {"template": {"metadata": {"annotations": annotations}}}}

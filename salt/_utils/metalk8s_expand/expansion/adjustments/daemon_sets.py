@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.clients.kubernetes.types import (
     DaemonSetObject,
     NodeObject,
     PodObject,
+    PodSpec,
+    TaintData,
+    Toleration,
 )
 from metalk8s_expand.nodes.selectors import matches_any_term
 from metalk8s_expand.nodes.termination import is_terminating
-
-Object = Mapping[str, Any]
-
 
 # The DaemonSet controller adds tolerations for these taints to each of its Pods.
 _ALWAYS_TOLERATED = {
@@ -31,27 +30,29 @@ _ALWAYS_TOLERATED = {
 def find_missing(
     node: NodeObject, daemon_sets: Iterable[DaemonSetObject], pods: Iterable[PodObject]
 ) -> list[str]:
-    """Return the names of the DaemonSets that select this Node and have none of these Pods.
+    """Return the names of the DaemonSets that should have a Pod among ``pods``, but do not.
 
-    A DaemonSet without a Pod on any node is left out: its problem is not the new node.
+    A DaemonSet that has no Pods on any node is ignored, because the new node is not the cause.
     """
-    owners = {
-        owner.get("name")
-        for pod in pods
-        for owner in pod["metadata"].get("ownerReferences") or ()
-        if owner.get("kind") == "DaemonSet"
-    }
-    return [
-        get_name(daemon_set)
-        for daemon_set in daemon_sets
-        if get_name(daemon_set) not in owners
-        and not is_terminating(daemon_set)
-        and (daemon_set.get("status") or {}).get("currentNumberScheduled")
-        and _selects(daemon_set["spec"]["template"]["spec"], node)
-    ]
+    present = set()
+    for pod in pods:
+        for owner in pod["metadata"].get("ownerReferences") or ():
+            if owner.get("kind") == "DaemonSet":
+                present.add(owner.get("name"))
+
+    missing = []
+    for daemon_set in daemon_sets:
+        name = get_name(daemon_set)
+        if name in present or is_terminating(daemon_set):
+            continue
+        has_pods = (daemon_set.get("status") or {}).get("currentNumberScheduled")
+        if has_pods and _can_run_on(daemon_set["spec"]["template"]["spec"], node):
+            missing.append(name)
+    return missing
 
 
-def _selects(pod_spec: Object, node: NodeObject) -> bool:
+def _can_run_on(pod_spec: PodSpec, node: NodeObject) -> bool:
+    """Return whether the Pod's node name, selector, affinity and tolerations allow this Node."""
     if pod_spec.get("nodeName") not in (None, get_name(node)):
         return False
     if not (pod_spec.get("nodeSelector") or {}).items() <= get_labels(node).items():
@@ -65,8 +66,9 @@ def _selects(pod_spec: Object, node: NodeObject) -> bool:
     return all(_is_tolerated(taint, tolerations) for taint in taints)
 
 
-def _is_tolerated(taint: Object, tolerations: Iterable[Object]) -> bool:
-    key, effect = taint.get("key"), taint.get("effect")
+def _is_tolerated(taint: TaintData, tolerations: Iterable[Toleration]) -> bool:
+    key = taint.get("key")
+    effect = taint.get("effect")
     if effect == "PreferNoSchedule" or (key, effect) in _ALWAYS_TOLERATED:
         return True
     for toleration in tolerations:

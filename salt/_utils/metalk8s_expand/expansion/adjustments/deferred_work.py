@@ -1,12 +1,12 @@
 """Do the work that replaces the states which the run excludes from MetalK8s's deployment.
 
-The journal records that work before the deployment starts, so a later run does whatever an
-interrupted run still owes.
+The journal records that work before the deployment starts, so that a later run can finish it if
+this one is interrupted.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from metalk8s_expand.clients.clock import Wait, poll_problems, retry_on_conflict
@@ -25,28 +25,31 @@ from metalk8s_expand.nodes import health, termination
 from metalk8s_expand.nodes.cordon import is_cordoned
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal_record import JournalRecord
+from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.steps import StepName
 
 # A working controller creates the Pods within a second. This also covers a leader election.
 CREATION_TIMEOUT_S = 60.0
-POLL_S = 1.0
+POLL_INTERVAL_S = 1.0
 API_TIMEOUT_S = 20.0
 
 
-def find_pending(kube: Kube, record: JournalRecord | None) -> dict[str, list[str]]:
-    """Return the nodes that earlier runs still owe work, by the kind of work.
+def find_deferred_work(kube: Kube, record: JournalRecord | None) -> dict[str, list[str]]:
+    """Return the deferred work in the journal that can be done now: node names by kind of work.
 
-    Apart from its learner, a node counts once its deployment has uncordoned it, as in
-    MetalK8s's own states.
+    As in MetalK8s's own states, a node's work only comes after its deployment has uncordoned it. A
+    leftover learner is always all_daemon_sets.
     """
-    pending: dict[str, list[str]] = {}
-    if record and record.learners:
-        pending[CLEAN_UP_LEARNER] = list(record.learners)
-    for name, kinds in record.deferred.items() if record else ():
+    if record is None:
+        return {}
+    nodes_by_kind: dict[str, list[str]] = {}
+    if record.learners:
+        nodes_by_kind[CLEAN_UP_LEARNER] = list(record.learners)
+    for name, kinds in record.deferred.items():
         if _is_in_service(kube.node(name)):
             for kind in kinds:
-                pending.setdefault(kind, []).append(name)
-    return pending
+                nodes_by_kind.setdefault(kind, []).append(name)
+    return nodes_by_kind
 
 
 def _is_in_service(node_obj: NodeObject | None) -> bool:
@@ -57,14 +60,16 @@ def _is_in_service(node_obj: NodeObject | None) -> bool:
 
 @dataclass
 class DeferredWork:
-    """The deferred work of one run. ``notes`` are those of its report."""
+    """Carries out deferred work, and removes it from the journal when it is done."""
 
     run: RunContext
+    # The notes of the run's report, which this class appends to.
     notes: list[str]
-    _has_begun_restart: bool = False
+    # The controller managers are restarted at most once per run, for all nodes together.
+    _has_started_restart: bool = False
     _is_restarting: bool = False
 
-    def verify_daemon_sets(self, name: str) -> Iterator[object]:
+    def verify_daemon_sets(self, name: str) -> Task:
         """Wait until the node has the Pods of the DaemonSets in kube-system.
 
         MetalK8s kills the controller managers because Kubernetes 1.11 did not create these Pods.
@@ -78,24 +83,25 @@ class DeferredWork:
                 yield from self._restart_controller_managers(name)
                 yield from self._wait_for_pods(name, DeployError)
             except DeployError:
-                # Another restart by the next run would only disturb the cluster again.
+                # Another restart by the next run would only disrupt the cluster again.
                 self.run.journal.work_done(VERIFY_DAEMON_SETS, [name])
                 raise
         self.run.journal.work_done(VERIFY_DAEMON_SETS, [name])
 
-    def restart_dns(self, failed: Collection[str]) -> None:
-        """Restart CoreDNS once if any infra node, apart from the ``failed`` ones, is waiting."""
+    def restart_dns(self, names: Sequence[str]) -> None:
+        """Restart CoreDNS once on behalf of all these new infra nodes, if there are any."""
         run = self.run
-        owed = find_pending(run.cluster.kube, run.journal.now).get(RESTART_DNS, [])
-        names = [name for name in owed if name not in failed]
         if not names:
             return
         run.ensure_may_begin("that restarts CoreDNS")
         run.progress("", "coredns", "restarting CoreDNS, so that it can use the new infra nodes")
-        # A repeated patch with the same time starts no second rollout.
+        # Retries reuse the timestamp, so that they do not start a second rollout.
         now = run.clock.now()
         retry_on_conflict(
-            lambda: coredns.restart(run.cluster.kube, now), API_TIMEOUT_S, lambda: POLL_S, run.clock
+            lambda: coredns.restart(run.cluster.kube, now),
+            API_TIMEOUT_S,
+            lambda: POLL_INTERVAL_S,
+            run.clock,
         )
         run.journal.work_done(RESTART_DNS, names)
 
@@ -107,36 +113,47 @@ class DeferredWork:
                 for kind in kinds:
                     journal.work_done(kind, [name])
 
-    def _wait_for_pods(self, name: str, error: type[ExpandError]) -> Iterator[object]:
+    def _wait_for_pods(self, name: str, error: type[ExpandError]) -> Task:
         hint = f"kubectl --namespace {health.NAMESPACE} describe daemonsets"
         wait = Wait(
-            "the Pods of the DaemonSets", CREATION_TIMEOUT_S, POLL_S, hint=hint, error=error
+            "the Pods of the DaemonSets",
+            CREATION_TIMEOUT_S,
+            POLL_INTERVAL_S,
+            hint=hint,
+            error=error,
+            code="daemon-set-pods-missing",
         )
         yield from poll_problems(wait, lambda: self._find_problems(name), self.run.clock)
 
     def _find_problems(self, name: str) -> list[str]:
         kube = self.run.cluster.kube
         try:
-            listed = kube.daemon_sets(health.NAMESPACE)
+            all_daemon_sets = kube.daemon_sets(health.NAMESPACE)
         except UnreachableError as error:
             if error.cause != FORBIDDEN:
                 raise
             self._note_once(
-                "whether the new nodes have their DaemonSet Pods is unknown, because the master may"
-                f" not list DaemonSets: kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"
+                "cannot verify that the new nodes have their DaemonSet Pods, because the master"
+                " may not list DaemonSets:"
+                f" kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"
             )
             return []
         node_obj = kube.node(name)
-        missing = daemon_sets.find_missing(node_obj, listed, kube.pods_of(name)) if node_obj else []
-        return [f"DaemonSet {health.NAMESPACE}/{each} has no Pod on {name}" for each in missing]
+        if node_obj is None:
+            return []
+        missing = daemon_sets.find_missing(node_obj, all_daemon_sets, kube.pods_of(name))
+        return [
+            f"DaemonSet {health.NAMESPACE}/{daemon_set} has no Pod on {name}"
+            for daemon_set in missing
+        ]
 
-    def _restart_controller_managers(self, name: str) -> Iterator[object]:
-        """Restart them for the first node that needs it. Other nodes wait for that restart."""
+    def _restart_controller_managers(self, name: str) -> Task:
+        """Restart the controller managers, or wait for a restart that is already under way."""
         run = self.run
         while self._is_restarting:
             yield None
-        # The wait may have expired only because the API was down, which this request then reports.
-        if self._has_begun_restart or not self._find_problems(name):
+        # Check again: the wait may only have timed out because the API was down.
+        if self._has_started_restart or not self._find_problems(name):
             return
 
         def announce(master: str) -> None:
@@ -144,7 +161,7 @@ class DeferredWork:
             run.progress(name, StepName.VERIFY, f"restarting the controller manager on {master}")
             self._note_once(f"restarted the controller managers: {name} had no DaemonSet Pods")
 
-        self._has_begun_restart = True
+        self._has_started_restart = True
         self._is_restarting = True
         try:
             yield from controller_manager.restart_all(run.cluster, run.clock, announce)

@@ -1,9 +1,9 @@
-"""Inspect MetalK8s's deployment of each node of a plan, and add its adjustments to the plan."""
+"""Render MetalK8s's deployment for the nodes of a plan, and add the safe adjustments to it."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from metalk8s_expand.clients.salt import saltenv
@@ -15,106 +15,111 @@ from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import DeployError, UnreachableError
 from metalk8s_expand.etcd import members as etcd_members
 from metalk8s_expand.etcd import quorum
-from metalk8s_expand.etcd.members import find_by_peer_url
+from metalk8s_expand.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.expansion.adjustments import coredns, rules
-from metalk8s_expand.expansion.adjustments.rules import (
-    KILL_CONTROLLER_MANAGER,
-    REGISTER_ETCD,
-    REGISTER_ETCD_SLS,
-    RESTART_COREDNS,
-    Adjustments,
-    can_defer_dns_restart,
-    can_skip_kill,
-    mentions_controller_manager,
-)
+from metalk8s_expand.expansion.adjustments.rules import Adjustments, EtcdJoin
+from metalk8s_expand.expansion.minion_checks import list_metalk8s_deployments
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
 
-
+# The reasons why a disruption cannot be avoided.
 SETTING_IS_OFF = f"{PILLAR}:adjust_deployment is false"
 MAY_NOT_RESTART_DNS = f"the role of {PILLAR}:kubeconfig may not patch the Deployment coredns"
-UNFAMILIAR = "its states are not those of the MetalK8s versions that this release knows"
+UNRECOGNIZED_STATES = "its states do not match any MetalK8s version that this release knows"
 
 
 @dataclass(frozen=True)
 class Inspection:
-    """What the deployment allows for nodes of one version with the same roles."""
+    """Which adjustments the deployment allows, for one version and one set of roles."""
 
+    # The IDs of the states that can be skipped.
     skipped: tuple[str, ...] = ()
+    # The IDs of the states whose work can be done once, at the end of the run.
     deferred: tuple[str, ...] = ()
+    # Whether the deployment works if the node's etcd member already exists as a learner.
     accepts_learner: bool = False
+    # Whether the deployment may still kill the controller managers, despite the adjustments.
     kills_controller_manager: bool = False
+    # Whether the deployment still restarts CoreDNS, despite the adjustments.
     restarts_dns: bool = False
-    # Why the disturbances that remain cannot be avoided.
-    reason: str = UNFAMILIAR
-    # Whether the master failed to look at the deployment, so that it may well be familiar.
+    # Why the remaining disruptions cannot be avoided.
+    reason: str = UNRECOGNIZED_STATES
+    # Whether a fault on the master prevented the inspection, so that a retry may give more.
     has_failed: bool = False
 
 
-UNADJUSTED = Inspection(kills_controller_manager=True, reason=SETTING_IS_OFF)
-
-
 def add_adjustments(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
-    """Return the plan with the adjustments of each node, and warnings about what has to stay."""
-    nodes = [
-        item.node
-        for item in plan.nodes
-        if item.has(StepName.DEPLOY) and cluster.is_of_metalk8s(item.node.version)
-    ]
+    """Return the plan with each node's adjustments, and warnings about remaining disruptions."""
+    nodes = [node_plan.node for node_plan in list_metalk8s_deployments(cluster, plan)]
     if not nodes:
         return plan
     inspections = _inspect_nodes(cluster, settings, nodes)
     members = list_members(cluster.access()) if any(node.is_etcd for node in nodes) else None
     voters = quorum.list_voters(members or ())
-    by_name = {}
+
+    adjustments = {}
+    blockers = {}
     for node in nodes:
         inspection = inspections[node.name]
-        etcd_join = None
-        if node.is_etcd and not find_by_peer_url(
-            voters, etcd_members.format_peer_url(node.address)
-        ):
-            etcd_join = rules.LEARNER if inspection.accepts_learner else rules.VOTER
-        by_name[node.name] = Adjustments(inspection.skipped, inspection.deferred, etcd_join)
-    # A passing fault of the master must not turn a learner into a voter.
-    refusals = {
-        name: (
-            f"cannot tell whether {name} can join etcd as a learner: {inspection.reason}. Try"
-            f" again, or let MetalK8s add a voter: set {PILLAR}:adjust_deployment to false"
-        )
-        for name, inspection in inspections.items()
-        if inspection.has_failed and by_name[name].etcd_join
-    }
-    for name in refusals:
-        del by_name[name], inspections[name]
-    items = tuple(
-        replace(item, adjustments=by_name.get(item.node.name, Adjustments())) for item in plan.nodes
+        etcd_join = _choose_etcd_join(node, inspection, voters)
+        if etcd_join and inspection.has_failed:
+            # A transient fault on the master must not turn a learner into a voter.
+            blockers[node.name] = (
+                f"cannot tell whether {node.name} can join etcd as a learner: {inspection.reason}."
+                " Try again, or let MetalK8s add a voter: set"
+                f" {PILLAR}:adjust_deployment to false"
+            )
+        else:
+            adjustments[node.name] = Adjustments(inspection.skipped, inspection.deferred, etcd_join)
+
+    node_plans = tuple(
+        replace(node_plan, adjustments=adjustments.get(node_plan.name, Adjustments()))
+        for node_plan in plan.nodes
     )
-    warnings = _build_warnings(inspections, by_name, len(voters))
-    return replace(plan, nodes=items, warnings=(*plan.warnings, *warnings)).refusing(refusals)
+    warnings = _build_warnings(inspections, adjustments, len(voters))
+    plan = replace(plan, nodes=node_plans, warnings=(*plan.warnings, *warnings))
+    return plan.reject_nodes(blockers)
+
+
+def _choose_etcd_join(
+    node: NodeSpec, inspection: Inspection, voters: Sequence[Member]
+) -> EtcdJoin | None:
+    """Return how the node joins etcd, or None if it needs no new member."""
+    if not node.is_etcd or find_by_peer_url(voters, etcd_members.format_peer_url(node.address)):
+        return None
+    return EtcdJoin.LEARNER if inspection.accepts_learner else EtcdJoin.VOTER
 
 
 def _inspect_nodes(
     cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
 ) -> dict[str, Inspection]:
-    """Return the inspection of each node, by name. One node stands for all with its roles."""
+    """Return each node's inspection. Nodes with the same version and roles share one."""
     if not settings.adjust_deployment:
+        log.debug("not adjusting the deployment: %s", SETTING_IS_OFF)
         return {
-            node.name: replace(UNADJUSTED, restarts_dns=roles.INFRA in node.roles) for node in nodes
+            node.name: Inspection(
+                kills_controller_manager=True,
+                restarts_dns=roles.INFRA in node.roles,
+                reason=SETTING_IS_OFF,
+            )
+            for node in nodes
         }
     samples = {(node.version, node.roles): node for node in nodes}
-    by_kind = {kind: _inspect_node(cluster, node) for kind, node in samples.items()}
-    return {node.name: by_kind[node.version, node.roles] for node in nodes}
+    inspections = {}
+    for key, sample in samples.items():
+        inspections[key] = _inspect_node(cluster, sample)
+        log.debug("deployment for version and roles %s: %r", key, inspections[key])
+    return {node.name: inspections[node.version, node.roles] for node in nodes}
 
 
 def _inspect_node(cluster: ClusterContext, node: NodeSpec) -> Inspection:
     environment = saltenv.format_saltenv(node.version)
     pillar = {
         "orchestrate": {"node_name": node.name},
-        # The Node may not be registered yet, and then MetalK8s's external pillar lacks it.
+        # MetalK8s's external pillar only lists registered Nodes, and this one may be new.
         "metalk8s": {"nodes": {node.name: {"version": node.version, "roles": list(node.roles)}}},
     }
     try:
@@ -125,9 +130,10 @@ def _inspect_node(cluster: ClusterContext, node: NodeSpec) -> Inspection:
             inspection = _inspect_states(renderer, node)
     except (DeployError, UnreachableError) as error:
         log.info("cannot inspect the deployment of %s: %s", node.name, error.message)
-        has_failed = isinstance(error, UnreachableError)
         return Inspection(
-            kills_controller_manager=True, reason=error.message, has_failed=has_failed
+            kills_controller_manager=True,
+            reason=error.message,
+            has_failed=isinstance(error, UnreachableError),
         )
     if inspection.deferred and not coredns.may_restart(cluster.kube):
         return replace(inspection, deferred=(), restarts_dns=True, reason=MAY_NOT_RESTART_DNS)
@@ -135,26 +141,27 @@ def _inspect_node(cluster: ClusterContext, node: NodeSpec) -> Inspection:
 
 
 def _inspect_states(renderer: SlsRenderer, node: NodeSpec) -> Inspection:
-    # The deployment has other states if the minion is already up, as after an interruption.
+    # The SLS renders differently if the minion is already up, for example after an interrupted run.
+    # An adjustment has to be safe in both cases.
     variants = [
-        renderer.render(saltenv.ORCHESTRATION, {"manage.up": minions})
-        for minions in ([], [node.name])
+        renderer.render(saltenv.ORCHESTRATION, {"manage.up": running_minions})
+        for running_minions in ([], [node.name])
     ]
-    skips_kill = all(map(can_skip_kill, variants))
-    defers_dns = all(map(can_defer_dns_restart, variants))
+    skips_kill = all(rules.can_skip_kill(states) for states in variants)
+    defers_dns = all(rules.can_defer_dns_restart(states) for states in variants)
     accepts_learner = False
-    if node.is_etcd and all(REGISTER_ETCD in states for states in variants):
+    if node.is_etcd and all(rules.REGISTER_ETCD in states for states in variants):
         mine = {"mine.get": {node.name: node.address}}
-        registration = renderer.render(REGISTER_ETCD_SLS, mine)
+        registration = renderer.render(rules.REGISTER_ETCD_SLS, mine)
         peer_url = etcd_members.format_peer_url(node.address)
         accepts_learner = all(
             rules.accepts_learner(states, registration, peer_url) for states in variants
         )
-    has_kill = any(map(mentions_controller_manager, variants))
-    has_dns_restart = any(RESTART_COREDNS in states for states in variants)
+    has_kill = any(rules.mentions_controller_manager(states) for states in variants)
+    has_dns_restart = any(rules.RESTART_COREDNS in states for states in variants)
     return Inspection(
-        skipped=(KILL_CONTROLLER_MANAGER,) if skips_kill else (),
-        deferred=(RESTART_COREDNS,) if defers_dns else (),
+        skipped=(rules.KILL_CONTROLLER_MANAGER,) if skips_kill else (),
+        deferred=(rules.RESTART_COREDNS,) if defers_dns else (),
         accepts_learner=accepts_learner,
         kills_controller_manager=has_kill and not skips_kill,
         restarts_dns=has_dns_restart and not defers_dns,
@@ -162,30 +169,34 @@ def _inspect_states(renderer: SlsRenderer, node: NodeSpec) -> Inspection:
 
 
 def _build_warnings(
-    inspections: dict[str, Inspection], by_name: dict[str, Adjustments], voter_count: int
+    inspections: Mapping[str, Inspection], adjustments: Mapping[str, Adjustments], voter_count: int
 ) -> list[str]:
-    """Return a warning for each disturbance that remains, with the nodes that cause it."""
+    """Return a warning for each disruption that remains, with the nodes that cause it."""
     voter_risk = "etcd tolerates one failure less until each member has started"
     if voter_count == 1:
         voter_risk = (
             "the API is down from then until the second member has copied the database, and stays"
             " down if that member fails to start"
         )
-    consequences = {
-        f"adds the etcd member as a voter before it runs: {voter_risk}": [
-            name for name, each in by_name.items() if each.etcd_join == rules.VOTER
-        ],
-        "may end by killing every kube-controller-manager, which then restarts ever more slowly": [
-            name for name, each in inspections.items() if each.kills_controller_manager
-        ],
-        "restarts CoreDNS for each node": [
-            name for name, each in inspections.items() if each.restarts_dns
-        ],
-    }
-    return [
-        f"MetalK8s's deployment of {format_first_names(names)} {consequence}. This is not"
-        " avoided because"
-        f" {inspections[names[0]].reason}"
-        for consequence, names in consequences.items()
-        if names
-    ]
+    warnings = []
+
+    def warn(names: list[str], disruption: str) -> None:
+        if names:
+            warnings.append(
+                f"MetalK8s's deployment of {format_first_names(names)} {disruption}. This is not"
+                f" avoided because {inspections[names[0]].reason}"
+            )
+
+    warn(
+        [name for name in adjustments if adjustments[name].etcd_join == EtcdJoin.VOTER],
+        f"adds the etcd member as a voter before it runs: {voter_risk}",
+    )
+    warn(
+        [name for name in adjustments if inspections[name].kills_controller_manager],
+        "may end by killing every kube-controller-manager, which then restarts ever more slowly",
+    )
+    warn(
+        [name for name in adjustments if inspections[name].restarts_dns],
+        "restarts CoreDNS for each node",
+    )
+    return warnings

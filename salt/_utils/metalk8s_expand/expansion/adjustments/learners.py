@@ -12,7 +12,7 @@ started: it leaves that learner out of the voter's configuration, which etcd the
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
 
 from metalk8s_expand.clients.clock import Pending, Wait, poll, poll_problems
 from metalk8s_expand.errors import (
@@ -27,18 +27,19 @@ from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.learner import GUARD_HINT, try_add, try_promote
 from metalk8s_expand.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.operation import Task
 
 log = logging.getLogger(__name__)
 
 
-STEP = "etcd"
-# MetalK8s's own requests can fail between the start of a learner and its promotion.
-POLL_S = 0.3
-# etcd refuses a new member for five seconds after the previous one has connected.
+PROGRESS_LABEL = "etcd"
+# Poll often, because MetalK8s's own requests can fail between a learner's start and its promotion.
+POLL_INTERVAL_S = 0.3
+# etcd rejects a new member for five seconds after the previous one has connected.
 ADD_TIMEOUT_S = 60.0
 # MetalK8s waits this long for the new member.
 REGISTRATION_TIMEOUT_S = 300.0
-# The time for a learner that has already started to catch up.
+# How long a learner that is already running gets to catch up.
 PROMOTION_TIMEOUT_S = 30.0
 
 
@@ -48,10 +49,12 @@ class Learner:
     def __init__(
         self, run: RunContext, name: str, peer_url: str, other_addresses: Collection[str] = ()
     ) -> None:
-        """``other_addresses`` are those of the host apart from the one in the peer URL."""
+        """``other_addresses`` are the host's IP addresses other than the one in the peer URL."""
         etcd = run.cluster.access().etcd
         if etcd is None:
-            raise UnreachableError("no Node with the etcd role has an address", node=name)
+            raise UnreachableError(
+                "no Node with the etcd role has an address", code="no-etcd-endpoint", node=name
+            )
         self._run = run
         self._name = name
         self._peer_url = peer_url
@@ -67,44 +70,46 @@ class Learner:
         """Return the member at this peer URL, without its health."""
         return find_by_peer_url(self._etcd.list_members(), self._peer_url)
 
-    def wait_for_guard(self) -> Iterator[object]:
-        """Wait until etcd can take this member, as a learner or a voter. Raises QuorumError."""
+    def wait_for_guard(self) -> Task:
+        """Wait until the quorum guard allows adding this member. Raises QuorumError on timeout."""
 
         def find_problems() -> list[str]:
             return quorum.find_add_problems(self._etcd.members(), self._name, self._peer_url)
 
-        yield from poll_problems(self._build_wait(), find_problems, self._run.clock)
+        yield from poll_problems(self._build_add_wait(), find_problems, self._run.clock)
 
-    def add(self) -> Iterator[object]:
-        """Add the learner. Raises QuorumError if the guard or etcd keeps refusing it."""
+    def add(self) -> Task:
+        """Add the learner. Raises QuorumError if the guard or etcd keeps rejecting it."""
         run = self._run
         if address := self._find_other_address_in_use():
             raise PreflightError(
                 f"MetalK8s uses the host's address {address}, so no member was added",
+                code="address-mismatch",
                 hint=f"declare the node with the address {address}",
             )
         run.journal.record_learner(self._name, self._peer_url)
-        yield from poll(self._build_wait(), self._try_to_add, run.clock)
-        run.progress(self._name, STEP, "added as a learner")
+        yield from poll(self._build_add_wait(), self._try_to_add, run.clock)
+        run.progress(self._name, PROGRESS_LABEL, "added as a learner")
 
     def promote_if_ready(self) -> None:
-        """Promote the learner if it has caught up. This limits its own rate, and never raises."""
+        """Promote the learner if it has caught up. This is rate-limited and never raises."""
         now = self._run.clock.monotonic()
         if self.is_voter or self._is_removed or now < self._next_attempt:
             return
-        self._next_attempt = now + POLL_S
+        self._next_attempt = now + POLL_INTERVAL_S
         try:
             result = self._try_to_promote()
         except ExpandError as error:
             result = Pending((error.summary,))
         if isinstance(result, Pending):
-            log.debug("learner %s is not promoted yet: %s", self._name, "; ".join(result.reasons))
+            if result.reasons != self._reasons:
+                log.debug("learner %s is not promoted yet: %r", self._name, result.reasons)
             self._reasons = result.reasons
             return
         self.is_voter = True
         self._reasons = ()
         self._run.journal.forget_learner(self._name)
-        self._run.progress(self._name, STEP, "promoted to a voter")
+        self._run.progress(self._name, PROGRESS_LABEL, "promoted to a voter")
 
     def wait_for_promotion(self, timeout_s: float = 0.0) -> Generator[object, None, bool]:
         """Keep trying to promote the learner, and return whether it has become a voter.
@@ -118,7 +123,7 @@ class Learner:
                 return False
             return self.is_voter or Pending(self._reasons)
 
-        wait = Wait("the promotion", max(timeout_s, PROMOTION_TIMEOUT_S), POLL_S)
+        wait = Wait("the promotion", max(timeout_s, PROMOTION_TIMEOUT_S), POLL_INTERVAL_S)
         try:
             return (yield from poll(wait, attempt, self._run.clock))
         except DeadlineError:
@@ -128,7 +133,7 @@ class Learner:
         """Promote the learner if it has started and catches up, and remove it otherwise.
 
         No deployment of the node may be running. Return what was done, or None if there is no
-        learner. Raises QuorumError if the guard refuses the removal.
+        learner. Raises QuorumError if the guard rejects the removal.
         """
         member = self.find_member()
         if member is None or not member.learner:
@@ -149,6 +154,7 @@ class Learner:
         if problems := quorum.find_remove_problems(members, member.id):
             raise QuorumError(
                 f"cannot remove the etcd learner {member.title}",
+                code="learner-removal-unsafe",
                 node=self._name,
                 problems=problems,
                 hint=GUARD_HINT,
@@ -166,31 +172,33 @@ class Learner:
             return Pending((error.summary,))
 
     def _try_to_promote(self) -> bool | Pending:
-        # One request shows whether it has started. The guard would ask every member.
+        # Check with a single request whether it has started, since the guard queries every member.
         member = self.find_member()
         if member is None or member.name:
             return try_promote(self._etcd, self._peer_url, self._run.lock.check)
         if address := self._find_other_address_in_use():
             # MetalK8s is about to add a voter at that address, which this learner would block.
             self._reasons = (f"MetalK8s deploys the node at {address}",)
-            self._run.progress(self._name, STEP, self._remove() or "")
+            self._run.progress(self._name, PROGRESS_LABEL, self._remove() or "")
         return Pending((f"etcd member {member.title} has not started",))
 
     def _find_other_address_in_use(self) -> str | None:
-        """Return the address that MetalK8s has chosen for the node, if it is another of its host.
+        """Return the control-plane IP that MetalK8s has chosen, if it is not the declared one.
 
-        The deployment sets this grain well before it installs etcd.
+        The deployment sets the ``control_plane_ip`` grain well before it installs etcd.
         """
         if not self._other_addresses:
             return None
         for _, grains in self._run.cluster.minions().grains([self._name]):
-            own = grains.get("metalk8s")
-            address = own.get("control_plane_ip") if isinstance(own, Mapping) else None
+            metalk8s_grains = grains.get("metalk8s")
+            if not isinstance(metalk8s_grains, Mapping):
+                continue
+            address = metalk8s_grains.get("control_plane_ip")
             if isinstance(address, str) and address in self._other_addresses:
                 return address
         return None
 
-    def _build_wait(self) -> Wait:
+    def _build_add_wait(self) -> Wait:
         return Wait(
             f"the etcd cluster to accept {self._name}",
             ADD_TIMEOUT_S,
@@ -207,12 +215,12 @@ class InheritedLearners:
         self._learners: dict[str, Learner] = {}
 
     def promote_if_ready(self, run: RunContext) -> None:
-        """Promote those that have caught up. This limits its own rate, and never raises."""
+        """Promote those that have caught up. This is rate-limited and never raises."""
         for name, peer_url in run.journal.now.learners.items():
             try:
                 if name not in self._learners:
                     self._learners[name] = Learner(run, name, peer_url)
             except ExpandError as error:
-                log.info("cannot look for the learner of %s: %s", name, error.message)
+                log.info("cannot check the learner of %s: %s", name, error.message)
                 continue
             self._learners[name].promote_if_ready()

@@ -1,20 +1,20 @@
-"""Render how a plan deviates from MetalK8s's deployment, and what earlier runs have left to do."""
+"""Render how a plan modifies MetalK8s's deployment, and what earlier runs have left to do."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from metalk8s_expand.console.names import format_names
 from metalk8s_expand.console.text import Block, Segment, build_list_block, build_paragraph
 from metalk8s_expand.expansion.adjustments.rules import (
     CLEAN_UP_LEARNER,
-    LEARNER,
     RESTART_DNS,
     VERIFY_DAEMON_SETS,
+    EtcdJoin,
 )
+from metalk8s_expand.expansion.plan_data import AdjustmentsData, NodePlanData
 
-PENDING_WORK = {
+DEFERRED_WORK_DESCRIPTIONS = {
     CLEAN_UP_LEARNER: "promote the etcd learner if it has caught up, and remove it otherwise",
     VERIFY_DAEMON_SETS: "verify the DaemonSet Pods",
     RESTART_DNS: "restart CoreDNS once",
@@ -22,33 +22,38 @@ PENDING_WORK = {
 
 
 def render_adjustments(
-    nodes: Sequence[Mapping[str, Any]], pending_work: Mapping[str, Sequence[str]]
+    nodes: Sequence[NodePlanData], deferred_work: Mapping[str, Sequence[str]]
 ) -> list[Block]:
-    """Return the blocks for the nodes and the pending work of ``Plan.as_dict()``."""
-    names_by_line: dict[str, list[str]] = {}
+    """Render the adjustments and the unfinished deferred work, each with the nodes it affects."""
+    nodes_by_adjustment: dict[str, list[str]] = {}
     for node in nodes:
-        for line in _describe(node.get("adjustments") or {}):
-            names_by_line.setdefault(line, []).append(node["node"])
-    sections = {
-        "Changes to MetalK8s's deployment:": names_by_line,
-        "Left over from an earlier run:": {
-            PENDING_WORK.get(kind, kind): list(names) for kind, names in pending_work.items()
-        },
+        # Plans from release 0.1.0 do not have this key.
+        if adjustments := node.get("adjustments"):
+            for description in _describe_adjustments(adjustments):
+                nodes_by_adjustment.setdefault(description, []).append(node["node"])
+    nodes_by_work = {
+        DEFERRED_WORK_DESCRIPTIONS.get(kind, kind): list(names)
+        for kind, names in deferred_work.items()
     }
-    return [
-        build_list_block(
-            build_paragraph(Segment(title, "title")),
-            [f"{line}: {format_names(names)}" for line, names in lines.items()],
-            "changes",
-        )
-        for title, lines in sections.items()
-        if lines
+    blocks = []
+    if nodes_by_adjustment:
+        blocks.append(_render_section("Changes to MetalK8s's deployment:", nodes_by_adjustment))
+    if nodes_by_work:
+        blocks.append(_render_section("Left over from an earlier run:", nodes_by_work))
+    return blocks
+
+
+def _render_section(title: str, nodes_by_description: Mapping[str, list[str]]) -> Block:
+    lines = [
+        f"{description}: {format_names(names)}"
+        for description, names in nodes_by_description.items()
     ]
+    return build_list_block(build_paragraph(Segment(title, "title")), lines, "changes")
 
 
-def _describe(adjustments: Mapping[str, Any]) -> list[str]:
-    lines = [f'skip "{state}"' for state in adjustments.get("skipped", ())]
-    lines += [f'run "{state}" once, at the end' for state in adjustments.get("deferred", ())]
-    if adjustments.get("etcd_join") == LEARNER:
+def _describe_adjustments(adjustments: AdjustmentsData) -> list[str]:
+    lines = [f'skip "{state}"' for state in adjustments["skipped"]]
+    lines += [f'run "{state}" once, at the end' for state in adjustments["deferred"]]
+    if adjustments["etcd_join"] == EtcdJoin.LEARNER:
         lines.append("join etcd as a learner, and vote only after catching up")
     return lines

@@ -1,8 +1,8 @@
-"""Decide from the rendered SLS how MetalK8s's deployment can run without disturbing the cluster.
+"""Decide from the rendered SLS how MetalK8s's deployment can run without disrupting the cluster.
 
 The deployment ends by killing every controller manager, restarts CoreDNS for each infra node, and
-adds an etcd member as a voter before that member runs. Each of these is changed only if the
-rendered states are the ones that this module knows. Anything else runs as MetalK8s wrote it.
+adds an etcd member as a voter before that member is running. Each of these is adjusted only if this
+module recognizes the rendered states. Anything else runs unmodified.
 """
 
 from __future__ import annotations
@@ -12,28 +12,37 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any
 
+from metalk8s_expand.enums import StrEnum
+from metalk8s_expand.expansion.plan_data import AdjustmentsData
+
 # Salt's "high data": the states of an SLS by their IDs.
 States = Mapping[str, Any]
 
+# State IDs in MetalK8s's ``deploy_node`` orchestration.
 KILL_CONTROLLER_MANAGER = "Kill kube-controller-manager on all master nodes"
 RESTART_COREDNS = "Restart CoreDNS pods"
 REGISTER_ETCD = "Register the node into etcd cluster"
+
 REGISTER_ETCD_SLS = "metalk8s.orchestrate.register_etcd"
 CONTROLLER_MANAGER = "kube-controller-manager"
 # An SLS that contains none of these has nothing to adjust, so it need not be rendered.
 KEYWORDS = (CONTROLLER_MANAGER, RESTART_COREDNS, REGISTER_ETCD_SLS)
 
-# The work that replaces the two excluded states. The journal stores these values.
+# The kinds of deferred work, which replace the two excluded states. The journal stores them.
 VERIFY_DAEMON_SETS = "verify-daemon-sets"
 RESTART_DNS = "restart-coredns"
-# A plan lists this with that work if an earlier run has left a learner.
+# A plan also lists this as deferred work if an earlier run has left a learner behind.
 CLEAN_UP_LEARNER = "promote-or-remove-learner"
 
-LEARNER = "learner"
-VOTER = "voter"
-
-# Every requisite of Salt is one of these, or one of these with the suffix _in or _any.
+# Salt's requisites. Each may also have the suffix _in or _any.
 _REQUISITES = ("require", "watch", "prereq", "onchanges", "onfail", "listen", "use")
+
+
+class EtcdJoin(StrEnum):
+    """How a new member joins the etcd cluster."""
+
+    LEARNER = "learner"
+    VOTER = "voter"
 
 
 @dataclass(frozen=True)
@@ -44,40 +53,41 @@ class Adjustments:
     skipped: tuple[str, ...] = ()
     # IDs of the states whose work is done once, at the end of the run.
     deferred: tuple[str, ...] = ()
-    # LEARNER or VOTER if MetalK8s's deployment gives the node a new etcd member.
-    etcd_join: str | None = None
+    # How the node joins etcd, or None if the deployment adds no member.
+    etcd_join: EtcdJoin | None = None
 
     @property
     def excluded(self) -> tuple[str, ...]:
+        """The IDs of all states that are excluded from the orchestration."""
         return (*self.skipped, *self.deferred)
 
     @property
-    def follow_up(self) -> tuple[str, ...]:
-        """The work that the run owes the node in place of the excluded states."""
+    def deferred_work(self) -> tuple[str, ...]:
+        """The kinds of work that the run has to do in place of the excluded states."""
         replacements = {KILL_CONTROLLER_MANAGER: VERIFY_DAEMON_SETS, RESTART_COREDNS: RESTART_DNS}
         return tuple(replacements[state] for state in self.excluded)
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> AdjustmentsData:
         return {
             "skipped": list(self.skipped),
             "deferred": list(self.deferred),
-            "etcd_join": self.etcd_join,
+            "etcd_join": self.etcd_join.value if self.etcd_join else None,
         }
 
 
 def mentions_controller_manager(states: States) -> bool:
     """Return whether the deployment does anything to the controller manager, under any ID."""
-    # A state may pass on the whole pillar, and the pillar may mention it for other reasons.
-    return any(
-        CONTROLLER_MANAGER in repr(argument) and "pillar" not in argument
-        for state in states.values()
-        for argument in _list_arguments(state)
-    )
+    for state in states.values():
+        for argument in _list_arguments(state):
+            # A state may pass on the whole pillar, which can mention it for unrelated reasons.
+            if "pillar" not in argument and CONTROLLER_MANAGER in repr(argument):
+                return True
+    return False
 
 
 def can_skip_kill(states: States) -> bool:
-    """Return whether the state that kills the controller managers does only that, for no other."""
-    arguments = _read_call(states.get(KILL_CONTROLLER_MANAGER), "salt.function")
+    """Return whether the kill state only kills the controller managers, and has no dependents."""
+    arguments = _get_call_arguments(states.get(KILL_CONTROLLER_MANAGER), "salt.function")
     if arguments is None or arguments.get("name") != "ps.pkill":
         return False
     if arguments.get("kwarg") != {"pattern": CONTROLLER_MANAGER}:
@@ -86,15 +96,16 @@ def can_skip_kill(states: States) -> bool:
 
 
 def can_defer_dns_restart(states: States) -> bool:
-    """Return whether the state that restarts CoreDNS does only that, for no other state."""
-    arguments = _read_call(states.get(RESTART_COREDNS), "module.run")
+    """Return whether the restart state only restarts CoreDNS, and has no dependents."""
+    arguments = _get_call_arguments(states.get(RESTART_COREDNS), "module.run")
     if arguments is None:
         return False
     function = "metalk8s_kubernetes.rollout_restart"
-    if [key for key in arguments if "." in key] != [function]:
+    called_functions = [key for key in arguments if "." in key]
+    if called_functions != [function]:
         return False
-    target = _merge(arguments[function])
-    if (target.get("namespace"), target.get("name")) != ("kube-system", "coredns"):
+    target = _merge_arguments(arguments[function])
+    if target.get("namespace") != "kube-system" or target.get("name") != "coredns":
         return False
     return not _is_requisite(states, RESTART_COREDNS, RESTART_COREDNS)
 
@@ -105,22 +116,22 @@ def accepts_learner(states: States, registration: States, peer_url: str) -> bool
     ``registration`` is the rendered ``REGISTER_ETCD_SLS``. It must ensure that the URL is in the
     member list, which a learner satisfies, and then wait for the member to become healthy.
     """
-    call = _read_call(states.get(REGISTER_ETCD), "salt.runner")
+    call = _get_call_arguments(states.get(REGISTER_ETCD), "salt.runner")
     if call is None or call.get("mods") != [REGISTER_ETCD_SLS] or len(registration) != 2:
         return False
     add_state, check_state = registration.values()
-    addition = _read_call(add_state, "metalk8s_etcd.member_present") or {}
-    check = _read_call(check_state, "metalk8s.module_run") or {}
+    addition = _get_call_arguments(add_state, "metalk8s_etcd.member_present") or {}
+    check = _get_call_arguments(check_state, "metalk8s.module_run") or {}
     return addition.get("peer_urls") == [peer_url] and "metalk8s_etcd.check_etcd_health" in check
 
 
-def _read_call(state: object, function: str) -> dict[str, Any] | None:
+def _get_call_arguments(state: object, function: str) -> dict[str, Any] | None:
     """Return the arguments of a state, or None unless it calls this function and no other."""
     module, _, name = function.partition(".")
     calls = _list_calls(state)
     if calls.keys() != {module} or name not in calls[module]:
         return None
-    return _merge(calls[module])
+    return _merge_arguments(calls[module])
 
 
 def _list_calls(state: object) -> dict[str, Sequence[Any]]:
@@ -135,7 +146,7 @@ def _list_arguments(state: object) -> Iterator[Mapping[str, Any]]:
         yield from (argument for argument in call if isinstance(argument, Mapping))
 
 
-def _merge(arguments: object) -> dict[str, Any]:
+def _merge_arguments(arguments: object) -> dict[str, Any]:
     """Convert Salt's list of one-key mappings to one mapping."""
     merged: dict[str, Any] = {}
     for argument in arguments if isinstance(arguments, list) else ():
@@ -145,11 +156,13 @@ def _merge(arguments: object) -> dict[str, Any]:
 
 
 def _is_requisite(states: States, state_id: str, name: str) -> bool:
-    """Return whether any state may depend on this one. Salt fails it if this one is excluded.
+    """Return whether any state may depend on this one.
 
-    A requisite refers to a state by its ID or its name, and may be a glob.
+    Salt fails a state whose requisite is excluded. A requisite refers to a state by its ID or its
+    name, and may be a glob.
     """
     if states.get("__extend__"):
+        # An extend declaration can add requisites to states that are not visible here.
         return True
     for other_id, state in states.items():
         for argument in _list_arguments(state):
@@ -165,6 +178,7 @@ def _is_requisite(states: States, state_id: str, name: str) -> bool:
 
 
 def _list_targets(targets: object) -> Iterator[str]:
+    """Yield the IDs, names and globs in the value of a requisite, however it is nested."""
     if isinstance(targets, Mapping):
         targets = list(targets.values())
     if isinstance(targets, list):

@@ -1,4 +1,4 @@
-"""Implement ``request`` and ``work``: store the request of an event, and process the requests."""
+"""Implement ``request`` and ``work``: add a request to the queue, and process the queue."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from metalk8s_expand.expansion.queue.worker import QueueWorker
 
 
 def request(ctx: CommandContext, node: object, retry: bool = False) -> Result:
-    """Store the request to add one declared node. Raises SettingsError for any other name."""
-    return submit_request(ctx.cluster.kube, ctx.settings, node, retry is True, ctx.clock)
+    """Queue a request to add a node. Raises SettingsError unless the node is declared."""
+    return dict(submit_request(ctx.cluster.kube, ctx.settings, node, retry is True, ctx.clock))
 
 
 def work(ctx: CommandContext) -> Result:
-    """Expand the nodes of the stored requests; return what was done, and the remaining requests."""
+    """Add the nodes whose requests are due. Return the report and the remaining requests."""
 
-    def expand_nodes(names: Sequence[str], wait_s: float, admit: SelectPlan) -> Result:
+    def expand_nodes(names: Sequence[str], wait_s: float, select_plan: SelectPlan) -> Result:
         options = ExpandOptions(skip_failed=True, wait_s=wait_s)
-        return expansion_commands.expand(ctx, ExpandRequest.parse(names), options, admit)
+        return expansion_commands.expand(ctx, ExpandRequest.parse(names), options, select_plan)
 
     worker = QueueWorker(
         ctx.cluster.kube,
@@ -35,4 +35,5 @@ def work(ctx: CommandContext) -> Result:
         expand_nodes,
         ctx.clock,
     )
-    return ctx.render(render_requests, worker.process())
+    result = worker.process()
+    return ctx.render(lambda _: render_requests(result), dict(result))

@@ -1,8 +1,8 @@
-"""Explain why stored requests are lost or are not being processed."""
+"""Detect a master configuration that loses requests or never processes them."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
@@ -13,53 +13,60 @@ from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.expansion.queue.store import read_requests
 
-REACTION = "/metalk8s_expand_add.sls"
-# The documented schedule runs the worker each minute, and Salt looks at it as often.
-SERVED_S = 600.0
+REACTOR_FILE_SUFFIX = "/metalk8s_expand_add.sls"
+# An older request that was never attempted means that the worker is not running. The documented
+# schedule runs it every minute, and the master checks its schedule just as often.
+MAX_PICKUP_DELAY_S = 600.0
 
 
 def find_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list[str]:
-    """Return why requests are lost or wait: a reactor without its file, or no schedule."""
-    found = []
-    for path, saltenv in sorted(_reactions(opts)):
+    """Report a reactor whose SLS file is missing, and a worker that is not scheduled."""
+    problems = []
+    for path, saltenv in sorted(_find_reactor_files(opts)):
         try:
-            is_served = FileServer(opts).has_file(path, saltenv)
+            exists = FileServer(opts).has_file(path, saltenv)
         except UnreachableError as error:
-            found.append(error.message)
+            problems.append(error.message)
             continue
-        if not is_served:
-            found.append(
+        if not exists:
+            problems.append(
                 f"events that request a node are lost: the reactor's file salt://{path} is not in"
                 f" the saltenv {saltenv}; name a saltenv that has it: salt://{path}?saltenv=SALTENV"
             )
-    # The worker tries each request as soon as it runs.
-    waiting = [
+    overdue = [
         node
-        for node, stored in read_requests(kube).items()
-        if not stored.attempts and now - stored.since > SERVED_S
+        for node, request in read_requests(kube).items()
+        if not request.attempts and now - request.since > MAX_PICKUP_DELAY_S
     ]
-    if waiting:
-        found.append(
-            f"{format_first_names(waiting)} wait in the queue, and metalk8s_expand.work has"
-            " not run: run"
-            " it with salt-run, and add it to the master's schedule as"
+    if overdue:
+        problems.append(
+            f"{format_first_names(overdue)} wait in the queue, and metalk8s_expand.work has not"
+            " run: run it with salt-run, and add it to the master's schedule as"
             f" {locate_document('docs/automate.md')} shows"
         )
-    return found
+    return problems
 
 
-def _reactions(opts: Mapping[str, Any]) -> set[tuple[str, str]]:
-    """Return path and saltenv of each configured file with the reaction of this project."""
-    texts = [
-        str(path)
-        for entry in opts.get("reactor") or ()
-        if isinstance(entry, Mapping)
-        for paths in entry.values()
-        for path in (paths if isinstance(paths, list) else [paths])
-    ]
-    parsed = [urlsplit(text) for text in texts if text.startswith("salt://")]
-    return {
-        (f"{url.netloc}{url.path}", parse_qs(url.query).get("saltenv", ["base"])[0])
-        for url in parsed
-        if url.path.endswith(REACTION)
-    }
+def _find_reactor_files(opts: Mapping[str, Any]) -> set[tuple[str, str]]:
+    """Return the path and saltenv of each reference to this extension's reactor file."""
+    files = set()
+    for location in _list_reactor_locations(opts):
+        if not location.startswith("salt://"):
+            continue
+        url = urlsplit(location)
+        if url.path.endswith(REACTOR_FILE_SUFFIX):
+            saltenvs = parse_qs(url.query).get("saltenv", ["base"])
+            files.add((f"{url.netloc}{url.path}", saltenvs[0]))
+    return files
+
+
+def _list_reactor_locations(opts: Mapping[str, Any]) -> Iterator[str]:
+    """Yield every SLS location in the ``reactor`` option, which maps tags to one or several."""
+    for entry in opts.get("reactor") or ():
+        if not isinstance(entry, Mapping):
+            continue
+        for locations in entry.values():
+            if isinstance(locations, list):
+                yield from map(str, locations)
+            else:
+                yield str(locations)

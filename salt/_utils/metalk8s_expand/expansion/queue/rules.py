@@ -1,8 +1,8 @@
-"""Rules of the queue: stored requests to add nodes, and when the queue worker tries each of them.
+"""Define the requests in the queue, how they are stored, and when the worker retries them.
 
-An event can request a node that the pillar declares, and nothing else. The queue stores no other
-data of the event. A request is one line of a ConfigMap under the node's name, so a thousand equal
-events are one request. The request stays until its node is in the cluster.
+An event can only request a node that the pillar declares; none of its other data is stored. Each
+request is one ConfigMap entry under the node's name, so duplicate events collapse into one
+request. It stays in the queue until the node has joined the cluster.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
-from typing import Any
+from typing import TypedDict
 
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.hints import format_command
@@ -18,164 +18,175 @@ from metalk8s_expand.parsing import scalars
 from metalk8s_expand.parsing.scalars import InvalidValueError
 from metalk8s_expand.runs.journal_record import parse_timestamp
 
+# The ConfigMap that stores the queue.
 NAMESPACE = "kube-system"
 NAME = "metalk8s-expand-queue"
-# After these attempts, an operator must act. The pauses between them are 1, 2, 4 and 8 minutes,
-# because a host may still be starting.
-ATTEMPTS = 5
-PAUSE_S = 60.0
-# Limits of an error and of a refused name. They keep a line near 400 bytes, so a ConfigMap has room
-# for 2,500 failed requests.
-LONGEST = 200
-SHOWN = 80
-MAX_BYTES = 1000 * 1000
-# The error of an attempt that has started but not ended.
-BEGUN = "the attempt has started and not ended: it is running, or it was interrupted"
+# After this many attempts, a request is parked until an operator retries it.
+MAX_ATTEMPTS = 5
+# Retries back off for 1, 2, 4 and 8 minutes, because a host may still be booting.
+INITIAL_BACKOFF_S = 60.0
+# This keeps an entry near 400 bytes, so that the ConfigMap can hold 2,500 failed requests.
+MAX_ERROR_LENGTH = 200
+MAX_QUOTED_NAME_LENGTH = 80
+MAX_CONFIG_MAP_BYTES = 1000 * 1000
+# Stored as a request's error until its attempt has a result.
+ATTEMPT_IN_PROGRESS = "the attempt has started and not ended: it is running, or it was interrupted"
+
+
+class RequestData(TypedDict):
+    """A request as it appears in JSON output; see ``Request``."""
+
+    node: str
+    since: float
+    attempts: int
+    last: float | None
+    error: str | None
+    parked: bool
 
 
 @dataclass(frozen=True)
 class Request:
-    """A request to add one node.
-
-    ``since`` is the time of the request, ``last`` the start of the last attempt, both in seconds
-    since the epoch.
-    """
+    """A request to add one node. The field names are the keys of the stored JSON."""
 
     node: str
+    # When the request arrived, in seconds since the epoch.
     since: float
+    # How many attempts have been started.
     attempts: int = 0
+    # When the last attempt started, or 0.
     last: float = 0.0
+    # Why the request has not been completed, or an empty string.
     error: str = ""
 
     @property
-    def parked(self) -> bool:
-        """Whether the worker no longer tries the request until an operator retries it."""
-        return self.attempts >= ATTEMPTS
+    def is_parked(self) -> bool:
+        """Whether the worker has given up on the request until an operator retries it."""
+        return self.attempts >= MAX_ATTEMPTS
 
     @property
     def due_at(self) -> float:
-        """The time before which the worker does not try the request again."""
-        return self.last + PAUSE_S * 2 ** (self.attempts - 1) if self.attempts else self.since
+        """The earliest time for the next attempt."""
+        if not self.attempts:
+            return self.since
+        backoff_s: float = INITIAL_BACKOFF_S * 2 ** (self.attempts - 1)
+        return self.last + backoff_s
 
     def is_due(self, now: float) -> bool:
-        """Return whether the worker tries the request now.
+        """Return whether the worker should attempt the request now."""
+        if self.is_parked:
+            return False
+        was_clock_set_back = now < self.last
+        return self.attempts == 0 or now >= self.due_at or was_clock_set_back
 
-        A clock that was set back does not delay the request.
+    def start_attempt(self, now: float) -> Request:
+        """Return a copy with one more attempt.
+
+        The worker stores this before it starts, so that attempts which crash it also count.
         """
-        return not self.parked and (self.attempts == 0 or now >= self.due_at or now < self.last)
+        return replace(self, attempts=self.attempts + 1, last=now, error=ATTEMPT_IN_PROGRESS)
 
-    def begun(self, now: float) -> Request:
-        """Record the start of an attempt.
+    def with_error(self, error: str) -> Request:
+        return replace(self, error=_shorten_error(error))
 
-        The worker saves this first. So attempts that kill the worker each time also reach the
-        limit.
-        """
-        return replace(self, attempts=self.attempts + 1, last=now, error=BEGUN)
+    def reset(self) -> Request:
+        """Return a copy that has never been attempted."""
+        return Request(self.node, self.since)
 
-    def failed(self, error: str) -> Request:
-        return replace(self, error=_bounded(error))
-
-    def refused(self, error: str, now: float) -> Request:
-        """Record an attempt that failed before it could start."""
-        return self.begun(now).failed(error)
-
-    def again(self) -> Request:
-        """Return the request as if the worker had never tried it."""
-        return replace(self, attempts=0, last=0.0, error="")
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the request as a JSON-ready mapping for ``status``."""
+    def as_dict(self) -> RequestData:
         return {
-            **asdict(self),
+            "node": self.node,
+            "since": self.since,
+            "attempts": self.attempts,
             "last": self.last or None,
             "error": self.error or None,
-            "parked": self.parked,
+            "parked": self.is_parked,
         }
 
 
 def parse_node_name(value: object) -> str:
-    """Return the node name of a request.
-
-    SettingsError if it is not a valid name. The message shows only a short ASCII part of the value.
-    """
+    """Validate the node name in an event. Raises SettingsError if it is invalid."""
     try:
-        # Salt reads 0012 as the number 12, which may be the name of another node.
+        # This also rejects numbers: Salt reads 0012 as 12, which could name a different node.
         return scalars.node_name(value)
     except InvalidValueError as error:
         raise build_rejection(value, f"it {error.message}") from None
 
 
 def build_rejection(value: object, reason: str) -> SettingsError:
-    """Return the error for a request that the queue does not store."""
-    shown = ascii(value[:SHOWN]) if isinstance(value, str) else f"of type {type(value).__name__}"
+    """Return the error for a rejected request. It quotes only a short, escaped part of the name."""
+    if isinstance(value, str):
+        description = ascii(value[:MAX_QUOTED_NAME_LENGTH])
+    else:
+        description = f"of type {type(value).__name__}"
     return SettingsError(
-        f"the request to add the node {shown} is refused: {reason}",
-        hint="a request names one node of the pillar, metalk8s_expand:nodes, and nothing else",
+        f"the request to add the node {description} is refused: {reason}",
+        code="request-rejected",
+        hint="a request must name exactly one node from the pillar key metalk8s_expand:nodes",
     )
 
 
 def add_request(
     requests: Mapping[str, Request], node: str, now: float, retry: bool = False
 ) -> dict[str, Request]:
-    """Return the requests with one for this node.
+    """Return the requests, including one for this node.
 
-    An existing request stays as it is. With ``retry``, its attempts start again.
+    An existing request is left as it is, unless ``retry`` resets its attempts.
     """
-    known = requests.get(node)
-    if known is None:
-        return {**requests, node: Request(node, now)}
-    return {**requests, node: known.again() if retry else known}
+    request = requests.get(node) or Request(node, now)
+    if retry:
+        request = request.reset()
+    return {**requests, node: request}
 
 
-def parse_request(node: str, stored: str) -> Request:
-    """Return the request from its stored line.
-
-    A damaged line still is a request, as if the worker had never tried it.
-    """
+def parse_request(node: str, entry: str) -> Request:
+    """Parse a ConfigMap entry. A corrupt one counts as a request that was never attempted."""
     try:
-        fields = json.loads(stored)
-        since = parse_timestamp(fields.get("since", 0))
-        last = parse_timestamp(fields.get("last", 0))
-        attempts = min(int(parse_timestamp(fields.get("attempts", 0))), ATTEMPTS)
-        error = _bounded(str(fields.get("error", "")))
-        return Request(node, since, attempts, last, error)
+        fields = json.loads(entry)
+        return Request(
+            node,
+            since=parse_timestamp(fields.get("since", 0)),
+            attempts=min(int(parse_timestamp(fields.get("attempts", 0))), MAX_ATTEMPTS),
+            last=parse_timestamp(fields.get("last", 0)),
+            error=_shorten_error(str(fields.get("error", ""))),
+        )
     except (ValueError, TypeError, AttributeError, OverflowError):
         return Request(node, 0.0)
 
 
 def serialize_requests(requests: Mapping[str, Request]) -> dict[str, str]:
-    """Return all requests as they are stored, each under its node's name.
-
-    SettingsError if they are larger than the API server accepts.
-    """
-    stored = {}
+    """Return the ConfigMap's data. Raises SettingsError if it is too large for the API server."""
+    entries = {}
     for node, request in requests.items():
         fields = {key: value for key, value in asdict(request).items() if key != "node" and value}
-        stored[node] = json.dumps(fields, separators=(",", ":"), sort_keys=True)
-    size = sum(len(node) + len(text) for node, text in stored.items())
-    if size > MAX_BYTES:
+        entries[node] = json.dumps(fields, separators=(",", ":"), sort_keys=True)
+    size = sum(len(node) + len(entry) for node, entry in entries.items())
+    if size > MAX_CONFIG_MAP_BYTES:
         raise SettingsError(
-            f"ConfigMap {NAMESPACE}/{NAME} is full: {len(stored)} requests",
-            hint="fix what failed; salt-run metalk8s_expand.status shows the errors",
+            f"ConfigMap {NAMESPACE}/{NAME} is full: {len(entries)} requests",
+            code="queue-full",
+            hint="fix the failed requests; salt-run metalk8s_expand.status shows their errors",
         )
-    return stored
+    return entries
 
 
-def format_requests(rows: Iterable[Mapping[str, Any]]) -> str:
-    """Return the requests as text for people; empty if there are none."""
-    shown = []
-    for row in rows:
-        about = f"attempt {row['attempts']} of {ATTEMPTS}: {row['error']}"
-        if not row["attempts"]:
-            about = f"waiting: {row['error']}" if row["error"] else "waiting"
-        elif row["parked"]:
-            about += f"; to retry: {format_command('request', row['node'], retry=True)}"
-        else:
-            about += "; the worker will retry it"
-        shown.append(f"- {row['node']}: {about}")
-    return "\n".join(["Requests of events:", *shown]) if shown else ""
+def format_requests(requests: Iterable[RequestData]) -> str:
+    """Format the requests as a list with a title. Return an empty string if there are none."""
+    lines = [f"- {request['node']}: {_describe_status(request)}" for request in requests]
+    if not lines:
+        return ""
+    return "\n".join(["Queued requests:", *lines])
 
 
-def _bounded(text: str) -> str:
-    """Return the text as one short line of ASCII."""
-    return " ".join(text.split()).encode("ascii", "replace").decode()[:LONGEST]
+def _describe_status(request: RequestData) -> str:
+    if not request["attempts"]:
+        return f"waiting: {request['error']}" if request["error"] else "waiting"
+    status = f"attempt {request['attempts']} of {MAX_ATTEMPTS}: {request['error']}"
+    if request["parked"]:
+        return f"{status}; to retry: {format_command('request', request['node'], retry=True)}"
+    return f"{status}; the worker will retry it"
+
+
+def _shorten_error(error: str) -> str:
+    """Reduce an error message to one short line of ASCII."""
+    one_line = " ".join(error.split())
+    return one_line.encode("ascii", "replace").decode()[:MAX_ERROR_LENGTH]

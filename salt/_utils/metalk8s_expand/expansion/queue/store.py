@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import random
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TypedDict
 
 from metalk8s_expand.clients.clock import Clock, retry_on_conflict
 from metalk8s_expand.clients.kubernetes.client import Kube, store_config_map
@@ -13,6 +14,7 @@ from metalk8s_expand.expansion.queue.rules import (
     NAME,
     NAMESPACE,
     Request,
+    RequestData,
     add_request,
     build_rejection,
     parse_node_name,
@@ -20,76 +22,87 @@ from metalk8s_expand.expansion.queue.rules import (
     serialize_requests,
 )
 
+log = logging.getLogger(__name__)
+
+# Requests by node name.
 Requests = Mapping[str, Request]
 
-# API servers restart during an expansion. With a longer limit, all of the reactor's few threads
-# would wait here.
-PATIENCE_S = 30.0
-PAUSE_S = 0.2
+# Writes are retried because API servers restart during an expansion. A longer timeout would tie up
+# all of the reactor's few threads.
+WRITE_TIMEOUT_S = 30.0
+MEAN_RETRY_DELAY_S = 0.2
+
+
+class SubmissionData(TypedDict):
+    """The result of the ``request`` runner function."""
+
+    node: str
+    # False if the queue already had this request.
+    changed: bool
 
 
 def read_requests(kube: Kube) -> dict[str, Request]:
-    """Return all requests, the oldest first."""
-    return _parsed(kube.config_map(NAMESPACE, NAME))
+    """Return all requests, oldest first."""
+    config_map = kube.config_map(NAMESPACE, NAME) or {}
+    return _parse_entries(config_map.get("data"))
+
+
+def list_requests(kube: Kube) -> list[RequestData]:
+    """Return all requests in their JSON form, oldest first."""
+    return [request.as_dict() for request in read_requests(kube).values()]
 
 
 def change_requests(
-    kube: Kube, alter: Callable[[Requests], Requests], clock: Clock
+    kube: Kube, update: Callable[[Requests], Requests], clock: Clock
 ) -> dict[str, Request]:
-    """Replace the requests with the result of ``alter`` and return it; write only a difference.
+    """Apply ``update`` to the stored requests, write the result if it differs, and return it.
 
-    Raises ConflictError or UnreachableError if that fails for half a minute. ``alter`` may be
-    called many times: if the answer to a write was lost, ``change`` reads the requests again and
-    repeats the write if it is missing.
+    ``update`` may be called several times: after a conflict or a lost response, the requests are
+    read again. Raises ConflictError or UnreachableError after ``WRITE_TIMEOUT_S``.
     """
 
     def attempt() -> dict[str, Request]:
         config_map = kube.config_map(NAMESPACE, NAME)
-        before = _parsed(config_map)
-        after = dict(alter(before))
+        before = _parse_entries((config_map or {}).get("data"))
+        after = dict(update(before))
         if after != before:
+            log.debug("writing the queue: %d requests, previously %d", len(after), len(before))
             store_config_map(kube, NAMESPACE, NAME, serialize_requests(after), config_map)
         return after
 
-    # The pauses are random, so that writers that conflicted do not conflict again.
-    return retry_on_conflict(attempt, PATIENCE_S, lambda: PAUSE_S * random.uniform(0.1, 1.9), clock)
+    return retry_on_conflict(attempt, WRITE_TIMEOUT_S, _choose_retry_delay, clock)
 
 
 def store_request(kube: Kube, node: str, retry: bool = False, *, clock: Clock) -> bool:
-    """Store the request for a node and return whether that changed anything."""
+    """Store the request for a node, and return whether that changed the queue."""
     before: Requests = {}
 
-    def alter(requests: Requests) -> Requests:
+    def update(requests: Requests) -> Requests:
         nonlocal before
         before = requests
         return add_request(requests, node, clock.now(), retry)
 
-    return change_requests(kube, alter, clock) != before
-
-
-def _parsed(config_map: Mapping[str, Any] | None) -> dict[str, Request]:
-    data = (config_map or {}).get("data") or {}
-    requests = [parse_request(node, str(stored)) for node, stored in data.items()]
-    return {
-        request.node: request
-        for request in sorted(requests, key=lambda request: (request.since, request.node))
-    }
+    after = change_requests(kube, update, clock)
+    return after != before
 
 
 def submit_request(
-    kube: Kube, declared: Callable[[], Settings], node: object, retry: bool, clock: Clock
-) -> dict[str, Any]:
-    """Store the request for one declared node.
-
-    SettingsError for any other value; the queue stores nothing of it.
-    """
+    kube: Kube, load_settings: Callable[[], Settings], node: object, retry: bool, clock: Clock
+) -> SubmissionData:
+    """Validate and store a request. Raises SettingsError unless it names a declared node."""
     name = parse_node_name(node)
-    # Only the first of many equal events renders the pillar.
-    if name not in read_requests(kube) and name not in declared().nodes:
+    # Check the queue first, so that duplicate events do not each render the pillar.
+    if name not in read_requests(kube) and name not in load_settings().nodes:
         raise build_rejection(name, "the pillar does not declare it")
     return {"node": name, "changed": store_request(kube, name, retry, clock=clock)}
 
 
-def list_requests(kube: Kube) -> list[dict[str, Any]]:
-    """Return the requests for ``status``, the oldest first."""
-    return [stored.as_dict() for stored in read_requests(kube).values()]
+def _parse_entries(entries: Mapping[str, str] | None) -> dict[str, Request]:
+    requests = [parse_request(node, str(entry)) for node, entry in (entries or {}).items()]
+    requests.sort(key=lambda request: (request.since, request.node))
+    return {request.node: request for request in requests}
+
+
+def _choose_retry_delay() -> float:
+    # The jitter keeps writers that have just conflicted from conflicting again.
+    return MEAN_RETRY_DELAY_S * random.uniform(0.1, 1.9)

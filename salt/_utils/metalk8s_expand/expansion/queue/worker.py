@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypedDict
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.client import Kube
@@ -13,7 +13,7 @@ from metalk8s_expand.clients.kubernetes.lease import LeaseClient
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import ExpandError, LockedError
 from metalk8s_expand.expansion.plan import Plan, SelectPlan
-from metalk8s_expand.expansion.queue.rules import Request
+from metalk8s_expand.expansion.queue.rules import Request, RequestData
 from metalk8s_expand.expansion.queue.store import (
     Requests,
     change_requests,
@@ -25,146 +25,174 @@ from metalk8s_expand.runs.lock_holder import is_alive
 
 log = logging.getLogger(__name__)
 
+# Added to the Lease duration when the worker waits for the lock of a run that appears to be dead.
+LEASE_MARGIN_S = 15.0
+MAX_LOGGED_NAMES = 10
 
-# If the holder of the lock seems dead, the worker waits this much longer than the lease duration,
-# which proves it.
-SPARE_S = 15.0
+ReportData = dict[str, Any]
+# Runs an expansion. The arguments are the node names, the seconds to wait for the lock, and a
+# function that is called under the lock to select the part of the plan to run.
+Expand = Callable[[Sequence[str], float, SelectPlan], ReportData]
 
-Result = dict[str, Any]
-# Expands the nodes, after a wait of some seconds for the lock. Under the lock, it calls the last
-# argument, which returns the part of the plan to execute.
-Expand = Callable[[Sequence[str], float, SelectPlan], Result]
+
+class WorkerResult(TypedDict):
+    """The result of the ``work`` runner function."""
+
+    # The report of the expansion, or None if none was run.
+    report: ReportData | None
+    # If no expansion was run, the requested nodes that turned out to need nothing.
+    done: list[str]
+    # The error message if another run holds the lock.
+    locked: str | None
+    # The requests that remain.
+    queue: list[RequestData]
+    retcode: int
 
 
 @dataclass
 class QueueWorker:
-    """One execution of the queue worker."""
+    """A single pass over the queue."""
 
     kube: Kube
     leases: LeaseClient
-    declared: Callable[[], Settings]
-    plan: Callable[[Settings, Sequence[str]], Plan]
+    # Renders the pillar. It is only called if there are requests.
+    load_settings: Callable[[], Settings]
+    compute_plan: Callable[[Settings, Sequence[str]], Plan]
     expand: Expand
     clock: Clock
-    begun: list[str] = field(default_factory=list)
+    # The nodes for which this pass has recorded the start of an attempt.
+    _attempted: list[str] = field(default_factory=list, init=False)
 
-    def process(self) -> Result:
-        """Expand the nodes whose requests are due.
+    def process(self) -> WorkerResult:
+        """Run one expansion for all requests that are due.
 
-        The error of one node is stored in its request. An error of the whole expansion is raised.
+        A node's error is stored in its request. An error of the whole expansion is also raised.
         """
-        stored = read_requests(self.kube)
-        if not stored:
-            return self._result()
-        declared = self.declared()
-        gone = [name for name in stored if name not in declared.nodes]
-        if gone:
-            log.warning(
-                "requests of nodes that the pillar no longer declares are dropped: %s",
-                ascii(gone[:10]),
-            )
-            self._remove(gone)
-        requests = {name: item for name, item in stored.items() if name not in gone}
+        requests = read_requests(self.kube)
+        if not requests:
+            return self._build_result()
+        settings = self.load_settings()
+        requests = self._drop_undeclared(requests, settings)
         due = [name for name, request in requests.items() if request.is_due(self.clock.now())]
+        log.debug("%d of %d queued requests are due", len(due), len(requests))
         try:
-            settled = self.plan(declared, list(requests)).unchanged
-            self._remove(settled)
-            due = [name for name in due if name not in settled]
-            return self._expanded(due, requests) if due else self._result(done=settled)
+            completed = self.compute_plan(settings, list(requests)).unchanged
+            self._remove(completed)
+            due = [name for name in due if name not in completed]
+            if not due:
+                return self._build_result(done=completed)
+            return self._expand_nodes(due, requests)
         except LockedError as error:
-            if not self.begun:
-                return self._result(locked=error.message)
-            self._note(error, self.begun)
+            if not self._attempted:
+                return self._build_result(locked=error.message)
+            self._store_error(error, self._attempted)
             raise
         except ExpandError as error:
-            self._note(error, self.begun or due)
+            self._store_error(error, self._attempted or due)
             raise
 
-    def _expanded(self, due: Sequence[str], before: Requests) -> Result:
-        lease, wait_s = lock_rules.parse_lease(self.leases.get()), 0.0
-        if lease and lease.holder and not is_alive(lease, self.clock.now()):
-            # The holder of the lock seems dead: the lease duration and a margin prove it.
-            wait_s = lease.duration + SPARE_S
-        report = self.expand(due, wait_s, self._admit)
-        succeeded, failures = [], {}
+    def _drop_undeclared(self, requests: Requests, settings: Settings) -> dict[str, Request]:
+        """Remove the requests for nodes that are no longer declared, and return the others."""
+        undeclared = [name for name in requests if name not in settings.nodes]
+        if undeclared:
+            log.warning(
+                "dropping the requests for nodes that the pillar no longer declares: %s",
+                ascii(undeclared[:MAX_LOGGED_NAMES]),
+            )
+            self._remove(undeclared)
+        return {name: request for name, request in requests.items() if name in settings.nodes}
+
+    def _expand_nodes(self, names: Sequence[str], requests_before: Requests) -> WorkerResult:
+        """Run the expansion, and update the queue with the outcome for each node."""
+        report = self.expand(names, self._choose_lock_timeout(), self._admit)
+        succeeded = []
+        errors = {}
         for node in report.get("nodes", ()):
             if node["ok"]:
                 succeeded.append(node["name"])
             else:
-                error = (node["error"] or {}).get("message")
-                failures[node["name"]] = str(error or node["skipped"] or "it failed")
+                message = (node["error"] or {}).get("message")
+                errors[node["name"]] = str(message or node["skipped"] or "it failed")
         try:
-            self._alter(failures, lambda request: request.failed(failures[request.node]))
+            self._update(errors, lambda request: request.with_error(errors[request.node]))
             self._remove(succeeded)
-            return self._result(report)
+            return self._build_result(report)
         except ExpandError as error:
-            # The report lists the changes, and the next worker finds which requests are done.
-            note = f"the queue is shown as before the run, since its update failed: {error.message}"
-            return self._result({**report, "notes": [*report.get("notes", ()), note]}, known=before)
+            # The report must not be lost. The next pass will find the completed requests.
+            note = f"could not update the queue, so it is shown as before the run: {error.message}"
+            report = {**report, "notes": [*report.get("notes", ()), note]}
+            queue = [request.as_dict() for request in requests_before.values()]
+            return self._build_result(report, queue=queue)
+
+    def _choose_lock_timeout(self) -> float:
+        """Return how long to wait for the lock: not at all, unless its holder appears dead.
+
+        A holder that does not renew its Lease for the whole duration is certainly dead.
+        """
+        lease = lock_rules.parse_lease(self.leases.get())
+        if lease and lease.holder and not is_alive(lease, self.clock.now()):
+            return lease.duration + LEASE_MARGIN_S
+        return 0.0
 
     def _admit(self, plan: Plan) -> Plan:
-        """Return the part of the plan to execute; called while the run holds the lock.
+        """Record an attempt for each node, and return the part of the plan to run.
 
-        A refused node does not delay the other nodes. The worker records each attempt before it
-        starts.
+        This is called while the run holds the lock. Rejected nodes are left out, so that they do
+        not hold up the others.
         """
         self._remove(plan.unchanged)
-        refused = {item.node.name: item.refused or "" for item in plan.refused}
-        admitted = plan.without(refused)
-        names, now = [item.node.name for item in admitted.nodes], self.clock.now()
+        blockers = {node_plan.name: node_plan.blocker or "" for node_plan in plan.rejected}
+        admitted = plan.without(blockers)
+        names = [node_plan.name for node_plan in admitted.nodes]
+        now = self.clock.now()
 
-        def tried(request: Request) -> Request:
-            if request.node in refused:
-                return request.refused(refused[request.node], now)
-            return request.begun(now)
+        def record_attempt(request: Request) -> Request:
+            request = request.start_attempt(now)
+            if request.node in blockers:
+                return request.with_error(blockers[request.node])
+            return request
 
-        self._alter([*names, *refused], tried)
-        self.begun = names
+        self._update([*names, *blockers], record_attempt)
+        self._attempted = names
         return admitted
 
     def _remove(self, names: Sequence[str]) -> None:
+        def remove(requests: Requests) -> Requests:
+            return {name: request for name, request in requests.items() if name not in names}
+
         if names:
-            change_requests(
-                self.kube,
-                lambda requests: {name: requests[name] for name in requests if name not in names},
-                self.clock,
-            )
+            change_requests(self.kube, remove, self.clock)
 
-    def _alter(self, names: Collection[str], move: Callable[[Request], Request]) -> None:
-        """Replace the requests of these nodes, as far as they are still stored."""
+    def _update(self, names: Collection[str], transform: Callable[[Request], Request]) -> None:
+        """Apply ``transform`` to those of the named requests that are still in the queue."""
 
-        def alter(requests: Requests) -> Requests:
+        def update(requests: Requests) -> Requests:
             return {
-                name: move(request) if name in names else request
+                name: transform(request) if name in names else request
                 for name, request in requests.items()
             }
 
         if names:
-            change_requests(self.kube, alter, self.clock)
+            change_requests(self.kube, update, self.clock)
 
-    def _note(self, error: ExpandError, names: Sequence[str]) -> None:
-        """Record why none of these requests was completed.
-
-        A failure before the start of an attempt does not count as an attempt.
-        """
+    def _store_error(self, error: ExpandError, names: Sequence[str]) -> None:
+        """Store an error of the whole expansion in these requests, without counting an attempt."""
         try:
-            self._alter(names, lambda request: request.failed(error.message))
-        except ExpandError as again:
-            log.warning("the error of the requests was not stored: %s", again.message)
+            self._update(names, lambda request: request.with_error(error.message))
+        except ExpandError as write_error:
+            log.warning("could not store the error in the queue: %s", write_error.message)
 
-    def _result(
+    def _build_result(
         self,
-        report: Result | None = None,
+        report: ReportData | None = None,
         done: Sequence[str] = (),
         locked: str | None = None,
-        known: Requests | None = None,
-    ) -> Result:
+        queue: list[RequestData] | None = None,
+    ) -> WorkerResult:
         return {
             "report": report,
             "done": sorted(done),
             "locked": locked,
-            "queue": [item.as_dict() for item in known.values()]
-            if known
-            else list_requests(self.kube),
-            "retcode": int((report or {}).get("retcode", 0)),
+            "queue": list_requests(self.kube) if queue is None else queue,
+            "retcode": int(report.get("retcode", 0)) if report else 0,
         }

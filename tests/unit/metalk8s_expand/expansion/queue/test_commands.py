@@ -14,7 +14,11 @@ from metalk8s_expand.errors import (
     QuorumError,
     SettingsError,
 )
-from metalk8s_expand.expansion.queue.rules import ATTEMPTS, BEGUN, PAUSE_S
+from metalk8s_expand.expansion.queue.rules import (
+    ATTEMPT_IN_PROGRESS,
+    INITIAL_BACKOFF_S,
+    MAX_ATTEMPTS,
+)
 from metalk8s_expand.expansion.queue.store import list_requests
 from metalk8s_expand.runs.lock import acquire
 from metalk8s_expand.runs.lock_holder import describe_this_process
@@ -38,14 +42,14 @@ class Killed(BaseException):
 class TestRequests:
     def test_request_is_listed_and_processed(self, make_runner: MakeRunner) -> None:
         entry = {**PILLAR["nodes"]["w-1"], "ssh": {"host": "127.0.0.1", "port": free_port()}}
-        call = make_runner(pillar={**PILLAR, "nodes": {"w-1": entry}})
-        assert [call.request("w-1") for _ in range(3)] == [
+        runner = make_runner(pillar={**PILLAR, "nodes": {"w-1": entry}})
+        assert [runner.request("w-1") for _ in range(3)] == [
             {"node": "w-1", "changed": changed} for changed in (True, False, False)
         ]
-        assert [row["node"] for row in call.status()["queue"]] == ["w-1"]
-        found = call.work()
+        assert [row["node"] for row in runner.status()["queue"]] == ["w-1"]
+        found = runner.work()
         assert found["report"]["nodes"][0]["ok"] is False
-        [row] = call.status()["queue"]
+        [row] = runner.status()["queue"]
         assert (row["node"], row["attempts"], row["parked"]) == ("w-1", 1, False)
         assert "does not answer" in row["error"] or "refused" in row["error"], row
 
@@ -53,40 +57,40 @@ class TestRequests:
         self, make_runner: MakeRunner, clock: FakeClock
     ) -> None:
         nodes = {**WITHOUT_SSH["nodes"], "w-2": {**PILLAR["nodes"]["w-2"], "version": "9"}}
-        call = make_runner(pillar={**PILLAR, "nodes": nodes})
-        call.request("w-2")
+        runner = make_runner(pillar={**PILLAR, "nodes": nodes})
+        runner.request("w-2")
         for _ in range(6):
-            call.work()
+            runner.work()
             clock.sleep(3600.0)
-        [stored] = call.status()["queue"]
+        [stored] = runner.status()["queue"]
         assert (stored["node"], stored["parked"]) == ("w-2", True)
         assert "the saltenv metalk8s-9" in stored["error"]
-        call.request("w-1")
-        assert [item["name"] for item in call.work()["report"]["nodes"]] == ["w-1"]
+        runner.request("w-1")
+        assert [item["name"] for item in runner.work()["report"]["nodes"]] == ["w-1"]
 
     def test_request_of_a_deployed_node_is_done_immediately(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
-        call.request("w-1")
-        assert (call.work()["done"], call.status()["queue"], heard(call)) == (["w-1"], [], [])
+        runner = make_runner(*everyone())
+        runner.request("w-1")
+        assert (runner.work()["done"], runner.status()["queue"], heard(runner)) == (["w-1"], [], [])
 
     def test_work_reports_the_holder_of_the_lock(self, make_runner: MakeRunner) -> None:
-        call = make_runner()
-        call.request("w-1")
+        runner = make_runner()
+        runner.request("w-1")
         with acquire(
-            call.cluster.leases(),
+            runner.cluster.leases(),
             describe_this_process("20260101000000", "expand w-1"),
-            clock=call.clock,
+            clock=runner.clock,
         ):
-            found = call.work()
+            found = runner.work()
         assert "20260101000000" in found["locked"]
         assert ([row["attempts"] for row in found["queue"]], found["retcode"]) == ([0], 0)
 
     def test_killed_worker_keeps_the_request_and_counts_its_attempt(
         self, make_runner: MakeRunner
     ) -> None:
-        call = make_runner(drifted("w-1"))
-        call.request("w-1")
-        kube, lease = call.cluster.kube, call.cluster.leases().kube
+        runner = make_runner(drifted("w-1"))
+        runner.request("w-1")
+        kube, lease = runner.cluster.kube, runner.cluster.leases().kube
         answers = kube.fail, lease.fail
 
         def kill(request: str) -> None:
@@ -100,37 +104,37 @@ class TestRequests:
 
         kube.fail = kill
         with pytest.raises(Killed):
-            call.work()
+            runner.work()
         kube.fail, lease.fail = answers
-        [row] = call.status()["queue"]
-        assert (row["node"], row["attempts"], row["error"]) == ("w-1", 1, BEGUN)
-        assert call.work()["report"] is None, "a minute has not passed"
-        call.clock.sleep(PAUSE_S)
-        found = call.work()
+        [row] = runner.status()["queue"]
+        assert (row["node"], row["attempts"], row["error"]) == ("w-1", 1, ATTEMPT_IN_PROGRESS)
+        assert runner.work()["report"] is None, "a minute has not passed"
+        runner.clock.sleep(INITIAL_BACKOFF_S)
+        found = runner.work()
         assert "another run holds the lock" in found["locked"], (
             "the dead one does not look dead yet"
         )
         assert found["queue"] == [row]
-        call.clock.sleep(3 * PAUSE_S)
-        found = call.work()
+        runner.clock.sleep(3 * INITIAL_BACKOFF_S)
+        found = runner.work()
         assert (found["locked"], found["report"]["ok"], found["queue"]) == (None, True, [])
 
     def test_wait_for_the_lock_of_a_dead_run_is_no_attempt(self, make_runner: MakeRunner) -> None:
-        call = make_runner(pillar=WITHOUT_SSH)
-        call.request("w-1")
-        leases, attempts = call.cluster.leases(), []
-        acquire(leases, describe_this_process("20260101000000", "expand w-1"), clock=call.clock)
-        call.clock.sleep(3600)
-        began = call.clock.now()
+        runner = make_runner(pillar=WITHOUT_SSH)
+        runner.request("w-1")
+        leases, attempts = runner.cluster.leases(), []
+        acquire(leases, describe_this_process("20260101000000", "expand w-1"), clock=runner.clock)
+        runner.clock.sleep(3600)
+        began = runner.clock.now()
         # The first write of the Lease ends the wait.
-        leases.before = lambda: attempts.append(list_requests(call.cluster.kube)[0]["attempts"])
-        [row] = call.work()["queue"]
+        leases.before = lambda: attempts.append(list_requests(runner.cluster.kube)[0]["attempts"])
+        [row] = runner.work()["queue"]
         assert (attempts[0], row["attempts"], row["last"] - began >= 60) == (0, 1, True)
-        assert call.work()["report"] is None, "the pause follows the attempt, not the wait"
+        assert runner.work()["report"] is None, "the pause follows the attempt, not the wait"
 
     def test_node_that_others_add_before_the_lock_is_done(self, make_runner: MakeRunner) -> None:
-        call = self.changed_at_the_lock(make_runner, lambda kube: kube.put(NODES, node("w-1")))
-        found = call.work()
+        runner = self.changed_at_the_lock(make_runner, lambda kube: kube.put(NODES, node("w-1")))
+        found = runner.work()
         assert [item["name"] for item in found["report"]["nodes"]] == ["w-2"]
         assert (found["report"]["ok"], found["queue"]) == (True, [])
 
@@ -139,67 +143,67 @@ class TestRequests:
     ) -> None:
         other = node("w-1")
         other["metadata"]["labels"] = {"node-role.kubernetes.io/etcd": ""}
-        call = self.changed_at_the_lock(
+        runner = self.changed_at_the_lock(
             make_runner, lambda kube: kube.put(NODES, copy.deepcopy(other))
         )
-        found = call.work()
+        found = runner.work()
         assert [item["name"] for item in found["report"]["nodes"]] == ["w-2"]
-        assert call.cluster.kube.nodes_by_name["w-1"] == other
+        assert runner.cluster.kube.nodes_by_name["w-1"] == other
         [row] = found["queue"]
         assert (row["node"], row["attempts"], found["retcode"]) == ("w-1", 1, 0)
         assert "deployed with the roles etcd" in row["error"]
-        call.clock.sleep(PAUSE_S)
-        found = call.work()
+        runner.clock.sleep(INITIAL_BACKOFF_S)
+        found = runner.work()
         assert (found["report"]["nodes"], found["queue"][0]["attempts"]) == ([], 2)
 
     def test_cluster_that_is_unhealthy_since_the_lock_costs_no_attempt(
         self, make_runner: MakeRunner
     ) -> None:
-        call = self.changed_at_the_lock(
+        runner = self.changed_at_the_lock(
             make_runner, lambda kube: setattr(kube, "readyz", (500, "etcd failed"))
         )
-        before = copy.deepcopy(call.cluster.kube.nodes_by_name)
-        for _ in range(2 * ATTEMPTS):
+        before = copy.deepcopy(runner.cluster.kube.nodes_by_name)
+        for _ in range(2 * MAX_ATTEMPTS):
             with pytest.raises(QuorumError):
-                call.work()
-        assert call.cluster.kube.nodes_by_name == before
-        assert [row["attempts"] for row in call.status()["queue"]] == [0, 0]
+                runner.work()
+        assert runner.cluster.kube.nodes_by_name == before
+        assert [row["attempts"] for row in runner.status()["queue"]] == [0, 0]
 
     def changed_at_the_lock(
         self, make_runner: MakeRunner, change: Callable[[FakeKube], None]
     ) -> RunnerCalls:
         """Return calls with two requests. The cluster changes when a worker has planned them."""
-        call = make_runner(drifted("w-1"), drifted("w-2"))
-        call.request("w-1")
-        call.request("w-2")
-        leases = call.cluster.leases()
+        runner = make_runner(drifted("w-1"), drifted("w-2"))
+        runner.request("w-1")
+        runner.request("w-2")
+        leases = runner.cluster.leases()
 
         def acquired() -> None:
             leases.after = lambda: None
-            change(call.cluster.kube)
+            change(runner.cluster.kube)
 
         leases.after = acquired
-        return call
+        return runner
 
     def test_attempt_that_another_operation_ends_counts(self, make_runner: MakeRunner) -> None:
-        call = make_runner()
-        call.request("w-1")
+        runner = make_runner()
+        runner.request("w-1")
         with (
             operation_during_the_checks(),
             pytest.raises(LockedError, match="another operation"),
         ):
-            call.work()
-        assert call.cluster.kube.nodes() == []
-        [row] = call.status()["queue"]
+            runner.work()
+        assert runner.cluster.kube.nodes() == []
+        [row] = runner.status()["queue"]
         assert (row["attempts"], "another operation" in row["error"]) == (1, True)
-        assert call.work()["report"] is None, "a minute has not passed"
+        assert runner.work()["report"] is None, "a minute has not passed"
 
     def test_status_names_request_that_no_worker_tries(self, make_runner: MakeRunner) -> None:
-        call = make_runner()
-        call.request("w-1")
-        assert call.status()["configuration"]["problems"] == []
-        call.clock.sleep(3600)
-        [problem] = call.status()["configuration"]["problems"]
+        runner = make_runner()
+        runner.request("w-1")
+        assert runner.status()["configuration"]["problems"] == []
+        runner.clock.sleep(3600)
+        [problem] = runner.status()["configuration"]["problems"]
         assert problem.startswith("w-1 wait in the queue, and metalk8s_expand.work has not run")
 
     def test_status_names_reaction_that_salt_does_not_find(
@@ -218,14 +222,14 @@ class TestRequests:
         assert make_runner(**opts).status()["configuration"]["problems"] == []
 
     def test_queue_is_text_for_people(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone(), __cli="salt-run")
-        assert call.work()["text"] == "No request is pending."
-        call.request("w-1")
-        assert "w-1: waiting" in call.status()["text"]
+        runner = make_runner(*everyone(), __cli="salt-run")
+        assert runner.work()["text"] == "No request is pending."
+        runner.request("w-1")
+        assert "w-1: waiting" in runner.status()["text"]
 
     def test_request_of_an_undeclared_name_is_refused(self, make_runner: MakeRunner) -> None:
-        call = make_runner()
+        runner = make_runner()
         for wrong in ("w-9", "{{ 1 }}", None, ["w-1"]):
             with pytest.raises(SettingsError, match="is refused"):
-                call.request(wrong)
-        assert call.status()["queue"] == []
+                runner.request(wrong)
+        assert runner.status()["queue"] == []

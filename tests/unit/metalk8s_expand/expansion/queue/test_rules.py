@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.expansion.queue import rules as queue_rules
 from metalk8s_expand.expansion.queue.rules import (
-    ATTEMPTS,
+    MAX_ATTEMPTS,
     Request,
     add_request,
     format_requests,
@@ -39,7 +39,7 @@ def test_name_is_valid_or_refused_in_short_ascii_message(value: Any) -> None:
     try:
         found = parse_node_name(value)
     except SettingsError as error:
-        assert len(error.message) < 300 + 5 * queue_rules.SHOWN
+        assert len(error.message) < 300 + 5 * queue_rules.MAX_QUOTED_NAME_LENGTH
         assert error.message.isascii() and error.message.isprintable()
     else:
         assert (
@@ -68,7 +68,7 @@ def test_invalid_name_is_refused(value: Any) -> None:
 def test_damaged_line_is_still_a_request(stored: str) -> None:
     found = parse_request("w-1", stored)
     assert found.node == "w-1"
-    assert found.attempts <= ATTEMPTS
+    assert found.attempts <= MAX_ATTEMPTS
     found.is_due(1e9)
 
 
@@ -81,8 +81,8 @@ def test_invalid_numbers_reset_request(stored: str) -> None:
 
 
 @given(
-    st.floats(0, 1e11), st.integers(0, ATTEMPTS), st.floats(0, 1e11),
-    st.text("abc .:", max_size=queue_rules.LONGEST).map(lambda text: " ".join(text.split())),
+    st.floats(0, 1e11), st.integers(0, MAX_ATTEMPTS), st.floats(0, 1e11),
+    st.text("abc .:", max_size=queue_rules.MAX_ERROR_LENGTH).map(lambda text: " ".join(text.split())),
 )  # fmt: skip
 def test_request_survives_serialization(
     since: float, attempts: int, last: float, error: str
@@ -93,11 +93,11 @@ def test_request_survives_serialization(
 
 def test_pauses_grow_until_request_is_parked() -> None:
     request, now, waited = Request("w-1", 1000.0), 1000.0, []
-    while not request.parked:
+    while not request.is_parked:
         assert request.is_due(now)
-        request = request.begun(now).failed("it broke")
+        request = request.start_attempt(now).with_error("it broke")
         assert not request.is_due(now)
-        if not request.parked:
+        if not request.is_parked:
             waited.append(request.due_at - now)
             assert not request.is_due(request.due_at - 1)
         now = request.due_at
@@ -114,8 +114,8 @@ def test_clock_set_back_does_not_delay_request() -> None:
 
 
 def test_error_is_stored_short_and_in_ascii() -> None:
-    found = Request("w-1", 0.0).failed("line 1\nline 2 \x1b[2J é" + "x" * 1000)
-    assert len(found.error) == queue_rules.LONGEST
+    found = Request("w-1", 0.0).with_error("line 1\nline 2 \x1b[2J é" + "x" * 1000)
+    assert len(found.error) == queue_rules.MAX_ERROR_LENGTH
     assert found.error.isascii() and "\n" not in found.error
     thousand = {
         f"{number:063d}": Request(f"{number:063d}", 1e9, 5, 1e9, found.error)
@@ -129,13 +129,13 @@ def test_error_is_stored_short_and_in_ascii() -> None:
 def test_text_shows_state_of_each_request() -> None:
     waiting = Request("w-1", 0.0)
     failing = Request("w-2", 0.0, 2, 5.0, "it broke")
-    parked = Request("w-3", 0.0, ATTEMPTS, 5.0, "it broke")
+    parked = Request("w-3", 0.0, MAX_ATTEMPTS, 5.0, "it broke")
     text = format_requests(request.as_dict() for request in (waiting, failing, parked))
     assert "w-1: waiting\n" in text
     assert "w-2: attempt 2 of 5: it broke; the worker will retry it" in text
     assert "salt-run metalk8s_expand.request w-3 retry=True" in text
     assert format_requests([]) == ""
-    assert waiting.failed("the API is away").as_dict()["error"] == "the API is away"
-    assert format_requests([waiting.failed("the API is away").as_dict()]).endswith(
+    assert waiting.with_error("the API is away").as_dict()["error"] == "the API is away"
+    assert format_requests([waiting.with_error("the API is away").as_dict()]).endswith(
         "w-1: waiting: the API is away"
     )

@@ -11,7 +11,7 @@ import pytest
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.expansion.queue.rules import NAME, NAMESPACE
-from metalk8s_expand.expansion.queue.store import PATIENCE_S, read_requests, store_request
+from metalk8s_expand.expansion.queue.store import WRITE_TIMEOUT_S, read_requests, store_request
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import CONFIG_MAPS, FakeKube, down
 
@@ -56,7 +56,7 @@ def test_unreachable_api_server_is_reported_in_time(api: Any, clock: FakeClock) 
     api.fail = down(10_000)
     with pytest.raises(UnreachableError):
         store_request(api, "w-1", clock=clock)
-    assert clock.time - 1000 < PATIENCE_S + 1
+    assert clock.time - 1000 < WRITE_TIMEOUT_S + 1
 
 
 def test_queue_deleted_during_write_is_created_again(api: Any, clock: FakeClock) -> None:

@@ -20,7 +20,7 @@ from metalk8s_expand.errors import (
 )
 from metalk8s_expand.expansion.plan import NodePlan, Plan, SelectPlan
 from metalk8s_expand.expansion.queue.render import render_requests
-from metalk8s_expand.expansion.queue.rules import ATTEMPTS, BEGUN
+from metalk8s_expand.expansion.queue.rules import ATTEMPT_IN_PROGRESS, MAX_ATTEMPTS
 from metalk8s_expand.expansion.queue.store import list_requests, read_requests, submit_request
 from metalk8s_expand.expansion.queue.worker import QueueWorker
 from metalk8s_expand.expansion.step_table import EXPANSION_STEPS
@@ -64,7 +64,7 @@ class Site:
             NodePlan(
                 node,
                 () if node.name in self.refused else (PlannedStep(EXPANSION_STEPS[-1], ""),),
-                refused=self.refused.get(node.name),
+                blocker=self.refused.get(node.name),
             )
             for node in chosen
             if node.name not in self.there
@@ -79,7 +79,7 @@ class Site:
         if isinstance(self.error, LockedError):
             raise self.error
         found = admit(self.plan(self.settings(), names))
-        assert not found.refused
+        assert not found.rejected
         self.expansions.append(tuple(item.node.name for item in found.nodes))
         if self.killed:
             raise KeyboardInterrupt
@@ -167,7 +167,7 @@ def test_requests_stay_while_other_run_holds_lock(site: Site) -> None:
     found = site.work()
     assert (found["locked"], found["retcode"], site.waits) == ("held by another", 0, [0])
     assert site.asked == {"w-1": (0, None)}
-    assert "Another run is active, the requests stay: held by another" in render_text(
+    assert "Another run is active, so the requests stay queued: held by another" in render_text(
         render_requests(found)
     )
 
@@ -193,11 +193,11 @@ def test_failed_request_is_retried_up_to_limit(site: Site) -> None:
     for _ in range(600):
         site.clock.sleep(10)
         site.work()
-    assert site.expansions == [("w-1", "w-2")] + [("w-1",)] * (ATTEMPTS - 1)
+    assert site.expansions == [("w-1", "w-2")] + [("w-1",)] * (MAX_ATTEMPTS - 1)
     assert list_requests(site.kube)[0]["parked"]
     site.ask("w-1")
     site.work()
-    assert len(site.expansions) == ATTEMPTS, (
+    assert len(site.expansions) == MAX_ATTEMPTS, (
         "an event does not try again what a person must look at"
     )
     site.failing = {}
@@ -231,12 +231,12 @@ def test_refused_node_does_not_delay_other_nodes(site: Site) -> None:
 def test_killed_worker_keeps_request_up_to_limit(site: Site) -> None:
     site.ask("w-1")
     site.killed = True
-    for _ in range(ATTEMPTS):
+    for _ in range(MAX_ATTEMPTS):
         with pytest.raises(KeyboardInterrupt):
             site.work()
         assert list(site.asked) == ["w-1"]
         site.clock.sleep(3600)
-    assert site.asked == {"w-1": (ATTEMPTS, BEGUN)}
+    assert site.asked == {"w-1": (MAX_ATTEMPTS, ATTEMPT_IN_PROGRESS)}
     assert site.work()["report"] is None
 
 
@@ -257,7 +257,7 @@ def test_unhealthy_cluster_costs_no_attempt(site: Site) -> None:
 
     site.ask("w-1")
     with mock.patch.object(site, "expand", refuse):
-        for _ in range(2 * ATTEMPTS):
+        for _ in range(2 * MAX_ATTEMPTS):
             with pytest.raises(QuorumError):
                 site.work()
         assert site.asked == {"w-1": (0, "etcd is not well")}

@@ -1,0 +1,163 @@
+"""Complete a run after the steps of all nodes: clean up, do deferred work and verify the result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from metalk8s_expand.cluster import standalone_proxies, verification
+from metalk8s_expand.errors import DeployError, ExpandError, LockedError, StoppedError
+from metalk8s_expand.expansion.adjustments.deferred_work import find_deferred_work
+from metalk8s_expand.expansion.adjustments.learners import Learner
+from metalk8s_expand.expansion.adjustments.rules import RESTART_DNS, VERIFY_DAEMON_SETS
+from metalk8s_expand.expansion.final_checks import FINAL_CHECKS_TIMEOUT_S
+from metalk8s_expand.expansion.operation import Expansion
+from metalk8s_expand.expansion.plan import Plan
+from metalk8s_expand.expansion.recovery import wait_for_recovery
+from metalk8s_expand.expansion.scheduler import run_task, skip_if_stopped
+from metalk8s_expand.runs.operation import build_node_error
+from metalk8s_expand.runs.reports.storage import read_cluster_state
+
+
+def finish_run(
+    expansion: Expansion,
+    plan: Plan,
+    already_unready: Collection[str],
+    check_cluster: Callable[[], list[str]],
+) -> list[str]:
+    """Run everything that follows the nodes' steps, and return cluster-wide problems.
+
+    ``already_unready`` names the Pods that were not Ready before the run. The cluster has been
+    changed by now, so errors become notes in the report instead of being raised.
+    """
+    run = expansion.run
+    notes = expansion.notes
+    clean_up_learners(expansion)
+    for name in run.journal.now.learners:
+        notes.append(
+            f"{name}: its etcd member may still be a learner. Run the same command again before"
+            " anything else, such as MetalK8s's UI, adds a member"
+        )
+
+    deferred_work_problems = run.after_changes(
+        "the deferred work",
+        partial(do_deferred_work, expansion),
+        ["the deferred work is not done; run the same command again"],
+        notes,
+    )
+    notes += run.after_changes(
+        "the update of API proxies", partial(update_stale_proxies, expansion), [], notes
+    )
+    pod_problems = run.after_changes(
+        "the wait for the recovery of nodes",
+        partial(wait_for_recovery, expansion, plan, already_unready),
+        None,
+        notes,
+    )
+    if pod_problems is None:
+        _fail_unverified_nodes(expansion, plan)
+    cluster_problems = run.after_changes(
+        "the final check of the cluster", check_cluster, None, notes
+    )
+    run.after_changes(
+        "the check for deleted Nodes", partial(expansion.fail_deleted_nodes, plan), None, notes
+    )
+    return [*deferred_work_problems, *(pod_problems or ()), *(cluster_problems or ())]
+
+
+def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
+    """Fail the unhealthy nodes, because the wait for their recovery ended without a result."""
+    for node_plan in plan.waiting:
+        name = node_plan.name
+        if name in expansion.errors or skip_if_stopped(expansion, name):
+            continue
+        error = DeployError(
+            "the node was not healthy, and its recovery could not be verified; see the notes",
+            code="recovery-unverified",
+            problems=node_plan.problems,
+            hint=node_plan.hint,
+            log=verification.LOG,
+        )
+        expansion.errors[name] = build_node_error(name, error)
+
+
+def clean_up_learners(expansion: Expansion) -> None:
+    """Promote or remove every learner in the journal whose deployment is no longer running.
+
+    etcd accepts no new member while it has a learner. Errors become notes in the report.
+    """
+    run = expansion.run
+
+    def clean_up(name: str, peer_url: str) -> None:
+        job = run.journal.now.unfinished.get(name)
+        if job and expansion.orchestrations.is_running(job):
+            return
+        learner = Learner(run, name, peer_url)
+        if outcome := run_task(run, learner.promote_or_remove()):
+            expansion.notes.append(f"{name}: {outcome}")
+
+    for name, peer_url in run.journal.now.learners.items():
+        description = f"the cleanup of the etcd learner of {name}"
+        run.after_changes(description, partial(clean_up, name, peer_url), None, expansion.notes)
+
+
+def do_deferred_work(expansion: Expansion) -> list[str]:
+    """Do the deferred work of this run and of earlier ones, and return the problems."""
+    run = expansion.run
+    if not run.journal.now.deferred:
+        return []
+    run.ensure_not_stopped()
+    nodes_by_kind = find_deferred_work(run.cluster.kube, run.journal.now)
+
+    def list_nodes(kind: str) -> list[str]:
+        return [name for name in nodes_by_kind.get(kind, ()) if name not in expansion.errors]
+
+    work = expansion.deferred_work
+    problems: list[str] = []
+    for name in list_nodes(VERIFY_DAEMON_SETS):
+        with _collect_failure(f"the verification of {name}", problems):
+            run_task(run, work.verify_daemon_sets(name))
+    with _collect_failure("the restart of CoreDNS", problems):
+        work.restart_dns(list_nodes(RESTART_DNS))
+    with _collect_failure("the update of the journal", problems):
+        work.forget_deleted_nodes()
+    return problems
+
+
+@contextmanager
+def _collect_failure(description: str, problems: list[str]) -> Iterator[None]:
+    """Append an error in the block to ``problems``, unless the error has to end the run."""
+    try:
+        yield
+    except (StoppedError, LockedError):
+        raise
+    except ExpandError as error:
+        problems.append(f"{description} failed: {error.as_problem}")
+
+
+def update_stale_proxies(expansion: Expansion) -> list[str]:
+    """Update the API proxies that do not list every API server. Return notes for the report.
+
+    The standalone deployment updates proxies itself, so only those that an earlier run could not
+    reach are left. Minions that did not respond in this run are skipped, to avoid another timeout.
+    """
+    run = expansion.run
+    if run.stop_requested():
+        return []
+    run.lock.check()
+    with run.lock.renewing(FINAL_CHECKS_TIMEOUT_S):
+        notes = standalone_proxies.update_stale(run.cluster, expansion.stale_proxies)
+    return notes + run.update_proxies_of_metalk8s(failed=expansion.errors)
+
+
+def read_final_state(expansion: Expansion) -> dict[str, Any] | None:
+    """Return the state of the cluster after the changes, or None if it cannot be read."""
+    run = expansion.run
+    return run.after_changes(
+        "the report of the cluster's state",
+        partial(read_cluster_state, run.cluster),
+        None,
+        expansion.notes,
+    )

@@ -1,0 +1,140 @@
+"""The JSON form of an expansion plan.
+
+``plan`` and dry runs return these dictionaries, and the master caches them so that a later run can
+report what has changed. The keys are part of the public interface.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypedDict
+
+from metalk8s_expand.errors import ErrorData
+from metalk8s_expand.preflight.findings import PreflightData
+
+CONTROL_PLANE_WAVE = "control plane"
+WORKER_WAVE = "workers"
+# The title of the workers' wave if it has to wait for the first control-plane node.
+DELAYED_WORKER_WAVE = "then workers"
+
+
+class SshData(TypedDict):
+    """How the master connects to a host; see ``SshSpec``."""
+
+    host: str
+    port: int
+    user: str
+    key_path: str
+    sudo: bool
+    host_key: str | None
+
+
+class StepData(TypedDict):
+    """A planned step, and why the node needs it."""
+
+    name: str
+    reason: str
+
+
+class ChangeData(TypedDict):
+    """A field in which a Node differs from its declaration."""
+
+    path: str
+    # The current value, or None if the field is absent.
+    found: str | None
+    # The declared value, or None if the field will be removed.
+    wanted: str | None
+
+
+class AdjustmentsData(TypedDict):
+    """How the run modifies MetalK8s's deployment of a node; see ``Adjustments``."""
+
+    skipped: list[str]
+    deferred: list[str]
+    etcd_join: str | None
+
+
+class NodePlanData(TypedDict):
+    """The plan for one node; see ``NodePlan``."""
+
+    node: str
+    address: str
+    profile: str | None
+    roles: list[str]
+    version: str
+    ssh: SshData
+    # The preflight checks to skip.
+    skip: list[str]
+    steps: list[StepData]
+    problems: list[str]
+    # What to do if the problems persist, or an empty string.
+    remedy: str
+    changes: list[ChangeData]
+    # Why the node is rejected, if it is.
+    refused: str | None
+    adjustments: AdjustmentsData
+
+
+class _RequiredWaveData(TypedDict):
+    title: str
+    # The maximum number of these nodes that are deployed concurrently.
+    at_once: int
+    nodes: list[str]
+
+
+class WaveData(_RequiredWaveData, total=False):
+    """A group of nodes that are deployed in order, each as soon as a slot is free."""
+
+    # The declared ``max_parallel``. Present only if the master's capacity has lowered it.
+    wanted: int
+
+
+class PlanContent(TypedDict):
+    """A plan without its digest."""
+
+    waves: list[WaveData]
+    control_plane: list[NodePlanData]
+    workers: list[NodePlanData]
+    # The selected nodes that need nothing.
+    unchanged: list[str]
+    # The node that joins alone before the others, if any.
+    canary: str | None
+    # The deferred work that earlier runs left unfinished: node names by kind of work.
+    pending_work: dict[str, list[str]]
+
+
+class PlanData(PlanContent):
+    """A plan with the digest that identifies it."""
+
+    digest: str
+
+
+class PreviewData(PlanData, total=False):
+    """The result of ``plan``, or of ``expand`` with ``dry_run=True``."""
+
+    # These four keys record the request, so that ``expand plan=DIGEST`` can repeat it.
+    asked: Sequence[str] | None
+    max_parallel: int | None
+    declaration: dict[str, object]
+    redeploy: bool
+    warnings: list[str]
+    # The result of the host checks, if they were run.
+    preflight: PreflightData
+    # The first error that would stop ``expand`` from starting.
+    refusal: ErrorData | None
+    # The exit code of that error, or 0.
+    retcode: int
+    dry_run: bool
+
+
+class SharedChangeData(ChangeData):
+    """A change, with all the nodes that it applies to."""
+
+    nodes: list[str]
+
+
+class PlanSummaryData(TypedDict):
+    """The part of a plan that is copied into the report of its run."""
+
+    unchanged_nodes: list[str]
+    changes: list[SharedChangeData]

@@ -1,0 +1,132 @@
+"""Decide whether two expansion plans are the same, and describe how they differ.
+
+An operator reviews a plan and then runs it by its digest. The digest must change if the run would
+do something else, and only then. So it leaves out:
+
+- All messages. Another release may word them differently, and a failing request may give a
+  different error each time.
+- Nodes that only have to recover, which count as healthy.
+- The master's capacity, which varies. The declared ``max_parallel`` is used instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypedDict
+
+from metalk8s_expand.expansion.plan_data import (
+    DELAYED_WORKER_WAVE,
+    WORKER_WAVE,
+    NodePlanData,
+    PlanContent,
+    WaveData,
+)
+from metalk8s_expand.runs.steps import StepName
+
+# The keys of ``NodePlanData`` that hold messages.
+MESSAGE_KEYS = ("problems", "remedy", "refused")
+SSH_ANNOTATION_PATH_PREFIX = "metadata.annotations[metalk8s.scality.com/ssh-"
+
+# A ``NodePlanData`` without messages. Its keys depend on the release that saved the plan.
+NodeIdentity = dict[str, object]
+
+
+class PlanIdentity(TypedDict):
+    """The part of a plan from which its digest is computed."""
+
+    # The names of all selected nodes, sorted.
+    nodes: list[str]
+    waves: list[WaveData]
+    # The nodes that the plan changes or rejects.
+    changed: list[NodeIdentity]
+
+
+def compute_identity(plan: PlanContent) -> PlanIdentity:
+    """Return the identity of a plan, which may have been saved by an older release."""
+    node_plans = [*plan.get("control_plane", ()), *plan.get("workers", ())]
+    names = {node_plan["node"] for node_plan in node_plans}
+    names.update(plan.get("unchanged", ()))
+    return {
+        "nodes": sorted(names),
+        "waves": [_normalize_wave(wave) for wave in plan.get("waves", ())],
+        "changed": [
+            _compute_node_identity(node_plan)
+            for node_plan in node_plans
+            if _is_changed_or_rejected(node_plan)
+        ],
+    }
+
+
+def describe_differences(old_plan: PlanContent, new_plan: PlanContent) -> list[str]:
+    """Return one message for each difference between two plans.
+
+    The plans may come from different releases, so a key that only one of them has is ignored.
+    """
+    old = compute_identity(old_plan)
+    new = compute_identity(new_plan)
+    if node_differences := _describe_node_differences(old, new):
+        return node_differences
+    if old["nodes"] != new["nodes"]:
+        return ["other nodes are selected or declared"]
+    if old["waves"] != new["waves"]:
+        return ["the waves changed"]
+    return []
+
+
+def _normalize_wave(wave: WaveData) -> WaveData:
+    """Return the wave as it would be on a master with unlimited capacity."""
+    normalized = wave.copy()
+    normalized["at_once"] = normalized.pop("wanted", wave["at_once"])
+    # Whether the workers have to wait also depends on the master's capacity.
+    if wave["title"] == DELAYED_WORKER_WAVE:
+        normalized["title"] = WORKER_WAVE
+    return normalized
+
+
+def _is_changed_or_rejected(node_plan: NodePlanData) -> bool:
+    if node_plan["refused"]:
+        return True
+    return any(step["name"] != StepName.VERIFY for step in node_plan["steps"])
+
+
+def _compute_node_identity(node_plan: NodePlanData) -> NodeIdentity:
+    """Return a node's declaration and planned changes, without any message."""
+    identity = {key: value for key, value in node_plan.items() if key not in MESSAGE_KEYS}
+    identity["steps"] = [step["name"] for step in node_plan["steps"]]
+    # The key "ssh" already has the values of these annotations, regardless of their spelling.
+    identity["changes"] = [
+        change
+        for change in node_plan["changes"]
+        if not change["path"].startswith(SSH_ANNOTATION_PATH_PREFIX)
+    ]
+    identity["refused"] = bool(node_plan["refused"])
+    return identity
+
+
+def _describe_node_differences(old: PlanIdentity, new: PlanIdentity) -> list[str]:
+    old_nodes = {node["node"]: node for node in old["changed"]}
+    new_nodes = {node["node"]: node for node in new["changed"]}
+    removed = [
+        f"node {name}: no step is needed any longer" for name in old_nodes if name not in new_nodes
+    ]
+    added = []
+    modified = []
+    for name, node in new_nodes.items():
+        if name not in old_nodes:
+            added.append(f"node {name}: was not in the plan, and now needs steps")
+            continue
+        changed_keys = [key for key in node if not _has_same_value(old_nodes[name], node, key)]
+        if changed_keys:
+            modified.append(f"node {name}: {', '.join(changed_keys)} changed")
+    return removed + added + modified
+
+
+def _has_same_value(old: Mapping[str, object], new: Mapping[str, object], key: str) -> bool:
+    """Compare the values of a key recursively. A key that is missing on one side matches."""
+    if key not in old or key not in new:
+        return True
+    old_value = old[key]
+    new_value = new[key]
+    if isinstance(old_value, Mapping) and isinstance(new_value, Mapping):
+        return all(_has_same_value(old_value, new_value, inner_key) for inner_key in new_value)
+    return old_value == new_value

@@ -1,0 +1,100 @@
+"""Collect what an operator should know about a plan, even though it does not block the run."""
+
+from __future__ import annotations
+
+from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.salt import capacity
+from metalk8s_expand.cluster import roster
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.config.settings import Settings, warn_about_even_members
+from metalk8s_expand.expansion.minion_checks import list_metalk8s_deployments
+from metalk8s_expand.expansion.plan import Plan
+from metalk8s_expand.nodes import health, roles, termination
+from metalk8s_expand.nodes.cordon import describe_external_cordon
+from metalk8s_expand.nodes.node_addresses import get_internal_ip
+
+
+def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> list[str]:
+    """Return all warnings about the plan and the cluster, in the order in which they are shown."""
+    warnings = []
+    undeclared_count = _count_undeclared_etcd_nodes(cluster, settings)
+    if even_members_warning := warn_about_even_members(undeclared_count, settings):
+        warnings.append(even_members_warning)
+    warnings += _describe_external_cordons(cluster, settings, plan)
+    warnings += _describe_late_failures(settings, plan)
+    warnings += _describe_disruptions(cluster, plan)
+    warnings += roster.find_host_key_warnings(cluster.opts, settings.nodes.values())
+    warnings += plan.warnings
+    if plan.capacity_warning:
+        warnings.append(plan.capacity_warning)
+    if plan.deploying:
+        warnings += capacity.find_open_file_problems(cluster.opts, len(settings.nodes))
+    return warnings
+
+
+def _count_undeclared_etcd_nodes(cluster: ClusterContext, settings: Settings) -> int:
+    # A renamed node is not declared under its old name, but it is still the same member.
+    declared_addresses = {node.address for node in settings.nodes.values() if node.is_etcd}
+    return sum(
+        get_name(node_obj) not in settings.nodes
+        and get_internal_ip(node_obj) not in declared_addresses
+        for node_obj in cluster.kube.nodes(roles.format_label_key(roles.ETCD))
+    )
+
+
+def _describe_external_cordons(
+    cluster: ClusterContext, settings: Settings, plan: Plan
+) -> list[str]:
+    """Warn about declared nodes that were cordoned outside this tool and will stay cordoned.
+
+    Either an operator cordoned them on purpose, or a deployment that was started by other means
+    failed halfway.
+    """
+    rejected_names = {node_plan.name for node_plan in plan.rejected}
+    candidates = settings.nodes.keys() - plan.deploying - rejected_names
+    warnings = []
+    for node_obj in cluster.kube.cordoned_nodes():
+        if termination.is_terminating(node_obj):
+            continue
+        if get_name(node_obj) in candidates and describe_external_cordon(node_obj):
+            for problem in health.find_cordon_problems(node_obj):
+                warnings.append(f"{problem}; expand leaves it cordoned")
+    return warnings
+
+
+def _describe_late_failures(settings: Settings, plan: Plan) -> list[str]:
+    """Warn about deployments that failed in their last states.
+
+    MetalK8s uncordons the node before those states. The node is working by then, so it is not
+    drained and deployed again unless the operator requests that.
+    """
+    return [
+        f"{name}: its last deployment failed after uncordoning it. See what is missing with"
+        f" salt-run jobs.lookup_jid {job}; to repeat the deployment, which drains the node:"
+        f" {settings.nodes[name].command(redeploy=True)}"
+        for name, job in plan.late_failures.items()
+    ]
+
+
+def _describe_disruptions(cluster: ClusterContext, plan: Plan) -> list[str]:
+    """Warn about the ways in which MetalK8s's deployment disrupts running workloads."""
+    drained = []
+    new_masters = []
+    for node_plan in list_metalk8s_deployments(cluster, plan):
+        if node_plan.is_deployed:
+            drained.append(node_plan.name)
+        elif roles.MASTER in node_plan.node.roles:
+            new_masters.append(node_plan.name)
+
+    warnings = []
+    if drained:
+        warnings.append(
+            f"MetalK8s's deployment drains these nodes, which run Pods now: {', '.join(drained)}"
+        )
+    if new_masters:
+        warnings.append(
+            "at the end, MetalK8s's API proxy restarts on every other node, one at a time, to add"
+            f" {', '.join(new_masters)}. Each node loses API access for a few seconds, so the"
+            " controllers on a master may restart and elect a new leader"
+        )
+    return warnings
