@@ -1,12 +1,12 @@
-{#- Expand the cluster from an SLS file. The pillar ``metalk8s_expand_run`` holds the arguments of the runner's
-    ``expand``: nodes, profiles, max_parallel, skip_failed, probe, plan, wait_s, dry_run; without it all declared nodes are
-    added. With test=True nothing is changed, and the state shows what would be. -#}
-{%- set asked = pillar.get("metalk8s_expand_run") or {} %}
-{%- if asked is not mapping %}
-{{ raise("the pillar metalk8s_expand_run is no mapping: write the arguments of expand below it") }}
+{#- Expand the cluster from an SLS file. The pillar key ``metalk8s_expand_run`` holds the arguments for the runner's
+    ``expand``: nodes, profiles, max_parallel, skip_failed, probe, plan, wait_s, dry_run. Without it, all declared nodes are
+    added. With test=True, the state only shows what it would change. -#}
+{%- set options = pillar.get("metalk8s_expand_run") or {} %}
+{%- if options is not mapping %}
+{{ raise("the pillar metalk8s_expand_run is not a mapping: write the arguments of expand below it") }}
 {%- endif %}
 {%- set arguments = [] %}
-{%- for key, value in asked.items() %}
+{%- for key, value in options.items() %}
 {%- do arguments.append({key: value}) %}
 {%- endfor %}
 

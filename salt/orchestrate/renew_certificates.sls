@@ -1,23 +1,25 @@
-{#- Renew every certificate that has less than ``certificate_renew_days`` left, on all deployed nodes, or on the node of
-    pillar='{"orchestrate": {"node_name": "NODE"}}'. Control-plane nodes are renewed one at a time, the CA's first, each after
-    its predecessor is healthy; the others in batches. If no certificate needs renewal, nothing is changed. -#}
-{%- set asked = pillar.get("orchestrate", {}) %}
-{%- set epoch = asked.get("epoch") %}
-{%- set run = {"orchestrate": {"epoch": epoch}} if epoch is not none else {} %}
-{%- set known = salt["metalk8s_expand_cluster.renewal"](asked.get("node_name")) %}
-{#- Each node requests signatures through the master, and each request needs a second worker of the master. If as many nodes
-    as it has workers request at the same time, no worker is left, and all requests hang for a minute. #}
-{%- set at_once = [1, [20, opts.get("worker_threads", 5) - 1] | min] | max %}
+{#- Renew every certificate that has less than ``certificate_renew_days`` left. This applies to all deployed nodes, or to
+    one with pillar='{"orchestrate": {"node_name": "NODE"}}'. If no certificate is due, nothing is changed.
 
-Let the CA know what it may sign:
+    Control-plane nodes are renewed one at a time, starting with the CA's node, and each must be healthy before the next
+    begins. The other nodes are renewed in batches. -#}
+{%- set options = pillar.get("orchestrate", {}) %}
+{%- set epoch = options.get("epoch") %}
+{%- set job_pillar = {"orchestrate": {"epoch": epoch}} if epoch is not none else {} %}
+{%- set facts = salt["metalk8s_expand_cluster.renewal"](options.get("node_name")) %}
+{#- Each node requests its certificates through the master, and each request needs a second master worker to complete. If
+    the requests occupy all workers, they all hang for a minute. #}
+{%- set batch_size = [1, [20, opts.get("worker_threads", 5) - 1] | min] | max %}
+
+Refresh the signing policies:
   salt.function:
     - name: saltutil.refresh_pillar
-    - tgt: {{ known.ca_server }}
+    - tgt: {{ facts.ca_server }}
     - kwarg:
         wait: True
         timeout: 60
 
-{% for name in known.control_plane %}
+{% for name in facts.control_plane %}
 Sync modules to {{ name }}:
   salt.function:
     - name: saltutil.sync_all
@@ -32,22 +34,22 @@ Renew the certificates of {{ name }}:
     - timeout: 60
     - sls: metalk8s.roles.certificates
     - saltenv: {{ saltenv }}
-    - pillar: {{ run | json }}
+    - pillar: {{ job_pillar | json }}
     - require:
-      - salt: Let the CA know what it may sign
+      - salt: Refresh the signing policies
       - salt: Sync modules to {{ name }}
 {%- if not loop.first %}
-      - metalk8s_expand_node: See that {{ loop.previtem }} is well
+      - metalk8s_expand_node: Check the health of {{ loop.previtem }}
 {%- endif %}
 
-See that {{ name }} is well:
+Check the health of {{ name }}:
   metalk8s_expand_node.well:
     - name: {{ name }}
     - require:
       - salt: Renew the certificates of {{ name }}
 {% endfor %}
 
-{%- for names in known.others | batch(at_once) %}
+{%- for names in facts.others | batch(batch_size) %}
 Sync modules to {{ names | join(", ") }}:
   salt.function:
     - name: saltutil.sync_all
@@ -65,18 +67,18 @@ Renew the certificates of {{ names | join(", ") }}:
     - tgt_type: list
     - sls: metalk8s.roles.certificates
     - saltenv: {{ saltenv }}
-    - pillar: {{ run | json }}
+    - pillar: {{ job_pillar | json }}
     - require:
-      - salt: Let the CA know what it may sign
+      - salt: Refresh the signing policies
 {% endfor %}
 
-{%- if known.absent %}
-{#- Last, so that the failure names the nodes and stops no renewal. #}
+{%- if facts.absent %}
+{#- This runs last, so that the failure is reported without blocking any renewal. #}
 
-Reach the minions of {{ known.absent | join(", ") }}:
+Report the unresponsive minions of {{ facts.absent | join(", ") }}:
   test.fail_without_changes:
     - comment: >-
-        The minions of {{ known.absent | join(", ") }} do not answer, so their certificates were not renewed. Start the
+        The minions of {{ facts.absent | join(", ") }} do not respond, so their certificates were not renewed. Start the
         minions, then run the same command again.
     - order: last
 {%- endif %}

@@ -1,34 +1,34 @@
 #!py
 """
-Ask for one declared node to be added, on the event ``metalk8s/expand/add``; see docs/automate.md.
+Queue the addition of a declared node on the event ``metalk8s/expand/add``. See docs/automate.md.
 
-In Python, since nothing of the event is rendered or parsed so: its one word is handed on as a value, or refused here. The
-reaction only writes the request down; the master's schedule works it off.
+This file uses the Python renderer, so that event data never passes through Jinja or YAML. The node name is either passed on
+as a value or rejected. The reaction only queues the request; a scheduled job on the master processes the queue.
 """
 
 import logging
 
 log = logging.getLogger("metalk8s_expand.reactor")
 
-# Maximum length of a node's name. The runner checks its characters and that it is declared.
-LONGEST = 63
-SHOWN = 80
+# Only the length is checked here. The runner validates the characters, and that the node is declared.
+MAX_NODE_NAME_LENGTH = 63
+MAX_LOGGED_LENGTH = 80
 
 
 def run():
     event = data if isinstance(data, dict) else {}
-    # An event of a minion has its content below "data"; an event fired on the master is the content itself.
-    sent = event.get("data", event)
-    node = sent.get("node") if isinstance(sent, dict) else None
-    if not isinstance(node, str) or not 0 < len(node) <= LONGEST:
+    # An event from a minion has its payload under "data". An event fired on the master is the payload itself.
+    payload = event.get("data", event)
+    node = payload.get("node") if isinstance(payload, dict) else None
+    if not isinstance(node, str) or not 0 < len(node) <= MAX_NODE_NAME_LENGTH:
         sender = event.get("id") if isinstance(event.get("id"), str) else ""
-        log.error("%s of %s refused: its node is %s", "metalk8s/expand/add", shown(sender), shown(node))
+        log.error("%s of %s refused: its node is %s", "metalk8s/expand/add", format_for_log(sender), format_for_log(node))
         return {}
     return {"metalk8s_expand_add": {"runner.metalk8s_expand.request": [{"args": [{"node": node}]}]}}
 
 
-def shown(value):
-    """Short, in one line, and without making text of a whole tree."""
+def format_for_log(value):
+    """Format untrusted data as one short line. Containers may be huge, so only their type is given."""
     if value is None or isinstance(value, (str, bytes)):
-        return ascii(value[:SHOWN] if value else value)
+        return ascii(value[:MAX_LOGGED_LENGTH] if value else value)
     return "of type " + type(value).__name__

@@ -1,5 +1,5 @@
-{#- Renew only the certificates of this node that expire soon. Every process except the kubelet reloads a renewed file
-    itself; no process of the control plane is restarted. -#}
+{#- Renew the certificates of this node that expire soon. Only the kubelet has to be restarted; the control-plane
+    components reload their files. -#}
 {%- from "metalk8s/roles/map.jinja" import fence, node with context %}
 include:
   - metalk8s.roles.node.certificates
@@ -9,10 +9,10 @@ include:
 
 {{ fence("renew its certificates") }}
 
-Have every port serve what was renewed:
+Reload the renewed certificates:
   metalk8s_expand_certificates.served:
     - name: {{ node.name }}
     - certificates: {{ pillar.metalk8s.certificates | json }}
     - address: {{ node.address | json }}
     - require:
-      - metalk8s_expand_certificates: Have the certificates signed
+      - metalk8s_expand_certificates: Issue the certificates

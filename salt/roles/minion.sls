@@ -1,5 +1,5 @@
-{#- Applied over salt-ssh to a blank host: Salt's minion, with the master's key so that it accepts no other master.
-    deploy_node does the same with fewer connections; this is for a deployment that is not of this project. -#}
+{#- Install a Salt minion on a blank host over salt-ssh, and pin the master's key so that it accepts no other master.
+    This is for third-party deployments. deploy_node does the same with fewer connections. -#}
 {%- from "metalk8s/roles/map.jinja" import cluster, node with context %}
 {%- set name = "salt-minion.tar" %}
 {%- set sha256 = cluster.artifacts.sha256[name] %}
@@ -26,7 +26,7 @@ Unpack {{ name }}:
     - require:
       - file: Fetch {{ name }}
 
-Know the master by its key:
+Pin the master's public key:
   file.managed:
     - name: /etc/salt/pki/minion/minion_master.pub
     - contents_pillar: metalk8s:master_public_key
@@ -59,6 +59,6 @@ Run the minion:
     - require:
       - cmd: Unpack salt-minion.tar
     - watch:
-      - file: Know the master by its key
+      - file: Pin the master's public key
       - file: Configure the minion
       - file: Install the minion's unit

@@ -1,5 +1,5 @@
-{#- Everything that a host of these roles needs before it joins the cluster, and nothing that the cluster sees. The job that
-    applies it has the phase "prepare" in its pillar. -#}
+{#- Everything that a host needs before it joins, without any effect on the cluster. Apply it with the pillar key
+    orchestrate:phase set to "prepare". -#}
 {%- from "metalk8s/roles/map.jinja" import node with context %}
 include:
   - metalk8s.roles.node

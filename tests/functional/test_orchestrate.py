@@ -81,9 +81,9 @@ def outcomes(
 class TestOurs:
     @pytest.mark.parametrize("title", ["seen", pytest.param("dry", marks=pytest.mark.full)])
     def test_dry_run_reports_changes(self, outcomes: Any, title: str) -> None:
-        found, version = outcomes(title)
-        [state] = found.ran
-        assert (found.code, state["result"], state["changes"]) == (
+        results, version = outcomes(title)
+        [state] = results.ran
+        assert (results.code, state["result"], state["changes"]) == (
             0,
             None,
             {"w-1": ["register"]},
@@ -93,9 +93,9 @@ class TestOurs:
         assert version is None
 
     def test_run_reports_changes(self, outcomes: Any) -> None:
-        found, version = outcomes("done")
-        [state] = found.ran
-        assert (found.code, state["result"], state["changes"]) == (
+        results, version = outcomes("done")
+        [state] = results.ran
+        assert (results.code, state["result"], state["changes"]) == (
             0,
             True,
             {"w-1": ["register"]},
@@ -105,16 +105,16 @@ class TestOurs:
 
     @pytest.mark.parametrize("title", ["refused", pytest.param("foreseen", marks=pytest.mark.full)])
     def test_refused_run_fails_with_reasons(self, outcomes: Any, title: str) -> None:
-        found, version = outcomes(title)
-        [state] = found.ran
-        assert (found.code, state["result"], state["changes"]) == (1, False, {})
+        results, version = outcomes(title)
+        [state] = results.ran
+        assert (results.code, state["result"], state["changes"]) == (1, False, {})
         assert "not every host can be reached" in state["comment"] and "far-1" in state["comment"]
         assert version is None
 
     def test_unknown_argument_fails_with_suggestion(self, outcomes: Any) -> None:
-        found, version = outcomes("mistyped")
-        [state] = found.ran
-        assert (found.code, state["result"], version) == (1, False, None)
+        results, version = outcomes("mistyped")
+        [state] = results.ran
+        assert (results.code, state["result"], version) == (1, False, None)
         assert (
             "profile: is an unknown argument (found 'profile'); did you mean profiles?"
             in state["comment"]
@@ -129,19 +129,19 @@ class TestDocumented:
     """An SLS of an operator, with other states before and after."""
 
     def test_run_reports_changes(self, outcomes: Any) -> None:
-        found, version = outcomes("own")
-        assert found.code == 0, found.ran
-        assert [(state["__id__"], state["result"], state["changes"]) for state in found.ran[:2]] == [
+        results, version = outcomes("own")
+        assert results.code == 0, results.ran
+        assert [(state["__id__"], state["result"], state["changes"]) for state in results.ran[:2]] == [
             ("Add w-1", True, {"w-1": ["register"]}), ("Add w-2", True, {}),
         ]  # fmt: skip
-        last = found.ran[-1]
+        last = results.ran[-1]
         assert (last["result"], last["changes"]["return"]["healthy"]) == (True, True), last
         assert version == "2.0"
 
     @pytest.mark.full
     def test_dry_run_reports_changes(self, outcomes: Any) -> None:
-        found, version = outcomes("own seen")
-        assert (found.code, [state["result"] for state in found.ran], version) == (
+        results, version = outcomes("own seen")
+        assert (results.code, [state["result"] for state in results.ran], version) == (
             0,
             [None, True, None],
             None,

@@ -20,11 +20,11 @@ from tests.functional.sls_site import CLUSTER, Chunk, Site, documented
 
 ROLES = ["bootstrap", "master", "etcd", "infra"]
 MINUTE = 1 / 1440
-STATE = "Have the certificates signed"
+STATE = "Issue the certificates"
 OF_SALT_API = {
-    "Make the key of salt-api",
+    "Generate the key of salt-api",
     "Sign the certificate of salt-api",
-    "Let salt-api serve its new certificate",
+    "Restart salt-api",
 }
 
 
@@ -105,10 +105,10 @@ def changed(states: list[Chunk]) -> set[str]:
 
 
 def signed(states: list[Chunk]) -> dict[str, str]:
-    """Return the reason of each signed certificate. Beside it only that of salt-api is made."""
+    """Return the reason of each signed certificate. Only salt-api's may change as well."""
     assert changed(states) - OF_SALT_API == {STATE}
-    [found] = [state["changes"] for state in states if state["__id__"] == STATE]
-    return dict(found)
+    [changes] = [state["changes"] for state in states if state["__id__"] == STATE]
+    return dict(changes)
 
 
 @pytest.fixture(scope="module")
@@ -127,11 +127,11 @@ def test_certificate_is_created_kept_and_renewed(node: Node) -> None:
     node.site.describe({**CLUSTER, **days})
     node.apply("metalk8s.roles.ca")
     started = time.time()
-    made, again = node.apply(), node.apply()
-    assert signed(made) == dict.fromkeys(purposes, "it does not exist")
+    first_run, again = node.apply(), node.apply()
+    assert signed(first_run) == dict.fromkeys(purposes, "it does not exist")
     assert changed(again) == set()
-    found = x509.read_certificate(node.pki / "admin.crt")
-    assert started - 60 <= found.not_after - 600 <= time.time() + 60
+    certificate = x509.read_certificate(node.pki / "admin.crt")
+    assert started - 60 <= certificate.not_after - 600 <= time.time() + 60
     serials, keys = node.serials(), node.keys()
 
     node.site.describe({**CLUSTER, "certificate_renew_days": 400})
@@ -141,5 +141,5 @@ def test_certificate_is_created_kept_and_renewed(node: Node) -> None:
     assert "Sign the certificate of salt-api" in changed(renewed)
     assert node.keys() == keys
     assert not set(node.serials().values()) & set(serials.values())
-    found = x509.read_certificate(node.pki / "admin.crt")
-    assert started - 60 <= found.not_after - 365 * 86_400 <= time.time() + 60
+    certificate = x509.read_certificate(node.pki / "admin.crt")
+    assert started - 60 <= certificate.not_after - 365 * 86_400 <= time.time() + 60

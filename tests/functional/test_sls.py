@@ -97,10 +97,10 @@ def low(site: Site) -> Low:
         if key not in rendered:
             show = site.minion(minion).modules.state.show_low_sls
             rendered[key] = show(sls, pillar=pillar)
-        found = rendered[key]
-        assert isinstance(found, list), found
-        assert all(isinstance(chunk, dict) for chunk in found), found
-        return found
+        cached = rendered[key]
+        assert isinstance(cached, list), cached
+        assert all(isinstance(chunk, dict) for chunk in cached), cached
+        return cached
 
     return render
 
@@ -116,8 +116,8 @@ def fences(chunks: list[Chunk]) -> list[Chunk]:
 
 
 def named(chunks: list[Chunk], identity: str) -> Chunk:
-    [found] = [chunk for chunk in chunks if chunk["__id__"] == identity]
-    return found
+    [matching] = [chunk for chunk in chunks if chunk["__id__"] == identity]
+    return matching
 
 
 @pytest.mark.parametrize("pillar", [HAND, RUN], ids=["by hand", "by a run"])
@@ -131,13 +131,13 @@ def test_every_requisite_exists(low: Low, where: str, pillar: dict[str, Any]) ->
 
 
 @pytest.mark.parametrize("where", [*ROLES, *RENEWALS])
-def test_fence_is_first_state_and_ends_job(low: Low, where: str) -> None:
+def test_fence_is_first_state_and_aborts_job(low: Low, where: str) -> None:
     first = low(*{**ROLES, **RENEWALS}[where], RUN)[0]
     what = "renew its certificates" if where in RENEWALS else "change this host"
     assert (first["state"], first["fun"], first["__id__"]) == (
         "metalk8s_expand_fence",
         "admitted",
-        f"Let no older run {what}",
+        f"Check the fencing epoch to {what}",
     )
     assert first["failhard"] is True
     assert not list(requisites(first))
@@ -171,21 +171,23 @@ def test_fence_is_repeated_right_before_each_static_pod(low: Low, where: str) ->
         for name in ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")
     ]
     for pod in pods:
-        asked = named(chunks, pod["__id__"].replace("Run", "Let no older run start"))
-        assert pod["require"] == [{"metalk8s_expand_fence": asked["__id__"]}]
-        assert "failhard" not in asked, "what failed before it must not end the job"
-    assert list(requisites(named(chunks, "Let no older run start etcd"))) == [
+        fence_state = named(
+            chunks, pod["__id__"].replace("Run", "Check the fencing epoch to start")
+        )
+        assert pod["require"] == [{"metalk8s_expand_fence": fence_state["__id__"]}]
+        assert "failhard" not in fence_state, "what failed before it must not end the job"
+    assert list(requisites(named(chunks, "Check the fencing epoch to start etcd"))) == [
         ("file", "Write the static Pod etcd"), ("metalk8s_expand_etcd", "Add the etcd member as a learner"),
-        ("metalk8s_expand_host", "Let the API know the kubelet"),
+        ("metalk8s_expand_host", "Wait for the Node to be Ready"),
     ]  # fmt: skip
-    needed = list(requisites(named(chunks, "Let no older run start kube-apiserver")))
+    needed = list(requisites(named(chunks, "Check the fencing epoch to start kube-apiserver")))
     assert {
         ("file", "Write the static Pod kube-apiserver"),
         ("metalk8s_expand_etcd", "Promote the etcd member"),
     } <= set(needed)
     assert {
         ("metalk8s_expand_artifacts", "Import the images"),
-        ("metalk8s_expand_certificates", "Have the certificates signed"),
+        ("metalk8s_expand_certificates", "Issue the certificates"),
     } <= set(needed)
 
 
@@ -196,11 +198,13 @@ def test_api_server_alone_waits_for_promotion(low: Low) -> None:
         ("metalk8s_expand_host", "Run etcd"),
     )
     for name in ("kube-controller-manager", "kube-scheduler"):
-        needed = list(requisites(named(chunks, f"Let no older run start {name}")))
+        needed = list(requisites(named(chunks, f"Check the fencing epoch to start {name}")))
         assert etcd in needed
         assert promotion not in needed
         assert named(chunks, f"Run {name}")["require_in"] == [dict([promotion])]
-    assert promotion in list(requisites(named(chunks, "Let no older run start kube-apiserver")))
+    assert promotion in list(
+        requisites(named(chunks, "Check the fencing epoch to start kube-apiserver"))
+    )
 
 
 @pytest.mark.parametrize("where", UNFENCED)
@@ -245,7 +249,7 @@ def test_file_that_the_node_of_the_ca_has_lost_is_named(site: Site) -> None:
         if chunk["fun"] == "fail_without_changes"
         for _, state in requisites(chunk)
     ]
-    # The operator puts back the file that the master reads, which one of them has at another place.
+    # The message names the path that the master reads, which differs for one of the files.
     assert {said.split(" of bootstrap is missing")[0] for _, said in stopped} == {
         f"/etc/kubernetes/{name}" for name in lost
     }
@@ -254,7 +258,7 @@ def test_file_that_the_node_of_the_ca_has_lost_is_named(site: Site) -> None:
 
 def test_encryption_key_is_generated_on_host(low: Low, tmp_path: Path) -> None:
     command = named(
-        low(*ROLES["the bootstrap node"], RUN), "Draw the key that encrypts Secrets at rest"
+        low(*ROLES["the bootstrap node"], RUN), "Generate the encryption configuration"
     )["name"]
     path = tmp_path / "encryption.conf"
     keys = set()
@@ -297,34 +301,40 @@ class TestDeployNode:
         self, low: Low, name: str, roles: list[str], proxies: bool
     ) -> None:
         chunks = low("bootstrap", DEPLOY_NODE, {"orchestrate": {"node_name": name, "epoch": 6}})
-        joining = named(chunks, f"Let {name} join the cluster")
+        joining = named(chunks, f"Join {name} to the cluster")
         assert joining["sls"] == ["metalk8s.roles.node", *roles]
-        told = [chunk for chunk in chunks if chunk["__id__"].startswith("Let every API proxy")]
-        assert bool(told) == proxies
+        proxy_states = [
+            chunk for chunk in chunks if chunk["__id__"].startswith("Let every API proxy")
+        ]
+        assert bool(proxy_states) == proxies
 
     def test_jobs_of_node_get_epoch_and_phase_alone(self, low: Low) -> None:
         chunks = low("bootstrap", DEPLOY_NODE, {"orchestrate": {"node_name": "cp-1", "epoch": 6}})
         given = {chunk["__id__"]: chunk["pillar"] for chunk in chunks if chunk.get("pillar")}
-        assert given == {"Prepare cp-1": PREPARING, "Let cp-1 join the cluster": JOINING}
+        assert given == {"Prepare cp-1": PREPARING, "Join cp-1 to the cluster": JOINING}
 
     def test_manual_jobs_have_no_epoch(self, low: Low) -> None:
-        found = [
+        job_pillars = [
             chunk["pillar"]["orchestrate"]
             for chunk in low("bootstrap", DEPLOY_NODE, BY_HAND)
             if "pillar" in chunk
         ]
-        assert found == [{"phase": "prepare"}, {"phase": "join"}]
+        assert job_pillars == [{"phase": "prepare"}, {"phase": "join"}]
 
     def test_host_that_the_run_has_prepared_is_not_prepared_again(self, low: Low) -> None:
         whole = [chunk["__id__"] for chunk in low("bootstrap", DEPLOY_NODE, BY_HAND)]
         left = [chunk["__id__"] for chunk in low("bootstrap", DEPLOY_NODE, PREPARED)]
         preparation = [chunk["__id__"] for chunk in low("bootstrap", PREPARE_NODE, BY_HAND)]
         assert whole == preparation + left
-        assert preparation == ["Let the CA know cp-1", "Run the minion of cp-1", "Prepare cp-1"]
+        assert preparation == [
+            "Refresh the signing policies for cp-1",
+            "Run the minion of cp-1",
+            "Prepare cp-1",
+        ]
 
 
 class TestPhases:
-    """One job prepares a host, and another lets it join the cluster."""
+    """One job prepares a host, and another joins it to the cluster."""
 
     @pytest.mark.parametrize("where", PHASES)
     def test_every_requisite_exists(self, low: Low, where: str) -> None:
@@ -336,7 +346,7 @@ class TestPhases:
 
     @pytest.mark.parametrize("where", PHASES)
     def test_fence_comes_first(self, low: Low, where: str) -> None:
-        assert low(*PHASES[where])[0]["__id__"] == "Let no older run change this host"
+        assert low(*PHASES[where])[0]["__id__"] == "Check the fencing epoch to change this host"
 
     @pytest.mark.parametrize("node", ["a worker", "a control-plane node"])
     def test_preparation_does_nothing_that_the_cluster_sees(self, low: Low, node: str) -> None:
@@ -361,8 +371,8 @@ class TestPhases:
 
     def test_images_are_those_of_the_roles(self, low: Low) -> None:
         def images(where: str) -> set[str]:
-            found = named(low(*PHASES[where]), "Import the images")["images"]
-            return {image["url"].rpartition("/")[2].removesuffix(".tar") for image in found}
+            actual = named(low(*PHASES[where]), "Import the images")["images"]
+            return {image["url"].rpartition("/")[2].removesuffix(".tar") for image in actual}
 
         common = {"pause", "kube-proxy", "flannel", "busybox"}
         assert images("prepare a worker") == common
@@ -376,7 +386,7 @@ class TestPhases:
 
 def places(chunks: list[Chunk]) -> dict[str, str]:
     """Return the path of each signed certificate, by purpose."""
-    signed = named(chunks, "Have the certificates signed")
+    signed = named(chunks, "Issue the certificates")
     assert set(signed["contents"]) == set(signed["certificates"])
     return dict(signed["certificates"])
 
@@ -414,7 +424,7 @@ class TestCertificates:
             "10.200.0.11",
         )
         assert list(requisites(last)) == [
-            ("metalk8s_expand_certificates", "Have the certificates signed")
+            ("metalk8s_expand_certificates", "Issue the certificates")
         ]
 
     @pytest.mark.parametrize("pillar", [HAND, ONE, RUN], ids=["all", "one", "by a run"])
@@ -439,15 +449,15 @@ class TestCertificates:
             12,
             6,
         ], "never as many as would keep all of the master's workers waiting for each other"
-        assert ("metalk8s_expand_node", "See that bootstrap is well") in list(
+        assert ("metalk8s_expand_node", "Check the health of bootstrap") in list(
             requisites(renewed[1])
         )
-        assert list(requisites(named(chunks, "See that bootstrap is well"))) == [
+        assert list(requisites(named(chunks, "Check the health of bootstrap"))) == [
             ("salt", "Renew the certificates of bootstrap")
         ]
-        assert chunks[0]["__id__"] == "Let the CA know what it may sign"
+        assert chunks[0]["__id__"] == "Refresh the signing policies"
         assert (chunks[-1]["__id__"], chunks[-1]["fun"]) == (
-            "Reach the minions of w-98, w-99",
+            "Report the unresponsive minions of w-98, w-99",
             "fail_without_changes",
         ), "minions that are down are named at the end, and delay no batch"
         assert "do not answer" in chunks[-1]["comment"]
@@ -462,7 +472,7 @@ class TestCertificates:
 
 @pytest.fixture(scope="module")
 def without_api(site: Site) -> dict[str, list[Any]]:
-    """Render SLS for the CA's node and for cp-1 while the API does not answer."""
+    """Render SLS for the CA's node and for cp-1 while the API is unreachable."""
     kubeconfig = {
         "apiVersion": "v1", "kind": "Config", "current-context": "x",
         "clusters": [{"name": "x", "cluster": {"server": "http://127.0.0.1:1"}}],
@@ -477,7 +487,7 @@ def without_api(site: Site) -> dict[str, list[Any]]:
     # The loaders of a minion keep the pillar with which they began.
     site.minion.cache_clear()
     try:
-        # Each rendering asks the API, and would wait before it asks again.
+        # Each rendering queries the API. Skip the delay between retries.
         with mock.patch.object(urllib3.Retry, "sleep"):
             return {
                 name: [site.minion(name).modules.state.show_low_sls(sls) for sls in found]
@@ -515,7 +525,7 @@ def applied(site: Site) -> dict[str, MultiStateResult]:
     """Return the results on a host that has recorded epoch 7, in the order of execution."""
     site.epoch.write_text("7\n")
     apply = site.minion("cp-1").modules.state.apply
-    found = {
+    jobs = {
         "older": apply("host", pillar=RUN),
         "same": apply("host", pillar=NEWER),
         "by hand": apply("host"),
@@ -523,7 +533,7 @@ def applied(site: Site) -> dict[str, MultiStateResult]:
         "member": apply("member", pillar=RUN, test=True),
     }
     assert site.epoch.read_text() == "7\n"
-    return found
+    return jobs
 
 
 class TestApplied:
@@ -542,7 +552,7 @@ class TestApplied:
         self, applied: dict[str, MultiStateResult], job: str
     ) -> None:
         assert [state.result for state in applied[job]] == [True] * 5
-        fences = [state for state in applied[job] if "Let no older run" in state.id]
+        fences = [state for state in applied[job] if "Check the fencing epoch" in state.id]
         assert [state.changes for state in fences] == [{}, {}]
 
     def test_older_job_does_not_change_etcd_member(
@@ -558,8 +568,8 @@ class TestApplied:
         )
 
 
-def test_ca_is_made_once_and_signed_again_on_request_alone(site: Site) -> None:
-    """The role states of the CA in a directory of the test. Their certificates end in 30 days."""
+def test_ca_is_created_once_and_renewed_only_on_request(site: Site) -> None:
+    """The role states of the CA in a directory of the test. Their certificates expire in 30 days."""
     pki, source = site.base / "pki", extension.served("roles") / "ca" / "init.sls"
     text = source.read_text().replace("/etc/kubernetes/pki", str(pki))
     (site.base / "srv" / "own_ca.sls").write_text(
@@ -572,8 +582,8 @@ def test_ca_is_made_once_and_signed_again_on_request_alone(site: Site) -> None:
     def files() -> dict[str, bytes]:
         return {str(path): path.read_bytes() for path in pki.rglob("*.*")}
 
-    made = apply()
-    assert all(state.result for state in made), made
+    first_run = apply()
+    assert all(state.result for state in first_run), first_run
     before = files()
     assert len(before) == 6
     assert not any(state.changes for state in apply())
@@ -581,7 +591,7 @@ def test_ca_is_made_once_and_signed_again_on_request_alone(site: Site) -> None:
 
     (pki / "ca.key").rename(site.base / "backup")
     lost = apply()
-    assert "ca.key is missing, but" in lost["Lose no key of a CA"]["comment"]
+    assert "ca.key is missing, but" in lost["Check that no CA key is lost"]["comment"]
     assert not any(state.changes for state in lost)
     assert not (pki / "ca.key").exists()
     (site.base / "backup").rename(pki / "ca.key")

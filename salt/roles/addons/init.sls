@@ -1,4 +1,4 @@
-{#- Objects in the cluster itself: rights of the API servers, kube-proxy, the Pod network, CoreDNS. -#}
+{#- Cluster add-ons: RBAC for the API servers, kube-proxy, the Pod network and CoreDNS. -#}
 {%- from "metalk8s/roles/map.jinja" import api, cluster, node with context %}
 {%- set kubectl = "/usr/local/bin/kubectl --kubeconfig /etc/kubernetes/admin.conf" %}
 Wait for the API:
@@ -30,7 +30,7 @@ Apply the add-on {{ name }}:
       - file: Write the add-on {{ name }}
 {% endfor %}
 
-Say which version the cluster has:
+Record the cluster version:
   metalk8s_expand_host.command:
     - name: {{ kubectl }} annotate namespace kube-system metalk8s.scality.com/cluster-version={{ cluster.version }} --overwrite
     - done: {{ kubectl }} get namespace kube-system --output jsonpath='{.metadata.annotations.metalk8s\.scality\.com/cluster-version}' | grep -qx {{ cluster.version }}

@@ -1,4 +1,4 @@
-{#- The store that every other node installs from: files only, over HTTP, each pinned by its checksum in the pillar. -#}
+{#- The HTTP server from which all other nodes download their files. The pillar pins the checksum of each file. -#}
 {%- from "metalk8s/roles/map.jinja" import cluster with context %}
 Install the artifact store's unit:
   file.managed:

@@ -1,4 +1,4 @@
-{#- The bootstrap node: the roles of every node, and its own CA, artifact store, administrator, add-ons. -#}
+{#- The bootstrap node: all node roles, plus the CAs, the artifact store, the admin kubeconfig and the add-ons. -#}
 {%- from "metalk8s/roles/map.jinja" import artifact, cluster, kubeconfig, node, pki with context %}
 include:
   - metalk8s.roles.ca
@@ -11,14 +11,14 @@ include:
 
 {{ artifact("client.tar") }}
 
-Lose no secret of the API servers:
+Check that no API server secret is lost:
   metalk8s_expand_host.secrets_kept:
     - name: the API servers
     - made_of:
         {{ pki }}/sa.key: /etc/kubernetes/manifests/kube-apiserver.yaml
         /etc/kubernetes/encryption.conf: {{ pki }}/encryption.conf
 
-Make the key of service account tokens:
+Generate the key of service account tokens:
   x509.private_key_managed:
     - name: {{ pki }}/sa.key
     - algo: rsa
@@ -27,10 +27,10 @@ Make the key of service account tokens:
     - makedirs: True
     - creates: {{ pki }}/sa.key
     - require:
-      - metalk8s_expand_host: Lose no secret of the API servers
+      - metalk8s_expand_host: Check that no API server secret is lost
 
-{#- The host generates it, not this template: Salt stores rendered files in its cache. #}
-Draw the key that encrypts Secrets at rest:
+{#- Generate the key on the host rather than in this template, because Salt caches rendered files. #}
+Generate the encryption configuration:
   cmd.run:
     - name: |
         set -e
@@ -52,30 +52,31 @@ Draw the key that encrypts Secrets at rest:
         mv /etc/kubernetes/.encryption.conf /etc/kubernetes/encryption.conf
     - creates: /etc/kubernetes/encryption.conf
     - require:
-      - x509: Make the key of service account tokens
+      - x509: Generate the key of service account tokens
 
-Make the encryption of Secrets at rest:
+Protect the encryption configuration:
   file.managed:
     - name: /etc/kubernetes/encryption.conf
     - mode: '0600'
     - replace: False
     - show_changes: False
     - require:
-      - cmd: Draw the key that encrypts Secrets at rest
+      - cmd: Generate the encryption configuration
 
-{#- The pillar of the other control-plane nodes has it, and the master's container sees no other place. #}
-Show the encryption of Secrets at rest to the master:
+{#- The Salt master passes this file to the other control-plane nodes in their pillar. Its container can only read the PKI
+    directory. #}
+Copy the encryption configuration for the Salt master:
   file.managed:
     - name: {{ pki }}/encryption.conf
     - source: /etc/kubernetes/encryption.conf
     - mode: '0600'
     - show_changes: False
     - require:
-      - file: Make the encryption of Secrets at rest
+      - file: Protect the encryption configuration
 
 {{ kubeconfig("/etc/kubernetes/admin.conf", "kubernetes-admin", "admin") }}
 
-{#- The Salt master's own user and the scoped one of this project. The master's container sees no other place. #}
+{#- Kubeconfigs for the Salt master and, with limited rights, for this project. The master's container can read /etc/salt. #}
 {{ kubeconfig("/etc/salt/master-kubeconfig.conf", "salt-master", "admin") }}
 
 {{ kubeconfig("/etc/salt/metalk8s-expand.kubeconfig", "metalk8s-expand", "metalk8s-expand") }}

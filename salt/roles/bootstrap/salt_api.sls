@@ -3,7 +3,7 @@
 include:
   - metalk8s.roles.ca
 
-Make the key of salt-api:
+Generate the key of salt-api:
   x509.private_key_managed:
     - name: /etc/salt/pki/api/salt-api.key
     - algo: ec
@@ -24,12 +24,12 @@ Sign the certificate of salt-api:
     - days_valid: 365
     - days_remaining: {{ cluster.get("certificate_renew_days", 30) }}
     - require:
-      - x509: Make the key of salt-api
-      - x509: Sign kubernetes itself
+      - x509: Generate the key of salt-api
+      - x509: Self-sign the CA kubernetes
 
-{#- It reads the file only when it starts. The kubelet starts the container of the master's Pod again; a salt-api outside of
-    the cluster's runtime is not ours to end. #}
-Let salt-api serve its new certificate:
+{#- salt-api reads its certificate only at startup. Stop its container, which the kubelet then restarts. A salt-api that
+    runs outside the cluster's container runtime is left alone. #}
+Restart salt-api:
   cmd.run:
     - name: >-
         for id in $(ctr --namespace k8s.io containers list --quiet 'labels."io.kubernetes.container.name"==salt-api');

@@ -1,9 +1,9 @@
-{#- The three certificate authorities on the node that signs. Their keys are generated here, once, and never leave it. Every
-    node has to know a renewed CA, so only pillar='{"metalk8s": {"renew_authorities": true}}' signs an existing one again. -#}
+{#- The three certificate authorities. Their keys are generated once, on this node, and never leave it. A renewed CA has to
+    reach every node, so an existing CA is only renewed with pillar='{"metalk8s": {"renew_authorities": true}}'. -#}
 {%- set pki = "/etc/kubernetes/pki" %}
 {%- set renews = pillar.metalk8s.get("renew_authorities", False) %}
 
-Lose no key of a CA:
+Check that no CA key is lost:
   metalk8s_expand_host.secrets_kept:
     - name: the CAs
     - made_of:
@@ -11,7 +11,7 @@ Lose no key of a CA:
         {{ pki }}/etcd/ca.key: {{ pki }}/etcd/ca.crt
         {{ pki }}/front-proxy-ca.key: {{ pki }}/front-proxy-ca.crt
 {%- for path, name in (("ca", "kubernetes"), ("etcd/ca", "etcd-ca"), ("front-proxy-ca", "front-proxy-ca")) %}
-Make the key of {{ name }}:
+Generate the key of {{ name }}:
   x509.private_key_managed:
     - name: {{ pki }}/{{ path }}.key
     - algo: ec
@@ -20,9 +20,9 @@ Make the key of {{ name }}:
     - makedirs: True
     - creates: {{ pki }}/{{ path }}.key
     - require:
-      - metalk8s_expand_host: Lose no key of a CA
+      - metalk8s_expand_host: Check that no CA key is lost
 
-Sign {{ name }} itself:
+Self-sign the CA {{ name }}:
   x509.certificate_managed:
     - name: {{ pki }}/{{ path }}.crt
     - signing_private_key: {{ pki }}/{{ path }}.key
@@ -36,5 +36,5 @@ Sign {{ name }} itself:
     - creates: {{ pki }}/{{ path }}.crt
     {%- endif %}
     - require:
-      - x509: Make the key of {{ name }}
+      - x509: Generate the key of {{ name }}
 {% endfor %}

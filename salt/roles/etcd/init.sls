@@ -1,6 +1,6 @@
-{#- An etcd member: the addition as a learner under the guard, its Pod, the promotion under the guard. -#}
+{#- An etcd member: add it as a learner, start its Pod, then promote it. The quorum guard checks both changes. -#}
 {%- from "metalk8s/roles/map.jinja" import static_pod, cluster, epoch, has_static_pods, joins, node, prepares with context %}
-{#- The member of the CA's node comes first: a restored cluster begins there. -#}
+{#- Query the CA's node first, because a restored cluster starts with its member. -#}
 {%- set members = pillar.metalk8s.etcd_members | rejectattr("name", "equalto", node.name) | list %}
 {%- set first = members | selectattr("name", "equalto", pillar.metalk8s.ca_server) | list %}
 {%- set others = first + (members | rejectattr("name", "equalto", pillar.metalk8s.ca_server) | list) %}
@@ -25,11 +25,11 @@ Add the etcd member as a learner:
     - require:
       - service: Run the kubelet
 {%- if has_static_pods %}
-      - metalk8s_expand_host: Let the API know the kubelet
+      - metalk8s_expand_host: Wait for the Node to be Ready
 {%- endif %}
 {%- if prepares %}
       - file: Keep etcd's data private
-      - metalk8s_expand_certificates: Have the certificates signed
+      - metalk8s_expand_certificates: Issue the certificates
       - metalk8s_expand_artifacts: Import the images
 {%- endif %}
 {%- endif %}

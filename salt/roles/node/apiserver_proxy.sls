@@ -1,4 +1,4 @@
-{#- A TCP proxy at 127.0.0.1:7443 in front of every API server: no kubelet or controller depends on one address. -#}
+{#- A TCP proxy at 127.0.0.1:7443 in front of every API server, so that no client depends on a single one. -#}
 {%- from "metalk8s/roles/map.jinja" import copy_of, node, pki with context %}
 {%- if node.name == pillar.metalk8s.ca_server %}
 include:

@@ -1,4 +1,4 @@
-{#- All certificates of this node. Each key is generated here; the CA's node signs by the policies of this node. -#}
+{#- All certificates of this node. Keys are generated locally, and the CA minion signs according to this node's policies. -#}
 {%- from "metalk8s/roles/map.jinja" import copy_of, cluster, node, pki with context %}
 {%- set authorities = {"ca": "kubernetes"} %}
 {%- if "etcd" in node.roles %}{% do authorities.update({"etcd/ca": "etcd"}) %}{% endif %}
@@ -9,10 +9,10 @@ include:
 {% else %}
 {%- for path, name in authorities | dictsort %}
 {{ copy_of("Trust the CA " ~ name, pki ~ "/" ~ path ~ ".crt", "authorities", name,
-           require_in=[{"metalk8s_expand_certificates": "Have the certificates signed"}]) }}
+           require_in=[{"metalk8s_expand_certificates": "Issue the certificates"}]) }}
 {% endfor %}
 {%- endif %}
-Have the certificates signed:
+Issue the certificates:
   metalk8s_expand_certificates.signed:
     - name: {{ node.name }}
     - certificates: {{ pillar.metalk8s.certificates | json }}
@@ -21,7 +21,7 @@ Have the certificates signed:
 {%- if node.name == pillar.metalk8s.ca_server %}
     - require:
 {%- for name in ("kubernetes", "etcd-ca", "front-proxy-ca") %}
-      - x509: Sign {{ name }} itself
+      - x509: Self-sign the CA {{ name }}
 {%- endfor %}
 {%- else %}
     - ca_server: {{ pillar.metalk8s.ca_server }}

@@ -1,4 +1,4 @@
-{#- States of every node: container runtime, certificates, the local proxy in front of all API servers, kubelet. -#}
+{#- The states that every node needs: container runtime, certificates, the local API proxy and the kubelet. -#}
 {%- from "metalk8s/roles/map.jinja" import fence, prepares with context %}
 include:
 {%- if prepares %}

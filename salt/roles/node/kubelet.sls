@@ -23,7 +23,7 @@ Install the kubelet's unit:
         name: {{ node.name }}
         address: {{ node.address | json }}
 
-Have a place for static Pods:
+Create the static Pod directory:
   file.directory:
     - name: /etc/kubernetes/manifests
     - mode: '0700'
@@ -31,7 +31,7 @@ Have a place for static Pods:
 {%- endif %}
 {%- if joins %}
 
-Have no Pod network of an earlier Node or cluster:
+Remove any stale Pod network:
   metalk8s_expand_host.own_pod_network:
     - name: {{ node.name }}
     - network: {{ cluster.networks.pod | json }}
@@ -46,14 +46,14 @@ Run the kubelet:
     - require:
       - service: Run the container runtime
       - service: Run the API proxy
-      - file: Have a place for static Pods
+      - file: Create the static Pod directory
       - file: Configure the kubelet
       - file: Install the kubelet's unit
       - file: Write /etc/kubernetes/kubelet.conf
 {%- endif %}
 
-{#- The job that has written a file is another one than this. A kubelet reads its files only when it starts. #}
-Restart a kubelet that runs with older files:
+{#- The kubelet reads its files only at startup. `watch` cannot be used, because an earlier job wrote them. #}
+Restart the kubelet if its files changed:
   metalk8s_expand_host.command:
     - name: systemctl daemon-reload && systemctl restart kubelet
     - done: >-
@@ -63,11 +63,11 @@ Restart a kubelet that runs with older files:
       - service: Run the kubelet
 {%- if has_static_pods %}
 
-Let the API know the kubelet:
+Wait for the Node to be Ready:
   metalk8s_expand_host.ready:
     - name: {{ node.name }}
     - done: test -n "$(ls -A /etc/kubernetes/manifests)"
     - require:
-      - metalk8s_expand_host: Restart a kubelet that runs with older files
+      - metalk8s_expand_host: Restart the kubelet if its files changed
 {%- endif %}
 {%- endif %}

@@ -71,7 +71,7 @@ Restart a container runtime that has come up without its Pod interface:
     - require:
       - service: Run the container runtime
 
-{#- All at once, and beside the other states: it takes longer than they do. #}
+{#- Importing images takes longer than all other states, so it runs in parallel with them. #}
 {%- set images = ["pause", "kube-proxy", "flannel", "busybox"] %}
 {%- if "infra" in node.roles %}{% do images.append("coredns") %}{% endif %}
 {%- if "etcd" in node.roles %}{% do images.append("etcd") %}{% endif %}
