@@ -15,15 +15,16 @@ def __virtual__():
 
 def sign(public_keys, **kwargs):
     """
-    Sign certificates for the minion that requests them through the master, by its own signing
-    policies. The requester chooses its public keys only; Salt's ``x509`` module refuses what the
-    policy of the node and purpose does not permit.
+    Sign certificates for the minion that sent this request through the master, using that minion's
+    signing policies. The requester chooses only the public keys. Salt's ``x509`` module rejects
+    anything that the policy for the node and purpose does not allow.
 
     public_keys
         Public key of each certificate as PEM, by purpose.
 
-    Returns ``signed`` and ``refused``, by purpose: the certificate as PEM, or the reason. Without a
-    requester, as on the command line, every certificate is refused.
+    Returns ``signed``, with the certificates in PEM format, and ``refused``, with the reason for
+    each rejection. Both are keyed by purpose. If there is no requester, as in a direct call from
+    the command line, every certificate is rejected.
 
     CLI Example:
 
@@ -32,10 +33,11 @@ def sign(public_keys, **kwargs):
         salt-call publish.publish bootstrap metalk8s_expand_ca.sign '{kubelet-client: …}'
     """
     requester = kwargs.get("__pub_id", "")
+    caller = {"__pub_id": requester} if requester else {}
 
     def sign_one(policy, public_key):
         return __salt__["x509.sign_remote_certificate"](
-            policy, {"public_key": public_key}, **({"__pub_id": requester} if requester else {})
+            policy, {"public_key": public_key}, **caller
         )
 
     return signing.sign_all(requester, public_keys, sign_one)

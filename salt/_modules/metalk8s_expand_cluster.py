@@ -1,10 +1,11 @@
 """
-Data about the cluster that the rendering of an orchestration needs.
+Provide the cluster data that the orchestration SLS files need at render time.
 """
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.loader import detect_mixed_installation
-from metalk8s_expand.standalone import node_pillar
+from metalk8s_expand.standalone import orchestration_data
+from metalk8s_expand.standalone.cluster_description import ClusterDescription
 
 __virtualname__ = "metalk8s_expand_cluster"
 
@@ -21,11 +22,14 @@ def node(name):
     name
         Name of a node, declared or registered.
 
-    Returns ``ca_server`` (minion that signs certificates), ``roles`` (the role SLS beyond the
-    common ones), ``heartbeat`` (the last renewal of the kubelet's Lease, empty without one) and
-    ``minion``: ``archive`` (``url`` and ``sha256`` of Salt's archive) and ``configuration`` (the
-    options of the node's minion), as the cluster's description in the master's pillar says.
-    ``proxies`` is for the SLS of earlier versions: nodes whose API proxy lists a new API server.
+    Returns ``ca_server`` (the minion that signs certificates), ``roles`` (the role SLS to apply in
+    addition to the common ones), ``heartbeat`` (when the kubelet last renewed its Lease, or empty),
+    ``minion`` and ``proxies``.
+
+    ``minion`` is derived from the cluster description in the master's pillar. It contains
+    ``archive`` (the ``url`` and ``sha256`` of Salt's archive) and ``configuration`` (the minion's
+    options). ``proxies`` lists the nodes whose API proxy must be updated for a new API server. Only
+    the SLS files of earlier versions use it.
 
     CLI Example:
 
@@ -33,20 +37,23 @@ def node(name):
 
         salt-run salt.cmd metalk8s_expand_cluster.node worker-1
     """
-    described = (__pillar__.get("metalk8s") or {}).get("cluster") or {}
-    return node_pillar.build_deployment_data(ClusterContext.from_opts(__opts__), name, described)
+    metalk8s = __pillar__.get("metalk8s") or {}
+    description = metalk8s.get("cluster") or ClusterDescription()
+    return orchestration_data.build_deployment_data(
+        ClusterContext.from_opts(__opts__), name, description
+    )
 
 
 def renewal(name=None):
     """
-    Return the nodes whose certificates ``metalk8s.orchestrate.renew_certificates`` renews, in their
-    order.
+    Return the nodes whose certificates ``metalk8s.orchestrate.renew_certificates`` renews, in the
+    order of renewal.
 
     name
         Name of one node. By default all deployed nodes.
 
-    Returns ``ca_server`` (minion that signs certificates), ``control_plane`` (the CA's node first),
-    ``others``, and ``absent``: nodes whose minion does not answer.
+    Returns ``ca_server`` (the minion that signs certificates), ``control_plane`` (the CA's node
+    first), ``others`` and ``absent`` (the nodes whose minion does not respond).
 
     CLI Example:
 
@@ -54,4 +61,4 @@ def renewal(name=None):
 
         salt-run salt.cmd metalk8s_expand_cluster.renewal
     """
-    return node_pillar.build_renewal_data(ClusterContext.from_opts(__opts__), name)
+    return orchestration_data.build_renewal_data(ClusterContext.from_opts(__opts__), name)

@@ -1,12 +1,12 @@
 """
-Facts about a host that has a minion, gathered by the script that preflight sends over SSH to hosts
-without one.
+Inspect a host that has a minion. These functions run the same code that preflight sends over SSH to
+hosts without one.
 
 The module needs the library on the minion (synced, or installed by pip), so it is not available
 over salt-ssh.
 """
 
-from metalk8s_expand.certificates import inspection as certificates_inspection
+from metalk8s_expand.certificates import inspection
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.loader import detect_mixed_installation
 from metalk8s_expand.preflight.facts_request import DEFAULT_REQUEST
@@ -28,11 +28,11 @@ def probe(request=None):
 
     request
         Facts to gather, as ``build_request`` in ``preflight/facts_request.py`` returns them. By
-        default the facts of every host: all except connections, names, routes, the disk's speed and
-        listening for etcd members.
+        default, the facts that apply to every host. That excludes connection tests, name lookups,
+        routes, disk speed and listening on etcd's ports.
 
-    Returns the facts by name; a fact that cannot be determined is null. The Python is that of the
-    minion. The call takes at most 20 seconds, unless ``request`` sets other ``seconds``.
+    Returns the facts by name. A fact that cannot be determined is null. The Python version is that
+    of the minion. The call takes at most 20 seconds, unless ``request`` sets ``seconds``.
 
     CLI Example:
 
@@ -45,16 +45,15 @@ def probe(request=None):
 
 def connect(targets, window=10):
     """
-    Try TCP connections in parallel, each repeatedly until it succeeds or the window ends.
+    Open TCP connections in parallel, retrying each until it succeeds or the time is up.
 
     targets
         List of ``[address, port]``.
 
     window
-        Seconds, 60 at most.
+        How long to keep trying, in seconds. The maximum is 60.
 
-    Returns the reason of each failure by ``address:port``, an empty string where the connection
-    succeeded.
+    Returns the error for each ``address:port``, or an empty string if the connection succeeded.
 
     CLI Example:
 
@@ -70,16 +69,16 @@ def logs(lines=50, node=""):
     Return the last lines of the logs of the minion, the kubelet, containerd and the static Pods.
     Nothing is changed.
 
-    Secrets are left out before the answer leaves the host: the master keeps the returns of jobs.
+    Secrets are redacted on the host, because the master stores job returns in its cache.
 
     lines
         Maximum number of lines of each log, 1000 at most. At most 32 KiB of each log are returned,
         from its last 1000 lines, within ten seconds.
 
     node
-        Name of the node, which ends the names of its static Pods. By default the ID of the minion.
+        Name of the node, which is the suffix of its static Pods' names. Defaults to the minion ID.
 
-    Returns a list of parts, as the runner function ``metalk8s_expand.logs`` describes them.
+    Returns one entry per log, in the format of the runner function ``metalk8s_expand.logs``.
 
     CLI Example:
 
@@ -87,9 +86,9 @@ def logs(lines=50, node=""):
 
         salt worker-1 metalk8s_expand_host.logs lines=20
     """
-    most = max(1, min(int(lines), 1000))
-    parts = read_logs.logs({"lines": most, "node": node or __opts__.get("id", "")})
-    return node_logs.sanitize_logs(parts, most)
+    max_lines = max(1, min(int(lines), 1000))
+    parts = read_logs.logs({"lines": max_lines, "node": node or __opts__.get("id", "")})
+    return node_logs.sanitize_logs(parts, max_lines)
 
 
 def certificates():
@@ -101,11 +100,12 @@ def certificates():
     The pillar's ``metalk8s:certificates`` lists the expected certificates. Additional ones are
     returned too.
 
-    Returns by purpose (by path where the purpose is not known): ``path``, ``subject``, ``issuer``,
-    ``serial``, ``not_before``, ``not_after``, ``seconds_left`` by this host's clock, ``key``
-    (``fits``, ``is missing``, ``is another's``, ``cannot be read``), and ``served`` (``port``,
-    ``serial``, ``not_after``) where a port serves it; or ``path`` and ``error``. Ports that do not
-    answer take at most 3 seconds.
+    Returns one entry per certificate, keyed by purpose, or by path if the purpose is unknown. An
+    entry has ``path``, ``subject``, ``issuer``, ``serial``, ``not_before``, ``not_after``,
+    ``seconds_left`` (by this host's clock) and ``key`` (``fits``, ``is missing``, ``is another's``
+    or ``cannot be read``). If a port serves the certificate, the entry also has ``served``, with
+    ``port``, ``serial`` and ``not_after``. The entry of an unreadable certificate has only ``path``
+    and ``error``. Unresponsive ports time out after 3 seconds.
 
     CLI Example:
 
@@ -113,17 +113,17 @@ def certificates():
 
         salt cp-1 metalk8s_expand_host.certificates
     """
-    known = __pillar__.get("metalk8s") or {}
-    return certificates_inspection.inspect_certificates(
-        known.get("certificates") or {}, (known.get("node") or {}).get("address", ""), clock=Clock()
-    )
+    node_data = __pillar__.get("metalk8s") or {}
+    expected = node_data.get("certificates") or {}
+    address = (node_data.get("node") or {}).get("address", "")
+    return inspection.inspect_certificates(expected, address, clock=Clock())
 
 
 def apiserver_proxy():
     """
     Return the API servers that the API proxy of this host lists. Nothing is changed.
 
-    Returns address and port by the name of the node, empty for a host without such a proxy.
+    Returns ``address:port`` by node name. The result is empty if the host has no such proxy.
 
     CLI Example:
 

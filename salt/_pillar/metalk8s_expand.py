@@ -1,5 +1,6 @@
-"""External pillar: each node's roles, addresses and role-restricted secrets, the CA minion's
-signing policies.
+"""External pillar that gives each node its roles, addresses and the secrets that its roles need.
+
+The CA minion also receives the signing policies.
 
 .. code-block:: yaml
 
@@ -8,9 +9,9 @@ signing policies.
           master_id: bootstrap_master
           kubeconfig: /etc/salt/metalk8s-expand.kubeconfig
 
-It reads the cluster's description (the pillar key ``metalk8s:cluster``) and the declared nodes from
-the pillar of ``master_id`` alone, and the registered Nodes from the API. A minion can override its
-own pillar, so that is not read.
+The cluster description (``metalk8s:cluster``) and the declared nodes come from the pillar of
+``master_id``, and the registered Nodes come from the API. The minion's own pillar is never read,
+because a minion can override it.
 """
 
 from metalk8s_expand.loader import detect_mixed_installation
@@ -25,16 +26,16 @@ def __virtual__():
 
 
 def ext_pillar(minion_id, pillar, master_id=None, kubeconfig="/etc/kubernetes/admin.conf"):
-    """Return the pillar data of ``minion_id``, or an empty dict if ``metalk8s:cluster`` is not
-    described.
+    """Return the pillar data of ``minion_id``, which is empty if ``metalk8s:cluster`` is not set.
 
     master_id
-        ID under which the master's own pillar is compiled, ``<id>_master``. By default that of the
-        master's configuration.
+        ID under which the master's own pillar is compiled, ``<id>_master``. By default, it is
+        derived from the master's configuration.
 
     kubeconfig
         Kubeconfig that permits reading Nodes. While the file is missing, the bootstrap node is the
-        only node. If the API does not answer, the pillar holds the data for renewing certificates,
-        the reason as ``metalk8s:api_error``, and no data about other nodes.
+        only node. If the API is unreachable, the pillar contains the error as
+        ``metalk8s:api_error`` and the data for renewing certificates, but nothing about other
+        nodes.
     """
     return compile_pillar(__opts__, minion_id, master_id, kubeconfig)

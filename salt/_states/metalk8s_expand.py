@@ -1,9 +1,8 @@
 """
-States of the whole cluster, for orchestrations. They call the runner and return its result as a
-state result.
+Expand the cluster from an orchestration.
 
-Because they call the runner, they run on the master. With test=True they request a dry run, which
-``salt.runner`` does not.
+These states call the ``metalk8s_expand`` runner, so they run on the master. Unlike ``salt.runner``,
+they perform a dry run when called with test=True.
 """
 
 from metalk8s_expand.expansion.state_result import build_state_result
@@ -21,11 +20,11 @@ def expanded(name, dry_run=False, **kwargs):
     """
     Ensure that every declared node, or each selected one, is added and verified.
 
-    The changes are the steps of each node that changed something; the comment is the report. The
-    state fails with the reasons if the run fails or is refused.
+    The changes list the steps that modified each node, and the comment contains the report. If the
+    run fails or is rejected, the state fails with the reasons.
 
     name
-        Any text; it is shown.
+        An arbitrary label. It is only displayed.
     dry_run
         Show what would be done, as test=True does.
     kwargs
@@ -39,20 +38,20 @@ def expanded(name, dry_run=False, **kwargs):
             - nodes: worker-1*
             - max_parallel: 3
     """
-    return _run(name, "expand", dry_run, kwargs)
+    return _call_runner(name, "expand", dry_run, kwargs)
 
 
 def added(name, dry_run=False, **kwargs):
     """
-    Ensure that one node is added and verified. The result has the form of ``expanded``.
+    Ensure that one node is added and verified. The result is the same as for ``expanded``.
 
     name
         Name of a node that the pillar declares.
     dry_run
         Show what would be done, as test=True does.
     kwargs
-        ``probe``, ``plan`` and ``wait_s`` of the runner's ``add_node``; for a node that the pillar
-        does not declare, its declaration: ``profile``, ``address``, ``ssh``, …
+        The arguments ``probe``, ``plan`` and ``wait_s`` of the runner's ``add_node``. For a node
+        that the pillar does not declare, also its declaration: ``profile``, ``address``, ``ssh``, …
 
     .. code-block:: yaml
 
@@ -60,14 +59,16 @@ def added(name, dry_run=False, **kwargs):
           metalk8s_expand.added:
             - name: worker-1
     """
-    return _run(name, "add_node", dry_run, {"node": name, **kwargs})
+    return _call_runner(name, "add_node", dry_run, {"node": name, **kwargs})
 
 
-def _run(name, function, dry_run, kwargs):
+def _call_runner(name, function, dry_run, kwargs):
     # The runner validates the arguments, with test=True as well.
-    given = {key: value for key, value in kwargs.items() if not key.startswith("__")}
-    asked = {**given, "dry_run": bool(__opts__.get("test")) or dry_run}
-    answer = __salt__["saltutil.runner"](
-        f"metalk8s_expand.{function}", kwarg=asked, full_return=True
+    arguments = {key: value for key, value in kwargs.items() if not key.startswith("__")}
+    arguments["dry_run"] = bool(__opts__.get("test")) or dry_run
+    result = __salt__["saltutil.runner"](
+        f"metalk8s_expand.{function}", kwarg=arguments, full_return=True
     )
-    return build_state_result(name, answer.get("return") if isinstance(answer, dict) else answer)
+    if isinstance(result, dict):
+        result = result.get("return")
+    return build_state_result(name, result)

@@ -1,5 +1,5 @@
 """
-States of what a node gets from the cluster's artifact store: archives and container images.
+Install archives and container images from the cluster's artifact store.
 """
 
 from metalk8s_expand.boundary import state_boundary
@@ -17,17 +17,17 @@ def __virtual__():
 @state_boundary
 def unpacked(name, url, sha256):
     """
-    Ensure that a tar archive is unpacked at ``/``. It is unpacked while it is fetched, and its
-    files get to their places when the checksum is right.
+    Ensure that a tar archive is unpacked at ``/``. The archive is extracted into a staging
+    directory during the download, and its files are moved into place once the checksum matches.
 
     name
-        Name of the archive; a marker of this name in ``/var/cache/metalk8s`` holds the checksum.
+        Name of the archive. A marker file in ``/var/cache/metalk8s`` records its checksum.
     url
-        Place of the archive. No proxy is used.
+        URL of the archive. HTTP proxies are bypassed.
     sha256
         SHA-256 of the archive, as hexadecimal digits.
 
-    Raises DeployError if the checksum differs. Nothing is in its place then.
+    Fails without installing any file if the checksum does not match.
     """
     if __opts__["test"]:
         return artifacts.predict_unpack(name, sha256)
@@ -37,18 +37,18 @@ def unpacked(name, url, sha256):
 @state_boundary
 def imported(name, images):
     """
-    Ensure that the container runtime has these images. They are fetched and imported some at a
-    time, each only after its checksum is right.
+    Ensure that the container runtime has these images. Missing images are downloaded in parallel,
+    and each is imported only after its checksum is verified.
 
     name
-        Any text; it is shown.
+        An arbitrary label. It is only displayed.
     images
-        List of mappings: ``reference`` (name of the image in the runtime), ``url`` and ``sha256``
-        of the archive.
+        List of mappings with the keys ``reference`` (the name of the image in the runtime), ``url``
+        and ``sha256`` (the location and checksum of its archive).
 
-    Raises DeployError with all images that cannot be imported.
+    On failure, the comment lists every image that could not be imported.
     """
-    wanted = artifacts.find_missing_images(images)
-    if __opts__["test"] or not wanted:
-        return [image["reference"] for image in wanted]
-    return artifacts.import_images(wanted)
+    missing = artifacts.find_missing_images(images)
+    if __opts__["test"] or not missing:
+        return [image["reference"] for image in missing]
+    return artifacts.import_images(missing)

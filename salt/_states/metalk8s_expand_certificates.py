@@ -1,11 +1,9 @@
 """
-States of the certificates of a node: the CA has signed them, and its ports serve them.
+Issue and renew the certificates of a node, and make sure that its ports serve them.
 """
 
 from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.certificates import inspection as certificates_inspection
-from metalk8s_expand.certificates import signing
-from metalk8s_expand.certificates.inspection import reload_certificates
+from metalk8s_expand.certificates import inspection, signing
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.loader import detect_mixed_installation
 
@@ -20,25 +18,25 @@ def __virtual__():
 @state_boundary
 def signed(name, certificates, contents, ca_server=None, days_remaining=30):
     """
-    Ensure that the node has its certificates, each with a key that was made on this host. The state
-    compares the files with ``contents``, and requests those that differ from the CA's minion, all
-    in one request. It asks nothing if all are as they should be.
+    Ensure that the node has valid certificates. Private keys are generated on this host.
+
+    The state compares the existing files with ``contents``, and sends one request to the CA minion
+    for all that differ or expire soon. If all are up to date, it sends no request.
 
     name
-        Any text; it is shown.
+        An arbitrary label. It is only displayed.
     certificates
-        Path without suffix of each certificate of the node, by purpose.
+        Path of each certificate without the file extension, by purpose.
     contents
-        What each certificate contains, by purpose: ``subject``, ``names``, and ``authority``, the
-        path of its CA without suffix below ``/etc/kubernetes/pki``.
+        What each certificate must contain, by purpose: ``subject``, ``names`` and ``authority``.
+        The last is the path of the CA below ``/etc/kubernetes/pki``, without the file extension.
     ca_server
-        Minion that signs. None: this host signs them itself.
+        ID of the minion that signs the certificates. By default, this host signs them itself.
     days_remaining
-        Days before its end from which a certificate is replaced.
+        Renew a certificate that expires in fewer than this many days.
 
-    Returns the reason of each new certificate by its purpose. Raises UnreachableError if the CA's
-    minion does not answer, DeployError with the reasons if it refuses a certificate. Nothing is
-    written then.
+    The changes give the reason for each new certificate, by purpose. If the CA minion does not
+    respond or rejects any certificate, the state fails and writes nothing.
     """
     reasons = signing.find_due_certificates(certificates, contents, Clock().now(), days_remaining)
     if not reasons or __opts__["test"]:
@@ -48,12 +46,12 @@ def signed(name, certificates, contents, ca_server=None, days_remaining=30):
 
     def sign(public_keys):
         if ca_server:
-            answers = __salt__["publish.publish"](
-                signer, signing.SIGN, arg=[dict(public_keys)], timeout=60
+            responses = __salt__["publish.publish"](
+                signer, signing.SIGN_FUNCTION, arg=[dict(public_keys)], timeout=60
             )
         else:
-            answers = {signer: __salt__[signing.SIGN](public_keys, __pub_id=signer)}
-        return signing.extract_signed_certificates(signer, answers)
+            responses = {signer: __salt__[signing.SIGN_FUNCTION](public_keys, __pub_id=signer)}
+        return signing.extract_signed_certificates(signer, responses)
 
     return signing.renew(certificates, reasons, sign)
 
@@ -61,25 +59,23 @@ def signed(name, certificates, contents, ca_server=None, days_remaining=30):
 @state_boundary
 def served(name, certificates, address, timeout=120):
     """
-    Ensure that every port of the node serves the certificate on its disk. The state restarts the
-    kubelet if its port does not. It waits for the other processes, which reload the file
-    themselves.
+    Ensure that each port of the node serves the certificate that is on disk. The kubelet is
+    restarted if necessary. All other processes reload their files, so the state waits for them.
 
     name
-        Any text; it is shown.
+        An arbitrary label. It is only displayed.
     certificates
-        Path without suffix of each certificate of the node, by purpose.
+        Path of each certificate without the file extension, by purpose.
     address
         The node's address.
     timeout
-        Seconds to wait. A DeployError then lists the ports that serve another certificate.
+        Seconds to wait. The state then fails and lists the ports that serve another certificate.
     """
-
     clock = Clock()
 
-    def look():
-        return certificates_inspection.inspect_certificates(certificates, address, clock=clock)
+    def inspect():
+        return inspection.inspect_certificates(certificates, address, clock=clock)
 
-    return reload_certificates(
-        look, __salt__["service.restart"], timeout, test=__opts__["test"], clock=clock
+    return inspection.reload_certificates(
+        inspect, __salt__["service.restart"], timeout, test=__opts__["test"], clock=clock
     )

@@ -1,7 +1,8 @@
 """
-States of an etcd member, applied on the node that becomes one. The states contain the quorum guard,
-so that a manual deployment is as safe as the runner. They check the fencing epoch too, since
-minutes may pass between the start of a job and a change.
+Make the node on which these states run a member of the etcd cluster.
+
+The states enforce the quorum guard themselves, so a manual deployment is as safe as one by the
+runner. They also check the fencing epoch before each change, which can come minutes into the job.
 """
 
 from metalk8s_expand.boundary import state_boundary
@@ -10,10 +11,14 @@ from metalk8s_expand.etcd.client import Etcd
 from metalk8s_expand.etcd.members import format_client_url
 from metalk8s_expand.loader import detect_mixed_installation
 from metalk8s_expand.standalone import etcd_member, fence
-from metalk8s_expand.standalone.etcd_files import LocalServer, MemberFiles
+from metalk8s_expand.standalone.etcd_files import MemberFiles
+from metalk8s_expand.standalone.etcd_startup import LocalServer
 
 __virtualname__ = "metalk8s_expand_etcd"
+
+DATA_DIRECTORY = "/var/lib/etcd"
 CONFIG = "/etc/kubernetes/etcd/etcd.yaml"
+MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
 
 
 def __virtual__():
@@ -28,7 +33,7 @@ def member_added(name, address, endpoints, new_cluster=False, timeout=60, epoch=
     guard permits it.
 
     name
-        Name of the member: the name of the node.
+        Name of the member, which is the name of the node.
     address
         IP address at which the member serves peers and clients.
     endpoints
@@ -39,68 +44,71 @@ def member_added(name, address, endpoints, new_cluster=False, timeout=60, epoch=
     timeout
         Seconds to wait until the cluster accepts the addition.
     epoch
-        Epoch of the run that started the job, as for ``metalk8s_expand_fence.admitted``. None: the
-        job was started by hand.
+        Fencing epoch of the run that started the job; see ``metalk8s_expand_fence.admitted``.
+        Omit it for a job that is started manually.
 
-    Raises QuorumError with the reason if the guard refuses; nothing is started then. Raises
-    LockLostError if a newer run has already changed this host.
+    Fails without starting anything if the quorum guard rejects the addition, or if a newer run has
+    already changed this host.
     """
-    admitted = _admitted(epoch)
-    files = _files(address)
-    etcd = _etcd(address, endpoints, own=files.has_data())
-    wanted = etcd_member.build_desired_member(
-        name, address, new_cluster=new_cluster, timeout=timeout, admit=lambda: _admitted(epoch)
+    fence_changes = _check_fence(epoch)
+    files = _build_member_files(address)
+    etcd = _build_client(address, endpoints, include_local=files.has_data())
+    desired = etcd_member.build_desired_member(
+        name,
+        address,
+        new_cluster=new_cluster,
+        timeout=timeout,
+        check_fence=lambda: _check_fence(epoch),
     )
     if __opts__["test"]:
-        return {**admitted, **_pending(etcd, files, wanted)}
-    return {**admitted, **etcd_member.add_learner(etcd, files, wanted, Clock())}
+        changes = _predict_changes(etcd, files, desired)
+    else:
+        changes = etcd_member.add_learner(etcd, files, desired, Clock())
+    return {**fence_changes, **changes}
 
 
 @state_boundary
 def member_promoted(name, address, endpoints, timeout=120, epoch=None):
     """
-    Ensure that the member votes: wait for its start, promote it under the quorum guard, and seal
-    the configuration. A learner whose start waits for an answer that was lost is restarted once.
+    Ensure that the member is a voter. The state waits for the learner to start, and promotes it if
+    the quorum guard permits it. It then seals the configuration, so that etcd cannot start with an
+    empty data directory. A learner whose startup stalls is restarted once.
 
     name, address, endpoints, epoch
         As for ``member_added``.
     timeout
-        Seconds to wait until the member has started and follows the leader.
+        Seconds to wait until the member has started and caught up with the leader.
     """
-    admitted = _admitted(epoch)
-    files = _files(address)
-    etcd = _etcd(address, endpoints, own=files.has_data() or not endpoints)
-    wanted = etcd_member.build_desired_member(
-        name, address, start_timeout=timeout, admit=lambda: _admitted(epoch)
+    fence_changes = _check_fence(epoch)
+    files = _build_member_files(address)
+    etcd = _build_client(address, endpoints, include_local=files.has_data() or not endpoints)
+    desired = etcd_member.build_desired_member(
+        name, address, start_timeout=timeout, check_fence=lambda: _check_fence(epoch)
     )
     if __opts__["test"]:
-        return {**admitted, **_pending(etcd, files, wanted)}
-    return {
-        **admitted,
-        **etcd_member.promote_learner(etcd, files, wanted, Clock(), LocalServer(CONFIG)),
-    }
+        changes = _predict_changes(etcd, files, desired)
+    else:
+        changes = etcd_member.promote_learner(etcd, files, desired, Clock(), LocalServer(CONFIG))
+    return {**fence_changes, **changes}
 
 
-def _admitted(epoch):
+def _check_fence(epoch):
     return fence.check_fencing_epoch(fence.PATH, epoch, test=__opts__["test"])
 
 
-def _pending(etcd, files, wanted):
-    found = etcd_member.predict_changes(etcd, files, wanted)
-    return {"changes": found} if found else {}
+def _predict_changes(etcd, files, desired):
+    changes = etcd_member.predict_changes(etcd, files, desired)
+    return {"changes": changes} if changes else {}
 
 
-def _etcd(address, endpoints, own):
-    # The host's own member serves requests too: other members may be registered and not deployed
-    # yet. It comes last, since its data may be that of an earlier cluster.
-    addresses = [*endpoints, *([address] if own else [])]
+def _build_client(address, endpoints, include_local):
+    addresses = list(endpoints)
+    # The local member is needed because the other nodes may be registered but not deployed yet. It
+    # is tried last, because its data may belong to an earlier cluster.
+    if include_local:
+        addresses.append(address)
     return Etcd(list(map(format_client_url, addresses)))
 
 
-def _files(address):
-    return MemberFiles(
-        "/var/lib/etcd",
-        CONFIG,
-        "/etc/kubernetes/manifests/etcd.yaml",
-        address,
-    )
+def _build_member_files(address):
+    return MemberFiles(DATA_DIRECTORY, CONFIG, MANIFEST, address)

@@ -1,5 +1,5 @@
 """
-State that permits only jobs of the newest run to change this host.
+Prevent the jobs of a run that has lost the lock from changing this host.
 """
 
 from metalk8s_expand.boundary import state_boundary
@@ -17,17 +17,16 @@ def __virtual__():
 @state_boundary
 def admitted(name, epoch=None, path=fence.PATH):
     """
-    Ensure that the run of this job is the newest that has worked on this host. States that change
-    the host require this one.
+    Ensure that no newer run has worked on this host. States that change the host require this one.
 
     name
-        Any text; it is shown.
+        An arbitrary label. It is only displayed.
     epoch
-        Epoch of the run that started the job, ``orchestrate:epoch`` in the pillar. A job without
-        one was started by hand and passes.
+        Fencing epoch of the run that started the job, from ``orchestrate:epoch`` in the pillar. A
+        job without an epoch was started manually, and is always allowed.
     path
-        File on the host that stores the newest epoch.
+        File on the host that stores the highest epoch seen so far.
 
-    Raises LockLostError if a newer run has worked on this host: that run holds the lock.
+    Fails if the host has seen a higher epoch, which means that a newer run took over the lock.
     """
     return fence.check_fencing_epoch(path, epoch, test=__opts__["test"])

@@ -1,5 +1,5 @@
 """
-States of a host that Salt's own states make slow or cannot express.
+Host states for which Salt has no equivalent, or only a slow one.
 """
 
 from metalk8s_expand.boundary import state_boundary
@@ -18,43 +18,44 @@ def __virtual__():
 @state_boundary
 def command(name, done, timeout=300):
     """
-    Ensure that a shell command has been run, unless another one says that it is not needed.
+    Run a shell command, unless a check shows that it is not needed.
 
-    ``cmd.run`` with ``unless`` or ``onlyif`` does the same. But Salt then looks for a function
-    ``cmd.mod_run_check`` and, to see that there is none, imports all of its state modules in each
-    job. That takes one to two CPU seconds.
+    This is equivalent to ``cmd.run`` with ``unless``, but faster. For ``unless`` and ``onlyif``,
+    Salt searches for a function ``cmd.mod_run_check``, and imports every state module to find that
+    there is none. That costs one to two seconds of CPU time in each job.
 
     name
         The command.
     done
-        Command without a change that succeeds if ``name`` is not needed.
+        Read-only command that succeeds if ``name`` does not need to run.
     timeout
-        Seconds that each of the two may take.
+        Timeout for each of the two commands, in seconds.
 
-    Raises DeployError with the end of the output if the command fails.
+    If the command fails, the comment contains the end of its output.
     """
     if shell.succeeds(done, timeout):
         return {}
-    if not __opts__["test"]:
-        shell.run(name, timeout)
-    return {"command": "would run" if __opts__["test"] else "was run"}
+    if __opts__["test"]:
+        return {"command": "would run"}
+    shell.run(name, timeout)
+    return {"command": "was run"}
 
 
 @state_boundary
 def ready(name, done, timeout=120):
     """
-    Ensure that the API has the Node of this host as Ready before the first static Pod: a kubelet
-    that sees its Node without a capacity denies a static Pod, and never tries it again.
+    Wait until this host's Node is Ready. Apply this before the first static Pod: a kubelet whose
+    Node has no capacity yet rejects static Pods and never retries them.
 
     name
         Name of the node.
     done
-        Command without a change that succeeds if there is nothing to wait for, for example because
-        the host has its static Pods. A node must be able to start etcd while no API answers.
+        Read-only command that succeeds if there is no need to wait, for example because the host
+        already has its static Pods. A node must be able to start etcd while the API is down.
     timeout
         Seconds to wait.
 
-    Raises DeadlineError with what the API says of the Node.
+    On timeout, the state fails with the reason why the Node is not Ready.
     """
     if not __opts__["test"] and not shell.succeeds(done, timeout):
         kubelet.wait_until_ready(name, timeout, Clock())
@@ -64,16 +65,16 @@ def ready(name, done, timeout=120):
 @state_boundary
 def secrets_kept(name, made_of):
     """
-    Ensure that no secret of an existing cluster is lost, before the states that make the secrets of
-    a new one. Changes nothing.
+    Check that no secret of an existing cluster is missing. Apply this before the states that
+    generate secrets for a new cluster. It changes nothing.
 
     name
         What the secrets are for.
     made_of
-        For the path of each secret, a file that was made of it. If that file exists, or the host
-        has an API server, the cluster uses the secret.
+        Mapping from the path of each secret to a file that was derived from it. The secret is
+        considered in use if that file exists, or if the host has an API server.
 
-    Raises DeployError with the missing files.
+    On failure, the comment lists the missing files.
     """
     secret_files.ensure_none_lost(made_of)
     return {}
@@ -82,18 +83,18 @@ def secrets_kept(name, made_of):
 @state_boundary
 def own_pod_network(name, network):
     """
-    Ensure that the kernel has no interfaces, routes and rules of a Pod network that this node does
-    not belong to. No Pod starts beside the bridge of an earlier Node or cluster.
+    Remove the interfaces, routes and rules of a Pod network that this node does not belong to. No
+    Pod can start while the bridge of an earlier Node or cluster exists.
 
-    If the kubelet runs already, its Node was deleted and has a new network since. Its Pods then
-    start again. A node whose bridge has an address of its own network is left alone.
+    This also covers a running kubelet whose Node was deleted and recreated with a different
+    podCIDR. Its Pods are then restarted. If the bridge has an address in the Node's current
+    podCIDR, nothing is changed.
 
     name
         Name of the node.
     network
-        Network of all Pods of the cluster.
+        Pod CIDR of the whole cluster.
 
-    Raises DeadlineError if the Node has no network of Pods, and DeployError if something cannot be
-    removed.
+    Fails if the Node is not assigned a podCIDR in time, or if something cannot be removed.
     """
-    return kubelet.ensure_own_pod_network(name, network, Clock(), __opts__["test"])
+    return kubelet.remove_stale_pod_network(name, network, Clock(), __opts__["test"])

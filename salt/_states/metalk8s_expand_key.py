@@ -1,5 +1,5 @@
 """
-State of a minion's key, applied on the master by an orchestration.
+Accept a minion's key. An orchestration applies this state on the master.
 """
 
 from metalk8s_expand.boundary import state_boundary
@@ -21,15 +21,15 @@ def __virtual__():
 @state_boundary
 def accepted(name, timeout=60):
     """
-    Ensure that the minion's key is accepted and equals the key that the host shows over SSH, and
-    that the minion answers.
+    Ensure that the minion's key is accepted, and that the minion responds. The key is first
+    compared with the one on the host, which is read over SSH.
 
     name
-        ID of the minion: the name of the node.
+        ID of the minion, which is the name of the node.
     timeout
-        Seconds to wait for the key to arrive, and for the minion to answer after that.
+        Seconds to wait for the key to arrive, and for the minion to respond after that.
 
-    Raises ConflictError if the key on the master belongs to another host.
+    Fails if the key on the master belongs to another host.
     """
     keys = Keys(__opts__)
     if __opts__["test"]:

@@ -1,5 +1,5 @@
 """
-State of the minion of a host, applied on the master by an orchestration.
+Install a Salt minion over SSH. An orchestration applies this state on the master.
 """
 
 from metalk8s_expand.boundary import state_boundary
@@ -20,27 +20,26 @@ def __virtual__():
 @state_boundary
 def running(name, archive, configuration, unit, saltenv):
     """
-    Ensure that the host has Salt's minion with this configuration, the master's key and the modules
-    of the saltenv, that the master has accepted its key, and that it answers. The host shows its
-    key over SSH before its minion starts.
+    Ensure that the host runs a Salt minion with this configuration, the master's public key and
+    the extension modules of the saltenv. The minion's key is read over SSH and accepted before the
+    minion starts. The state then waits until the minion responds.
 
     name
-        ID of the minion: the name of the node.
+        ID of the minion, which is the name of the node.
     archive
-        ``url`` and ``sha256`` of the archive with Salt.
+        ``url`` and ``sha256`` of the archive that contains Salt.
     configuration
         Options of the minion.
     unit
         Path of the minion's systemd unit in the saltenv.
     saltenv
-        Saltenv whose modules the minion gets.
+        Saltenv from which the extension modules are copied.
 
-    Raises UnreachableError if the host gives no answer over SSH, ConflictError if the key on the
-    master belongs to another host, DeployError if the minion cannot be installed or does not
-    answer.
+    Fails if the host is unreachable over SSH, if the key on the master belongs to another host, or
+    if the minion cannot be installed or does not respond.
     """
     if __opts__["test"]:
-        return "the minion would be installed where it differs, and its key accepted"
+        return "the minion would be installed or updated, and its key accepted"
     target = Target.from_roster(name, roster.resolve_entries(__opts__, name)[name])
     request = minion_install.build_request(__opts__, saltenv, archive, configuration, unit)
     return minion_install.ensure_minion_running(__opts__, target, request, Clock())

@@ -1,5 +1,5 @@
 """
-States of a Node object, applied on the master by an orchestration.
+Register, verify and uncordon Nodes. An orchestration applies these states on the master.
 """
 
 from metalk8s_expand.boundary import state_boundary
@@ -26,9 +26,9 @@ def registered(name):
     name
         Name of a node that the pillar declares.
     """
-    seen = context.ClusterContext.from_opts(__opts__)
+    cluster = context.ClusterContext.from_opts(__opts__)
     changes = node_registration.register(
-        seen.kube, seen.settings().node(name), test=__opts__["test"]
+        cluster.kube, cluster.settings().node(name), test=__opts__["test"]
     )
     return {change["path"]: {"old": change["found"], "new": change["wanted"]} for change in changes}
 
@@ -36,74 +36,81 @@ def registered(name):
 @state_boundary
 def verified(name, timeout=300, heartbeat=None):
     """
-    Ensure that the node is as declared: Ready, its kubelet alive, its static Pods running, its etcd
-    member voting, its own API server answering.
+    Wait until the node matches its declaration and is healthy: the Node is Ready, its kubelet is
+    alive, its static Pods are running, its etcd member is a voter and its API server responds.
 
     name
         Name of a node, declared or registered.
     timeout
-        Seconds to wait. A DeployError then lists the remaining problems.
+        Seconds to wait. The state then fails and lists the remaining problems.
     heartbeat
-        Last renewal of the kubelet's Lease before the deployment, empty if it had none. A kubelet
-        lives if it has renewed its Lease since. By default it must renew it while this state waits.
+        When the kubelet last renewed its Lease before the deployment, or empty if it had none. The
+        kubelet counts as alive once it has renewed the Lease after that. By default, it must renew
+        the Lease while this state waits.
     """
     if __opts__["test"]:
         return {}
-    seen = context.ClusterContext.from_opts(__opts__)
-    verification.wait_until_healthy(seen.access(), seen.node(name), timeout, Clock(), heartbeat)
+    cluster = context.ClusterContext.from_opts(__opts__)
+    verification.wait_until_healthy(
+        cluster.access(), cluster.node(name), timeout, Clock(), heartbeat
+    )
     return {}
 
 
 @state_boundary
 def well(name, timeout=180):
     """
-    Ensure that the node works, independent of its declaration: Ready, its static Pods running, its
-    etcd member voting, its own API server answering.
+    Wait until the node is healthy, regardless of its declaration: the Node is Ready, its static
+    Pods are running, its etcd member is a voter and its API server responds.
 
     name
         Name of a registered node.
     timeout
-        Seconds to wait. A DeployError then lists the remaining problems.
+        Seconds to wait. The state then fails and lists the remaining problems.
     """
     if __opts__["test"]:
         return {}
-    seen = context.ClusterContext.from_opts(__opts__)
-    verification.wait_until_running(seen.access(), name, timeout, Clock())
+    cluster = context.ClusterContext.from_opts(__opts__)
+    verification.wait_until_running(cluster.access(), name, timeout, Clock())
     return {}
 
 
 @state_boundary
 def known_to_proxies(name):
     """
-    Let the API proxies of all other deployed nodes list the API server of this node.
+    Add this node's API server to the API proxies of all other deployed nodes.
 
-    Only proxies that do not list it yet are changed. This is best effort and takes about a minute
-    at most, whatever the number of nodes: a proxy that lacks one API server uses the others. The
-    state never fails. Its changes have, in ``ret``, what the minions of the nodes that are behind
-    returned; the next ``expand`` updates these.
+    Only proxies that do not list it yet are changed. The update is best effort, because a proxy
+    that lacks one API server still uses the others. The state never fails, and takes at most about
+    a minute regardless of the number of nodes.
+
+    If some proxies could not be updated, ``ret`` in the changes contains what their minions
+    returned. The next ``expand`` updates them.
 
     name
         Name of the new control-plane node.
     """
     if __opts__["test"]:
         return {}
-    seen = context.ClusterContext.from_opts(__opts__)
+    cluster = context.ClusterContext.from_opts(__opts__)
     try:
-        told = standalone_proxies.announce_api_server(seen, seen.node(name))
+        outcome = standalone_proxies.announce_api_server(cluster, cluster.node(name))
     except ExpandError as error:
         return {"ret": {"*": error.message}}
-    changes = {"updated": list(told.updated)} if told.updated else {}
-    return {**changes, "ret": dict(told.answers)} if told.behind else changes
+    changes = {"updated": list(outcome.updated)} if outcome.updated else {}
+    if outcome.behind:
+        return {**changes, "ret": dict(outcome.answers)}
+    return changes
 
 
 @state_boundary
 def uncordoned(name):
     """
-    Uncordon the node if this extension cordoned it. The cordon of another actor stays.
+    Uncordon the node if this extension cordoned it. A cordon set by anyone else is kept.
 
     name
         Name of the node.
     """
-    seen = context.ClusterContext.from_opts(__opts__)
-    undone = node_registration.uncordon(seen.kube, name, test=__opts__["test"])
-    return {"unschedulable": {"old": True, "new": False}} if undone else {}
+    cluster = context.ClusterContext.from_opts(__opts__)
+    was_uncordoned = node_registration.uncordon(cluster.kube, name, test=__opts__["test"])
+    return {"unschedulable": {"old": True, "new": False}} if was_uncordoned else {}

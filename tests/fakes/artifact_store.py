@@ -47,7 +47,7 @@ def tar_of(entries: Mapping[str, str | Entry]) -> bytes:
 @dataclass
 class _File:
     content: bytes
-    # The connection ends, or waits, after so many bytes.
+    # The connection closes or stalls after this many bytes.
     sent: int | None = None
     stalls_at: int | None = None
     raw: bool = False
@@ -83,7 +83,7 @@ class ArtifactStore:
                         enough_requests.set()
                 enough_requests.wait(GENEROUS_S)
                 time.sleep(store.delay)
-                # The client may have ended already when the count changes.
+                # The client may already have disconnected when the count changes.
                 with lock:
                     active -= 1
                 store.answer(self)
@@ -134,5 +134,5 @@ class ArtifactStore:
                 request.wfile.flush()
                 self._closed.wait(HANG_S)
         except OSError:
-            # The client has ended.
+            # The client has disconnected.
             pass

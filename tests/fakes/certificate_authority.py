@@ -1,4 +1,4 @@
-"""CAs whose certificates Salt's own x509_v2 makes by a signing policy."""
+"""CAs that issue certificates with Salt's real x509_v2 module and a signing policy."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ class CertificateAuthority:
 
     def localized(self, policy: Mapping[str, Any]) -> dict[str, Any]:
         """Return a policy with the files of these CAs."""
-        found = copy.deepcopy(dict(policy))
+        actual = copy.deepcopy(dict(policy))
         for key in ("signing_private_key", "signing_cert"):
-            found[key] = found[key].replace(signing_policies.PKI, str(self.directory))
-        return found
+            actual[key] = actual[key].replace(signing_policies.PKI, str(self.directory))
+        return actual
 
     def sign(self, policy: Mapping[str, Any], public_key: str) -> dict[str, Any]:
-        """Answer as ``x509.sign_remote_certificate`` after the minion's name matched."""
+        """Behave like ``x509.sign_remote_certificate`` once the minion ID has matched the policy."""
         wanted = self.localized(policy)
         wanted.pop("minions")
         arguments = x509util.merge_signing_policy(wanted, {"public_key": public_key})
-        made = x509_v2._create_certificate_local(**arguments)[0]
-        return {"data": x509util.to_der(made), "errors": []}
+        certificate = x509_v2._create_certificate_local(**arguments)[0]
+        return {"data": x509util.to_der(certificate), "errors": []}
 
     def rsa_key(self) -> str:
         """Return a private key of another kind as PEM."""

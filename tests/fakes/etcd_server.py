@@ -1,29 +1,31 @@
-"""The etcd process of a host in memory."""
+"""An in-memory replacement for the etcd process of a host."""
 
 from __future__ import annotations
 
-from metalk8s_expand.standalone.etcd_files import MemberStart
+from metalk8s_expand.standalone.etcd_startup import StartupStatus
 
-LOST = MemberStart(starting=True, lost=True)
+STALLED = StartupStatus(starting=True, stalled=True)
 
 
 class FakeServer:
-    """A process whose metrics say ``state``, and ``restarted`` after its end if that is given.
+    """A process that reports ``state``, or ``restarted`` once it has been terminated."""
 
-    ``runs`` says whether it can be ended, ``ended`` how often it was.
-    """
-
-    def __init__(self, state: MemberStart = LOST, restarted: MemberStart | None = None) -> None:
+    def __init__(
+        self, state: StartupStatus = STALLED, restarted: StartupStatus | None = None
+    ) -> None:
         self.state = state
         self.restarted = restarted
+        # Whether there is a process to terminate.
         self.runs = True
-        self.ended = 0
+        self.terminations = 0
 
-    def start(self) -> MemberStart:
+    def read_status(self) -> StartupStatus:
         return self.state
 
-    def end(self) -> bool:
-        self.ended += self.runs
-        if self.runs and self.restarted is not None:
+    def terminate(self) -> bool:
+        if not self.runs:
+            return False
+        self.terminations += 1
+        if self.restarted is not None:
             self.state = self.restarted
-        return self.runs
+        return True

@@ -14,7 +14,7 @@ from saltfactories.manager import FactoriesManager
 from saltfactories.utils.functional import Loaders
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.standalone import fence, node_pillar, secret_files
+from metalk8s_expand.standalone import fence, node_pillar, orchestration_data, secret_files
 from tests import extension, masters
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -47,7 +47,7 @@ CLUSTER = {
 
 
 def deployment(cluster: Any, name: str, described: Any) -> dict[str, Any]:
-    """Return what the cluster would say of a node; other tests check the real answer."""
+    """Return fake deployment data for a node. Other tests cover the real data."""
     roles = {
         "cp-1": ["metalk8s.roles.etcd", "metalk8s.roles.master"],
         "etcd-1": ["metalk8s.roles.etcd"],
@@ -90,7 +90,7 @@ Come last in the file:
 Start etcd:
   test.succeed_with_changes:
     - require:
-      - metalk8s_expand_fence: Let no older run start etcd
+      - metalk8s_expand_fence: Check the fencing epoch to start etcd
 """
 
 MEMBER = """
@@ -168,8 +168,8 @@ class Site:
 
     def _minion(self, name: str) -> Loaders:
         """Return the loaders of a minion."""
-        made = masters.minion(self._factories, self.base / name, name, **self.options())
-        return masters.loaders(made)
+        salt_minion = masters.minion(self._factories, self.base / name, name, **self.options())
+        return masters.loaders(salt_minion)
 
 
 @contextmanager
@@ -189,7 +189,7 @@ def documented(
         # The epoch file of this machine must not change.
         mock.patch.object(fence, "PATH", str(site.epoch)),
         mock.patch.object(ClusterContext, "from_opts"),
-        mock.patch.object(node_pillar, "build_deployment_data", deployment),
-        mock.patch.object(node_pillar, "build_renewal_data", renewal),
+        mock.patch.object(orchestration_data, "build_deployment_data", deployment),
+        mock.patch.object(orchestration_data, "build_renewal_data", renewal),
     ):
         yield site

@@ -460,7 +460,7 @@ class TestCertificates:
             "Report the unresponsive minions of w-98, w-99",
             "fail_without_changes",
         ), "minions that are down are named at the end, and delay no batch"
-        assert "do not answer" in chunks[-1]["comment"]
+        assert "do not respond" in chunks[-1]["comment"]
 
     def test_renewal_of_single_node_targets_bootstrap_and_node(self, low: Low) -> None:
         assert [chunk["tgt"] for chunk in low("bootstrap", RENEW, ONE)] == [

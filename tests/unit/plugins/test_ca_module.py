@@ -58,14 +58,14 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> CertificateAuthority:
 def minion(authority: CertificateAuthority) -> Iterator[Minion]:
     module = extension.load("modules", "metalk8s_expand_ca")
     assert module.__virtual__() == "metalk8s_expand_ca"
-    made = Minion(authority, module)
+    ca_minion = Minion(authority, module)
     functions = {
-        "pillar.get": made.pillar,
+        "pillar.get": ca_minion.pillar,
         "config.get": lambda key, default=None, **_: default,
         "match.glob": lambda pattern, name: fnmatch.fnmatch(name, pattern),
     }
     with mock.patch.object(x509_v2, "__salt__", functions, create=True):
-        yield made
+        yield ca_minion
 
 
 @pytest.mark.parametrize("subject", [MASTER, WORKER], ids=lambda subject: subject.name)
@@ -77,11 +77,13 @@ def test_all_certificates_of_a_node_are_signed(
     assert answer["refused"] == {}
     assert set(answer["signed"]) == set(wanted)
     for purpose, text in answer["signed"].items():
-        found = parse_certificate(text.encode())
-        assert found.public_key == PUBLIC_KEY
-        assert list(found.names) == wanted[purpose]["names"]
-        assert found.issuer == f"CN={wanted[purpose]['authority']}"
-        assert sorted(found.subject.split(",")) == sorted(wanted[purpose]["subject"].split(","))
+        certificate = parse_certificate(text.encode())
+        assert certificate.public_key == PUBLIC_KEY
+        assert list(certificate.names) == wanted[purpose]["names"]
+        assert certificate.issuer == f"CN={wanted[purpose]['authority']}"
+        assert sorted(certificate.subject.split(",")) == sorted(
+            wanted[purpose]["subject"].split(",")
+        )
 
 
 def test_signature_gets_requester_and_public_key_only(minion: Minion) -> None:
@@ -147,18 +149,18 @@ def test_key_given_as_path_is_not_read(minion: Minion, tmp_path: Path) -> None:
     for value in (str(path), f"file://{path}", PUBLIC_KEY.encode(), {"path": str(path)}, KEY):
         answer = minion.module.sign({"kubelet-client": value}, __pub_id="w-1")
         assert answer["signed"] == {}
-        assert answer["refused"] == {"kubelet-client": "it is not a public key as PEM"}
+        assert answer["refused"] == {"kubelet-client": "it is not a public key in PEM format"}
     assert minion.calls == []
 
 
 def test_certificate_is_only_for_the_public_key(minion: Minion) -> None:
-    """A request with a private key and a CSR in the place of the key gets no certificate for them."""
+    """A request with a private key and a CSR instead of the public key gets no certificate for them."""
     hostile: Any = {"public_key": PUBLIC_KEY, "csr": "x", "private_key": KEY}
     answer = minion.module.sign({"kubelet-client": hostile}, __pub_id="w-1")
     assert answer["signed"] == {}
 
 
-def test_answer_has_no_private_key_and_no_path(minion: Minion, authority: Any) -> None:
+def test_response_has_no_private_key_and_no_path(minion: Minion, authority: Any) -> None:
     text = str(minion.sign("cp-1", *signing_policies.describe_certificates(MASTER), "admin"))
     assert "PRIVATE" not in text
     assert str(authority.directory) not in text

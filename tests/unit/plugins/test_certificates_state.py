@@ -44,8 +44,8 @@ def apply(node: Node, patches: ExitStack, test: bool) -> dict[str, Any]:
     patches.enter_context(
         mock.patch.object(certificates_inspection, "inspect_certificates", node.observed)
     )
-    found: dict[str, Any] = module.served("w-1", PATHS, "192.0.2.3")
-    return found
+    result: dict[str, Any] = module.served("w-1", PATHS, "192.0.2.3")
+    return result
 
 
 @pytest.mark.parametrize(
@@ -65,8 +65,8 @@ def test_served(
     changes: dict[str, str],
 ) -> None:
     node = Node(serial)
-    found = apply(node, patches, test)
-    assert (found["result"], found["changes"]) == (result, changes)
+    actual = apply(node, patches, test)
+    assert (actual["result"], actual["changes"]) == (result, changes)
     assert node.serial == (serial if test else "new")
     assert set(map(str, node.asked)) == {str((PATHS, "192.0.2.3"))}
 
@@ -76,7 +76,7 @@ CONTENTS = signing_policies.describe_certificates(SUBJECT)
 
 
 class Salt:
-    """The minion of w-1, the master that publishes its requests, and the CA's minion."""
+    """The minion of w-1, the master that publishes its requests, and the CA minion."""
 
     def __init__(self, directory: Path, test: bool = False) -> None:
         self.authority = CertificateAuthority(directory)
@@ -90,7 +90,7 @@ class Salt:
         self.ca.__salt__ = {"x509.sign_remote_certificate": self.sign}
         self.states.__salt__ = {
             "publish.publish": self.publish,
-            signing.SIGN: self.ca.sign,
+            signing.SIGN_FUNCTION: self.ca.sign,
         }
 
     def sign(self, policy: str, arguments: dict[str, str], **more: Any) -> Any:
@@ -106,8 +106,8 @@ class Salt:
 
     def apply(self, ca_server: str | None, **more: Any) -> dict[str, Any]:
         contents = {**CONTENTS, **more.pop("contents", {})}
-        found: dict[str, Any] = self.states.signed("any", self.paths, contents, ca_server, **more)
-        return found
+        result: dict[str, Any] = self.states.signed("any", self.paths, contents, ca_server, **more)
+        return result
 
     def files(self) -> set[str]:
         return {path.name for path in self.authority.directory.glob("kubelet*")}
@@ -125,8 +125,8 @@ def pki(tmp_path: Path) -> Iterator[None]:
 
 def test_signed_by_the_minion_of_the_authority_in_one_request(tmp_path: Path) -> None:
     salt = Salt(tmp_path)
-    found = salt.apply("boot")
-    assert (found["result"], found["changes"]) == (True, ABSENT)
+    result = salt.apply("boot")
+    assert (result["result"], result["changes"]) == (True, ABSENT)
     assert salt.published == [("boot", "metalk8s_expand_ca.sign", 60)]
     again = salt.apply("boot")
     assert (again["result"], again["changes"]) == (True, {})
@@ -148,20 +148,20 @@ def test_signed_under_test_reports_reasons_and_writes_nothing(
     tmp_path: Path, ca_server: str | None
 ) -> None:
     salt = Salt(tmp_path, test=True)
-    found = salt.apply(ca_server)
-    assert (found["result"], found["changes"]) == (None, ABSENT)
+    result = salt.apply(ca_server)
+    assert (result["result"], result["changes"]) == (None, ABSENT)
     assert (salt.published, salt.signed, salt.files()) == ([], [], set())
 
 
-def test_signed_fails_if_the_authority_is_silent(tmp_path: Path) -> None:
+def test_signed_fails_if_the_ca_does_not_respond(tmp_path: Path) -> None:
     salt = Salt(tmp_path)
     salt.silent = True
-    found = salt.apply("boot")
-    assert (found["result"], found["changes"], salt.files()) == (False, {}, set())
-    assert "the CA's minion boot has not answered" in found["comment"]
+    result = salt.apply("boot")
+    assert (result["result"], result["changes"], salt.files()) == (False, {}, set())
+    assert "the CA minion boot did not respond to" in result["comment"]
 
 
-def test_signed_replaces_certificates_before_their_end(tmp_path: Path) -> None:
+def test_signed_replaces_certificates_before_they_expire(tmp_path: Path) -> None:
     salt = Salt(tmp_path)
     salt.apply(None)
     serial = x509.read_certificate(tmp_path / "kubelet-client.crt").serial

@@ -45,7 +45,7 @@ class Runner:
 def test_expanded(test: bool, dry_run: Any, asked: Any) -> None:
     runner = Runner(w_1="register")
     states = load("metalk8s_expand", test, **{"saltutil.runner": runner})
-    found = states.expanded(
+    result = states.expanded(
         "any", dry_run=dry_run, nodes="w-*", max_parallel=3, __env__="base", wrong=1
     )
     assert runner.called == [
@@ -54,27 +54,27 @@ def test_expanded(test: bool, dry_run: Any, asked: Any) -> None:
             {"nodes": "w-*", "max_parallel": 3, "wrong": 1, "dry_run": asked},
         )
     ]
-    assert found["result"] is (None if asked else True)
-    assert found["changes"] == ({"w-1": ["register"]} if asked else {})
+    assert result["result"] is (None if asked else True)
+    assert result["changes"] == ({"w-1": ["register"]} if asked else {})
 
 
 def test_added() -> None:
     runner = Runner()
     states = load("metalk8s_expand", True, **{"saltutil.runner": runner})
-    found = states.added("w-9", profile="worker", address="192.0.2.9")
+    result = states.added("w-9", profile="worker", address="192.0.2.9")
     assert runner.called == [
         (
             "metalk8s_expand.add_node",
             {"node": "w-9", "profile": "worker", "address": "192.0.2.9", "dry_run": True},
         )
     ]
-    assert (found["name"], found["result"], found["changes"]) == ("w-9", True, {})
+    assert (result["name"], result["result"], result["changes"]) == ("w-9", True, {})
 
 
 @pytest.mark.parametrize(
     "answer", [None, "Exception occurred in runner metalk8s_expand.expand", {"success": False}]
 )
-def test_runner_without_answer_fails(answer: Any) -> None:
+def test_runner_without_result_fails(answer: Any) -> None:
     states = load("metalk8s_expand", False, **{"saltutil.runner": lambda *_, **__: answer})
     assert states.expanded("any")["result"] is False
 
@@ -91,14 +91,14 @@ def test_runner_without_answer_fails(answer: Any) -> None:
         (UnreachableError("no master"), {"ret": {"*": "no master"}}),
     ],
 )
-def test_proxies_that_are_behind_fail_no_state(told: Any, changes: dict[str, Any]) -> None:
+def test_stale_proxies_do_not_fail_the_state(told: Any, changes: dict[str, Any]) -> None:
     cluster = mock.Mock(**{"node.side_effect": lambda name: name})
     with (
         mock.patch.object(standalone_proxies, "announce_api_server", side_effect=[told]) as tell,
         mock.patch.object(context.ClusterContext, "from_opts", return_value=cluster),
     ):
-        found = load("metalk8s_expand_node", False).known_to_proxies("cp-1")
-        assert (found["result"], found["changes"]) == (True, changes)
+        result = load("metalk8s_expand_node", False).known_to_proxies("cp-1")
+        assert (result["result"], result["changes"]) == (True, changes)
         tested = load("metalk8s_expand_node", True).known_to_proxies("cp-1")
         assert (tested["result"], tested["changes"]) == (True, {})
         tell.assert_called_once_with(cluster, "cp-1")
@@ -153,5 +153,5 @@ def test_accepted(place: str | None, result: bool | None) -> None:
         mock.patch.object(Keys, "public_key", lambda self, name: place and (place, "key")),
         mock.patch.object(minion_key, "accept", lambda *_: pytest.fail("nothing is accepted")),
     ):
-        found = load("metalk8s_expand_key", True).accepted("w-1")
-        assert (found["result"], bool(found["changes"])) == (result, result is None)
+        actual = load("metalk8s_expand_key", True).accepted("w-1")
+        assert (actual["result"], bool(actual["changes"])) == (result, result is None)

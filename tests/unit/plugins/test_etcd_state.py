@@ -40,8 +40,8 @@ class Host:
 
     def apply(self, state: str, test: bool = False, **arguments: Any) -> dict[str, Any]:
         self.module.__opts__ = {"test": test}
-        found: dict[str, Any] = getattr(self.module, state)("cp-1", "127.0.0.1", [], **arguments)
-        return found
+        result: dict[str, Any] = getattr(self.module, state)("cp-1", "127.0.0.1", [], **arguments)
+        return result
 
     @property
     def epoch(self) -> str | None:
@@ -49,12 +49,12 @@ class Host:
 
     def _step(self, name: str) -> Callable[..., dict[str, Any]]:
         def step(
-            etcd: object, files: object, wanted: DesiredMember, clock: Clock, *_: object
+            etcd: object, files: object, desired: DesiredMember, clock: Clock, *_: object
         ) -> dict[str, Any]:
             self.steps.append(name)
             if self.overtaken:
                 fence.check_fencing_epoch(str(self.path), 7)
-            wanted.admit()
+            desired.check_fence()
             return self.changes
 
         return step
@@ -77,20 +77,20 @@ class TestFence:
         self, host: Host, state: str, test: bool
     ) -> None:
         host.path.write_text("7\n")
-        found = host.apply(state, test, epoch=6)
-        assert (found["result"], found["changes"], host.steps) == (False, {}, [])
-        assert "this job has the epoch 6" in found["comment"]
+        result = host.apply(state, test, epoch=6)
+        assert (result["result"], result["changes"], host.steps) == (False, {}, [])
+        assert "this job has the epoch 6" in result["comment"]
 
     def test_run_that_loses_the_lock_meanwhile_is_refused(self, host: Host, state: str) -> None:
         host.overtaken = True
-        found = host.apply(state, epoch=6)
-        assert (found["result"], host.steps, host.epoch) == (False, [STATES[state]], "7")
-        assert "this job has the epoch 6, but a job with the epoch 7" in found["comment"]
+        result = host.apply(state, epoch=6)
+        assert (result["result"], host.steps, host.epoch) == (False, [STATES[state]], "7")
+        assert "this job has the epoch 6, but a job with the epoch 7" in result["comment"]
 
     def test_epoch_of_newer_run_is_shown_once(self, host: Host, state: str) -> None:
         raised = {"epoch": {"old": None, "new": 7}}
-        found = host.apply(state, test=True, epoch=7)
-        assert (found["result"], found["changes"], host.epoch) == (None, raised, None)
+        result = host.apply(state, test=True, epoch=7)
+        assert (result["result"], result["changes"], host.epoch) == (None, raised, None)
         assert host.apply(state, epoch=7)["changes"] == raised
         again = host.apply(state, epoch=7)
         assert (again["result"], again["changes"], again["comment"]) == (
@@ -122,16 +122,20 @@ class TestFence:
 @pytest.fixture
 def files(module: Any, tmp_path: Path, patches: ExitStack) -> MemberFiles:
     """Return the files that the states change, with their real steps."""
-    made = MemberFiles(f"{tmp_path}/data", f"{tmp_path}/config", f"{tmp_path}/pod", "127.0.0.9")
-    made.data.mkdir()
+    member_files = MemberFiles(
+        f"{tmp_path}/data", f"{tmp_path}/config", f"{tmp_path}/pod", "127.0.0.9"
+    )
+    member_files.data.mkdir()
     module.__opts__ = {"test": False}
     patches.enter_context(mock.patch.object(fence, "PATH", str(tmp_path / "epoch")))
-    patches.enter_context(mock.patch.object(module, "_files", return_value=made))
-    return made
+    patches.enter_context(
+        mock.patch.object(module, "_build_member_files", return_value=member_files)
+    )
+    return member_files
 
 
 @pytest.mark.parametrize("state", STATES)
-def test_voter_of_another_cluster_is_no_success(
+def test_voter_of_another_cluster_fails_the_state(
     module: Any, files: MemberFiles, state: str
 ) -> None:
     (files.data / "member" / "wal").mkdir(parents=True)
@@ -141,12 +145,14 @@ def test_voter_of_another_cluster_is_no_success(
         mock.patch.object(module, "Etcd", return_value=FakeEtcd(voter(1), own)),
         mock.patch.object(module, "Clock", FakeClock),
     ):
-        found = getattr(module, state)("cp-1", "127.0.0.9", [])
-    assert (found["result"], found["changes"]) == (False, {})
-    assert "has the data of another etcd member" in found["comment"]
+        result = getattr(module, state)("cp-1", "127.0.0.9", [])
+    assert (result["result"], result["changes"]) == (False, {})
+    assert "has the data of another etcd member" in result["comment"]
 
 
-def test_new_member_knows_each_peer_url_of_namesakes(module: Any, files: MemberFiles) -> None:
+def test_new_member_knows_each_peer_url_of_members_with_the_same_name(
+    module: Any, files: MemberFiles
+) -> None:
     """etcd starts only if it finds the URLs of each member under one name of their own."""
     urls = [f"https://127.0.0.{number}:2380" for number in (1, 2, 3, 9)]
     etcd = FakeEtcd(

@@ -32,31 +32,31 @@ def test_module_loads(module: ModuleType) -> None:
 def test_probe_without_request_returns_facts_of_every_host(
     module: ModuleType, tmp_path: Path
 ) -> None:
-    found = module.probe({"sources": {"/etc/resolv.conf": "/dev/null"}})
+    facts = module.probe({"sources": {"/etc/resolv.conf": "/dev/null"}})
     before_listening = {"ports", "listeners"}
-    assert set(found) == {
+    assert set(facts) == {
         *host_facts.QUICK,
         *host_facts.SLOW,
         *before_listening,
         "elapsed",
         "time",
     }
-    assert set(found["modules"]) == set(DEFAULT_REQUEST["modules"])
+    assert set(facts["modules"]) == set(DEFAULT_REQUEST["modules"])
     assert {"packages", "services"} <= set(DEFAULT_REQUEST)
-    assert set(found["directories"]) == set(DEFAULT_REQUEST["directories"])
-    assert (found["connections"], found["listen"], found["fsync"], found["route"]) == (
+    assert set(facts["directories"]) == set(DEFAULT_REQUEST["directories"])
+    assert (facts["connections"], facts["listen"], facts["fsync"], facts["route"]) == (
         {},
         None,
         None,
         None,
     )
-    json.dumps(found)
+    json.dumps(facts)
 
 
 def test_a_request(module: ModuleType) -> None:
     port = free_port()
-    found = module.probe({"connect": [[LOCAL, port]], "sources": {"/etc/resolv.conf": "/dev/null"}})
-    assert found["connections"] == {f"{LOCAL}:{port}": "connection refused"}
+    facts = module.probe({"connect": [[LOCAL, port]], "sources": {"/etc/resolv.conf": "/dev/null"}})
+    assert facts["connections"] == {f"{LOCAL}:{port}": "connection refused"}
 
 
 def test_connections(module: ModuleType) -> None:
@@ -99,17 +99,17 @@ def test_every_function_is_documented(module: ModuleType) -> None:
 )
 def test_certificates_by_the_nodes_own_pillar(module: ModuleType, pillar: dict[str, Any]) -> None:
     module.__pillar__ = pillar  # type: ignore[attr-defined]
-    found = module.certificates()
-    assert ("x" in found) == bool(pillar.get("metalk8s"))
-    json.dumps(found)
+    entries = module.certificates()
+    assert ("x" in entries) == bool(pillar.get("metalk8s"))
+    json.dumps(entries)
 
 
 def test_logs_return_parts_without_secrets(module: ModuleType) -> None:
     part = {"part": "minion", "source": "x", "cut": False, "problem": None}
-    asked = []
+    requests = []
 
     def logs(request: dict[str, Any]) -> list[dict[str, Any]]:
-        asked.append(request)
+        requests.append(request)
         return [{**part, "lines": ["password: x", "up"]}]
 
     with (
@@ -118,4 +118,4 @@ def test_logs_return_parts_without_secrets(module: ModuleType) -> None:
     ):
         [answer] = module.logs(lines=2)
         assert answer == {**answer, **part, "lines": ["password: [left out]", "up"]}
-        assert asked == [{"lines": 2, "node": "w-1"}]
+        assert requests == [{"lines": 2, "node": "w-1"}]

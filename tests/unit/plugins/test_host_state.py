@@ -14,16 +14,16 @@ def apply(path: Path, test: bool = False, command: str = "") -> dict[str, Any]:
     module = extension.load("states", "metalk8s_expand_host")
     assert module.__virtual__() == "metalk8s_expand_host"
     module.__opts__ = {"test": test}
-    found: dict[str, Any] = module.command(command or f"touch {path}", f"test -e {path}")
-    return found
+    result: dict[str, Any] = module.command(command or f"touch {path}", f"test -e {path}")
+    return result
 
 
 def test_command_runs_once(tmp_path: Path) -> None:
     path = tmp_path / "made"
     pending = apply(path, test=True)
     assert (pending["result"], path.exists()) == (None, False)
-    made = apply(path)
-    assert (made["result"], made["changes"]) == (True, {"command": "was run"})
+    first_run = apply(path)
+    assert (first_run["result"], first_run["changes"]) == (True, {"command": "was run"})
     assert path.exists()
     for test in (True, False):
         again = apply(path, test=test)
@@ -37,29 +37,29 @@ def test_command_that_fails_is_the_failure_of_the_state(tmp_path: Path) -> None:
 
 
 class TestSecrets:
-    """A secret of a cluster is made once. The host has no API server in these tests."""
+    """A secret of a cluster is generated once. The host has no API server in these tests."""
 
     def kept(self, secret: Path, made: Path) -> dict[str, Any]:
         module = extension.load("states", "metalk8s_expand_host")
         module.__opts__ = {"test": False}
-        found: dict[str, Any] = module.secrets_kept("the CAs", {str(secret): str(made)})
-        return found
+        result: dict[str, Any] = module.secrets_kept("the CAs", {str(secret): str(made)})
+        return result
 
-    def test_secret_of_new_cluster_may_be_made(self, tmp_path: Path) -> None:
+    def test_secret_of_new_cluster_may_be_generated(self, tmp_path: Path) -> None:
         answer = self.kept(tmp_path / "ca.key", tmp_path / "ca.crt")
         assert (answer["result"], answer["changes"]) == (True, {})
 
     @pytest.mark.parametrize(("content", "word"), [(None, "missing"), ("", "empty")])
-    def test_lost_secret_is_an_error_with_its_remedy(
+    def test_lost_secret_is_an_error_with_a_hint(
         self, tmp_path: Path, content: str | None, word: str
     ) -> None:
-        secret, made = tmp_path / "ca.key", tmp_path / "ca.crt"
-        made.write_text("a certificate")
+        secret, certificate = tmp_path / "ca.key", tmp_path / "ca.crt"
+        certificate.write_text("a certificate")
         if content is not None:
             secret.write_text(content)
-        answer = self.kept(secret, made)
+        answer = self.kept(secret, certificate)
         assert answer["result"] is False
-        assert f"{secret} is {word}, but {made} exists" in answer["comment"]
-        assert "put each file back from its backup" in answer["comment"]
+        assert f"{secret} is {word}, but {certificate} exists" in answer["comment"]
+        assert "restore each file from its backup" in answer["comment"]
         secret.write_text("a key")
-        assert self.kept(secret, made)["result"] is True
+        assert self.kept(secret, certificate)["result"] is True

@@ -1,15 +1,18 @@
-"""Read the certificates of many nodes from their minions in parallel, within a bounded time."""
+"""Query the minions of many nodes for their certificates, in parallel and with a timeout."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from metalk8s_expand.certificates import expiry
-from metalk8s_expand.certificates.expiry import NodeCertificates
+from metalk8s_expand.certificates.entries import find_format_error
+from metalk8s_expand.certificates.expiry import CertificatesByNode, ExpirySummary, NodeCertificates
 from metalk8s_expand.clients.salt import orchestration_result
 from metalk8s_expand.clients.salt.minions import BATCH_SIZE, NO_KEY, NO_RESPONSE, Minions
 from metalk8s_expand.errors import UnreachableError
+
+log = logging.getLogger(__name__)
 
 FUNCTION = "metalk8s_expand_host.certificates"
 
@@ -17,53 +20,58 @@ FUNCTION = "metalk8s_expand_host.certificates"
 def collect_certificates(
     minions: Minions, names: Sequence[str]
 ) -> dict[str, NodeCertificates | str]:
-    """Return the answer of each node, or the reason why it gave none.
+    """Return the certificates of each node, or the reason why they are unknown.
 
-    Each thousand minions take about ten seconds when some are down.
+    If some minions are down, this takes about ten seconds per thousand nodes.
     """
-    answers: dict[str, NodeCertificates | str] = {}
+    log.debug("Requesting the certificates of %d nodes", len(names))
+    results: dict[str, NodeCertificates | str] = {}
     for start in range(0, len(names), BATCH_SIZE):
-        chosen = names[start : start + BATCH_SIZE]
+        batch = names[start : start + BATCH_SIZE]
         try:
-            replies = minions.ask(chosen, FUNCTION, [])
+            responses = minions.ask(batch, FUNCTION, [])
         except UnreachableError as error:
-            return {**answers, **dict.fromkeys(names[start:], error.message)}
-        accepted = minions.accepted(chosen)
-        for name in chosen:
-            answers[name] = _answer(name, replies.get(name), name in accepted)
-    return answers
+            remaining = names[start:]
+            log.debug("Skipping the certificates of %d nodes: %s", len(remaining), error.message)
+            results.update(dict.fromkeys(remaining, error.message))
+            break
+        accepted = minions.accepted(batch)
+        for name in batch:
+            results[name] = _parse_response(name, responses.get(name), name in accepted)
+    return results
 
 
-def summarize_expiry(answers: Mapping[str, NodeCertificates | str]) -> dict[str, dict[str, Any]]:
-    """Return for each node the certificate that ends first, or why it is ``unknown``.
+def summarize_expiry(certificates_by_node: CertificatesByNode) -> dict[str, ExpirySummary]:
+    """Return, for each node, the certificate that expires first or why it is unknown."""
+    return {
+        name: _summarize_node(name, certificates)
+        for name, certificates in certificates_by_node.items()
+    }
 
-    The keys are ``first``, ``not_after`` and ``days_left``. A node of which only some certificates
-    were read has those and ``unknown``.
-    """
-    return {name: _row(name, answer) for name, answer in answers.items()}
 
-
-def _row(name: str, answer: NodeCertificates | str) -> dict[str, Any]:
-    if isinstance(answer, str):
-        return {"unknown": answer}
-    row = expiry.find_first_to_expire(answer)
-    if row is None:
+def _summarize_node(name: str, certificates: NodeCertificates | str) -> ExpirySummary:
+    if isinstance(certificates, str):
+        return {"unknown": certificates}
+    summary = expiry.find_first_to_expire(certificates)
+    if summary is None:
         return {"unknown": "it has no readable certificate"}
-    if unread := expiry.describe_unread(name, answer):
-        row["unknown"] = "; ".join(unread)
-    return row
+    if reasons := expiry.describe_unread(name, certificates):
+        summary["unknown"] = "; ".join(reasons)
+    return summary
 
 
-def _answer(name: str, reply: Any, accepted: bool) -> NodeCertificates | str:
-    if reply is None or reply is False:
-        return NO_RESPONSE if accepted else NO_KEY
-    if isinstance(reply, Mapping):
-        problem = expiry.find_schema_error(reply)
-        return f"its minion's answer cannot be used: {problem}" if problem else reply
-    words = orchestration_result.summarize_return(reply) or "nothing"
-    if "is not available" in words:
+def _parse_response(name: str, response: object, has_accepted_key: bool) -> NodeCertificates | str:
+    """Return the certificates in a minion's response, or why it contains none."""
+    if response is None or response is False:
+        return NO_RESPONSE if has_accepted_key else NO_KEY
+    if isinstance(response, Mapping):
+        if problem := find_format_error(response):
+            return f"its minion returned an invalid response: {problem}"
+        return response
+    summary = orchestration_result.summarize_return(response) or "nothing"
+    if "is not available" in summary:
         return (
             f"its minion has an older library: salt {name} saltutil.sync_all"
             " saltenv=metalk8s-VERSION"
         )
-    return f"its minion answers: {words}"
+    return f"its minion returned: {summary}"

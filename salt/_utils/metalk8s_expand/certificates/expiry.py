@@ -1,289 +1,297 @@
-"""Evaluate the certificates that nodes report: the first to expire, problems, and renewals.
+"""Evaluate the certificates that nodes report: which expire soon, and how to renew them.
 
-An answer maps each purpose to the entry that ``metalk8s_expand_host.certificates`` returns. For a
-node without an answer, a string gives the reason: an unknown state is a problem.
+Certificates are identified by their purpose, such as ``apiserver`` or ``kubelet-client``.
 """
 
 from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TypedDict
 
 from metalk8s_expand.certificates import files, signing_policies
-from metalk8s_expand.certificates.files import (
-    KUBELET_KUBECONFIG,
-    METALK8S_AUTHORITIES,
-    METALK8S_CERTIFICATES,
-    METALK8S_KUBECONFIGS,
-    get_authority_purpose,
-)
+from metalk8s_expand.certificates.entries import CertificateEntry, KeyStatus
 from metalk8s_expand.clients.salt.saltenv import METALK8S_RENEWAL, RENEWAL
-from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.parsing import scalars
-from metalk8s_expand.parsing import schema as parsing_schema
 from metalk8s_expand.parsing.reader import Reader
-from metalk8s_expand.parsing.schema import Schema
 
-# The shapes of an entry of ``metalk8s_expand_host.certificates``, with and without an error.
-SERVED: Schema = {"port": int, "error?": str, "serial?": str, "not_after?": str}
-UNREADABLE: Schema = {"path": str, "error": str, "served?": SERVED}
-READABLE: Schema = {
-    "path": str,
-    "not_after": str,
-    "seconds_left": float,
-    "serial?": str,
-    "key?": str,
-    "error?": str,
-    "served?": SERVED,
-}
-
-Entry = Mapping[str, Any]
-NodeCertificates = Mapping[str, Entry]
+# The certificates of one node, by purpose.
+NodeCertificates = Mapping[str, CertificateEntry]
+# The certificates of each node. A string is the reason why they could not be retrieved.
 CertificatesByNode = Mapping[str, "NodeCertificates | str"]
 
-# Names for the master's kubeconfig if its certificate is not one of the nodes'; no node can have
-# the name of MASTER.
-KUBECONFIG = "kubeconfig"
+# The Salt master's kubeconfig is reported under this node name and purpose, unless a node reports
+# the same certificate. The name is not a valid node name, so it cannot collide with one.
 MASTER = "(this master)"
-AUTHORITIES = {
+KUBECONFIG = "kubeconfig"
+
+_CA_PURPOSES = {
     *signing_policies.AUTHORITIES,
-    *METALK8S_AUTHORITIES,
-    *map(get_authority_purpose, files.KUBECONFIGS),
+    *files.METALK8S_AUTHORITIES,
+    *map(files.get_authority_purpose, files.KUBECONFIGS),
 }
-KUBECONFIGS = {KUBECONFIG, *files.KUBECONFIGS}
-# The directory may also contain old copies and certificates of other programs.
-PURPOSES = {
+_KUBECONFIG_PURPOSES = {KUBECONFIG, *files.KUBECONFIGS}
+# Only these are evaluated. The PKI directory may also contain old copies, and certificates that
+# belong to other programs.
+_KNOWN_PURPOSES = {
     signing_policies.SALT_API,
     *signing_policies.PATHS,
-    *METALK8S_CERTIFICATES,
-    *AUTHORITIES,
-    *KUBECONFIGS,
+    *files.METALK8S_CERTIFICATES,
+    *_CA_PURPOSES,
+    *_KUBECONFIG_PURPOSES,
 }
-# Every deployed node has one of these, depending on who deployed it.
-KUBELET_CLIENT = ("kubelet-client", KUBELET_KUBECONFIG)
-DAY = 86_400
-MAX_DAYS = 3_650
-# MetalK8s renews these kubeconfigs with its own certificates.
-RENEWED_KUBECONFIGS = {f"/etc/{name}" for name in METALK8S_KUBECONFIGS.values()}
+# Every deployed node has one of these: the first if it is standalone, the second on MetalK8s.
+_KUBELET_CLIENT_PURPOSES = ("kubelet-client", files.KUBELET_KUBECONFIG)
+# MetalK8s renews these kubeconfigs together with its other certificates.
+_METALK8S_KUBECONFIG_PATHS = {f"/etc/{name}" for name in files.METALK8S_KUBECONFIGS.values()}
+
+DAY_S = 86_400
+MAX_THRESHOLD_DAYS = 3_650
+
+
+class ExpirySummary(TypedDict, total=False):
+    """The certificate of a node that expires first, as ``status`` and ``health`` return it."""
+
+    # The purpose of the certificate.
+    first: str
+    not_after: str
+    days_left: float
+    # Why some or all certificates could not be read. If none could, this is the only key.
+    unknown: str
 
 
 @dataclass(frozen=True)
 class Renewal:
-    """How certificates of this cluster are renewed: by MetalK8s's states or this project's.
+    """What is needed to tell an operator how to renew a certificate of this cluster."""
 
-    ``master`` is the node of the Salt master.
-    """
-
+    # The saltenv of the cluster's version.
     saltenv: str = "metalk8s-VERSION"
+    # Whether MetalK8s's states renew the certificates, rather than this project's.
     of_metalk8s: bool = False
+    # The node that runs the Salt master.
     master: str = "BOOTSTRAP"
+    # Returns where a documentation file, such as ``docs/security.md``, is installed.
+    locate_document: Callable[[str], str] = lambda name: name
 
-    def remedy(self, node: str, purpose: str, path: str) -> str:
-        """Return the command that renews a certificate, or the page that describes how."""
-        if purpose in AUTHORITIES:
-            place = (
-                "MetalK8s's documentation"
-                if self.of_metalk8s
-                else locate_document("docs/standalone.md")
-            )
-            return f"see {place}"
-        if purpose in KUBECONFIGS and not (self.of_metalk8s and path in RENEWED_KUBECONFIGS):
-            return f"see {locate_document('docs/security.md')}"
-        sls, pillar = RENEWAL, ""
-        if self.of_metalk8s:
-            target = self.master if node == MASTER else node
-            chosen = {"orchestrate": {"target": target, "certificates": [path]}}
-            sls, pillar = METALK8S_RENEWAL, f" pillar={shlex.quote(json.dumps(chosen))}"
-        return f"renew it: salt-run state.orchestrate {sls} saltenv={self.saltenv}{pillar}"
+    def format_hint(self, node: str, purpose: str, path: str) -> str:
+        """Return the command that renews a certificate, or a pointer to the documentation."""
+        if purpose in _CA_PURPOSES:
+            if self.of_metalk8s:
+                return "see MetalK8s's documentation"
+            return f"see {self.locate_document('docs/standalone.md')}"
+
+        is_renewed_by_metalk8s = self.of_metalk8s and path in _METALK8S_KUBECONFIG_PATHS
+        if purpose in _KUBECONFIG_PURPOSES and not is_renewed_by_metalk8s:
+            return f"see {self.locate_document('docs/security.md')}"
+
+        if not self.of_metalk8s:
+            return f"renew it: salt-run state.orchestrate {RENEWAL} saltenv={self.saltenv}"
+        target = self.master if node == MASTER else node
+        pillar = json.dumps({"orchestrate": {"target": target, "certificates": [path]}})
+        return (
+            f"renew it: salt-run state.orchestrate {METALK8S_RENEWAL} saltenv={self.saltenv}"
+            f" pillar={shlex.quote(pillar)}"
+        )
 
 
 @dataclass(frozen=True)
 class Limits:
-    """Days until expiry: fewer than ``error`` is a problem, fewer than ``warning`` a warning."""
+    """The thresholds for reporting a certificate that is about to expire."""
 
+    # A certificate with fewer days left is a problem.
     error: int = 7
+    # A certificate with fewer days left causes a warning.
     warning: int = 30
 
 
 def parse_limits(reader: Reader) -> Limits:
-    """Return the limits in the mapping ``certificates``; the reader notes its problems."""
-    plain = Limits()
-    days = scalars.integer(0, MAX_DAYS)
-    error = reader.take("error_days", days, plain.error)
-    warning = reader.take("warning_days", days, plain.warning)
-    if warning < error:
-        remedy = f"write at least {error}, the value of error_days"
-        reader.note(reader.at("warning_days"), warning, "is smaller than error_days", remedy)
+    """Parse the ``certificates`` section of the settings. ``reader`` collects any errors."""
+    defaults = Limits()
+    parse_days = scalars.integer(0, MAX_THRESHOLD_DAYS)
+    error_days = reader.take("error_days", parse_days, defaults.error)
+    warning_days = reader.take("warning_days", parse_days, defaults.warning)
+    if warning_days < error_days:
+        hint = f"write at least {error_days}, the value of error_days"
+        reader.note(reader.at("warning_days"), warning_days, "is smaller than error_days", hint)
     reader.finish()
-    return Limits(error, warning)
+    return Limits(error_days, warning_days)
 
 
-def find_schema_error(answer: Mapping[str, Any]) -> str:
-    """Return why the answer of a minion cannot be used, or an empty text.
+def find_first_to_expire(certificates: NodeCertificates) -> ExpirySummary | None:
+    """Return the certificate that expires first, or None if none could be read.
 
-    A minion can return anything. What it says must not end the check of the other nodes.
+    CA certificates count; certificates of unknown purpose do not.
     """
-    for purpose, entry in answer.items():
-        # The readers take an entry with an end for a whole one, also beside an error.
-        unread = isinstance(entry, Mapping) and "error" in entry and "seconds_left" not in entry
-        problem = parsing_schema.find_schema_error(
-            entry, UNREADABLE if unread else READABLE, purpose
-        )
-        if problem:
-            return problem
-        if entry is None or None in entry.values():
-            return f"{purpose} has no value"
-        if "served" in entry:
-            served = entry["served"]
-            keys = ("error",) if "error" in served else ("port", "serial", "not_after")
-            if "serial" not in entry or any(served.get(key) is None for key in keys):
-                return f"{purpose}:served is not complete"
-    return ""
-
-
-def find_first_to_expire(answer: NodeCertificates) -> dict[str, Any] | None:
-    """Return the certificate of known purpose, CAs included, that expires first.
-
-    Return None if no certificate could be read.
-    """
-    ending = [
+    candidates = [
         (entry["seconds_left"], purpose)
-        for purpose, entry in answer.items()
-        if purpose in PURPOSES and "seconds_left" in entry
+        for purpose, entry in _select_known(certificates).items()
+        if "seconds_left" in entry
     ]
-    if not ending:
+    if not candidates:
         return None
-    seconds, purpose = min(ending)
+    seconds_left, purpose = min(candidates)
     return {
         "first": purpose,
-        "not_after": answer[purpose]["not_after"],
-        "days_left": round(seconds / DAY, 2),
+        "not_after": certificates[purpose]["not_after"],
+        "days_left": round(seconds_left / DAY_S, 2),
     }
 
 
-def describe_unread(node: str, answer: NodeCertificates) -> list[str]:
-    """Return why the certificate that expires first may not be among those that were read."""
-    reasons = [
+def describe_unread(node: str, certificates: NodeCertificates) -> list[str]:
+    """Return a message for each certificate of a node that is unreadable or was not reported."""
+    messages = [
         f"{entry['path']}: {entry['error']}"
-        for purpose, entry in answer.items()
-        if purpose in PURPOSES and "error" in entry
+        for entry in _select_known(certificates).values()
+        if "error" in entry
     ]
-    return reasons + _describe_missing_kubelet(node, answer)
-
-
-def _describe_missing_kubelet(
-    node: str, answer: NodeCertificates, saltenv: str = Renewal.saltenv
-) -> list[str]:
-    if node == MASTER or any(purpose in answer for purpose in KUBELET_CLIENT):
-        return []
-    # An earlier release of the minion's library does not read kubeconfigs.
-    return [
-        "its minion reports no client certificate of the kubelet; if /etc/kubernetes/kubelet.conf"
-        f" exists, update the minion's library: salt {node} saltutil.sync_all"
-        f" saltenv={saltenv}"
-    ]
-
-
-def _skip_repeated_master(answers: CertificatesByNode) -> CertificatesByNode:
-    """Return the answers without the master's if its node reports the same kubeconfig."""
-    master = answers.get(MASTER)
-    if not isinstance(master, Mapping) or "serial" not in master.get(KUBECONFIG, {}):
-        return answers
-    serial = master[KUBECONFIG]["serial"]
-    is_repeated = any(
-        answer.get(purpose, {}).get("serial") == serial
-        for answer in answers.values()
-        if not isinstance(answer, str)
-        for purpose in files.KUBECONFIGS
-    )
-    return {node: answer for node, answer in answers.items() if node != MASTER or not is_repeated}
+    if message := _describe_missing_kubelet(node, certificates, Renewal.saltenv):
+        messages.append(message)
+    return messages
 
 
 def find_problems(
-    answers: CertificatesByNode, limits: Limits, renewal: Renewal = Renewal()
+    certificates_by_node: CertificatesByNode, limits: Limits, renewal: Renewal = Renewal()
 ) -> list[str]:
-    """Return one sentence per problem; unknown certificates are problems."""
-    return [
-        sentence
-        for node, answer in _skip_repeated_master(answers).items()
-        for sentence in _problems(node, answer, limits, renewal)
-    ]
+    """Return a message for each certificate problem, including nodes that could not be queried."""
+    problems = []
+    for node, certificates in _drop_duplicate_master(certificates_by_node).items():
+        if isinstance(certificates, str):
+            problems.append(f"the certificates of {node} are unknown: {certificates}")
+            continue
+        for purpose, entry in _select_known(certificates).items():
+            problems.extend(_find_entry_problems(node, purpose, entry, limits, renewal))
+    return problems
 
 
 def find_warnings(
-    answers: CertificatesByNode, limits: Limits, renewal: Renewal = Renewal()
+    certificates_by_node: CertificatesByNode, limits: Limits, renewal: Renewal = Renewal()
 ) -> list[str]:
-    """Return one sentence per certificate that expires soon but is not a problem yet."""
-    return [
-        _expires(node, purpose, entry, renewal)
-        for node, answer in _skip_repeated_master(answers).items()
-        if not isinstance(answer, str)
-        for purpose, entry in answer.items()
-        if purpose in PURPOSES
-        and limits.error * DAY <= entry.get("seconds_left", -1) < limits.warning * DAY
-    ]
-
-
-def find_missing_certificates(answers: CertificatesByNode, renewal: Renewal) -> list[str]:
-    """Return a problem for each node whose answer lacks a certificate that it must have."""
-    return [
-        f"some certificates of {node} are unknown: {reason}"
-        for node, answer in answers.items()
-        if not isinstance(answer, str)
-        for reason in _describe_missing_kubelet(node, answer, renewal.saltenv)
-    ]
-
-
-def find_stale_ports(answer: NodeCertificates) -> list[str]:
-    """Return a sentence per port that does not serve the certificate on the disk."""
-    return [sentence for purpose, entry in answer.items() for sentence in _served(purpose, entry)]
-
-
-def _problems(
-    node: str, answer: NodeCertificates | str, limits: Limits, renewal: Renewal
-) -> Iterator[str]:
-    if isinstance(answer, str):
-        yield f"the certificates of {node} are unknown: {answer}"
-        return
-    for purpose, entry in answer.items():
-        if purpose not in PURPOSES:
+    """Return a message for each certificate that is between the warning and error thresholds."""
+    warnings = []
+    for node, certificates in _drop_duplicate_master(certificates_by_node).items():
+        if isinstance(certificates, str):
             continue
-        title = f"certificate {purpose} of {node}"
-        # A CA's key is on one node only. Any other key is next to its certificate.
-        is_elsewhere = purpose in AUTHORITIES and entry.get("key") == "is missing"
-        if "error" in entry:
-            yield f"{title}: {entry['path']}: {entry['error']}"
-        elif entry.get("key", "fits") != "fits" and not is_elsewhere:
-            yield f"{title}: {entry['path']}: its key {entry['key']}"
-        seconds = entry.get("seconds_left")
-        if seconds is not None and (seconds <= 0 or seconds < limits.error * DAY):
-            yield _expires(node, purpose, entry, renewal)
-        for sentence in _served(purpose, entry):
-            yield f"{title}: {sentence}"
+        for purpose, entry in _select_known(certificates).items():
+            if "seconds_left" not in entry:
+                continue
+            if limits.error * DAY_S <= entry["seconds_left"] < limits.warning * DAY_S:
+                warnings.append(_describe_expiry(node, purpose, entry, renewal))
+    return warnings
 
 
-def _expires(node: str, purpose: str, entry: Entry, renewal: Renewal) -> str:
-    title = f"certificate {purpose} of {node}"
-    remedy = renewal.remedy(node, purpose, entry["path"])
+def find_missing_certificates(
+    certificates_by_node: CertificatesByNode, renewal: Renewal
+) -> list[str]:
+    """Return a message for each node that did not report its kubelet's client certificate."""
+    problems = []
+    for node, certificates in certificates_by_node.items():
+        if isinstance(certificates, str):
+            continue
+        if reason := _describe_missing_kubelet(node, certificates, renewal.saltenv):
+            problems.append(f"some certificates of {node} are unknown: {reason}")
+    return problems
+
+
+def find_stale_ports(certificates: NodeCertificates) -> list[str]:
+    """Return a message for each port that does not serve the certificate that is on disk."""
+    problems = []
+    for purpose, entry in certificates.items():
+        if problem := _find_port_problem(purpose, entry):
+            problems.append(problem)
+    return problems
+
+
+def _select_known(certificates: NodeCertificates) -> NodeCertificates:
+    return {purpose: entry for purpose, entry in certificates.items() if purpose in _KNOWN_PURPOSES}
+
+
+def _describe_missing_kubelet(
+    node: str, certificates: NodeCertificates, saltenv: str
+) -> str | None:
+    if node == MASTER or any(purpose in certificates for purpose in _KUBELET_CLIENT_PURPOSES):
+        return None
+    # The minion may have an earlier release of this library, which does not read kubeconfigs.
+    return (
+        "its minion reports no client certificate of the kubelet; if /etc/kubernetes/kubelet.conf"
+        f" exists, update the minion's library: salt {node} saltutil.sync_all"
+        f" saltenv={saltenv}"
+    )
+
+
+def _drop_duplicate_master(certificates_by_node: CertificatesByNode) -> CertificatesByNode:
+    """Leave out the Salt master's kubeconfig if a node reports the same certificate."""
+    master = certificates_by_node.get(MASTER)
+    if not isinstance(master, Mapping) or KUBECONFIG not in master:
+        return certificates_by_node
+    serial = master[KUBECONFIG].get("serial")
+    if serial is None or not _has_kubeconfig_with_serial(certificates_by_node, serial):
+        return certificates_by_node
+    return {node: entries for node, entries in certificates_by_node.items() if node != MASTER}
+
+
+def _has_kubeconfig_with_serial(certificates_by_node: CertificatesByNode, serial: str) -> bool:
+    for certificates in certificates_by_node.values():
+        if isinstance(certificates, str):
+            continue
+        for purpose in files.KUBECONFIGS:
+            if purpose in certificates and certificates[purpose].get("serial") == serial:
+                return True
+    return False
+
+
+def _find_entry_problems(
+    node: str, purpose: str, entry: CertificateEntry, limits: Limits, renewal: Renewal
+) -> Iterator[str]:
+    label = f"certificate {purpose} of {node}"
+    if "error" in entry:
+        yield f"{label}: {entry['path']}: {entry['error']}"
+    elif _has_key_problem(purpose, entry):
+        yield f"{label}: {entry['path']}: its key {entry['key']}"
+
+    seconds_left = entry.get("seconds_left")
+    if seconds_left is not None and (seconds_left <= 0 or seconds_left < limits.error * DAY_S):
+        yield _describe_expiry(node, purpose, entry, renewal)
+
+    if problem := _find_port_problem(purpose, entry):
+        yield f"{label}: {problem}"
+
+
+def _has_key_problem(purpose: str, entry: CertificateEntry) -> bool:
+    status = entry.get("key", KeyStatus.MATCHES)
+    # Only one node has a CA's key. Every other key is stored next to its certificate.
+    if purpose in _CA_PURPOSES and status == KeyStatus.MISSING:
+        return False
+    return status != KeyStatus.MATCHES
+
+
+def _describe_expiry(node: str, purpose: str, entry: CertificateEntry, renewal: Renewal) -> str:
+    label = f"certificate {purpose} of {node}"
+    hint = renewal.format_hint(node, purpose, entry["path"])
     if entry["seconds_left"] <= 0:
-        return f"{title} expired on {entry['not_after']}: {remedy}"
-    seconds = int(entry["seconds_left"])
-    units = (("days", DAY), ("hours", 3_600), ("minutes", 60))
-    unit, size = next((item for item in units if seconds >= 2 * item[1]), ("seconds", 1))
-    return f"{title} expires on {entry['not_after']}, in {seconds // size} {unit}: {remedy}"
+        return f"{label} expired on {entry['not_after']}: {hint}"
+    time_left = _format_time_left(int(entry["seconds_left"]))
+    return f"{label} expires on {entry['not_after']}, in {time_left}: {hint}"
 
 
-def _served(purpose: str, entry: Entry) -> Iterator[str]:
+def _format_time_left(seconds: int) -> str:
+    """Format a duration in the largest unit that gives a count of at least two."""
+    for unit, unit_s in (("days", DAY_S), ("hours", 3_600), ("minutes", 60)):
+        if seconds >= 2 * unit_s:
+            return f"{seconds // unit_s} {unit}"
+    return f"{seconds} seconds"
+
+
+def _find_port_problem(purpose: str, entry: CertificateEntry) -> str | None:
     served = entry.get("served")
     if served is None:
-        return
+        return None
     if "error" in served:
-        yield f"port {served['port']}, which serves {purpose}, does not answer: {served['error']}"
-    elif served["serial"] != entry["serial"]:
-        yield (
-            f"port {served['port']} serves another certificate than {entry['path']}; "
+        return f"port {served['port']}, which serves {purpose}, does not respond: {served['error']}"
+    if served["serial"] != entry["serial"]:
+        return (
+            f"port {served['port']} serves a different certificate than {entry['path']}; "
             f"the served one expires on {served['not_after']}"
         )
+    return None

@@ -1,7 +1,7 @@
-"""Where a node has certificates besides those that the standalone deployment signs.
+"""The locations of kubeconfigs, and of the certificates that only MetalK8s nodes have.
 
-Each table maps the purpose under which a node reports a certificate to its path below ``/etc``.
-Certificates have no suffix here, as in ``signing_policies.PATHS``.
+Each table maps a certificate's purpose to its path relative to ``/etc``. As in
+``signing_policies.PATHS``, certificate paths have no file extension.
 """
 
 from __future__ import annotations
@@ -37,5 +37,5 @@ METALK8S_AUTHORITIES: Mapping[str, str] = {
 
 
 def get_authority_purpose(kubeconfig: str) -> str:
-    """Return the purpose of the CA certificate in the kubeconfig with this purpose."""
+    """Return the purpose under which the CA certificate of a kubeconfig is reported."""
     return f"{kubeconfig}:ca"

@@ -1,23 +1,23 @@
-"""Inspect the certificates of this host, and make its ports serve those that are on its disk.
+"""Inspect the certificates of this host, and make sure that its ports serve those on disk.
 
-A process that has read the old file and does not reload it does not use a renewed one.
+Renewing a file is not enough: a process keeps using the old certificate until it reloads the file.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any
 
-from metalk8s_expand.certificates import files as certificates_files
-from metalk8s_expand.certificates import signing_policies, x509
-from metalk8s_expand.certificates.expiry import KUBECONFIG, MASTER, find_stale_ports
-from metalk8s_expand.certificates.files import (
-    METALK8S_AUTHORITIES,
-    METALK8S_CERTIFICATES,
-    get_authority_purpose,
+from metalk8s_expand.certificates import files, signing_policies, x509
+from metalk8s_expand.certificates.entries import CertificateEntry, KeyStatus, ServedCertificate
+from metalk8s_expand.certificates.expiry import (
+    KUBECONFIG,
+    MASTER,
+    NodeCertificates,
+    find_stale_ports,
 )
 from metalk8s_expand.certificates.kubeconfig import load_credentials
 from metalk8s_expand.certificates.x509 import Certificate
@@ -25,15 +25,16 @@ from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.remote import host_facts
 
-# The address of a port that listens on every address, and where it is asked then.
-ANY = {"0.0.0.0": "127.0.0.1", "::": "::1"}
-# Only the kubelet does not reload its file for every client. A kubelet before 1.35 serves a new
-# file to clients that connect by name, while API servers connect by address.
-RESTARTED: Mapping[str, str] = {"kubelet-server": "kubelet"}
-LOG = "journalctl --unit kubelet, and /var/log/pods on the node"
+log = logging.getLogger(__name__)
 
-Entry = dict[str, Any]
-Restart = Callable[[str], Any]
+_IPV4_LOOPBACK = "127.0.0.1"
+# Where to connect to a port that listens on a wildcard address.
+_LOOPBACK_BY_WILDCARD = {"0.0.0.0": _IPV4_LOOPBACK, "::": "::1"}
+# The systemd units that need a restart to serve a renewed certificate, by purpose. All other
+# processes reload the file. Before 1.35, the kubelet serves the new certificate only to clients
+# that connect by name, but API servers connect by address.
+_UNITS_TO_RESTART: Mapping[str, str] = {"kubelet-server": "kubelet"}
+_LOG_LOCATION = "journalctl --unit kubelet, and /var/log/pods on the node"
 
 
 def inspect_certificates(
@@ -43,153 +44,162 @@ def inspect_certificates(
     ports: Mapping[str, int] = signing_policies.PORTS,
     *,
     clock: Clock,
-) -> dict[str, Entry]:
-    """Return every expected or existing certificate by purpose, or by path without a known one.
+) -> dict[str, CertificateEntry]:
+    """Return all certificates that this host has or should have, by purpose.
 
-    ``expected`` maps each purpose to a path without suffix. Each port is asked where it listens:
-    the processes of MetalK8s listen on the node's address only. ``address`` is that address, for a
-    port that does not listen. Kubeconfigs and MetalK8s's other certificates are found relative to
-    ``directory``.
+    A certificate of unknown purpose is listed under its path.
+
+    ``expected`` maps each purpose to a path without the file extension. ``address`` is the node's
+    address. ``directory`` is the PKI directory; kubeconfigs and MetalK8s's other certificates are
+    located relative to it. ``ports`` maps a purpose to the port that serves the certificate.
     """
     now = clock.now()
-    etc = Path(directory).parent.parent
-    paths = {**_existing(Path(directory), etc), **expected}
-    entries = {purpose: _entry(path, now) for purpose, path in paths.items()}
-    entries.update(_inspect_kubeconfigs(etc, entries.values(), now))
-    places, asked = _listening(ports.values()), {}
-    for purpose, port in ports.items():
-        if "serial" in entries.get(purpose, {}):
-            known = places.get(port) or [address or ANY["0.0.0.0"]]
-            asked[purpose] = (address if address in known else known[0], port)
-    with ThreadPoolExecutor(max_workers=max(1, len(asked))) as pool:
-        answers = pool.map(lambda item: _served(item[0], item[1], Path(directory)), asked.values())
-        for purpose, answer in zip(asked, answers, strict=True):
-            entries[purpose]["served"] = answer
+    pki_directory = Path(directory)
+    etc_directory = pki_directory.parent.parent
+    paths = {**_find_certificate_files(pki_directory, etc_directory), **expected}
+    entries = {purpose: _inspect_file(path, now) for purpose, path in paths.items()}
+    entries.update(_inspect_kubeconfigs(etc_directory, entries.values(), now))
+
+    listening_addresses = _find_listening_addresses(ports.values())
+    with ThreadPoolExecutor(max_workers=max(1, len(ports))) as pool:
+        probes = {}
+        for purpose, port in ports.items():
+            if purpose in entries and "serial" in entries[purpose]:
+                host = _select_address(listening_addresses.get(port, []), address)
+                probes[purpose] = pool.submit(_probe_port, host, port, pki_directory)
+        for purpose, probe in probes.items():
+            entries[purpose]["served"] = probe.result()
+    log.debug("Inspected %d certificates and %d ports", len(entries), len(probes))
     return entries
 
 
 def inspect_master_certificate(
     kubeconfig: str, context: str | None, clock: Clock
-) -> dict[str, dict[str, Entry]]:
-    """Return the certificate of this master's kubeconfig, unless the node itself reports it."""
+) -> dict[str, dict[str, CertificateEntry]]:
+    """Return the client certificate of the Salt master's kubeconfig, under the name ``MASTER``.
+
+    The result is empty if there is no such certificate, or if it is in the PKI directory, which the
+    master's node reports itself.
+    """
     now = clock.now()
     try:
-        loaded = load_credentials(kubeconfig, context).read_client_certificate()
+        stored = load_credentials(kubeconfig, context).read_client_certificate()
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
-        return {MASTER: {KUBECONFIG: {"path": kubeconfig, "error": f"it cannot be read: {error}"}}}
-    if loaded is None:
+        return {MASTER: {KUBECONFIG: _build_unreadable_entry(kubeconfig, error)}}
+    if stored is None or stored.path.startswith(f"{signing_policies.PKI}/"):
         return {}
-    if loaded.path.startswith(f"{signing_policies.PKI}/"):
-        return {}
-    return {MASTER: {KUBECONFIG: {"path": loaded.path, **_described(loaded.certificate, now)}}}
+    return {MASTER: {KUBECONFIG: _build_entry(stored.path, stored.certificate, now)}}
 
 
 def reload_certificates(
-    look: Callable[[], Mapping[str, Entry]],
-    restart: Restart,
+    inspect: Callable[[], NodeCertificates],
+    restart: Callable[[str], object],
     timeout: float,
     test: bool = False,
     *,
     clock: Clock,
-) -> dict[str, Any]:
-    """Restart the kubelet if necessary, and wait for processes that reload their certificate.
+) -> dict[str, str]:
+    """Restart the kubelet if necessary, then wait until every port serves its current certificate.
 
-    Return the changes. Raises DeployError with the remaining problems after ``timeout`` seconds.
+    ``inspect`` returns the host's certificates, and ``restart`` restarts a systemd unit. Return the
+    state's changes. Raise DeployError with the remaining problems after ``timeout`` seconds.
     """
-    entries = look()
-    stale = [
+    entries = inspect()
+    stale_units = [
         unit
-        for purpose, unit in RESTARTED.items()
+        for purpose, unit in _UNITS_TO_RESTART.items()
         if purpose in entries and find_stale_ports({purpose: entries[purpose]})
     ]
-    changes = dict.fromkeys(stale, "restarted")
+    changes = dict.fromkeys(stale_units, "restarted")
     if test:
         return changes
-    for unit in stale:
+
+    for unit in stale_units:
+        log.debug("Restarting %s, which does not serve the certificate on disk", unit)
         restart(unit)
-    wait_until(
-        Wait(
-            "every port to serve the certificate on the disk",
-            timeout,
-            interval=2,
-            hint="read the log of the process that serves the port",
-            log=LOG,
-            error=DeployError,
-        ),
-        lambda: find_stale_ports(look()),
-        clock,
+    wait = Wait(
+        "every port to serve the certificate on the disk",
+        timeout,
+        interval=2,
+        hint="read the log of the process that serves the port",
+        log=_LOG_LOCATION,
+        error=DeployError,
+        code="certificate-not-served",
     )
+    wait_until(wait, lambda: find_stale_ports(inspect()), clock)
     return changes
 
 
-def _listening(ports: Iterable[int]) -> dict[int, list[str]]:
-    """Return the addresses where each of these ports answers on this host."""
-    host = host_facts.InspectedHost({"ports": list(ports)})  # type: ignore[no-untyped-call]
-    places: dict[int, list[str]] = {}
-    for address, port, _ in host_facts.listeners(host):  # type: ignore[no-untyped-call]
-        places.setdefault(port, []).append(ANY.get(address, address))
-    return places
-
-
-def _existing(directory: Path, etc: Path) -> dict[str, str]:
-    purposes = {path: purpose for purpose, path in signing_policies.PATHS.items()}
-    for name in signing_policies.AUTHORITIES:
-        purposes[f"{signing_policies.PKI}/{name}"] = name
+def _find_certificate_files(pki_directory: Path, etc_directory: Path) -> dict[str, str]:
+    """Return the paths of the existing certificates by purpose, without the file extension."""
     paths = {}
     if Path(f"{signing_policies.SALT_API_PATH}.crt").exists():
         paths[signing_policies.SALT_API] = signing_policies.SALT_API_PATH
-    others = {**METALK8S_CERTIFICATES, **METALK8S_AUTHORITIES}
-    for purpose, name in others.items():
-        if (etc / f"{name}.crt").exists():
-            paths[purpose] = str(etc / name)
-    for file in sorted(directory.rglob("*.crt")):
+    for purpose, name in {**files.METALK8S_CERTIFICATES, **files.METALK8S_AUTHORITIES}.items():
+        if (etc_directory / f"{name}.crt").exists():
+            paths[purpose] = str(etc_directory / name)
+
+    purpose_by_path = {path: purpose for purpose, path in signing_policies.PATHS.items()}
+    for name in signing_policies.AUTHORITIES:
+        purpose_by_path[f"{signing_policies.PKI}/{name}"] = name
+    for file in sorted(pki_directory.rglob("*.crt")):
         path = file.with_suffix("")
         if str(path) in paths.values():
             continue
-        expected = f"{signing_policies.PKI}/{path.relative_to(directory)}"
-        paths[purposes.get(expected, str(path))] = str(path)
+        standard_path = f"{signing_policies.PKI}/{path.relative_to(pki_directory)}"
+        purpose = purpose_by_path.get(standard_path, str(path))
+        paths[purpose] = str(path)
     return paths
 
 
-def _entry(path: str, now: float) -> Entry:
+def _inspect_file(path: str, now: float) -> CertificateEntry:
+    """Inspect the certificate ``PATH.crt`` and its private key ``PATH.key``."""
     file = f"{path}.crt"
     try:
         certificate = x509.read_certificate(file)
     except FileNotFoundError:
         return {"path": file, "error": "it is missing"}
     except (OSError, ValueError) as error:
-        return {"path": file, "error": f"it cannot be read: {error}"}
-    key = _check_key(partial(x509.key_matches, f"{path}.key", certificate))
-    return {"path": file, **_described(certificate, now), "key": key}
+        return _build_unreadable_entry(file, error)
+    entry = _build_entry(file, certificate, now)
+    entry["key"] = _check_key(partial(x509.key_matches, f"{path}.key", certificate)).value
+    return entry
 
 
-def _check_key(key_fits: Callable[[], bool]) -> str:
+def _check_key(key_matches: Callable[[], bool]) -> KeyStatus:
     try:
-        return "fits" if key_fits() else "is another's"
+        return KeyStatus.MATCHES if key_matches() else KeyStatus.MISMATCH
     except FileNotFoundError:
-        return "is missing"
+        return KeyStatus.MISSING
     except (OSError, ValueError, TypeError):
-        # The error text could contain parts of the key.
-        return "cannot be read"
+        # Discard the error message: it could contain parts of the key.
+        return KeyStatus.UNREADABLE
 
 
-def _inspect_kubeconfigs(etc: Path, reported: Collection[Entry], now: float) -> dict[str, Entry]:
-    """Return the certificates in this host's kubeconfigs that are not among ``reported``."""
-    files = {entry["path"] for entry in reported}
-    copies = {(entry["issuer"], entry["serial"]) for entry in reported if "serial" in entry}
+def _inspect_kubeconfigs(
+    etc_directory: Path, reported: Collection[CertificateEntry], now: float
+) -> dict[str, CertificateEntry]:
+    """Return the certificates in this host's kubeconfigs, except those already ``reported``."""
+    reported_paths = {entry["path"] for entry in reported}
+    reported_ids = {(entry["issuer"], entry["serial"]) for entry in reported if "serial" in entry}
     entries = {}
-    for kubeconfig, name in certificates_files.KUBECONFIGS.items():
-        for purpose, entry in _inspect_kubeconfig(kubeconfig, etc / name, now).items():
-            # The standalone deployment's kubeconfigs refer to files; MetalK8s's embed a CA's copy.
-            is_copy = "key" not in entry and (entry.get("issuer"), entry.get("serial")) in copies
-            if entry["path"] not in files and not is_copy:
-                entries[purpose] = entry
+    for kubeconfig_purpose, name in files.KUBECONFIGS.items():
+        kubeconfig_entries = _inspect_kubeconfig(kubeconfig_purpose, etc_directory / name, now)
+        for purpose, entry in kubeconfig_entries.items():
+            # The standalone deployment's kubeconfigs refer to files in the PKI directory.
+            if entry["path"] in reported_paths:
+                continue
+            # MetalK8s's kubeconfigs embed a copy of the CA certificate.
+            if "key" not in entry and (entry.get("issuer"), entry.get("serial")) in reported_ids:
+                continue
+            entries[purpose] = entry
     return entries
 
 
-def _inspect_kubeconfig(purpose: str, path: Path, now: float) -> dict[str, Entry]:
+def _inspect_kubeconfig(purpose: str, path: Path, now: float) -> dict[str, CertificateEntry]:
+    """Return the client and CA certificates of a kubeconfig, or nothing if it does not exist."""
     try:
         credentials = load_credentials(path)
         client = credentials.read_client_certificate()
@@ -197,19 +207,22 @@ def _inspect_kubeconfig(purpose: str, path: Path, now: float) -> dict[str, Entry
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
-        return {purpose: {"path": str(path), "error": f"it cannot be read: {error}"}}
+        return {purpose: _build_unreadable_entry(str(path), error)}
+
     entries = {}
     if client:
-        key = _check_key(partial(credentials.key_fits, client.certificate))
-        entries[purpose] = {"path": client.path, **_described(client.certificate, now), "key": key}
+        key_status = _check_key(partial(credentials.key_matches, client.certificate))
+        entries[purpose] = _build_entry(client.path, client.certificate, now)
+        entries[purpose]["key"] = key_status.value
     if authority:
-        entry = {"path": authority.path, **_described(authority.certificate, now)}
-        entries[get_authority_purpose(purpose)] = entry
+        authority_purpose = files.get_authority_purpose(purpose)
+        entries[authority_purpose] = _build_entry(authority.path, authority.certificate, now)
     return entries
 
 
-def _described(certificate: Certificate, now: float) -> Entry:
+def _build_entry(path: str, certificate: Certificate, now: float) -> CertificateEntry:
     return {
+        "path": path,
         "subject": certificate.subject,
         "issuer": certificate.issuer,
         "serial": certificate.serial,
@@ -219,12 +232,36 @@ def _described(certificate: Certificate, now: float) -> Entry:
     }
 
 
-def _served(place: str, port: int, directory: Path) -> Entry:
-    own = directory / "etcd" / "healthcheck-client"
+def _build_unreadable_entry(path: str, error: Exception) -> CertificateEntry:
+    return {"path": path, "error": f"it cannot be read: {error}"}
+
+
+def _find_listening_addresses(ports: Iterable[int]) -> dict[int, list[str]]:
+    """Return the addresses at which this host accepts connections, for each of these ports."""
+    host = host_facts.InspectedHost({"ports": list(ports)})  # type: ignore[no-untyped-call]
+    addresses: dict[int, list[str]] = {}
+    for address, port, _ in host_facts.listeners(host):  # type: ignore[no-untyped-call]
+        addresses.setdefault(port, []).append(_LOOPBACK_BY_WILDCARD.get(address, address))
+    return addresses
+
+
+def _select_address(listening_addresses: list[str], node_address: str) -> str:
+    """Return the address at which to probe a port, preferring the node's own.
+
+    Loopback is not always an option: MetalK8s's processes listen on the node's address only.
+    """
+    if not listening_addresses:
+        return node_address or _IPV4_LOOPBACK
+    if node_address in listening_addresses:
+        return node_address
+    return listening_addresses[0]
+
+
+def _probe_port(address: str, port: int, pki_directory: Path) -> ServedCertificate:
+    client = pki_directory / "etcd" / "healthcheck-client"
+    client_files = (client.with_suffix(".crt"), client.with_suffix(".key"))
     try:
-        certificate = x509.fetch_served_certificate(
-            place, port, (own.with_suffix(".crt"), own.with_suffix(".key"))
-        )
+        certificate = x509.fetch_served_certificate(address, port, client_files)
     except (OSError, ValueError) as error:
         return {"port": port, "error": str(error)}
     return {

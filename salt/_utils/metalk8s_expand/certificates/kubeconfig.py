@@ -1,6 +1,6 @@
 """Read the certificates of a kubeconfig, whether it embeds them or refers to files.
 
-A kubeconfig may hold a private key. No result and no exception of this module quotes the file.
+A kubeconfig may contain a private key, so results and error messages never quote its content.
 """
 
 from __future__ import annotations
@@ -28,34 +28,38 @@ class StoredCertificate:
 
 @dataclass(frozen=True)
 class Credentials:
-    """The user and the cluster of one context. Each method raises OSError or ValueError."""
+    """The credentials of one kubeconfig context. All methods may raise OSError or ValueError."""
 
+    # The kubeconfig file.
     path: Path
+    # The context's ``user`` section.
     user: Mapping[str, Any] = field(repr=False)
+    # The context's ``cluster`` section.
     cluster: Mapping[str, Any] = field(repr=False)
 
     def read_client_certificate(self) -> StoredCertificate | None:
-        """Return the user's certificate, or None if the user has another credential."""
+        """Return the client certificate, or None if the user authenticates in another way."""
         chain = self._read_certificates(self.user, "client-certificate")
         return chain[0] if chain else None
 
     def read_authority(self) -> StoredCertificate | None:
-        """Return the CA that expires last: during a rotation, the old one is listed too."""
+        """Return the CA that expires last. During a CA rotation, the old one is also listed."""
         bundle = self._read_certificates(self.cluster, "certificate-authority")
-        return max(bundle, key=lambda item: item.certificate.not_after, default=None)
+        return max(bundle, key=lambda stored: stored.certificate.not_after, default=None)
 
-    def key_fits(self, certificate: Certificate) -> bool:
+    def key_matches(self, certificate: Certificate) -> bool:
         """Return whether the user's private key belongs to the certificate."""
-        source = self._read(self.user, "client-key")
+        source = self._read_field(self.user, "client-key")
         if source is None:
             raise FileNotFoundError(f"{self.path} has no client-key")
+        _path, private_key = source
         try:
-            return x509.derive_public_key(source[1].decode()) == certificate.public_key
+            return x509.derive_public_key(private_key.decode()) == certificate.public_key
         except (ValueError, TypeError):
             raise ValueError("client-key is not a private key") from None
 
     def _read_certificates(self, section: Mapping[str, Any], name: str) -> list[StoredCertificate]:
-        source = self._read(section, name)
+        source = self._read_field(section, name)
         if source is None:
             return []
         path, content = source
@@ -67,8 +71,11 @@ class Credentials:
             raise ValueError(f"{name} is not a certificate")
         return [StoredCertificate(str(path), certificate) for certificate in parsed]
 
-    def _read(self, section: Mapping[str, Any], name: str) -> tuple[Path, bytes] | None:
-        """Return the file and the content of a field. Embedded data wins, as in client-go."""
+    def _read_field(self, section: Mapping[str, Any], name: str) -> tuple[Path, bytes] | None:
+        """Return the file that holds a field's content, and that content, or None if it is unset.
+
+        As in client-go, ``NAME-data`` takes precedence over the file that ``NAME`` refers to.
+        """
         if data := section.get(f"{name}-data"):
             try:
                 return self.path, base64.b64decode(data)
@@ -80,27 +87,29 @@ class Credentials:
         try:
             return path, path.read_bytes()
         except OSError as error:
-            # The value could be a key that was pasted into the wrong field.
+            # Do not quote the path: it could be a key that was pasted into the wrong field.
             raise ValueError(f"the file in {name} cannot be opened: {error.strerror}") from None
 
 
 def load_credentials(path: str | Path, context: str | None = None) -> Credentials:
     """Return the credentials of a context, by default the current one.
 
-    Raises OSError or ValueError.
+    Raise OSError if the file cannot be read, and ValueError if it is malformed.
     """
     import yaml
 
     try:
         config = yaml.safe_load(Path(path).read_text(encoding="utf-8"))
-        selected = _index(config["contexts"], "context")[context or config["current-context"]]
-        user = _index(config["users"], "user")[selected["user"]]
-        clusters = _index(config.get("clusters") or (), "cluster")
-        return Credentials(Path(path), user, clusters.get(selected.get("cluster", ""), {}))
+        contexts = _index_by_name(config["contexts"], "context")
+        selected = contexts[context or config["current-context"]]
+        users = _index_by_name(config["users"], "user")
+        clusters = _index_by_name(config.get("clusters") or (), "cluster")
+        cluster = clusters.get(selected.get("cluster", ""), {})
+        return Credentials(Path(path), users[selected["user"]], cluster)
     except (yaml.YAMLError, AttributeError, KeyError, TypeError, ValueError):
         # The parser's message would quote a line of the file.
         raise ValueError("it is not a kubeconfig with a current user") from None
 
 
-def _index(entries: Any, kind: str) -> dict[str, dict[str, Any]]:
+def _index_by_name(entries: Any, kind: str) -> dict[str, dict[str, Any]]:
     return {entry["name"]: dict(entry.get(kind) or {}) for entry in entries}

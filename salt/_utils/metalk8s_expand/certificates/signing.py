@@ -1,179 +1,215 @@
-"""Have all certificates of this host signed by one request to the CA's minion.
+"""Renew the certificates of this host with a single request to the CA minion.
 
-A request through the master costs seconds of processor time on three hosts, so a node asks once for
-all of its certificates, and not at all while they are as wanted.
+A request through the Salt master costs seconds of CPU time on three hosts. A node therefore
+requests all of its certificates at once, and sends no request while they are up to date.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import logging
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 from metalk8s_expand.certificates import signing_policies, x509
+from metalk8s_expand.certificates.expiry import DAY_S
+from metalk8s_expand.certificates.signing_policies import CertificateContents
 from metalk8s_expand.certificates.x509 import Certificate
 from metalk8s_expand.clients.files import replace_file
 from metalk8s_expand.errors import DeployError, UnreachableError
 from metalk8s_expand.sanitize import sanitize
 
-SIGN = "metalk8s_expand_ca.sign"
-LOG = "/var/log/salt/minion on the CA's node; /var/log/salt/master"
-DAY_S = 86_400
+log = logging.getLogger(__name__)
 
-# Takes the public key of each purpose as PEM; returns the certificate of each purpose as PEM.
+SIGN_FUNCTION = "metalk8s_expand_ca.sign"
+MAX_PURPOSE_LENGTH = 80
+_LOG_LOCATION = "/var/log/salt/minion on the CA's node; /var/log/salt/master"
+
+# Takes public keys and returns certificates, both in PEM format and by purpose.
 Sign = Callable[[Mapping[str, str]], Mapping[str, str]]
+
+
+class SigningResponse(TypedDict):
+    """The result of ``metalk8s_expand_ca.sign``."""
+
+    # The certificates in PEM format, by purpose.
+    signed: dict[str, str]
+    # The reason for each rejected request, by purpose.
+    refused: dict[str, str]
+
+
+class X509Result(TypedDict):
+    """The result of Salt's ``x509.sign_remote_certificate``."""
+
+    # The certificate in DER format.
+    data: bytes | None
+    errors: list[str]
 
 
 def find_due_certificates(
     paths: Mapping[str, str],
-    contents: Mapping[str, Mapping[str, Any]],
+    contents: Mapping[str, CertificateContents],
     now: float,
     days_remaining: float,
     directory: str = signing_policies.PKI,
 ) -> dict[str, str]:
-    """Return why each certificate must be signed, by purpose, without those that are as wanted.
+    """Return the certificates that need to be signed, as a mapping of purpose to reason.
 
-    ``paths`` are without suffixes. ``directory`` holds the certificates of the CAs.
+    ``paths`` have no file extension. ``directory`` contains the CA certificates.
     """
-    authorities = {str(contents[purpose]["authority"]) for purpose in paths}
-    keys = {name: _authority_key(Path(directory) / f"{name}.crt") for name in authorities}
+    authorities = {contents[purpose]["authority"] for purpose in paths}
+    key_ids = {name: _read_key_id(Path(directory) / f"{name}.crt") for name in authorities}
     reasons = {}
     for purpose, path in paths.items():
-        wanted, present = contents[purpose], _present(path)
-        authority = keys[str(wanted["authority"])]
-        reason = (
-            present
-            if isinstance(present, str)
-            else reason_to_sign(present, wanted, authority, now, days_remaining)
-        )
-        if reason:
+        current = _load_certificate(path)
+        if isinstance(current, str):
+            reasons[purpose] = current
+            continue
+        desired = contents[purpose]
+        key_id = key_ids[desired["authority"]]
+        if reason := find_reason_to_sign(current, desired, key_id, now, days_remaining):
             reasons[purpose] = reason
     return reasons
 
 
-def reason_to_sign(
-    present: Certificate,
-    wanted: Mapping[str, Any],
-    authority_key: str,
+def find_reason_to_sign(
+    current: Certificate,
+    desired: CertificateContents,
+    authority_key_id: str,
     now: float,
     days_remaining: float,
-) -> str:
-    """Return why a certificate must be signed, or an empty text if it is as wanted.
+) -> str | None:
+    """Return why a certificate must be replaced, or None if it is up to date.
 
-    ``wanted`` is one value of ``signing_policies.contents``. ``authority_key`` is the key
-    identifier of the CA that the node trusts, empty if it is not known.
+    ``authority_key_id`` identifies the key of the CA that the node trusts. It is empty if unknown.
     """
-    if present.not_after - now < days_remaining * DAY_S:
+    if current.not_after - now < days_remaining * DAY_S:
         return f"less than {days_remaining:g} days are left"
-    if _attributes(present.subject) != _attributes(str(wanted["subject"])):
-        return f"its subject is {present.subject}, not {wanted['subject']}"
-    if set(present.names) != set(wanted["names"]):
-        return f"its names are {_listed(present.names)}, not {_listed(wanted['names'])}"
-    if authority_key and present.authority_key and present.authority_key != authority_key:
+    if _sort_attributes(current.subject) != _sort_attributes(desired["subject"]):
+        return f"its subject is {current.subject}, not {desired['subject']}"
+    if set(current.names) != set(desired["names"]):
+        return f"its names are {_join_names(current.names)}, not {_join_names(desired['names'])}"
+    if authority_key_id and current.authority_key and current.authority_key != authority_key_id:
         return "another CA signed it"
-    return ""
+    return None
 
 
-def _attributes(subject: str) -> list[str]:
-    """Return the attributes without their order, which differs between OpenSSL and RFC 4514."""
-    return sorted(subject.split(","))
+def renew(paths: Mapping[str, str], reasons: Mapping[str, str], sign: Sign) -> dict[str, str]:
+    """Request and write the certificate for each purpose in ``reasons``, and return ``reasons``.
 
-
-def _listed(names: Any) -> str:
-    return ", ".join(sorted(names)) or "none"
-
-
-def renew(paths: Mapping[str, str], purposes: Mapping[str, str], sign: Sign) -> dict[str, str]:
-    """Have the certificates of these purposes signed, write them, and return the purposes.
-
-    A key that cannot be read is made anew; keys never leave this host. Nothing is written if the CA
-    refuses one of them. Raises DeployError when a certificate does not fit.
+    A missing or unreadable private key is replaced with a new one. Private keys never leave this
+    host. Nothing is written unless the CA signs every certificate. Raise DeployError if a returned
+    certificate does not match its key.
     """
-    keys = {purpose: _key(Path(f"{paths[purpose]}.key")) for purpose in purposes}
-    public_keys = {name: x509.derive_public_key(key) for name, key in keys.items()}
-    signed = sign(public_keys)
-    for purpose in purposes:
-        try:
-            signed_key = x509.parse_certificate(signed[purpose].encode()).public_key
-            fits = signed_key == public_keys[purpose]
-        except (KeyError, ValueError):
-            fits = False
-        if not fits:
+    log.debug("Requesting certificates: %s", ", ".join(reasons))
+    private_keys = {}
+    public_keys = {}
+    for purpose in reasons:
+        private_keys[purpose] = _load_or_generate_key(Path(f"{paths[purpose]}.key"))
+        public_keys[purpose] = x509.derive_public_key(private_keys[purpose])
+
+    certificates = sign(public_keys)
+    for purpose in reasons:
+        if not _is_certificate_for_key(certificates.get(purpose, ""), public_keys[purpose]):
             raise DeployError(
-                f"the CA's answer has no certificate for the key of {purpose}", log=LOG
+                f"the CA did not return a certificate for the key of {purpose}",
+                code="ca-invalid-response",
+                log=_LOG_LOCATION,
             )
-    for purpose in purposes:
-        _write(Path(f"{paths[purpose]}.key"), keys[purpose], 0o600)
-        _write(Path(f"{paths[purpose]}.crt"), signed[purpose], 0o644)
-    return dict(purposes)
+
+    for purpose in reasons:
+        _write_if_changed(Path(f"{paths[purpose]}.key"), private_keys[purpose], 0o600)
+        _write_if_changed(Path(f"{paths[purpose]}.crt"), certificates[purpose], 0o644)
+    return dict(reasons)
 
 
-def extract_signed_certificates(ca_server: str, answers: Any) -> Mapping[str, str]:
-    """Return the certificates in the answers to a request through the master.
+def extract_signed_certificates(
+    ca_server: str, responses: Mapping[str, object] | None
+) -> Mapping[str, str]:
+    """Return the certificates from the result of ``publish.publish``, which is keyed by minion ID.
 
-    Raises UnreachableError without an answer, DeployError with what the CA refuses.
+    Raise UnreachableError if the CA minion did not respond, and DeployError if it returned an error
+    or rejected a certificate.
     """
-    if not answers:
+    if not responses:
         raise UnreachableError(
-            f"the CA's minion {ca_server} has not answered the request for certificates",
+            f"the CA minion {ca_server} did not respond to the request for certificates",
+            code="ca-unreachable",
             hint=(
-                "check that salt-minion runs there, and that the master's option peer permits"
-                f" minions to call {SIGN}"
+                "check that salt-minion runs there, and that the master's peer option allows"
+                f" minions to call {SIGN_FUNCTION}"
             ),
-            log=LOG,
+            log=_LOG_LOCATION,
         )
-    answer = answers.get(ca_server)
-    if not isinstance(answer, Mapping) or "signed" not in answer:
+    response = responses.get(ca_server)
+    if not isinstance(response, Mapping) or "signed" not in response:
         raise DeployError(
-            f"the CA's minion {ca_server} answers: {sanitize(answer)}",
+            f"the CA minion {ca_server} returned an unexpected response: {sanitize(response)}",
+            code="ca-invalid-response",
             hint=(
-                "if it does not know the function, bring it this version's modules: salt"
+                "if the function is not available there, sync this version's modules: salt"
                 f" {ca_server} saltutil.sync_all, with the saltenv of the cluster's version"
             ),
-            log=LOG,
+            log=_LOG_LOCATION,
         )
-    refused = answer.get("refused") or {}
-    if refused:
+    if rejections := response.get("refused"):
         raise DeployError(
-            f"the CA's minion {ca_server} refuses certificates",
-            problems=[f"{purpose}: {reason}" for purpose, reason in sorted(refused.items())],
+            f"the CA minion {ca_server} rejected the request for certificates",
+            code="certificate-rejected",
+            problems=[f"{purpose}: {reason}" for purpose, reason in sorted(rejections.items())],
             hint="check the node's name, roles and address in the declaration",
-            log=LOG,
+            log=_LOG_LOCATION,
         )
-    return dict(answer["signed"])
+    return dict(response["signed"])
 
 
 def sign_all(
-    requester: str, public_keys: object, sign_one: Callable[[str, str], Any]
-) -> dict[str, dict[str, str]]:
-    """Sign certificates for one minion; return ``signed`` (PEM) and ``refused`` by purpose.
+    requester: str, public_keys: object, sign_one: Callable[[str, str], X509Result]
+) -> SigningResponse:
+    """Sign the certificates that a minion requested. This runs on the CA minion.
 
-    ``sign_one`` gets the policy's name and the public key, and returns ``data`` (DER) and
-    ``errors`` as ``x509.sign_remote_certificate`` does. The name of the policy contains the
-    requester's, so a minion cannot name the policy of another node. A key must be PEM: nothing else
-    reaches the signer.
+    ``sign_one`` receives the name of a signing policy and a public key. The policy name is built
+    from the requester's ID, so a minion cannot use another node's policy. Only valid PEM public
+    keys are passed on.
     """
-    signed: dict[str, str] = {}
-    refused: dict[str, str] = {}
     if not isinstance(public_keys, Mapping):
-        return {"signed": {}, "refused": {"request": "it has no public keys by purpose"}}
-    for name, value in public_keys.items():
-        purpose = sanitize(name, 80)
+        return {"signed": {}, "refused": {"request": "it is not a mapping of purposes to keys"}}
+    signed: dict[str, str] = {}
+    rejected: dict[str, str] = {}
+    for untrusted_purpose, untrusted_key in public_keys.items():
+        purpose = sanitize(untrusted_purpose, MAX_PURPOSE_LENGTH)
         try:
-            public_key = x509.normalize_public_key(value)
+            public_key = x509.normalize_public_key(untrusted_key)
         except ValueError as error:
-            refused[purpose] = str(error)
+            rejected[purpose] = str(error)
             continue
-        answer = sign_one(signing_policies.format_policy_name(requester, purpose), public_key)
-        if answer["errors"] or not answer["data"]:
-            refused[purpose] = "; ".join(answer["errors"]) or "no certificate was made"
+        result = sign_one(signing_policies.format_policy_name(requester, purpose), public_key)
+        if result["errors"] or not result["data"]:
+            rejected[purpose] = "; ".join(result["errors"]) or "no certificate was issued"
         else:
-            signed[purpose] = x509.convert_der_to_pem(answer["data"])
-    return {"signed": signed, "refused": refused}
+            signed[purpose] = x509.convert_der_to_pem(result["data"])
+    log.debug("Signed %d and rejected %d certificates of %r", len(signed), len(rejected), requester)
+    return {"signed": signed, "refused": rejected}
 
 
-def _present(path: str) -> Certificate | str:
-    """Return the certificate of a path, or why it or its key cannot be used."""
+def _sort_attributes(subject: str) -> list[str]:
+    """Sort the attributes of a subject, which OpenSSL and RFC 4514 order differently."""
+    return sorted(subject.split(","))
+
+
+def _join_names(names: Iterable[str]) -> str:
+    return ", ".join(sorted(names)) or "none"
+
+
+def _is_certificate_for_key(certificate_pem: str, public_key: str) -> bool:
+    try:
+        return x509.parse_certificate(certificate_pem.encode()).public_key == public_key
+    except ValueError:
+        return False
+
+
+def _load_certificate(path: str) -> Certificate | str:
+    """Return the certificate ``PATH.crt``, or why it or its key ``PATH.key`` is unusable."""
     try:
         certificate = x509.read_certificate(f"{path}.crt")
     except FileNotFoundError:
@@ -181,32 +217,32 @@ def _present(path: str) -> Certificate | str:
     except (OSError, ValueError) as error:
         return f"it cannot be read: {error}"
     try:
-        fits = x509.key_matches(f"{path}.key", certificate)
+        has_matching_key = x509.key_matches(f"{path}.key", certificate)
     except FileNotFoundError:
         return "its key does not exist"
     except (OSError, ValueError, TypeError) as error:
         return f"its key cannot be read: {error}"
-    return certificate if fits else "its key is another one"
+    return certificate if has_matching_key else "its key does not match"
 
 
-def _authority_key(path: Path) -> str:
+def _read_key_id(path: Path) -> str:
+    """Return a certificate's subject key identifier, or an empty string if it is unknown."""
     try:
         return x509.read_certificate(path).subject_key
     except (OSError, ValueError):
         return ""
 
 
-def _key(path: Path) -> str:
-    """Return the private key of a file, or a new one if the file has no usable key."""
+def _load_or_generate_key(path: Path) -> str:
     try:
-        text = path.read_text(encoding="ascii")
-        x509.derive_public_key(text)
+        private_key = path.read_text(encoding="ascii")
+        x509.derive_public_key(private_key)
     except (OSError, ValueError, TypeError):
         return x509.generate_key()
-    return text
+    return private_key
 
 
-def _write(path: Path, text: str, mode: int) -> None:
+def _write_if_changed(path: Path, text: str, mode: int) -> None:
     if path.is_file() and path.read_bytes() == text.encode("ascii"):
         path.chmod(mode)
     else:

@@ -1,31 +1,34 @@
-"""Build Salt x509 signing policies: one per node and purpose, each with a fixed subject.
+"""Build the signing policies for Salt's x509_v2 module: one for each certificate of each node.
 
-A requester chooses only its public key. If a policy omits an argument or extension, x509_v2 takes
-it from the requester. The policies therefore set all of them, forbidden ones to None. Otherwise
-x509_v2 would copy a CSR's extensions, ``copypath`` would write to the CA's disk, and a requester
-could add the missing O ``system:masters``.
+A requester must control nothing but its public key. x509_v2 takes any argument or extension that a
+policy omits from the requester, so the policies set all of them, and set the forbidden ones to
+None. Otherwise x509_v2 would copy the extensions of a CSR, ``copypath`` would write to the CA's
+disk, and a requester could add ``O=system:masters`` to a subject that has no organization.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TypedDict
 
 from metalk8s_expand.nodes import roles
 
 PKI = "/etc/kubernetes/pki"
+# The CAs, as paths relative to PKI and without the file extension.
 KUBERNETES = "ca"
 ETCD = "etcd/ca"
 FRONT_PROXY = "front-proxy-ca"
 AUTHORITIES = (KUBERNETES, ETCD, FRONT_PROXY)
 
+# Extended key usages.
 CLIENT = "clientAuth"
 SERVER = "serverAuth"
 BOTH = f"{SERVER}, {CLIENT}"
 
-# Without these, a requester could add extensions to its certificate or write to the CA's host.
-FORBIDDEN = (
+# Every policy sets these to None, so that a requester can neither add extensions to its certificate
+# nor write to the CA's host.
+_FORBIDDEN_ARGUMENTS = (
     "authorityInfoAccess",
     "certificatePolicies",
     "copypath",
@@ -47,35 +50,50 @@ FORBIDDEN = (
 
 @dataclass(frozen=True)
 class Purpose:
-    """One certificate: its CA, subject and usage.
+    """The template for one kind of certificate."""
 
-    ``names`` is True if it contains the node's names and addresses.
-    """
-
+    # The CA that signs it: one of AUTHORITIES.
     ca: str
+    # The distinguished name. ``{name}`` stands for the node's name.
     subject: str
+    # The extended key usage.
     usage: str
+    # Whether the node's name and address are subject alternative names.
     names: bool = False
+    # Whether the names and addresses of the ``kubernetes`` Service are included as well.
     cluster_names: bool = False
 
 
 @dataclass(frozen=True)
 class Subject:
-    """The node of the certificates, and further names and addresses of its API server."""
+    """The node for which certificates are issued."""
 
     name: str
     address: str
     roles: tuple[str, ...]
+    # The DNS names of the ``kubernetes`` Service, for the API server's certificate.
     cluster_names: tuple[str, ...] = ()
+    # The IP addresses of the ``kubernetes`` Service, for the API server's certificate.
     cluster_addresses: tuple[str, ...] = ()
 
 
-_KUBELET = "O=system:nodes,CN=system:node:{name}"
-_EVERY_NODE: Mapping[str, Purpose] = {
-    "kubelet-client": Purpose(KUBERNETES, _KUBELET, CLIENT),
-    "kubelet-server": Purpose(KUBERNETES, _KUBELET, SERVER, names=True),
+class CertificateContents(TypedDict):
+    """What a certificate must contain. A node compares its files with this."""
+
+    # The CA that signs it: one of AUTHORITIES.
+    authority: str
+    # The distinguished name.
+    subject: str
+    # The sorted subject alternative names: ``DNS:…`` and ``IP:…``.
+    names: list[str]
+
+
+_KUBELET_SUBJECT = "O=system:nodes,CN=system:node:{name}"
+_COMMON_PURPOSES: Mapping[str, Purpose] = {
+    "kubelet-client": Purpose(KUBERNETES, _KUBELET_SUBJECT, CLIENT),
+    "kubelet-server": Purpose(KUBERNETES, _KUBELET_SUBJECT, SERVER, names=True),
 }
-_BY_ROLE: Mapping[str, Mapping[str, Purpose]] = {
+_PURPOSES_BY_ROLE: Mapping[str, Mapping[str, Purpose]] = {
     roles.ETCD: {
         "etcd-server": Purpose(ETCD, "CN={name}", BOTH, names=True),
         "etcd-peer": Purpose(ETCD, "CN={name}", BOTH, names=True),
@@ -93,22 +111,25 @@ _BY_ROLE: Mapping[str, Mapping[str, Purpose]] = {
     },
     roles.BOOTSTRAP: {
         "admin": Purpose(KUBERNETES, "O=system:masters,CN=kubernetes-admin", CLIENT),
-        # The Salt master's certificate has no group: the role of this name grants its permissions.
+        # The Salt master's certificate has no group. An RBAC role of this name grants its access.
         "metalk8s-expand": Purpose(KUBERNETES, "CN=metalk8s-expand", CLIENT),
     },
 }
 
-# Path of each certificate without .crt and .key. The role states repeat the paths; a test
-# compares them.
+# The path of each certificate and its key, without the extensions .crt and .key. The role states
+# repeat these paths, and a test checks that they agree.
 PATHS: Mapping[str, str] = {
-    **{name: f"{PKI}/{name}" for name in _EVERY_NODE},
-    **{name: f"{PKI}/{name}" for name in (*_BY_ROLE[roles.MASTER], *_BY_ROLE[roles.BOOTSTRAP])},
-    **{name: f"{PKI}/{name.replace('-', '/', 1)}" for name in _BY_ROLE[roles.ETCD]},
+    **{name: f"{PKI}/{name}" for name in _COMMON_PURPOSES},
+    **{
+        name: f"{PKI}/{name}"
+        for name in (*_PURPOSES_BY_ROLE[roles.MASTER], *_PURPOSES_BY_ROLE[roles.BOOTSTRAP])
+    },
+    **{name: f"{PKI}/{name.replace('-', '/', 1)}" for name in _PURPOSES_BY_ROLE[roles.ETCD]},
 }
-# The certificate of the master's salt-api. Its host signs it alone, so no policy has it.
+# The certificate of salt-api has no signing policy, because its host signs it locally.
 SALT_API = "salt-api"
 SALT_API_PATH = "/etc/salt/pki/api/salt-api"
-# Port of the process that reads the file and serves the certificate.
+# The port that serves each server certificate.
 PORTS: Mapping[str, int] = {
     "kubelet-server": 10250,
     "apiserver": 6443,
@@ -119,28 +140,24 @@ PORTS: Mapping[str, int] = {
 
 def list_purposes(node_roles: Sequence[str]) -> dict[str, Purpose]:
     """Return the certificates that a node with these roles needs and may request."""
-    wanted = dict(_EVERY_NODE)
+    purposes = dict(_COMMON_PURPOSES)
     for role in node_roles:
-        wanted.update(_BY_ROLE.get(role, {}))
-    return wanted
+        purposes.update(_PURPOSES_BY_ROLE.get(role, {}))
+    return purposes
 
 
 def list_paths(node_roles: Sequence[str]) -> dict[str, str]:
-    """Return the certificate paths of a node with these roles by purpose, without suffixes."""
+    """Return the certificate paths of a node with these roles by purpose, without extensions."""
     return {purpose: PATHS[purpose] for purpose in list_purposes(node_roles)}
 
 
-def describe_certificates(subject: Subject) -> dict[str, dict[str, Any]]:
-    """Return what each certificate of a node contains, by purpose, so that the node can compare.
-
-    ``authority`` is the path of the CA without suffix below the PKI directory, ``subject`` as in
-    the policy, ``names`` are its sorted alternative names (``DNS:…``, ``IP:…``).
-    """
+def describe_certificates(subject: Subject) -> dict[str, CertificateContents]:
+    """Return what each certificate of a node must contain, by purpose."""
     return {
         name: {
             "authority": purpose.ca,
             "subject": purpose.subject.format(name=subject.name),
-            "names": sorted(_names(subject, purpose) or ()),
+            "names": sorted(_list_alternative_names(subject, purpose) or ()),
         }
         for name, purpose in list_purposes(subject.roles).items()
     }
@@ -156,15 +173,15 @@ def format_policy_name(node: str, purpose: str) -> str:
 
 def build_policies(
     subject: Subject, days_valid: float = 365, not_before: str | None = None
-) -> dict[str, dict[str, Any]]:
+) -> dict[str, dict[str, object]]:
     """Return the signing policies of one node for the pillar of the CA's minion.
 
-    ``not_before`` is the beginning of the validity as Salt's ``x509`` expects it, by default the
-    time of the signature.
+    ``not_before`` is the start of the validity period, in the format of Salt's ``x509`` module. It
+    defaults to the time of signing.
     """
     return {
         format_policy_name(subject.name, name): {
-            **dict.fromkeys(FORBIDDEN),
+            **dict.fromkeys(_FORBIDDEN_ARGUMENTS),
             "minions": subject.name,
             "signing_private_key": f"{PKI}/{purpose.ca}.key",
             "signing_cert": f"{PKI}/{purpose.ca}.crt",
@@ -177,19 +194,20 @@ def build_policies(
             "extendedKeyUsage": purpose.usage,
             "subjectKeyIdentifier": "hash",
             "authorityKeyIdentifier": "keyid",
-            "subjectAltName": _names(subject, purpose),
+            "subjectAltName": _list_alternative_names(subject, purpose),
             "not_before": not_before,
         }
         for name, purpose in list_purposes(subject.roles).items()
     }
 
 
-def _names(subject: Subject, purpose: Purpose) -> list[str] | None:
+def _list_alternative_names(subject: Subject, purpose: Purpose) -> list[str] | None:
     if not purpose.names:
         return None
-    names, addresses = [subject.name], [subject.address]
+    names = [subject.name]
+    addresses = [subject.address]
     # The API proxy listens on 127.0.0.1, so clients must not trust a kubelet at that address.
-    if purpose.subject != _KUBELET:
+    if purpose.subject != _KUBELET_SUBJECT:
         names.append("localhost")
         addresses.append("127.0.0.1")
     if purpose.cluster_names:

@@ -1,6 +1,7 @@
-"""Certificates in files of this host and on its TLS ports. Only this file uses ``cryptography``.
+"""Read X.509 certificates from files and TLS ports, and handle their keys.
 
-Of a private key it returns only whether the key fits.
+This is the only module that uses the ``cryptography`` package. It never returns the content of an
+existing private key.
 """
 
 from __future__ import annotations
@@ -13,49 +14,56 @@ from pathlib import Path
 from typing import Any
 
 HANDSHAKE_TIMEOUT_S = 3.0
-# Characters of a public key. One of RSA with 16384 bits has some 2,900.
-LONGEST_KEY = 8_000
+# In characters. A 16384-bit RSA public key in PEM format has about 2,900.
+MAX_PUBLIC_KEY_LENGTH = 8_000
 
 
 @dataclass(frozen=True)
 class Certificate:
-    """One certificate; times in seconds since the epoch, the public key as PEM."""
+    """The fields of an X.509 certificate that this project uses."""
 
+    # In RFC 4514 notation.
     subject: str
+    # In RFC 4514 notation.
     issuer: str
+    # In hexadecimal.
     serial: str
+    # The start of the validity period, as a Unix timestamp.
     not_before: float
+    # The end of the validity period, as a Unix timestamp.
     not_after: float
+    # In PEM format.
     public_key: str
-    # Sorted, in the notation of OpenSSL: DNS:localhost, IP:127.0.0.1.
+    # The sorted subject alternative names in OpenSSL notation: DNS:localhost, IP:127.0.0.1.
     names: tuple[str, ...] = ()
-    # The identifier of the CA's key as hexadecimal digits, empty if the certificate has none.
+    # The authority key identifier in hexadecimal, or empty if the certificate has none.
     authority_key: str = ""
+    # The subject key identifier in hexadecimal, or empty if the certificate has none.
     subject_key: str = ""
 
 
 def read_certificate(path: str | Path) -> Certificate:
     """Return the first certificate of a PEM file.
 
-    Raises OSError, or ValueError when there is none.
+    Raise OSError if the file cannot be read, and ValueError if it contains no certificate.
     """
     return parse_certificate(Path(path).read_bytes())
 
 
 def parse_certificate(text: bytes) -> Certificate:
-    """Return the first certificate of a PEM text. Raises ValueError when there is none."""
+    """Return the first certificate in PEM data. Raise ValueError if there is none."""
     from cryptography import x509
 
-    return _certificate(x509.load_pem_x509_certificate(text))
+    return _convert_certificate(x509.load_pem_x509_certificate(text))
 
 
 def convert_der_to_pem(data: bytes) -> str:
-    """Return a certificate in DER as PEM."""
+    """Convert a certificate from DER to PEM format."""
     return ssl.DER_cert_to_PEM_cert(data)
 
 
 def generate_key() -> str:
-    """Return a new private key (EC, P-256) as PEM in PKCS#8, without a passphrase."""
+    """Generate an unencrypted EC P-256 private key, in PKCS#8 PEM format."""
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import (
         Encoding,
@@ -68,32 +76,34 @@ def generate_key() -> str:
 
 
 def derive_public_key(private_key: str) -> str:
-    """Return the public key of a private key, both as PEM. Raises ValueError or TypeError."""
+    """Return the public key of a private key, both as PEM. May raise ValueError or TypeError."""
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-    return _pem(load_pem_private_key(private_key.encode(), password=None).public_key())
+    return _encode_public_key(
+        load_pem_private_key(private_key.encode(), password=None).public_key()
+    )
 
 
 def normalize_public_key(value: object) -> str:
-    """Return a public key that another host has sent, as PEM and nothing else. Raises ValueError.
+    """Validate a public key from another host and re-encode it as PEM. May raise ValueError.
 
-    Salt takes a text that is no PEM as the path of a file, and reads it as root.
+    Salt treats any string that is not PEM as a path, and would read that file as root.
     """
-    if not isinstance(value, str) or len(value) > LONGEST_KEY:
-        raise ValueError("it is not a public key as PEM")
+    if not isinstance(value, str) or len(value) > MAX_PUBLIC_KEY_LENGTH:
+        raise ValueError("it is not a public key in PEM format")
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
     try:
-        return _pem(load_pem_public_key(value.encode()))
+        return _encode_public_key(load_pem_public_key(value.encode()))
     except (ValueError, UnsupportedAlgorithm):
-        raise ValueError("it is not a public key as PEM") from None
+        raise ValueError("it is not a public key in PEM format") from None
 
 
 def key_matches(path: str | Path, certificate: Certificate) -> bool:
-    """Return whether the private key in a PEM file fits the certificate.
+    """Return whether the private key in a PEM file matches the certificate.
 
-    Raises OSError, ValueError or TypeError.
+    May raise OSError, ValueError or TypeError.
     """
     return derive_public_key(Path(path).read_text(encoding="utf-8")) == certificate.public_key
 
@@ -106,8 +116,8 @@ def fetch_served_certificate(
 ) -> Certificate:
     """Return the certificate that a TLS port serves to a client that connects by address.
 
-    API servers connect to kubelets by address. ``client`` is the certificate and key to present:
-    etcd logs clients without them. Nothing is verified. Raises OSError.
+    This is how API servers connect to kubelets. ``client`` is the certificate and key to present,
+    because etcd logs every client that has none. The server is not verified. May raise OSError.
     """
     from cryptography import x509
 
@@ -117,57 +127,56 @@ def fetch_served_certificate(
     if client is not None and all(path.is_file() for path in client):
         context.load_cert_chain(*client)
     with (
-        socket.create_connection((address, port), timeout) as plain,
-        context.wrap_socket(plain) as secured,
+        socket.create_connection((address, port), timeout) as connection,
+        context.wrap_socket(connection) as tls_connection,
     ):
-        return _certificate(
-            x509.load_der_x509_certificate(secured.getpeercert(binary_form=True) or b"")
-        )
+        der = tls_connection.getpeercert(binary_form=True) or b""
+        return _convert_certificate(x509.load_der_x509_certificate(der))
 
 
-def format_utc(moment: float) -> str:
-    """Return a time in ISO 8601 for people and programs: 2026-11-23T01:24:53Z."""
-    return datetime.datetime.fromtimestamp(moment, tz=datetime.timezone.utc).strftime(
-        "%Y-%m-%dT%H:%M:%SZ"
-    )
+def format_utc(timestamp: float) -> str:
+    """Format a Unix timestamp in ISO 8601, such as 2026-11-23T01:24:53Z."""
+    utc_time = datetime.datetime.fromtimestamp(timestamp, tz=datetime.timezone.utc)
+    return utc_time.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def _certificate(parsed: Any) -> Certificate:
+def _convert_certificate(parsed: Any) -> Certificate:
+    """Convert a certificate object of the ``cryptography`` package."""
     from cryptography import x509
 
-    def extension(kind: Any) -> Any:
+    def get_extension(kind: Any) -> Any:
         try:
             return parsed.extensions.get_extension_for_class(kind).value
         except x509.ExtensionNotFound:
             return None
 
-    def moment(name: str) -> float:
-        # ``cryptography`` before 42 returns UTC without a zone.
-        found = getattr(parsed, f"{name}_utc", None)
-        return float(
-            (found or getattr(parsed, name).replace(tzinfo=datetime.timezone.utc)).timestamp()
-        )
+    def get_timestamp(name: str) -> float:
+        utc_time = getattr(parsed, f"{name}_utc", None)
+        if utc_time is None:
+            # Before version 42, ``cryptography`` only has naive datetimes, which are in UTC.
+            utc_time = getattr(parsed, name).replace(tzinfo=datetime.timezone.utc)
+        return float(utc_time.timestamp())
 
     names: list[str] = []
-    if alternatives := extension(x509.SubjectAlternativeName):
+    if alternatives := get_extension(x509.SubjectAlternativeName):
         names += [f"DNS:{name}" for name in alternatives.get_values_for_type(x509.DNSName)]
         names += [f"IP:{address}" for address in alternatives.get_values_for_type(x509.IPAddress)]
-    authority = extension(x509.AuthorityKeyIdentifier)
-    subject = extension(x509.SubjectKeyIdentifier)
+    authority = get_extension(x509.AuthorityKeyIdentifier)
+    subject = get_extension(x509.SubjectKeyIdentifier)
     return Certificate(
         subject=parsed.subject.rfc4514_string(),
         issuer=parsed.issuer.rfc4514_string(),
         serial=f"{parsed.serial_number:x}",
-        not_before=moment("not_valid_before"),
-        not_after=moment("not_valid_after"),
-        public_key=_pem(parsed.public_key()),
+        not_before=get_timestamp("not_valid_before"),
+        not_after=get_timestamp("not_valid_after"),
+        public_key=_encode_public_key(parsed.public_key()),
         names=tuple(sorted(names)),
         authority_key=(authority.key_identifier or b"").hex() if authority else "",
         subject_key=subject.digest.hex() if subject else "",
     )
 
 
-def _pem(public_key: Any) -> str:
+def _encode_public_key(public_key: Any) -> str:
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
     return str(public_key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode())

@@ -1,4 +1,4 @@
-"""Read which API servers the API proxy of this host lists."""
+"""Read the backends of this host's API server proxy."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _SERVER = re.compile(r"^\s*server (\S+) (\S+)\s*$", re.MULTILINE)
 
 
 def read_servers(path: str = CONFIGURATION) -> dict[str, str]:
-    """Return address and port of each server by its name; empty without a configuration."""
+    """Return ``address:port`` of each API server by node name, or nothing if there is no proxy."""
     try:
         text = Path(path).read_text(encoding="utf-8")
     except OSError:

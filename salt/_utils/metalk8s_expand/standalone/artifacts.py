@@ -1,103 +1,147 @@
-"""Unpack archives and import images of the artifact store on this host."""
+"""Install archives and container images from the cluster's artifact store on this host."""
 
 from __future__ import annotations
 
 import http.client
+import logging
 import os
 import subprocess
 import tarfile
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from typing import TypedDict
 
 from metalk8s_expand.errors import DeployError, UnreachableError
 from metalk8s_expand.standalone import minion_script
 
-CTR = ("ctr", "--namespace", "k8s.io", "images")
-# Images that are fetched and unpacked at the same time; containerd itself is parallel.
-AT_ONCE = 3
-IMPORT_S = 600
-LIST_S = 60
-LOG = "journalctl --unit containerd on the node"
+log = logging.getLogger(__name__)
 
-Image = Mapping[str, str]
+MAX_PARALLEL_IMPORTS = 3
+IMPORT_TIMEOUT_S = 600
+LIST_TIMEOUT_S = 60
+# Error messages include at most this many characters from the end of ctr's output.
+MAX_STDERR_LENGTH = 300
+_CTR_IMAGES = ("ctr", "--namespace", "k8s.io", "images")
+_LOG_LOCATION = "journalctl --unit containerd on the node"
+
+
+class Image(TypedDict):
+    """A container image in the artifact store."""
+
+    # The name of the image in the container runtime.
+    reference: str
+    # The URL of the image archive.
+    url: str
+    # The checksum of the image archive.
+    sha256: str
 
 
 def unpack(
     url: str, sha256: str, name: str, root: str = "/", cache: str = minion_script.CACHE
 ) -> bool:
-    """Unpack an archive at ``root`` unless this very archive was unpacked; return whether it was.
+    """Download an archive and unpack it at ``root``. Return False if it was already unpacked.
 
-    Raises DeployError if the checksum differs, UnreachableError if the store does not answer.
+    Raise DeployError if the checksum does not match or extraction fails, and UnreachableError if
+    the download fails.
     """
+    log.debug("Ensuring that the archive %r is unpacked", name)
     try:
         return bool(minion_script.unpack(url, sha256, name, root, cache))  # type: ignore[no-untyped-call]
-    except (minion_script.Failed, tarfile.TarError, subprocess.SubprocessError) as error:
-        raise DeployError(f"{name} cannot be unpacked: {error}", hint=_store(url)) from error
+    except (minion_script.InstallError, tarfile.TarError, subprocess.SubprocessError) as error:
+        raise DeployError(
+            f"{name} cannot be unpacked: {error}",
+            code="artifact-unpack-failed",
+            hint=_format_store_hint(url),
+        ) from error
     except (OSError, http.client.HTTPException) as error:
-        raise UnreachableError(f"{url} cannot be fetched: {error}", hint=_store(url)) from error
+        raise UnreachableError(
+            f"{url} cannot be fetched: {error}",
+            code="artifact-download-failed",
+            hint=_format_store_hint(url),
+        ) from error
 
 
 def predict_unpack(name: str, sha256: str, cache: str = minion_script.CACHE) -> str | None:
-    """Return the change that ``unpack`` would make, for test=True."""
-    known = minion_script.read(f"{cache}/{name}.unpacked")  # type: ignore[no-untyped-call]
-    return None if known == sha256 else f"{name} would be unpacked"
+    """Describe the change that ``unpack`` would make, or return None if there is none."""
+    unpacked_sha256 = minion_script.read_marker(f"{cache}/{name}.unpacked")  # type: ignore[no-untyped-call]
+    return None if unpacked_sha256 == sha256 else f"{name} would be unpacked"
 
 
 def find_missing_images(images: Sequence[Image]) -> list[Image]:
-    """Return the images that the container runtime does not have, by their references."""
-    done = subprocess.run(
-        [*CTR, "list", "--quiet"], capture_output=True, text=True, timeout=LIST_S, check=False
+    """Return the images whose reference the container runtime does not have."""
+    process = subprocess.run(
+        [*_CTR_IMAGES, "list", "--quiet"],
+        capture_output=True,
+        text=True,
+        timeout=LIST_TIMEOUT_S,
+        check=False,
     )
-    if done.returncode:
+    if process.returncode:
+        stderr = process.stderr.strip()[-MAX_STDERR_LENGTH:]
         raise DeployError(
-            f"the container runtime cannot list its images: {done.stderr.strip()[-300:]}",
+            f"the container runtime cannot list its images: {stderr}",
+            code="container-runtime-unavailable",
             hint="check that containerd runs on the node",
-            log=LOG,
+            log=_LOG_LOCATION,
         )
-    present = set(done.stdout.split())
-    return [image for image in images if image["reference"] not in present]
+    references = set(process.stdout.split())
+    return [image for image in images if image["reference"] not in references]
 
 
 def import_images(images: Sequence[Image]) -> list[str]:
-    """Import images; return their references. All failures are in one DeployError."""
-    with ThreadPoolExecutor(max_workers=AT_ONCE) as pool:
-        errors = zip(images, pool.map(_import, images), strict=True)
-        problems = [f"{image['reference']}: {error}" for image, error in errors if error]
+    """Import images into containerd, which can unpack several at once. Return their references.
+
+    Raise a single DeployError that lists every image that failed.
+    """
+    with ThreadPoolExecutor(max_workers=MAX_PARALLEL_IMPORTS) as pool:
+        errors = list(pool.map(_import_image, images))
+    problems = [
+        f"{image['reference']}: {error}"
+        for image, error in zip(images, errors, strict=True)
+        if error
+    ]
     if problems:
         raise DeployError(
-            "images cannot be imported", problems=problems, hint=_store(images[0]["url"]), log=LOG
+            "images cannot be imported",
+            code="image-import-failed",
+            problems=problems,
+            hint=_format_store_hint(images[0]["url"]),
+            log=_LOG_LOCATION,
         )
     return [image["reference"] for image in images]
 
 
-def _import(image: Image) -> str:
-    """Import an archive after its checksum is right; return why it failed, or an empty text.
+def _import_image(image: Image) -> str | None:
+    """Download, verify and import one image. Return an error message, or None on success.
 
-    A runtime that reads an archive as it arrives may have the images of a forged one before all of
-    it is there.
+    The archive is not streamed to the runtime, which could import the images of a forged archive
+    before its checksum is known.
     """
-    url, wanted = image["url"], image["sha256"]
+    log.debug("Importing the image %r", image["reference"])
+    url = image["url"]
     try:
         os.makedirs(minion_script.CACHE, exist_ok=True)
         with tempfile.TemporaryFile(dir=minion_script.CACHE) as archive:
-            digest = minion_script.fetch(url, archive.write)  # type: ignore[no-untyped-call]
-            if digest != wanted:
-                return f"{url} has the SHA-256 {digest}, but the pillar says {wanted}"
+            digest = minion_script.download(url, archive.write)  # type: ignore[no-untyped-call]
+            if digest != image["sha256"]:
+                return f"{url} has the SHA-256 {digest}, but the pillar says {image['sha256']}"
             archive.seek(0)
-            done = subprocess.run(
-                [*CTR, "import", "-"],
+            process = subprocess.run(
+                [*_CTR_IMAGES, "import", "-"],
                 stdin=archive,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
-                timeout=IMPORT_S,
+                timeout=IMPORT_TIMEOUT_S,
                 check=False,
             )
     except (OSError, http.client.HTTPException, subprocess.SubprocessError) as error:
         return str(error) or type(error).__name__
-    said = done.stderr.decode(errors="replace").strip()[-300:]
-    return (said or f"ctr ended with {done.returncode}") if done.returncode else ""
+    if process.returncode == 0:
+        return None
+    stderr = process.stderr.decode(errors="replace").strip()[-MAX_STDERR_LENGTH:]
+    return stderr or f"ctr exited with code {process.returncode}"
 
 
-def _store(url: str) -> str:
+def _format_store_hint(url: str) -> str:
     return f"check that the artifact store serves the file to this node: curl --head {url}"

@@ -1,17 +1,20 @@
-"""Make a host a voting etcd member: the quorum guard permits its addition and its promotion.
+"""Make this host a voting etcd member: add it as a learner, then promote it.
 
-This module queries the members again before each change. A run may have been killed between any two
-lines of this file, and the reply to an add or a promote may have been lost although etcd executed
-it. Before each change it also checks the fencing epoch: the run may have been frozen between any
-two lines, and a newer run may hold the lock.
+The quorum guard must allow both changes. Two further rules apply before every change:
+
+* Query the member list again. A previous run may have been killed at any point, and the response
+  to an add or promote request may have been lost although etcd carried it out.
+* Check the fencing epoch. This run may have been suspended at any point, and a newer run may hold
+  the lock by now.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 from metalk8s_expand.clients.clock import Clock, Pending, Wait, retry_until, wait_until
 from metalk8s_expand.errors import (
@@ -21,376 +24,437 @@ from metalk8s_expand.errors import (
     QuorumError,
     UnreachableError,
 )
-from metalk8s_expand.etcd import members as etcd_members
 from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.client import PKI, Etcd
 from metalk8s_expand.etcd.learner import GUARD_HINT, LOG, try_add, try_promote
-from metalk8s_expand.etcd.members import Member, find_by_peer_url, format_client_url
+from metalk8s_expand.etcd.members import (
+    Member,
+    find_by_peer_url,
+    format_client_url,
+    format_peer_url,
+)
 from metalk8s_expand.parsing import addresses
-from metalk8s_expand.standalone.etcd_files import METRICS, LearnerStart, LocalServer, MemberFiles
+from metalk8s_expand.standalone.etcd_files import MemberFiles
+from metalk8s_expand.standalone.etcd_startup import METRICS_ENDPOINT, LocalServer, StartupMonitor
 
-# Every host has it, also one of an IPv6 network.
+log = logging.getLogger(__name__)
+
+# Every host has this address, even in an IPv6 network.
 LOOPBACK = "127.0.0.1"
+STOP_TIMEOUT_S = 60
+
+# The changes of a Salt state: what was done, and a description.
+Changes = dict[str, str | None]
+# The peer URLs of each member by name, for etcd's ``initial-cluster`` option.
+InitialCluster = Mapping[str, Sequence[str]]
+InitialClusterState = Literal["new", "existing"]
 
 
 @dataclass(frozen=True)
 class DesiredMember:
-    """The member that a host must become.
-
-    ``base`` is etcd's configuration without the initial cluster. ``admit`` is called right before
-    every change. It raises if this run may no longer change the host; see ``fence``.
-    """
+    """The etcd member that this host should run."""
 
     name: str
     peer_url: str
-    base: Mapping[str, Any]
+    # etcd's configuration, except for the member's name and the initial cluster.
+    base_config: Mapping[str, object]
+    # Whether to bootstrap a new cluster if no other member is known.
     new_cluster: bool = False
+    # How long to wait for the cluster to accept the learner, in seconds.
     timeout: float = 60.0
+    # How long to wait for the learner to start and be promoted, in seconds.
     start_timeout: float = 120.0
+    # How many Raft entries the learner may lag behind the leader when it is promoted.
     max_lag: int = 1000
-    admit: Callable[[], object] = lambda: None
+    # Called right before every change. Raises if this run may no longer change the host.
+    check_fence: Callable[[], object] = lambda: None
 
 
-def build_desired_member(name: str, address: str, **limits: Any) -> DesiredMember:
-    """Return the member of a node at an address, with the page's certificate layout.
+def build_desired_member(name: str, address: str, **options: Any) -> DesiredMember:
+    """Return the member for a node, with the certificate paths of MetalK8s's expansion guide.
 
-    ``limits`` are fields of DesiredMember.
+    ``options`` set the optional fields of DesiredMember.
     """
-    base = {
+    peer_url = format_peer_url(address)
+    client_url = format_client_url(address)
+    base_config = {
         "data-dir": "/var/lib/etcd",
-        "listen-peer-urls": etcd_members.format_peer_url(address),
-        "listen-client-urls": f"{format_client_url(LOOPBACK)},{format_client_url(address)}",
-        "listen-metrics-urls": addresses.format_url("http", *METRICS),
-        "advertise-client-urls": format_client_url(address),
-        "initial-advertise-peer-urls": etcd_members.format_peer_url(address),
-        "client-transport-security": {**_tls_files("server"), "client-cert-auth": True},
-        "peer-transport-security": {**_tls_files("peer"), "client-cert-auth": True},
+        "listen-peer-urls": peer_url,
+        "listen-client-urls": f"{format_client_url(LOOPBACK)},{client_url}",
+        "listen-metrics-urls": addresses.format_url("http", *METRICS_ENDPOINT),
+        "advertise-client-urls": client_url,
+        "initial-advertise-peer-urls": peer_url,
+        "client-transport-security": _build_tls_config("server"),
+        "peer-transport-security": _build_tls_config("peer"),
         "snapshot-count": 10000,
     }
-    return DesiredMember(name, etcd_members.format_peer_url(address), base, **limits)
+    return DesiredMember(name, peer_url, base_config, **options)
 
 
-def predict_changes(etcd: Etcd, files: MemberFiles, wanted: DesiredMember) -> list[str]:
-    """Return what ``add_learner`` and ``promote_learner`` would do now, for test=True."""
-    if wanted.new_cluster and not etcd.urls:
-        return (
-            []
-            if files.has_config()
-            else [f"start a new etcd cluster with {wanted.name} as its only member"]
-        )
+def predict_changes(etcd: Etcd, files: MemberFiles, desired: DesiredMember) -> list[str]:
+    """Describe what ``add_learner`` and ``promote_learner`` would do, for test=True."""
+    if desired.new_cluster and not etcd.urls:
+        change = f"start a new etcd cluster with {desired.name} as its only member"
+        return [] if files.has_config() else [change]
     members = etcd.members()
-    member = _own(members, wanted)
+    member = find_by_peer_url(members, desired.peer_url)
     if member is None:
-        return [f"add {wanted.name} as a learner and promote it"]
-    if problem := _data_problem(members, member, files):
+        return [f"add {desired.name} as a learner and promote it"]
+    if problem := _find_data_problem(members, member, files):
         return [f"nothing: {problem}"]
-    if not member.learner and member.name and not files.has_data():
-        return [f"remove {wanted.name}, whose data is lost, and add it again as a learner"]
-    return [f"promote {wanted.name}"] if member.learner else []
+    if member.learner:
+        return [f"promote {desired.name}"]
+    if _has_lost_data(member, files):
+        return [f"remove {desired.name}, whose data is lost, and add it again as a learner"]
+    return []
 
 
-def add_learner(
-    etcd: Etcd, files: MemberFiles, wanted: DesiredMember, clock: Clock
-) -> dict[str, Any]:
-    """Add the host to the cluster and write its configuration; return the changes, if any.
+def add_learner(etcd: Etcd, files: MemberFiles, desired: DesiredMember, clock: Clock) -> Changes:
+    """Add this host to the cluster as a learner unless it is a member, and configure etcd.
 
-    Raises QuorumError if the guard refuses within ``wanted.timeout`` seconds.
+    Raise QuorumError if the quorum guard still rejects the addition after ``desired.timeout``.
     """
-    if wanted.new_cluster and not etcd.urls:
-        return _first_member(files, wanted)
     if not etcd.urls:
+        if desired.new_cluster:
+            return _configure_first_member(files, desired)
         raise QuorumError(
-            f"{wanted.name} has no known etcd member to join, and it must not start a second"
+            f"{desired.name} has no known etcd member to join, and it must not start a second"
             " cluster",
-            node=wanted.name,
+            code="etcd-no-endpoints",
+            node=desired.name,
             hint="check that the control-plane Nodes have the label node-role.kubernetes.io/etcd",
         )
-    changes: dict[str, Any] = {}
+
     members = etcd.members()
-    member = _own(members, wanted)
-    if member is not None:
-        _ensure_its_data(wanted, members, member, files)
-        # etcd sets the name of a member when it first starts. Without its data the member would
-        # vote for writes that it has lost.
-        if member.name and not files.has_data():
-            _remove_lost(etcd, files, wanted, member, clock)
-            changes["removed"] = f"member {member.id:x}, whose data directory is empty"
-            member = None
+    member = find_by_peer_url(members, desired.peer_url)
     if member is None:
-        return {**changes, **_add(etcd, files, wanted, clock)}
-    found = files.identity()
-    if not member.name and found and found[0] != member.id:
-        _stop_local(files, wanted, clock)
-        changes["set aside"] = _set_aside(files, wanted)
+        return _add_new_learner(etcd, files, desired, clock)
+
+    _validate_data(desired, members, member, files)
+    if _has_lost_data(member, files):
+        # It must not rejoin under its old ID: it would vote without writes that it acknowledged.
+        _remove_member_without_data(etcd, files, desired, member, clock)
+        return {
+            "removed": f"member {member.id:x}, whose data directory is empty",
+            **_add_new_learner(etcd, files, desired, clock),
+        }
+
+    # A previous run added the member. Complete what that run may have left undone.
+    changes: Changes = {}
+    identity = files.read_identity()
+    if not _has_started(member) and identity and identity.member_id != member.id:
+        _stop_local_etcd(files, desired, clock)
+        changes["set aside"] = _set_data_aside(files, desired)
     if not (files.has_data() and files.has_config()):
         changes["configured"] = f"member {member.id:x} of an earlier run"
-        _configure(etcd.members(), files, wanted)
+        _configure_to_join(etcd.members(), files, desired)
     return changes
 
 
 def promote_learner(
     etcd: Etcd,
     files: MemberFiles,
-    wanted: DesiredMember,
+    desired: DesiredMember,
     clock: Clock,
     server: LocalServer | None = None,
-) -> dict[str, Any]:
-    """Wait until the member has started and is in sync, promote it, and seal its configuration.
+) -> Changes:
+    """Wait until the member has started and caught up, promote it, and seal its configuration.
 
-    ``server`` is the member's process if the kubelet restarts it when it ends: a learner whose
-    start waits in vain is restarted once.
+    Pass ``server`` if the kubelet manages the etcd process. A learner whose startup stalls is then
+    restarted once.
 
-    Remove a learner that does not start, since it blocks every later addition. Keep it if a newer
-    run is active, since that run may be about to start it.
+    A learner that never starts is removed again, because it would block every later addition. It is
+    kept if a newer run is active, which may be about to start it.
     """
-    before, started = files.read_config(), clock.monotonic()
+    previous_config = files.read_config()
+    started_at = clock.monotonic()
     was_voter = True
-    start = LearnerStart(server, clock, wanted.admit) if server else None
+    monitor = StartupMonitor(server, clock, desired.check_fence) if server else None
 
-    def attempt() -> bool | Pending:
+    def try_promote_once() -> bool | Pending:
         nonlocal was_voter
-        if start and start.is_starting():
-            return Pending(("it starts",))
-        result = _try_promote(etcd, files, wanted)
-        was_voter = was_voter and not isinstance(result, Pending)
+        if monitor and monitor.poll():
+            return Pending(("it is starting",))
+        result = _try_promote(etcd, files, desired)
+        if isinstance(result, Pending):
+            was_voter = False
         return result
 
     wait = Wait(
-        f"the etcd member {wanted.name} to be promoted",
-        wanted.start_timeout,
+        f"the etcd member {desired.name} to be promoted",
+        desired.start_timeout,
         interval=0.3,
-        node=wanted.name,
+        node=desired.name,
         hint=(
-            "read in the log why the member does not start or stay in sync, then run the same"
+            "check the log to see why the member does not start or stay in sync, then run the same"
             " command again"
         ),
         log=LOG,
         error=QuorumError,
+        code="etcd-promotion-timeout",
     )
     try:
-        retry_until(wait, attempt, clock)
+        retry_until(wait, try_promote_once, clock)
     except QuorumError:
-        _withdraw_unstarted(etcd, wanted)
+        _remove_unstarted_learner(etcd, desired)
         raise
-    elapsed = clock.monotonic() - started
-    changes = {} if was_voter else {"promoted": f"{wanted.name} is a voter after {elapsed:.1f} s"}
-    if start and start.restarted:
-        changes["restarted"] = "the learner, whose start waited for an answer that was lost"
-    _seal(files, wanted)
+    elapsed_s = clock.monotonic() - started_at
+
+    changes: Changes = {}
+    if not was_voter:
+        changes["promoted"] = f"{desired.name} is a voter after {elapsed_s:.1f} s"
+    if monitor and monitor.restarted:
+        changes["restarted"] = "the learner, whose startup had stalled"
+    _seal(files, desired)
     files.record_mount()
-    if files.read_config() == before:
-        return changes
-    return {
-        **changes,
-        "sealed": "etcd can no longer start this member with an empty data directory",
-    }
+    if files.read_config() != previous_config:
+        changes["sealed"] = "etcd can no longer start this member with an empty data directory"
+    return changes
 
 
-def _tls_files(certificate: str) -> dict[str, str]:
-    return {
-        "trusted-ca-file": f"{PKI}/ca.crt",
-        "cert-file": f"{PKI}/{certificate}.crt",
-        "key-file": f"{PKI}/{certificate}.key",
-    }
+def _has_started(member: Member) -> bool:
+    # etcd sets the name of a member when it first starts.
+    return bool(member.name)
 
 
-def _first_member(files: MemberFiles, wanted: DesiredMember) -> dict[str, Any]:
-    if files.has_config():
-        return {}
-    if files.has_data():
-        raise QuorumError(
-            f"a new etcd cluster was requested, but {files.data} holds data of an earlier one",
-            node=wanted.name,
-            hint="restore that cluster, or move the directory away by hand",
-        )
-    if missing := files.unmounted():
-        raise QuorumError(
-            f"a new etcd cluster was requested, but {missing} is not mounted, and may have the data"
-            " of an earlier one",
-            node=wanted.name,
-            hint="mount it, or remove it from /etc/fstab",
-        )
-    _write(files, wanted, {wanted.name: [wanted.peer_url]}, "new")
-    return {"configured": "a new cluster with one member"}
+def _has_lost_data(member: Member, files: MemberFiles) -> bool:
+    return _has_started(member) and not files.has_data()
 
 
-def _own(members: Sequence[Member], wanted: DesiredMember) -> Member | None:
-    return find_by_peer_url(members, wanted.peer_url)
-
-
-def _ensure_its_data(
-    wanted: DesiredMember, members: Sequence[Member], member: Member, files: MemberFiles
+def _validate_data(
+    desired: DesiredMember, members: Sequence[Member], member: Member, files: MemberFiles
 ) -> None:
-    """Raise DeployError if the host has other data, or may have its own on an unmounted disk.
+    """Raise DeployError if the data belongs to another member, or may be on an unmounted disk.
 
-    Only the operator can say whether the data that is not there is lost.
+    In both cases, only the operator can tell whether the member's data is really lost.
     """
-    problem = _data_problem(members, member, files)
-    if problem:
+    if problem := _find_data_problem(members, member, files):
         raise DeployError(
             problem,
-            node=wanted.name,
+            code="etcd-data-mismatch",
+            node=desired.name,
             hint=(
                 "mount the disk with the data of this member, and run the same command again; if"
-                f" that data is lost: {quorum.format_replace_commands(wanted.name)}"
+                f" that data is lost: {quorum.format_replace_commands(desired.name)}"
             ),
             log=LOG,
         )
 
 
-def _data_problem(members: Sequence[Member], member: Member, files: MemberFiles) -> str:
-    if not member.name:
-        return ""
+def _find_data_problem(members: Sequence[Member], member: Member, files: MemberFiles) -> str | None:
+    if not _has_started(member):
+        return None
     if not files.has_data():
-        missing = files.unmounted()
-        return missing and (
-            f"{files.data} has no data of the etcd member {member.title}, and {missing} is not"
-            " mounted: the data may be on that disk"
-        )
-    clusters = [
-        other.cluster_id for other in quorum.list_healthy_voters(members) if other != member
-    ]
-    cluster = next((found for found in clusters if found is not None), None)
-    own = files.identity() or (member.id, member.cluster_id)
-    if own[0] == member.id and (cluster is None or own[1] in (None, cluster)):
-        return ""
+        if mount_point := files.find_missing_mount():
+            return (
+                f"{files.data} has no data of the etcd member {member.title}, and {mount_point} is"
+                " not mounted: the data may be on that disk"
+            )
+        return None
+
+    # If the write-ahead log is unreadable, rely on what the member reports about itself.
+    member_id, cluster_id = files.read_identity() or (member.id, member.cluster_id)
+    expected_cluster_id = _find_cluster_id(members, excluding=member)
+    is_same_cluster = expected_cluster_id is None or cluster_id in (None, expected_cluster_id)
+    if member_id == member.id and is_same_cluster:
+        return None
     return (
-        f"{files.data} has the data of another etcd member ({own[0]:x} of the cluster"
-        f" {own[1] or 0:x}), not that of {member.title}"
+        f"{files.data} has the data of another etcd member ({member_id:x} of the cluster"
+        f" {cluster_id or 0:x}), not that of {member.title}"
     )
 
 
-def _remove_lost(
-    etcd: Etcd, files: MemberFiles, wanted: DesiredMember, member: Member, clock: Clock
+def _find_cluster_id(members: Sequence[Member], excluding: Member) -> int | None:
+    """Return the cluster ID that the other healthy voters report, if any does."""
+    for voter in quorum.list_healthy_voters(members):
+        if voter != excluding and voter.cluster_id is not None:
+            return voter.cluster_id
+    return None
+
+
+def _remove_member_without_data(
+    etcd: Etcd, files: MemberFiles, desired: DesiredMember, member: Member, clock: Clock
 ) -> None:
-    """Remove the member that has lost its data. Raises QuorumError if the guard refuses."""
+    """Remove this host's member from the cluster. Raise QuorumError if the guard rejects that."""
     problems = quorum.find_remove_problems(etcd.members(), member.id)
     if problems:
         raise QuorumError(
-            f"member {wanted.name} has lost its data and cannot be removed: " + "; ".join(problems),
-            node=wanted.name,
+            f"member {desired.name} has lost its data and cannot be removed: {'; '.join(problems)}",
+            node=desired.name,
             hint="repair the other members first",
             problems=problems,
         )
-    _stop_local(files, wanted, clock)
-    wanted.admit()
+    _stop_local_etcd(files, desired, clock)
+    log.debug("Removing etcd member %x, which has lost its data", member.id)
+    desired.check_fence()
     etcd.remove(member.id)
-    _set_aside(files, wanted)
+    _set_data_aside(files, desired)
 
 
-def _stop_local(files: MemberFiles, wanted: DesiredMember, clock: Clock) -> None:
-    wanted.admit()
-    if not files.withdraw_manifest() and not files.is_listening():
+def _stop_local_etcd(files: MemberFiles, desired: DesiredMember, clock: Clock) -> None:
+    desired.check_fence()
+    had_manifest = files.remove_manifest()
+    if not had_manifest and not files.is_listening():
         return
-    wait_until(
-        Wait("the local etcd to stop", 60, node=wanted.name, log=LOG),
-        lambda: ["its peer port still answers"] if files.is_listening() else [],
-        clock,
+    wait = Wait(
+        "the local etcd to stop",
+        STOP_TIMEOUT_S,
+        node=desired.name,
+        log=LOG,
+        code="etcd-stop-timeout",
     )
+    wait_until(wait, lambda: ["its peer port is still open"] if files.is_listening() else [], clock)
 
 
-def _set_aside(files: MemberFiles, wanted: DesiredMember) -> str | None:
-    wanted.admit()
+def _set_data_aside(files: MemberFiles, desired: DesiredMember) -> str | None:
+    desired.check_fence()
     return files.set_aside()
 
 
-def _add(etcd: Etcd, files: MemberFiles, wanted: DesiredMember, clock: Clock) -> dict[str, Any]:
-    elapsed = wait_until(
-        _acceptance(wanted, wanted.timeout),
-        lambda: _guard_problems(etcd.members(), wanted),
+def _add_new_learner(
+    etcd: Etcd, files: MemberFiles, desired: DesiredMember, clock: Clock
+) -> Changes:
+    elapsed_s = wait_until(
+        _build_addition_wait(desired, desired.timeout),
+        lambda: quorum.find_add_problems(etcd.members(), desired.name, desired.peer_url),
         clock,
     )
-    # After the guard agrees, since a refusal must not change the host. Before the addition, since
-    # etcd must not start on old data.
-    _stop_local(files, wanted, clock)
-    stale = _set_aside(files, wanted)
+    # The order matters. A rejection by the guard must leave the host unchanged, and the old data
+    # must be gone before the member is added, or etcd would start with it.
+    _stop_local_etcd(files, desired, clock)
+    backup = _set_data_aside(files, desired)
+    log.debug("Adding %r as an etcd learner at %r", desired.name, desired.peer_url)
     retry_until(
-        _acceptance(wanted, wanted.timeout - elapsed),
-        lambda: try_add(etcd, wanted.name, wanted.peer_url, wanted.admit),
+        _build_addition_wait(desired, desired.timeout - elapsed_s),
+        lambda: try_add(etcd, desired.name, desired.peer_url, desired.check_fence),
         clock,
     )
-    _configure(etcd.members(), files, wanted)
-    changes = {"added": f"{wanted.name} as a learner at {wanted.peer_url}"}
-    return {**changes, "set aside": stale} if stale else changes
+    _configure_to_join(etcd.members(), files, desired)
+    changes: Changes = {"added": f"{desired.name} as a learner at {desired.peer_url}"}
+    if backup:
+        changes["set aside"] = backup
+    return changes
 
 
-def _acceptance(wanted: DesiredMember, timeout: float) -> Wait:
+def _build_addition_wait(desired: DesiredMember, timeout_s: float) -> Wait:
     return Wait(
-        f"the etcd cluster to accept {wanted.name} as a learner",
-        timeout,
-        node=wanted.name,
+        f"the etcd cluster to accept {desired.name} as a learner",
+        timeout_s,
+        node=desired.name,
         hint=GUARD_HINT,
         log=LOG,
         error=QuorumError,
     )
 
 
-def _guard_problems(members: Sequence[Member], wanted: DesiredMember) -> list[str]:
-    return quorum.find_add_problems(members, wanted.name, wanted.peer_url)
-
-
-def _try_promote(etcd: Etcd, files: MemberFiles, wanted: DesiredMember) -> bool | Pending:
-    def seal_and_admit() -> None:
-        # Seal it before it votes: a run killed in between must not leave a voter that etcd could
+def _try_promote(etcd: Etcd, files: MemberFiles, desired: DesiredMember) -> bool | Pending:
+    def before_promotion() -> None:
+        # Seal first. Otherwise a run that is killed in between would leave a voter that etcd could
         # start on a wiped disk.
-        _seal(files, wanted)
-        wanted.admit()
+        _seal(files, desired)
+        desired.check_fence()
 
     def validate(members: Sequence[Member], member: Member) -> None:
-        _ensure_its_data(wanted, members, member, files)
+        _validate_data(desired, members, member, files)
 
-    return try_promote(etcd, wanted.peer_url, seal_and_admit, wanted.max_lag, validate)
+    return try_promote(etcd, desired.peer_url, before_promotion, desired.max_lag, validate)
 
 
-def _withdraw_unstarted(etcd: Etcd, wanted: DesiredMember) -> None:
-    """Remove the unstarted learner, best effort: a failure must not hide the original error."""
+def _remove_unstarted_learner(etcd: Etcd, desired: DesiredMember) -> None:
+    """Remove the learner if it never started. A failure here must not hide the original error."""
     with suppress(ConflictError, UnreachableError):
-        member = _own(etcd.members(), wanted)
-        if member is not None and member.learner and not member.name:
-            wanted.admit()
+        member = find_by_peer_url(etcd.members(), desired.peer_url)
+        if member is not None and member.learner and not _has_started(member):
+            log.debug("Removing etcd learner %x, which never started", member.id)
+            desired.check_fence()
             etcd.remove(member.id)
 
 
-def _configure(members: Sequence[Member], files: MemberFiles, wanted: DesiredMember) -> None:
-    started = [member for member in members if member.name and member.peer_urls]
-    # etcd groups the URLs by name, and compares each group with a member. Names may repeat.
-    cluster: dict[str, Sequence[str]] = {}
-    for member in started:
-        if wanted.peer_url not in member.peer_urls:
-            is_taken = member.name in cluster or member.name == wanted.name
-            cluster[f"{member.id:x}" if is_taken else member.name] = member.peer_urls
-    if not started:
-        raise DeadlineError("the member list contains no started member", node=wanted.name, log=LOG)
-    _write(files, wanted, {**cluster, wanted.name: [wanted.peer_url]}, "existing")
+def _configure_first_member(files: MemberFiles, desired: DesiredMember) -> Changes:
+    """Configure etcd to bootstrap a new cluster, unless the host may have data of an old one."""
+    if files.has_config():
+        return {}
+    if files.has_data():
+        raise QuorumError(
+            f"a new etcd cluster was requested, but {files.data} holds data of an earlier one",
+            code="etcd-data-exists",
+            node=desired.name,
+            hint="restore that cluster, or move the directory away by hand",
+        )
+    if mount_point := files.find_missing_mount():
+        raise QuorumError(
+            f"a new etcd cluster was requested, but {mount_point} is not mounted, and may have the"
+            " data of an earlier one",
+            code="etcd-data-not-mounted",
+            node=desired.name,
+            hint="mount it, or remove it from /etc/fstab",
+        )
+    _write_config(files, desired, {desired.name: [desired.peer_url]}, "new")
+    return {"configured": "a new cluster with one member"}
 
 
-def _seal(files: MemberFiles, wanted: DesiredMember) -> None:
-    """Write the member as the only one of an ``existing`` cluster.
-
-    etcd ignores this setting while it has data, and refuses to start without data. Otherwise the
-    kubelet would start the member on a wiped disk under its old ID, and acknowledged writes that
-    the member no longer has could be lost.
-    """
-    alone = {wanted.name: [wanted.peer_url]}
-    if files.read_config() != _settings(wanted, alone, "existing"):
-        _write(files, wanted, alone, "existing")
-
-
-def _write(
-    files: MemberFiles, wanted: DesiredMember, cluster: Mapping[str, Sequence[str]], state: str
+def _configure_to_join(
+    members: Sequence[Member], files: MemberFiles, desired: DesiredMember
 ) -> None:
-    wanted.admit()
-    files.write_config(_settings(wanted, cluster, state))
+    """Configure etcd to join the cluster of these members."""
+    started_members = [member for member in members if _has_started(member) and member.peer_urls]
+    if not started_members:
+        raise DeadlineError(
+            "the member list contains no started member",
+            code="etcd-no-started-member",
+            node=desired.name,
+            log=LOG,
+        )
+    initial_cluster: dict[str, Sequence[str]] = {desired.name: [desired.peer_url]}
+    for member in started_members:
+        if desired.peer_url in member.peer_urls:
+            continue
+        # etcd groups the URLs by name, and matches each group with one member. Member names need
+        # not be unique, so a duplicate is replaced with the member's ID.
+        name = f"{member.id:x}" if member.name in initial_cluster else member.name
+        initial_cluster[name] = member.peer_urls
+    _write_config(files, desired, initial_cluster, "existing")
 
 
-def _settings(
-    wanted: DesiredMember, cluster: Mapping[str, Sequence[str]], state: str
-) -> dict[str, Any]:
+def _seal(files: MemberFiles, desired: DesiredMember) -> None:
+    """Configure etcd so that it cannot start with an empty data directory.
+
+    The sealed configuration lists the member as the only one of an ``existing`` cluster. etcd
+    ignores that while it has data, and refuses to start when it has none. Otherwise the kubelet
+    would start the member on a wiped disk under its old ID, and acknowledged writes could be lost.
+    """
+    initial_cluster = {desired.name: [desired.peer_url]}
+    if files.read_config() != _build_config(desired, initial_cluster, "existing"):
+        _write_config(files, desired, initial_cluster, "existing")
+
+
+def _write_config(
+    files: MemberFiles,
+    desired: DesiredMember,
+    initial_cluster: InitialCluster,
+    state: InitialClusterState,
+) -> None:
+    log.debug("Configuring etcd for the %s cluster %r", state, sorted(initial_cluster))
+    desired.check_fence()
+    files.write_config(_build_config(desired, initial_cluster, state))
+
+
+def _build_config(
+    desired: DesiredMember, initial_cluster: InitialCluster, state: InitialClusterState
+) -> dict[str, object]:
+    peers = [f"{name}={url}" for name in sorted(initial_cluster) for url in initial_cluster[name]]
     return {
-        **wanted.base,
-        "name": wanted.name,
-        "initial-cluster": ",".join(
-            f"{name}={url}" for name in sorted(cluster) for url in cluster[name]
-        ),
+        **desired.base_config,
+        "name": desired.name,
+        "initial-cluster": ",".join(peers),
         "initial-cluster-state": state,
+    }
+
+
+def _build_tls_config(certificate: str) -> dict[str, object]:
+    return {
+        "trusted-ca-file": f"{PKI}/ca.crt",
+        "cert-file": f"{PKI}/{certificate}.crt",
+        "key-file": f"{PKI}/{certificate}.key",
+        "client-cert-auth": True,
     }

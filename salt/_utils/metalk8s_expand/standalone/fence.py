@@ -1,19 +1,22 @@
-"""Prevent a run that has lost the lock from changing a host, which a Lease alone cannot do.
+"""Fencing: prevent a run that has lost the lock from changing a host.
 
-A frozen run resumes where it stopped, and the jobs that it has started continue without it. So each
-job carries the fencing epoch of its run, and each holder of the lock has a higher epoch than all
-earlier holders. A host refuses jobs whose epoch is older than the newest that it has seen. A job
-without an epoch was started by hand, which is the operator's decision: it passes.
+The Lease alone cannot guarantee this. A suspended run resumes where it stopped, and the Salt jobs
+that it started continue without it. Each job therefore carries the fencing epoch of its run, and
+each holder of the lock has a higher epoch than all previous holders. A host stores the highest
+epoch that it has seen, and rejects jobs with a lower one.
+
+A job without an epoch was started manually. That is the operator's decision, so it is allowed.
 """
 
 from __future__ import annotations
 
 import fcntl
+import logging
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.clients.files import replace_file
@@ -21,64 +24,93 @@ from metalk8s_expand.clients.kubernetes.metadata import LEASE_NAME, LEASE_NAMESP
 from metalk8s_expand.errors import ConflictError, DeployError, SettingsError
 from metalk8s_expand.runs.lock_rules import LockLostError
 
+log = logging.getLogger(__name__)
+
 PATH = "/etc/metalk8s/expand-epoch"
-# Other processes hold the lock only while they write one file.
+# Other processes hold the file lock only while they write one small file.
 LOCK_TIMEOUT_S = 5.0
 LOCK_INTERVAL_S = 0.05
 
 
-def check_fencing_epoch(path: str, epoch: object, test: bool = False) -> dict[str, Any]:
-    """Admit a job of this epoch, and store the epoch on the host; return the changes.
+class EpochChange(TypedDict):
+    old: int | None
+    new: int
 
-    With ``test``, they are pending. Raises LockLostError if a newer run has worked on this host.
+
+class FenceChanges(TypedDict, total=False):
+    """The Salt state changes of a fencing check. Empty if the stored epoch stays the same."""
+
+    epoch: EpochChange
+
+
+def check_fencing_epoch(path: str, epoch: object, test: bool = False) -> FenceChanges:
+    """Check that a job with this epoch may change the host, and store the epoch in ``path``.
+
+    With ``test``, nothing is stored. Raise LockLostError if a newer run has worked on this host.
     """
     if epoch is None:
         return {}
-    # A pillar on the command line may hold the number as text.
-    text = "" if isinstance(epoch, bool) else str(epoch)
-    if not (text.isascii() and text.isdigit() and int(text)):
-        raise SettingsError(
-            f"{epoch!r} is not an epoch",
-            hint="omit orchestrate:epoch from the pillar when you deploy by hand",
-        )
-    file, wanted = Path(path), int(text)
+    job_epoch = _parse_epoch(epoch)
+    file = Path(path)
     if test:
-        return _changes(file, wanted)
+        return _compare_epoch(file, job_epoch)
     with lock_file(file):
-        changes = _changes(file, wanted)
+        changes = _compare_epoch(file, job_epoch)
         if changes:
-            replace_file(file, f"{wanted}\n", 0o600)
+            log.debug("Raising the fencing epoch of this host to %d", job_epoch)
+            replace_file(file, f"{job_epoch}\n", 0o600)
     return changes
 
 
-def _changes(path: Path, wanted: int) -> dict[str, Any]:
-    stored = stored_epoch(path)
-    if stored is not None and stored > wanted:
+def _parse_epoch(epoch: object) -> int:
+    # A pillar given on the command line may contain the number as a string.
+    text = str(epoch)
+    if not _is_decimal(text) or int(text) == 0:
+        raise SettingsError(
+            f"{epoch!r} is not an epoch",
+            code="invalid-epoch",
+            hint="omit orchestrate:epoch from the pillar when you deploy by hand",
+        )
+    return int(text)
+
+
+def _is_decimal(text: str) -> bool:
+    return text.isascii() and text.isdigit()
+
+
+def _compare_epoch(path: Path, job_epoch: int) -> FenceChanges:
+    """Return the change that storing ``job_epoch`` makes. Raise LockLostError if it is stale."""
+    stored_epoch = read_epoch(path)
+    if stored_epoch is not None and stored_epoch > job_epoch:
         raise LockLostError(
-            f"this job has the epoch {wanted}, but a job with the epoch {stored} has already run "
-            "on this host: the run of this job has lost the lock to a newer run, "
-            "so nothing was changed",
+            f"this job has the epoch {job_epoch}, but a job with the epoch {stored_epoch} has"
+            " already run on this host: the run of this job has lost the lock to a newer run,"
+            " so nothing was changed",
             hint=(
                 "show the newer run: salt-run metalk8s_expand.status. If the host comes from"
                 " another cluster, or etcd was restored from an older snapshot: kubectl -n"
                 f" {LEASE_NAMESPACE} delete lease {LEASE_NAME}, remove {path} on this host,"
-                " run the same"
-                " command again"
+                " run the same command again"
             ),
             log="/var/log/salt/minion",
         )
-    return {} if stored == wanted else {"epoch": {"old": stored, "new": wanted}}
+    if stored_epoch == job_epoch:
+        return {}
+    return {"epoch": {"old": stored_epoch, "new": job_epoch}}
 
 
 @contextmanager
 def lock_file(path: Path) -> Iterator[None]:
-    """Lock the file against other processes. Raises DeployError when the file system fails."""
+    """Hold an exclusive lock on the directory of the epoch file, and sync the directory afterwards.
 
-    def attempt() -> bool | Pending:
+    Raise DeployError if the lock is not released in time, or on a file system error.
+    """
+
+    def try_lock() -> bool | Pending:
         try:
-            fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as exc:
-            return Pending((str(exc),))
+            fcntl.flock(directory_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            return Pending((str(error),))
         return True
 
     wait = Wait(
@@ -87,34 +119,37 @@ def lock_file(path: Path) -> Iterator[None]:
         interval=LOCK_INTERVAL_S,
         hint="find the process that holds it: fuser /etc/metalk8s, and run the same command again",
         error=DeployError,
+        code="epoch-file-locked",
     )
     try:
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+        directory_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            poll_until(wait, attempt, Clock())
+            poll_until(wait, try_lock, Clock())
             yield
-            os.fsync(directory)
+            os.fsync(directory_fd)
         finally:
-            os.close(directory)
-    except OSError as exc:
+            os.close(directory_fd)
+    except OSError as error:
         raise DeployError(
-            f"the epoch of this host cannot be stored in {path}: {exc}",
+            f"the epoch of this host cannot be stored in {path}: {error}",
+            code="epoch-file-unwritable",
             hint="repair the file system",
-        ) from exc
+        ) from error
 
 
-def stored_epoch(path: Path) -> int | None:
-    """Return the epoch, or None if no run was here. Raises ConflictError if it is no number."""
+def read_epoch(path: Path) -> int | None:
+    """Return the stored epoch, or None if there is none. Raise ConflictError if it is corrupt."""
     try:
         text = path.read_text(encoding="ascii", errors="replace").strip()
     except FileNotFoundError:
         return None
-    if not (text.isascii() and text.isdigit()):
+    if not _is_decimal(text):
         raise ConflictError(
             f"{path} holds {text[:40]!r}, which is not an epoch",
+            code="epoch-file-corrupt",
             hint=(
-                "make sure that no run works on this host (salt-run jobs.active), then remove"
+                "make sure that no run is working on this host (salt-run jobs.active), then remove"
                 f" {path}"
             ),
         )

@@ -1,83 +1,87 @@
-"""The kubelet of this host, and the Node that it reports to.
+"""Wait for this host's kubelet to register, and remove a stale Pod network before it joins.
 
-The request for the Node uses the standard library only, so that it works on a fresh minion.
-
-The Pod network of an earlier Node or cluster is removed from the host before its kubelet joins.
+API requests use only the standard library, so that they work on a newly installed minion.
 """
 
 from __future__ import annotations
 
 import http.client
 import json
+import logging
 import ssl
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, cast
 from urllib.parse import quote
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
-from metalk8s_expand.clients.kubernetes.types import (
-    NodeObject,
-)
+from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.errors import DeployError, UnreachableError
 from metalk8s_expand.nodes import health
 from metalk8s_expand.parsing.addresses import join_host_port
 from metalk8s_expand.remote import reset_host
 from metalk8s_expand.sanitize import sanitize
 
+log = logging.getLogger(__name__)
+
 PKI = "/etc/kubernetes/pki"
 # The local proxy in front of all API servers.
 PROXY_HOST = "127.0.0.1"
 PROXY_PORT = 7443
-TIMEOUT_S = 10
-LOG = "journalctl --unit kubelet on the node"
-# The controller manager gives a new Node its network within a second.
-NETWORK_TIMEOUT_S = 60.0
-ReadNode = Callable[[str], Mapping[str, Any] | None]
+REQUEST_TIMEOUT_S = 10
+# The controller manager normally assigns a podCIDR to a new Node within a second.
+POD_CIDR_TIMEOUT_S = 60.0
+
+# Returns the Node with the given name, or None if it does not exist.
+ReadNode = Callable[[str], NodeObject | None]
 
 
-def own_node(
+def read_local_node(
     name: str, pki: str = PKI, host: str = PROXY_HOST, port: int = PROXY_PORT
 ) -> NodeObject | None:
-    """Return the Node object of this host, or None without one.
+    """Return this host's Node object, or None if it does not exist.
 
-    A kubelet may read its own Node. Raises UnreachableError if no API server gives an answer.
+    The request uses the kubelet's client certificate, since a kubelet may read its own Node. Raise
+    UnreachableError if no API server returns a valid response.
     """
-    place = f"the API at {join_host_port(host, port)}"
+    endpoint = join_host_port(host, port)
     try:
         context = ssl.create_default_context(cafile=f"{pki}/ca.crt")
         context.load_cert_chain(f"{pki}/kubelet-client.crt", f"{pki}/kubelet-client.key")
-        connection = http.client.HTTPSConnection(host, port, timeout=TIMEOUT_S, context=context)
+        connection = http.client.HTTPSConnection(
+            host, port, timeout=REQUEST_TIMEOUT_S, context=context
+        )
         try:
             connection.request("GET", f"/api/v1/nodes/{quote(name, safe='')}")
             response = connection.getresponse()
-            status, text = response.status, response.read().decode("utf-8", "replace")
+            body = response.read().decode("utf-8", "replace")
         finally:
             connection.close()
-        answer: Any = json.loads(text)
+        node_obj = json.loads(body)
     except (OSError, ValueError, http.client.HTTPException) as error:
-        raise UnreachableError(f"{place} does not answer: {error}") from error
-    if status == 404:
-        return None
-    if status != 200 or not isinstance(answer, dict):
         raise UnreachableError(
-            f"{place} answers the request for the Node with {status}: {sanitize(text, 200)}"
+            f"the API at {endpoint} does not respond: {error}", code="api-unreachable"
+        ) from error
+    if response.status == 404:
+        return None
+    if response.status != 200 or not isinstance(node_obj, dict):
+        raise UnreachableError(
+            f"the API at {endpoint} responded to the request for the Node with {response.status}:"
+            f" {sanitize(body, 200)}",
+            code="api-error",
         )
-    return cast(NodeObject, answer)
+    return cast(NodeObject, node_obj)
 
 
 def wait_until_ready(
-    name: str,
-    timeout_s: float,
-    clock: Clock,
-    read: Callable[[str], NodeObject | None] = own_node,
+    name: str, timeout_s: float, clock: Clock, read: ReadNode = read_local_node
 ) -> None:
-    """Wait until the API has the Node of this host as Ready.
+    """Wait until this host's Node is Ready. Raise DeadlineError on timeout.
 
-    A kubelet that sees its Node without a capacity denies a static Pod, and never tries it again.
-    It has reported the capacity before it reports Ready. Raises DeadlineError.
+    A kubelet whose Node has no capacity yet rejects static Pods and never retries them. It reports
+    the capacity before it reports Ready, so static Pods are safe to start after this wait.
     """
 
-    def problems() -> list[str]:
+    def find_problems() -> list[str]:
         node_obj = read(name)
         if node_obj is None:
             return [f"Node {name} is not registered"]
@@ -89,31 +93,41 @@ def wait_until_ready(
         interval=0.2,
         node=name,
         hint="fix the kubelet on the node, and run the same command again",
-        log=LOG,
+        log="journalctl --unit kubelet on the node",
+        code="node-not-ready",
     )
-    wait_until(wait, problems, clock)
+    log.debug("Waiting up to %s s for Node %r to be Ready", timeout_s, name)
+    wait_until(wait, find_problems, clock)
 
 
-def ensure_own_pod_network(
-    name: str, network: str, clock: Clock, test: bool, read: ReadNode = own_node, root: str = ""
-) -> dict[str, Any]:
-    """Return the removed interfaces, routes and rules; under ``test`` the interfaces to remove.
+def remove_stale_pod_network(
+    name: str,
+    network: str,
+    clock: Clock,
+    test: bool,
+    read: ReadNode = read_local_node,
+    root: str = "",
+) -> dict[str, list[str]]:
+    """Remove the interfaces, routes and rules that a previous Node or cluster left on this host.
 
-    ``network`` is the network of all Pods. ``root`` replaces / of the host.
+    ``network`` is the cluster's Pod CIDR, and ``root`` is a prefix for all paths on the host.
+    Return the state's changes. With ``test``, only list the interfaces that would be removed.
     """
     host: Any = reset_host.Host({"pod_networks": [network], "root": root})  # type: ignore[no-untyped-call]
-    own = ""
+    node_cidr = ""
     has_bridge = host.exists(f"/sys/class/net/{reset_host.BRIDGE}")
-    # A host without a kubelet has no Pods, and perhaps no API yet.
+    # Without a running kubelet, the host has no Pods, and the API may not be reachable yet.
     if has_bridge and reset_host.is_in_use(host, "kubelet"):  # type: ignore[no-untyped-call]
-        own = _network_of_node(name, clock, read)
+        node_cidr = _wait_for_pod_cidr(name, clock, read)
     if test:
-        found = reset_host.other_network(host, own)  # type: ignore[no-untyped-call]
-        return {"would remove": found} if found else {}
-    reset_host.forget_other_network(host, own)  # type: ignore[no-untyped-call]
+        interfaces = reset_host.other_network(host, node_cidr)  # type: ignore[no-untyped-call]
+        return {"would remove": interfaces} if interfaces else {}
+
+    reset_host.forget_other_network(host, node_cidr)  # type: ignore[no-untyped-call]
     if host.failed:
         raise DeployError(
-            "the network of an earlier cluster stays on the host",
+            "the Pod network of an earlier cluster could not be removed from the host",
+            code="stale-pod-network",
             node=name,
             problems=host.failed,
             hint="remove it on the host, or restart the host, and run the same expansion again",
@@ -121,21 +135,24 @@ def ensure_own_pod_network(
     return {"removed": host.changes} if host.changes else {}
 
 
-def _network_of_node(name: str, clock: Clock, read: ReadNode) -> str:
-    """Return the network of the node's Pods. The controller manager sets it."""
-    found: list[str] = []
+def _wait_for_pod_cidr(name: str, clock: Clock, read: ReadNode) -> str:
+    """Return the Node's podCIDR, once the controller manager has assigned it."""
+    pod_cidr = ""
 
-    def problems() -> list[str]:
-        cidr = ((read(name) or {}).get("spec") or {}).get("podCIDR")
-        found.append(str(cidr or ""))
-        return [] if cidr else [f"Node {name} has no podCIDR"]
+    def find_problems() -> list[str]:
+        nonlocal pod_cidr
+        node_obj = read(name) or {}
+        spec = node_obj.get("spec") or {}
+        pod_cidr = spec.get("podCIDR") or ""
+        return [] if pod_cidr else [f"Node {name} has no podCIDR"]
 
     wait = Wait(
-        "the Node to have a network of Pods",
-        NETWORK_TIMEOUT_S,
+        "the Node to be assigned a Pod network",
+        POD_CIDR_TIMEOUT_S,
         node=name,
         hint="read the log of the controller manager, and run the same expansion again",
         log="kubectl logs --namespace=kube-system --selector=component=kube-controller-manager",
+        code="pod-cidr-missing",
     )
-    wait_until(wait, problems, clock)
-    return found[-1]
+    wait_until(wait, find_problems, clock)
+    return pod_cidr

@@ -1,7 +1,8 @@
-"""Install the minion of a host over SSH: its Salt, its configuration, the modules that it needs.
+"""Install and start a Salt minion over SSH. This module runs on the master.
 
-One SSH call brings everything and returns the minion's public key, a second one starts the minion.
-The master accepts the key in between, so the minion's first connection succeeds.
+The first SSH call installs Salt, its configuration and the extension modules, and returns the
+minion's public key. The master accepts that key, and a second call starts the minion, whose first
+connection therefore succeeds. ``minion_script`` is the part that runs on the host.
 """
 
 from __future__ import annotations
@@ -10,10 +11,11 @@ import base64
 import gzip
 import io
 import json
+import logging
 import tarfile
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.salt.file_server import FileServer
@@ -29,30 +31,31 @@ from metalk8s_expand.remote import host_facts
 from metalk8s_expand.sanitize import sanitize_json
 from metalk8s_expand.standalone import minion_script
 
-INSTALL = "install"
-START = "start"
-# Seconds for fetching and unpacking Salt, and for the minion's start.
-SECONDS: Mapping[str, float] = {INSTALL: 600.0, START: 120.0}
-# What saltutil.sync_all brings to a minion: the directory of a saltenv, and its name there.
-SYNCED: Mapping[str, str] = {
-    "_beacons": "beacons",
-    "_engines": "engines",
-    "_executors": "executors",
-    "_grains": "grains",
-    "_log_handlers": "log_handlers",
-    "_matchers": "matchers",
-    "_modules": "modules",
-    "_output": "output",
-    "_proxy": "proxy",
-    "_renderers": "renderers",
-    "_returners": "returners",
-    "_sdb": "sdb",
-    "_serializers": "serializers",
-    "_states": "states",
-    "_utils": "utils",
-}
-# The shape of the script's answer.
-ANSWER: Schema = {
+log = logging.getLogger(__name__)
+
+# Includes downloading and unpacking Salt.
+INSTALL_TIMEOUT_S = 600.0
+START_TIMEOUT_S = 120.0
+# The module types that saltutil.sync_all copies to a minion. Each comes from the saltenv's
+# directory of the same name with a leading underscore.
+_SYNCED_MODULE_TYPES = (
+    "beacons",
+    "engines",
+    "executors",
+    "grains",
+    "log_handlers",
+    "matchers",
+    "modules",
+    "output",
+    "proxy",
+    "renderers",
+    "returners",
+    "sdb",
+    "serializers",
+    "states",
+    "utils",
+)
+_RESPONSE_SCHEMA: Schema = {
     "error?": str,
     "public_key?": str,
     "changed?": [str],
@@ -61,91 +64,134 @@ ANSWER: Schema = {
 }
 
 
-def ensure_minion_running(
-    opts: Mapping[str, Any], target: Target, request: Mapping[str, Any], clock: Clock
-) -> dict[str, Any]:
-    """Ensure that the host has the minion of ``request``, and that it answers.
+class Archive(TypedDict):
+    """A tar archive in the artifact store."""
 
-    ``request`` is what ``minion_script.install`` reads. Returns the changes. Raises
-    UnreachableError without an answer over SSH, ConflictError if the master has another key of this
-    name, DeployError otherwise.
-    """
-    keys, minions = Keys(opts), Minions(opts)
-    done = _ask(target, INSTALL, request)
-    changes: dict[str, Any] = dict.fromkeys(done["changed"], "written")
-    public_key = str(done["public_key"])
-    if minion_key.admit(keys, target.name, public_key):
-        changes["key"] = "accepted"
-    if done["start"]:
-        _ask(target, START, {})
-        changes["minion"] = "started"
-    minion_key.wait_for_response(keys, minions, target.name, public_key, clock)
-    return changes
+    url: str
+    sha256: str
 
 
-def packed_modules(files: FileServer, saltenv: str) -> str:
-    """Return the modules that a minion synchronizes from a saltenv, as an archive in Base64.
+class ManagedFile(TypedDict):
+    """A file that the script writes on the host."""
 
-    The same files make the same text.
-    """
-    packed = io.BytesIO()
-    with (
-        gzip.GzipFile(fileobj=packed, mode="wb", mtime=0, compresslevel=6) as compressed,
-        tarfile.open(fileobj=compressed, mode="w", format=tarfile.USTAR_FORMAT) as archive,
-    ):
-        for directory, name in SYNCED.items():
-            for path, source in files.files(directory, saltenv).items():
-                content = source.read_bytes()
-                entry = tarfile.TarInfo(f"{name}/{path.partition('/')[2]}")
-                entry.size, entry.mode = len(content), 0o644
-                archive.addfile(entry, io.BytesIO(content))
-    return base64.b64encode(packed.getvalue()).decode()
+    content: str
+    mode: int
 
 
-def _ask(target: Target, mode: str, request: Mapping[str, Any]) -> dict[str, Any]:
-    """Run the script once and return its answer."""
-    script = Path(minion_script.__file__).read_text(encoding="utf-8")
-    source = f"import json\nREQUEST = json.loads({json.dumps(request)!r})\n{script}"
-    answer = run_script(target, source, mode, SECONDS[mode])
-    reply = host_facts.answer(answer.stdout, minion_script.MARK)  # type: ignore[no-untyped-call]
-    if reply is None or find_schema_error(reply, ANSWER):
-        what = f"the host gave no answer to the {mode} of its minion, its command"
-        raise build_no_output_error(target.name, what, answer)
-    if "error" in reply:
-        raise DeployError(
-            f"the host cannot {mode} its minion: {sanitize_json(reply['error'])}",
-            node=target.name,
-            hint="fix it on the host and run the same command again",
-            log=minion_key.LOG,
-        )
-    # A key has several lines; the rest is shown to the operator.
-    key = reply.get("public_key")
-    return {**sanitize_json(reply), "public_key": key}
+class InstallRequest(TypedDict):
+    """The input of ``minion_script.install``."""
+
+    # The archive that contains Salt.
+    archive: Archive
+    # The extension modules; see ``pack_modules``.
+    modules: str
+    # The files to write, by absolute path.
+    files: dict[str, ManagedFile]
+
+
+class _ScriptResponse(TypedDict, total=False):
+    """The result of ``minion_script.install``."""
+
+    # The minion's public key in PEM format.
+    public_key: str
+    # The archives and files that were installed or replaced.
+    changed: list[str]
+    # Whether the minion needs to be started or restarted.
+    start: bool
 
 
 def build_request(
     opts: Mapping[str, Any],
     saltenv: str,
-    archive: Mapping[str, str],
-    configuration: Mapping[str, Any],
+    archive: Archive,
+    configuration: Mapping[str, object],
     unit: str,
-) -> dict[str, Any]:
-    """Return the request for the script.
+) -> InstallRequest:
+    """Collect everything that the host needs in order to run a minion.
 
-    ``archive`` has the ``url`` and ``sha256`` of Salt's archive. ``configuration`` are the options
-    of the minion. ``unit`` is the path of its systemd unit in the saltenv.
+    ``configuration`` contains the minion's options. ``unit`` is the path of its systemd unit in the
+    saltenv.
     """
-    files = FileServer(opts)
-    # The preflight and the removal find the line of the minion's ID, as people do with ``grep``.
+    file_server = FileServer(opts)
+    # One option per line: preflight and node removal search for the ``id`` line, as people do.
     options = [f"{key}: {json.dumps(value)}\n" for key, value in sorted(configuration.items())]
-    service = files.text(unit, saltenv)
+    unit_content = file_server.text(unit, saltenv)
     return {
-        "archive": dict(archive),
-        "modules": packed_modules(files, saltenv),
+        "archive": archive,
+        "modules": pack_modules(file_server, saltenv),
         "files": {
             "/etc/salt/minion": {"content": "".join(options), "mode": 0o640},
-            "/etc/systemd/system/salt-minion.service": {"content": service, "mode": 0o644},
-            # With it the minion accepts no other master.
+            "/etc/systemd/system/salt-minion.service": {"content": unit_content, "mode": 0o644},
+            # Pin the master's key, so that the minion accepts no other master.
             minion_script.MASTER_KEY: {"content": read_master_key(opts), "mode": 0o644},
         },
     }
+
+
+def pack_modules(file_server: FileServer, saltenv: str) -> str:
+    """Return the extension modules of a saltenv as a Base64-encoded, compressed tar archive.
+
+    The result is reproducible: the same files always give the same string.
+    """
+    buffer = io.BytesIO()
+    with (
+        gzip.GzipFile(fileobj=buffer, mode="wb", mtime=0, compresslevel=6) as compressed,
+        tarfile.open(fileobj=compressed, mode="w", format=tarfile.USTAR_FORMAT) as archive,
+    ):
+        for module_type in _SYNCED_MODULE_TYPES:
+            for path, source in file_server.files(f"_{module_type}", saltenv).items():
+                content = source.read_bytes()
+                relative_path = path.partition("/")[2]
+                entry = tarfile.TarInfo(f"{module_type}/{relative_path}")
+                entry.size = len(content)
+                entry.mode = 0o644
+                archive.addfile(entry, io.BytesIO(content))
+    return base64.b64encode(buffer.getvalue()).decode()
+
+
+def ensure_minion_running(
+    opts: Mapping[str, Any], target: Target, request: InstallRequest, clock: Clock
+) -> dict[str, str]:
+    """Install the minion, accept its key, start it and wait until it responds.
+
+    Return the state's changes. Raise UnreachableError if the host does not respond over SSH,
+    ConflictError if the master has a different key for this minion ID, and DeployError otherwise.
+    """
+    keys = Keys(opts)
+    minions = Minions(opts)
+    response = _run_minion_script(target, "install", request, INSTALL_TIMEOUT_S)
+    changes = dict.fromkeys(response["changed"], "written")
+    public_key = str(response["public_key"])
+    if minion_key.admit(keys, target.name, public_key):
+        changes["key"] = "accepted"
+    if response["start"]:
+        _run_minion_script(target, "start", {}, START_TIMEOUT_S)
+        changes["minion"] = "started"
+    minion_key.wait_for_response(keys, minions, target.name, public_key, clock)
+    return changes
+
+
+def _run_minion_script(
+    target: Target, mode: str, request: Mapping[str, object], timeout_s: float
+) -> _ScriptResponse:
+    """Run ``minion_script`` on the host in the mode ``install`` or ``start``."""
+    log.debug("Running the minion installer on %r in mode %s", target.name, mode)
+    script = Path(minion_script.__file__).read_text(encoding="utf-8")
+    source = f"import json\nREQUEST = json.loads({json.dumps(request)!r})\n{script}"
+    process = run_script(target, source, mode, timeout_s)
+    response = host_facts.answer(process.stdout, minion_script.RESPONSE_MARKER)  # type: ignore[no-untyped-call]
+    if response is None or find_schema_error(response, _RESPONSE_SCHEMA):
+        context = f"the host returned no result for the {mode} of its minion, its command"
+        raise build_no_output_error(target.name, context, process)
+    if "error" in response:
+        raise DeployError(
+            f"the host cannot {mode} its minion: {sanitize_json(response['error'])}",
+            code="minion-install-failed",
+            node=target.name,
+            hint="fix it on the host and run the same command again",
+            log=minion_key.LOG,
+        )
+    # Everything but the key is shown to the operator. The key must keep its line breaks.
+    sanitized: _ScriptResponse = sanitize_json(response)
+    sanitized["public_key"] = response.get("public_key")
+    return sanitized

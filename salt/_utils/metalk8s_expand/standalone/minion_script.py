@@ -1,16 +1,22 @@
-"""Install Salt's minion on the host that the script runs on, and print the public key of the minion
-as JSON. A second call changes nothing.
+"""Install or start the Salt minion on this host, and print the result as JSON.
 
-The master sends the script to ``python3 -`` in one SSH call, like ``host_facts.py``. So it is one
-file, uses only the standard library, and supports every Python from 3.6. Its only argument is a
-mode: ``install`` leaves a new minion stopped, until the master has accepted its key; ``start``
-starts it. The master puts the request before the script, as the variable REQUEST.
+The master pipes this script to ``python3 -`` over SSH, like ``host_facts.py``. It must therefore
+remain a single file that uses only the standard library and runs on Python 3.6 and later.
+
+The only argument is the mode:
+
+install
+    Install the minion and report its public key. A new minion is not started, so that the master
+    can accept its key first. This mode is idempotent. The master passes its input by prepending a
+    definition of the variable REQUEST to the script.
+start
+    Start or restart the minion.
 """
 
 import sys
 
-# As root, Python would write compiled modules into a host's installation that has none. Salt's
-# processes import this file too, and they must keep caching their bytecode.
+# When run as root, Python would write bytecode files into a system installation that has none.
+# Salt's processes also import this module, and must keep caching their bytecode.
 if __name__ == "__main__":
     sys.dont_write_bytecode = True
 
@@ -28,21 +34,24 @@ import tarfile
 import tempfile
 import urllib.request
 
-# The mark separates the answer from other output of a login shell.
-MARK = "metalk8s-expand-minion:"
+# Precedes the JSON result, to distinguish it from anything that the login shell prints.
+RESPONSE_MARKER = "metalk8s-expand-minion:"
 CACHE = "/var/cache/metalk8s"
 UNIT = "salt-minion"
-KEYS = "/etc/salt/pki/minion"
+KEY_DIRECTORY = "/etc/salt/pki/minion"
 PYTHON = "/opt/salt/bin/python3"
 EXTENSION_MODULES = "/var/cache/salt/minion/extmods"
 MODULES_MARKER = EXTENSION_MODULES + "/.metalk8s-expand"
-MASTER_KEY = KEYS + "/minion_master.pub"
-CHUNK = 1 << 20
-FETCH_S = 60
+MASTER_KEY = KEY_DIRECTORY + "/minion_master.pub"
+CHUNK_BYTES = 1 << 20
+DOWNLOAD_TIMEOUT_S = 60
+COMMAND_TIMEOUT_S = 120
+# Error messages include at most this many characters from the end of a command's output.
+MAX_OUTPUT_LENGTH = 500
 
-# Made by the Salt that uses it, so that the key is as Salt itself makes it. Salt would make it only
-# when it starts, and then wait until the master has accepted it.
-GENERATE = """
+# Runs in the minion's own Python, so that the key is exactly what Salt would generate. On its own,
+# Salt generates the key only at startup, and then waits until the master accepts it.
+GENERATE_KEY_SCRIPT = """
 import sys
 import salt.config, salt.crypt
 opts = salt.config.minion_config("/etc/salt/minion")
@@ -51,22 +60,26 @@ make(sys.argv[1], "minion", opts["keysize"])
 """
 
 
-class Failed(Exception):
-    """The host cannot be prepared; the text says why."""
+class InstallError(Exception):
+    """The host could not be prepared. The message is shown to the operator."""
 
 
 def main(mode, request):
-    """Run a mode and print its answer."""
+    """Run the mode ``install`` or ``start``, and print its result."""
     os.environ["PATH"] = os.environ.get("PATH", "") + ":/usr/local/sbin:/usr/sbin:/sbin"
     try:
         if os.geteuid() != 0:
-            raise Failed("the user is not root: set sudo for this node")
-        answer = start() if mode == "start" else install(request)
+            raise InstallError("the user is not root: set sudo for this node")
+        result = start() if mode == "start" else install(request)
     except (
-        Failed, OSError, http.client.HTTPException, subprocess.SubprocessError, tarfile.TarError,
-    ) as error:  # fmt: skip
-        answer = {"error": str(error)}
-    print(MARK + json.dumps(answer))
+        InstallError,
+        OSError,
+        http.client.HTTPException,
+        subprocess.SubprocessError,
+        tarfile.TarError,
+    ) as error:
+        result = {"error": str(error)}
+    print(RESPONSE_MARKER + json.dumps(result))
 
 
 def install(request):
@@ -75,43 +88,43 @@ def install(request):
     Return the public key, the changes, and whether the minion must be started or restarted.
     """
     changed = []
-    pending = os.path.exists(restart_marker())
-    # Written before the first change, and removed when the minion has started again: a call after
-    # a killed one finds no difference, but an older minion.
-    write(restart_marker(), b"", 0o644)
+    restart_was_pending = os.path.exists(get_restart_marker())
+    # Create the marker before the first change; ``start`` removes it. If this call is killed, the
+    # next one may find all files up to date, but still has to restart the minion.
+    write_file(get_restart_marker(), b"", 0o644)
     archive = request["archive"]
     if unpack(archive["url"], archive["sha256"], "salt-minion.tar"):
         changed.append("salt-minion.tar")
     for path, file in sorted(request["files"].items()):
-        if write(path, file["content"].encode(), file["mode"]):
+        if write_file(path, file["content"].encode(), file["mode"]):
             changed.append(path)
     if write_modules(request["modules"]):
         changed.append(EXTENSION_MODULES)
-    if make_key():
-        changed.append(KEYS + "/minion.pem")
-    with open(KEYS + "/minion.pub") as file:
+    if ensure_key():
+        changed.append(KEY_DIRECTORY + "/minion.pem")
+    with open(KEY_DIRECTORY + "/minion.pub") as file:
         public_key = file.read()
-    if not changed and not pending:
-        os.unlink(restart_marker())
+    if not changed and not restart_was_pending:
+        os.unlink(get_restart_marker())
     return {
         "public_key": public_key,
         "changed": changed,
-        "start": os.path.exists(restart_marker()) or not is_running(),
+        "start": os.path.exists(get_restart_marker()) or not is_running(),
     }
 
 
 def start():
     """Start the minion, or restart one whose files have changed."""
-    command(["systemctl", "daemon-reload"])
-    command(["systemctl", "enable", "--quiet", UNIT])
-    command(["systemctl", "restart", UNIT])
-    if os.path.exists(restart_marker()):
-        os.unlink(restart_marker())
+    run_command(["systemctl", "daemon-reload"])
+    run_command(["systemctl", "enable", "--quiet", UNIT])
+    run_command(["systemctl", "restart", UNIT])
+    if os.path.exists(get_restart_marker()):
+        os.unlink(get_restart_marker())
     return {"started": True}
 
 
-def restart_marker():
-    """Return the path of the file that exists while the minion runs with older files."""
+def get_restart_marker():
+    """Return the path of the file whose presence means that the minion needs a restart."""
     return CACHE + "/salt-minion.changed"
 
 
@@ -120,24 +133,25 @@ def is_running():
     return subprocess.call(["systemctl", "is-active", "--quiet", UNIT]) == 0
 
 
-def make_key():
-    """Create the minion's key unless there is one. Return whether one was made."""
-    if os.path.exists(KEYS + "/minion.pem") and os.path.exists(KEYS + "/minion.pub"):
+def ensure_key():
+    """Generate the minion's key pair unless it exists. Return whether it was generated."""
+    key_files = ("/minion.pub", "/minion.pem")
+    if all(os.path.exists(KEY_DIRECTORY + name) for name in key_files):
         return False
-    os.makedirs(KEYS, mode=0o700, exist_ok=True)
-    fresh = KEYS + "/.new"
-    shutil.rmtree(fresh, ignore_errors=True)
-    os.mkdir(fresh, 0o700)
-    command([PYTHON, "-c", GENERATE, fresh])
-    # The private key comes last: Salt makes no public key for one that exists.
-    for name in ("/minion.pub", "/minion.pem"):
-        os.rename(fresh + name, KEYS + name)
-    os.rmdir(fresh)
+    os.makedirs(KEY_DIRECTORY, mode=0o700, exist_ok=True)
+    staging = KEY_DIRECTORY + "/.new"
+    shutil.rmtree(staging, ignore_errors=True)
+    os.mkdir(staging, 0o700)
+    run_command([PYTHON, "-c", GENERATE_KEY_SCRIPT, staging])
+    # Move the private key last: once it exists, Salt does not generate a missing public key.
+    for name in key_files:
+        os.rename(staging + name, KEY_DIRECTORY + name)
+    os.rmdir(staging)
     return True
 
 
-def write(path, content, mode):
-    """Write a file unless it has this content and mode. Return whether it was written."""
+def write_file(path, content, mode):
+    """Write a file atomically, unless it has this content and mode. Return whether it changed."""
     try:
         with open(path, "rb") as file:
             if file.read() == content and stat.S_IMODE(os.fstat(file.fileno()).st_mode) == mode:
@@ -156,129 +170,131 @@ def write(path, content, mode):
 
 
 def write_modules(packed):
-    """Replace the minion's synchronized modules unless they are these. Return whether they differ.
+    """Replace the minion's extension modules unless they are current. Return whether they changed.
 
-    ``packed`` is a compressed tar archive in Base64.
+    ``packed`` is a Base64-encoded, compressed tar archive.
     """
     digest = hashlib.sha256(packed.encode()).hexdigest()
-    if read(MODULES_MARKER) == digest:
+    if read_marker(MODULES_MARKER) == digest:
         return False
-    fresh, old = EXTENSION_MODULES + ".new", EXTENSION_MODULES + ".old"
-    for path in (fresh, old):
+    staging = EXTENSION_MODULES + ".new"
+    old = EXTENSION_MODULES + ".old"
+    for path in (staging, old):
         shutil.rmtree(path, ignore_errors=True)
-    os.makedirs(fresh)
+    os.makedirs(staging)
     with tarfile.open(fileobj=io.BytesIO(base64.b64decode(packed)), mode="r:gz") as archive:
         for member in archive:
-            # The master makes the archive from its own file server: plain files only.
-            path = os.path.normpath(os.path.join(fresh, member.name))
-            if not member.isfile() or not path.startswith(fresh + "/"):
-                raise Failed("the archive of modules has the entry " + repr(member.name))
+            # The master builds the archive from its file server, so it has only regular files.
+            path = os.path.normpath(os.path.join(staging, member.name))
+            if not member.isfile() or not path.startswith(staging + "/"):
+                raise InstallError("the archive of modules has the entry " + repr(member.name))
             os.makedirs(os.path.dirname(path), exist_ok=True)
             source = archive.extractfile(member)
             assert source is not None
             with open(path, "wb") as file:
                 shutil.copyfileobj(source, file)
-    write(fresh + "/" + os.path.basename(MODULES_MARKER), digest.encode(), 0o644)
+    write_file(staging + "/" + os.path.basename(MODULES_MARKER), digest.encode(), 0o644)
     if os.path.exists(EXTENSION_MODULES):
         os.rename(EXTENSION_MODULES, old)
-    os.rename(fresh, EXTENSION_MODULES)
+    os.rename(staging, EXTENSION_MODULES)
     shutil.rmtree(old, ignore_errors=True)
     return True
 
 
 def unpack(url, sha256, name, root="/", cache=CACHE):
-    """Unpack an archive at ``root`` while it is fetched, unless this very archive was unpacked.
+    """Download an archive and unpack it at ``root``. Return False if it was already unpacked.
 
-    Return whether it was unpacked. The files arrive below the cache first, and are moved to their
-    places when the checksum is right. Raises Failed when it is not.
+    The download is extracted into a staging directory in the cache. The files are moved into place
+    only if the checksum matches; otherwise InstallError is raised.
     """
     marker = os.path.join(cache, name + ".unpacked")
-    if read(marker) == sha256:
+    if read_marker(marker) == sha256:
         return False
     staging = os.path.join(cache, name + ".unpacking")
     shutil.rmtree(staging, ignore_errors=True)
     os.makedirs(staging, mode=0o700)
     try:
         extract(url, sha256, staging)
-        # A call that is killed from here on leaves a mixture of two archives.
+        # From here on, an interruption leaves files of two archives, so the old marker is invalid.
         with contextlib.suppress(FileNotFoundError):
             os.unlink(marker)
-        move(staging, root)
-        command(["ldconfig"])
-        write(marker, sha256.encode(), 0o644)
+        move_tree(staging, root)
+        run_command(["ldconfig"])
+        write_file(marker, sha256.encode(), 0o644)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
     return True
 
 
 def extract(url, sha256, directory):
-    """Fetch a tar archive and extract it at the same time; compare its checksum."""
-    words = ["tar", "--extract", "--no-same-owner", "--preserve-permissions", "--file", "-"]
-    # A pipe would be full after some hundred warnings, and tar would wait for its reader.
-    with tempfile.TemporaryFile() as said:
+    """Extract a tar archive while downloading it, then verify its checksum."""
+    argv = ["tar", "--extract", "--no-same-owner", "--preserve-permissions", "--file", "-"]
+    # Not a pipe, which would fill up after a few hundred warnings and block tar.
+    with tempfile.TemporaryFile() as stderr:
         tar = subprocess.Popen(
-            [*words, "--directory", directory], stdin=subprocess.PIPE, stderr=said
+            [*argv, "--directory", directory], stdin=subprocess.PIPE, stderr=stderr
         )
         assert tar.stdin is not None
         try:
-            checksum = fetch(url, tar.stdin.write)
+            checksum = download(url, tar.stdin.write)
         except BrokenPipeError:
             checksum = ""
         finally:
             with contextlib.suppress(OSError):
                 tar.stdin.close()
-            failed = tar.wait()
-        said.seek(0)
-        problem = said.read().decode(errors="replace").strip()[-500:]
-    if failed:
-        raise Failed("tar cannot extract " + url + ": " + (problem or "it was ended"))
+            exit_code = tar.wait()
+        stderr.seek(0)
+        problem = stderr.read().decode(errors="replace").strip()[-MAX_OUTPUT_LENGTH:]
+    if exit_code:
+        raise InstallError("tar cannot extract " + url + ": " + (problem or "it was terminated"))
     if checksum != sha256:
-        raise Failed(url + " has the SHA-256 " + checksum + ", but the pillar says " + sha256)
+        raise InstallError(url + " has the SHA-256 " + checksum + ", but the pillar says " + sha256)
 
 
-def fetch(url, write_chunk):
-    """Pass the content of a URL to a function and return its SHA-256.
+def download(url, write_chunk):
+    """Pass the content of a URL to ``write_chunk`` piece by piece, and return its SHA-256.
 
-    No proxy is used: the store belongs to the cluster.
+    HTTP proxies are bypassed, because the artifact store is part of the cluster.
     """
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     digest = hashlib.sha256()
-    with opener.open(url, timeout=FETCH_S) as answer:
+    with opener.open(url, timeout=DOWNLOAD_TIMEOUT_S) as response:
         while True:
-            chunk = answer.read(CHUNK)
+            chunk = response.read(CHUNK_BYTES)
             if not chunk:
                 return digest.hexdigest()
             digest.update(chunk)
             write_chunk(chunk)
 
 
-def move(source, target):
-    """Move all files below a directory to the same places below another one.
+def move_tree(source, target):
+    """Merge the contents of the directory ``source`` into ``target``.
 
-    Existing directories and links to directories keep their modes; files are replaced.
+    Files are replaced. Existing directories and symlinks to directories are kept, with their modes.
     """
     for entry in os.listdir(source):
-        ours, theirs = os.path.join(source, entry), os.path.join(target, entry)
-        if os.path.isdir(ours) and not os.path.islink(ours):
-            if os.path.isdir(theirs):
-                move(ours, theirs)
+        source_path = os.path.join(source, entry)
+        target_path = os.path.join(target, entry)
+        if os.path.isdir(source_path) and not os.path.islink(source_path):
+            if os.path.isdir(target_path):
+                move_tree(source_path, target_path)
                 continue
-            if os.path.lexists(theirs):
-                os.unlink(theirs)
-        elif os.path.isdir(theirs) and not os.path.islink(theirs):
-            shutil.rmtree(theirs)
+            if os.path.lexists(target_path):
+                os.unlink(target_path)
+        elif os.path.isdir(target_path) and not os.path.islink(target_path):
+            shutil.rmtree(target_path)
         try:
-            os.rename(ours, theirs)
+            os.rename(source_path, target_path)
         except OSError:
-            # The target is another file system.
-            if os.path.isdir(ours) and not os.path.islink(ours):
-                shutil.copytree(ours, theirs, symlinks=True)
+            # The target is on another file system.
+            if os.path.isdir(source_path) and not os.path.islink(source_path):
+                shutil.copytree(source_path, target_path, symlinks=True)
             else:
-                copy(ours, theirs)
+                copy_atomically(source_path, target_path)
 
 
-def copy(source, target):
-    """Copy a file or a link beside its place, then replace what is there in one step."""
+def copy_atomically(source, target):
+    """Copy a file or symlink, replacing ``target`` atomically."""
     temporary = target + ".metalk8s-expand"
     with contextlib.suppress(FileNotFoundError):
         os.unlink(temporary)
@@ -286,8 +302,8 @@ def copy(source, target):
     os.rename(temporary, target)
 
 
-def read(path):
-    """Return the text of a small file, or an empty text if there is none."""
+def read_marker(path):
+    """Return the checksum in a marker file, or an empty string if the file cannot be read."""
     try:
         with open(path) as file:
             return file.read().strip()
@@ -295,14 +311,18 @@ def read(path):
         return ""
 
 
-def command(words):
-    """Run a program; raise Failed with what it printed if it fails."""
-    done = subprocess.run(
-        words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=120, check=False
+def run_command(argv):
+    """Run a program. Raise InstallError with its output if it fails."""
+    process = subprocess.run(
+        argv,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        timeout=COMMAND_TIMEOUT_S,
+        check=False,
     )
-    if done.returncode:
-        text = done.stdout.decode(errors="replace").strip()[-500:]
-        raise Failed(" ".join(words[:3]) + " failed: " + (text or str(done.returncode)))
+    if process.returncode:
+        text = process.stdout.decode(errors="replace").strip()[-MAX_OUTPUT_LENGTH:]
+        raise InstallError(" ".join(argv[:3]) + " failed: " + (text or str(process.returncode)))
 
 
 if __name__ == "__main__":

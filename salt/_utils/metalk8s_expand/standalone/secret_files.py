@@ -1,4 +1,4 @@
-"""The secret files of the control plane on this host, and how such a file is replaced."""
+"""Read the control plane's secret files on this host, and detect the loss of one."""
 
 from __future__ import annotations
 
@@ -7,41 +7,48 @@ from pathlib import Path
 
 from metalk8s_expand.errors import DeployError
 
-# Its manifest is written when all secrets of a new cluster are there.
-API_SERVER = "/etc/kubernetes/manifests/kube-apiserver.yaml"
+# When a new cluster is bootstrapped, this file is written only after all secrets exist.
+API_SERVER_MANIFEST = "/etc/kubernetes/manifests/kube-apiserver.yaml"
 
 
 def read_existing(directory: str, files: Mapping[str, str]) -> dict[str, str]:
-    """Return the texts of the files that exist below the directory, by the keys of ``files``.
+    """Read files below a directory. ``files`` maps each key of the result to a relative path.
 
-    An empty file is a lost one. A node that got its text would replace its good copy with nothing.
+    Missing and empty files are skipped. Otherwise a node would overwrite its intact copy with an
+    empty one.
     """
-    texts = {}
+    contents = {}
     for key, name in files.items():
         path = Path(directory) / name
-        if path.is_file() and (text := path.read_text(encoding="utf-8")).strip():
-            texts[key] = text
-    return texts
+        if not path.is_file():
+            continue
+        text = path.read_text(encoding="utf-8")
+        if text.strip():
+            contents[key] = text
+    return contents
 
 
-def ensure_none_lost(made_of: Mapping[str, str], cluster: str = API_SERVER) -> None:
+def ensure_none_lost(dependents: Mapping[str, str], manifest: str = API_SERVER_MANIFEST) -> None:
     """Raise DeployError if a secret of an existing cluster is missing or empty.
 
-    ``made_of`` names by the path of each secret a file that was made of it. If that file or
-    ``cluster`` exists, the cluster uses the secret, and a new one would break it.
+    ``dependents`` maps the path of each secret to a file that was derived from it. If that file or
+    the API server's manifest exists, the secret is in use and a new one would break the cluster.
     """
-    lost = []
-    for secret, made in made_of.items():
+    problems = []
+    for secret, dependent in dependents.items():
         path = Path(secret)
-        used = next((file for file in (made, cluster) if Path(file).exists()), None)
-        if used and not (path.is_file() and path.stat().st_size):
-            lost.append(f"{secret} is {'empty' if path.exists() else 'missing'}, but {used} exists")
-    if lost:
+        evidence = [file for file in (dependent, manifest) if Path(file).exists()]
+        if not evidence or (path.is_file() and path.stat().st_size):
+            continue
+        state = "empty" if path.exists() else "missing"
+        problems.append(f"{secret} is {state}, but {evidence[0]} exists")
+    if problems:
         raise DeployError(
-            "secrets of the cluster are lost, and new ones would break it, so none was made",
-            problems=lost,
+            "secrets of the cluster are lost; new ones would break it, so none were generated",
+            code="cluster-secret-lost",
+            problems=problems,
             hint=(
-                "put each file back from its backup, with mode 0600 (docs/etcd.md lists"
+                "restore each file from its backup, with mode 0600 (docs/etcd.md lists"
                 " them); every control-plane node has the same /etc/kubernetes/pki/sa.key and"
                 " /etc/kubernetes/encryption.conf"
             ),

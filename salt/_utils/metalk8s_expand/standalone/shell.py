@@ -1,4 +1,4 @@
-"""Run shell commands of role states on this host."""
+"""Run the shell commands of the role states on this host."""
 
 from __future__ import annotations
 
@@ -7,40 +7,39 @@ import subprocess
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.sanitize import sanitize
 
-# The last characters of a command's output that an error shows.
-SHOWN = 500
+# Error messages include at most this many characters from the end of a command's output.
+MAX_OUTPUT_LENGTH = 500
 
 
 def succeeds(command: str, timeout_s: float) -> bool:
-    """Return whether a shell command ends with exit code 0 within this many seconds."""
+    """Run a shell command, and return whether it exits with code 0 before the timeout."""
     try:
-        return not _run(command, timeout_s).returncode
+        return _run_shell(command, timeout_s).returncode == 0
     except subprocess.TimeoutExpired:
         return False
 
 
 def run(command: str, timeout_s: float) -> None:
-    """Run a shell command.
-
-    Raises DeployError with the end of its output if it fails or takes longer than ``timeout_s``
-    seconds.
-    """
+    """Run a shell command. Raise DeployError if it fails or times out."""
     try:
-        done = _run(command, timeout_s)
+        process = _run_shell(command, timeout_s)
     except subprocess.TimeoutExpired as error:
         raise DeployError(
-            f"{command!r} has not ended after {timeout_s:.0f} s",
+            f"{command!r} timed out after {timeout_s:.0f} s",
+            code="command-timeout",
             hint="run it on the node, and run the same expansion again",
         ) from error
-    if done.returncode:
-        output = sanitize((done.stdout + done.stderr).decode(errors="replace").strip()[-SHOWN:])
+    if process.returncode:
+        output = (process.stdout + process.stderr).decode(errors="replace").strip()
+        tail = sanitize(output[-MAX_OUTPUT_LENGTH:]) or "no output"
         raise DeployError(
-            f"{command!r} ended with exit code {done.returncode}: {output or 'no output'}",
+            f"{command!r} failed with exit code {process.returncode}: {tail}",
+            code="command-failed",
             hint="fix it on the node, and run the same expansion again",
         )
 
 
-def _run(command: str, timeout_s: float) -> subprocess.CompletedProcess[bytes]:
+def _run_shell(command: str, timeout_s: float) -> subprocess.CompletedProcess[bytes]:
     return subprocess.run(
         ["/bin/sh", "-c", command],
         stdin=subprocess.DEVNULL,

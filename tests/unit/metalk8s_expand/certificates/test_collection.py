@@ -1,4 +1,4 @@
-"""Tests of minions that answer, that answer with other data, and that do not answer."""
+"""Collect certificates from minions that respond, return invalid data, or are down."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ ANSWER = {
 
 
 def observed(minions: FakeMinions, names: list[str]) -> dict[str, Any]:
-    """Return the answers of these nodes, for which the minions run one function only."""
-    found = collect_certificates(minions, names)  # type: ignore[arg-type]
+    """Collect the certificates of these nodes, and check that only one function is called."""
+    by_node = collect_certificates(minions, names)  # type: ignore[arg-type]
     for _, function, arguments in minions.asked:
         assert (function, arguments) == ("metalk8s_expand_host.certificates", [])
-    return found
+    return by_node
 
 
 @pytest.mark.parametrize(
@@ -40,22 +40,22 @@ def observed(minions: FakeMinions, names: list[str]) -> dict[str, Any]:
         (
             "The minion function caused an exception: Traceback (most recent call last):\n"
             "  File x\nOSError: it broke\nin two lines",
-            "its minion answers: OSError: it broke in two lines",
+            "its minion returned: OSError: it broke in two lines",
         ),
-        ("", "its minion answers: nothing"),
+        ("", "its minion returned: nothing"),
         (
             {"apiserver": {"path": "/x.crt", "error": "?", "served": 5}},
             "served is not a mapping: 5",
         ),
     ],
 )
-def test_row_without_answer_gives_reason(answer: Any, wanted: str) -> None:
-    found = observed(FakeMinions({"a": answer}), ["a"])
-    assert wanted in str(found["a"])
-    assert set(summarize_expiry(found)["a"]) == {"unknown"}
+def test_summary_of_unresponsive_node_gives_reason(answer: Any, wanted: str) -> None:
+    by_node = observed(FakeMinions({"a": answer}), ["a"])
+    assert wanted in str(by_node["a"])
+    assert set(summarize_expiry(by_node)["a"]) == {"unknown"}
 
 
-def test_overview_lists_first_certificate_to_end() -> None:
+def test_overview_lists_first_certificate_to_expire() -> None:
     rows = summarize_expiry(observed(FakeMinions({"a": ANSWER, "b": {}}), ["a", "b"]))
     assert rows["a"] == {
         "first": "kubelet-client",
@@ -65,12 +65,12 @@ def test_overview_lists_first_certificate_to_end() -> None:
     assert "unknown" in rows["b"]
 
 
-def test_thousands_of_minions_are_asked_in_chunks_and_lost_master_once() -> None:
+def test_thousands_of_minions_are_queried_in_batches_until_master_is_unreachable() -> None:
     names = [f"w-{number}" for number in range(2500)]
     minions = FakeMinions(dict.fromkeys(names, ANSWER), limit=1)
-    found = observed(minions, names)
+    by_node = observed(minions, names)
     assert [len(asked) for asked, _, _ in minions.asked] == [1000, 1000]
-    assert [found[names[0]], found[names[999]], found[names[1000]], found[names[2499]]] == [
+    assert [by_node[names[0]], by_node[names[999]], by_node[names[1000]], by_node[names[2499]]] == [
         ANSWER,
         ANSWER,
         "no master",
@@ -98,11 +98,13 @@ VALUES = st.recursive(
 @given(
     st.dictionaries(st.sampled_from(["kubelet-client", "etcd-peer", "ca", "x"]), VALUES) | VALUES
 )
-def test_any_answer_is_the_matter_of_its_node(answer: Any) -> None:
-    found = observed(FakeMinions({"a": answer, "b": ANSWER}), ["a", "b"])
+def test_malformed_response_affects_only_its_node(answer: Any) -> None:
+    by_node = observed(FakeMinions({"a": answer, "b": ANSWER}), ["a", "b"])
     limits = expiry.Limits()
-    said = [*expiry.find_problems(found, limits), *expiry.find_warnings(found, limits)]
-    assert [text for text in said if " of b " in text and "kubelet-client of b" not in text] == []
-    assert json.dumps(summarize_expiry(found)["b"]) == json.dumps(
+    messages = [*expiry.find_problems(by_node, limits), *expiry.find_warnings(by_node, limits)]
+    assert [
+        text for text in messages if " of b " in text and "kubelet-client of b" not in text
+    ] == []
+    assert json.dumps(summarize_expiry(by_node)["b"]) == json.dumps(
         summarize_expiry({"b": ANSWER})["b"]
     )

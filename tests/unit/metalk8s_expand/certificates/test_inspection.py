@@ -16,7 +16,7 @@ import pytest
 
 from metalk8s_expand.certificates import inspection as certificates_inspection
 from metalk8s_expand.certificates import signing_policies
-from metalk8s_expand.certificates.expiry import DAY, Limits, find_problems
+from metalk8s_expand.certificates.expiry import DAY_S, Limits, find_problems
 from metalk8s_expand.certificates.inspection import reload_certificates
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.errors import DeployError
@@ -64,7 +64,7 @@ class Host:
         self.stop()
         self.start()
 
-    def look(self, **expected: str) -> dict[str, Any]:
+    def inspect(self, **expected: str) -> dict[str, Any]:
         port = self._server.server_port if self._server else free_port()
         return certificates_inspection.inspect_certificates(
             {"kubelet-server": str(self.path), **expected},
@@ -76,15 +76,15 @@ class Host:
 
 @pytest.fixture
 def host(tmp_path: Path) -> Iterator[Host]:
-    made = Host(tmp_path)
-    made.start()
-    yield made
-    made.stop()
+    fake_host = Host(tmp_path)
+    fake_host.start()
+    yield fake_host
+    fake_host.stop()
 
 
 def test_observed_reports_files_and_served_certificates(host: Host) -> None:
-    found = host.look()
-    entry = found["kubelet-server"]
+    entries = host.inspect()
+    entry = entries["kubelet-server"]
     assert (entry["path"], entry["key"], entry["served"]["serial"]) == (
         f"{host.path}.crt",
         "fits",
@@ -92,28 +92,28 @@ def test_observed_reports_files_and_served_certificates(host: Host) -> None:
     )
     assert "system:node:w-1" in entry["subject"]
     assert entry["issuer"] == "CN=kubernetes"
-    assert 0 < entry["seconds_left"] <= DAY
+    assert 0 < entry["seconds_left"] <= DAY_S
     assert entry["served"]["not_after"] == entry["not_after"]
-    assert (found["ca"]["key"], "served" in found["ca"]) == ("is missing", False)
-    assert find_problems({"w-1": found}, Limits(0, 0)) == []
+    assert (entries["ca"]["key"], "served" in entries["ca"]) == ("is missing", False)
+    assert find_problems({"w-1": entries}, Limits(0, 0)) == []
 
 
 def test_certificate_of_salt_api_is_reported(host: Host) -> None:
     host.sign("api")
     path = str(host.directory / "api")
     with mock.patch.object(signing_policies, "SALT_API_PATH", path):
-        found = host.look()["salt-api"]
-        assert found["path"] == f"{path}.crt"
-        [problem] = find_problems({"boot": {"salt-api": found}}, Limits(400, 400))
+        entry = host.inspect()["salt-api"]
+        assert entry["path"] == f"{path}.crt"
+        [problem] = find_problems({"boot": {"salt-api": entry}}, Limits(400, 400))
         assert "certificate salt-api of boot" in problem
 
 
 @pytest.mark.parametrize("address", ["127.0.0.2", "0.0.0.0"])
-def test_port_is_asked_where_it_listens(host: Host, address: str) -> None:
+def test_port_is_probed_where_it_listens(host: Host, address: str) -> None:
     """A kubelet and an API server of MetalK8s listen on the node's address only."""
     host.stop()
     host.start(address)
-    entry = host.look()["kubelet-server"]
+    entry = host.inspect()["kubelet-server"]
     assert entry["served"].get("serial") == entry["serial"], entry["served"]
 
 
@@ -122,7 +122,7 @@ def test_observed_returns_no_private_key(host: Host) -> None:
     (host.directory / "scheduler.key").write_text(
         "-----BEGIN PRIVATE KEY-----\nTHE-SECRET\n-----END PRIVATE KEY-----\n"
     )
-    text = json.dumps(host.look())
+    text = json.dumps(host.inspect())
     assert "PRIVATE" not in text
     assert "THE-SECRET" not in text
 
@@ -134,34 +134,37 @@ def test_observed_reports_problems_of_files(host: Host) -> None:
     (host.directory / "admin.key").write_text("nothing")
     (host.directory / "apiserver.crt").write_text("nothing")
     host.sign("another")
-    found = host.look(absent=str(host.directory / "absent"))
-    assert (found["scheduler"]["key"], found["admin"]["key"]) == ("is another's", "cannot be read")
-    assert found["absent"]["error"] == "it is missing"
-    assert "cannot be read" in found["apiserver"]["error"]
-    assert found[str(host.directory / "another")]["key"] == "fits"
+    entries = host.inspect(absent=str(host.directory / "absent"))
+    assert (entries["scheduler"]["key"], entries["admin"]["key"]) == (
+        "is another's",
+        "cannot be read",
+    )
+    assert entries["absent"]["error"] == "it is missing"
+    assert "cannot be read" in entries["apiserver"]["error"]
+    assert entries[str(host.directory / "another")]["key"] == "fits"
 
 
 def test_renewed_file_is_served_after_kubelet_restart(host: Host) -> None:
     host.sign()
-    found = host.look()
-    assert found["kubelet-server"]["served"]["serial"] != found["kubelet-server"]["serial"]
-    assert reload_certificates(host.look, host.restart, 5, test=True, clock=Clock()) == {
+    entries = host.inspect()
+    assert entries["kubelet-server"]["served"]["serial"] != entries["kubelet-server"]["serial"]
+    assert reload_certificates(host.inspect, host.restart, 5, test=True, clock=Clock()) == {
         "kubelet": "restarted"
     }
     assert host.restarts == []
-    assert reload_certificates(host.look, host.restart, 5, clock=Clock()) == {
+    assert reload_certificates(host.inspect, host.restart, 5, clock=Clock()) == {
         "kubelet": "restarted"
     }
-    assert reload_certificates(host.look, host.restart, 5, clock=Clock()) == {}
+    assert reload_certificates(host.inspect, host.restart, 5, clock=Clock()) == {}
     assert host.restarts == ["kubelet"]
 
 
 def test_closed_port_fails_at_deadline(host: Host, clock: FakeClock) -> None:
     host.stop()
-    assert "refused" in host.look()["kubelet-server"]["served"]["error"]
+    assert "refused" in host.inspect()["kubelet-server"]["served"]["error"]
     useless: Callable[[str], None] = host.restarts.append
-    with pytest.raises(DeployError, match="kubelet-server, does not answer") as error:
-        reload_certificates(host.look, useless, 20, clock=clock)
+    with pytest.raises(DeployError, match="kubelet-server, does not respond") as error:
+        reload_certificates(host.inspect, useless, 20, clock=clock)
     assert host.restarts == ["kubelet"]
     assert error.value.log
 
@@ -169,7 +172,7 @@ def test_closed_port_fails_at_deadline(host: Host, clock: FakeClock) -> None:
 def test_process_that_reloads_its_file_is_not_restarted(clock: FakeClock) -> None:
     served = iter(["old", "old", "old", "new"])
 
-    def look() -> dict[str, Any]:
+    def inspect() -> dict[str, Any]:
         return {
             "apiserver": {
                 "path": "/x.crt",
@@ -178,7 +181,7 @@ def test_process_that_reloads_its_file_is_not_restarted(clock: FakeClock) -> Non
             }
         }
 
-    assert reload_certificates(look, pytest.fail, 60, clock=clock) == {}
+    assert reload_certificates(inspect, pytest.fail, 60, clock=clock) == {}
     assert clock.now() == 1004
 
 
@@ -239,7 +242,7 @@ class TestMaster:
     )
     def test_no_kubeconfig(self, tmp_path: Path, text: str) -> None:
         (tmp_path / "salt.conf").write_text(text)
-        found = certificates_inspection.inspect_master_certificate(
+        entries = certificates_inspection.inspect_master_certificate(
             str(tmp_path / "salt.conf"), None, Clock()
         )
-        assert "it cannot be read: it is not a kubeconfig" in find_problems(found, Limits())[0]
+        assert "it cannot be read: it is not a kubeconfig" in find_problems(entries, Limits())[0]

@@ -12,6 +12,7 @@ import yaml
 
 from metalk8s_expand.certificates import expiry
 from metalk8s_expand.certificates import inspection as certificates_inspection
+from metalk8s_expand.certificates.entries import find_format_error
 from metalk8s_expand.clients.clock import Clock
 from tests.integration.pki import Authority
 
@@ -54,7 +55,7 @@ class Host:
         answer = certificates_inspection.inspect_certificates(
             {}, directory=str(self.pki), ports={}, clock=Clock()
         )
-        assert expiry.find_schema_error(answer) == ""
+        assert find_format_error(answer) is None
         return answer
 
 

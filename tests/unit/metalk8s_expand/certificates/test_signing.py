@@ -14,7 +14,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from metalk8s_expand.certificates import signing, signing_policies
-from metalk8s_expand.certificates.signing import DAY_S, reason_to_sign
+from metalk8s_expand.certificates.expiry import DAY_S
+from metalk8s_expand.certificates.signing import find_reason_to_sign
 from metalk8s_expand.certificates.signing_policies import Subject, describe_certificates
 from metalk8s_expand.certificates.x509 import (
     Certificate,
@@ -91,9 +92,9 @@ def test_blank_host_gets_all_certificates_by_one_request(host: Host) -> None:
     assert host.renew() == dict.fromkeys(CONTENTS, "it does not exist")
     assert len(host.requests) == 1
     for purpose, wanted in CONTENTS.items():
-        found = read_certificate(host.certificate(purpose))
-        assert key_matches(host.key(purpose), found)
-        assert list(found.names) == wanted["names"]
+        certificate = read_certificate(host.certificate(purpose))
+        assert key_matches(host.key(purpose), certificate)
+        assert list(certificate.names) == wanted["names"]
     assert host.needed() == {}
 
 
@@ -136,7 +137,7 @@ REASONS: dict[str, tuple[Callable[[Host], object], str]] = {
     "key missing": (lambda host: host.key(SERVER).unlink(), "its key does not exist"),
     "key empty": (lambda host: host.key(SERVER).write_text(""), "its key cannot be read"),
     "key binary": (lambda host: host.key(SERVER).write_bytes(b"\xff\0\x80"), "its key cannot be"),
-    "other key": (replaced_key, "its key is another one"),
+    "other key": (replaced_key, "its key does not match"),
 }
 
 
@@ -150,12 +151,12 @@ def test_damaged_file_is_replaced_and_others_stay(signed: Host, name: str) -> No
     signed.renew()
     assert list(signed.requests[0]) == [SERVER]
     assert signed.needed() == {}
-    found = signed.files()
+    contents = signed.files()
     assert stat.S_IMODE(signed.key(SERVER).stat().st_mode) == 0o600
-    assert {name: found[name] for name in found if CLIENT in name} == {
+    assert {name: contents[name] for name in contents if CLIENT in name} == {
         name: before[name] for name in before if CLIENT in name
     }
-    assert set(found) == set(before), "no temporary file stays"
+    assert set(contents) == set(before), "no temporary file stays"
 
 
 def test_certificates_of_another_authority_are_replaced(signed: Host) -> None:
@@ -163,7 +164,7 @@ def test_certificates_of_another_authority_are_replaced(signed: Host) -> None:
     assert signed.needed() == dict.fromkeys(CONTENTS, "another CA signed it")
 
 
-def test_missing_authority_is_no_reason(signed: Host) -> None:
+def test_missing_authority_does_not_trigger_renewal(signed: Host) -> None:
     (signed.directory / "ca.crt").unlink()
     assert signed.needed() == {}
 
@@ -182,7 +183,7 @@ def test_changed_declaration_is_a_reason(signed: Host, changes: dict[str, Any], 
     assert why in signed.needed(contents)[SERVER]
 
 
-def test_end_of_validity_is_a_reason_and_keeps_the_keys(signed: Host) -> None:
+def test_expiring_certificate_is_renewed_and_keeps_the_keys(signed: Host) -> None:
     keys = {purpose: signed.key(purpose).read_text() for purpose in CONTENTS}
     serials = {read_certificate(signed.certificate(purpose)).serial for purpose in CONTENTS}
     signed.now += 336 * 86_400
@@ -200,7 +201,7 @@ def test_readable_key_is_kept_and_its_mode_corrected(signed: Host) -> None:
     key = signed.authority.rsa_key()
     signed.key(SERVER).write_text(key)
     signed.key(SERVER).chmod(0o644)
-    assert signed.renew() == {SERVER: "its key is another one"}
+    assert signed.renew() == {SERVER: "its key does not match"}
     assert signed.key(SERVER).read_text() == key
     assert stat.S_IMODE(signed.key(SERVER).stat().st_mode) == 0o600
 
@@ -216,8 +217,8 @@ def test_key_with_passphrase_is_replaced(signed: Host) -> None:
     assert signed.needed() == {}
 
 
-class TestAnswers:
-    """Wrong answers of the CA's minion: the host writes nothing."""
+class TestInvalidResponses:
+    """The host writes nothing if the CA minion's response is invalid."""
 
     def refused(self, host: Host, sign: signing.Sign) -> DeployError:
         host.key(SERVER).parent.mkdir(exist_ok=True)
@@ -243,31 +244,31 @@ class TestAnswers:
 
         error = self.refused(host, sign)
         assert list(error.problems) == ["kubelet-server: not permitted"]
-        assert "the CA's minion boot refuses certificates" in error.message
+        assert "the CA minion boot rejected the request for certificates" in error.message
         assert "declaration" in str(error.hint)
 
     def test_missing_certificate_writes_nothing(self, host: Host) -> None:
         error = self.refused(host, lambda keys: {CLIENT: host.sign(keys)[CLIENT]})
-        assert "no certificate for the key of kubelet-server" in error.message
+        assert "did not return a certificate for the key of kubelet-server" in error.message
 
     def test_certificate_of_another_key_writes_nothing(self, host: Host) -> None:
         def swapped(keys: Mapping[str, str]) -> Mapping[str, str]:
-            found = host.sign(keys)
-            return {CLIENT: found[SERVER], SERVER: found[CLIENT]}
+            changes = host.sign(keys)
+            return {CLIENT: changes[SERVER], SERVER: changes[CLIENT]}
 
-        assert "no certificate for the key of" in self.refused(host, swapped).message
+        assert "did not return a certificate for the key of" in self.refused(host, swapped).message
 
     @pytest.mark.parametrize("text", ["", "no certificate", "-----BEGIN CERTIFICATE-----\nx"])
-    def test_answer_that_is_no_certificate_writes_nothing(self, host: Host, text: str) -> None:
+    def test_response_without_a_certificate_writes_nothing(self, host: Host, text: str) -> None:
         self.refused(host, lambda keys: {**host.sign(keys), SERVER: text})
 
-    def test_wrong_answer_keeps_old_certificates(self, signed: Host) -> None:
+    def test_invalid_response_keeps_old_certificates(self, signed: Host) -> None:
         signed.certificate(SERVER).unlink()
         self.refused(signed, lambda keys: {})
 
     @pytest.mark.parametrize("answers", [None, {}, []])
-    def test_silent_minion_is_unreachable(self, answers: Any) -> None:
-        with pytest.raises(UnreachableError, match="boot has not answered") as error:
+    def test_unresponsive_minion_is_unreachable(self, answers: Any) -> None:
+        with pytest.raises(UnreachableError, match="boot did not respond to") as error:
             signing.extract_signed_certificates("boot", answers)
         assert "metalk8s_expand_ca.sign" in str(error.value.hint)
         assert "peer" in str(error.value.hint)
@@ -276,27 +277,29 @@ class TestAnswers:
     @pytest.mark.parametrize(
         "answer", ["'metalk8s_expand_ca.sign' is not available.", None, False, {}, {"refused": {}}]
     )
-    def test_unexpected_answer_is_an_error_with_its_text(self, answer: Any) -> None:
-        with pytest.raises(DeployError, match="the CA's minion boot answers: ") as error:
+    def test_unexpected_response_is_an_error_with_its_text(self, answer: Any) -> None:
+        with pytest.raises(
+            DeployError, match="the CA minion boot returned an unexpected response: "
+        ) as error:
             signing.extract_signed_certificates("boot", {"boot": answer})
         assert str(answer)[:20] in error.value.message
         assert "saltutil.sync_all" in str(error.value.hint)
 
-    def test_answer_of_another_minion_does_not_count(self) -> None:
-        with pytest.raises(DeployError, match="boot answers: None"):
+    def test_response_of_another_minion_is_ignored(self) -> None:
+        with pytest.raises(DeployError, match="boot returned an unexpected response: None"):
             signing.extract_signed_certificates("boot", {"w-9": {"signed": {}, "refused": {}}})
 
-    def test_control_characters_of_an_answer_are_not_printed(self) -> None:
+    def test_control_characters_of_a_response_are_not_printed(self) -> None:
         with pytest.raises(DeployError) as error:
             signing.extract_signed_certificates("boot", {"boot": "\x1b[2Jgone"})
         assert "\x1b" not in error.value.message
 
 
 def test_authority_signs_by_the_requester_policies_only() -> None:
-    asked: list[str] = []
+    requests: list[str] = []
 
     def sign_one(policy: str, public_key: str) -> Any:
-        asked.append(policy)
+        requests.append(policy)
         return {"data": None, "errors": []}
 
     key = ed25519.Ed25519PrivateKey.generate().public_key()
@@ -304,9 +307,9 @@ def test_authority_signs_by_the_requester_policies_only() -> None:
         serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
     ).decode()
     answer = signing.sign_all("w-1", {"admin": pem, "../w-2/admin": pem}, sign_one)
-    assert asked == ["w-1/admin", "w-1/../w-2/admin"]
+    assert requests == ["w-1/admin", "w-1/../w-2/admin"]
     assert answer["signed"] == {}
-    assert set(answer["refused"].values()) == {"no certificate was made"}
+    assert set(answer["refused"].values()) == {"no certificate was issued"}
 
 
 def test_signed_certificate_is_pem(host: Host) -> None:
@@ -331,11 +334,11 @@ GOOD = Certificate(
 
 
 def reason(found: Certificate, wanted: dict[str, Any] = WANTED, authority: str = "ab12") -> str:
-    return reason_to_sign(found, wanted, authority, NOW, 30)
+    return find_reason_to_sign(found, wanted, authority, NOW, 30)
 
 
-def test_wanted_certificate_needs_no_signature() -> None:
-    assert reason(GOOD) == ""
+def test_up_to_date_certificate_needs_no_signature() -> None:
+    assert reason(GOOD) is None
 
 
 @pytest.mark.parametrize(
@@ -357,17 +360,19 @@ def test_difference_is_a_reason(found: Certificate, why: str) -> None:
 
 
 def test_days_may_be_a_fraction() -> None:
-    found = replace(GOOD, not_after=NOW + DAY_S / 2)
-    assert reason_to_sign(found, WANTED, "ab12", NOW, 0.4) == ""
-    assert reason_to_sign(found, WANTED, "ab12", NOW, 0.6) == "less than 0.6 days are left"
+    certificate = replace(GOOD, not_after=NOW + DAY_S / 2)
+    assert find_reason_to_sign(certificate, WANTED, "ab12", NOW, 0.4) is None
+    assert (
+        find_reason_to_sign(certificate, WANTED, "ab12", NOW, 0.6) == "less than 0.6 days are left"
+    )
 
 
 def test_order_of_names_and_attributes_does_not_matter() -> None:
     kubelet = describe_certificates(MEMBER)["kubelet-client"]
     assert kubelet["subject"] == "O=system:nodes,CN=system:node:cp-1"
-    found = replace(GOOD, subject="CN=system:node:cp-1,O=system:nodes", names=())
-    assert reason(found, kubelet) == ""
-    assert reason(replace(GOOD, names=tuple(reversed(GOOD.names)))) == ""
+    certificate = replace(GOOD, subject="CN=system:node:cp-1,O=system:nodes", names=())
+    assert reason(certificate, kubelet) is None
+    assert reason(replace(GOOD, names=tuple(reversed(GOOD.names)))) is None
 
 
 @pytest.mark.parametrize(
@@ -375,5 +380,5 @@ def test_order_of_names_and_attributes_does_not_matter() -> None:
     [("", "ab12"), ("ab12", "")],
     ids=["no CA on the node", "no identifier"],
 )
-def test_unknown_authority_is_no_reason(authority: str, signer: str) -> None:
-    assert reason(replace(GOOD, authority_key=signer), authority=authority) == ""
+def test_unknown_authority_does_not_trigger_renewal(authority: str, signer: str) -> None:
+    assert reason(replace(GOOD, authority_key=signer), authority=authority) is None

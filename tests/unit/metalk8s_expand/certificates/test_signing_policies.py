@@ -102,8 +102,8 @@ def signed(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
     kwargs = x509util.merge_signing_policy(policy, {"public_key": public_key, **hostile})
-    found: x509.Certificate = x509_v2._create_certificate_local(**kwargs)[0]
-    return found
+    certificate: x509.Certificate = x509_v2._create_certificate_local(**kwargs)[0]
+    return certificate
 
 
 def csr(key: ec.EllipticCurvePrivateKey) -> bytes:
@@ -123,10 +123,12 @@ def csr(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 def names_of(certificate: x509.Certificate) -> set[str]:
     try:
-        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        extension = certificate.extensions.get_extension_for_class(
+            x509.SubjectAlternativeName
+        ).value
     except x509.ExtensionNotFound:
         return set()
-    return {f"{type(item).__name__}:{item.value}" for item in found}
+    return {f"{type(item).__name__}:{item.value}" for item in extension}
 
 
 def wanted_names(case: Case) -> set[str]:
@@ -139,8 +141,8 @@ def wanted_names(case: Case) -> set[str]:
     }
     for purpose in ("etcd-server", "etcd-peer"):
         dns[purpose], ips[purpose] = {subject.name, "localhost"}, {subject.address, "127.0.0.1"}
-    found = {f"DNSName:{name}" for name in dns.get(case.purpose, set())}
-    return found | {f"IPAddress:{address}" for address in ips.get(case.purpose, set())}
+    actual_names = {f"DNSName:{name}" for name in dns.get(case.purpose, set())}
+    return actual_names | {f"IPAddress:{address}" for address in ips.get(case.purpose, set())}
 
 
 def assert_as_the_policy_says(
@@ -245,9 +247,9 @@ def test_policy_sets_every_argument_of_salt(case: Case) -> None:
 
 @pytest.mark.parametrize("subject", SUBJECTS, ids=lambda subject: subject.name)
 def test_policies_belong_to_one_node(subject: signing_policies.Subject) -> None:
-    found = signing_policies.build_policies(subject)
-    assert {policy["minions"] for policy in found.values()} == {subject.name}
-    assert all(name.startswith(f"{subject.name}/") for name in found)
+    policies = signing_policies.build_policies(subject)
+    assert {policy["minions"] for policy in policies.values()} == {subject.name}
+    assert all(name.startswith(f"{subject.name}/") for name in policies)
 
 
 @pytest.mark.parametrize(
@@ -299,9 +301,9 @@ def test_only_bootstrap_node_has_salt_master_certificate(subject: signing_polici
 
 
 def test_worker_gets_only_certificates_of_its_own_node() -> None:
-    found = signing_policies.build_policies(WORKER).values()
-    assert {policy["subject"] for policy in found} == {"O=system:nodes,CN=system:node:w-1"}
-    assert {policy["signing_cert"] for policy in found} == {"/etc/kubernetes/pki/ca.crt"}
+    policies = signing_policies.build_policies(WORKER).values()
+    assert {policy["subject"] for policy in policies} == {"O=system:nodes,CN=system:node:w-1"}
+    assert {policy["signing_cert"] for policy in policies} == {"/etc/kubernetes/pki/ca.crt"}
 
 
 def test_validity_in_days_is_configurable() -> None:
@@ -320,16 +322,16 @@ def test_validity_in_fraction_of_a_day_is_honored(
         key: policy[key].replace(signing_policies.PKI, str(authorities))
         for key in ("signing_private_key", "signing_cert")
     }
-    found = x509_v2._create_certificate_local(**policy, private_key=pem(own_key))[0]
-    lifetime = found.not_valid_after_utc - found.not_valid_before_utc
+    certificate = x509_v2._create_certificate_local(**policy, private_key=pem(own_key))[0]
+    lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
     assert abs(lifetime - datetime.timedelta(minutes=10)) <= datetime.timedelta(seconds=1)
 
 
 @pytest.mark.parametrize("subject", SUBJECTS, ids=lambda subject: subject.name)
 def test_every_purpose_has_its_own_path(subject: signing_policies.Subject) -> None:
-    found = signing_policies.list_paths(subject.roles)
-    assert set(found) == set(signing_policies.list_purposes(subject.roles))
-    assert len(set(found.values())) == len(found)
+    paths = signing_policies.list_paths(subject.roles)
+    assert set(paths) == set(signing_policies.list_purposes(subject.roles))
+    assert len(set(paths.values())) == len(paths)
 
 
 def test_paths_of_certificates() -> None:

@@ -92,10 +92,10 @@ class Host:
 
 @pytest.fixture
 def host(tmp_path: Path, store: ArtifactStore, monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
-    made = Host(tmp_path, store)
-    monkeypatch.setenv("PATH", f"{made.bin}:{os.environ['PATH']}")
-    with mock.patch.object(minion_script, "CACHE", str(made.cache)):
-        yield made
+    fake_host = Host(tmp_path, store)
+    monkeypatch.setenv("PATH", f"{fake_host.bin}:{os.environ['PATH']}")
+    with mock.patch.object(minion_script, "CACHE", str(fake_host.cache)):
+        yield fake_host
 
 
 NODE = {"usr/bin/kubelet": Entry("a program", 0o755), "etc/x.conf": "x"}
@@ -141,7 +141,7 @@ class TestArchives:
         assert (host.files(), list(host.cache.iterdir())) == (set(), [])
 
     def test_large_file_that_is_no_archive_is_an_error(self, host: Host) -> None:
-        """tar ends before it has read everything."""
+        """tar exits before it has read everything."""
         with pytest.raises(DeployError, match=r"node\.tar cannot be unpacked"):
             host.unpack(os.urandom(4 << 20))
         assert host.files() == set()
@@ -190,7 +190,7 @@ class TestArchives:
         old, new = tar_of(NODE), tar_of({"etc/x.conf": "new"})
         host.unpack(old)
 
-        killed = mock.patch.object(minion_script, "command", side_effect=KeyboardInterrupt)
+        killed = mock.patch.object(minion_script, "run_command", side_effect=KeyboardInterrupt)
         with killed, pytest.raises(KeyboardInterrupt):
             host.unpack(new)
         assert host.at("etc/x.conf").read_text() == "new"
@@ -325,7 +325,7 @@ class TestImages:
         assert host.images == ["registry/pause:1"]
 
     @pytest.mark.parametrize("tail", [0, 30_000, 3_000_000])
-    def test_wrong_checksum_ends_no_import(self, host: Host, tail: int) -> None:
+    def test_wrong_checksum_imports_nothing(self, host: Host, tail: int) -> None:
         """The archive may also end before its file does."""
         body = tar_of({"index.json": "registry/pause:1"}) + b"\0" * tail
         image = {**host.image("pause", body), "sha256": "0" * 64}
@@ -335,7 +335,7 @@ class TestImages:
         assert "but the pillar says" in error.value.problems[0]
         assert (host.images, list(host.base.glob("input.*"))) == ([], [])
 
-    def test_interrupted_transfer_ends_no_import(self, host: Host) -> None:
+    def test_interrupted_transfer_imports_nothing(self, host: Host) -> None:
         body = tar_of({"index.json": "registry/pause:1", "blob": "x" * 2_500_000})
         url, digest = host.store.put("pause.tar", body, sent=1_500_000)
         image = {"reference": "registry/pause:1", "url": url, "sha256": digest}
@@ -360,7 +360,7 @@ class TestImages:
     def test_killed_import_is_an_error(self, host: Host) -> None:
         with pytest.raises(DeployError) as error:
             artifacts.import_images([host.image("x", tar_of({"index.json": "STOPPED"}))])
-        assert "ctr ended with -9" in error.value.problems[0]
+        assert "ctr exited with code -9" in error.value.problems[0]
 
     def test_missing_runtime_is_an_error(self, host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
         (host.bin / "ctr").unlink()
@@ -370,9 +370,9 @@ class TestImages:
 
     def test_few_images_are_imported_at_once(self, host: Host) -> None:
         images = [host.image(f"i{number}") for number in range(7)]
-        host.store.wait_for_parallel = artifacts.AT_ONCE
+        host.store.wait_for_parallel = artifacts.MAX_PARALLEL_IMPORTS
         # The delay gives surplus requests the time to arrive.
         host.store.delay = 0.1
         artifacts.import_images(images)
-        assert host.store.most == artifacts.AT_ONCE > 1
+        assert host.store.most == artifacts.MAX_PARALLEL_IMPORTS > 1
         assert host.imports == 7

@@ -18,7 +18,8 @@ from metalk8s_expand.errors import DeployError, QuorumError
 from metalk8s_expand.etcd.members import Member
 from metalk8s_expand.runs.lock_rules import LockLostError
 from metalk8s_expand.standalone import etcd_member, fence
-from metalk8s_expand.standalone.etcd_files import MemberFiles, MemberStart
+from metalk8s_expand.standalone.etcd_files import MemberFiles
+from metalk8s_expand.standalone.etcd_startup import StartupStatus
 from tests.fakes.etcd_members import ADDRESS, HEALTH_INTERVAL_S, NAME, URL, FakeEtcd, voter
 from tests.fakes.etcd_server import FakeServer
 
@@ -32,7 +33,7 @@ class Files(MemberFiles):
         return self.listening
 
 
-class Setting:
+class Scenario:
     """One host, one cluster, one clock."""
 
     def __init__(self, base: Path, clock: Clock, voters: int = 1) -> None:
@@ -45,20 +46,20 @@ class Setting:
             ADDRESS,
         )
         self.files.data.mkdir()
-        self.wanted = etcd_member.build_desired_member(
+        self.desired = etcd_member.build_desired_member(
             NAME, ADDRESS, timeout=60.0, start_timeout=120.0
         )
 
     def added(self, **changes: Any) -> dict[str, Any]:
         return etcd_member.add_learner(
-            self.etcd, self.files, replace(self.wanted, **changes), self.clock
+            self.etcd, self.files, replace(self.desired, **changes), self.clock
         )
 
     def promoted(self, server: Any = None) -> dict[str, Any]:
-        return etcd_member.promote_learner(self.etcd, self.files, self.wanted, self.clock, server)
+        return etcd_member.promote_learner(self.etcd, self.files, self.desired, self.clock, server)
 
     def pending(self, **changes: Any) -> list[str]:
-        return etcd_member.predict_changes(self.etcd, self.files, replace(self.wanted, **changes))
+        return etcd_member.predict_changes(self.etcd, self.files, replace(self.desired, **changes))
 
     def started(self) -> None:
         """Simulate that the kubelet has started the member."""
@@ -71,7 +72,7 @@ class Setting:
         (self.files.data / "member" / "wal" / "0.wal").write_bytes(log)
 
     @property
-    def world(self) -> tuple[Any, ...]:
+    def snapshot(self) -> tuple[Any, ...]:
         """Everything that a run can change."""
         data = sorted(str(path) for path in self.files.data.rglob("*"))
         return dict(self.etcd.listed), self.files.read_config(), self.files.manifest.exists(), data
@@ -83,19 +84,19 @@ class Setting:
 
 
 @pytest.fixture
-def one(tmp_path: Path, clock: Clock) -> Setting:
-    return Setting(tmp_path, clock)
+def one(tmp_path: Path, clock: Clock) -> Scenario:
+    return Scenario(tmp_path, clock)
 
 
 @pytest.fixture
-def three(tmp_path: Path, clock: Clock) -> Setting:
-    return Setting(tmp_path, clock, voters=3)
+def three(tmp_path: Path, clock: Clock) -> Scenario:
+    return Scenario(tmp_path, clock, voters=3)
 
 
 SEALED = (f"{NAME}={URL}", "existing")
 
 
-def test_fresh_host_is_added_promoted_and_sealed(one: Setting) -> None:
+def test_fresh_host_is_added_promoted_and_sealed(one: Scenario) -> None:
     assert one.pending() == ["add cp-1 as a learner and promote it"]
     assert one.added() == {"added": f"cp-1 as a learner at {URL}"}
     assert one.cluster == (f"cp-1={URL},m1=https://192.0.2.1:2380", "existing")
@@ -107,7 +108,7 @@ def test_fresh_host_is_added_promoted_and_sealed(one: Setting) -> None:
     assert one.cluster == SEALED
 
 
-def test_configuration_is_sealed_before_promotion(one: Setting) -> None:
+def test_configuration_is_sealed_before_promotion(one: Scenario) -> None:
     """A run that is killed in between must not leave a voter whose wiped disk could be started."""
     one.added()
     one.started()
@@ -122,7 +123,7 @@ def test_configuration_is_sealed_before_promotion(one: Setting) -> None:
     assert sealed == [SEALED]
 
 
-def test_unsealed_voter_is_sealed(one: Setting) -> None:
+def test_unsealed_voter_is_sealed(one: Scenario) -> None:
     one.added()
     one.started()
     one.etcd.start(101, learner=False)
@@ -131,7 +132,7 @@ def test_unsealed_voter_is_sealed(one: Setting) -> None:
     assert one.promoted() == {}
 
 
-def test_a_second_run_changes_nothing(one: Setting) -> None:
+def test_a_second_run_changes_nothing(one: Scenario) -> None:
     one.added()
     one.started()
     one.promoted()
@@ -141,7 +142,7 @@ def test_a_second_run_changes_nothing(one: Setting) -> None:
     assert one.etcd.changed == [f"add {URL}", "promote 101"]
 
 
-def test_second_run_with_slow_members_changes_nothing(one: Setting) -> None:
+def test_second_run_with_slow_members_changes_nothing(one: Scenario) -> None:
     one.added()
     one.started()
     one.promoted()
@@ -149,55 +150,55 @@ def test_second_run_with_slow_members_changes_nothing(one: Setting) -> None:
 
     def slowly() -> list[Member]:
         one.clock.sleep(3.0)
-        found: list[Member] = ask()
-        return found
+        result: list[Member] = ask()
+        return result
 
     one.etcd.members = slowly
     assert one.promoted() == {}
 
 
-def test_addition_waits_until_etcd_reports_healthy(three: Setting) -> None:
+def test_addition_waits_until_etcd_reports_healthy(three: Scenario) -> None:
     three.etcd.refuse_until = three.clock.monotonic() + HEALTH_INTERVAL_S
     assert "added" in three.added()
     assert three.clock.monotonic() - 1000.0 == pytest.approx(HEALTH_INTERVAL_S, abs=1.0)
 
 
-def test_promotion_waits_while_etcd_does_not_answer(one: Setting) -> None:
+def test_promotion_waits_while_etcd_is_unresponsive(one: Scenario) -> None:
     one.added()
     one.started()
     one.etcd.down_until = one.clock.monotonic() + 20
     assert "promoted" in one.promoted()
 
 
-def test_learner_that_waits_for_a_lost_answer_is_restarted(one: Setting) -> None:
-    """Nobody asks it before: its client port would let the question wait."""
+def test_stalled_learner_is_restarted(one: Scenario) -> None:
+    """It is not queried before the restart, because a request to its client port would block."""
     one.added()
     one.started()
-    server, asked = FakeServer(restarted=MemberStart()), []
+    server, requests = FakeServer(restarted=StartupStatus()), []
     members = one.etcd.members
-    one.etcd.members = lambda: asked.append(server.ended) or members()
+    one.etcd.members = lambda: requests.append(server.terminations) or members()
     changes = one.promoted(server)
     assert set(changes) == {"promoted", "restarted", "sealed"}
-    assert set(asked) == {1}
+    assert set(requests) == {1}
 
 
-def test_voter_that_has_no_leader_for_a_moment_is_unchanged(one: Setting) -> None:
+def test_voter_that_has_no_leader_for_a_moment_is_unchanged(one: Scenario) -> None:
     one.added()
     one.started()
     one.promoted()
-    server = FakeServer(MemberStart(starting=True))
-    one.clock.sleep = lambda seconds: setattr(server, "state", MemberStart())  # type: ignore[method-assign]
+    server = FakeServer(StartupStatus(starting=True))
+    one.clock.sleep = lambda seconds: setattr(server, "state", StartupStatus())  # type: ignore[method-assign]
     assert one.promoted(server) == {}
 
 
-def test_lost_reply_to_addition_is_tolerated(one: Setting) -> None:
+def test_lost_reply_to_addition_is_tolerated(one: Scenario) -> None:
     one.etcd.lost_replies = ["add"]
     one.added()
     assert one.etcd.changed == [f"add {URL}"]
     assert one.cluster[1] == "existing"
 
 
-def test_lost_reply_to_promotion_is_tolerated(one: Setting) -> None:
+def test_lost_reply_to_promotion_is_tolerated(one: Scenario) -> None:
     one.added()
     one.started()
     one.etcd.lost_replies = ["promote"]
@@ -207,7 +208,7 @@ def test_lost_reply_to_promotion_is_tolerated(one: Setting) -> None:
 
 
 @pytest.mark.parametrize("with_config", [False, True])
-def test_unstarted_learner_of_interrupted_run_is_reused(one: Setting, with_config: bool) -> None:
+def test_unstarted_learner_of_interrupted_run_is_reused(one: Scenario, with_config: bool) -> None:
     one.added()
     if not with_config:
         one.files.config.unlink()
@@ -216,7 +217,7 @@ def test_unstarted_learner_of_interrupted_run_is_reused(one: Setting, with_confi
     assert one.cluster == (f"cp-1={URL},m1=https://192.0.2.1:2380", "existing")
 
 
-def test_started_learner_of_interrupted_run_is_promoted(one: Setting) -> None:
+def test_started_learner_of_interrupted_run_is_promoted(one: Scenario) -> None:
     one.added()
     one.started()
     assert one.added() == {}
@@ -224,17 +225,17 @@ def test_started_learner_of_interrupted_run_is_promoted(one: Setting) -> None:
 
 
 @pytest.mark.parametrize("learner", [False, True])
-def test_member_without_data_never_starts_again(three: Setting, learner: bool) -> None:
+def test_member_without_data_never_starts_again(three: Scenario, learner: bool) -> None:
     three.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,), learner=learner)
     three.files.write_config({"initial-cluster-state": "existing"})
     three.files.manifest.write_text("a Pod")
     (three.files.data / "member" / "snap").mkdir(parents=True)
-    wanted = (
+    desired = (
         ["promote cp-1"]
         if learner
         else ["remove cp-1, whose data is lost, and add it again as a learner"]
     )
-    assert three.pending() == wanted
+    assert three.pending() == desired
     changes = three.added()
     assert changes["removed"] == "member 32, whose data directory is empty"
     assert three.etcd.changed == ["remove 50", f"add {URL}"]
@@ -243,16 +244,16 @@ def test_member_without_data_never_starts_again(three: Setting, learner: bool) -
     assert 50 not in three.etcd.listed
 
 
-def test_member_without_data_stops_before_removal(three: Setting) -> None:
+def test_member_without_data_stops_before_removal(three: Scenario) -> None:
     three.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,))
     three.files.manifest.write_text("a Pod")
     three.files.listening = True
-    with pytest.raises(Exception, match="peer port still answers"):
+    with pytest.raises(Exception, match="peer port is still open"):
         three.added()
     assert three.etcd.changed == []
 
 
-def test_member_without_data_is_kept_if_removal_costs_quorum(three: Setting) -> None:
+def test_member_without_data_is_kept_if_removal_costs_quorum(three: Scenario) -> None:
     del three.etcd.listed[3]
     three.etcd.listed |= {2: voter(2, False), 50: voter(50, name=NAME, peer_urls=(URL,))}
     with pytest.raises(QuorumError, match="cannot be removed") as error:
@@ -261,17 +262,17 @@ def test_member_without_data_is_kept_if_removal_costs_quorum(three: Setting) -> 
     assert three.etcd.changed == []
 
 
-def test_member_without_data_is_kept_while_foreign_learner_exists(three: Setting) -> None:
+def test_member_without_data_is_kept_while_foreign_learner_exists(three: Scenario) -> None:
     """The guard would refuse the replacement, and a member would be missing until an operator repairs the cluster."""
     three.etcd.listed |= {50: voter(50, name=NAME, peer_urls=(URL,)), 60: voter(60, learner=True)}
     three.files.manifest.write_text("a Pod")
-    before = three.world
+    before = three.snapshot
     with pytest.raises(QuorumError, match=r"cannot be removed.*learner from another run"):
         three.added()
-    assert three.world == before
+    assert three.snapshot == before
 
 
-def test_data_of_removed_member_is_set_aside(one: Setting) -> None:
+def test_data_of_removed_member_is_set_aside(one: Scenario) -> None:
     one.write_data()
     changes = one.added()
     assert set(changes) == {"added", "set aside"}
@@ -310,43 +311,43 @@ REPLACE = "salt-run metalk8s_expand.remove_node cp-1, then salt-run metalk8s_exp
     ],
 )
 def test_voter_with_data_of_another_member_is_no_member(
-    three: Setting, own: dict[str, Any], ids: tuple[int, int] | None
+    three: Scenario, own: dict[str, Any], ids: tuple[int, int] | None
 ) -> None:
     three.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,), **own)
     three.write_data(log_of(*ids) if ids else b"no log")
-    before = three.world
+    before = three.snapshot
     for step in (three.added, three.promoted):
         with pytest.raises(DeployError, match="has the data of another etcd member") as error:
             step()
         assert REPLACE in str(error.value)
     assert "has the data of another etcd member" in three.pending()[0]
-    assert three.world == before
+    assert three.snapshot == before
 
 
-def test_voter_with_its_own_data_is_unchanged(three: Setting) -> None:
+def test_voter_with_its_own_data_is_unchanged(three: Scenario) -> None:
     three.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,))
     three.write_data(log_of(50, 7))
     three.files.write_config({"name": NAME})
     assert three.added() == {}
 
 
-def test_old_data_of_unstarted_member_is_set_aside(three: Setting) -> None:
+def test_old_data_of_unstarted_member_is_set_aside(three: Scenario) -> None:
     three.added()
     three.write_data(log_of(49, 7))
     assert set(three.added()) == {"set aside", "configured"}
     assert not three.files.has_data()
 
 
-def test_member_whose_disk_is_not_mounted_is_kept(three: Setting) -> None:
+def test_member_whose_disk_is_not_mounted_is_kept(three: Scenario) -> None:
     """The empty directory below the mount point says nothing about the data."""
     three.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,))
     three.files.write_config({"name": NAME})
     three.files.config.with_name("data-mount").write_text(f"{three.files.data}\n")
-    before = three.world
+    before = three.snapshot
     with pytest.raises(DeployError, match="is not mounted: the data may be on that disk") as error:
         three.added()
     assert REPLACE in str(error.value)
-    assert three.world == before
+    assert three.snapshot == before
 
 
 @given(st.binary(max_size=80), st.integers(0, 90))
@@ -356,9 +357,9 @@ def test_any_log_has_an_identity_or_none(tmp_path_factory: Any, noise: bytes, at
     log.parent.mkdir(parents=True, exist_ok=True)
     whole = log_of(2**64 - 1, 2**63)
     log.write_bytes(whole[:at] + noise + whole[at:])
-    found = files.identity()
-    assert found is None or len(found) == 2
-    assert noise or found == (2**64 - 1, 2**63)
+    identity = files.read_identity()
+    assert identity is None or len(identity) == 2
+    assert noise or identity == (2**64 - 1, 2**63)
 
 
 OBSTACLES: dict[str, Callable[[FakeEtcd], None]] = {
@@ -373,7 +374,7 @@ OBSTACLES: dict[str, Callable[[FakeEtcd], None]] = {
 
 
 @pytest.mark.parametrize("obstacle", OBSTACLES.values(), ids=OBSTACLES)
-def test_guard_refuses_addition(three: Setting, obstacle: Callable[[FakeEtcd], None]) -> None:
+def test_guard_refuses_addition(three: Scenario, obstacle: Callable[[FakeEtcd], None]) -> None:
     obstacle(three.etcd)
     with pytest.raises(QuorumError) as error:
         three.added()
@@ -386,19 +387,19 @@ def test_guard_refuses_addition(three: Setting, obstacle: Callable[[FakeEtcd], N
 
 @pytest.mark.parametrize("obstacle", OBSTACLES.values(), ids=OBSTACLES)
 def test_refused_addition_does_not_change_host(
-    three: Setting, obstacle: Callable[[FakeEtcd], None]
+    three: Scenario, obstacle: Callable[[FakeEtcd], None]
 ) -> None:
     obstacle(three.etcd)
     three.write_data()
     three.files.write_config({"name": NAME})
     three.files.manifest.write_text("a Pod")
-    before = three.world
+    before = three.snapshot
     with pytest.raises(QuorumError):
         three.added()
-    assert three.world == before
+    assert three.snapshot == before
 
 
-def test_old_data_is_set_aside_before_addition(one: Setting) -> None:
+def test_old_data_is_set_aside_before_addition(one: Scenario) -> None:
     """A run that is killed in between must not leave a learner that starts on old data."""
     one.write_data()
     add, there = one.etcd.add_learner, []
@@ -413,7 +414,7 @@ def test_old_data_is_set_aside_before_addition(one: Setting) -> None:
     assert there == [False]
 
 
-def test_addition_keeps_total_timeout(three: Setting) -> None:
+def test_addition_keeps_total_timeout(three: Scenario) -> None:
     three.etcd.listed[3] = voter(3, False)
     three.etcd.refuse_until = float("inf")
     ask = three.etcd.members
@@ -421,8 +422,8 @@ def test_addition_keeps_total_timeout(three: Setting) -> None:
     def members() -> list[Member]:
         if three.clock.monotonic() > 1040.0:
             three.etcd.listed[3] = voter(3)
-        found: list[Member] = ask()
-        return found
+        result: list[Member] = ask()
+        return result
 
     three.etcd.members = members
     with pytest.raises(QuorumError, match="unhealthy cluster"):
@@ -430,22 +431,22 @@ def test_addition_keeps_total_timeout(three: Setting) -> None:
     assert three.clock.monotonic() - 1000.0 == pytest.approx(60.0, abs=1.0)
 
 
-def test_guard_permits_addition_after_obstacle_ends(three: Setting) -> None:
+def test_guard_permits_addition_once_blocker_is_gone(three: Scenario) -> None:
     three.etcd.listed[3] = voter(3, False)
-    ask, asked = three.etcd.members, []
+    ask, requests = three.etcd.members, []
 
     def members() -> list[Member]:
-        asked.append(time.monotonic())
-        if len(asked) > 5:
+        requests.append(time.monotonic())
+        if len(requests) > 5:
             three.etcd.listed[3] = voter(3)
-        found: list[Member] = ask()
-        return found
+        result: list[Member] = ask()
+        return result
 
     three.etcd.members = members
     assert "added" in three.added()
 
 
-def test_a_learner_that_never_starts_is_withdrawn(one: Setting) -> None:
+def test_a_learner_that_never_starts_is_withdrawn(one: Scenario) -> None:
     one.added()
     with pytest.raises(QuorumError, match="never started") as error:
         one.promoted()
@@ -455,7 +456,7 @@ def test_a_learner_that_never_starts_is_withdrawn(one: Setting) -> None:
 
 
 @pytest.mark.parametrize("state", [{"healthy": False, "error": "no leader"}, {"applied_index": 1}])
-def test_started_learner_that_lags_is_kept_as_learner(one: Setting, state: dict[str, Any]) -> None:
+def test_started_learner_that_lags_is_kept_as_learner(one: Scenario, state: dict[str, Any]) -> None:
     one.added()
     one.started()
     one.etcd.start(101, **state)
@@ -465,20 +466,20 @@ def test_started_learner_that_lags_is_kept_as_learner(one: Setting, state: dict[
     assert one.cluster != SEALED
 
 
-def test_original_error_is_kept_if_removal_of_learner_fails(one: Setting) -> None:
+def test_original_error_is_kept_if_removal_of_learner_fails(one: Scenario) -> None:
     one.added()
     one.etcd.down_until = float("inf")
     with pytest.raises(QuorumError, match="no etcd member answers"):
         one.promoted()
 
 
-def test_promotion_of_non_member_is_refused(one: Setting) -> None:
+def test_promotion_of_non_member_is_refused(one: Scenario) -> None:
     with pytest.raises(QuorumError, match="not a member"):
         one.promoted()
     assert one.etcd.changed == []
 
 
-def test_guard_checks_promotion(three: Setting) -> None:
+def test_guard_checks_promotion(three: Scenario) -> None:
     three.added()
     three.started()
     three.etcd.listed[3] = voter(3, False)
@@ -489,11 +490,11 @@ def test_guard_checks_promotion(three: Setting) -> None:
 
 class TestNewCluster:
     @pytest.fixture
-    def alone(self, one: Setting) -> Setting:
+    def alone(self, one: Scenario) -> Scenario:
         one.etcd.urls = ()
         return one
 
-    def test_new_cluster_starts_without_data(self, alone: Setting) -> None:
+    def test_new_cluster_starts_without_data(self, alone: Scenario) -> None:
         assert alone.pending(new_cluster=True) == [
             "start a new etcd cluster with cp-1 as its only member"
         ]
@@ -501,13 +502,13 @@ class TestNewCluster:
         assert alone.cluster == (f"{NAME}={URL}", "new")
         assert (alone.pending(new_cluster=True), alone.added(new_cluster=True)) == ([], {})
 
-    def test_new_cluster_on_old_data_is_refused(self, alone: Setting) -> None:
+    def test_new_cluster_on_old_data_is_refused(self, alone: Scenario) -> None:
         alone.write_data()
         with pytest.raises(QuorumError, match="holds data"):
             alone.added(new_cluster=True)
         assert not alone.files.has_config()
 
-    def test_new_cluster_below_missing_mount_is_refused(self, alone: Setting) -> None:
+    def test_new_cluster_below_missing_mount_is_refused(self, alone: Scenario) -> None:
         record = alone.files.config.with_name("data-mount")
         record.parent.mkdir()
         record.write_text(str(alone.files.data))
@@ -515,56 +516,56 @@ class TestNewCluster:
             alone.added(new_cluster=True)
         assert not alone.files.has_config()
 
-    def test_new_cluster_without_request_is_refused(self, alone: Setting) -> None:
+    def test_new_cluster_without_request_is_refused(self, alone: Scenario) -> None:
         with pytest.raises(QuorumError, match="second cluster"):
             alone.added()
         assert not alone.files.has_config()
 
-    def test_host_beside_existing_cluster_joins_it(self, one: Setting) -> None:
+    def test_host_joins_existing_cluster(self, one: Scenario) -> None:
         assert "added" in one.added(new_cluster=True)
         assert one.cluster[1] == "existing"
 
 
-def fresh(setting: Setting) -> None:
+def fresh(setting: Scenario) -> None:
     """Leave the host without a member."""
 
 
-def lost(setting: Setting) -> None:
+def lost(setting: Scenario) -> None:
     setting.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,))
     setting.files.write_config({"initial-cluster-state": "existing"})
     setting.files.manifest.write_text("a Pod")
     (setting.files.data / "member" / "snap").mkdir(parents=True)
 
 
-def removed(setting: Setting) -> None:
+def removed(setting: Scenario) -> None:
     setting.write_data()
     setting.files.manifest.write_text("a Pod")
 
 
-def interrupted(setting: Setting) -> None:
+def interrupted(setting: Scenario) -> None:
     setting.etcd.add_learner(URL)
 
 
-def unsealed(setting: Setting) -> None:
+def unsealed(setting: Scenario) -> None:
     setting.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,))
     setting.write_data()
     setting.files.write_config({"initial-cluster-state": "existing"})
 
 
-def unstarted(setting: Setting) -> None:
+def unstarted(setting: Scenario) -> None:
     setting.started = lambda: None  # type: ignore[method-assign]
 
 
-def first(setting: Setting) -> None:
+def first(setting: Scenario) -> None:
     setting.etcd.urls = ()
-    setting.wanted = replace(setting.wanted, new_cluster=True)
+    setting.desired = replace(setting.desired, new_cluster=True)
 
 
 # The state that a run finds and the changes that it makes.
-FOUND: dict[Callable[[Setting], None], list[str]] = {
+FOUND: dict[Callable[[Scenario], None], list[str]] = {
     fresh: ["add_learner", "write_config", "write_config", "promote"],
     lost: [
-        "withdraw_manifest",
+        "remove_manifest",
         "remove",
         "set_aside",
         "add_learner",
@@ -573,7 +574,7 @@ FOUND: dict[Callable[[Setting], None], list[str]] = {
         "promote",
     ],
     removed: [
-        "withdraw_manifest",
+        "remove_manifest",
         "set_aside",
         "add_learner",
         "write_config",
@@ -591,11 +592,11 @@ class Fenced:
     """A run of epoch 6 on a host where a run of epoch 7 starts at the check of this number, or never."""
 
     def __init__(
-        self, base: Path, clock: Clock, prepare: Callable[[Setting], None], overtaken_at: int = 0
+        self, base: Path, clock: Clock, prepare: Callable[[Scenario], None], overtaken_at: int = 0
     ) -> None:
         base.mkdir()
         self.epoch = str(base / "expand-epoch")
-        self.setting = Setting(base, clock, voters=3)
+        self.setting = Scenario(base, clock, voters=3)
         self.overtaken_at = overtaken_at
         self.asked = 0
         self.at_the_question: tuple[Any, ...] = ()
@@ -604,12 +605,12 @@ class Fenced:
         for thing, name in (
             *(
                 (self.setting.files, name)
-                for name in ("withdraw_manifest", "set_aside", "write_config")
+                for name in ("remove_manifest", "set_aside", "write_config")
             ),
             *((self.setting.etcd, name) for name in ("remove", "add_learner", "promote")),
         ):
             setattr(thing, name, self._noted(name, getattr(thing, name)))
-        self.setting.wanted = replace(self.setting.wanted, admit=self._admit)
+        self.setting.desired = replace(self.setting.desired, check_fence=self._admit)
 
     def deploy(self) -> None:
         """Run the states in their order."""
@@ -621,8 +622,8 @@ class Fenced:
         self.setting.promoted()
 
     def go_on_as_the_newer(self) -> None:
-        self.setting.wanted = replace(
-            self.setting.wanted, admit=lambda: fence.check_fencing_epoch(self.epoch, 7)
+        self.setting.desired = replace(
+            self.setting.desired, check_fence=lambda: fence.check_fencing_epoch(self.epoch, 7)
         )
         self.deploy()
 
@@ -631,16 +632,16 @@ class Fenced:
         self.events.append("asked")
         if self.asked == self.overtaken_at:
             fence.check_fencing_epoch(self.epoch, 7)
-            self.at_the_question = self.setting.world
+            self.at_the_question = self.setting.snapshot
         fence.check_fencing_epoch(self.epoch, 6)
 
     def _noted(self, name: str, change: Callable[..., Any]) -> Callable[..., Any]:
         def noted(*arguments: Any) -> Any:
-            before = self.setting.world
+            before = self.setting.snapshot
             try:
                 return change(*arguments)
             finally:
-                if self.setting.world != before:
+                if self.setting.snapshot != before:
                     self.events.append(name)
 
         return noted
@@ -649,7 +650,7 @@ class Fenced:
 @pytest.mark.parametrize("found", FOUND, ids=lambda found: str(found.__name__))
 class TestFence:
     def test_epoch_is_checked_right_before_every_change(
-        self, tmp_path: Path, clock: Clock, found: Callable[[Setting], None]
+        self, tmp_path: Path, clock: Clock, found: Callable[[Scenario], None]
     ) -> None:
         run = Fenced(tmp_path / "run", clock, found)
         with suppress(QuorumError):
@@ -661,7 +662,7 @@ class TestFence:
         ), run.events
 
     def test_run_with_old_epoch_makes_no_further_change(
-        self, tmp_path: Path, clock: Clock, found: Callable[[Setting], None]
+        self, tmp_path: Path, clock: Clock, found: Callable[[Scenario], None]
     ) -> None:
         undisturbed = Fenced(tmp_path / "undisturbed", clock, found)
         with suppress(QuorumError):
@@ -671,7 +672,7 @@ class TestFence:
             with pytest.raises(LockLostError, match="the epoch 6, but a job with the epoch 7"):
                 run.deploy()
             assert run.asked == number, "it must end at once"
-            assert run.setting.world == run.at_the_question
+            assert run.setting.snapshot == run.at_the_question
             if found not in (unstarted, first):
                 run.go_on_as_the_newer()
                 members = run.setting.etcd.members()
@@ -679,7 +680,7 @@ class TestFence:
 
 
 def test_configuration_uses_declared_address() -> None:
-    base = etcd_member.build_desired_member(NAME, ADDRESS).base
+    base = etcd_member.build_desired_member(NAME, ADDRESS).base_config
     assert base["listen-peer-urls"] == base["initial-advertise-peer-urls"] == URL
     assert base["advertise-client-urls"] == "https://192.0.2.9:2379"
     for side in ("client-transport-security", "peer-transport-security"):

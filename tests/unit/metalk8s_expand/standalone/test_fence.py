@@ -77,10 +77,10 @@ def test_concurrent_jobs_store_highest_epoch(path: Path) -> None:
 
 
 def test_epoch_file_is_atomic_and_for_root_only(path: Path) -> None:
-    assert fence.stored_epoch(path) is None
+    assert fence.read_epoch(path) is None
     fence.check_fencing_epoch(str(path), 7)
     fence.check_fencing_epoch(str(path), 8)
-    assert fence.stored_epoch(path) == 8
+    assert fence.read_epoch(path) == 8
     assert path.stat().st_mode & 0o777 == 0o600
     assert os.listdir(path.parent) == [path.name], "nothing else is left"
 
@@ -90,7 +90,7 @@ def test_interrupted_write_keeps_epoch_file_usable(tmp_path: Path) -> None:
     left.write_text("99999999999")
     left.chmod(0o644)
     fence.check_fencing_epoch(str(path), 3)
-    assert fence.stored_epoch(path) == 3
+    assert fence.read_epoch(path) == 3
     assert path.stat().st_mode & 0o777 == 0o600
     assert not left.exists()
 
@@ -99,7 +99,7 @@ def test_interrupted_write_keeps_epoch_file_usable(tmp_path: Path) -> None:
 def test_invalid_epoch_is_reported(tmp_path: Path, text: str) -> None:
     (tmp_path / "epoch").write_text(text)
     with pytest.raises(ConflictError, match="which is not an epoch") as error:
-        fence.stored_epoch(tmp_path / "epoch")
+        fence.read_epoch(tmp_path / "epoch")
     assert "remove" in str(error.value.hint)
 
 

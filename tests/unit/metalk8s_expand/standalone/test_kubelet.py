@@ -12,7 +12,7 @@ import pytest
 
 from metalk8s_expand.errors import DeadlineError, UnreachableError
 from metalk8s_expand.standalone import kubelet
-from metalk8s_expand.standalone.kubelet import own_node
+from metalk8s_expand.standalone.kubelet import read_local_node
 from tests.fakes import https_server
 from tests.fakes.certificates import local_pki
 from tests.fakes.clock import FakeClock
@@ -43,7 +43,7 @@ def test_ready_node_ends_the_wait(clock: FakeClock) -> None:
     ("node_obj", "problem"),
     [(None, "Node cp-1 is not registered"), ({"metadata": {"name": "cp-1"}}, "never reported")],
 )
-def test_wait_is_bounded_and_says_what_the_api_knows(
+def test_wait_times_out_with_the_reason(
     clock: FakeClock, node_obj: dict[str, Any] | None, problem: str
 ) -> None:
     begin = clock.monotonic()
@@ -92,13 +92,13 @@ def api(pki: Path) -> Iterator[Api]:
 
 
 def test_node_is_requested_with_the_certificate_of_the_kubelet(api: Api, pki: Path) -> None:
-    assert own_node("cp-1", str(pki), port=api.port) == NODE
+    assert read_local_node("cp-1", str(pki), port=api.port) == NODE
     assert api.paths == ["/api/v1/nodes/cp-1"]
 
 
 def test_missing_node_is_none(api: Api, pki: Path) -> None:
     api.status = 404
-    assert own_node("cp-1", str(pki), port=api.port) is None
+    assert read_local_node("cp-1", str(pki), port=api.port) is None
 
 
 @pytest.mark.parametrize(
@@ -106,17 +106,17 @@ def test_missing_node_is_none(api: Api, pki: Path) -> None:
     [
         (403, '{"message": "no\\u001b[31m"}', r"with 403"),
         (200, "[]", "with 200"),
-        (200, "not JSON", "does not answer"),
+        (200, "not JSON", "does not respond"),
     ],
 )
-def test_answer_without_a_node_is_unreachable(
+def test_response_without_a_node_is_unreachable(
     api: Api, pki: Path, status: int, text: str, shown: str
 ) -> None:
     api.status, api.text = status, text
     with pytest.raises(UnreachableError, match=shown):
-        own_node("cp-1", str(pki), port=api.port)
+        read_local_node("cp-1", str(pki), port=api.port)
 
 
 def test_host_without_certificates_is_unreachable(api: Api, tmp_path: Path) -> None:
-    with pytest.raises(UnreachableError, match="does not answer"):
-        own_node("cp-1", str(tmp_path / "nowhere"), port=api.port)
+    with pytest.raises(UnreachableError, match="does not respond"):
+        read_local_node("cp-1", str(tmp_path / "nowhere"), port=api.port)

@@ -29,7 +29,7 @@ REQUEST = {"archive": {}, "modules": "", "files": {}}
 
 
 class Host:
-    """A host that answers the script over SSH, and the keys that the master has."""
+    """A fake host that runs the script over SSH, and the master's minion keys."""
 
     def __init__(self, sshd: Sshd, clock: FakeClock) -> None:
         self.sshd, self.clock = sshd, clock
@@ -40,9 +40,11 @@ class Host:
         self.answer({"public_key": PEM, "changed": ["/etc/salt/minion"], "start": True})
 
     def answer(self, install: dict[str, Any] | None, start: dict[str, Any] | None = None) -> None:
-        """Set the answers of the script by its mode; None prints no answer."""
+        """Set the script's result for each mode. With None, it prints no result."""
         for mode, reply in (("install", install), ("start", start or {"started": True})):
-            text = "x\n" if reply is None else f"{minion_script.MARK}{json.dumps(reply)}\n"
+            text = (
+                "x\n" if reply is None else f"{minion_script.RESPONSE_MARKER}{json.dumps(reply)}\n"
+            )
             (self.sshd.base / mode).write_text(f"banner of a login\n{text}")
         base = self.sshd.base
         self.sshd.force(
@@ -61,12 +63,12 @@ class Host:
 
 @pytest.fixture
 def host(sshd: Sshd, clock: FakeClock) -> Iterator[Host]:
-    made = Host(sshd, clock)
+    fake_host = Host(sshd, clock)
     with (
-        mock.patch.object(minion_install, "Keys", lambda opts: made.keys),
-        mock.patch.object(minion_install, "Minions", lambda opts: made.minions),
+        mock.patch.object(minion_install, "Keys", lambda opts: fake_host.keys),
+        mock.patch.object(minion_install, "Minions", lambda opts: fake_host.minions),
     ):
-        yield made
+        yield fake_host
 
 
 def test_minion_is_installed_accepted_and_then_started(host: Host) -> None:
@@ -103,16 +105,16 @@ def test_failure_on_the_host_is_an_error(host: Host, mode: str) -> None:
     assert error.value.log
 
 
-def test_host_without_answer_is_unreachable(host: Host) -> None:
+def test_host_without_result_is_unreachable(host: Host) -> None:
     host.answer(None)
-    with pytest.raises(UnreachableError, match="no answer to the install of its minion") as error:
+    with pytest.raises(UnreachableError, match="no result for the install of its minion") as error:
         host.run()
     assert "banner of a login" in error.value.message
     assert "check_ssh w-1" in str(error.value.hint)
     assert host.keys.known == {}
 
 
-def test_silent_minion_is_an_error(host: Host) -> None:
+def test_unresponsive_minion_is_an_error(host: Host) -> None:
     host.minions.pings_at = host.clock.time + 1000
     with pytest.raises(DeployError, match=r"test\.ping"):
         host.run()
@@ -141,8 +143,8 @@ def opts(tmp_path: Path) -> dict[str, Any]:
     (tree / "minion.service").write_text("[Unit]\n")
     (tmp_path / "pki").mkdir()
     (tmp_path / "pki" / "master.pub").write_text(OTHER)
-    found: dict[str, Any] = salt.config.master_config(None)
-    found.update(
+    config: dict[str, Any] = salt.config.master_config(None)
+    config.update(
         {
             "cachedir": str(tmp_path / "cache"),
             "extension_modules": str(tmp_path / "ext"),
@@ -150,7 +152,7 @@ def opts(tmp_path: Path) -> dict[str, Any]:
             "pki_dir": str(tmp_path / "pki"),
         }
     )
-    return found
+    return config
 
 
 def unpacked(text: str) -> dict[str, str]:
@@ -165,12 +167,12 @@ def unpacked(text: str) -> dict[str, str]:
 
 
 def test_packed_modules_are_those_that_a_minion_synchronizes(opts: dict[str, Any]) -> None:
-    packed = minion_install.packed_modules(FileServer(opts), SALTENV)
+    packed = minion_install.pack_modules(FileServer(opts), SALTENV)
     assert unpacked(packed) == {
         "modules/a.py": "content of _modules/a.py",
         "utils/metalk8s_expand/b.py": "content of _utils/metalk8s_expand/b.py",
     }
-    assert minion_install.packed_modules(FileServer(opts), SALTENV) == packed
+    assert minion_install.pack_modules(FileServer(opts), SALTENV) == packed
 
 
 def test_request_has_configuration_unit_and_key_of_the_master(opts: dict[str, Any]) -> None:

@@ -25,9 +25,16 @@ from tests.fakes.artifact_store import ArtifactStore, Entry, tar_of
 
 SOURCE = Path(minion_script.__file__).read_text(encoding="utf-8")
 OLD = old_python.python_3_6()
-CONSTANTS = ("CACHE", "KEYS", "PYTHON", "EXTENSION_MODULES", "MODULES_MARKER", "MASTER_KEY")
+CONSTANTS = (
+    "CACHE",
+    "KEY_DIRECTORY",
+    "PYTHON",
+    "EXTENSION_MODULES",
+    "MODULES_MARKER",
+    "MASTER_KEY",
+)
 SALT = {"opt/salt/bin/python3": Entry("#!/bin/sh\n", 0o755), "opt/salt/lib/x.py": "x"}
-# Salt's Python, which makes the key of the minion: GENERATE and the directory are its arguments.
+# Salt's Python, which generates the minion's key. Its arguments are a script and a directory.
 MAKES_KEY = """#!/bin/sh
 echo "secret $$" > $3/minion.pem
 chmod 400 $3/minion.pem
@@ -102,7 +109,7 @@ class Host:
             env={"PATH": f"{self.bin}:/usr/bin:/bin", "LC_ALL": "C.UTF-8"},
         )
         assert (done.returncode, done.stderr) == (0, "")
-        answer = host_facts.answer(done.stdout, minion_script.MARK)
+        answer = host_facts.answer(done.stdout, minion_script.RESPONSE_MARKER)
         assert answer is not None
         return dict(answer)
 
@@ -115,12 +122,12 @@ class Host:
 
     def snapshot(self) -> dict[str, tuple[int, int, bytes]]:
         """Return the inode, the mode and the content of every file."""
-        found = {}
+        contents = {}
         for path in self.root.rglob("*"):
             if path.is_file():
                 status = path.stat()
-                found[str(path)] = (status.st_ino, status.st_mode, path.read_bytes())
-        return found
+                contents[str(path)] = (status.st_ino, status.st_mode, path.read_bytes())
+        return contents
 
 
 @pytest.fixture
@@ -196,7 +203,7 @@ def test_stopped_minion_is_started(host: Host) -> None:
 
 
 def test_minion_runs_older_files_after_a_failed_call(host: Host) -> None:
-    """A call that ends after a change leaves a note for the next one."""
+    """A call that fails after a change leaves the restart marker for the next one."""
     host.run()
     host.run("start")
     request = dict(host.request)
@@ -269,7 +276,7 @@ def test_half_of_a_key_is_replaced_by_a_whole_one(host: Host) -> None:
     }
 
 
-def test_private_key_is_not_in_the_answer(host: Host) -> None:
+def test_private_key_is_not_in_the_result(host: Host) -> None:
     assert "secret" not in json.dumps(host.run())
 
 

@@ -13,7 +13,7 @@ import pytest
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.roles import Taint
 from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
-from metalk8s_expand.standalone import node_pillar
+from metalk8s_expand.standalone import node_pillar, pillar_hosts
 
 CLUSTER: dict[str, Any] = {
     "bootstrap": {
@@ -57,8 +57,8 @@ DECLARED = [
 
 def hosts(
     *nodes: dict[str, Any], declaration: list[NodeSpec] = DECLARED
-) -> dict[str, node_pillar.PillarHost]:
-    return node_pillar.collect_hosts(CLUSTER, declaration, nodes)
+) -> dict[str, pillar_hosts.PillarHost]:
+    return pillar_hosts.collect_hosts(CLUSTER, declaration, nodes)
 
 
 @pytest.fixture
@@ -88,8 +88,8 @@ NODE = observed("w-9", "192.0.2.9", roles.NODE)
 
 class TestHosts:
     def test_known_hosts_come_from_all_sources(self) -> None:
-        found = hosts(NODE)
-        assert {name: (host.address, host.roles) for name, host in found.items()} == {
+        by_name = hosts(NODE)
+        assert {name: (host.address, host.roles) for name, host in by_name.items()} == {
             "boot": ("192.0.2.1", ("bootstrap", "master", "etcd")),
             "cp-1": ("192.0.2.2", ("master", "etcd")),
             "w-1": ("192.0.2.3", ("node",)),
@@ -97,8 +97,8 @@ class TestHosts:
         }
 
     def test_declaration_overrides_node_object(self) -> None:
-        found = hosts(observed("w-1", "192.0.2.99", roles.MASTER, roles.ETCD, roles.BOOTSTRAP))
-        assert (found["w-1"].address, found["w-1"].roles) == ("192.0.2.3", ("node",))
+        by_name = hosts(observed("w-1", "192.0.2.99", roles.MASTER, roles.ETCD, roles.BOOTSTRAP))
+        assert (by_name["w-1"].address, by_name["w-1"].roles) == ("192.0.2.3", ("node",))
 
     @pytest.mark.parametrize(
         ("address", "wanted"),
@@ -108,10 +108,10 @@ class TestHosts:
             ("192.0.2.98", ("192.0.2.98", ("node",))),
         ],
     )
-    def test_declared_namesake_of_bootstrap(self, address: str, wanted: Any) -> None:
+    def test_declared_node_with_the_bootstrap_name(self, address: str, wanted: Any) -> None:
         namesake = declared("boot", address, roles.NODE)
-        found = hosts(observed("boot", "192.0.2.99"), declaration=[namesake])
-        assert (found["boot"].address, found["boot"].roles) == wanted
+        by_name = hosts(observed("boot", "192.0.2.99"), declaration=[namesake])
+        assert (by_name["boot"].address, by_name["boot"].roles) == wanted
 
     def test_moved_object_cannot_take_declared_address(self) -> None:
         assert hosts(observed("w-1", "192.0.2.1"))["boot"].address == "192.0.2.1"
@@ -144,9 +144,9 @@ class TestHosts:
         self, address: str | None, directory: Path
     ) -> None:
         thief = observed("thief", address, roles.MASTER, roles.ETCD)
-        found = hosts(thief, NODE)
-        assert found["thief"].address == ""
-        assert found["boot"].address == "192.0.2.1"
+        by_name = hosts(thief, NODE)
+        assert by_name["thief"].address == ""
+        assert by_name["boot"].address == "192.0.2.1"
         policies = pillar("boot", directory, thief, NODE)["x509_signing_policies"]
         assert not [name for name in policies if name.startswith("thief/")]
         data = pillar("w-1", directory, thief, NODE, registered=["boot", "thief"])["metalk8s"]
@@ -174,8 +174,8 @@ class TestHosts:
             assert f"IP:{address}" in policies[f"m-9/{purpose}"]["subjectAltName"]
 
     def test_nodes_that_claim_the_same_address_both_lose_it(self) -> None:
-        found = hosts(observed("a", "fd00::1"), observed("b", "fd00:0:0::1"))
-        assert (found["a"].address, found["b"].address) == ("", "")
+        by_name = hosts(observed("a", "fd00::1"), observed("b", "fd00:0:0::1"))
+        assert (by_name["a"].address, by_name["b"].address) == ("", "")
 
     def test_address_may_come_from_annotation_before_kubelet_reports(self) -> None:
         annotated = observed(
@@ -208,9 +208,9 @@ class TestPillar:
 
     @pytest.mark.parametrize("minion", ["w-1", "w-9"])
     def test_worker_gets_no_secret(self, minion: str, directory: Path) -> None:
-        found = pillar(minion, directory, NODE)
-        assert set(found) == {"metalk8s"}
-        data = found["metalk8s"]
+        actual = pillar(minion, directory, NODE)
+        assert set(actual) == {"metalk8s"}
+        data = actual["metalk8s"]
         assert set(data) == {
             "node",
             "certificates",
@@ -229,14 +229,14 @@ class TestPillar:
             {"name": "boot", "address": "192.0.2.1", "endpoint": "192.0.2.1:6443"},
             {"name": "cp-1", "address": "192.0.2.2", "endpoint": "192.0.2.2:6443"},
         ]
-        assert SECRET not in json.dumps(found)
+        assert SECRET not in json.dumps(actual)
 
     @pytest.mark.parametrize("minion", ["cp-1", "m-9"])
     def test_secrets_go_to_masters(self, minion: str, directory: Path) -> None:
-        found = pillar(minion, directory, observed("m-9", "192.0.2.9", roles.MASTER))
-        assert found["metalk8s"]["secrets"] == {"sa_key": SECRET, "encryption": SECRET}
-        assert json.dumps(found).count(SECRET) == 2, "and the key of no authority"
-        assert "x509_signing_policies" not in found
+        data = pillar(minion, directory, observed("m-9", "192.0.2.9", roles.MASTER))
+        assert data["metalk8s"]["secrets"] == {"sa_key": SECRET, "encryption": SECRET}
+        assert json.dumps(data).count(SECRET) == 2, "and the key of no authority"
+        assert "x509_signing_policies" not in data
 
     def test_lost_secret_replaces_no_good_copy(self, directory: Path) -> None:
         for path in directory.rglob("sa.key"):
@@ -249,7 +249,7 @@ class TestPillar:
             not in pillar("e-9", directory, observed("e-9", "192.0.2.9", roles.ETCD))["metalk8s"]
         )
 
-    def test_label_of_foreign_prefix_makes_no_master(self, directory: Path) -> None:
+    def test_label_with_another_prefix_grants_no_master_role(self, directory: Path) -> None:
         item = observed(
             "w-9",
             "192.0.2.9",
@@ -258,14 +258,14 @@ class TestPillar:
         assert "secrets" not in pillar("w-9", directory, item)["metalk8s"]
 
     def test_policies_go_to_authority_and_cover_every_node(self, directory: Path) -> None:
-        found = pillar("boot", directory, NODE)
-        policies = found["x509_signing_policies"]
+        data = pillar("boot", directory, NODE)
+        policies = data["x509_signing_policies"]
         assert {name.partition("/")[0] for name in policies} == {"boot", "cp-1", "w-1", "w-9"}
         assert {
             policy["minions"] for name, policy in policies.items() if name.startswith("w-9/")
         } == {"w-9"}
-        assert "secrets" not in found["metalk8s"], "they are its own files"
-        assert SECRET not in json.dumps(found)
+        assert "secrets" not in data["metalk8s"], "they are its own files"
+        assert SECRET not in json.dumps(data)
 
     def test_api_server_certificates_name_service(self, directory: Path) -> None:
         names = pillar("boot", directory)["x509_signing_policies"]["cp-1/apiserver"][
@@ -291,8 +291,8 @@ class TestPillar:
 
 class TestCertificates:
     def test_the_places_of_its_own(self, directory: Path) -> None:
-        found = pillar("w-1", directory)["metalk8s"]["certificates"]
-        assert found == {
+        paths = pillar("w-1", directory)["metalk8s"]["certificates"]
+        assert paths == {
             name: f"/etc/kubernetes/pki/{name}" for name in ("kubelet-client", "kubelet-server")
         }
         assert (
@@ -303,17 +303,17 @@ class TestCertificates:
 
     def test_certificate_days_may_be_fractions(self, directory: Path) -> None:
         cluster = {**CLUSTER, "certificate_days": 0.5}
-        found = node_pillar.build_node_pillar("boot", cluster, hosts(), ["boot"], str(directory))[
+        data = node_pillar.build_node_pillar("boot", cluster, hosts(), ["boot"], str(directory))[
             "x509_signing_policies"
         ]
-        assert {policy["days_valid"] for policy in found.values()} == {0.5}
+        assert {policy["days_valid"] for policy in data.values()} == {0.5}
 
     def test_pillar_without_api_allows_renewal_and_holds_no_other_nodes(
         self, directory: Path
     ) -> None:
         whole = pillar("boot", directory)
-        found = node_pillar.without_api(whole, "it is down")
-        assert found["x509_signing_policies"] == whole["x509_signing_policies"]
-        assert set(whole["metalk8s"]) - set(found["metalk8s"]) == {"api_servers", "etcd_members"}
-        assert found["metalk8s"]["api_error"] == "it is down"
+        data = node_pillar.omit_api_data(whole, "it is down")
+        assert data["x509_signing_policies"] == whole["x509_signing_policies"]
+        assert set(whole["metalk8s"]) - set(data["metalk8s"]) == {"api_servers", "etcd_members"}
+        assert data["metalk8s"]["api_error"] == "it is down"
         assert "api_error" not in whole["metalk8s"]

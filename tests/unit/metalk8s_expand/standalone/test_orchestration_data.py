@@ -13,7 +13,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.standalone import node_pillar
+from metalk8s_expand.standalone import orchestration_data
 from tests import extension
 from tests.fakes.kube import FakeKube
 from tests.fakes.minions import FakeMinions
@@ -36,36 +36,36 @@ NODES = (
 )
 
 
-def world(*nodes: dict[str, Any]) -> ClusterContext:
+def build_context(*nodes: dict[str, Any]) -> ClusterContext:
     return ClusterContext({}, FakeKube(*nodes))
 
 
 @pytest.fixture(autouse=True)
 def minions() -> Iterator[FakeMinions]:
-    """The minions of the master, which answer unless a test changes that."""
-    found = FakeMinions(every=lambda name: True)
-    with mock.patch.object(node_pillar, "Minions", return_value=found):
-        yield found
+    """The minions of the master, which respond unless a test changes that."""
+    fake_minions = FakeMinions(every=lambda name: True)
+    with mock.patch.object(orchestration_data, "Minions", return_value=fake_minions):
+        yield fake_minions
 
 
 def test_minions_that_are_down_are_named_and_stop_no_other_renewal(minions: FakeMinions) -> None:
     down = ("a-cp", "i-1")
     minions.every = lambda name: name not in down or "Minion did not return. [No response]"
-    found = node_pillar.build_renewal_data(world(*NODES))
-    assert (found["control_plane"], found["others"]) == (["z-boot", "b-etcd"], ["w-2"])
-    assert found["absent"] == ["a-cp", "i-1"]
+    data = orchestration_data.build_renewal_data(build_context(*NODES))
+    assert (data["control_plane"], data["others"]) == (["z-boot", "b-etcd"], ["w-2"])
+    assert data["absent"] == ["a-cp", "i-1"]
     assert len(minions.asked) == 1, "one job, whatever the number of minions"
 
 
 def test_deployment_has_the_last_heartbeat() -> None:
     declared = NodeSpec("w-2", "2.0", (roles.NODE,), (), address="192.0.2.4")
     with mock.patch.object(ClusterContext, "node", return_value=declared):
-        found = FakeKube(*NODES)
-        found.dead_kubelets.add("w-2")
-        cluster = ClusterContext({}, found)
-        assert node_pillar.build_deployment_data(cluster, "w-2", {})["heartbeat"] == ""
-        found.put_lease("w-2", "2026-01-01T00:00:00.000000Z")
-        data = node_pillar.build_deployment_data(cluster, "w-2", {})
+        fake_kube = FakeKube(*NODES)
+        fake_kube.dead_kubelets.add("w-2")
+        cluster = ClusterContext({}, fake_kube)
+        assert orchestration_data.build_deployment_data(cluster, "w-2", {})["heartbeat"] == ""
+        fake_kube.put_lease("w-2", "2026-01-01T00:00:00.000000Z")
+        data = orchestration_data.build_deployment_data(cluster, "w-2", {})
         assert data["heartbeat"] == "2026-01-01T00:00:00.000000Z"
 
 
@@ -79,38 +79,38 @@ def test_deployment_has_proxies_for_sls_of_earlier_versions(role: str, wanted: l
     module.__opts__, module.__pillar__ = {}, {}
     with (
         mock.patch.object(ClusterContext, "node", return_value=declared),
-        mock.patch.object(ClusterContext, "from_opts", return_value=world(*NODES)),
+        mock.patch.object(ClusterContext, "from_opts", return_value=build_context(*NODES)),
     ):
         assert module.node("new")["proxies"] == wanted
 
 
 def test_authority_is_renewed_first() -> None:
-    assert node_pillar.build_renewal_data(world(*NODES)) == {
+    assert orchestration_data.build_renewal_data(build_context(*NODES)) == {
         "ca_server": "z-boot", "control_plane": ["z-boot", "a-cp", "b-etcd"], "others": ["i-1", "w-2"],
         "absent": [],
     }  # fmt: skip
 
 
 def test_renewal_of_single_node() -> None:
-    found = world(*NODES)
-    assert node_pillar.build_renewal_data(found, "w-2") == {
+    context = build_context(*NODES)
+    assert orchestration_data.build_renewal_data(context, "w-2") == {
         "ca_server": "z-boot",
         "control_plane": [],
         "others": ["w-2"],
         "absent": [],
     }
-    assert node_pillar.build_renewal_data(found, "a-cp")["control_plane"] == ["a-cp"]
+    assert orchestration_data.build_renewal_data(context, "a-cp")["control_plane"] == ["a-cp"]
 
 
 @pytest.mark.parametrize("name", ["w-3", "w-9"])
 def test_renewal_of_undeployed_node_is_refused(name: str) -> None:
     with pytest.raises(SettingsError, match="no deployed Node"):
-        node_pillar.build_renewal_data(world(*NODES), name)
+        orchestration_data.build_renewal_data(build_context(*NODES), name)
 
 
 def test_renewal_without_authority_is_refused() -> None:
     with pytest.raises(SettingsError, match="no CA can sign"):
-        node_pillar.build_renewal_data(world(*NODES[:2]))
+        orchestration_data.build_renewal_data(build_context(*NODES[:2]))
 
 
 class TestMinion:
@@ -128,19 +128,21 @@ class TestMinion:
         declared = NodeSpec("w-2", "2.0", (roles.NODE,), (), address="192.0.2.4")
         patches.enter_context(mock.patch.object(ClusterContext, "node", return_value=declared))
         patches.enter_context(
-            mock.patch.object(node_pillar, "own_hosts", return_value=["192.0.2.1"])
+            mock.patch.object(orchestration_data, "list_no_proxy_hosts", return_value=["192.0.2.1"])
         )
-        found: dict[str, Any] = node_pillar.build_deployment_data(world(*NODES), "w-2", described)
-        assert found["ca_server"] == "z-boot"
-        return dict(found["minion"])
+        data: dict[str, Any] = orchestration_data.build_deployment_data(
+            build_context(*NODES), "w-2", described
+        )
+        assert data["ca_server"] == "z-boot"
+        return dict(data["minion"])
 
     def test_archive_and_options(self, patches: ExitStack) -> None:
-        found = self.minion(patches, self.DESCRIBED)
-        assert found["archive"] == {
+        data = self.minion(patches, self.DESCRIBED)
+        assert data["archive"] == {
             "url": "http://192.0.2.1:8080/salt-minion.tar",
             "sha256": "ab",
         }
-        options = found["configuration"]
+        options = data["configuration"]
         assert (options["id"], options["master"]) == ("w-2", "192.0.2.1")
         assert options["no_proxy"] == ["192.0.2.1"]
         assert options["features"] == {"x509_v2": True}

@@ -20,7 +20,7 @@ Ensure = Callable[..., dict[str, Any]]
 
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return a directory in the place of /, with the bridge of an earlier network."""
+    """Return a fake root directory, with the bridge of an earlier network."""
     for path in ("sys/class/net/cni0", "proc/self", "run/flannel", "programs"):
         (tmp_path / path).mkdir(parents=True)
     (tmp_path / "proc/self/mountinfo").touch()
@@ -43,7 +43,7 @@ def program(place: Path, name: str, script: str) -> None:
 
 def ensured(place: Path, cidr: str | None = OWN, test: bool = False) -> dict[str, Any]:
     node = {"spec": {"podCIDR": cidr}}
-    return kubelet.ensure_own_pod_network(
+    return kubelet.remove_stale_pod_network(
         "w-1", NETWORK, FakeClock(), test, read=lambda _: node, root=str(place)
     )
 
@@ -55,7 +55,7 @@ def calls(place: Path) -> list[str]:
 
 
 def test_host_without_kubelet_keeps_no_pod_network(place: Path) -> None:
-    """No Node is asked for its network: there may be no API yet."""
+    """The Node's podCIDR is not requested, because the API may not be reachable yet."""
     assert ensured(place, None, test=True) == {"would remove": ["cni0"]}
     assert calls(place) == []
     assert ensured(place, None) == {"removed": ["removed the interface cni0"]}

@@ -16,7 +16,7 @@ def test_exit_code_decides_success(command: str, expected: bool) -> None:
 
 def test_command_that_takes_too_long_has_no_success() -> None:
     assert shell.succeeds("sleep 10", 0.1) is False
-    with pytest.raises(DeployError, match=r"'sleep 10' has not ended after 0 s"):
+    with pytest.raises(DeployError, match=r"'sleep 10' timed out after 0 s"):
         shell.run("sleep 10", 0.1)
 
 
@@ -28,7 +28,7 @@ def test_command_that_takes_too_long_has_no_success() -> None:
         ("head -c 900 /dev/zero | tr '\\0' x; exit 1", "exit code 1: x{500}(;|$|\n)"),
     ],
 )
-def test_error_shows_the_end_of_the_output_made_safe(command: str, shown: str) -> None:
+def test_error_shows_the_sanitized_end_of_the_output(command: str, shown: str) -> None:
     with pytest.raises(DeployError, match=shown):
         shell.run(command, 10)
 
