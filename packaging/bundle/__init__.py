@@ -1,1 +1,1 @@
-"""The archive that installs the extension on a bootstrap host of MetalK8s, and its installer."""
+"""Build the archive that installs the extension on a MetalK8s bootstrap host."""

@@ -1,7 +1,7 @@
-"""Write the archive that installs the extension on a MetalK8s bootstrap host, with its checksum.
+"""Build the archive that installs the extension on a MetalK8s bootstrap host, and its checksum.
 
-``make bundle`` runs it. It needs a Python and nothing else. The same files give the same bytes:
-names are sorted, and times, owners and modes are fixed.
+``make bundle`` runs this script, which needs only the standard library. The build is reproducible:
+file names are sorted, and timestamps, owners and modes are fixed.
 """
 
 from __future__ import annotations
@@ -18,19 +18,34 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 NAME = "metalk8s-expand"
-# The other trees and plugins of salt/ are for a master without MetalK8s, or MetalK8s has their
-# names: docs/design.md.
-PLUGINS = ("_modules", "_output", "_roster", "_runners", "_states", "_utils")
-# Where Salt serves the other trees. The reactor's file has this name in every installation.
-TREES = {name: name for name in (*PLUGINS, "metalk8s_expand")} | {"reactor": "metalk8s/reactor"}
-LEFT_OUT = ("_roster/kubernetes_nodes.py",)
-SUFFIXES = (".py", ".sls")
-RIGHTS = "salt/roles/addons/files/expand-rbac.yaml.j2"
-BLOCK = 512
+
+# Files that are copied one by one: the path in the archive, and the path in the repository.
+SINGLE_FILES = {
+    "install": "packaging/bundle/launcher.py",
+    "api/metalk8s_expand.py": "packaging/bundle/api_runner.py",
+    "LICENSE": "LICENSE",
+    "expand-rbac.yaml.j2": "salt/roles/addons/files/expand-rbac.yaml.j2",
+    "pillar/metalk8s_expand.sls": "pillar/metalk8s_expand.sls",
+    "pillar/metalk8s_expand.schema.json": "pillar/metalk8s_expand.schema.json",
+}
+PLUGIN_DIRECTORIES = ("_modules", "_output", "_roster", "_runners", "_states", "_utils")
+# The directories of salt/ that the archive ships, and the path at which Salt serves each. The rest
+# of salt/ is for a master without MetalK8s, or uses names that MetalK8s has: see docs/design.md.
+SALT_DIRECTORIES = {
+    **{name: name for name in PLUGIN_DIRECTORIES},
+    "metalk8s_expand": "metalk8s_expand",
+    # The reactor SLS has the same salt:// URL in every kind of installation.
+    "reactor": "metalk8s/reactor",
+}
+EXCLUDED_SALT_FILES = ("_roster/kubernetes_nodes.py",)
+SALT_FILE_SUFFIXES = (".py", ".sls")
+
+TAR_BLOCK_SIZE = 512
+MAX_TAR_NAME_BYTES = 100
 
 
-def version(root: Path) -> str:
-    """Return the version that the library states."""
+def read_version(root: Path) -> str:
+    """Return the library's ``__version__``."""
     text = (root / "salt/_utils/metalk8s_expand/__init__.py").read_text(encoding="utf-8")
     match = re.search(r'^__version__ = "([^"]+)"', text, re.MULTILINE)
     if not match:
@@ -38,98 +53,118 @@ def version(root: Path) -> str:
     return match[1]
 
 
-def files(root: Path) -> dict[str, bytes]:
-    """Return the content of each file of the archive by its path in it, without the checksums."""
-    content = {
-        "install": (root / "packaging/bundle/install.py").read_bytes(),
-        "api/metalk8s_expand.py": (root / "packaging/bundle/api_runner.py").read_bytes(),
-        "LICENSE": (root / "LICENSE").read_bytes(),
-        "VERSION": f"{version(root)}\n".encode(),
-        "pillar/metalk8s_expand.sls": (root / "pillar/metalk8s_expand.sls").read_bytes(),
-        "pillar/metalk8s_expand.schema.json": (
-            root / "pillar/metalk8s_expand.schema.json"
-        ).read_bytes(),
-    }
-    for served, path in _tree_files(root / "salt"):
-        content[f"salt/{served}"] = path.read_bytes()
-    content[Path(RIGHTS).name] = (root / RIGHTS).read_bytes()
+def collect_files(root: Path) -> dict[str, bytes]:
+    """Return the content of every file in the archive except SHA256SUMS, by its path there."""
+    files = {"VERSION": f"{read_version(root)}\n".encode()}
+    for name, source in SINGLE_FILES.items():
+        files[name] = (root / source).read_bytes()
+    for path in sorted((root / "packaging/installer").glob("*.py")):
+        files[f"installer/{path.name}"] = path.read_bytes()
+    for served_path, path in _find_salt_files(root / "salt"):
+        files[f"salt/{served_path}"] = path.read_bytes()
     for path in sorted((root / "docs").glob("*.md")):
-        content[f"docs/{path.name}"] = path.read_bytes()
-    return content
+        files[f"docs/{path.name}"] = path.read_bytes()
+    return files
 
 
-def with_sums(content: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return these files and the file of their checksums."""
-    return {**content, "SHA256SUMS": sums(content).encode()}
+def _find_salt_files(salt_root: Path) -> Iterator[tuple[str, Path]]:
+    """Yield the served path and the source path of each Salt file that the archive ships."""
+    for directory, served_directory in SALT_DIRECTORIES.items():
+        source_directory = salt_root / directory
+        for path in sorted(source_directory.rglob("*")):
+            is_excluded = path.relative_to(salt_root).as_posix() in EXCLUDED_SALT_FILES
+            # The wheel needs the plugin directories to be packages, but Salt does not.
+            is_package_marker = path == source_directory / "__init__.py"
+            if path.suffix in SALT_FILE_SUFFIXES and not is_excluded and not is_package_marker:
+                yield f"{served_directory}/{path.relative_to(source_directory).as_posix()}", path
 
 
-def sums(content: Mapping[str, bytes]) -> str:
-    """Return the checksums of these files, as ``sha256sum --check`` reads them."""
-    digests = {name: hashlib.sha256(data).hexdigest() for name, data in content.items()}
-    return "".join(f"{digests[name]}  {name}\n" for name in sorted(digests))
+def add_checksums(files: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the files together with a SHA256SUMS that lists them."""
+    return {**files, "SHA256SUMS": format_checksums(files).encode()}
 
 
-def archive(root: Path, content: Mapping[str, bytes]) -> bytes:
-    """Return the bytes of the archive of these files: tar's format ustar, compressed by gzip."""
-    top = f"{NAME}-{version(root)}"
-    plain = b""
-    for name, data in sorted(with_sums(content).items()):
+def format_checksums(files: Mapping[str, bytes]) -> str:
+    """Return the files' checksums in the format of ``sha256sum --check``."""
+    lines = [f"{hashlib.sha256(files[name]).hexdigest()}  {name}\n" for name in sorted(files)]
+    return "".join(lines)
+
+
+def pack_archive(root: Path, files: Mapping[str, bytes]) -> bytes:
+    """Return a gzip-compressed ustar archive of the files and their checksums."""
+    top_directory = f"{NAME}-{read_version(root)}"
+    tar = bytearray()
+    for name, data in sorted(add_checksums(files).items()):
         mode = 0o755 if name == "install" else 0o644
-        plain += _header(f"{top}/{name}", len(data), mode) + data + bytes(-len(data) % BLOCK)
-    plain += bytes(2 * BLOCK)
-    packed = io.BytesIO()
-    # gzip.compress writes another header since Python 3.11.
-    with gzip.GzipFile(filename="", mode="wb", fileobj=packed, mtime=0) as file:
-        file.write(plain)
-    return packed.getvalue()
+        padding = bytes(-len(data) % TAR_BLOCK_SIZE)
+        tar += _pack_tar_header(f"{top_directory}/{name}", len(data), mode) + data + padding
+    # Two empty blocks mark the end of the archive.
+    tar += bytes(2 * TAR_BLOCK_SIZE)
+
+    compressed = io.BytesIO()
+    # gzip.compress is not used because its header changed in Python 3.11.
+    with gzip.GzipFile(filename="", mode="wb", fileobj=compressed, mtime=0) as file:
+        file.write(tar)
+    return compressed.getvalue()
 
 
-def _header(path: str, size: int, mode: int) -> bytes:
-    """Return tar's header of a file. That of Python's tarfile depends on the version of Python."""
-    prefix, name = "", path
-    while len(name.encode()) > 100:
-        first, _, name = name.partition("/")
-        prefix = f"{prefix}/{first}".lstrip("/")
+def _pack_tar_header(path: str, size: int, mode: int) -> bytes:
+    """Return a file's ustar header. The one that tarfile writes varies between Python versions."""
+    # Leading directories that do not fit in the name field go in the prefix field.
+    prefix = ""
+    name = path
+    while len(name.encode()) > MAX_TAR_NAME_BYTES:
+        directory, _, name = name.partition("/")
+        prefix = f"{prefix}/{directory}".lstrip("/")
 
-    def packed(checksum: bytes) -> bytes:
+    def pack(checksum: bytes) -> bytes:
         return struct.pack(
             "100s8s8s8s12s12s8sc100s8s32s32s8s8s155s12x",
-            name.encode(), b"%07o" % mode, b"%07o" % 0, b"%07o" % 0, b"%011o" % size,
-            b"%011o" % 0, checksum, b"0", b"", b"ustar\x0000", b"root", b"root", b"", b"",
+            name.encode(),
+            b"%07o" % mode,
+            b"%07o" % 0,  # user ID
+            b"%07o" % 0,  # group ID
+            b"%011o" % size,
+            b"%011o" % 0,  # modification time
+            checksum,
+            b"0",  # type: regular file
+            b"",  # link target
+            b"ustar\x0000",  # format and its version
+            b"root",  # user name
+            b"root",  # group name
+            b"",  # major device number
+            b"",  # minor device number
             prefix.encode(),
-        )  # fmt: skip
+        )
 
-    return packed(b"%06o\0 " % sum(packed(b" " * 8)))
+    # The checksum is the sum of the header's bytes, with spaces in the checksum field.
+    checksum = sum(pack(b" " * 8))
+    return pack(b"%06o\0 " % checksum)
 
 
-def write(root: Path, content: Mapping[str, bytes], directory: Path) -> Path:
-    """Write the archive of these files and its checksum to a directory; return its path."""
-    data = archive(root, content)
-    path = directory / f"{NAME}-{version(root)}.tar.gz"
+def write_archive(root: Path, files: Mapping[str, bytes], directory: Path) -> Path:
+    """Write the archive and its ``.sha256`` file to a directory. Return the archive's path."""
+    data = pack_archive(root, files)
+    path = directory / f"{NAME}-{read_version(root)}.tar.gz"
     directory.mkdir(parents=True, exist_ok=True)
     path.write_bytes(data)
-    path.with_name(f"{path.name}.sha256").write_text(sums({path.name: data}), encoding="ascii")
+    _get_checksum_path(path).write_text(format_checksums({path.name: data}), encoding="ascii")
     return path
 
 
+def _get_checksum_path(archive_path: Path) -> Path:
+    return archive_path.with_name(f"{archive_path.name}.sha256")
+
+
 def main(argv: Sequence[str]) -> int:
-    """Write the archive and its checksum; print the path and the checksum."""
+    """Build the archive, and print its path and its checksum."""
     parser = argparse.ArgumentParser(prog="packaging/bundle/build.py", description=__doc__)
     parser.add_argument("directory", nargs="?", type=Path, default=ROOT / "dist")
-    path = write(ROOT, files(ROOT), parser.parse_args(argv).directory)
-    print(f"{path}\n{path.with_name(f'{path.name}.sha256').read_text(encoding='ascii')}", end="")
+    arguments = parser.parse_args(argv)
+    path = write_archive(ROOT, collect_files(ROOT), arguments.directory)
+    print(path)
+    print(_get_checksum_path(path).read_text(encoding="ascii"), end="")
     return 0
-
-
-def _tree_files(salt: Path) -> Iterator[tuple[str, Path]]:
-    """Yield each file of the trees with the path by which Salt serves it."""
-    for tree, served in TREES.items():
-        for path in sorted((salt / tree).rglob("*")):
-            name = path.relative_to(salt).as_posix()
-            # The wheel needs the plugins' directories as packages, Salt does not.
-            is_package_mark = path.parent.parent == salt and path.name == "__init__.py"
-            if path.suffix in SUFFIXES and name not in LEFT_OUT and not is_package_mark:
-                yield f"{served}/{path.relative_to(salt / tree).as_posix()}", path
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What a release is made of: wheel, archive, bills of materials, notes and checksums.
+"""Build the files of a release: wheel, archive, bills of materials, release notes and checksums.
 
-``make release`` runs ``python -m release``. docs/release.md has the steps.
+``make release`` runs ``python -m release``. See docs/release.md for the whole procedure.
 """

@@ -1,7 +1,7 @@
-"""Make a release of the tree's commit: ``python -m release [DIRECTORY]``, run by ``make release``.
+"""Build a release from the checked-out commit: ``python -m release [DIRECTORY]``.
 
-The result is ``dist/VERSION``. The same commit gives the same bytes. The command changes nothing
-outside of that directory: it creates no tag and uploads nothing.
+The files go to ``dist/VERSION``, and the same commit always produces the same bytes. Nothing
+outside that directory changes: the command neither creates a tag nor uploads anything.
 """
 
 from __future__ import annotations
@@ -18,72 +18,84 @@ from release import changelog, commit, sbom, wheel
 from release.errors import ReleaseError
 
 ROOT = Path(__file__).resolve().parents[2]
-SUMS = "SHA256SUMS"
+CHECKSUMS_FILE = "SHA256SUMS"
 
 
-def release(root: Path, dist: Path) -> Path:
-    """Make all files of the release below ``dist``; return their directory."""
-    version = bundle.version(root)
-    history = (root / "CHANGELOG.md").read_text(encoding="utf-8")
-    _refuse(
-        commit.commit_problems(root, f"v{version}") + changelog.changelog_problems(history, version)
-    )
-    epoch = commit.date(root)
-    place, unfinished = dist / version, dist / f".{version}.unfinished"
-    # A release that was interrupted must not be taken for a whole one.
-    shutil.rmtree(unfinished, ignore_errors=True)
-    unfinished.mkdir(parents=True)
-    with tempfile.TemporaryDirectory(prefix="metalk8s-expand-release-") as base:
-        # The files of the commit alone, since the tree may have others that git ignores.
-        source = Path(base) / "source"
+def build_release(root: Path, dist: Path) -> Path:
+    """Build all files of the release under ``dist``, and return their directory."""
+    version = bundle.read_version(root)
+    changelog_text = (root / "CHANGELOG.md").read_text(encoding="utf-8")
+    problems = commit.find_problems(root, f"v{version}")
+    problems += changelog.find_problems(changelog_text, version)
+    if problems:
+        raise ReleaseError(*problems)
+
+    # Build under another name, so that an interrupted release is not mistaken for a complete one.
+    staging = dist / f".{version}.unfinished"
+    shutil.rmtree(staging, ignore_errors=True)
+    staging.mkdir(parents=True)
+    _build_artifacts(root, version, staging)
+    notes = changelog.render_notes(changelog_text, bundle.NAME, version)
+    (staging / "RELEASE_NOTES.md").write_text(notes, encoding="utf-8")
+    _write_checksums(staging)
+
+    release_directory = dist / version
+    shutil.rmtree(release_directory, ignore_errors=True)
+    return staging.rename(release_directory)
+
+
+def _build_artifacts(root: Path, version: str, directory: Path) -> None:
+    """Write the archive, the wheel, their bills of materials and the Containerfile."""
+    timestamp = commit.read_timestamp(root)
+    with tempfile.TemporaryDirectory(prefix="metalk8s-expand-release-") as temporary_directory:
+        # Build from an export, because the working tree may contain files that git ignores.
+        source = Path(temporary_directory) / "source"
         commit.export(root, source)
-        files = bundle.files(source)
-        archive = bundle.write(source, files, unfinished)
-        shutil.copy(source / "packaging/release/Containerfile", unfinished)
-        built = wheel.build(source, unfinished, epoch)
-    content = wheel.contents(built)
-    metadata = wheel.metadata(content)
-    _refuse(wheel.metadata_problems(metadata, version))
+        archive_files = bundle.collect_files(source)
+        archive_path = bundle.write_archive(source, archive_files, directory)
+        shutil.copy(source / "packaging/release/Containerfile", directory)
+        wheel_path = wheel.build(source, directory, timestamp)
+
+    wheel_files = wheel.read_files(wheel_path)
+    metadata = wheel.parse_metadata(wheel_files)
+    problems = wheel.find_metadata_problems(metadata, version)
+    if problems:
+        raise ReleaseError(*problems)
+
+    requirements = metadata.requires_dist or []
     project = sbom.Project(
         name=bundle.NAME,
         version=version,
         summary=metadata.summary or "",
         license=metadata.license or "",
-        # What has a marker belongs to an extra, such as the tests.
-        needs=[need for need in metadata.requires_dist or [] if not need.marker],
+        # A requirement with a marker belongs to an extra, such as "tests".
+        requirements=[requirement for requirement in requirements if not requirement.marker],
     )
-    for artifact, parts in ((built, content), (archive, bundle.with_sums(files))):
-        bill = sbom.bill(project, artifact.read_bytes(), parts, epoch)
-        (unfinished / f"{artifact.name}.cdx.json").write_text(bill, encoding="utf-8")
-    notes = changelog.notes(history, bundle.NAME, version)
-    (unfinished / "RELEASE_NOTES.md").write_text(notes, encoding="utf-8")
-    _write_sums(unfinished)
-    shutil.rmtree(place, ignore_errors=True)
-    return unfinished.rename(place)
+    artifacts = {wheel_path: wheel_files, archive_path: bundle.add_checksums(archive_files)}
+    for path, files in artifacts.items():
+        document = sbom.render(project, path.read_bytes(), files, timestamp)
+        (directory / f"{path.name}.cdx.json").write_text(document, encoding="utf-8")
+
+
+def _write_checksums(directory: Path) -> None:
+    files = {path.name: path.read_bytes() for path in directory.iterdir()}
+    (directory / CHECKSUMS_FILE).write_text(bundle.format_checksums(files), encoding="ascii")
 
 
 def main(argv: Sequence[str]) -> int:
-    """Make the release and print its files, or print what prevents it."""
+    """Build the release and list its files, or print why it cannot be built."""
     parser = argparse.ArgumentParser(prog="python -m release", description=__doc__)
     parser.add_argument("directory", nargs="?", type=Path, default=ROOT / "dist")
+    arguments = parser.parse_args(argv)
     try:
-        place = release(ROOT, parser.parse_args(argv).directory)
+        release_directory = build_release(ROOT, arguments.directory)
     except ReleaseError as error:
         for problem in error.problems:
             print(f"release: {problem}", file=sys.stderr)
         return 1
-    print(f"{place}\n{(place / SUMS).read_text(encoding='ascii')}", end="")
+    print(release_directory)
+    print((release_directory / CHECKSUMS_FILE).read_text(encoding="ascii"), end="")
     return 0
-
-
-def _refuse(problems: Sequence[str]) -> None:
-    if problems:
-        raise ReleaseError(*problems)
-
-
-def _write_sums(place: Path) -> None:
-    content = {path.name: path.read_bytes() for path in place.iterdir()}
-    (place / SUMS).write_text(bundle.sums(content), encoding="ascii")
 
 
 if __name__ == "__main__":

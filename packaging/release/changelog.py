@@ -1,53 +1,67 @@
-"""Read the section of a version in a changelog of the format Keep a Changelog."""
+"""Validate and extract a version's section of a changelog in the "Keep a Changelog" format."""
 
 from __future__ import annotations
 
 import datetime
 import re
+from dataclasses import dataclass
 
 UNRELEASED = "Unreleased"
-_HEADING = re.compile(r"^## \[([^]]+)\](?: - (\S+))?\s*$", re.MULTILINE)
+_HEADING = re.compile(r"^## \[(?P<version>[^]]+)\](?: - (?P<date>\S+))?\s*$", re.MULTILINE)
 
 
-def changelog_problems(text: str, version: str) -> list[str]:
-    """Return what prevents a release of this version with this changelog."""
-    sections = _sections(text)
-    remedy = f"rename the heading [{UNRELEASED}] to [{version}] - YYYY-MM-DD"
+@dataclass(frozen=True)
+class _Section:
+    """The part of the changelog that describes one version."""
+
+    # The date as written in the heading. Empty if there is none.
+    date: str
+    # The text below the heading.
+    body: str
+
+
+def find_problems(changelog: str, version: str) -> list[str]:
+    """Return the reasons why the changelog is not ready for a release of this version."""
+    sections = _parse_sections(changelog)
+    hint = f"rename the heading [{UNRELEASED}] to [{version}] - YYYY-MM-DD"
     if version not in sections:
-        return [f"CHANGELOG.md has no section [{version}]: {remedy}"]
+        return [f"CHANGELOG.md has no section [{version}]: {hint}"]
+
     problems = []
-    day, body = sections[version]
-    if not _is_day(day):
-        problems.append(f"CHANGELOG.md has no date at [{version}] (found {day!r}): {remedy}")
-    if not body:
+    section = sections[version]
+    if not _is_iso_date(section.date):
+        problems.append(f"CHANGELOG.md has no date at [{version}] (found {section.date!r}): {hint}")
+    if not section.body:
         problems.append(f"CHANGELOG.md has no entry below [{version}]: add what has changed")
-    if sections.get(UNRELEASED, ("", ""))[1]:
+    if UNRELEASED in sections and sections[UNRELEASED].body:
         problems.append(
-            f"CHANGELOG.md has entries below [{UNRELEASED}], which this release would contain"
-            f" without a note: move them to [{version}]"
+            f"CHANGELOG.md has entries below [{UNRELEASED}], which the release notes would omit:"
+            f" move them to [{version}]"
         )
     return problems
 
 
-def notes(text: str, name: str, version: str) -> str:
-    """Return the notes of a release: the section of its version below a title."""
-    day, body = _sections(text)[version]
-    return f"# {name} {version}\n\nReleased on {day}.\n\n{body}\n"
+def render_notes(changelog: str, project_name: str, version: str) -> str:
+    """Return the release notes: a title, the date, and the version's section."""
+    section = _parse_sections(changelog)[version]
+    return f"# {project_name} {version}\n\nReleased on {section.date}.\n\n{section.body}\n"
 
 
-def _sections(text: str) -> dict[str, tuple[str, str]]:
-    """Return the date and the text of each section by its version."""
-    headings = list(_HEADING.finditer(text))
-    ends = [heading.start() for heading in headings[1:]] + [len(text)]
-    return {
-        heading[1]: (heading[2] or "", text[heading.end() : end].strip())
-        for heading, end in zip(headings, ends, strict=True)
-    }
+def _parse_sections(changelog: str) -> dict[str, _Section]:
+    """Return the changelog's sections by version."""
+    sections = {}
+    for heading in _HEADING.finditer(changelog):
+        next_heading = _HEADING.search(changelog, heading.end())
+        end = next_heading.start() if next_heading else len(changelog)
+        body = changelog[heading.end() : end].strip()
+        sections[heading["version"]] = _Section(date=heading["date"] or "", body=body)
+    return sections
 
 
-def _is_day(text: str) -> bool:
+def _is_iso_date(text: str) -> bool:
+    """Return whether the text is a valid date in the form YYYY-MM-DD."""
     try:
-        # Python 3.11 accepts other forms as well.
+        # Since Python 3.11, fromisoformat also accepts other forms.
         return datetime.date.fromisoformat(text).isoformat() == text
     except ValueError:
         return False

@@ -1,10 +1,10 @@
-"""The error of a release that cannot be made."""
+"""The exception that stops a release."""
 
 from __future__ import annotations
 
 
 class ReleaseError(Exception):
-    """What prevents the release: one or more problems, each a sentence with its remedy."""
+    """The release cannot be built. Each problem is a message that includes its fix."""
 
     def __init__(self, *problems: str) -> None:
         super().__init__("; ".join(problems))

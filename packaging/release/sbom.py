@@ -1,6 +1,6 @@
-"""Write a bill of materials of an artifact, in the format CycloneDX 1.6.
+"""Generate the software bill of materials (SBOM) of an artifact, in CycloneDX 1.6 format.
 
-The same artifact and time give the same text: the serial number is made of the artifact's digest.
+The output is reproducible: the serial number is derived from the artifact's digest.
 """
 
 from __future__ import annotations
@@ -23,30 +23,29 @@ from packaging.requirements import Requirement
 
 from release.errors import ReleaseError
 
-# CycloneDX has no field for a range of versions before 1.7.
-RANGE = "metalk8s-expand:requirement"
-_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_DNS, "metalk8s-expand")
+# The property that holds a version range. CycloneDX has no field for one before 1.7.
+REQUIREMENT_PROPERTY = "metalk8s-expand:requirement"
+_UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_DNS, "metalk8s-expand")
 
 
 @dataclass(frozen=True)
 class Project:
-    """What the bills of all artifacts say about the project.
-
-    ``needs`` has the requirements that are not part of an artifact, such as ``salt>=3006``.
-    """
+    """The project metadata that the SBOMs of all artifacts share."""
 
     name: str
     version: str
     summary: str
+    # An SPDX license expression.
     license: str
-    needs: Sequence[Requirement]
+    # Dependencies that the artifacts do not include, such as ``salt>=3006``.
+    requirements: Sequence[Requirement]
 
 
-def bill(project: Project, artifact: bytes, files: Mapping[str, bytes], epoch: int) -> str:
-    """Return the bill of an artifact with these files, as JSON that is valid by the schema."""
-    digest = _digest(artifact)
-    # No index has the project: a URL of one would name the package of another author.
-    place = PackageURL(
+def render(project: Project, artifact: bytes, files: Mapping[str, bytes], timestamp: int) -> str:
+    """Return the SBOM of an artifact that contains ``files``, as schema-validated JSON."""
+    digest = hashlib.sha256(artifact).hexdigest()
+    # The project is not on any package index, so a pypi URL could name someone else's package.
+    package_url = PackageURL(
         "generic", None, project.name, project.version, {"checksum": f"sha256:{digest}"}
     )
     product = Component(
@@ -56,45 +55,44 @@ def bill(project: Project, artifact: bytes, files: Mapping[str, bytes], epoch: i
         bom_ref=f"{project.name}@{project.version}",
         description=project.summary,
         licenses=[LicenseExpression(project.license)],
-        purl=place,
-        hashes=[_hash(digest)],
+        purl=package_url,
+        hashes=[HashType(alg=HashAlgorithm.SHA_256, content=digest)],
     )
-    needs = [_needed(requirement) for requirement in project.needs]
+    dependencies = [_describe_requirement(requirement) for requirement in project.requirements]
+    file_components = [_describe_file(path, data) for path, data in files.items()]
+
     bom = Bom(
-        serial_number=uuid.uuid5(_NAMESPACE, digest),
-        components=[*needs, *(_file(path, data) for path, data in files.items())],
+        serial_number=uuid.uuid5(_UUID_NAMESPACE, digest),
+        components=dependencies + file_components,
     )
     bom.metadata.component = product
-    bom.metadata.timestamp = datetime.datetime.fromtimestamp(epoch, datetime.timezone.utc)
-    bom.register_dependency(product, needs)
-    text: str = JsonV1Dot6(bom).output_as_string(indent=2)
-    error = JsonStrictValidator(SchemaVersion.V1_6).validate_str(text)
+    bom.metadata.timestamp = datetime.datetime.fromtimestamp(timestamp, datetime.timezone.utc)
+    bom.register_dependency(product, dependencies)
+
+    document: str = JsonV1Dot6(bom).output_as_string(indent=2)
+    error = JsonStrictValidator(SchemaVersion.V1_6).validate_str(document)
     if error:
-        raise ReleaseError(f"the bill of materials is not valid by its schema: {error}")
-    return f"{text}\n"
+        raise ReleaseError(f"the bill of materials does not match its schema: {error}")
+    return f"{document}\n"
 
 
-def _needed(requirement: Requirement) -> Component:
-    """Return a component that pip or MetalK8s brings, in any version of the range."""
+def _describe_requirement(requirement: Requirement) -> Component:
+    """Return the component for a dependency. It has no version: pip or MetalK8s chooses one."""
     return Component(
         name=requirement.name,
         type=ComponentType.LIBRARY,
         bom_ref=f"requirement:{requirement.name}",
         scope=ComponentScope.REQUIRED,
         purl=PackageURL("pypi", None, requirement.name),
-        properties=[Property(name=RANGE, value=str(requirement))],
+        properties=[Property(name=REQUIREMENT_PROPERTY, value=str(requirement))],
     )
 
 
-def _file(path: str, data: bytes) -> Component:
+def _describe_file(path: str, data: bytes) -> Component:
+    digest = hashlib.sha256(data).hexdigest()
     return Component(
-        name=path, type=ComponentType.FILE, bom_ref=f"file:{path}", hashes=[_hash(_digest(data))]
+        name=path,
+        type=ComponentType.FILE,
+        bom_ref=f"file:{path}",
+        hashes=[HashType(alg=HashAlgorithm.SHA_256, content=digest)],
     )
-
-
-def _hash(digest: str) -> HashType:
-    return HashType(alg=HashAlgorithm.SHA_256, content=digest)
-
-
-def _digest(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()

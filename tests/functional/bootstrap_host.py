@@ -1,9 +1,8 @@
-"""A bootstrap host of MetalK8s on this machine: Salt's real master and minion, with real paths.
+"""Simulate a MetalK8s bootstrap host, with a real Salt master and minion at their real paths.
 
-The host has its own namespaces of mounts, processes and network, and an overlay over the machine's
-files. This file is also the program that runs in it: by the names ``crictl`` and ``kubectl`` it
-answers as MetalK8s's ``crictl`` and ``kubectl`` do, and without one it is the kubelet, which starts
-the master and salt-api again when they end.
+The host has its own mount, PID and network namespaces, and an overlay over this machine's files.
+This file also runs inside it. Invoked as ``crictl`` or ``kubectl``, it imitates that command.
+Otherwise it acts as the kubelet, which restarts the master and salt-api whenever they exit.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ external_auth: {sharedsecret: {admin: ['@runner', '@jobs']}}
 """
 # The container of salt-api has a read-only /etc/salt and /var/run/salt, and no other mount.
 API_CONTAINER = """
-for path in /var/cache/salt /etc/metalk8s /srv/scality; do mount -t tmpfs none $path; done
+for path in /var/cache/salt /etc/metalk8s /srv/scality; do mount -t tmpfs none $path; result
 mount --bind -o ro /etc/salt /etc/salt
 exec salt-api
 """
@@ -47,7 +46,7 @@ headers = {"Content-Type": "application/json", "Accept": "application/json"}
 request = urllib.request.Request("http://127.0.0.1:4507/run", sys.argv[1].encode(), headers)
 print(urllib.request.urlopen(request, timeout=120).read().decode())
 """
-LIMIT_S = 300
+TIMEOUT_S = 300
 ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
 
 
@@ -58,7 +57,7 @@ class BootstrapHost:
         self._pid = pid
 
     def path(self, path: str) -> Path:
-        """Return the path by which this process sees a file of the host."""
+        """Return the path through which this process can access a file on the host."""
         return Path(f"/proc/{self._pid}/root{path}")
 
     def run(self, *argv: str, timeout: float = 300) -> subprocess.CompletedProcess[str]:
@@ -86,14 +85,14 @@ class BootstrapHost:
     def call_api(self, **low: object) -> Any:
         """Send one command to salt-api and return its result. Wait while salt-api starts."""
         login = {"eauth": "sharedsecret", "username": "admin", "password": "password-of-the-test"}
-        deadline = time.monotonic() + LIMIT_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
-            done = self.run(sys.executable, "-c", API_CLIENT, json.dumps({**login, **low}))
-            if "Connection refused" not in done.stderr or time.monotonic() > deadline:
+            result = self.run(sys.executable, "-c", API_CLIENT, json.dumps({**login, **low}))
+            if "Connection refused" not in result.stderr or time.monotonic() > deadline:
                 break
             time.sleep(0.5)
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)["return"][0]
+        assert result.returncode == 0, result.stderr
+        return json.loads(result.stdout)["return"][0]
 
     def _enter(self) -> list[str]:
         target = f"--target={self._pid}"
@@ -101,16 +100,16 @@ class BootstrapHost:
 
 
 @contextlib.contextmanager
-def started(tree: Path, old: Path | None = None) -> Iterator[BootstrapHost]:
+def started(tree: Path, platform_python: Path | None = None) -> Iterator[BootstrapHost]:
     """Start a host whose saltenv ``metalk8s-134.0.0`` serves a copy of ``tree``.
 
-    ``old`` is the Python that stands for the platform-python of Rocky 8.
+    ``platform_python`` stands in for Rocky 8's /usr/libexec/platform-python.
     """
     command = ["unshare", "--mount", "--pid", "--net", "--fork", "--kill-child", "--mount-proc"]
     process = subprocess.Popen(
-        [*command, sys.executable, __file__, "host", str(tree), str(old or "")],
+        [*command, sys.executable, __file__, "host", str(tree), str(platform_python or "")],
         text=True,
-        # The host ends with this process: its end closes the pipe.
+        # When this process exits, the pipe closes and the host shuts down.
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     )
@@ -124,8 +123,8 @@ def started(tree: Path, old: Path | None = None) -> Iterator[BootstrapHost]:
         process.wait(30)
 
 
-def _prepare(tree: Path, old: str) -> None:
-    """Lay the overlay over the machine's files, with what MetalK8s has on its bootstrap host."""
+def _prepare(tree: Path, platform_python: str) -> None:
+    """Mount the overlay, add the files of a MetalK8s bootstrap host, and chroot into it."""
     _call("mount", "--make-rprivate", "/")
     _call("mount", "-t", "tmpfs", "none", "/mnt")
     for name in ("upper", "work", "root"):
@@ -152,15 +151,15 @@ def _prepare(tree: Path, old: str) -> None:
     (root / "etc/salt/minion").write_text("master: 127.0.0.1\nid: boot\nlog_level: error\n")
     program = Path(__file__).read_text()
     for name in ("crictl", "kubectl"):
-        place = root / "usr/local/bin" / name
-        place.unlink(missing_ok=True)
-        place.write_text(f"#!{sys.executable} -IS\n{program}")
-        place.chmod(0o755)
-    if old:
-        place = root / "usr/libexec/platform-python"
-        place.parent.mkdir(exist_ok=True)
-        place.unlink(missing_ok=True)
-        place.symlink_to(old)
+        path = root / "usr/local/bin" / name
+        path.unlink(missing_ok=True)
+        path.write_text(f"#!{sys.executable} -IS\n{program}")
+        path.chmod(0o755)
+    if platform_python:
+        path = root / "usr/libexec/platform-python"
+        path.parent.mkdir(exist_ok=True)
+        path.unlink(missing_ok=True)
+        path.symlink_to(platform_python)
     _call("ip", "link", "set", "lo", "up")
     os.chroot(root)
     os.chdir("/")
@@ -178,8 +177,8 @@ def roots(*versions: str) -> str:
     )
 
 
-def _kubelet() -> None:
-    """Start the master, and a new one whenever it has ended; also a minion."""
+def _run_kubelet() -> None:
+    """Run a minion, salt-api and the master, and restart the last two whenever they exit."""
     threading.Thread(target=lambda: (sys.stdin.read(), os._exit(0)), daemon=True).start()
     threading.Thread(target=_keep_api_running, daemon=True).start()
     number = 0
@@ -187,13 +186,13 @@ def _kubelet() -> None:
     print("ready", flush=True)
     while True:
         number += 1
-        master = _salt("salt-master")
+        master = _start_salt("salt-master")
         (STATE / "pid").write_text(str(master.pid))
         (STATE / "container").write_text(f"c{number}")
-        minion = minion or _salt("salt-minion")
+        minion = minion or _start_salt("salt-minion")
         master.wait()
         (STATE / "container").unlink(missing_ok=True)
-        # What ran in the container ends with it.
+        # Commands that run in the container die with it.
         for path in STATE.glob("exec-*"):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(int(path.name.removeprefix("exec-")), signal.SIGKILL)
@@ -218,7 +217,7 @@ def _control_api(argv: list[str]) -> int:
     return 0
 
 
-def _salt(name: str) -> subprocess.Popen[bytes]:
+def _start_salt(name: str) -> subprocess.Popen[bytes]:
     program = Path(sys.executable).parent / name
     return subprocess.Popen([program], env=_environment(), stdin=subprocess.DEVNULL)
 
@@ -229,24 +228,24 @@ def _environment() -> dict[str, str]:
 
 def _crictl(argv: list[str]) -> int:
     container = STATE / "container"
-    here = container.read_text() if container.exists() else ""
+    running_id = container.read_text() if container.exists() else ""
     if argv[0] in ("ps", "inspect"):
         process = {"info": {"pid": int((STATE / "pid").read_text())}}
-        if here:
-            print(here if argv[0] == "ps" else json.dumps(process))
+        if running_id:
+            print(running_id if argv[0] == "ps" else json.dumps(process))
         return 0
     if argv[0] == "exec":
-        if argv[1] != here:
+        if argv[1] != running_id:
             print(f"crictl: container {argv[1]} is not running", file=sys.stderr)
             return 1
         (STATE / f"exec-{os.getpid()}").touch()
         os.execve(Path(sys.executable).parent / argv[2], argv[2:], _environment())
     if argv[0] == "stop":
-        if argv[-1] != here:
+        if argv[-1] != running_id:
             return 1
         os.kill(int((STATE / "pid").read_text()), signal.SIGTERM)
-        deadline = time.monotonic() + LIMIT_S
-        while container.exists() and container.read_text() == here:
+        deadline = time.monotonic() + TIMEOUT_S
+        while container.exists() and container.read_text() == running_id:
             if time.monotonic() > deadline:
                 return 1
             time.sleep(0.1)
@@ -267,7 +266,7 @@ def _main() -> int:
         print("node/boot" if f"={VERSION}" in " ".join(sys.argv) else "")
         return 0
     _prepare(Path(sys.argv[2]), sys.argv[3])
-    _kubelet()
+    _run_kubelet()
     return 0
 
 

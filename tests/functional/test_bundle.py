@@ -22,7 +22,7 @@ from tests.functional import bootstrap_host, metalk8s_tree
 from tests.functional.bootstrap_host import NEXT, VERSION, BootstrapHost
 
 ROOT = Path(__file__).resolve().parents[2]
-INSTALL = f"/root/metalk8s-expand-{build.version(ROOT)}/install"
+INSTALL = f"/root/metalk8s-expand-{build.read_version(ROOT)}/install"
 BASE = "/etc/salt/metalk8s-expand"
 PILLAR = "/etc/metalk8s/metalk8s-expand"
 CONFIGURATION = "/etc/salt/master.d/zz-metalk8s-expand.conf"
@@ -35,7 +35,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for names
 
 @pytest.fixture(scope="module")
 def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstrapHost]:
-    """Start a host on which the archive is laid out, and nothing of it installed."""
+    """Start a host on which the archive is extracted but not installed."""
     base = tmp_path_factory.mktemp("bundle")
     metalk8s_tree.make(base / "tree")
     build.main([str(base)])
@@ -47,20 +47,20 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstrapHost]:
 
 
 def install(host: BootstrapHost, *arguments: str) -> str:
-    """Run the installer to its end, and return its output."""
-    done = host.run(INSTALL, *arguments, timeout=900)
+    """Run the installer to completion, and return its output."""
+    result = host.run(INSTALL, *arguments, timeout=900)
     if not arguments:
-        assert "status ended with 4" in done.stderr, done.stdout + done.stderr
-    assert done.returncode == (0 if arguments else 1), done.stdout + done.stderr
-    return done.stdout
+        assert "status exited with 4" in result.stderr, result.stdout + result.stderr
+    assert result.returncode == (0 if arguments else 1), result.stdout + result.stderr
+    return result.stdout
 
 
 def roots(host: BootstrapHost) -> dict[str, list[str]]:
     """Return the directories of each saltenv, as Salt reads them."""
-    found: dict[str, list[str]] = json.loads(
+    file_roots: dict[str, list[str]] = json.loads(
         host.salt_run("--out=json", "config.get", "file_roots").stdout
     )
-    return found
+    return file_roots
 
 
 def test_install_gives_runner_to_master_and_modules_to_minion(host: BootstrapHost) -> None:
@@ -71,7 +71,7 @@ def test_install_gives_runner_to_master_and_modules_to_minion(host: BootstrapHos
     assert "restarting the Salt master" in out
     [theirs, ours] = roots(host)[f"metalk8s-{VERSION}"]
     assert [theirs] == before[f"metalk8s-{VERSION}"]
-    assert ours.startswith(f"{BASE}/{build.version(ROOT)}-")
+    assert ours.startswith(f"{BASE}/{build.read_version(ROOT)}-")
     trees = json.loads(host.salt_run("--out=json", "metalk8s_expand.trees").stdout)
     assert trees["library"] == "/var/cache/salt/master/extmods/utils/metalk8s_expand"
     assert json.loads(host.salt_run("--out=json", "metalk8s_saltutil.whose").stdout) == "theirs"
@@ -136,7 +136,7 @@ def test_salt_api_starts_a_job_whose_result_can_be_read(host: BootstrapHost) -> 
 
 
 @pytest.mark.full
-def test_restart_is_refused_while_salt_run_works(host: BootstrapHost) -> None:
+def test_restart_is_rejected_while_salt_run_is_active(host: BootstrapHost) -> None:
     added = host.path("/etc/salt/master.d/99-metalk8s-roots.conf")
     added.write_text(bootstrap_host.roots(VERSION, NEXT))
     container = host.run("crictl", "ps").stdout.strip()
@@ -145,9 +145,9 @@ def test_restart_is_refused_while_salt_run_works(host: BootstrapHost) -> None:
         deadline = time.monotonic() + 60
         while "state.event" not in host.run("ps", "-ef").stdout and time.monotonic() < deadline:
             time.sleep(0.2)
-        done = host.run(INSTALL)
-        assert (done.returncode, done.stdout) == (9, "")
-        assert re.search(r"process \d+: state\.event$", done.stderr, re.MULTILINE)
+        result = host.run(INSTALL)
+        assert (result.returncode, result.stdout) == (9, "")
+        assert re.search(r"process \d+: state\.event$", result.stderr, re.MULTILINE)
     finally:
         listener.kill()
         listener.wait(30)
@@ -158,21 +158,21 @@ def test_restart_is_refused_while_salt_run_works(host: BootstrapHost) -> None:
 def test_new_saltenv_and_killed_installer_are_completed(host: BootstrapHost) -> None:
     installer = host.start(INSTALL)
     deadline = time.monotonic() + 300
-    # The file is written, and the master is not restarted yet or is on its way.
+    # The file is written, and the master has not been restarted yet, or is restarting.
     while NEXT not in host.path(CONFIGURATION).read_text() and time.monotonic() < deadline:
         time.sleep(0.05)
     host.run("pkill", "-KILL", "-f", INSTALL)
     installer.wait(30)
     install(host)
-    found = roots(host)
-    assert len(found[f"metalk8s-{VERSION}"]) == len(found[f"metalk8s-{NEXT}"]) == 2
+    file_roots = roots(host)
+    assert len(file_roots[f"metalk8s-{VERSION}"]) == len(file_roots[f"metalk8s-{NEXT}"]) == 2
     assert host.path(RUNNER).exists()
     assert "nothing to do" in install(host)
 
 
 @pytest.mark.full
 def test_sync_of_base_is_repaired(host: BootstrapHost) -> None:
-    """The mistake that the documentation warns of removes all that base does not have."""
+    """A sync without a saltenv, which the documentation warns about, removes the extension."""
     host.salt_run("saltutil.sync_all")
     assert not host.path(RUNNER).exists()
     assert "metalk8s_expand" in read_master_pillar(host)
@@ -183,10 +183,16 @@ def test_sync_of_base_is_repaired(host: BootstrapHost) -> None:
     assert host.path(RUNNER).exists()
 
 
+def test_installed_copy_of_the_installer_runs(host: BootstrapHost) -> None:
+    tree = Path(roots(host)[f"metalk8s-{VERSION}"][1]).parent
+    result = host.run(f"{tree}/install", "--check")
+    assert "nothing to do" in result.stdout, result.stderr
+
+
 def test_uninstall_leaves_modules_of_metalk8s_alone(host: BootstrapHost) -> None:
     host.path(f"{PILLAR}/metalk8s_expand.sls").write_text("metalk8s_expand: {nodes: {}}\n")
     out = install(host, "--uninstall")
-    assert f"left: {PILLAR}/metalk8s_expand.sls was changed by another hand" in out
+    assert f"kept: {PILLAR}/metalk8s_expand.sls was modified outside the installer" in out
     assert [path.name for path in host.path(BASE).iterdir()] == ["pillar"]
     assert not host.path(CONFIGURATION).exists()
     assert not host.path(RUNNER).exists()
@@ -218,8 +224,8 @@ def option(host: BootstrapHost, key: str) -> object:
     return json.loads(host.salt_run("--out=json", "config.get", key).stdout)
 
 
-def lay_out_release(host: BootstrapHost, directory: Path, commit: str) -> str:
-    """Build the archive of an earlier commit by its own program; return its installer."""
+def extract_release(host: BootstrapHost, directory: Path, commit: str) -> str:
+    """Build and extract the archive of an earlier commit. Return the path of its installer."""
     archive = releases.lay_out(directory, commit)
     shutil.copy(archive, host.path("/root/earlier.tar.gz"))
     host.path(f"/root/{commit}").mkdir()
@@ -231,7 +237,7 @@ def lay_out_release(host: BootstrapHost, directory: Path, commit: str) -> str:
 def test_upgrade_repairs_a_pillar_that_the_declaration_has_broken(
     host: BootstrapHost, tmp_path: Path
 ) -> None:
-    unguarded = lay_out_release(host, tmp_path, "b8444001")
+    unguarded = extract_release(host, tmp_path, "b8444001")
     assert "is installed" in host.run(unguarded, timeout=900).stdout
     host.path(f"{PILLAR}/metalk8s_expand.sls").write_text(VALID + NODE)
     assert "_errors" in read_master_pillar(host)
@@ -251,7 +257,7 @@ def test_upgrade_of_first_release_keeps_what_an_operator_wrote(
 ) -> None:
     shutil.rmtree(host.path(PILLAR), ignore_errors=True)
     shutil.rmtree(host.path(BASE), ignore_errors=True)
-    first = lay_out_release(host, tmp_path, releases.FIRST)
+    first = extract_release(host, tmp_path, releases.FIRST)
     assert "is installed" in host.run(first, timeout=900).stdout
     node = {"profile": "worker", "address": "192.0.2.7"}
     declared = host.path(f"{BASE}/pillar/metalk8s_expand.sls")
@@ -260,8 +266,8 @@ def test_upgrade_of_first_release_keeps_what_an_operator_wrote(
         file.write(OPTIONS)
     before = host.path(CONFIGURATION).read_bytes()
 
-    refused = host.run(INSTALL, timeout=900)
-    assert (refused.returncode, refused.stdout) == (5, "")
+    rejected = host.run(INSTALL, timeout=900)
+    assert (rejected.returncode, rejected.stdout) == (5, "")
     assert "settings" in install(host, "--check", "--overwrite")
     assert host.path(CONFIGURATION).read_bytes() == before
     assert not host.path(PILLAR).exists()
@@ -293,4 +299,4 @@ def test_upgrade_of_first_release_keeps_what_an_operator_wrote(
     declared.write_text(VALID + NODE)
     assert read_master_pillar(host) == {}
     assert "nothing to do" in install(host)
-    assert "settings of an operator" in install(host, "--uninstall")
+    assert "contains your settings" in install(host, "--uninstall")

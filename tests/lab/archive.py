@@ -1,4 +1,4 @@
-"""Install an archive of ``make bundle`` on the lab's bootstrap node, as an operator does."""
+"""Install the archive that ``make bundle`` builds on the lab's bootstrap node, as an operator does."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from pathlib import Path
 from bundle import build
 from tests.lab.hosts import REPOSITORY, SALTENV, inside, on, restart_master
 
-VERSION = build.version(REPOSITORY)
+VERSION = build.read_version(REPOSITORY)
 INSTALL = f"/root/metalk8s-expand-{VERSION}/install"
 THEIRS = f"/srv/scality/{SALTENV}/salt"
 BASE = "/etc/salt/metalk8s-expand"
 CONFIGURATION = "/etc/salt/master.d/zz-metalk8s-expand.conf"
 ASIDE = "/root/aside"
 SYNC = ("saltutil.sync_all", f"saltenv={SALTENV}")
-# What the lab has put where ./install puts the same. The declaration stays: it is the operator's.
-OWN = "salt minions pillar/top.sls"
+# The lab's files that ./install would replace. The declaration stays: it belongs to the operator.
+LAB_FILES = "salt minions pillar/top.sls"
 
 
 def restart_and_sync() -> None:
-    """Let the master and its minion have what the configuration now gives them."""
+    """Apply the current configuration to the master and its minion."""
     restart_master("bootstrap")
     inside("salt-run", "fileserver.clear_file_list_cache", f"saltenv={SALTENV}")
     inside("salt-run", *SYNC)
@@ -28,11 +28,11 @@ def restart_and_sync() -> None:
 
 
 def put_installation_aside() -> None:
-    """Move the lab's installation, so that the master has MetalK8s's stand-in alone."""
-    # The external pillar stands for that of MetalK8s, so it stays, in MetalK8s's tree.
+    """Move the lab's installation away, leaving only the MetalK8s stand-in on the master."""
+    # The external pillar stands in for MetalK8s's, so keep a copy in the MetalK8s tree.
     script = f"""
         rm -rf {ASIDE}; mkdir -p {ASIDE}/pillar; cp -a {BASE}/salt/_pillar {THEIRS}/
-        for name in {OWN}; do test ! -e {BASE}/$name || mv {BASE}/$name {ASIDE}/$name; done
+        for name in {LAB_FILES}; do test ! -e {BASE}/$name || mv {BASE}/$name {ASIDE}/$name; result
         mv {CONFIGURATION} {ASIDE}/
         echo 'runtime-endpoint: unix:///run/containerd/containerd.sock' > /etc/crictl.yaml
     """
@@ -40,14 +40,14 @@ def put_installation_aside() -> None:
 
 
 def built(directory: Path) -> Path:
-    """Return the archive of this tree."""
+    """Build the archive from this working tree, and return its path."""
     build.main([str(directory)])
     [archive] = directory.glob("*.tar.gz")
     return archive
 
 
 def put(archive: Path, directory: str = "/root") -> None:
-    """Lay out an archive on the bootstrap host."""
+    """Copy an archive to the bootstrap host and extract it."""
     text = base64.b64encode(archive.read_bytes()).decode()
     script = f"mkdir -p {directory}; base64 -d | tar xz -C {directory}"
     on("bootstrap", "sh", "-ec", script, stdin=text)
@@ -55,6 +55,6 @@ def put(archive: Path, directory: str = "/root") -> None:
 
 def install(*arguments: str, code: int = 0, installer: str = INSTALL) -> str:
     """Run the installer on the bootstrap host; return what it prints."""
-    done = on("bootstrap", installer, *arguments, timeout=900, check=False)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout + done.stderr
+    result = on("bootstrap", installer, *arguments, timeout=900, check=False)
+    assert result.returncode == code, result.stdout + result.stderr
+    return result.stdout + result.stderr

@@ -1,6 +1,6 @@
-"""Install the archive of ``make bundle`` on a master that has nothing of this project.
+"""Install the archive that ``make bundle`` builds on a master without this extension.
 
-The lab's own installation is put aside and returns at the end. The tests need a bootstrap node.
+The lab's own installation is moved away and restored at the end. The tests need a bootstrap node.
 They change no other host.
 """
 
@@ -20,7 +20,7 @@ from tests.lab.archive import (
     BASE,
     CONFIGURATION,
     INSTALL,
-    OWN,
+    LAB_FILES,
     THEIRS,
     VERSION,
     built,
@@ -45,7 +45,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module", autouse=True)
 def _bare(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Put the lab's installation aside, so that the master has MetalK8s's stand-in alone."""
+    """Move the lab's installation away, leaving only the MetalK8s stand-in on the master."""
     put_installation_aside()
     put(built(tmp_path_factory.mktemp("dist")))
     try:
@@ -55,9 +55,9 @@ def _bare(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         on("bootstrap", INSTALL, "--uninstall", "--overwrite", timeout=900, check=False)
         script = f"""
             if test -L {BASE}/pillar; then rm {BASE}/pillar; mv {PILLAR} {BASE}/pillar; fi
-            for name in {OWN}; do
+            for name in {LAB_FILES}; do
                 test ! -e {ASIDE}/$name || {{ rm -rf {BASE}/$name; mv {ASIDE}/$name {BASE}/$name; }}
-            done
+            result
             mv {ASIDE}/{Path(CONFIGURATION).name} {CONFIGURATION}; rm -rf {THEIRS}/_pillar
         """
         on("bootstrap", "sh", "-ec", script)
@@ -67,15 +67,17 @@ def _bare(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 def container() -> str:
     """Return the ID of the master's container, as the API reports it."""
     statuses = get("--namespace=kube-system", "pod", "salt-master-bootstrap")["status"]
-    [found] = [
-        one["containerID"] for one in statuses["containerStatuses"] if one["name"] == "salt-master"
+    [container_id] = [
+        status["containerID"]
+        for status in statuses["containerStatuses"]
+        if status["name"] == "salt-master"
     ]
-    return str(found)
+    return str(container_id)
 
 
 def test_bare_master_has_no_runner() -> None:
-    done = inside("salt-run", "metalk8s_expand.status", check=False)
-    assert "is not available" in done.stdout + done.stderr
+    result = inside("salt-run", "metalk8s_expand.status", check=False)
+    assert "is not available" in result.stdout + result.stderr
 
 
 def test_check_changes_nothing() -> None:
@@ -96,8 +98,8 @@ def test_install_ends_with_status_of_declared_nodes() -> None:
     assert "Kubeconfig: " in status
     roots = json.loads(inside("salt-run", "--out=json", "config.get", "file_roots").stdout)
     assert [path.partition(VERSION)[0] for path in roots[SALTENV]] == [THEIRS, f"{BASE}/"]
-    found = on("bootstrap", "salt", "--out=json", "bootstrap", "metalk8s_expand_host.probe")
-    assert json.loads(found.stdout)["bootstrap"]["hostname"]
+    probe = on("bootstrap", "salt", "--out=json", "bootstrap", "metalk8s_expand_host.probe")
+    assert json.loads(probe.stdout)["bootstrap"]["hostname"]
 
 
 def test_second_install_changes_nothing() -> None:
@@ -116,8 +118,8 @@ def test_every_command_of_the_installation_works() -> None:
 
 def test_typo_in_the_declaration_leaves_the_pillar_of_the_master_usable() -> None:
     def read_pillar() -> dict[str, object]:
-        shown = inside("salt-run", "--out=json", "pillar.show_pillar", "bootstrap_master")
-        return dict(json.loads(shown.stdout))
+        result = inside("salt-run", "--out=json", "pillar.show_pillar", "bootstrap_master")
+        return dict(json.loads(result.stdout))
 
     path = f"{PILLAR}/metalk8s_expand.sls"
     valid = on("bootstrap", "cat", path).stdout
@@ -138,7 +140,7 @@ def test_overwrite_keeps_the_reactor_of_an_operator_and_it_stores_requests() -> 
     before = on("bootstrap", "cat", CONFIGURATION).stdout
 
     def is_requested() -> bool:
-        # The reactor starts some time after the master answers.
+        # The reactor starts some time after the master responds.
         inside("salt-run", "event.send", tag, json.dumps({"node": "worker-1"}))
         return [row["node"] for row in runner("status")[1]["queue"]] == ["worker-1"]
 
@@ -155,15 +157,15 @@ def test_overwrite_keeps_the_reactor_of_an_operator_and_it_stores_requests() -> 
         on("bootstrap", "rm", "-rf", SETTINGS, f"{BASE}/saved")
         restart_and_sync()
         stored = ("--namespace=kube-system", "configmap", "metalk8s-expand-queue")
-        kubectl("delete", *stored, "--ignore-not-found")
+        kubectl("delete", *stored, "--ignore-not-probe")
 
 
 def test_installer_killed_after_restart_is_completed(tmp_path: Path) -> None:
-    """Upgrade to another content, and kill the installer as soon as its file is in place."""
-    changed = build.files(REPOSITORY)
+    """Upgrade to a different build, and kill the installer as soon as its file is in place."""
+    changed = build.collect_files(REPOSITORY)
     changed["salt/metalk8s_expand/upgrade.sls"] = b"{}\n"
     path = tmp_path / "upgrade.tar.gz"
-    path.write_bytes(build.archive(REPOSITORY, changed))
+    path.write_bytes(build.pack_archive(REPOSITORY, changed))
     before = on("bootstrap", "cat", CONFIGURATION).stdout
     # The directory of the installed archive, which has the digest of its content in its name.
     [tree] = re.findall(rf'"({BASE}/[^"]+/salt)"', before)[:1]
@@ -176,7 +178,7 @@ def test_installer_killed_after_restart_is_completed(tmp_path: Path) -> None:
         {INSTALL} >/dev/null 2>&1 & installer=$!
         for i in $(seq 3000); do
             grep -qF '{tree}' {CONFIGURATION} || break; sleep 0.1
-        done
+        result
         kill -KILL $installer
     """
     on("bootstrap", "sh", "-c", script, timeout=400)
@@ -190,15 +192,15 @@ def test_installer_killed_after_restart_is_completed(tmp_path: Path) -> None:
     on("bootstrap", "test", "-e", f"{trees[0]}/salt/metalk8s_expand/upgrade.sls")
 
 
-def test_uninstall_leaves_declaration_and_nothing_of_its_own() -> None:
+def test_uninstall_leaves_declaration_and_nothing_else() -> None:
     out = install("--uninstall")
     assert "metalk8s-expand is uninstalled" in out
     assert on("bootstrap", "ls", BASE).stdout.split() == ["pillar"]
     assert on("bootstrap", "ls", PILLAR).stdout.split() == ["metalk8s_expand.sls", "top.sls"]
-    done = inside("salt-run", "metalk8s_expand.status", check=False)
-    assert "is not available" in done.stdout + done.stderr
-    done = on("bootstrap", "salt", "bootstrap", "metalk8s_expand_host.probe", check=False)
-    assert "is not available" in done.stdout
+    result = inside("salt-run", "metalk8s_expand.status", check=False)
+    assert "is not available" in result.stdout + result.stderr
+    result = on("bootstrap", "salt", "bootstrap", "metalk8s_expand_host.probe", check=False)
+    assert "is not available" in result.stdout
     assert "nothing to do" in install("--uninstall")
 
 
@@ -206,7 +208,7 @@ def test_declaration_of_backup_is_assigned_to_new_master() -> None:
     """MetalK8s's restore brings back /etc/metalk8s, and nothing below /etc/salt."""
     script = f"""
         rm -r {BASE}; mkdir /root/backup
-        for file in {PILLAR}/*; do cp -a "$(readlink -f "$file")" /root/backup/; done
+        for file in {PILLAR}/*; do cp -a "$(readlink -f "$file")" /root/backup/; result
         rm -r {PILLAR}; mv /root/backup {PILLAR}
         sed -i 's/"bootstrap_master"/"lost_master"/' {PILLAR}/top.sls
         grep lost_master {PILLAR}/top.sls

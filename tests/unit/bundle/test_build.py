@@ -1,4 +1,4 @@
-"""Test the archive: its content, and that the same files give the same bytes."""
+"""Test the archive: its content, and that it is reproducible."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @pytest.fixture(scope="module")
 def archive() -> bytes:
-    return build.archive(ROOT, build.files(ROOT))
+    return build.pack_archive(ROOT, build.collect_files(ROOT))
 
 
-def members(archive: bytes) -> dict[str, bytes]:
+def read_members(archive: bytes) -> dict[str, bytes]:
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         content = {}
         for member in tar:
@@ -33,20 +33,22 @@ def members(archive: bytes) -> dict[str, bytes]:
         return content
 
 
-def test_archive_has_same_bytes_for_same_files(archive: bytes) -> None:
-    assert build.archive(ROOT, build.files(ROOT)) == archive
+def test_archive_is_reproducible(archive: bytes) -> None:
+    assert build.pack_archive(ROOT, build.collect_files(ROOT)) == archive
 
 
 def test_archive_fixes_times_owners_and_modes(archive: bytes) -> None:
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-        found = {(m.mtime, m.uid, m.gid, m.uname, m.mode) for m in tar if m.name[-8:] != "/install"}
-        assert found == {(0, 0, 0, "root", 0o644)}
-        top = f"metalk8s-expand-{build.version(ROOT)}"
+        attributes = {
+            (m.mtime, m.uid, m.gid, m.uname, m.mode) for m in tar if m.name[-8:] != "/install"
+        }
+        assert attributes == {(0, 0, 0, "root", 0o644)}
+        top = f"metalk8s-expand-{build.read_version(ROOT)}"
         assert tar.getmember(f"{top}/install").mode == 0o755
 
 
 def test_archive_lists_digest_of_every_file(archive: bytes) -> None:
-    content = members(archive)
+    content = read_members(archive)
     sums = content.pop("SHA256SUMS").decode()
     listed = {
         name: digest for digest, _, name in (line.partition("  ") for line in sums.splitlines())
@@ -54,32 +56,36 @@ def test_archive_lists_digest_of_every_file(archive: bytes) -> None:
     assert listed == {name: hashlib.sha256(data).hexdigest() for name, data in content.items()}
 
 
-def test_archive_has_no_name_of_metalk8s(archive: bytes) -> None:
-    names = [name for name in members(archive) if name.startswith("salt/")]
+def test_archive_does_not_shadow_files_of_metalk8s(archive: bytes) -> None:
+    names = [name for name in read_members(archive) if name.startswith("salt/")]
     assert "salt/_roster/kubernetes_nodes.py" not in names
-    assert {name.split("/")[1] for name in names} == {*build.PLUGINS, "metalk8s", "metalk8s_expand"}
+    assert {name.split("/")[1] for name in names} == {
+        *build.PLUGIN_DIRECTORIES,
+        "metalk8s",
+        "metalk8s_expand",
+    }
     assert all("metalk8s_expand" in name for name in names)
 
 
-def test_archive_has_what_documentation_and_messages_name(archive: bytes) -> None:
-    content = members(archive)
+def test_archive_has_the_files_that_docs_and_messages_mention(archive: bytes) -> None:
+    content = read_members(archive)
     assert b"request" in content["salt/metalk8s/reactor/metalk8s_expand_add.sls"]
     assert content["expand-rbac.yaml.j2"].startswith(b"#")
     texts = [data.decode() for name, data in content.items() if name.endswith((".py", "install"))]
-    named = {page for text in texts for page in re.findall(r"docs/[a-z0-9-]+\.md", text)}
-    assert "docs/troubleshooting.md" in named
-    assert sorted(named - content.keys()) == []
+    mentioned = {page for text in texts for page in re.findall(r"docs/[a-z0-9-]+\.md", text)}
+    assert "docs/troubleshooting.md" in mentioned
+    assert sorted(mentioned - content.keys()) == []
 
 
 def test_archive_has_whole_library(archive: bytes) -> None:
     library = ROOT / "salt/_utils"
     paths = [*library.rglob("*.py"), *library.rglob("*.sls")]
-    wanted = {f"salt/_utils/{path.relative_to(library)}" for path in paths}
-    assert {name for name in members(archive) if name.startswith("salt/_utils/")} == wanted
+    expected = {f"salt/_utils/{path.relative_to(library)}" for path in paths}
+    assert {name for name in read_members(archive) if name.startswith("salt/_utils/")} == expected
 
 
 def test_salt_api_has_a_placeholder_for_every_runner_function(archive: bytes) -> None:
-    runner = ast.parse(members(archive)["salt/_runners/metalk8s_expand.py"])
+    runner = ast.parse(read_members(archive)["salt/_runners/metalk8s_expand.py"])
     functions = [node.name for node in runner.body if isinstance(node, ast.FunctionDef)]
     assert sorted(api_runner.FUNCTIONS) == sorted(name for name in functions if name[0] != "_")
 

@@ -1,18 +1,12 @@
-"""Test the installer on a fake bootstrap host, killed at every point, and its place and errors."""
+"""Test the installer against a fake bootstrap host, including runs that are killed at any point."""
 
 from __future__ import annotations
 
-import ast
 import hashlib
-import importlib.machinery
-import importlib.util
 import json
 import os
-import re
 import shutil
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -20,11 +14,13 @@ from typing import Any
 import mock
 import pytest
 
-from tests import old_python, runner_processes
+from bundle import build
+from installer import cli
+from installer.host import CommandResult, Host
+from installer.output import decode_printable
+from tests import runner_processes
 from tests.fakes.salt_container import PLUGINS, VERSION, FakeSaltContainer
 
-INSTALL = Path(__file__).resolve().parents[3] / "packaging" / "bundle" / "install.py"
-OLD = old_python.python_3_6()
 BASE = "/etc/salt/metalk8s-expand"
 CONFIGURATION = "/etc/salt/master.d/zz-metalk8s-expand.conf"
 SETTINGS = "/etc/salt/master.d/zz-metalk8s-expand-settings.conf"
@@ -33,6 +29,7 @@ DECLARATION = f"{PILLAR}/metalk8s_expand.sls"
 TOP = 'base:\n  "boot_master":\n    - metalk8s_expand\n'
 FILES = {
     "VERSION": "0.1.0\n",
+    "install": "#!/bin/sh\n",
     "pillar/metalk8s_expand.sls": "metalk8s_expand: {}\n",
     "salt/_runners/metalk8s_expand.py": "runner = 1\n",
     "salt/_utils/metalk8s_expand/__init__.py": "library = 1\n",
@@ -42,26 +39,35 @@ FILES = {
 
 
 class Killed(BaseException):
-    """The installer is killed. No handler of its own sees it."""
+    """Simulates SIGKILL: none of the installer's handlers catch it."""
 
 
-def lay_out(directory: Path, files: dict[str, str]) -> Any:
-    """Lay out an archive of these files and return its installer as a module."""
-    content = {**files, "install": INSTALL.read_text()}
-    for name, text in content.items():
-        place = directory / name
-        place.parent.mkdir(parents=True, exist_ok=True)
-        place.write_text(text)
-    sums = [f"{digest(content[name])}  {name}\n" for name in sorted(content)]
-    (directory / "SHA256SUMS").write_text("".join(sums))
-    loader = importlib.machinery.SourceFileLoader(
-        f"install_{directory.name}", str(directory / "install")
-    )
-    spec = importlib.util.spec_from_loader(loader.name, loader)
-    assert spec is not None
-    module = importlib.util.module_from_spec(spec)
-    loader.exec_module(module)
-    return module
+class SimulatedHost(Host):
+    """Sends commands to the fake container, and advances its clock instead of sleeping."""
+
+    def __init__(self, root: str, container: FakeSaltContainer) -> None:
+        super().__init__(root)
+        self._container = container
+        self._now = 0.0
+
+    def run(self, argv: Sequence[str], timeout_s: int) -> CommandResult:
+        return CommandResult(*self._container.run(argv, timeout_s))
+
+    def read_clock(self) -> float:
+        return self._now
+
+    def sleep(self, seconds: float) -> None:
+        self._now += seconds
+
+
+def write_archive(directory: Path, files: dict[str, str]) -> Path:
+    """Write an extracted archive with these files, and return its directory."""
+    content = {name: text.encode() for name, text in files.items()}
+    for name, data in build.add_checksums(content).items():
+        path = directory / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(data)
+    return directory
 
 
 def digest(text: str) -> str:
@@ -69,14 +75,14 @@ def digest(text: str) -> str:
 
 
 @pytest.fixture(autouse=True)
-def _programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Put a crictl on PATH, which the installer looks for; the fake answers instead of it."""
+def _environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Pretend to be root, and put an empty crictl on PATH, which the installer checks for."""
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin/crictl").touch(mode=0o755)
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
     with (
-        mock.patch.object(sys, "dont_write_bytecode", True),
-        # The disk of the machine is not under test, and waiting for it is most of the time.
+        mock.patch.object(os, "geteuid", return_value=0),
+        # Durability is not under test, and fsync would take most of the time.
         mock.patch.object(os, "fsync", return_value=None),
     ):
         yield
@@ -88,29 +94,28 @@ def host(tmp_path: Path) -> FakeSaltContainer:
 
 
 @pytest.fixture
-def archive(tmp_path: Path) -> Any:
-    return lay_out(tmp_path / "archive", FILES)
+def archive(tmp_path: Path) -> Path:
+    return write_archive(tmp_path / "archive", FILES)
 
 
 @pytest.fixture
-def newer(tmp_path: Path) -> Any:
+def newer(tmp_path: Path) -> Path:
     files = {**FILES, "VERSION": "0.2.0\n", "salt/_utils/metalk8s_expand/errors.py": "newer = 1\n"}
-    return lay_out(tmp_path / "newer", files)
+    return write_archive(tmp_path / "newer", files)
 
 
-def run(archive: Any, host: FakeSaltContainer, *arguments: str) -> int:
-    """Run the installer on the host. Returns its exit code."""
-    archive.Host.run = lambda _, argv, timeout_s: host.run(argv, timeout_s)
+def run(archive: Path, host: FakeSaltContainer, *arguments: str) -> int:
+    """Run the installer on the host, and return its exit code."""
     host.calls.clear()
-    code: int = archive.main(["--root", str(host.root), *arguments])
-    return code
+    argv = ["--root", str(host.root), *arguments]
+    return cli.main(argv, str(archive), lambda root: SimulatedHost(root, host))
 
 
-def state(host: FakeSaltContainer) -> dict[str, str]:
-    """Return the files that an installation concerns, without the record's history.
+def snapshot(host: FakeSaltContainer) -> dict[str, str]:
+    """Return the files that an installation affects, except for installed.json.
 
-    A killed run may leave one that it has not finished. No program reads it, and the next change of
-    that file removes it.
+    Temporary files of a killed run are also left out: nothing reads them, and the next change to
+    the real file removes them.
     """
     files = host.files("/etc/salt", "/etc/metalk8s", "/var/cache/salt")
     files.pop(f"{BASE}/installed.json", None)
@@ -118,12 +123,12 @@ def state(host: FakeSaltContainer) -> dict[str, str]:
 
 
 def roots(host: FakeSaltContainer, saltenv: str = f"metalk8s-{VERSION}") -> list[str]:
-    """Return the directories of a saltenv that the running master uses."""
-    found: list[str] = host.started_with["file_roots"][saltenv]
-    return found
+    """Return the directories from which the running master serves a saltenv."""
+    directories: list[str] = host.started_with["file_roots"][saltenv]
+    return directories
 
 
-def test_install_adds_tree_after_that_of_metalk8s(host: FakeSaltContainer, archive: Any) -> None:
+def test_install_adds_tree_after_metalk8s_tree(host: FakeSaltContainer, archive: Path) -> None:
     assert run(archive, host) == 0
     theirs, ours = roots(host)
     assert theirs == f"/srv/scality/metalk8s-{VERSION}/salt"
@@ -138,7 +143,9 @@ def test_install_adds_tree_after_that_of_metalk8s(host: FakeSaltContainer, archi
     assert host.calls == ["stop", f"sync {sync}", f"minions boot {sync}", "status"]
 
 
-def test_install_assigns_declaration_to_master_alone(host: FakeSaltContainer, archive: Any) -> None:
+def test_install_assigns_declaration_to_master_alone(
+    host: FakeSaltContainer, archive: Path
+) -> None:
     run(archive, host)
     guard = f"{roots(host)[1]}/_utils/metalk8s_expand/pillar_guard"
     assert host.started_with["pillar_roots"] == {"base": [guard, PILLAR, f"{BASE}/pillar"]}
@@ -148,7 +155,7 @@ def test_install_assigns_declaration_to_master_alone(host: FakeSaltContainer, ar
 
 
 def test_salt_api_restarts_with_each_new_configuration(
-    host: FakeSaltContainer, archive: Any, newer: Any
+    host: FakeSaltContainer, archive: Path, newer: Path
 ) -> None:
     run(archive, host)
     run(archive, host)
@@ -160,7 +167,7 @@ def test_salt_api_restarts_with_each_new_configuration(
 
 
 def test_overwrite_keeps_only_the_runner_dirs_of_the_operator(
-    host: FakeSaltContainer, archive: Any, newer: Any
+    host: FakeSaltContainer, archive: Path, newer: Path
 ) -> None:
     run(archive, host)
     host.write(CONFIGURATION, host.path(CONFIGURATION).read_text() + "  - /etc/salt/mine\n")
@@ -170,7 +177,7 @@ def test_overwrite_keeps_only_the_runner_dirs_of_the_operator(
 
 
 def test_bytecode_does_not_keep_an_old_tree(
-    host: FakeSaltContainer, archive: Any, newer: Any
+    host: FakeSaltContainer, archive: Path, newer: Path
 ) -> None:
     run(archive, host)
     old = roots(host)[1]
@@ -180,7 +187,7 @@ def test_bytecode_does_not_keep_an_old_tree(
 
 
 def test_second_run_changes_nothing(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run(archive, host)
     before = host.files("/etc", "/var/cache/salt")
@@ -192,18 +199,18 @@ def test_second_run_changes_nothing(
 
 
 def test_check_changes_nothing(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    before = state(host)
+    before = snapshot(host)
     assert run(archive, host, "--check") == 0
-    assert state(host) == before
+    assert snapshot(host) == before
     assert host.calls == []
     out = capsys.readouterr().out
     assert f"would write {CONFIGURATION}" in out
     assert "would restart the Salt master" in out
 
 
-def test_upgrade_replaces_tree(host: FakeSaltContainer, archive: Any, newer: Any) -> None:
+def test_upgrade_replaces_tree(host: FakeSaltContainer, archive: Path, newer: Path) -> None:
     run(archive, host)
     [_, old] = roots(host)
     host.write(DECLARATION, "metalk8s_expand: {nodes: {w-1: {}}}\n")
@@ -215,31 +222,31 @@ def test_upgrade_replaces_tree(host: FakeSaltContainer, archive: Any, newer: Any
     assert host.path(f"{PLUGINS}/utils/metalk8s_expand/errors.py").read_text() == "newer = 1\n"
 
 
-def test_same_command_adds_new_saltenv(host: FakeSaltContainer, archive: Any) -> None:
+def test_same_command_adds_new_saltenv(host: FakeSaltContainer, archive: Path) -> None:
     run(archive, host)
-    host.archives(VERSION, "134.1.0")
+    host.set_archives(VERSION, "134.1.0")
     host.nodes["134.1.0"] = ["w-1"]
     assert run(archive, host) == 0
     assert len(roots(host, "metalk8s-134.1.0")) == 2
     assert "minions w-1 saltenv=metalk8s-134.1.0" in host.calls
 
 
-def test_saltenv_of_removed_archive_disappears(host: FakeSaltContainer, archive: Any) -> None:
-    host.archives("134.0.1", VERSION)
+def test_saltenv_of_removed_archive_disappears(host: FakeSaltContainer, archive: Path) -> None:
+    host.set_archives("134.0.1", VERSION)
     run(archive, host)
-    host.archives(VERSION)
+    host.set_archives(VERSION)
     assert run(archive, host) == 0
     assert list(host.started_with["file_roots"]) == [f"metalk8s-{VERSION}"]
 
 
-def test_saltenv_of_older_metalk8s_stays_as_it_is(host: FakeSaltContainer, archive: Any) -> None:
-    host.archives("129.0.4", VERSION)
+def test_saltenv_of_older_metalk8s_stays_as_it_is(host: FakeSaltContainer, archive: Path) -> None:
+    host.set_archives("129.0.4", VERSION)
     run(archive, host)
     assert roots(host, "metalk8s-129.0.4") == ["/srv/scality/metalk8s-129.0.4/salt"]
 
 
-def test_sync_of_metalk8s_that_removed_plugins_is_repaired(
-    host: FakeSaltContainer, archive: Any
+def test_plugins_removed_by_metalk8s_sync_are_restored(
+    host: FakeSaltContainer, archive: Path
 ) -> None:
     run(archive, host)
     shutil.rmtree(host.path(f"{PLUGINS}/utils/metalk8s_expand"))
@@ -248,7 +255,7 @@ def test_sync_of_metalk8s_that_removed_plugins_is_repaired(
     assert "stop" not in host.calls
 
 
-def test_uninstall_removes_what_was_installed(host: FakeSaltContainer, archive: Any) -> None:
+def test_uninstall_removes_what_was_installed(host: FakeSaltContainer, archive: Path) -> None:
     before = host.files("/etc")
     run(archive, host)
     assert run(archive, host, "--uninstall") == 0
@@ -261,19 +268,19 @@ def test_uninstall_removes_what_was_installed(host: FakeSaltContainer, archive: 
 
 
 def test_check_of_uninstall_changes_nothing(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run(archive, host)
-    before = state(host)
+    before = snapshot(host)
     capsys.readouterr()
     assert run(archive, host, "--uninstall", "--check") == 0
-    assert state(host) == before
+    assert snapshot(host) == before
     assert host.calls == []
     assert capsys.readouterr().out.count("would remove") == 3
 
 
-def test_uninstall_leaves_and_names_what_operator_changed(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+def test_uninstall_keeps_and_reports_modified_files(
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run(archive, host)
     ours = roots(host)[1]
@@ -288,42 +295,45 @@ def test_uninstall_leaves_and_names_what_operator_changed(
     assert run(archive, host, "--uninstall") == 0
     out = capsys.readouterr().out
     assert host.files(BASE, PILLAR) == {**kept, f"{PILLAR}/top.sls": TOP}
-    assert all(f"left: {path} was changed" in out for path in list(kept)[:2])
-    assert f"left: {BASE} has files" in out
+    assert all(f"kept: {path} was modified" in out for path in list(kept)[:2])
+    assert f"kept: {BASE} contains files" in out
 
 
-def test_uninstall_works_from_installed_tree(host: FakeSaltContainer, archive: Any) -> None:
+def test_installer_works_from_installed_tree(host: FakeSaltContainer, archive: Path) -> None:
     run(archive, host)
     installed = host.path(roots(host)[1]).parent
     assert os.access(installed / "install", os.X_OK)
-    archive.__file__ = str(installed / "install")
-    assert run(archive, host) == 0
+    assert run(installed, host) == 0
     assert host.calls == ["status"]
+    assert run(installed, host, "--uninstall") == 0
+    assert not installed.exists()
 
 
 @pytest.mark.parametrize("path", [CONFIGURATION, "runner"])
 def test_file_of_operator_is_not_replaced(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str], path: str
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str], path: str
 ) -> None:
     run(archive, host)
     path = f"{roots(host)[1]}/_runners/metalk8s_expand.py" if path == "runner" else path
     host.write(path, "file_roots: {}\n")
-    before = state(host)
+    before = snapshot(host)
     assert run(archive, host) == 5
     assert path in capsys.readouterr().err
-    assert state(host) == before
+    assert snapshot(host) == before
     assert run(archive, host, "--overwrite") == 0
     assert host.path(path).read_text() != "file_roots: {}\n"
-    assert copies(host) == ["file_roots: {}\n"]
+    assert read_backups(host) == ["file_roots: {}\n"]
 
 
-def copies(host: FakeSaltContainer) -> list[str]:
-    """Return the content of the copies of replaced files, the oldest first."""
-    found = host.files(f"{BASE}/saved")
-    return [found[path] for path in sorted(found)]
+def read_backups(host: FakeSaltContainer) -> list[str]:
+    """Return the content of the backups, oldest first."""
+    backups = host.files(f"{BASE}/saved")
+    return [backups[path] for path in sorted(backups)]
 
 
-def test_replaced_file_has_copy_with_its_bytes(host: FakeSaltContainer, archive: Any) -> None:
+def test_backups_keep_exact_bytes_without_duplicates(
+    host: FakeSaltContainer, archive: Path
+) -> None:
     run(archive, host)
     path = host.path(f"{roots(host)[1]}/_runners/metalk8s_expand.py")
     for data in (b"caf\xe9\n", b"second", b"caf\xe9\n"):
@@ -335,7 +345,7 @@ def test_replaced_file_has_copy_with_its_bytes(host: FakeSaltContainer, archive:
     ]
 
 
-# As the documentation of the first versions had it, with the other options that it described.
+# A file written by following the first versions' documentation, with all options described there.
 HANDWRITTEN = f"""\
 # Zus\u00e4tze
 file_roots:
@@ -355,15 +365,15 @@ pillar_roots: {{base: [{BASE}/pillar]}}"""
 
 
 def test_configuration_that_an_operator_wrote_keeps_its_other_settings(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     host.write(CONFIGURATION, HANDWRITTEN)
-    before = state(host)
+    before = snapshot(host)
     assert run(archive, host) == 5
-    assert state(host) == before
+    assert snapshot(host) == before
     assert run(archive, host, "--check", "--overwrite") == 0
     assert f"would replace {CONFIGURATION}" in capsys.readouterr().out
-    assert state(host) == before
+    assert snapshot(host) == before
     assert run(archive, host, "--overwrite") == 0
     now = host.started_with
     assert now["metalk8s_expand"] == {"kubeconfig": "/etc/salt/metalk8s-expand.kubeconfig"}
@@ -372,13 +382,13 @@ def test_configuration_that_an_operator_wrote_keeps_its_other_settings(
     assert now["file_roots"]["base"] == ["/srv/own"]
     assert f"{BASE}/salt" not in roots(host)
     assert "# a limited user" in host.path(SETTINGS).read_text()
-    assert copies(host) == [HANDWRITTEN]
+    assert read_backups(host) == [HANDWRITTEN]
     assert run(archive, host) == 0
     assert host.calls == ["status"]
 
 
 def test_second_replaced_configuration_adds_to_kept_settings(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     host.write(CONFIGURATION, "metalk8s_expand: {context: a}\n")
     run(archive, host, "--overwrite")
@@ -387,51 +397,51 @@ def test_second_replaced_configuration_adds_to_kept_settings(
     assert host.started_with["metalk8s_expand"] == {"context": "a"}
     assert host.started_with["timeout"] == 7
     host.write(CONFIGURATION, "metalk8s_expand: {kubeconfig: b}\n")
-    before = state(host)
+    before = snapshot(host)
     assert run(archive, host, "--overwrite") == 5
-    assert "both have metalk8s_expand" in capsys.readouterr().err
-    assert state(host) == before
+    assert "both set metalk8s_expand" in capsys.readouterr().err
+    assert snapshot(host) == before
 
 
-def test_configuration_that_cannot_be_divided_is_refused(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+def test_configuration_that_cannot_be_split_is_rejected(
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     host.write(CONFIGURATION, "{timeout: 5}\n")
-    before = state(host)
+    before = snapshot(host)
     assert run(archive, host, "--overwrite") == 5
     assert "{timeout: 5}" in capsys.readouterr().err
-    assert state(host) == before
+    assert snapshot(host) == before
 
 
-def test_refusal_of_busy_master_leaves_replaced_files(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+def test_busy_master_leaves_modified_files_untouched(
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     host.write(CONFIGURATION, HANDWRITTEN)
     deployment = "state.orchestrate\0metalk8s.orchestrate.deploy_node\0saltenv=x\0pillar={}\0"
-    host.process(7, f"/usr/bin/salt-run\0{deployment}")
-    before = state(host)
+    host.add_process(7, f"/usr/bin/salt-run\0{deployment}")
+    before = snapshot(host)
     assert run(archive, host, "--overwrite") == 9
-    wanted = "process 7: state.orchestrate metalk8s.orchestrate.deploy_node\n"
-    assert wanted in capsys.readouterr().err
-    assert state(host) == before
+    expected = "process 7: state.orchestrate metalk8s.orchestrate.deploy_node\n"
+    assert expected in capsys.readouterr().err
+    assert snapshot(host) == before
     assert run(archive, host, "--uninstall", "--overwrite") == 0
 
 
 NODES = "metalk8s_expand: {nodes: {w-1: {}}}\n"
 
 
-def earlier(host: FakeSaltContainer, **files: str) -> None:
-    """Let the declaration be where earlier versions had it."""
+def write_legacy_pillar(host: FakeSaltContainer, **files: str) -> None:
+    """Write a pillar at the path that earlier versions used."""
     host.write(f"{BASE}/pillar/top.sls", TOP)
     host.write(f"{BASE}/pillar/metalk8s_expand.sls", NODES)
     for name, text in files.items():
         host.write(f"{BASE}/pillar/{name}", text)
 
 
-def test_declaration_moves_to_where_the_backup_of_metalk8s_has_it(
-    host: FakeSaltContainer, archive: Any
+def test_legacy_declaration_is_moved_into_metalk8s_backup(
+    host: FakeSaltContainer, archive: Path
 ) -> None:
-    earlier(host, extra="mine")
+    write_legacy_pillar(host, extra="mine")
     assert run(archive, host) == 0
     assert host.files("/etc/metalk8s").keys() == {
         "/etc/metalk8s/bootstrap.yaml",
@@ -439,35 +449,35 @@ def test_declaration_moves_to_where_the_backup_of_metalk8s_has_it(
         f"{PILLAR}/metalk8s_expand.sls",
         f"{PILLAR}/top.sls",
     }
-    # What an operator's program writes to the earlier place is read.
+    # A script that still writes to the old path changes the same file.
     host.path(f"{BASE}/pillar/metalk8s_expand.sls").write_text("changed")
     assert host.path(DECLARATION).read_text() == "changed"
 
 
 def test_name_in_other_encoding_is_kept(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    earlier(host)
+    write_legacy_pillar(host)
     name = os.fsdecode(b"caf\xe9.sls")
     host.write(f"{BASE}/pillar/{name}", "mine")
     assert run(archive, host) == 0
     assert host.path(f"{PILLAR}/{name}").read_text() == "mine"
     assert run(archive, host, "--uninstall") == 0
-    assert "caf\\udce9.sls was changed" in capsys.readouterr().out
+    assert "caf\\udce9.sls was modified" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("kind", ["directory", "file", "empty"])
 def test_declaration_that_the_backup_could_not_read_stays(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str], kind: str
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str], kind: str
 ) -> None:
-    """An operator's own links stay, and an empty directory ends the backup of MetalK8s."""
+    """Symlinks could break when moved, and MetalK8s's backup fails on an empty directory."""
     if kind == "directory":
         host.write("/srv/git/top.sls", TOP)
         host.write("/srv/git/metalk8s_expand.sls", NODES)
         host.path(BASE).mkdir()
         host.path(f"{BASE}/pillar").symlink_to(host.path("/srv/git"))
     else:
-        earlier(host)
+        write_legacy_pillar(host)
         if kind == "empty":
             host.path(f"{BASE}/pillar/nodes").mkdir()
         else:
@@ -475,31 +485,31 @@ def test_declaration_that_the_backup_could_not_read_stays(
             host.path(DECLARATION.replace(PILLAR, f"{BASE}/pillar")).unlink()
             host.path(f"{BASE}/pillar/metalk8s_expand.sls").symlink_to("../mine")
     assert run(archive, host) == 0
-    assert "MetalK8s's backup does not have the declaration" in capsys.readouterr().out
+    assert "MetalK8s's backup does not include the declaration" in capsys.readouterr().out
     assert not host.path(PILLAR).exists()
     assert host.path(f"{BASE}/pillar/metalk8s_expand.sls").read_text() == NODES
     run(archive, host)
     assert host.calls == ["status"]
 
 
-def test_two_declarations_are_refused(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+def test_two_declarations_are_rejected(
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Backups of /etc/metalk8s and of /etc/salt were restored."""
-    earlier(host)
+    write_legacy_pillar(host)
     host.write(f"{PILLAR}/top.sls", TOP)
     host.write(DECLARATION, "metalk8s_expand: {}\n")
-    before = state(host)
+    before = snapshot(host)
     assert run(archive, host) == 5
     assert "two declarations" in capsys.readouterr().err
-    assert state(host) == before
+    assert snapshot(host) == before
     host.write(DECLARATION, NODES)
     assert run(archive, host) == 0
     assert host.path(f"{BASE}/pillar").is_symlink()
 
 
 def test_restored_declaration_is_assigned_to_new_master(
-    host: FakeSaltContainer, archive: Any
+    host: FakeSaltContainer, archive: Path
 ) -> None:
     """The bootstrap node was lost, and the backup was restored on another host."""
     host.write(f"{PILLAR}/top.sls", TOP.replace("boot_", "lost_"))
@@ -510,7 +520,7 @@ def test_restored_declaration_is_assigned_to_new_master(
 
 
 def test_declaration_that_master_does_not_read_is_an_error(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     host.write("/etc/salt/master.d/my.conf", "pillar_roots: {base: [/etc/salt/own]}\n")
     host.write("/etc/salt/own/top.sls", "base: {w-1: [ntp]}\n")
@@ -522,23 +532,24 @@ def test_declaration_that_master_does_not_read_is_an_error(
     assert run(archive, host) == 0
 
 
-def test_tree_that_another_file_names_is_refused(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+def test_tree_listed_in_another_file_is_rejected(
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     host.write("/etc/salt/master.d/my.conf", f"file_roots: {{metalk8s-{VERSION}: [{BASE}/salt]}}\n")
     assert run(archive, host) == 5
-    assert f"{BASE}/salt of metalk8s-{VERSION}" in capsys.readouterr().err
+    assert f"{BASE}/salt in saltenv metalk8s-{VERSION}" in capsys.readouterr().err
 
 
-def test_configuration_without_effect_is_refused(host: FakeSaltContainer, archive: Any) -> None:
-    loaded, before = host.configuration(), state(host)
+def test_configuration_without_effect_is_rejected(host: FakeSaltContainer, archive: Path) -> None:
+    loaded = host.configuration()
+    before = snapshot(host)
     with mock.patch.object(host, "configuration", return_value=loaded):
         assert run(archive, host) == 5
-        assert state(host) == before
+        assert snapshot(host) == before
         assert host.calls == []
 
 
-def break_place(host: FakeSaltContainer, name: str) -> None:
+def break_requirement(host: FakeSaltContainer, name: str) -> None:
     if name == "worker":
         host.path("/etc/metalk8s/bootstrap.yaml").unlink()
         host.path("/etc/kubernetes/manifests/salt-master.yaml").unlink()
@@ -551,16 +562,16 @@ def break_place(host: FakeSaltContainer, name: str) -> None:
     elif name[0] == "3":
         host.versions = host.versions.replace("3006.25", name)
     elif name == "archive":
-        host.archives("129.0.4")
+        host.set_archives("129.0.4")
     elif name == "wheel":
-        host.answers["metalk8s_expand.trees"] = {"library": "/opt/saltstack"}
+        host.runner_results["metalk8s_expand.trees"] = {"library": "/opt/saltstack"}
 
 
 @pytest.mark.parametrize(
     ("name", "words"),
     [
         ("worker", ["/etc/metalk8s/bootstrap.yaml", "/etc/kubernetes/manifests/salt-master.yaml"]),
-        ("stopped", ["expected one running container salt-master, found 0"]),
+        ("stopped", ["expected one running salt-master container, found 0"]),
         ("old", ["MetalK8s 129.0.4", "Salt 3002.9", "Python 3.6.8"]),
         ("3006.11", ["Salt 3006.11: at least 3006.12", "CVE-2024-38822"]),
         ("3007.3", ["Salt 3007.3: at least 3007.4", "CVE-2024-38822"]),
@@ -568,45 +579,45 @@ def break_place(host: FakeSaltContainer, name: str) -> None:
         ("wheel", ["pip uninstall metalk8s-expand"]),
     ],
 )
-def test_wrong_place_is_refused_with_all_reasons(
+def test_unsuitable_host_is_rejected_with_all_reasons(
     host: FakeSaltContainer,
-    archive: Any,
+    archive: Path,
     capsys: pytest.CaptureFixture[str],
     name: str,
     words: list[str],
 ) -> None:
-    break_place(host, name)
-    before = state(host)
+    break_requirement(host, name)
+    before = snapshot(host)
     assert run(archive, host) == 3
     err = capsys.readouterr().err
     assert [word for word in words if word not in err] == []
-    assert state(host) == before
+    assert snapshot(host) == before
 
 
-def test_host_without_crictl_is_refused(
-    host: FakeSaltContainer, archive: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_host_without_crictl_is_rejected(
+    host: FakeSaltContainer, archive: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "bin/crictl").unlink()
     assert run(archive, host) == 3
     assert "crictl" in capsys.readouterr().err
 
 
-def test_damaged_archive_is_refused(
-    host: FakeSaltContainer, archive: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_damaged_archive_is_rejected(
+    host: FakeSaltContainer, archive: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "archive/salt/_runners/metalk8s_expand.py").write_text("half")
     assert run(archive, host) == 3
     assert "damaged: salt/_runners/metalk8s_expand.py" in capsys.readouterr().err
 
 
-def test_record_that_is_damaged_is_refused(host: FakeSaltContainer, archive: Any) -> None:
+def test_record_that_is_damaged_is_rejected(host: FakeSaltContainer, archive: Path) -> None:
     run(archive, host)
     host.write(f"{BASE}/installed.json", "{")
     assert run(archive, host) == 5
     assert run(archive, host, "--uninstall") == 5
 
 
-def test_lost_record_is_written_again(host: FakeSaltContainer, archive: Any) -> None:
+def test_lost_record_is_written_again(host: FakeSaltContainer, archive: Path) -> None:
     run(archive, host)
     host.path(f"{BASE}/installed.json").unlink()
     assert run(archive, host) == 0
@@ -624,67 +635,67 @@ SCHEDULED = (
     ("line", "function"),
     [*runner_processes.RUNNERS.items(), (SCHEDULED, "metalk8s_expand_work")],
 )
-def test_restart_that_would_end_runner_is_refused(
+def test_restart_that_would_kill_runner_is_rejected(
     host: FakeSaltContainer,
-    archive: Any,
-    newer: Any,
+    archive: Path,
+    newer: Path,
     capsys: pytest.CaptureFixture[str],
     line: str,
     function: str,
 ) -> None:
     run(archive, host)
-    host.process(7, line)
-    before = state(host)
+    host.add_process(7, line)
+    before = snapshot(host)
     assert run(newer, host) == 9
     assert f"process 7: {function}" in capsys.readouterr().err
-    assert state(host) == before
+    assert snapshot(host) == before
     assert run(newer, host, "--uninstall") == 9
-    assert state(host) == before
+    assert snapshot(host) == before
 
 
-def test_restart_during_job_of_minion_is_refused(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+def test_restart_during_job_of_minion_is_rejected(
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    host.answers["jobs.active"] = {"2026": {"Function": "state.highstate"}}
-    before = state(host)
+    host.runner_results["jobs.active"] = {"2026": {"Function": "state.highstate"}}
+    before = snapshot(host)
     assert run(archive, host) == 9
     assert "job 2026: state.highstate" in capsys.readouterr().err
-    assert state(host) == before
+    assert snapshot(host) == before
 
 
-def test_processes_that_a_restart_may_end_are_no_work(
-    host: FakeSaltContainer, archive: Any
-) -> None:
+def test_other_processes_do_not_block_restart(host: FakeSaltContainer, archive: Path) -> None:
     others = ("/usr/bin/salt-run\0event.send\0test\0", *runner_processes.OTHERS)
     for pid, line in enumerate(others, 7):
-        host.process(pid, line)
+        host.add_process(pid, line)
     assert run(archive, host) == 0
 
 
-def test_salt_of_other_container_is_no_work(host: FakeSaltContainer, archive: Any) -> None:
-    host.process(7, "/usr/bin/salt-run\0state.orchestrate\0theirs\0", namespace="another")
-    host.process(8, "/usr/bin/crictl\0exec\0c1\0salt-run\0state.event\0", namespace="host")
-    assert run(archive, host) == 0
-
-
-def test_master_that_does_not_return_ends_with_deadline(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+def test_salt_in_another_container_does_not_block_restart(
+    host: FakeSaltContainer, archive: Path
 ) -> None:
-    host.starts = False
+    host.add_process(7, "/usr/bin/salt-run\0state.orchestrate\0theirs\0", namespace="another")
+    host.add_process(8, "/usr/bin/crictl\0exec\0c1\0salt-run\0state.event\0", namespace="host")
+    assert run(archive, host) == 0
+
+
+def test_master_that_does_not_restart_times_out(
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    host.can_start = False
     assert run(archive, host, "--timeout", "1") == 7
-    assert "has not answered within 1 s" in capsys.readouterr().err
-    host.starts = True
+    assert "did not respond within 1 s" in capsys.readouterr().err
+    host.can_start = True
     host.restart()
     assert run(archive, host) == 0
-    # The container has been started after the file was written.
+    # This container started after the file was written, so it needs no restart.
     assert "stop" not in host.calls
 
 
-def test_silent_minion_is_named(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+def test_unresponsive_minion_is_reported(
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     host.nodes[VERSION] = ["boot", "w-1"]
-    host.silent = {"w-1"}
+    host.unresponsive_minions = {"w-1"}
     assert run(archive, host) == 0
     assert (
         f"salt --list w-1 saltutil.sync_all saltenv=metalk8s-{VERSION}" in capsys.readouterr().out
@@ -692,59 +703,91 @@ def test_silent_minion_is_named(
 
 
 def test_minion_that_connects_later_is_synced(
-    host: FakeSaltContainer, archive: Any, capsys: pytest.CaptureFixture[str]
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The restart of the master has cut its connection."""
+    """Restarting the master disconnects its minions."""
     host.nodes[VERSION] = ["boot", "w-1"]
-    host.slow = {"w-1": 2}
+    host.jobs_until_reconnect = {"w-1": 2}
     assert run(archive, host) == 0
-    assert "no sync on" not in capsys.readouterr().out
+    assert "could not sync" not in capsys.readouterr().out
     jobs = [call for call in host.calls if call.startswith("minions ")]
     assert [call.split()[1] for call in jobs] == ["boot,w-1", "w-1", "w-1"]
 
 
-def test_status_that_fails_is_an_error(host: FakeSaltContainer, archive: Any) -> None:
-    archive.Host.run = lambda _, argv, timeout_s: (
-        (4, "", "the API does not answer")
-        if argv[-1].endswith(".status")
-        else host.run(argv, timeout_s)
-    )
-    assert archive.main(["--root", str(host.root)]) == 1
+def test_failing_status_is_an_error(host: FakeSaltContainer, archive: Path) -> None:
+    run_command = host.run
+
+    def fail_status(argv: Sequence[str], timeout_s: int) -> tuple[int, str, str]:
+        if argv[-1] == "metalk8s_expand.status":
+            return 4, "", "the API server is unreachable"
+        return run_command(argv, timeout_s)
+
+    with mock.patch.object(host, "run", fail_status):
+        assert run(archive, host) == 1
 
 
-def test_second_installer_at_same_time_is_refused(host: FakeSaltContainer, archive: Any) -> None:
-    with archive.lock(archive.Host(str(host.root))):
+def test_concurrent_installer_is_rejected(host: FakeSaltContainer, archive: Path) -> None:
+    with cli.hold_lock(Host(str(host.root))):
         assert run(archive, host) == 9
 
 
-def test_control_characters_of_programs_are_visible(archive: Any) -> None:
-    assert archive.visible(b"a\x1b[2Jb\xff\n") == "a\\x1b[2Jb\\xff\n"
+def test_unprivileged_user_is_rejected(
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with mock.patch.object(os, "geteuid", return_value=1000):
+        assert run(archive, host) == 3
+    assert "sudo" in capsys.readouterr().err
+
+
+def test_control_characters_in_command_output_are_escaped() -> None:
+    assert decode_printable(b"a\x1b[2Jb\xff\n") == "a\\x1b[2Jb\\xff\n"
+
+
+def test_configuration_text_is_stable(host: FakeSaltContainer, archive: Path) -> None:
+    """Any change to this text restarts the master."""
+    run(archive, host)
+    tree = Path(roots(host)[1]).parent
+    expected = f"""\
+# metalk8s-expand's ./install writes this file. Run it again after an archive of MetalK8s
+# was added. Salt adds these directories to those of the other files.
+file_roots:
+  "metalk8s-{VERSION}":
+    - "{tree}/salt"
+pillar_roots:
+  "base":
+    - "{tree}/salt/_utils/metalk8s_expand/pillar_guard"
+    - "{PILLAR}"
+    - "{BASE}/pillar"
+runner_dirs:
+  - "{tree}/api"
+"""
+    assert host.path(CONFIGURATION).read_text() == expected
 
 
 class Kill:
-    """Kill the installer at its nth effect: a change of a file, or a call of a program."""
+    """Kill the installer at its nth side effect: a file operation or a command."""
 
     def __init__(self, patches: ExitStack, host: FakeSaltContainer) -> None:
-        self.left = 10**6
+        self.remaining = 10**6
         self.host = host
         for name in ("rename", "unlink", "rmdir", "mkdir", "chmod", "symlink"):
             patches.enter_context(mock.patch.object(os, name, self._counted(getattr(os, name))))
 
     def at(self, number: int) -> None:
-        self.left = number
-        self.host.effect = self.count
+        self.remaining = number
+        self.host.on_command = self.count
 
     def off(self) -> None:
-        self.left = 10**6
+        self.remaining = 10**6
 
     def count(self) -> None:
-        self.left -= 1
-        if self.left == 0:
+        self.remaining -= 1
+        if self.remaining == 0:
             raise Killed
 
     def _counted(self, function: Callable[..., Any]) -> Callable[..., Any]:
         def counted(*args: Any, **kwargs: Any) -> Any:
-            # A kill between two calls of Salt leaves a part of the preview, which is enough.
+            # Skip the preview directory: kills between Salt calls already cover it.
             path = str(args[0])
             if path.startswith(str(self.host.path("/etc"))) and "preview" not in path:
                 self.count()
@@ -758,7 +801,7 @@ def kill(patches: ExitStack, host: FakeSaltContainer) -> Iterator[Kill]:
     yield Kill(patches, host)
 
 
-def _assert_master_is_sound(host: FakeSaltContainer) -> None:
+def _assert_master_could_start(host: FakeSaltContainer) -> None:
     """Check that a master that started now would have MetalK8s's tree, and complete trees only."""
     for name, directories in host.configuration()["file_roots"].items():
         assert directories[0] == f"/srv/scality/{name}/salt"
@@ -770,8 +813,8 @@ def _assert_master_is_sound(host: FakeSaltContainer) -> None:
         assert names or "/." in directory, directory
 
 
-def _as_first_release(host: FakeSaltContainer) -> None:
-    """Let the declaration of an installation be where the first release had it."""
+def _downgrade_to_first_release(host: FakeSaltContainer) -> None:
+    """Move an installation's pillar to where the first release kept it."""
     host.path(f"{BASE}/pillar").unlink()
     host.path(PILLAR).rename(host.path(f"{BASE}/pillar"))
     host.path(f"{BASE}/pillar/metalk8s_expand.sls").write_text(NODES)
@@ -795,108 +838,68 @@ def _as_first_release(host: FakeSaltContainer) -> None:
 )
 @pytest.mark.slow
 def test_run_killed_at_any_point_is_completed_by_next(
-    tmp_path: Path, host: FakeSaltContainer, archive: Any, newer: Any, kill: Kill, kind: str
+    tmp_path: Path, host: FakeSaltContainer, archive: Path, newer: Path, kill: Kill, kind: str
 ) -> None:
     arguments = ["--uninstall"] if kind == "uninstall" else []
     if kind != "install":
         run(archive, host)
     if kind == "saltenv":
-        host.archives(VERSION, "134.1.0")
+        host.set_archives(VERSION, "134.1.0")
     if kind == "first":
-        _as_first_release(host)
-    program = newer if kind in ("upgrade", "first") else archive
+        _downgrade_to_first_release(host)
+    target_archive = newer if kind in ("upgrade", "first") else archive
     start = tmp_path / "start"
     shutil.copytree(host.root, start, symlinks=True)
-    loaded, number = host.started_with, host.number
-    assert run(program, host, *arguments) == 0
-    wanted, wanted_roots = state(host), host.started_with["file_roots"]
+    loaded = host.started_with
+    number = host.number
+    assert run(target_archive, host, *arguments) == 0
+    expected = snapshot(host)
+    expected_roots = host.started_with["file_roots"]
     points = 0
     repeated: list[Any] = []
     while True:
         shutil.rmtree(host.root)
         shutil.copytree(start, host.root, symlinks=True)
-        host.started_with, host.number = loaded, number
+        host.started_with = loaded
+        host.number = number
         host.api_runner_dirs = loaded.get("runner_dirs", [])
         points += 1
         kill.at(points)
         try:
-            run(program, host, *arguments)
+            run(target_archive, host, *arguments)
         except Killed:
             kill.off()
         else:
             break
-        _assert_master_is_sound(host)
-        assert host.declared() or kind in ("install", "uninstall"), points
-        assert run(program, host, *arguments) == 0, points
-        assert state(host) == wanted, points
-        assert host.started_with["file_roots"] == wanted_roots, points
+        _assert_master_could_start(host)
+        assert host.is_declared() or kind in ("install", "uninstall"), points
+        assert run(target_archive, host, *arguments) == 0, points
+        assert snapshot(host) == expected, points
+        assert host.started_with["file_roots"] == expected_roots, points
         assert host.api_runner_dirs == host.started_with.get("runner_dirs", []), points
-        # The installer depends on the host alone, so one repetition on each final host is enough.
+        # The result depends only on the host's state, so repeat once for each distinct state.
         final = host.files("/"), host.started_with, bool(host.number)
         if final not in repeated:
             repeated.append(final)
-            run(program, host, *arguments)
+            run(target_archive, host, *arguments)
             assert set(host.calls) <= {"status"}, points
     assert points > 25
 
 
 @pytest.mark.parametrize("command", range(1, 13))
-def test_container_that_ends_during_any_command_is_no_failure(
-    host: FakeSaltContainer, archive: Any, newer: Any, command: int
+def test_command_is_retried_if_container_exits(
+    host: FakeSaltContainer, archive: Path, newer: Path, command: int
 ) -> None:
-    """An installer that was killed has told the container to stop, which takes up to 30 s."""
+    """A killed installer may have asked the container to stop, which takes up to 30 s."""
     run(archive, host)
-    host.ends_during = command
+    host.exit_during_command = command
     assert run(newer, host) == 0
-    assert host.ends_during < 0
+    assert host.exit_during_command < 0
     [_, new] = roots(host)
     assert new.startswith(f"{BASE}/0.2.0-")
 
 
-def test_script_has_syntax_of_python_3_6() -> None:
-    ast.parse(INSTALL.read_text(), feature_version=(3, 6))
-
-
-def test_script_uses_no_newer_interface() -> None:
-    newer = (
-        r"capture_output|text=|missing_ok|dirs_exist_ok|removeprefix|removesuffix|dataclass"
-        r"|fromisoformat|from __future__|isascii|math\.prod|time_ns|functools\.cache|nullcontext"
-        r"|shlex\.join|TypedDict|Literal|Final|Protocol|zoneinfo|tomllib|graphlib|ExitStack\(\)\.enter"
-    )
-    assert re.findall(newer, INSTALL.read_text()) == []
-
-
-@pytest.mark.skipif(OLD is None, reason="this machine has no Python 3.6")
-def test_script_runs_on_python_3_6(tmp_path: Path, host: FakeSaltContainer) -> None:
-    lay_out(tmp_path / "laid", FILES)
-    done = subprocess.run(
-        [str(OLD), "-I", "-B", str(tmp_path / "laid/install"), "--root", str(host.root)],
-        capture_output=True,
-        timeout=60,
-        check=False,
-        env={"PATH": str(tmp_path / "bin"), "LC_ALL": "C"},
-    )
-    # The fake crictl is empty: there is no container.
-    assert (done.returncode, done.stdout) == (3, b"")
-    assert b"found 0" in done.stderr
-    assert b"Traceback" not in done.stderr
-
-
-def test_stub_finds_python(tmp_path: Path, host: FakeSaltContainer) -> None:
-    lay_out(tmp_path / "laid", FILES)
-    done = subprocess.run(
-        ["/bin/sh", str(tmp_path / "laid/install"), "--help"],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-        env={"PATH": "/usr/bin:/bin"},
-    )
-    assert done.returncode == 0, done.stderr
-    assert "--uninstall" in done.stdout
-
-
-def test_record_names_every_file_with_its_digest(host: FakeSaltContainer, archive: Any) -> None:
+def test_record_names_every_file_with_its_digest(host: FakeSaltContainer, archive: Path) -> None:
     run(archive, host)
     record = json.loads(host.path(f"{BASE}/installed.json").read_text())
     for path, text in host.files(BASE).items():

@@ -1,30 +1,33 @@
-"""Test the section of a version in the changelog, and what prevents a release with it."""
+"""Test the release notes and the validation of the changelog."""
 
 from __future__ import annotations
 
 import pytest
 
-from release.changelog import changelog_problems, notes
+from release.changelog import find_problems, render_notes
 
-HEAD = "# Changelog\n\nThe format is that of Keep a Changelog.\n\n"
-GOOD = f"{HEAD}## [1.1.0] - 2026-03-04\n\n### Lab\n\n- New.\n\n## [1.0.0] - 2026-01-02\n\n- Old.\n"
+PREAMBLE = "# Changelog\n\nThe format is that of Keep a Changelog.\n\n"
+VALID = (
+    f"{PREAMBLE}## [1.1.0] - 2026-03-04\n\n### Lab\n\n- New.\n\n## [1.0.0] - 2026-01-02\n\n- Old.\n"
+)
 
 
-def test_notes_are_section_without_others() -> None:
+def test_notes_contain_only_the_section_of_the_version() -> None:
     assert (
-        notes(GOOD, "x", "1.1.0") == "# x 1.1.0\n\nReleased on 2026-03-04.\n\n### Lab\n\n- New.\n"
+        render_notes(VALID, "x", "1.1.0")
+        == "# x 1.1.0\n\nReleased on 2026-03-04.\n\n### Lab\n\n- New.\n"
     )
-    assert notes(GOOD, "x", "1.0.0") == "# x 1.0.0\n\nReleased on 2026-01-02.\n\n- Old.\n"
+    assert render_notes(VALID, "x", "1.0.0") == "# x 1.0.0\n\nReleased on 2026-01-02.\n\n- Old.\n"
 
 
 @pytest.mark.parametrize("unreleased", ["", "## [Unreleased]\n\n"])
 def test_changelog_with_dated_section_allows_release(unreleased: str) -> None:
-    text = GOOD.replace(HEAD, HEAD + unreleased)
-    assert changelog_problems(text, "1.1.0") == []
+    text = VALID.replace(PREAMBLE, PREAMBLE + unreleased)
+    assert find_problems(text, "1.1.0") == []
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "words"),
+    ("old", "new", "expected"),
     [
         ("[1.1.0]", "[Unreleased]", "no section [1.1.0]: rename the heading [Unreleased] to [1.1.0] -"),
         (" - 2026-03-04", "", "no date at [1.1.0] (found '')"),
@@ -34,6 +37,6 @@ def test_changelog_with_dated_section_allows_release(unreleased: str) -> None:
         ("## [1.1.0]", "## [Unreleased]\n\n- Newer.\n\n## [1.1.0]", "entries below [Unreleased]"),
     ],
 )  # fmt: skip
-def test_changelog_problem_names_heading(old: str, new: str, words: str) -> None:
-    [problem] = changelog_problems(GOOD.replace(old, new, 1), "1.1.0")
-    assert words in problem
+def test_changelog_problem_names_heading(old: str, new: str, expected: str) -> None:
+    [problem] = find_problems(VALID.replace(old, new, 1), "1.1.0")
+    assert expected in problem

@@ -1,4 +1,4 @@
-"""Test a release as `make release` makes it: its files, and that the same commit gives the same bytes."""
+"""Test the files that `make release` builds, and that they are reproducible."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from bundle import build
-from tests.unit.release.conftest import DAY, VERSION, Repository, copy
+from tests.unit.release.conftest import DAY, VERSION, Repository, copy_working_tree
 
 WHEEL = f"metalk8s_expand-{VERSION}-py3-none-any.whl"
 ARCHIVE = f"metalk8s-expand-{VERSION}.tar.gz"
@@ -26,32 +26,32 @@ def digest(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
-def contents(place: Path) -> dict[str, bytes]:
-    return {path.name: path.read_bytes() for path in place.iterdir()}
+def read_directory(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
-def parts(artifact: Path) -> dict[str, bytes]:
+def read_artifact(artifact: Path) -> dict[str, bytes]:
     """Return the files of a wheel or of an archive."""
     if artifact.suffix == ".whl":
         with zipfile.ZipFile(artifact) as wheel:
             return {name: wheel.read(name) for name in wheel.namelist()}
-    found = {}
+    files = {}
     with tarfile.open(artifact) as tar:
         for member in tar:
             file = tar.extractfile(member)
             assert file is not None
-            found[member.name.partition("/")[2]] = file.read()
-    return found
+            files[member.name.partition("/")[2]] = file.read()
+    return files
 
 
-def bill(released: Repository, artifact: str) -> dict[str, Any]:
+def read_sbom(released: Repository, artifact: str) -> dict[str, Any]:
     text = (released.dist / f"{artifact}.cdx.json").read_text(encoding="utf-8")
-    found: dict[str, Any] = json.loads(text)
-    return found
+    sbom: dict[str, Any] = json.loads(text)
+    return sbom
 
 
-def test_release_has_files_of_list(released: Repository) -> None:
-    assert set(contents(released.dist)) == {
+def test_release_has_the_expected_files(released: Repository) -> None:
+    assert set(read_directory(released.dist)) == {
         *ARTIFACTS, f"{ARCHIVE}.sha256", *(f"{name}.cdx.json" for name in ARTIFACTS),
         "Containerfile", "RELEASE_NOTES.md", "SHA256SUMS",
     }  # fmt: skip
@@ -59,28 +59,28 @@ def test_release_has_files_of_list(released: Repository) -> None:
 
 
 def test_release_lists_digest_of_every_other_file(released: Repository) -> None:
-    found = contents(released.dist)
-    lines = found.pop("SHA256SUMS").decode().splitlines()
+    files = read_directory(released.dist)
+    lines = files.pop("SHA256SUMS").decode().splitlines()
     assert {name: sum_ for sum_, _, name in (line.partition("  ") for line in lines)} == {
-        name: digest(data) for name, data in found.items()
+        name: digest(data) for name, data in files.items()
     }
 
 
 def test_same_commit_gives_same_bytes(released: Repository, tmp_path: Path) -> None:
-    again = copy(tmp_path / "other place")
+    again = copy_working_tree(tmp_path / "other place")
     for path in again.root.rglob("*"):
         os.utime(path, (time.time() - 86400, time.time() - 86400))
     again.commit()
     again.release(umask=0o077, PYTHONHASHSEED="2", TZ="Pacific/Auckland", SOURCE_DATE_EPOCH="1")
-    assert {name: digest(data) for name, data in contents(again.dist).items()} == {
-        name: digest(data) for name, data in contents(released.dist).items()
+    assert {name: digest(data) for name, data in read_directory(again.dist).items()} == {
+        name: digest(data) for name, data in read_directory(released.dist).items()
     }
 
 
-def test_archive_is_that_of_make_bundle(released: Repository) -> None:
+def test_archive_is_identical_to_make_bundle(released: Repository) -> None:
     root = released.root
-    made = build.archive(root, build.files(root))
-    assert (released.dist / ARCHIVE).read_bytes() == made
+    expected = build.pack_archive(root, build.collect_files(root))
+    assert (released.dist / ARCHIVE).read_bytes() == expected
 
 
 def test_wheel_has_time_of_commit_and_modes_without_umask(released: Repository) -> None:
@@ -91,7 +91,7 @@ def test_wheel_has_time_of_commit_and_modes_without_umask(released: Repository) 
         assert modes <= {0o644, 0o664, 0o755}
 
 
-def test_notes_are_section_of_version(released: Repository) -> None:
+def test_notes_are_the_changelog_section(released: Repository) -> None:
     notes = (released.dist / "RELEASE_NOTES.md").read_text(encoding="utf-8")
     assert notes.startswith(f"# metalk8s-expand {VERSION}\n\nReleased on {DAY}.\n")
     history = (released.root / "CHANGELOG.md").read_text(encoding="utf-8")
@@ -100,13 +100,13 @@ def test_notes_are_section_of_version(released: Repository) -> None:
 
 
 @pytest.mark.parametrize("artifact", ARTIFACTS)
-def test_bill_names_artifact_with_version_license_and_digest(
+def test_sbom_names_artifact_with_version_license_and_digest(
     released: Repository, artifact: str
 ) -> None:
-    found = bill(released, artifact)
-    assert (found["bomFormat"], found["specVersion"]) == ("CycloneDX", "1.6")
-    assert found["metadata"]["timestamp"] == f"{DAY}T05:06:07+00:00"
-    product = found["metadata"]["component"]
+    sbom = read_sbom(released, artifact)
+    assert (sbom["bomFormat"], sbom["specVersion"]) == ("CycloneDX", "1.6")
+    assert sbom["metadata"]["timestamp"] == f"{DAY}T05:06:07+00:00"
+    product = sbom["metadata"]["component"]
     assert (product["name"], product["version"]) == ("metalk8s-expand", VERSION)
     assert product["licenses"] == [{"expression": "Apache-2.0"}]
     sha256 = digest((released.dist / artifact).read_bytes())
@@ -114,47 +114,48 @@ def test_bill_names_artifact_with_version_license_and_digest(
 
 
 @pytest.mark.parametrize("artifact", ARTIFACTS)
-def test_bill_lists_every_file_with_digest(released: Repository, artifact: str) -> None:
+def test_sbom_lists_every_file_with_digest(released: Repository, artifact: str) -> None:
     listed = {
-        part["name"]: part["hashes"][0]["content"]
-        for part in bill(released, artifact)["components"]
-        if part["type"] == "file"
+        component["name"]: component["hashes"][0]["content"]
+        for component in read_sbom(released, artifact)["components"]
+        if component["type"] == "file"
     }
-    found = parts(released.dist / artifact)
-    assert listed == {name: digest(data) for name, data in found.items()}
+    files = read_artifact(released.dist / artifact)
+    assert listed == {name: digest(data) for name, data in files.items()}
 
 
 @pytest.mark.parametrize("artifact", ARTIFACTS)
-def test_bill_names_dependencies_as_ranges(released: Repository, artifact: str) -> None:
-    found = bill(released, artifact)
-    needs = {
-        part["name"]: part["properties"][0]["value"]
-        for part in found["components"]
-        if part["type"] == "library"
+def test_sbom_names_dependencies_as_ranges(released: Repository, artifact: str) -> None:
+    sbom = read_sbom(released, artifact)
+    requirements = {
+        component["name"]: component["properties"][0]["value"]
+        for component in sbom["components"]
+        if component["type"] == "library"
     }
-    assert needs == {
+    assert requirements == {
         "salt": "salt!=3007.0,!=3007.1,!=3007.2,!=3007.3,<3009,>=3006.12",
         "pyyaml": "pyyaml",
         "kubernetes": "kubernetes",
     }
-    [edges] = [entry["dependsOn"] for entry in found["dependencies"] if "dependsOn" in entry]
-    assert edges == [f"requirement:{name}" for name in sorted(needs)]
-    # None of them is part of the artifact, so none has the version of one.
-    assert all("version" not in part for part in found["components"])
+    [edges] = [entry["dependsOn"] for entry in sbom["dependencies"] if "dependsOn" in entry]
+    assert edges == [f"requirement:{name}" for name in sorted(requirements)]
+    # None of them is component of the artifact, so none has the version of one.
+    assert all("version" not in component for component in sbom["components"])
 
 
-def test_release_of_changed_tree_is_refused(released: Repository, tmp_path: Path) -> None:
+def test_release_of_changed_tree_is_rejected(released: Repository, tmp_path: Path) -> None:
     changed = Repository(tmp_path / "changed")
     shutil.copytree(released.root, changed.root, ignore=shutil.ignore_patterns("__pycache__"))
     (changed.root / "README.md").write_text("changed\n")
     changelog = changed.root / "CHANGELOG.md"
     changelog.write_text(changelog.read_text().replace(f"[{VERSION}]", "[Unreleased]"))
-    before = contents(changed.dist)
-    ran = changed.run("make", "--no-print-directory", "release")
-    assert ran.returncode == 2
+    before = read_directory(changed.dist)
+    result = changed.run("make", "--no-print-directory", "release")
+    assert result.returncode == 2
     assert (
-        "the tree has 2 files that the commit does not have: CHANGELOG.md, README.md" in ran.stderr
+        "the working tree has 2 files with uncommitted changes: CHANGELOG.md, README.md"
+        in result.stderr
     )
-    assert f"CHANGELOG.md has no section [{VERSION}]" in ran.stderr
-    assert "Traceback" not in ran.stderr
-    assert contents(changed.dist) == before
+    assert f"CHANGELOG.md has no section [{VERSION}]" in result.stderr
+    assert "Traceback" not in result.stderr
+    assert read_directory(changed.dist) == before

@@ -1,0 +1,15 @@
+"""Install metalk8s-expand into the Salt master of a MetalK8s bootstrap host.
+
+The archive ships this package next to its ``install`` command (``bundle/launcher.py``). It must
+work on Python 3.6 with only the standard library, because a bootstrap host has nothing else. Like
+MetalK8s's own scripts, it queries and restarts the Salt master through ``crictl``.
+
+Start reading at ``install.py`` and ``uninstall.py``. Both follow two rules:
+
+* Every check runs before the first change, so a rejected run leaves the host as it was.
+* A run may be killed at any point, and the next run completes it. ``record.py`` makes this
+  possible.
+
+Import modules at the top of a file only: an installed copy deletes its own files when it
+uninstalls.
+"""

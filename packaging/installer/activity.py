@@ -1,0 +1,97 @@
+"""Detect work that a restart of the Salt master would interrupt."""
+
+import os
+import re
+from typing import List, Optional
+
+from .containers import POLL_INTERVAL_S, find_master_pid_namespace
+from .errors import ExitCode, InstallError
+from .host import Host
+from .output import decode_printable, format_list
+from .runners import try_runner
+
+MAX_IDLE_POLLS = 4
+MAX_DESCRIPTION_LENGTH = 200
+
+# salt-api and the scheduler start a runner by forking the master, which then shows the function
+# and the job ID in its process title.
+_FORKED_RUNNER = re.compile(r"\b(?:fun|name)=([^\s,()]+),? jid=(\d+)\)")
+# A function or SLS name, such as state.orchestrate.
+_DOTTED_NAME = re.compile(r"\w+(\.\w+)+$")
+# The runner that the readiness probe of the salt-master Pod calls.
+_READINESS_PROBE = "event.send"
+
+
+def check_master_idle(host: Host) -> None:
+    """Raise InstallError if runners or jobs are active. Runners die with the container."""
+    activities: List[str] = []
+    for _ in range(MAX_IDLE_POLLS):
+        activities = _list_runner_processes(host) + _list_active_jobs(host)
+        if not activities:
+            return
+        # A schedule or a monitoring system may start a short job at any time.
+        host.sleep(POLL_INTERVAL_S)
+    raise InstallError(
+        ExitCode.BUSY,
+        f"the Salt master must be restarted, which would interrupt: {format_list(activities)}",
+        "nothing was changed: run the same command again when this work has finished",
+    )
+
+
+def _list_runner_processes(host: Host) -> List[str]:
+    """Describe each runner process in the salt-master Pod."""
+    master_namespace = find_master_pid_namespace(host)
+    descriptions = []
+    for pid in host.list_directory("/proc"):
+        if not pid.isdigit():
+            continue
+        # Other containers may run Salt too. If the master's namespace is unknown, count them all.
+        if master_namespace and host.read_pid_namespace(pid) != master_namespace:
+            continue
+        command_line = host.read_text(f"/proc/{pid}/cmdline") or ""
+        runner = _describe_runner(command_line.replace("\0", " "))
+        if runner:
+            printable = decode_printable(runner.encode())[:MAX_DESCRIPTION_LENGTH]
+            descriptions.append(f"process {pid}: {printable}")
+    return descriptions
+
+
+def _list_active_jobs(host: Host) -> List[str]:
+    """Describe each job that is running on a minion."""
+    jobs = try_runner(host, "jobs.active")
+    if not isinstance(jobs, dict):
+        return []
+    return [
+        f"job {job_id}: {job.get('Function', '')}"
+        for job_id, job in sorted(jobs.items())
+        if isinstance(job, dict)
+    ]
+
+
+def _describe_runner(command_line: str) -> Optional[str]:
+    """Describe the runner that a process is executing, or return None if it is not a runner."""
+    forked_runners = _FORKED_RUNNER.findall(command_line)
+    if forked_runners:
+        # A title starts with the title of the parent, which may itself be a runner.
+        function, job_id = forked_runners[-1]
+        return f"{function}, job {job_id}"
+
+    argv = _strip_interpreter(command_line.split())
+    if not argv or os.path.basename(argv[0]) not in ("salt-run", "salt-ssh"):
+        return None
+    # Show only the function and its SLS, because other arguments may be secrets.
+    names = [argument for argument in argv[1:] if _DOTTED_NAME.match(argument)]
+    if not names:
+        return argv[0]
+    if names[0] == _READINESS_PROBE:
+        return None
+    return " ".join(names[:2])
+
+
+def _strip_interpreter(argv: List[str]) -> List[str]:
+    """Remove a leading Python interpreter, and one option after it, from a command line."""
+    if not argv or not os.path.basename(argv[0]).startswith("python"):
+        return argv
+    if len(argv) > 1 and argv[1].startswith("-"):
+        return argv[2:]
+    return argv[1:]

@@ -1,0 +1,54 @@
+"""Read and verify the extracted archive."""
+
+from typing import Dict, NamedTuple
+
+from .errors import ExitCode, InstallError
+from .host import Host
+from .output import format_list
+
+
+class Archive(NamedTuple):
+    """An extracted archive whose files match its checksums."""
+
+    # The directory that contains ``install``.
+    directory: str
+    version: str
+    # The name of the installed copy: VERSION-DIGEST. Two builds of one version that differ in
+    # content are therefore installed in different directories.
+    tree_name: str
+    # The SHA-256 digest of every file, by its path relative to ``directory``.
+    digests: Dict[str, str]
+
+    def read_file(self, name: str) -> bytes:
+        """Return the content of a file in the archive."""
+        return Host(self.directory).read_bytes("/" + name) or b""
+
+
+def read_archive(directory: str) -> Archive:
+    """Return the archive in a directory. Raise InstallError if it is incomplete or damaged."""
+    files = Host(directory)
+    checksums = files.read_text("/SHA256SUMS")
+    checksums_digest = files.hash_file("/SHA256SUMS")
+    version = files.read_text("/VERSION")
+    if checksums is None or checksums_digest is None or version is None:
+        raise InstallError(
+            ExitCode.REQUIREMENTS_NOT_MET,
+            f"SHA256SUMS or VERSION is missing from {directory}: extract the whole archive with "
+            "tar, and run the install command in it",
+        )
+
+    digests = {}
+    for line in checksums.splitlines():
+        digest, _, name = line.partition("  ")
+        digests[name] = digest
+    damaged = [name for name in sorted(digests) if files.hash_file("/" + name) != digests[name]]
+    if damaged:
+        raise InstallError(
+            ExitCode.REQUIREMENTS_NOT_MET,
+            f"the archive in {directory} is incomplete or damaged: {format_list(damaged)}: "
+            "verify its SHA-256 checksum, then extract it again with tar",
+        )
+
+    digests["SHA256SUMS"] = checksums_digest
+    version = version.strip()
+    return Archive(directory, version, f"{version}-{checksums_digest[:12]}", digests)

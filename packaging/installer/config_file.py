@@ -1,0 +1,93 @@
+"""Generate the master configuration file that adds the extension to MetalK8s's saltenvs."""
+
+import json
+from typing import List, Sequence
+
+from . import paths
+from .archive import Archive
+from .errors import ExitCode, InstallError
+from .host import Host
+from .master import MIN_METALK8S_MAJOR, Master, preview_config, read_roots
+from .output import format_list
+
+# Any change to the generated text, including this comment, restarts the master.
+HEADER = (
+    "# metalk8s-expand's ./install writes this file. Run it again after an archive of MetalK8s",
+    "# was added. Salt adds these directories to those of the other files.",
+)
+
+
+def check_file_roots(master: Master) -> None:
+    """Raise InstallError if the extension cannot be added to the master's ``file_roots``."""
+    if not master.list_supported_saltenvs():
+        saltenvs = ", ".join(sorted(master.file_roots)) or "none"
+        raise InstallError(
+            ExitCode.REQUIREMENTS_NOT_MET,
+            f"the master's file_roots have no saltenv metalk8s-{MIN_METALK8S_MAJOR} or newer, "
+            f"only {saltenvs}: nothing was changed",
+        )
+
+    conflicts = []
+    for saltenv, directories in sorted(master.file_roots.items()):
+        for directory in directories:
+            if (directory + "/").startswith(paths.INSTALL_DIR + "/"):
+                conflicts.append(f"{directory} in saltenv {saltenv}")
+    if conflicts:
+        raise InstallError(
+            ExitCode.CONFLICT,
+            f"a file other than {paths.CONFIG_FILE} lists {format_list(conflicts)}: remove the "
+            f"entry from the files in {paths.MASTER_D}; nothing was changed",
+        )
+
+
+def render_config(archive: Archive, master: Master) -> bytes:
+    """Return the content of the configuration file."""
+    salt_tree = paths.get_tree_path(archive.tree_name, "salt")
+    pillar_guard = paths.get_tree_path(archive.tree_name, paths.PILLAR_GUARD)
+    api_runners = paths.get_tree_path(archive.tree_name, paths.API_RUNNERS)
+
+    lines = [*HEADER, "file_roots:"]
+    for saltenv in master.list_supported_saltenvs():
+        lines += render_saltenv(saltenv, [salt_tree])
+    lines.append("pillar_roots:")
+    lines += render_saltenv("base", [pillar_guard, paths.PILLAR_DIR, paths.PILLAR_LINK])
+    lines.append("runner_dirs:")
+    lines.append(f"  - {json.dumps(api_runners)}")
+    return ("\n".join(lines) + "\n").encode("utf-8")
+
+
+def render_saltenv(saltenv: str, directories: Sequence[str]) -> List[str]:
+    """Return the YAML lines for one saltenv of ``file_roots`` or ``pillar_roots``."""
+    # A JSON string is also a valid YAML string.
+    lines = [f"  {json.dumps(saltenv)}:"]
+    lines += [f"    - {json.dumps(directory)}" for directory in directories]
+    return lines
+
+
+def check_merged_config(
+    host: Host, archive: Archive, master: Master, config: bytes, operator_settings: bytes
+) -> None:
+    """Raise InstallError unless Salt would merge the new files into the intended ``file_roots``.
+
+    Every saltenv must keep its directories, and each supported one must list ours after them.
+    """
+    new_files = {paths.CONFIG_FILE: config}
+    if operator_settings:
+        new_files[paths.SETTINGS_FILE] = operator_settings
+    with preview_config(host, new_files) as config_dir:
+        merged_roots = read_roots(host, "file_roots", config_dir)
+
+    supported_saltenvs = master.list_supported_saltenvs()
+    for saltenv, directories in sorted(master.file_roots.items()):
+        expected = list(directories)
+        if saltenv in supported_saltenvs:
+            expected.append(paths.get_tree_path(archive.tree_name, "salt"))
+        actual = merged_roots.get(saltenv, [])
+        # Ignore directories that an operator added. They come after those of MetalK8s.
+        if [directory for directory in actual if directory in expected] != expected:
+            raise InstallError(
+                ExitCode.CONFLICT,
+                f"with {paths.CONFIG_FILE}, Salt would serve saltenv {saltenv} from {actual} "
+                f"instead of {expected}: check include and file_roots in {paths.SALT_DIR}/master "
+                f"and {paths.MASTER_D}; nothing was changed",
+            )

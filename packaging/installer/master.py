@@ -1,0 +1,109 @@
+"""Read the Salt master's configuration, as it is or as it would be after a change."""
+
+import contextlib
+import json
+import os
+import re
+from typing import Any, Dict, Iterator, List, NamedTuple
+
+from . import paths
+from .errors import ExitCode, InstallError
+from .host import Host
+from .output import get_last_line
+from .runners import call_runner
+
+MIN_METALK8S_MAJOR = 134
+# The label that holds the MetalK8s version, on Nodes and on the salt-master Pod.
+VERSION_LABEL = "metalk8s.scality.com/version"
+# MetalK8s names each saltenv after its version, for example metalk8s-134.0.0.
+SALTENV_PREFIX = "metalk8s-"
+
+# The value of file_roots or pillar_roots: an ordered list of directories for each saltenv.
+Roots = Dict[str, List[str]]
+
+
+class Master(NamedTuple):
+    """The master's settings, without those in the installer's configuration file."""
+
+    file_roots: Roots
+    # The ID that the pillar top file must target.
+    id: str
+    # The directory that the master syncs its modules to.
+    extension_modules: str
+    # The version in the salt-master Pod's manifest. Empty if the label is missing.
+    metalk8s_version: str
+
+    def list_supported_saltenvs(self) -> List[str]:
+        """Return the MetalK8s saltenvs whose minions can load the extension, oldest first."""
+        saltenvs = []
+        for saltenv in self.file_roots:
+            match = re.match(SALTENV_PREFIX + r"(\d+)\.", saltenv)
+            if match and int(match.group(1)) >= MIN_METALK8S_MAJOR:
+                saltenvs.append(saltenv)
+        return sorted(saltenvs, key=_parse_saltenv_version)
+
+
+def _parse_saltenv_version(saltenv: str) -> List[int]:
+    version = saltenv[len(SALTENV_PREFIX) :]
+    return [int(number) for number in re.findall(r"\d+", version)]
+
+
+def read_master(host: Host) -> Master:
+    """Return the settings that the master has without the installer's configuration file."""
+    manifest = host.read_text(paths.MASTER_MANIFEST) or ""
+    version_match = re.search(re.escape(VERSION_LABEL) + r""": *['"]?([^'"\s]+)""", manifest)
+    with preview_config(host, {}) as config_dir:
+        return Master(
+            file_roots=read_roots(host, "file_roots", config_dir),
+            id=str(read_option(host, "id", config_dir)),
+            extension_modules=str(read_option(host, "extension_modules", config_dir)),
+            metalk8s_version=version_match.group(1) if version_match else "",
+        )
+
+
+@contextlib.contextmanager
+def preview_config(host: Host, new_files: Dict[str, bytes]) -> Iterator[str]:
+    """Yield a temporary Salt configuration directory, to try out a change before making it.
+
+    The directory mirrors /etc/salt with symlinks. It omits the installer's configuration file, and
+    adds ``new_files``, which maps paths in master.d to their content.
+    """
+    preview_dir = host.resolve(paths.PREVIEW_DIR)
+    host.remove_recursively(paths.PREVIEW_DIR)
+    try:
+        os.makedirs(preview_dir + "/master.d", mode=0o700)
+        for name in host.list_directory(paths.SALT_DIR):
+            if name not in (os.path.basename(paths.PREVIEW_DIR), "master.d"):
+                os.symlink(f"../{name}", f"{preview_dir}/{name}")
+        for name in host.list_directory(paths.MASTER_D):
+            path = f"{paths.MASTER_D}/{name}"
+            if path != paths.CONFIG_FILE and path not in new_files:
+                os.symlink(f"../../master.d/{name}", f"{preview_dir}/master.d/{name}")
+        for path, data in new_files.items():
+            host.write_file(f"{paths.PREVIEW_DIR}/master.d/{os.path.basename(path)}", data)
+        yield paths.PREVIEW_DIR
+    finally:
+        host.remove_recursively(paths.PREVIEW_DIR)
+
+
+def read_option(host: Host, option: str, config_dir: str = paths.SALT_DIR) -> Any:
+    """Return a master option as Salt reads it from the files in ``config_dir``."""
+    output = call_runner(host, ["--config-dir=" + config_dir, "config.get", option])
+    try:
+        return json.loads(output)
+    except ValueError as error:
+        raise InstallError(
+            ExitCode.FAILED,
+            f"salt-run config.get {option} did not print JSON: {get_last_line(output)}",
+        ) from error
+
+
+def read_roots(host: Host, option: str, config_dir: str = paths.SALT_DIR) -> Roots:
+    """Return the ``file_roots`` or ``pillar_roots`` option. It is empty if it is not set."""
+    value = read_option(host, option, config_dir)
+    if not isinstance(value, dict):
+        return {}
+    roots = {}
+    for saltenv, directories in value.items():
+        roots[str(saltenv)] = [str(directory) for directory in directories or ()]
+    return roots

@@ -1,0 +1,60 @@
+"""Paths on the bootstrap host. Those under /etc/salt are the same in the master's container."""
+
+import re
+from typing import Optional
+
+SALT_DIR = "/etc/salt"
+MASTER_D = SALT_DIR + "/master.d"
+# Salt merges the lists in master.d in file name order. With this name, the directories from
+# MetalK8s's 99-metalk8s-roots.conf come first and are never lost.
+CONFIG_FILE = MASTER_D + "/zz-metalk8s-expand.conf"
+# Receives the settings that an operator added to CONFIG_FILE. Salt reads it after MetalK8s's files
+# and before CONFIG_FILE.
+SETTINGS_FILE = MASTER_D + "/zz-metalk8s-expand-settings.conf"
+# A temporary configuration directory, used to try out a change before making it.
+PREVIEW_DIR = SALT_DIR + "/.metalk8s-expand-preview"
+
+# The container mounts /etc/salt and /var/cache/salt from the host, and the latter is a cache.
+INSTALL_DIR = SALT_DIR + "/metalk8s-expand"
+RECORD_FILE = INSTALL_DIR + "/installed.json"
+BACKUP_DIR = INSTALL_DIR + "/saved"
+# Holds a directory while it is being built or deleted, so that either looks atomic.
+STAGING_DIR = INSTALL_DIR + "/.incoming"
+
+# MetalK8s's backup covers all of /etc/metalk8s and nothing under /etc/salt.
+PILLAR_DIR = "/etc/metalk8s/metalk8s-expand"
+# That backup fails on an empty directory and skips hidden ones, so PILLAR_DIR is built here.
+PILLAR_STAGING_DIR = "/etc/metalk8s/.metalk8s-expand"
+# Earlier versions kept the pillar here, and operators and their scripts rely on the path. It is
+# now a symlink to PILLAR_DIR.
+PILLAR_LINK = INSTALL_DIR + "/pillar"
+PILLAR_LINK_TARGET = "../../metalk8s/metalk8s-expand"
+
+# Where the master stores etcd snapshots: see docs/etcd.md.
+DATA_DIR = "/var/cache/salt/metalk8s-expand"
+LOCK_FILE = "/run/metalk8s-expand-install.lock"
+
+# Files that MetalK8s writes.
+BOOTSTRAP_CONFIG = "/etc/metalk8s/bootstrap.yaml"
+MASTER_MANIFEST = "/etc/kubernetes/manifests/salt-master.yaml"
+KUBECONFIG = "/etc/kubernetes/admin.conf"
+
+# Relative to the archive: the directory that precedes the declaration in pillar_roots, so that a
+# mistake in the declaration cannot break the master's pillar.
+PILLAR_GUARD = "salt/_utils/metalk8s_expand/pillar_guard"
+# Relative to the archive: the placeholders through which salt-api finds the runner's functions.
+API_RUNNERS = "api"
+
+# A "tree" is an installed copy of an archive: a directory in INSTALL_DIR named VERSION-DIGEST.
+_TREE_NAME = re.compile(r"\d[0-9A-Za-z.+-]*-[0-9a-f]{12}")
+
+
+def get_tree_path(tree_name: str, relative_path: str = "") -> str:
+    """Return the path of an installed tree, or of a file in it."""
+    return "/".join(part for part in (INSTALL_DIR, tree_name, relative_path) if part)
+
+
+def find_tree_name(installed_path: str) -> Optional[str]:
+    """Return the name of the tree that contains an installed file, or None if it is in no tree."""
+    match = _TREE_NAME.match(installed_path[len(INSTALL_DIR) + 1 :])
+    return match.group(0) if match else None

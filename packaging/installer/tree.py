@@ -1,0 +1,63 @@
+"""Copy the archive into the installation directory, and remove installed files."""
+
+import os
+from typing import List, Sequence, Set
+
+from . import paths
+from .archive import Archive
+from .host import Host
+from .output import print_info
+from .record import Record, select_unmodified
+
+
+def list_files_to_copy(host: Host, archive: Archive) -> List[str]:
+    """Return the archive's files that are missing from its installed tree, or differ there."""
+    return [
+        name
+        for name, digest in sorted(archive.digests.items())
+        if host.hash_file(paths.get_tree_path(archive.tree_name, name)) != digest
+    ]
+
+
+def copy_tree(host: Host, archive: Archive) -> None:
+    """Install the archive's files. A new tree appears either complete or not at all."""
+    tree_path = paths.get_tree_path(archive.tree_name)
+    print_info(f"writing {tree_path}")
+    host.remove_recursively(paths.STAGING_DIR)
+    if os.path.isdir(host.resolve(tree_path)):
+        # The master is using this tree, so repair it in place.
+        _copy_files(host, archive, list_files_to_copy(host, archive), tree_path)
+    else:
+        _copy_files(host, archive, sorted(archive.digests), paths.STAGING_DIR)
+        host.move(paths.STAGING_DIR, tree_path)
+
+
+def _copy_files(host: Host, archive: Archive, names: Sequence[str], directory: str) -> None:
+    for name in names:
+        mode = 0o755 if name == "install" else 0o644
+        host.write_file(f"{directory}/{name}", archive.read_file(name), mode)
+
+
+def remove_unmodified_files(host: Host, record: Record, candidates: Sequence[str]) -> None:
+    """Remove those of the given files that are unmodified, and directories that become empty."""
+    for path in select_unmodified(host, record, candidates):
+        host.remove_file(path)
+    host.remove_recursively(paths.STAGING_DIR)
+
+    # Consider every candidate: a killed run may have removed a file but not its directory.
+    directories = _collect_parent_directories(candidates)
+    for directory in sorted(directories, key=len, reverse=True):
+        # Salt runs the pillar guard and the API placeholders in place, which leaves bytecode.
+        host.remove_recursively(directory + "/__pycache__")
+        host.remove_directory_if_empty(directory)
+
+
+def _collect_parent_directories(files: Sequence[str]) -> Set[str]:
+    """Return the files' ancestors inside the installation directory, except for the pillar."""
+    directories = set()
+    for path in files:
+        parent = os.path.dirname(path)
+        while parent.startswith(paths.INSTALL_DIR + "/") and parent != paths.PILLAR_LINK:
+            directories.add(parent)
+            parent = os.path.dirname(parent)
+    return directories
