@@ -44,6 +44,7 @@ def _describe_missing_runner(function: str) -> dict[str, Any]:
     hint = f"on the bootstrap host, run {Path(__file__).parents[1] / 'install'}"
     return {
         "type": "ExpandError",
+        "code": "extension-not-synced",
         "retcode": RETCODE,
         "retry": False,
         "cause": None,
