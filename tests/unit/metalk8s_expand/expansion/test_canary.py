@@ -48,7 +48,7 @@ class TestCanary:
 
         assert metalk8s.plan()["canary"] is None
 
-    def test_silent_monitor_is_a_warning(self, metalk8s):
+    def test_unresponsive_monitor_is_a_warning(self, metalk8s):
         metalk8s.declare("w-1", "w-2")
         sls = metalk8s.tree / "metalk8s/addons/node-problem-detector/deployed/wp-monitor.sls"
         sls.parent.mkdir(parents=True)

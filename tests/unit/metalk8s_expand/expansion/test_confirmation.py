@@ -179,13 +179,13 @@ class TestDryRun:
 
     def test_dry_run_returns_the_plan_and_changes_nothing(self, make_runner: MakeRunner) -> None:
         runner = make_runner(*everyone())
-        found = runner.expand(dry_run=True)
-        assert (found["digest"], found["refusal"], found["retcode"]) == (
+        report = runner.expand(dry_run=True)
+        assert (report["digest"], report["refusal"], report["retcode"]) == (
             runner.plan()["digest"],
             None,
             0,
         )
-        assert set(runner.plan()) <= set(found)
+        assert set(runner.plan()) <= set(report)
         assert (runner.cluster.leases().stored, heard(runner)) == (None, [])
         assert runner.cluster.kube.writes == []
         assert cache.list_reports(runner.opts) == []
@@ -203,12 +203,12 @@ class TestDryRun:
         self, make_runner: MakeRunner, declared: dict[str, Any]
     ) -> None:
         runner = make_runner(pillar=declared)
-        found = runner.expand(dry_run=True)
-        assert (found["retcode"], found["refusal"]["type"]) == (4, "UnreachableError")
-        assert list(found["preflight"]["unreachable"]) == ["w-1"]
+        report = runner.expand(dry_run=True)
+        assert (report["retcode"], report["refusal"]["type"]) == (4, "UnreachableError")
+        assert list(report["preflight"]["unreachable"]) == ["w-1"]
         assert runner.expand(None, skip_failed=True, dry_run=True)["retcode"] == 0
         with pytest.raises(UnreachableError):
-            runner.expand(plan=found["digest"])
+            runner.expand(plan=report["digest"])
         assert runner.cluster.kube.nodes() == []
 
     def test_dry_run_reports_cluster_refusal_and_host_findings(
@@ -216,15 +216,15 @@ class TestDryRun:
     ) -> None:
         runner = make_runner(pillar=declared)
         runner.cluster.kube.readyz = (500, "etcd failed")
-        found = runner.add_node("w-1", dry_run=True)
-        assert (found["retcode"], found["refusal"]["type"]) == (6, "QuorumError")
-        assert list(found["preflight"]["unreachable"]) == ["w-1"]
+        report = runner.add_node("w-1", dry_run=True)
+        assert (report["retcode"], report["refusal"]["type"]) == (6, "QuorumError")
+        assert list(report["preflight"]["unreachable"]) == ["w-1"]
 
     def test_dry_run_reports_refused_plan(self, make_runner: MakeRunner) -> None:
         wrong = node("w-1")
         wrong["metadata"]["labels"] = {"node-role.kubernetes.io/etcd": ""}
-        found = make_runner(wrong).expand("w-1", dry_run=True)
-        assert (found["retcode"], found["refusal"]["message"]) == (
+        report = make_runner(wrong).expand("w-1", dry_run=True)
+        assert (report["retcode"], report["refusal"]["message"]) == (
             5,
             "the plan is refused, so nothing was started",
         )
@@ -233,8 +233,8 @@ class TestDryRun:
         runner = make_runner(node("w-1"))
         digest = runner.plan("w-1")["digest"]
         runner.cluster.kube.nodes_by_name["w-1"]["metadata"]["labels"] = {}
-        found = runner.expand(plan=digest, dry_run=True)
-        assert found["refusal"]["problems"] == [
+        report = runner.expand(plan=digest, dry_run=True)
+        assert report["refusal"]["problems"] == [
             "node w-1: was not in the plan, and now needs steps"
         ]
 
@@ -257,9 +257,9 @@ class TestDryRun:
             "address": "192.0.2.9",
             "ssh": {"host": "127.0.0.1", "port": free_port()},
         }
-        found = runner.add_node("w-9", dry_run=True, **given)
-        assert [item["node"] for item in found["workers"]] == ["w-9"]
-        assert runner.expand(plan=found["digest"], dry_run=True)["digest"] == found["digest"]
+        report = runner.add_node("w-9", dry_run=True, **given)
+        assert [item["node"] for item in report["workers"]] == ["w-9"]
+        assert runner.expand(plan=report["digest"], dry_run=True)["digest"] == report["digest"]
 
     def test_add_node_refuses_a_glob(self, make_runner: MakeRunner) -> None:
         with pytest.raises(SettingsError, match="node: is not one name"):

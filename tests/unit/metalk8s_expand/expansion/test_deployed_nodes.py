@@ -61,9 +61,9 @@ class TestRecovery:
 
     def test_plan_waits_for_a_node_that_is_not_ready(self, make_runner: MakeRunner) -> None:
         runner = self.ill(make_runner)
-        found = runner.plan()
-        [item] = found["workers"]
-        assert (steps_of(item), found["waves"], found["retcode"]) == (["verify"], [], 0)
+        plan = runner.plan()
+        [item] = plan["workers"]
+        assert (steps_of(item), plan["waves"], plan["retcode"]) == (["verify"], [], 0)
         assert "w-1 is not Ready: Unknown, NodeStatusUnknown" in item["problems"][0]
         assert "expand w-1 redeploy=True" in item["remedy"]
         text = self.ill(make_runner, __cli="salt-run").plan()["text"]
@@ -89,7 +89,7 @@ class TestRecovery:
         self.heal(runner, 60.0)
         assert runner.expand()["ok"]
 
-    def test_expand_reports_what_does_not_recover_with_its_remedy(
+    def test_expand_reports_what_does_not_recover_with_its_hint(
         self, make_runner: MakeRunner, clock: FakeClock
     ) -> None:
         runner, begun = self.ill(make_runner), clock.now()
@@ -102,7 +102,7 @@ class TestRecovery:
         assert clock.now() - begun < 500
         assert "unschedulable" not in (runner.cluster.kube.nodes_by_name["w-1"].get("spec") or {})
 
-    def test_remedy_is_told_although_the_node_is_changed(self, make_runner: MakeRunner) -> None:
+    def test_hint_is_shown_although_the_node_is_changed(self, make_runner: MakeRunner) -> None:
         runner = self.ill(make_runner)
         labels = runner.cluster.kube.nodes_by_name["w-1"]["metadata"]["labels"]
         del labels[manifest.VERSION_LABEL]
@@ -296,9 +296,9 @@ class TestUnfinishedDeployment:
         assert runner.plan()["warnings"] == []
         failed = {"data": {"m": {"x_|-a_|-a_|-b": {"result": False, "comment": "no ingress"}}}}
         with mock.patch.object(orchestrations.Orchestrations, "result", return_value=failed):
-            found = runner.plan()
-            assert found["workers"] == []
-            [warning] = found["warnings"]
+            plan = runner.plan()
+            assert plan["workers"] == []
+            [warning] = plan["warnings"]
             assert "jobs.lookup_jid 20260101000000000000" in warning
             assert "expand w-1 redeploy=True" in warning
 
@@ -343,18 +343,18 @@ class TestUnfinishedDeployment:
     def test_cordon_of_an_operator_stays(self, make_runner: MakeRunner) -> None:
         runner = self.build_runner(make_runner, "kubectl-cordon")
         self.record(runner)
-        found = runner.plan()
-        assert found["workers"] == []
-        [warning] = found["warnings"]
+        plan = runner.plan()
+        assert plan["workers"] == []
+        [warning] = plan["warnings"]
         assert warning == (
             "Node w-1 is cordoned by kubectl cordon at 2026-01-01T10:00:00Z: kubectl uncordon w-1;"
             " expand leaves it cordoned"
         )
 
     def test_cordon_of_a_deployment_by_others_is_a_warning(self, make_runner: MakeRunner) -> None:
-        found = self.build_runner(make_runner).plan()
-        assert found["workers"] == []
-        [warning] = found["warnings"]
+        plan = self.build_runner(make_runner).plan()
+        assert plan["workers"] == []
+        [warning] = plan["warnings"]
         assert "by MetalK8s's deployment at 2026-01-01T10:00:00Z" in warning
         assert "expand w-1 redeploy=True" in warning
 
@@ -387,14 +387,14 @@ class TestMinionContact:
         runner = make_runner(*everyone())
         for name, value in change.items():
             setattr(runner.cluster.salt, name, value)
-        found = runner.plan()
-        [item] = found["workers"]
+        plan = runner.plan()
+        [item] = plan["workers"]
         assert item["node"] == "w-1"
         assert item["steps"] == [
             {"name": "reconnect", "reason": reason},
             {"name": "verify", "reason": "every change is verified"},
         ]
-        assert found["retcode"] == 0
+        assert plan["retcode"] == 0
 
     def test_all_minions_are_asked_in_one_job(self, make_runner: MakeRunner) -> None:
         runner = make_runner(*everyone())
@@ -438,15 +438,15 @@ class TestUnresponsiveMinions:
         runner = make_runner(*everyone()[1:], timeout=20)
         runner.cluster.salt.others = ["boot", "gone", "w-2"]
         runner.cluster.salt.answers = {"gone": None}
-        found = runner.plan("w-1")
-        assert found["refusal"] is None
-        [warning] = [text for text in found["warnings"] if "do not respond" in text]
+        plan = runner.plan("w-1")
+        assert plan["refusal"] is None
+        [warning] = [text for text in plan["warnings"] if "do not respond" in text]
         assert "MetalK8s waits 30 s or more for them on each node" in warning
         assert ": gone;" in warning
         assert "start salt-minion on the hosts of gone" in warning
         assert "salt-key --delete" in warning
 
-    def test_remedy_for_a_declared_node_is_the_command_of_this_project(
+    def test_hint_for_a_declared_node_is_the_command_of_this_project(
         self, make_runner: MakeRunner
     ) -> None:
         runner = make_runner(*everyone()[1:])
@@ -461,11 +461,9 @@ class TestUnresponsiveMinions:
         runner = on_metalk8s(make_runner, tmp_path, NAMES_ONLY)
         runner.cluster.salt.others = ["boot"]
         runner.cluster.salt.answers = {"boot": None}
-        found = runner.plan("w-1")
-        assert found["retcode"] == 4
-        assert found["refusal"]["problems"] == [
-            "minion boot: its minion does not answer the master"
-        ]
+        plan = runner.plan("w-1")
+        assert plan["retcode"] == 4
+        assert plan["refusal"]["problems"] == ["minion boot: its minion does not answer the master"]
         with pytest.raises(UnreachableError, match="cannot reach the CA minion") as error:
             runner.expand("w-1")
         assert "start salt-minion on the hosts of boot" in str(error.value.hint)
@@ -498,11 +496,11 @@ class TestUnresponsiveMinions:
 class TestRedeploy:
     def test_named_node_is_deployed_again(self, make_runner: MakeRunner) -> None:
         runner = make_runner(*everyone())
-        found = runner.plan("w-1", redeploy=True)
-        [item] = found["workers"]
+        plan = runner.plan("w-1", redeploy=True)
+        [item] = plan["workers"]
         assert item["steps"][2] == {"name": "deploy", "reason": "redeploy=True requests it"}
-        assert found["digest"] != runner.plan("w-1")["digest"]
-        assert found["warnings"] == [
+        assert plan["digest"] != runner.plan("w-1")["digest"]
+        assert plan["warnings"] == [
             "MetalK8s's deployment drains these nodes, which run Pods now: w-1"
         ]
 
@@ -514,9 +512,9 @@ class TestRedeploy:
     def test_report_names_the_flag(self, make_runner: MakeRunner) -> None:
         runner = make_runner(node("w-1"), pillar=WITHOUT_SSH)
         runner.cluster.kube.nodes_by_name.clear()
-        found = runner.expand("w-1", redeploy=True, skip_failed=True)
+        report = runner.expand("w-1", redeploy=True, skip_failed=True)
         assert (
-            found["command"]
+            report["command"]
             == "salt-run metalk8s_expand.expand nodes=w-1 skip_failed=True redeploy=True"
         )
 

@@ -57,25 +57,25 @@ class TestExpand:
         self, make_runner: MakeRunner
     ) -> None:
         runner = make_runner(*everyone())
-        found = runner.expand(None)
-        assert (found["ok"], found["retcode"], found["unchanged"], found["nodes"]) == (
+        report = runner.expand(None)
+        assert (report["ok"], report["retcode"], report["unchanged"], report["nodes"]) == (
             True,
             0,
             True,
             [],
         )
-        assert [note for note in found["notes"] if "nothing to change" in note] == [
+        assert [note for note in report["notes"] if "nothing to change" in note] == [
             "w-1: nothing to change", "w-2: nothing to change", "i-1: nothing to change",
         ]  # fmt: skip
-        assert Path(found["log"]).is_file()
-        assert Path(found["page"]).is_file()
-        assert (found["unchanged_nodes"], found["changes"]) == (["w-1", "w-2", "i-1"], [])
-        names = [item["name"] for item in found["cluster"]["after"]["nodes"]]
-        assert (names, found["cluster"]["before"]) == (
+        assert Path(report["log"]).is_file()
+        assert Path(report["page"]).is_file()
+        assert (report["unchanged_nodes"], report["changes"]) == (["w-1", "w-2", "i-1"], [])
+        names = [item["name"] for item in report["cluster"]["after"]["nodes"]]
+        assert (names, report["cluster"]["before"]) == (
             ["i-1", "w-1", "w-2"],
-            found["cluster"]["after"],
+            report["cluster"]["after"],
         )
-        assert runner.report(None)["id"] == found["id"]
+        assert runner.report(None)["id"] == report["id"]
 
     def test_a_decision_compiles_the_pillar_once(self, make_runner: MakeRunner) -> None:
         """The pillar of thousands of nodes takes seconds."""
@@ -124,11 +124,11 @@ class TestExpand:
         """No Pod of the fake cluster ever runs. A cordoned worker would take none."""
         cordoned = node("w-2")
         cordoned["spec"] = {**(cordoned.get("spec") or {}), "unschedulable": True}
-        found = make_runner(node("w-1"), cordoned, node("i-1")).expand(None, probe=True)
-        failed = {item["name"]: item["error"]["message"] for item in found["nodes"]}
-        assert (found["ok"], found["retcode"], list(failed)) == (False, 8, ["w-1", "i-1"])
+        report = make_runner(node("w-1"), cordoned, node("i-1")).expand(None, probe=True)
+        failed = {item["name"]: item["error"]["message"] for item in report["nodes"]}
+        assert (report["ok"], report["retcode"], list(failed)) == (False, 8, ["w-1", "i-1"])
         assert "a Pod on this node could not be reached" in failed["w-1"]
-        assert [note for note in found["notes"] if "w-2 is cordoned, so probe=True" in note]
+        assert [note for note in report["notes"] if "w-2 is cordoned, so probe=True" in note]
 
     def test_unhealthy_cluster_is_not_changed(self, make_runner: MakeRunner) -> None:
         runner = make_runner()
@@ -199,9 +199,9 @@ class TestExpand:
     def test_node_without_saltenv_does_not_stop_the_others(self, make_runner: MakeRunner) -> None:
         nodes = {**WITHOUT_SSH["nodes"], "w-2": {**PILLAR["nodes"]["w-2"], "version": "9"}}
         pillar = {**PILLAR, "nodes": nodes}
-        found = make_runner(node("i-1"), pillar=pillar).plan()
-        assert (found["refusal"], found["retcode"]) == (None, 0)
-        assert {item["node"]: bool(item["refused"]) for item in found["workers"]} == {
+        plan = make_runner(node("i-1"), pillar=pillar).plan()
+        assert (plan["refusal"], plan["retcode"]) == (None, 0)
+        assert {item["node"]: bool(item["refused"]) for item in plan["workers"]} == {
             "w-1": False, "w-2": True,
         }  # fmt: skip
         report = make_runner(node("i-1"), pillar=pillar).expand(skip_failed=True)
@@ -211,14 +211,14 @@ class TestExpand:
         [skipped] = [item["name"] for item in report["nodes"] if item["skipped"]]
         assert (skipped, report["retcode"]) == ("w-1", 5)
 
-    def test_foreign_cordon_is_a_warning_although_plan_is_empty(
+    def test_external_cordon_is_a_warning_although_plan_is_empty(
         self, make_runner: MakeRunner
     ) -> None:
         """An interrupted MetalK8s deployment leaves such a cordon."""
         cordoned = node("w-1")
         cordoned["spec"] = {**(cordoned.get("spec") or {}), "unschedulable": True}
-        found = make_runner(cordoned, node("w-2"), node("i-1")).plan(None)
-        assert [item for item in found["warnings"] if "kubectl uncordon w-1" in item]
+        plan = make_runner(cordoned, node("w-2"), node("i-1")).plan(None)
+        assert [item for item in plan["warnings"] if "kubectl uncordon w-1" in item]
 
     def test_refused_plan_is_not_started(self, make_runner: MakeRunner) -> None:
         wrong = node("w-1")
@@ -340,8 +340,12 @@ class TestWaitForTheLock:
             holder.release()
 
         runner.clock.sleep = edit
-        found = runner.expand(wait_s=60)
-        assert (found["ok"], found["unchanged"], found["unchanged_nodes"]) == (True, True, ["w-1"])
+        report = runner.expand(wait_s=60)
+        assert (report["ok"], report["unchanged"], report["unchanged_nodes"]) == (
+            True,
+            True,
+            ["w-1"],
+        )
 
     def test_removal_reads_the_declaration_again(self, make_runner: MakeRunner) -> None:
         runner = make_runner(*everyone())
@@ -377,14 +381,14 @@ class TestWaitForTheLock:
 
     @pytest.mark.usefixtures("short_lease")
     def test_long_decision_keeps_the_lock(self, make_runner: MakeRunner) -> None:
-        """A question to a silent minion takes longer than the lock lasts without a renewal."""
+        """A request to an unresponsive minion takes longer than the lock lasts without a renewal."""
         runner = make_runner(*everyone())
         runner.cluster.salt.every = lambda name: (
             outlast_lease(runner.cluster.shared, runner.clock) or True
         )
-        found = runner.expand()
-        assert found["ok"]
-        assert found["elapsed"] > 1
+        report = runner.expand()
+        assert report["ok"]
+        assert report["elapsed"] > 1
 
     @pytest.mark.usefixtures("short_lease")
     def test_long_decision_of_a_removal_keeps_the_lock(self, make_runner: MakeRunner) -> None:
@@ -401,7 +405,7 @@ class TestWaitForTheLock:
         assert runner.cluster.shared.writes - 2 >= 2
 
 
-def test_master_without_room_for_results_changes_nothing(
+def test_master_without_disk_space_for_results_changes_nothing(
     make_runner: MakeRunner, jobs_of: Any
 ) -> None:
     runner = make_runner()

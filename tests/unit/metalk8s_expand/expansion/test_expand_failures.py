@@ -56,10 +56,10 @@ class TestErrorAfterTheChanges:
 
         drifted.request("w-1")
         drifted.cluster.kube.fail = down
-        found = drifted.work()
-        assert [(item["name"], item["ok"]) for item in found["report"]["nodes"]] == [("w-1", True)]
-        assert "the API is down" in found["report"]["notes"][-1]
-        assert [row["node"] for row in found["queue"]] == ["w-1"]
+        result = drifted.work()
+        assert [(item["name"], item["ok"]) for item in result["report"]["nodes"]] == [("w-1", True)]
+        assert "the API is down" in result["report"]["notes"][-1]
+        assert [row["node"] for row in result["queue"]] == ["w-1"]
         drifted.cluster.kube.fail = lambda request: None
         assert drifted.work()["done"] == ["w-1"]
 
@@ -68,10 +68,10 @@ class TestErrorAfterTheChanges:
             raise OSError(errno.ENOSPC, "No space left on device")
 
         with mock.patch.object(cache, "_write", full):
-            found = drifted.expand()
-            assert (found["ok"], found["retcode"], found["log"]) == (True, 0, None)
-            assert [item["name"] for item in found["nodes"]] == ["w-1"]
-            assert "No space left on device" in found["notes"][-1]
+            report = drifted.expand()
+            assert (report["ok"], report["retcode"], report["log"]) == (True, 0, None)
+            assert [item["name"] for item in report["nodes"]] == ["w-1"]
+            assert "No space left on device" in report["notes"][-1]
             assert heard(drifted)[-1] == ("ended", "0", "")
 
     @pytest.mark.parametrize(
@@ -85,10 +85,10 @@ class TestErrorAfterTheChanges:
                 raise error
 
         kube.fail = down
-        found = drifted.expand()
-        assert [(item["name"], item["ok"]) for item in found["nodes"]] == [("w-1", True)]
-        assert any(str(error) in note for note in found["notes"])
-        assert Path(found["log"]).is_file()
+        report = drifted.expand()
+        assert [(item["name"], item["ok"]) for item in report["nodes"]] == [("w-1", True)]
+        assert any(str(error) in note for note in report["notes"])
+        assert Path(report["log"]).is_file()
 
     @pytest.mark.parametrize("probe", [False, True])
     def test_lost_lock_is_a_note(self, drifted: RunnerCalls, probe: bool) -> None:
@@ -102,9 +102,9 @@ class TestErrorAfterTheChanges:
                 drifted.clock.sleep(2)
 
         drifted.cluster.kube.fail = taken
-        found = drifted.expand(probe=probe)
-        assert (found["ok"], Path(found["log"]).is_file()) == (not probe, True)
-        assert any("probe=True was not completed" in note for note in found["notes"]) is probe
+        report = drifted.expand(probe=probe)
+        assert (report["ok"], Path(report["log"]).is_file()) == (not probe, True)
+        assert any("probe=True was not completed" in note for note in report["notes"]) is probe
 
     def test_signal_ends_the_last_wait_and_is_acknowledged(
         self, drifted: RunnerCalls, capsys: pytest.CaptureFixture[str]
@@ -112,10 +112,10 @@ class TestErrorAfterTheChanges:
         drifted.cluster.kube.coredns["status"] = {"availableReplicas": 1}
         drifted.cluster.kube.put(NODES, infra("i-2"))
         interrupt_at(drifted, "deployments/coredns")
-        found = drifted.expand()
-        assert (found["retcode"], [item["ok"] for item in found["nodes"]]) == (10, [True])
+        report = drifted.expand()
+        assert (report["retcode"], [item["ok"] for item in report["nodes"]]) == (10, [True])
         assert drifted.clock.time < 1010
-        assert any("was stopped" in note for note in found["notes"])
+        assert any("was stopped" in note for note in report["notes"])
         assert capsys.readouterr().err.count("SIGTERM: the run ends now") == 1
 
 
@@ -237,7 +237,7 @@ def test_job_has_not_ended_when_its_busy_minion_misses_one_question(
     assert started - begun >= 120
 
 
-def test_restart_of_the_master_removes_the_silent_learner_and_keeps_the_node(
+def test_restart_of_the_master_removes_the_unresponsive_learner_and_keeps_the_node(
     make_runner: MakeRunner, jobs_of: Any
 ) -> None:
     nodes = {"cp-1": {"profile": "control-plane", "address": "192.0.2.9"}}

@@ -73,15 +73,15 @@ def steps(found: Any, condition: NodeCondition | None = None) -> list[str]:
 
 
 def test_waves_keep_the_declared_order() -> None:
-    found = build_plan(declared(), {})
-    assert [p.node.name for p in found.control_plane] == ["cp-2", "cp-1"]
-    assert [p.node.name for p in found.workers] == ["w-2", "w-1"]
+    plan = build_plan(declared(), {})
+    assert [p.node.name for p in plan.control_plane] == ["cp-2", "cp-1"]
+    assert [p.node.name for p in plan.workers] == ["w-2", "w-1"]
     assert all(
         [step.name for step in p.steps] == ALL and all(step.reason for step in p.steps)
-        for p in found.nodes
+        for p in plan.nodes
     )
-    assert not found.empty
-    assert found.waves == [
+    assert not plan.empty
+    assert plan.waves == [
         {"title": "control plane", "at_once": 1, "nodes": ["cp-2", "cp-1"]},
         {"title": "then workers", "at_once": 10, "nodes": ["w-2", "w-1"]},
     ]
@@ -91,22 +91,22 @@ def test_waves_keep_the_declared_order() -> None:
 
 
 def test_refused_node_is_in_no_wave() -> None:
-    found = build_plan(declared(), {"w-1": ready(node("w-1", "worker"))}, ["w-1"])
-    assert (found.waves, [p.node.name for p in found.rejected]) == ([], ["w-1"])
+    plan = build_plan(declared(), {"w-1": ready(node("w-1", "worker"))}, ["w-1"])
+    assert (plan.waves, [p.node.name for p in plan.rejected]) == ([], ["w-1"])
 
 
 def test_plan_without_names_keeps_remaining_nodes() -> None:
-    found = build_plan(declared(), {}).without(["cp-2", "w-1"])
-    assert [p.node.name for p in found.nodes] == ["cp-1", "w-2"]
-    assert found.waves[1]["at_once"] == 10
+    plan = build_plan(declared(), {}).without(["cp-2", "w-1"])
+    assert [p.node.name for p in plan.nodes] == ["cp-1", "w-2"]
+    assert plan.waves[1]["at_once"] == 10
 
 
 def test_plan_knows_which_nodes_it_deploys() -> None:
     conditions = {"w-1": NodeCondition(reconnect_reason="no key")}
-    found = build_plan(declared(), {"w-1": ready(W)}, ["w-1", "w-2"], conditions)
-    assert found.deploying == {"w-2"}
-    assert [p.node.name for p in found.only(found.deploying).nodes] == ["w-2"]
-    assert {p.node.name: p.is_deployed for p in found.nodes} == {"w-1": True, "w-2": False}
+    plan = build_plan(declared(), {"w-1": ready(W)}, ["w-1", "w-2"], conditions)
+    assert plan.deploying == {"w-2"}
+    assert [p.node.name for p in plan.only(plan.deploying).nodes] == ["w-2"]
+    assert {p.node.name: p.is_deployed for p in plan.nodes} == {"w-1": True, "w-2": False}
 
 
 def test_plan_covers_named_nodes_only() -> None:
@@ -172,19 +172,19 @@ def test_plan_has_needed_steps_only(
 
 
 def test_cordon_of_operator_stays() -> None:
-    found = ready(W)
-    found["spec"]["unschedulable"] = True
-    assert steps(found, HEALTHY) == []
+    node_obj = ready(W)
+    node_obj["spec"]["unschedulable"] = True
+    assert steps(node_obj, HEALTHY) == []
 
 
 def test_plan_of_deployed_nodes_is_empty() -> None:
-    found = build_plan(
+    plan = build_plan(
         declared(),
         {name: ready(n) for name, n in DECLARED.items()},
         conditions=dict.fromkeys(DECLARED, HEALTHY),
     )
-    assert found.empty
-    assert found.unchanged == tuple(DECLARED)
+    assert plan.empty
+    assert plan.unchanged == tuple(DECLARED)
 
 
 def shown(data: Mapping[str, Any]) -> str:
@@ -205,10 +205,10 @@ def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
 
 @pytest.mark.parametrize("condition", [None, HEALTHY])
 def test_role_change_of_deployed_node_is_refused(condition: NodeCondition | None) -> None:
-    found = build_node_plan(W, ready(node("w-1", "worker")), condition)
-    assert found.blocker is not None
-    assert "roles of a deployed node" in found.blocker
-    assert (found.steps, bool(found.changes)) == ((), True)
+    node_plan = build_node_plan(W, ready(node("w-1", "worker")), condition)
+    assert node_plan.blocker is not None
+    assert "roles of a deployed node" in node_plan.blocker
+    assert (node_plan.steps, bool(node_plan.changes)) == ((), True)
 
 
 @pytest.mark.parametrize(
@@ -230,12 +230,12 @@ def test_name_of_node_that_lives_elsewhere_is_refused(
         {"type": "Hostname", "address": "w-1"},
         *({"type": "InternalIP", "address": address} for address in addresses),
     ]
-    found = build_node_plan(W, observed, HEALTHY)
-    assert bool(found.blocker) is refused
-    if found.blocker:
-        assert "Ready at 192.0.2.7" in found.blocker
-        assert "declared at 192.0.2.1" in found.blocker
-        assert "wait a minute until the Node is not Ready" in found.blocker
+    node_plan = build_node_plan(W, observed, HEALTHY)
+    assert bool(node_plan.blocker) is refused
+    if node_plan.blocker:
+        assert "Ready at 192.0.2.7" in node_plan.blocker
+        assert "declared at 192.0.2.1" in node_plan.blocker
+        assert "wait a minute until the Node is not Ready" in node_plan.blocker
 
 
 def test_role_change_of_registered_node_is_planned() -> None:
@@ -245,8 +245,8 @@ def test_role_change_of_registered_node_is_planned() -> None:
 def test_bootstrap_node_is_refused() -> None:
     observed = manifest.build_manifest(W)
     observed["metadata"]["labels"]["node-role.kubernetes.io/bootstrap"] = ""
-    found = build_plan(declared(), {"w-1": observed})
-    assert [p.node.name for p in found.rejected] == ["w-1"]
+    plan = build_plan(declared(), {"w-1": observed})
+    assert [p.node.name for p in plan.rejected] == ["w-1"]
 
 
 def test_digest_is_stable_and_changes_with_cluster() -> None:
@@ -328,8 +328,8 @@ def test_text_of_plan_shows_port_that_yaml_has_read() -> None:
         "w-5": entry,
         "w-6": {"profile": "worker", "address": "192.0.2.6", "ssh": {"port": 22}},
     }
-    found = build_plan(settings.parse({"defaults": {"version": "2"}, "nodes": nodes}), {})
-    text = shown(found.as_dict())
+    plan = build_plan(settings.parse({"defaults": {"version": "2"}, "nodes": nodes}), {})
+    text = shown(plan.as_dict())
     assert "w-5   worker   192.0.2.5 port 18  + add" in text
     assert "w-6   worker   192.0.2.6          + add" in text
 
@@ -344,10 +344,10 @@ def test_text_of_plan_shows_old_and_new_values() -> None:
 
 
 def test_plan_gives_a_report_each_difference_once_with_its_nodes() -> None:
-    found = build_plan(declared(), {}, ["cp-1", "cp-2"]).summarize()
-    assert found["unchanged_nodes"] == []
+    plan = build_plan(declared(), {}, ["cp-1", "cp-2"]).summarize()
+    assert plan["unchanged_nodes"] == []
     label = "metadata.labels[node-role.kubernetes.io/master]"
-    [entry] = [item for item in found["changes"] if item["path"] == label]
+    [entry] = [item for item in plan["changes"] if item["path"] == label]
     assert entry == {"path": label, "found": None, "wanted": "", "nodes": ["cp-2", "cp-1"]}
 
 
@@ -368,10 +368,10 @@ class TestPreparation:
 
     def test_node_without_deployment_is_not_prepared(self) -> None:
         conditions = {"w-1": NodeCondition(reconnect_reason="no key")}
-        found = build_plan(
+        plan = build_plan(
             declared(), {"w-1": ready(W)}, ["w-1"], conditions, can_prepare=lambda node: True
         )
-        assert [step.name for step in found.nodes[0].steps] == ["reconnect", "verify"]
+        assert [step.name for step in plan.nodes[0].steps] == ["reconnect", "verify"]
 
     def test_preparation_changes_the_digest(self) -> None:
         before, now = self.build(), self.build({"w-1"})

@@ -44,10 +44,10 @@ from tests.fakes.runner_scenarios import (
 
 class TestPlan:
     def test_plan_of_empty_cluster_has_all_nodes(self, make_runner: MakeRunner) -> None:
-        found = make_runner().plan(None)
-        assert [item["node"] for item in found["workers"]] == ["w-1", "w-2", "i-1"]
-        assert (found["control_plane"], found["unchanged"], found["warnings"]) == ([], [], [])
-        json.dumps(found)
+        plan = make_runner().plan(None)
+        assert [item["node"] for item in plan["workers"]] == ["w-1", "w-2", "i-1"]
+        assert (plan["control_plane"], plan["unchanged"], plan["warnings"]) == ([], [], [])
+        json.dumps(plan)
 
     @pytest.mark.parametrize(
         ("threads", "parallel", "warned"), [(3, 10, True), (4, 10, False), (3, 2, False)]
@@ -56,15 +56,15 @@ class TestPlan:
         self, make_runner: MakeRunner, threads: int, parallel: int, warned: bool
     ) -> None:
         runner = make_runner(worker_threads=threads)
-        found = runner.plan(None, max_parallel=parallel)
-        assert [
-            item for item in found["warnings"] if "worker_threads to 4 or more" in item
-        ] == found["warnings"]
-        assert bool(found["warnings"]) == warned
-        assert found["waves"][0]["at_once"] == (2 if warned else parallel)
+        plan = runner.plan(None, max_parallel=parallel)
+        assert [item for item in plan["warnings"] if "worker_threads to 4 or more" in item] == plan[
+            "warnings"
+        ]
+        assert bool(plan["warnings"]) == warned
+        assert plan["waves"][0]["at_once"] == (2 if warned else parallel)
         assert make_runner(*everyone(), worker_threads=3).plan(None)["warnings"] == []
 
-    def test_approved_plan_stays_the_same_when_the_master_gets_more_room(
+    def test_approved_plan_stays_the_same_when_the_master_gets_more_capacity(
         self, make_runner: MakeRunner
     ) -> None:
         """An operator follows the plan's own warning, and then runs the plan."""
@@ -72,12 +72,12 @@ class TestPlan:
         assert [found["waves"][0]["at_once"] for found in (before, after)] == [2, 10]
         assert after["digest"] == before["digest"]
 
-    def test_only_deployments_need_room_on_the_master(self, make_runner: MakeRunner) -> None:
+    def test_only_deployments_need_capacity_on_the_master(self, make_runner: MakeRunner) -> None:
         drifted = [node(name) for name in PILLAR["nodes"]]
         for item in drifted:
             del item["metadata"]["labels"][manifest.VERSION_LABEL]
-        found = make_runner(*drifted, worker_threads=2).plan()
-        assert (found["waves"][0]["at_once"], found["warnings"]) == (10, [])
+        plan = make_runner(*drifted, worker_threads=2).plan()
+        assert (plan["waves"][0]["at_once"], plan["warnings"]) == (10, [])
 
     def test_names_profiles_and_addresses_suffice_on_metalk8s(
         self, make_runner: MakeRunner, tmp_path: Path
@@ -94,8 +94,8 @@ class TestPlan:
             runner.check_ssh("w-9")
 
     def test_healthy_nodes_are_unchanged(self, make_runner: MakeRunner) -> None:
-        found = make_runner(*everyone()).plan(None)
-        assert (found["workers"], found["unchanged"]) == ([], ["w-1", "w-2", "i-1"])
+        plan = make_runner(*everyone()).plan(None)
+        assert (plan["workers"], plan["unchanged"]) == ([], ["w-1", "w-2", "i-1"])
 
     def test_drift_of_node_object_alone_deploys_nothing(self, make_runner: MakeRunner) -> None:
         drifted = node("w-1")
@@ -169,10 +169,10 @@ class TestAlarm:
     def test_plan_reports_the_refusal_and_deploys_no_healthy_node(
         self, runner: RunnerCalls
     ) -> None:
-        found = runner.plan()
-        assert found["unchanged"] == [*PILLAR["nodes"], "e-1"]
-        assert (found["retcode"], found["refusal"]["type"]) == (6, "QuorumError")
-        [problem] = found["refusal"]["problems"]
+        plan = runner.plan()
+        assert plan["unchanged"] == [*PILLAR["nodes"], "e-1"]
+        assert (plan["retcode"], plan["refusal"]["type"]) == (6, "QuorumError")
+        [problem] = plan["refusal"]["problems"]
         assert "etcd has the alarm NOSPACE of member e-1 (9)" in problem
 
     def test_plan_shows_the_problems_of_a_node_itself(self, runner: RunnerCalls) -> None:
@@ -184,9 +184,9 @@ class TestAlarm:
         assert not any("NOSPACE" in problem for problem in found["problems"])
 
     def test_refusal_is_the_first_part_of_the_text(self, make_runner: MakeRunner) -> None:
-        found = self.with_alarm(make_runner, __cli="salt-run").plan()
-        assert found["retcode"] == 6
-        assert found["text"].startswith("expand would be refused (exit code 6): ")
+        plan = self.with_alarm(make_runner, __cli="salt-run").plan()
+        assert plan["retcode"] == 6
+        assert plan["text"].startswith("expand would be refused (exit code 6): ")
 
     def test_health_reports_alarm_and_members_once(self, runner: RunnerCalls) -> None:
         runner.cluster.etcd.put(voter(9, False, name="e-1", alarms=(Alarm(9, "NOSPACE"),)))
@@ -212,7 +212,9 @@ class TestStaleReady:
         kube.put_lease("w-1", format_micro_time(kube.clock.now() - 20))
         return runner
 
-    def test_plan_waits_for_a_ready_node_whose_kubelet_is_silent(self, runner: RunnerCalls) -> None:
+    def test_plan_waits_for_a_ready_node_whose_kubelet_is_unresponsive(
+        self, runner: RunnerCalls
+    ) -> None:
         [found] = runner.plan()["workers"]
         assert (found["node"], steps_of(found)) == ("w-1", ["verify"])
         assert "w-1 is not Ready: its kubelet does not renew its Lease" in found["problems"][0]
@@ -385,12 +387,12 @@ class TestSelection:
 
     def test_approved_plan_covers_nodes_that_matched_then(self, make_runner: MakeRunner) -> None:
         runner = make_runner(node("w-1"), node("w-2"))
-        found = runner.plan("w-*", max_parallel=1)
-        assert found["asked"] == ("w-1", "w-2")
+        plan = runner.plan("w-*", max_parallel=1)
+        assert plan["asked"] == ("w-1", "w-2")
         later = make_runner(*runner.cluster.kube.nodes_by_name.values(), pillar=with_one_more())
-        assert later.expand(plan=found["digest"])["unchanged"] is True
+        assert later.expand(plan=plan["digest"])["unchanged"] is True
         with pytest.raises(ConflictError, match="plan has changed"):
-            later.expand("w-*", plan=found["digest"])
+            later.expand("w-*", plan=plan["digest"])
 
     def test_report_and_event_show_given_arguments(self, make_runner: MakeRunner) -> None:
         runner = make_runner(*everyone())
@@ -412,9 +414,9 @@ class TestMaxParallel:
     def test_approved_plan_includes_max_parallel(self, make_runner: MakeRunner) -> None:
         """The next call recognizes the plan by its digest, without the same argument."""
         runner = make_runner(pillar=WITHOUT_SSH)
-        found = runner.plan("w-1", max_parallel=3)
-        assert runner.expand(plan=found["digest"], dry_run=True)["digest"] == found["digest"]
-        refused = runner.expand(plan=found["digest"], dry_run=True, max_parallel=4)["refusal"]
+        plan = runner.plan("w-1", max_parallel=3)
+        assert runner.expand(plan=plan["digest"], dry_run=True)["digest"] == plan["digest"]
+        refused = runner.expand(plan=plan["digest"], dry_run=True, max_parallel=4)["refusal"]
         assert refused["problems"] == ["the waves changed"]
 
     @pytest.mark.parametrize("wrong", [0, "2", True])
@@ -430,10 +432,10 @@ def test_plan_prepares_hosts_if_the_tree_has_the_orchestration(
     make_runner: MakeRunner, tmp_path: Path
 ) -> None:
     def steps() -> set[str]:
-        found = make_runner().plan()
+        plan = make_runner().plan()
         return {
             step["name"]
-            for item in (*found["control_plane"], *found["workers"])
+            for item in (*plan["control_plane"], *plan["workers"])
             for step in item["steps"]
         }
 

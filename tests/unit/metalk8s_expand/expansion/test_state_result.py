@@ -16,9 +16,9 @@ def reported(name: str, *steps: tuple[str, bool], error: Any = None) -> dict[str
 
 
 def state(answer: Any) -> tuple[Any, Any, str]:
-    found = build_state_result("n", answer)
-    assert (found["name"], set(found)) == ("n", {"name", "result", "changes", "comment"})
-    return found["result"], found["changes"], found["comment"]
+    result = build_state_result("n", answer)
+    assert (result["name"], set(result)) == ("n", {"name", "result", "changes", "comment"})
+    return result["result"], result["changes"], result["comment"]
 
 
 def test_run_without_steps_succeeds_without_changes() -> None:
@@ -86,7 +86,7 @@ def test_error_of_runner_fails_with_its_text(error: Any) -> None:
     [None, True, "Passed invalid arguments", "'metalk8s_expand.expand' is not available.", [], {}, {"text": "run 1 succeeded"},
      {"retcode": 0}, 0],
 )  # fmt: skip
-def test_answer_that_is_no_report_fails(answer: Any) -> None:
+def test_result_that_is_no_report_fails(answer: Any) -> None:
     result, changes, comment = state(answer)
     assert (result, changes) == (False, {})
     assert comment.startswith("the runner returned no report: ")

@@ -47,8 +47,8 @@ class TestRequests:
             {"node": "w-1", "changed": changed} for changed in (True, False, False)
         ]
         assert [row["node"] for row in runner.status()["queue"]] == ["w-1"]
-        found = runner.work()
-        assert found["report"]["nodes"][0]["ok"] is False
+        result = runner.work()
+        assert result["report"]["nodes"][0]["ok"] is False
         [row] = runner.status()["queue"]
         assert (row["node"], row["attempts"], row["parked"]) == ("w-1", 1, False)
         assert "does not answer" in row["error"] or "refused" in row["error"], row
@@ -81,9 +81,9 @@ class TestRequests:
             describe_this_process("20260101000000", "expand w-1"),
             clock=runner.clock,
         ):
-            found = runner.work()
-        assert "20260101000000" in found["locked"]
-        assert ([row["attempts"] for row in found["queue"]], found["retcode"]) == ([0], 0)
+            result = runner.work()
+        assert "20260101000000" in result["locked"]
+        assert ([row["attempts"] for row in result["queue"]], result["retcode"]) == ([0], 0)
 
     def test_killed_worker_keeps_the_request_and_counts_its_attempt(
         self, make_runner: MakeRunner
@@ -110,14 +110,14 @@ class TestRequests:
         assert (row["node"], row["attempts"], row["error"]) == ("w-1", 1, ATTEMPT_IN_PROGRESS)
         assert runner.work()["report"] is None, "a minute has not passed"
         runner.clock.sleep(INITIAL_BACKOFF_S)
-        found = runner.work()
-        assert "another run holds the lock" in found["locked"], (
+        result = runner.work()
+        assert "another run holds the lock" in result["locked"], (
             "the dead one does not look dead yet"
         )
-        assert found["queue"] == [row]
+        assert result["queue"] == [row]
         runner.clock.sleep(3 * INITIAL_BACKOFF_S)
-        found = runner.work()
-        assert (found["locked"], found["report"]["ok"], found["queue"]) == (None, True, [])
+        result = runner.work()
+        assert (result["locked"], result["report"]["ok"], result["queue"]) == (None, True, [])
 
     def test_wait_for_the_lock_of_a_dead_run_is_no_attempt(self, make_runner: MakeRunner) -> None:
         runner = make_runner(pillar=WITHOUT_SSH)
@@ -134,9 +134,9 @@ class TestRequests:
 
     def test_node_that_others_add_before_the_lock_is_done(self, make_runner: MakeRunner) -> None:
         runner = self.changed_at_the_lock(make_runner, lambda kube: kube.put(NODES, node("w-1")))
-        found = runner.work()
-        assert [item["name"] for item in found["report"]["nodes"]] == ["w-2"]
-        assert (found["report"]["ok"], found["queue"]) == (True, [])
+        result = runner.work()
+        assert [item["name"] for item in result["report"]["nodes"]] == ["w-2"]
+        assert (result["report"]["ok"], result["queue"]) == (True, [])
 
     def test_node_that_is_refused_since_the_lock_is_left_alone(
         self, make_runner: MakeRunner
@@ -146,15 +146,15 @@ class TestRequests:
         runner = self.changed_at_the_lock(
             make_runner, lambda kube: kube.put(NODES, copy.deepcopy(other))
         )
-        found = runner.work()
-        assert [item["name"] for item in found["report"]["nodes"]] == ["w-2"]
+        result = runner.work()
+        assert [item["name"] for item in result["report"]["nodes"]] == ["w-2"]
         assert runner.cluster.kube.nodes_by_name["w-1"] == other
-        [row] = found["queue"]
-        assert (row["node"], row["attempts"], found["retcode"]) == ("w-1", 1, 0)
+        [row] = result["queue"]
+        assert (row["node"], row["attempts"], result["retcode"]) == ("w-1", 1, 0)
         assert "deployed with the roles etcd" in row["error"]
         runner.clock.sleep(INITIAL_BACKOFF_S)
-        found = runner.work()
-        assert (found["report"]["nodes"], found["queue"][0]["attempts"]) == ([], 2)
+        result = runner.work()
+        assert (result["report"]["nodes"], result["queue"][0]["attempts"]) == ([], 2)
 
     def test_cluster_that_is_unhealthy_since_the_lock_costs_no_attempt(
         self, make_runner: MakeRunner

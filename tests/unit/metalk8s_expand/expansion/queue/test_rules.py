@@ -37,15 +37,15 @@ def test_hundred_equal_requests_are_one_request() -> None:
 @given(ANYTHING)
 def test_name_is_valid_or_refused_in_short_ascii_message(value: Any) -> None:
     try:
-        found = parse_node_name(value)
+        name = parse_node_name(value)
     except SettingsError as error:
         assert len(error.message) < 300 + 5 * queue_rules.MAX_QUOTED_NAME_LENGTH
         assert error.message.isascii() and error.message.isprintable()
     else:
         assert (
-            found == str(value)
-            and len(found) <= 63
-            and set(found) <= set("abcdefghijklmnopqrstuvwxyz0123456789-.")
+            name == str(value)
+            and len(name) <= 63
+            and set(name) <= set("abcdefghijklmnopqrstuvwxyz0123456789-.")
         )
 
 
@@ -66,10 +66,10 @@ def test_invalid_name_is_refused(value: Any) -> None:
     ).map(str)
 )
 def test_damaged_line_is_still_a_request(stored: str) -> None:
-    found = parse_request("w-1", stored)
-    assert found.node == "w-1"
-    assert found.attempts <= MAX_ATTEMPTS
-    found.is_due(1e9)
+    request = parse_request("w-1", stored)
+    assert request.node == "w-1"
+    assert request.attempts <= MAX_ATTEMPTS
+    request.is_due(1e9)
 
 
 @pytest.mark.parametrize(
@@ -114,16 +114,16 @@ def test_clock_set_back_does_not_delay_request() -> None:
 
 
 def test_error_is_stored_short_and_in_ascii() -> None:
-    found = Request("w-1", 0.0).with_error("line 1\nline 2 \x1b[2J é" + "x" * 1000)
-    assert len(found.error) == queue_rules.MAX_ERROR_LENGTH
-    assert found.error.isascii() and "\n" not in found.error
+    request = Request("w-1", 0.0).with_error("line 1\nline 2 \x1b[2J é" + "x" * 1000)
+    assert len(request.error) == queue_rules.MAX_ERROR_LENGTH
+    assert request.error.isascii() and "\n" not in request.error
     thousand = {
-        f"{number:063d}": Request(f"{number:063d}", 1e9, 5, 1e9, found.error)
+        f"{number:063d}": Request(f"{number:063d}", 1e9, 5, 1e9, request.error)
         for number in range(2500)
     }
     assert len(serialize_requests(thousand)) == 2500
     with pytest.raises(SettingsError, match="is full"):
-        serialize_requests({f"{number:063d}": found for number in range(10_000)})
+        serialize_requests({f"{number:063d}": request for number in range(10_000)})
 
 
 def test_text_shows_state_of_each_request() -> None:

@@ -78,14 +78,14 @@ class Site:
         self.waits.append(wait_s)
         if isinstance(self.error, LockedError):
             raise self.error
-        found = admit(self.plan(self.settings(), names))
-        assert not found.rejected
-        self.expansions.append(tuple(item.node.name for item in found.nodes))
+        plan = admit(self.plan(self.settings(), names))
+        assert not plan.rejected
+        self.expansions.append(tuple(item.node.name for item in plan.nodes))
         if self.killed:
             raise KeyboardInterrupt
         if self.error:
             raise self.error
-        nodes = [self._node(item.node.name) for item in found.nodes]
+        nodes = [self._node(item.node.name) for item in plan.nodes]
         return {"nodes": nodes, "retcode": 8 if self.failing else 0}
 
     def _node(self, name: str) -> dict[str, Any]:
@@ -144,8 +144,8 @@ def test_hundred_equal_requests_are_one_expansion(site: Site) -> None:
 def test_request_of_existing_node_needs_no_expansion(site: Site) -> None:
     site.there = {"w-1"}
     site.ask("w-1")
-    found = site.work()
-    assert (found["done"], found["report"], found["queue"]) == (["w-1"], None, [])
+    result = site.work()
+    assert (result["done"], result["report"], result["queue"]) == (["w-1"], None, [])
     assert site.expansions == []
 
 
@@ -164,15 +164,15 @@ def test_requests_stay_while_other_run_holds_lock(site: Site) -> None:
         }
     }
     site.error = LockedError("held by another")
-    found = site.work()
-    assert (found["locked"], found["retcode"], site.waits) == ("held by another", 0, [0])
+    result = site.work()
+    assert (result["locked"], result["retcode"], site.waits) == ("held by another", 0, [0])
     assert site.asked == {"w-1": (0, None)}
     assert "Another run is active, so the requests stay queued: held by another" in render_text(
-        render_requests(found)
+        render_requests(result)
     )
 
 
-def test_worker_waits_until_silent_holder_expires(site: Site) -> None:
+def test_worker_waits_until_unresponsive_holder_expires(site: Site) -> None:
     site.ask("w-1")
     site.lease = {
         "spec": {
