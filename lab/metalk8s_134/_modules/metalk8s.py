@@ -1,4 +1,4 @@
-"""Questions about the pillar."""
+"""Query the MetalK8s pillar."""
 
 from salt.exceptions import CommandExecutionError
 
@@ -11,7 +11,10 @@ def minions_by_role(role, nodes=None):
 
 
 def check_pillar_keys(keys, raise_error=True):
-    """Return whether the pillar has all these keys. Raise CommandExecutionError if it must."""
+    """Return whether the pillar has all these keys.
+
+    If any is missing and ``raise_error`` is true, raise CommandExecutionError instead.
+    """
     missing = [key for key in keys if __salt__["pillar.get"](key, delimiter=".") in ("", None)]
     if missing and raise_error:
         raise CommandExecutionError(f"the pillar has no {', '.join(missing)}")

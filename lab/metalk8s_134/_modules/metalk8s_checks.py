@@ -1,10 +1,10 @@
-"""Checks of a host before its deployment."""
+"""Check a host before it is deployed."""
 
 from salt.exceptions import CheckError
 
 
 def node(conflicting_services=(), service_cidr=None, raises=True, **_kwargs):
-    """Check that no conflicting service runs, and that a route leads to the Services."""
+    """Check that no conflicting service is running, and that the Service network is routable."""
     problems = [
         f"the service {service} must be disabled"
         for service in conflicting_services

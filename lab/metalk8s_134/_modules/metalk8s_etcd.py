@@ -1,4 +1,4 @@
-"""The members of etcd, queried from the master."""
+"""List and add etcd members from the Salt master."""
 
 import json
 import ssl
@@ -74,7 +74,7 @@ def add_etcd_node(peer_urls):
 
 
 def check_etcd_health(minion_id):
-    """Ask the member of this minion for the member list, and every member for its status."""
+    """Get the member list from this minion's etcd, then request the status of every member."""
     for member in members(_read_endpoint(minion_id)):
         _post(member["client_urls"][0], STATUS, {})
     return True

@@ -1,4 +1,4 @@
-"""The API of Kubernetes, by the client and the kubeconfig that MetalK8s's master has."""
+"""Call the Kubernetes API with the same client library and kubeconfig as MetalK8s's master."""
 
 import datetime
 
@@ -13,24 +13,24 @@ def __virtual__():
     return HAVE_CLIENT or (False, "the Python package kubernetes is not installed")
 
 
-def _api(kind):
+def _connect(kind):
     config.load_kube_config(__opts__["kubernetes.kubeconfig"])
     return getattr(client, kind)()
 
 
 def node(name):
     """Return a Node."""
-    return _api("CoreV1Api").read_node(name).to_dict()
+    return _connect("CoreV1Api").read_node(name).to_dict()
 
 
 def set_unschedulable(name, value):
     """Cordon or uncordon a Node."""
-    return _api("CoreV1Api").patch_node(name, {"spec": {"unschedulable": value}}).to_dict()
+    return _connect("CoreV1Api").patch_node(name, {"spec": {"unschedulable": value}}).to_dict()
 
 
 def set_metadata(name, kind, values):
     """Set ``labels`` or ``annotations`` of a Node; None removes one."""
-    return _api("CoreV1Api").patch_node(name, {"metadata": {kind: values}}).to_dict()
+    return _connect("CoreV1Api").patch_node(name, {"metadata": {kind: values}}).to_dict()
 
 
 def evictable(name):
@@ -38,7 +38,7 @@ def evictable(name):
 
     Pods of DaemonSets, static Pods and pending Pods stay.
     """
-    pods = _api("CoreV1Api").list_pod_for_all_namespaces(field_selector=f"spec.nodeName={name}")
+    pods = _connect("CoreV1Api").list_pod_for_all_namespaces(field_selector=f"spec.nodeName={name}")
     return [
         (pod.metadata.namespace, pod.metadata.name)
         for pod in pods.items
@@ -50,10 +50,10 @@ def evictable(name):
 
 def evict(namespace, name):
     """Evict a Pod; return False while a disruption budget forbids it."""
-    about = client.V1ObjectMeta(name=name, namespace=namespace)
+    metadata = client.V1ObjectMeta(name=name, namespace=namespace)
     try:
-        _api("CoreV1Api").create_namespaced_pod_eviction(
-            name, namespace, client.V1Eviction(metadata=about)
+        _connect("CoreV1Api").create_namespaced_pod_eviction(
+            name, namespace, client.V1Eviction(metadata=metadata)
         )
     except client.ApiException as error:
         if error.status == 404:
@@ -67,14 +67,16 @@ def evict(namespace, name):
 def rollout_restart(name, namespace, **_kwargs):
     """Restart the Pods of a Deployment."""
     now = datetime.datetime.now(datetime.timezone.utc).isoformat()
-    mark = {"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": now}}}
-    _api("AppsV1Api").patch_namespaced_deployment(name, namespace, {"spec": {"template": mark}})
+    template = {"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": now}}}
+    _connect("AppsV1Api").patch_namespaced_deployment(
+        name, namespace, {"spec": {"template": template}}
+    )
     return True
 
 
 def apply_object(kind, namespace, name, content):
     """Create a ``service`` or ``config_map`` and its Namespace, or patch the existing object."""
-    api = _api("CoreV1Api")
+    api = _connect("CoreV1Api")
     body = {"metadata": {"name": name}, **content}
     _create(api.create_namespace, {"metadata": {"name": namespace}})
     if not _create(getattr(api, f"create_namespaced_{kind}"), namespace, body):

@@ -4,8 +4,8 @@ import logging
 import os
 
 log = logging.getLogger(__name__)
-ROLE = "node-role.kubernetes.io/"
-OURS = "metalk8s.scality.com/"
+ROLE_PREFIX = "node-role.kubernetes.io/"
+METALK8S_PREFIX = "metalk8s.scality.com/"
 
 
 def ext_pillar(minion_id, pillar, kubeconfig):
@@ -18,16 +18,20 @@ def ext_pillar(minion_id, pillar, kubeconfig):
     api = client.CoreV1Api()
     try:
         nodes = api.list_node(_request_timeout=10).items
-        space = api.read_namespace("kube-system", _request_timeout=10)
+        namespace = api.read_namespace("kube-system", _request_timeout=10)
     except Exception as error:
-        log.error("the API does not answer: %s", error)
+        log.error("cannot query the Kubernetes API: %s", error)
         return {"metalk8s": {"nodes": {"_errors": [str(error)]}}}
-    found = {
+    nodes_by_name = {
         node.metadata.name: {
-            "version": node.metadata.labels.get(f"{OURS}version"),
-            "roles": [key[len(ROLE) :] for key in node.metadata.labels if key.startswith(ROLE)],
+            "version": node.metadata.labels.get(f"{METALK8S_PREFIX}version"),
+            "roles": [
+                key[len(ROLE_PREFIX) :]
+                for key in node.metadata.labels
+                if key.startswith(ROLE_PREFIX)
+            ],
         }
         for node in nodes
     }
-    version = (space.metadata.annotations or {}).get(f"{OURS}cluster-version")
-    return {"metalk8s": {"nodes": found, "cluster_version": version}}
+    version = (namespace.metadata.annotations or {}).get(f"{METALK8S_PREFIX}cluster-version")
+    return {"metalk8s": {"nodes": nodes_by_name, "cluster_version": version}}

@@ -1,9 +1,9 @@
-"""The Nodes that salt-ssh reaches, by their annotations."""
+"""Build the salt-ssh roster from the annotations of Nodes."""
 
 import fnmatch
 
 __virtualname__ = "kubernetes"
-SSH = "metalk8s.scality.com/ssh-"
+SSH_PREFIX = "metalk8s.scality.com/ssh-"
 
 
 def __virtual__():
@@ -11,20 +11,22 @@ def __virtual__():
 
 
 def targets(tgt, tgt_type="glob", **_kwargs):
-    """Return the entries of the Nodes that match."""
+    """Return the roster entries of the Nodes that match the target."""
     from kubernetes import client, config
 
     config.load_kube_config(__opts__["kubernetes.kubeconfig"])
-    found = {}
+    roster = {}
     for node in client.CoreV1Api().list_node().items:
-        name, given = node.metadata.name, node.metadata.annotations or {}
-        if fnmatch.fnmatch(name, tgt) if tgt_type == "glob" else name in tgt:
-            found[name] = {
-                "host": given.get(f"{SSH}host", name),
-                "port": int(given.get(f"{SSH}port", 22)),
-                "user": given.get(f"{SSH}user", "root"),
-                "priv": given.get(f"{SSH}key-path", "salt-ssh.rsa"),
-                # Of any text but an empty one, "false" included.
-                "sudo": bool(given.get(f"{SSH}sudo", False)),
+        name = node.metadata.name
+        annotations = node.metadata.annotations or {}
+        is_match = fnmatch.fnmatch(name, tgt) if tgt_type == "glob" else name in tgt
+        if is_match:
+            roster[name] = {
+                "host": annotations.get(f"{SSH_PREFIX}host", name),
+                "port": int(annotations.get(f"{SSH_PREFIX}port", 22)),
+                "user": annotations.get(f"{SSH_PREFIX}user", "root"),
+                "priv": annotations.get(f"{SSH_PREFIX}key-path", "salt-ssh.rsa"),
+                # As in MetalK8s, any non-empty value enables sudo, even "false".
+                "sudo": bool(annotations.get(f"{SSH_PREFIX}sudo", False)),
             }
-    return found
+    return roster

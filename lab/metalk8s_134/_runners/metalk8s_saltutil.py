@@ -18,16 +18,16 @@ def accept_minion(minion):
 
 
 def wait_minions(tgt="*", retry=10):
-    """Wait until all targeted minions answer and run no state, and return a sentence about them.
+    """Wait until all targeted minions respond and have no running state; return a summary.
 
     Raise CommandExecutionError after ``retry`` attempts.
     """
     with salt.client.get_local_client(__opts__["conf_file"]) as client:
         for _ in range(retry):
-            answers = client.cmd(tgt, "test.ping", timeout=2)
+            responses = client.cmd(tgt, "test.ping", timeout=2)
             running = client.cmd(tgt, "saltutil.is_running", arg=["state.*"], timeout=5)
-            if answers and all(answers.values()) and not any(running.values()):
-                names = ", ".join(answers)
+            if responses and all(responses.values()) and not any(running.values()):
+                names = ", ".join(responses)
                 return f'All minions matching "{tgt}" responded, and run no state: {names}'
             time.sleep(2)
-    raise CommandExecutionError(f"{tgt}: not ready after {retry} attempts: {answers} {running}")
+    raise CommandExecutionError(f"{tgt}: not ready after {retry} attempts: {responses} {running}")

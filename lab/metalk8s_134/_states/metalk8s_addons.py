@@ -1,4 +1,4 @@
-"""The objects of MetalK8s's add-ons that list nodes. They take the addresses from the mine."""
+"""Update the add-on objects that list nodes, with addresses from the Salt mine."""
 
 INGRESS_IP = "metalk8s:cluster_config:status:controlPlane:ingress:ip"
 

@@ -1,7 +1,7 @@
-"""Whether a Node takes Pods."""
+"""Cordon and uncordon Nodes."""
 
 
-def _set(name, value):
+def _set_unschedulable(name, value):
     before = bool(__salt__["metalk8s_kubernetes.node"](name)["spec"]["unschedulable"])
     changes = {} if before == value else {"old": before, "new": value}
     if changes and not __opts__["test"]:
@@ -11,10 +11,10 @@ def _set(name, value):
 
 
 def node_cordoned(name):
-    """Ensure that the Node takes no Pods."""
-    return _set(name, True)
+    """Ensure that the Node is unschedulable."""
+    return _set_unschedulable(name, True)
 
 
 def node_uncordoned(name):
-    """Ensure that the Node takes Pods, whoever cordoned it."""
-    return _set(name, False)
+    """Ensure that the Node is schedulable, no matter who cordoned it."""
+    return _set_unschedulable(name, False)

@@ -1,16 +1,17 @@
-"""The Pods of a Node."""
+"""Drain Nodes."""
 
 import time
 
 
 def node_drained(name, timeout=3600, **_kwargs):
     """Evict the Pods of a Node, and wait until they are gone."""
-    end, evicted = time.monotonic() + timeout, set()
-    while left := __salt__["metalk8s_kubernetes.evictable"](name):
-        if time.monotonic() > end:
-            comment = f"these Pods are still there: {left}"
+    deadline = time.monotonic() + timeout
+    evicted = set()
+    while remaining := __salt__["metalk8s_kubernetes.evictable"](name):
+        if time.monotonic() > deadline:
+            comment = f"these Pods are still there: {remaining}"
             return {"name": name, "result": False, "changes": {}, "comment": comment}
-        for namespace, pod in left:
+        for namespace, pod in remaining:
             if __salt__["metalk8s_kubernetes.evict"](namespace, pod):
                 evicted.add(f"{namespace}/{pod}")
         time.sleep(1)

@@ -1,19 +1,19 @@
-"""The labels and annotations of a Node."""
+"""Manage the labels and annotations of Nodes."""
 
 
 def labels_exist(name, labels, **_kwargs):
     """Ensure that a Node has these labels."""
-    known = __salt__["metalk8s_kubernetes.node"](name)["metadata"]["labels"] or {}
-    missing = {key: value for key, value in labels.items() if key not in known}
+    current = __salt__["metalk8s_kubernetes.node"](name)["metadata"]["labels"] or {}
+    missing = {key: value for key, value in labels.items() if key not in current}
     if missing:
         __salt__["metalk8s_kubernetes.set_metadata"](name, "labels", missing)
     return {"name": name, "result": True, "changes": missing, "comment": ""}
 
 
 def annotated(name, annotations):
-    """Ensure that a Node has these annotations; None stands for one that it must not have."""
-    known = __salt__["metalk8s_kubernetes.node"](name)["metadata"]["annotations"] or {}
-    wrong = {key: value for key, value in annotations.items() if known.get(key) != value}
-    if wrong:
-        __salt__["metalk8s_kubernetes.set_metadata"](name, "annotations", wrong)
-    return {"name": name, "result": True, "changes": wrong, "comment": ""}
+    """Ensure that a Node has these annotations. A value of None removes the annotation."""
+    current = __salt__["metalk8s_kubernetes.node"](name)["metadata"]["annotations"] or {}
+    updates = {key: value for key, value in annotations.items() if current.get(key) != value}
+    if updates:
+        __salt__["metalk8s_kubernetes.set_metadata"](name, "annotations", updates)
+    return {"name": name, "result": True, "changes": updates, "comment": ""}

@@ -218,7 +218,7 @@ Update NPD workload plane peers:
     - name: npd-wp-peers
     - require: [{metalk8s_cordon: Uncordon the node}]
 
-{#- Not after a failure: the mark stays then. #}
+{#- This is skipped after a failure, so the annotation remains. #}
 Mark the deployment as ended:
   metalk8s_kubernetes.annotated:
     - name: {{ node }}

@@ -1,4 +1,4 @@
-{#- The proxy that every program of this host uses for the API. Its list has the masters that are registered when this SLS
+{#- The proxy through which this host reaches the Kubernetes API. It lists the masters that are registered when this SLS
     is applied. -#}
 {%- set configuration = "/var/lib/metalk8s/apiserver-proxy.conf" %}
 {%- set prepared = "/etc/kubernetes/static-pods/apiserver-proxy.yaml" %}
@@ -31,7 +31,7 @@ Run apiserver-proxy:
       - file: Write the Pod apiserver-proxy
 {%- if not pillar.metalk8s.get("skip_apiserver_proxy_healthcheck") %}
 
-{#- At the end: in the role of a node, the kubelet that runs the Pod starts after this SLS. #}
+{#- This runs last, because the node role starts the kubelet that runs the Pod only after this SLS. #}
 Let the kubelet replace apiserver-proxy:
   cmd.run:
     - name: sleep 10

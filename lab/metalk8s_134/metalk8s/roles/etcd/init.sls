@@ -1,4 +1,4 @@
-{#- The Pod of an etcd member, configured by its flags alone. Who runs it registers the member. -#}
+{#- The Pod of an etcd member, configured only through flags. The caller must register the member. -#}
 {%- from "metalk8s/roles/map.jinja" import static_pod, cluster, node, pki with context %}
 {%- set url = "https://" ~ node.address ~ ":2380" %}
 {%- set members = {node.name: url} %}

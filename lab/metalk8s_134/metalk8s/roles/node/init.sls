@@ -1,4 +1,4 @@
-{#- The project's role of a node, with MetalK8s's API proxy: a static Pod, which the kubelet itself needs. -#}
+{#- This project's node role, with MetalK8s's API proxy: a static Pod, which the kubelet itself needs. -#}
 {%- from "metalk8s/roles/map.jinja" import cluster, fence with context %}
 include:
   - metalk8s.kubernetes.kubelet.installed

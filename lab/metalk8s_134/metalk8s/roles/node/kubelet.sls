@@ -1,4 +1,4 @@
-{#- The kubelet listens on the control-plane address alone, and finds the API through a Pod that it runs itself. -#}
+{#- The kubelet listens only on the control-plane address, and reaches the API through a static Pod that it runs itself. -#}
 {%- from "metalk8s/roles/map.jinja" import has_static_pods, kubeconfig, cluster, node, pki with context %}
 {%- set settings = dict(cluster.get("kubelet", {}), address=node.address) %}
 {{ kubeconfig("/etc/kubernetes/kubelet.conf", "system:node:" ~ node.name, "kubelet-client") }}

@@ -38,8 +38,8 @@ def call_api(path, patch=None):
         return json.load(response)
 
 
-def has_condition(item, kind):
-    conditions = item["status"].get("conditions", [])
+def has_condition(resource, kind):
+    conditions = resource["status"].get("conditions", [])
     return any(entry["type"] == kind and entry["status"] == "True" for entry in conditions)
 
 
@@ -79,16 +79,16 @@ def report_condition():
 
 def update_taint(isolated_s):
     """Taint this node if it has been isolated for a while, unless most nodes are affected."""
-    is_wanted = False
+    needs_taint = False
     if isolated_s >= TAINT_AFTER_S:
         nodes = call_api("/api/v1/nodes")["items"]
-        is_wanted = 2 * sum(has_condition(node, CONDITION) for node in nodes) <= len(nodes)
+        needs_taint = 2 * sum(has_condition(node, CONDITION) for node in nodes) <= len(nodes)
     node = call_api(NODE)
     taints = node["spec"].get("taints", [])
     others = [taint for taint in taints if taint["key"] != TAINT["key"]]
-    if is_wanted != (others != taints):
+    if needs_taint != (others != taints):
         metadata = {"resourceVersion": node["metadata"]["resourceVersion"]}
-        taints = [*others, TAINT] if is_wanted else others
+        taints = [*others, TAINT] if needs_taint else others
         call_api(NODE, {"metadata": metadata, "spec": {"taints": taints}})
 
 
