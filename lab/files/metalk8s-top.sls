@@ -1,4 +1,4 @@
-# In the place of MetalK8s's own pillar: every minion knows the cluster.
+# Replaces MetalK8s's pillar. Every minion gets the description of the cluster.
 @SALTENV@:
   '*':
     - cluster

@@ -1,8 +1,8 @@
-# The architecture of the page "Cluster expansion": three control-plane members with the bootstrap node, a worker
-# dedicated to infra, a simple worker. worker-2 stays undeclared, for the page's own commands by hand. Version and
-# networks are the cluster's own.
+# The architecture from MetalK8s's "Cluster expansion" guide: three control-plane nodes including the bootstrap node,
+# one infra node and one worker. worker-2 is not declared, so that you can follow the guide by hand with it. The
+# version and the networks default to those of the cluster.
 metalk8s_expand:
-  # All hosts write to one disk, under whatever load the machine has.
+  # All hosts share one disk, on a machine that may be busy.
   preflight:
     thresholds:
       fsync_warning_ms: 1000

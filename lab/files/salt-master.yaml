@@ -1,4 +1,4 @@
-# As MetalK8s runs it: https://github.com/scality/metalk8s, salt/metalk8s/salt/master/files/salt-master-manifest.yaml.j2.
+# Modeled on https://github.com/scality/metalk8s, salt/metalk8s/salt/master/files/salt-master-manifest.yaml.j2.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -11,7 +11,7 @@ spec:
   shareProcessNamespace: true
   priorityClassName: system-cluster-critical
   terminationGracePeriodSeconds: 10
-  # The last three are of a container's context: Kubernetes ignores them here, in MetalK8s's Pod as in this one.
+  # The last three fields apply only to containers, so Kubernetes ignores them here. MetalK8s's Pod has them too.
   securityContext:
     runAsUser: 0
     fsGroup: 0
@@ -27,7 +27,7 @@ spec:
       ports:
         - {name: publisher, containerPort: 4505}
         - {name: requestserver, containerPort: 4506}
-      # Without any it would be the last to compute on a busy machine.
+      # Without requests, the master would have the lowest CPU priority on a busy machine.
       resources: {requests: {cpu: 500m, memory: 256Mi}}
       readinessProbe:
         tcpSocket: {port: 4506}

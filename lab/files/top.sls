@@ -1,4 +1,4 @@
-# The declared nodes are for the master alone.
+# Only the master gets the node declarations.
 base:
   'bootstrap_master':
     - metalk8s_expand

@@ -1,4 +1,4 @@
-"""Run a lab of real hosts on one machine, with the standard library only.
+"""Run a lab of real hosts on one machine, using only the standard library.
 
-``lab/lab`` is the command.
+The entry point is ``lab/lab``.
 """

@@ -1,7 +1,7 @@
-"""Make the first host a MetalK8s bootstrap node.
+"""Turn the first host into a MetalK8s bootstrap node.
 
-The host runs the Salt master, with the mounts and the configuration of MetalK8s's own. The role
-states that deploy every node make it the first node.
+The host runs the Salt master with the same mounts and configuration as in MetalK8s. It becomes the
+first node of the cluster through the same role states that deploy every other node.
 """
 
 from __future__ import annotations
@@ -12,55 +12,58 @@ import shutil
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
-from metalk8s_lab.builders import salt_python, wheel_image
+from metalk8s_lab.builders import artifacts, salt_python, wheel_image
 from metalk8s_lab.builders.cache import file_digest
 from metalk8s_lab.errors import LabError
 from metalk8s_lab.lab import Lab
-from metalk8s_lab.progress import working
-from metalk8s_lab.topology import LEADING, NETWORKS, SUBNETS, hosts
+from metalk8s_lab.progress import report_step
+from metalk8s_lab.topology import BOOTSTRAP, NETWORKS, NON_WORKER_NODES, SUBNETS, list_hosts
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 FILES = REPOSITORY / "lab" / "files"
-# A deployment with the interface of MetalK8s 134, for LAB_TREE=134.
-TREE_OF_134 = REPOSITORY / "lab" / "metalk8s_134"
-ROSTER = "_roster/kubernetes_nodes.py"
-NAME = "bootstrap"
+# The imitation of MetalK8s 134's Salt tree, for LAB_TREE=134.
+IMITATION_TREE = REPOSITORY / "lab" / "metalk8s_134"
+ROSTER_MODULE = "_roster/kubernetes_nodes.py"
 VERSION = "134.0.0"
 SALTENV = f"metalk8s-{VERSION}"
-# What MetalK8s brings: the container mounts both directories of the archive read-only.
+# MetalK8s's archive. The master's container mounts its salt and pillar directories read-only.
 ARCHIVE = f"/srv/scality/{SALTENV}"
-TREE = f"{ARCHIVE}/salt"
-# What an operator adds: the container sees nothing else that outlives an upgrade of MetalK8s.
-EXTENSION = "/etc/salt/metalk8s-expand"
+METALK8S_TREE = f"{ARCHIVE}/salt"
+# Where an operator installs the extension. Nothing else that the container mounts survives an
+# upgrade of MetalK8s.
+EXTENSION_DIR = "/etc/salt/metalk8s-expand"
 # The Salt commands that run in the master's container.
-COMMANDS = ("salt", "salt-cp", "salt-key", "salt-run", "salt-ssh")
-CONTAINER = "/usr/local/sbin/salt-master-container"
-PREPARED = "/etc/kubernetes/static-pods/salt-master.yaml"
-# The directories of the repository that stand in the place of MetalK8s's own, and their names there.
-# The wheel and the sync use the same table (see the architecture page).
-SERVED = {name: f"metalk8s/{name}" for name in ("orchestrate", "reactor", "roles")}
-THEIRS = ("orchestrate", "roles")
-CONFIGURATION = {
+SALT_COMMANDS = ("salt", "salt-cp", "salt-key", "salt-run", "salt-ssh")
+CONTAINER_SCRIPT = "/usr/local/sbin/salt-master-container"
+# ``salt-master-container restart`` copies this manifest to the kubelet's directory.
+PREPARED_MANIFEST = "/etc/kubernetes/static-pods/salt-master.yaml"
+# The directories of salt/ that are served below metalk8s/. The wheel and the synced installation
+# use the same mapping (see the architecture documentation).
+SERVED_PATHS = {name: f"metalk8s/{name}" for name in ("orchestrate", "reactor", "roles")}
+# The directories of salt/ that replace parts of MetalK8s, and therefore go into its tree.
+METALK8S_DIRECTORIES = ("orchestrate", "roles")
+# The templates in lab/files, with their paths on the host.
+CONFIG_FILES = {
     "99-metalk8s.conf": "/etc/salt/master.d/99-metalk8s.conf",
     "99-metalk8s-roots.conf": "/etc/salt/master.d/99-metalk8s-roots.conf",
     "10-lab.conf": "/etc/salt/master.d/10-lab.conf",
     "bootstrap.yaml": "/etc/metalk8s/bootstrap.yaml",
     "minion": "/etc/salt/minion",
     "local-minion": "/etc/salt/local/minion",
-    "top.sls": f"{EXTENSION}/pillar/top.sls",
+    "top.sls": f"{EXTENSION_DIR}/pillar/top.sls",
     "metalk8s-top.sls": f"{ARCHIVE}/pillar/top.sls",
     "cluster.sls": f"{ARCHIVE}/pillar/cluster.sls",
 }
 DECLARATION = "metalk8s_expand.sls"
-# Written last, so that the next ``up`` repeats an interrupted provisioning.
-MARKER = "/var/lib/metalk8s-provisioned"
-# With the wheel: the modules that minions get by sync, and the other trees in the master's Python.
-FOR_MINIONS = ("_modules", "_states", "_utils")
-MINIONS_TREE = f"{EXTENSION}/minions"
+# This file is written last, so that the next ``up`` repeats an interrupted provisioning.
+PROVISIONED_MARKER = "/var/lib/metalk8s-provisioned"
+# With the wheel, minions sync these directories from ``MINIONS_TREE``. The other trees are served
+# from the master's site-packages.
+MINION_DIRECTORIES = ("_modules", "_states", "_utils")
+MINIONS_TREE = f"{EXTENSION_DIR}/minions"
 # MetalK8s reads the addresses of nodes from the mine.
-MINE = """mine_functions:
+MINE_CONFIG = """mine_functions:
   control_plane_ip:
     - mine_function: grains.get
     - metalk8s:control_plane_ip
@@ -68,224 +71,243 @@ MINE = """mine_functions:
     - mine_function: grains.get
     - metalk8s:workload_plane_ip
 """
-# Our role of a master, where MetalK8s's orchestration registers the etcd member and promotes none.
-WITHOUT_PROMOTION = (
+# Replacements that remove the promotion of the etcd learner from our master role. In the imitation,
+# the orchestration registers a voting member instead, as MetalK8s does.
+MASTER_ROLE_PATCHES = (
     ('{"metalk8s_expand_etcd": "Promote the etcd member"}', '{"sls": "metalk8s.roles.etcd"}'),
     ("set follows = has_static_pods", "set follows = False"),
 )
-# MetalK8s's own API proxy stands in another place.
-PROXY = "node/apiserver_proxy.sls"
-PROBLEM_DETECTOR = "metalk8s.addons.node-problem-detector.deployed.chart"
-PILLARS_OF_134 = """  - metalk8s: /etc/metalk8s/bootstrap.yaml
+# Our API server proxy, which the imitation replaces with an SLS at another path.
+API_PROXY_SLS = "node/apiserver_proxy.sls"
+PROBLEM_DETECTOR_SLS = "metalk8s.addons.node-problem-detector.deployed.chart"
+IMITATION_EXT_PILLARS = """  - metalk8s: /etc/metalk8s/bootstrap.yaml
   - metalk8s_nodes: /etc/salt/master-kubeconfig.conf
   - metalk8s_etcd: {}
 """
-# How MetalK8s's user interface starts jobs. Its own login asks the API about a token.
-LOGIN_OF_134 = """netapi_enable_clients: [local, local_async, runner, runner_async, wheel]
+# Allow starting jobs through salt-api, as MetalK8s's UI does. The lab authenticates with a shared
+# secret, whereas MetalK8s validates a token with the Kubernetes API.
+IMITATION_API_AUTH = """netapi_enable_clients: [local, local_async, runner, runner_async, wheel]
 external_auth:
   sharedsecret:
     operator: ['.*', '@runner', '@wheel', '@jobs']
 sharedsecret: lab
 """
-LIMIT = 600  # the maximum duration of a command in seconds
+COMMAND_TIMEOUT_S = 600
 
 
 def provision(lab: Lab) -> None:
     """Bring the bootstrap host to the state of a fresh MetalK8s installation.
 
-    A second call with the same input changes nothing.
+    Do nothing if the host has already been provisioned from the same inputs.
     """
-    wanted = fingerprint(lab)
-    if (
-        lab.exec(
-            NAME, ["sh", "-c", f'test "$(cat {MARKER})" = "$1"', "same", wanted], check=False
-        ).returncode
-        == 0
-    ):
+    fingerprint = compute_fingerprint(lab)
+    if is_provisioned(lab, fingerprint):
         return
-    with working("bootstrap: Salt's master and trees"):
+    with report_step("bootstrap: installing Salt and the state trees"):
         install_salt(lab)
         install_trees(lab)
         configure(lab)
-    with working("bootstrap: control plane, by its role states"), ThreadPoolExecutor(1) as beside:
-        imported = beside.submit(import_image, lab)
+    with report_step("bootstrap: deploying the control plane"), ThreadPoolExecutor(1) as pool:
+        image_import = pool.submit(import_image, lab)
         apply_roles(lab)
-        imported.result()
-    with working("bootstrap: Salt's master and minion run"):
-        run_salt(lab)
-    lab.write_file(NAME, MARKER, wanted)
+        image_import.result()
+    with report_step("bootstrap: starting the Salt master and minion"):
+        start_salt(lab)
+    lab.write_file(BOOTSTRAP, PROVISIONED_MARKER, fingerprint)
 
 
-def fingerprint(lab: Lab) -> str:
-    """Return a digest of all input of the bootstrap host.
+def is_provisioned(lab: Lab, fingerprint: str) -> bool:
+    """Return whether the bootstrap host was fully provisioned with this fingerprint."""
+    script = f'test "$(cat {PROVISIONED_MARKER})" = "$1"'
+    result = lab.exec(BOOTSTRAP, ["sh", "-c", script, "same", fingerprint], check=False)
+    return result.returncode == 0
 
-    If the digest differs from the one in the marker, the host must be provisioned again.
-    """
+
+def compute_fingerprint(lab: Lab) -> str:
+    """Return a digest of all inputs whose change requires provisioning the host again."""
     digest = hashlib.sha256((lab.artifacts / "artifacts.json").read_bytes())
     digest.update(f"{lab.settings.install} {lab.settings.tree}".encode())
     digest.update(lab.settings.family.encode())
-    digest.update(known_hosts(lab).encode())
-    for top in (REPOSITORY / "salt", FILES, TREE_OF_134, Path(__file__).parent):
-        for path in sorted(
-            path for path in top.rglob("*") if path.is_file() and "__pycache__" not in path.parts
-        ):
-            digest.update(f"{path.relative_to(REPOSITORY)}\0".encode() + path.read_bytes())
+    digest.update(render_known_hosts(lab).encode())
+    for directory in (REPOSITORY / "salt", FILES, IMITATION_TREE, Path(__file__).parent):
+        for path in sorted(directory.rglob("*")):
+            if path.is_file() and "__pycache__" not in path.parts:
+                digest.update(f"{path.relative_to(REPOSITORY)}\0".encode() + path.read_bytes())
     return digest.hexdigest()
 
 
 def install_salt(lab: Lab) -> None:
-    """Unpack the master's Salt unless the host has this build already."""
-    want = json.loads((lab.artifacts / "artifacts.json").read_text())["salt-master.tar"]["sha256"]
+    """Unpack the master's Salt environment, unless the host already has this build."""
+    checksum = artifacts.read_index(lab.artifacts)["salt-master.tar"]["sha256"]
     script = (
         'test "$(cat /opt/salt/.sha256 2>/dev/null)" = "$1" && exit 0; '
         "rm -rf /opt/salt && tar -C / -xf /srv/artifacts/salt-master.tar "
         '&& echo "$1" > /opt/salt/.sha256'
     )
-    lab.exec(NAME, ["sh", "-c", script, "install", want], timeout=LIMIT)
+    lab.exec(BOOTSTRAP, ["sh", "-c", script, "install", checksum], timeout=COMMAND_TIMEOUT_S)
 
 
 def install_trees(lab: Lab) -> None:
-    """Copy the repository's Salt tree.
+    """Split the repository's salt/ directory into three trees and copy them to the host.
 
-    Our deployment stands where MetalK8s serves its own. The extension stands where an operator puts
-    it. With the wheel, the master serves only what minions need.
+    The deployment states go where MetalK8s has its own, and the extension goes where an operator
+    would install it. The third tree has only the modules that minions need, for use with the wheel.
     """
     salt = REPOSITORY / "salt"
     with tempfile.TemporaryDirectory() as scratch:
-        theirs, ours, minions = (Path(scratch) / name for name in ("theirs", "ours", "minions"))
+        metalk8s_tree = Path(scratch) / "metalk8s"
+        extension_tree = Path(scratch) / "extension"
+        minions_tree = Path(scratch) / "minions"
         for source in sorted(path for path in salt.iterdir() if path.is_dir()):
-            top = theirs if source.name in THEIRS else ours
-            shutil.copytree(source, top / SERVED.get(source.name, source.name))
-        # Inside of a MetalK8s tree the file of this name is MetalK8s's own.
-        (theirs / ROSTER).parent.mkdir()
-        (ours / ROSTER).rename(theirs / ROSTER)
+            tree = metalk8s_tree if source.name in METALK8S_DIRECTORIES else extension_tree
+            shutil.copytree(source, tree / SERVED_PATHS.get(source.name, source.name))
+        # On a real cluster, MetalK8s provides the roster module of this name.
+        (metalk8s_tree / ROSTER_MODULE).parent.mkdir()
+        (extension_tree / ROSTER_MODULE).rename(metalk8s_tree / ROSTER_MODULE)
         if lab.settings.tree == "134":
-            # Its orchestrations are MetalK8s's alone.
-            shutil.rmtree(theirs / SERVED["orchestrate"])
-            (theirs / SERVED["roles"] / PROXY).unlink()
-            shutil.copytree(TREE_OF_134, theirs, dirs_exist_ok=True)
-            minion = theirs / SERVED["roles"] / "node" / "files" / "minion.j2"
-            minion.write_text(minion.read_text() + MINE)
-            role = theirs / SERVED["roles"] / "master" / "init.sls"
-            text = role.read_text()
-            for ours_in_it, theirs_instead in WITHOUT_PROMOTION:
-                if ours_in_it not in text:
-                    raise LabError(f"{role.name} of the role has no {ours_in_it}")
-                text = text.replace(ours_in_it, theirs_instead)
-            role.write_text(text)
-        for name in FOR_MINIONS:
-            shutil.copytree(salt / name, minions / name)
-        lab.copy_tree(NAME, theirs, TREE)
-        lab.copy_tree(NAME, ours, f"{EXTENSION}/salt")
-        lab.copy_tree(NAME, minions, MINIONS_TREE)
+            _overlay_imitation(metalk8s_tree)
+        for name in MINION_DIRECTORIES:
+            shutil.copytree(salt / name, minions_tree / name)
+        lab.copy_tree(BOOTSTRAP, metalk8s_tree, METALK8S_TREE)
+        lab.copy_tree(BOOTSTRAP, extension_tree, f"{EXTENSION_DIR}/salt")
+        lab.copy_tree(BOOTSTRAP, minions_tree, MINIONS_TREE)
+
+
+def _overlay_imitation(tree: Path) -> None:
+    """Replace our orchestrations in ``tree`` with the imitation's, and adapt our roles to it."""
+    roles = tree / SERVED_PATHS["roles"]
+    shutil.rmtree(tree / SERVED_PATHS["orchestrate"])
+    (roles / API_PROXY_SLS).unlink()
+    shutil.copytree(IMITATION_TREE, tree, dirs_exist_ok=True)
+
+    minion_template = roles / "node" / "files" / "minion.j2"
+    minion_template.write_text(minion_template.read_text() + MINE_CONFIG)
+
+    master_role = roles / "master" / "init.sls"
+    text = master_role.read_text()
+    for original, replacement in MASTER_ROLE_PATCHES:
+        if original not in text:
+            raise LabError(f"cannot patch salt/roles/master/init.sls: {original!r} not found")
+        text = text.replace(original, replacement)
+    master_role.write_text(text)
 
 
 def configure(lab: Lab) -> None:
-    """Write the configuration, the pillar, the SSH key and the known hosts."""
-    for name, path in CONFIGURATION.items():
-        lab.write_file(NAME, path, filled(lab, (FILES / name).read_text()))
-    lab.write_file(NAME, "/etc/salt/master.d/zz-metalk8s-expand.conf", extension(lab))
-    _once(lab, f"{EXTENSION}/pillar/{DECLARATION}", declaration(lab))
-    lab.write_file(
-        NAME, "/etc/metalk8s/cluster.json", json.dumps(cluster(lab), indent=1, sort_keys=True)
-    )
-    # salt-ssh falls back to this roster: it must be empty, and a missing file causes a traceback.
-    lab.write_file(NAME, "/etc/salt/roster", "{}\n")
-    lab.write_file(NAME, "/etc/metalk8s/pki/salt-bootstrap", lab.ssh_key.read_text(), 0o600)
-    lab.write_file(NAME, "/etc/metalk8s/pki/known_hosts", known_hosts(lab))
-    for path in (CONTAINER, *(f"/usr/local/sbin/{name}" for name in COMMANDS)):
-        lab.write_file(NAME, path, (FILES / "salt_master_container.py").read_text(), 0o755)
-    lab.exec(NAME, ["install", "-d", "-m", "0700", str(Path(PREPARED).parent)])
-    lab.write_file(NAME, PREPARED, manifest(lab), 0o600)
+    """Write the Salt configuration, the pillar, the SSH files and the master's Pod manifest."""
+    for name, path in CONFIG_FILES.items():
+        lab.write_file(BOOTSTRAP, path, render_template(lab, name))
+    extension_config = render_extension_config(lab)
+    lab.write_file(BOOTSTRAP, "/etc/salt/master.d/zz-metalk8s-expand.conf", extension_config)
+    _write_if_missing(lab, f"{EXTENSION_DIR}/pillar/{DECLARATION}", render_declaration(lab))
+    lab.write_file(BOOTSTRAP, "/etc/metalk8s/cluster.json", render_cluster_pillar(lab))
+
+    # salt-ssh falls back to this roster. It must be empty, and a missing file causes a traceback.
+    lab.write_file(BOOTSTRAP, "/etc/salt/roster", "{}\n")
+    lab.write_file(BOOTSTRAP, "/etc/metalk8s/pki/salt-bootstrap", lab.ssh_key.read_text(), 0o600)
+    lab.write_file(BOOTSTRAP, "/etc/metalk8s/pki/known_hosts", render_known_hosts(lab))
+
+    wrapper = (FILES / "salt_master_container.py").read_text()
+    lab.write_file(BOOTSTRAP, CONTAINER_SCRIPT, wrapper, 0o755)
+    for name in SALT_COMMANDS:
+        lab.write_file(BOOTSTRAP, f"/usr/local/sbin/{name}", wrapper, 0o755)
+    lab.exec(BOOTSTRAP, ["install", "-d", "-m", "0700", str(Path(PREPARED_MANIFEST).parent)])
+    lab.write_file(BOOTSTRAP, PREPARED_MANIFEST, render_master_manifest(lab), 0o600)
 
 
-def declaration(lab: Lab) -> str:
-    """Return the declaration of the first four blank hosts.
+def render_declaration(lab: Lab) -> str:
+    """Return the pillar file that declares the first four blank hosts as nodes.
 
-    With both families, the Salt master reaches them at the addresses outside the cluster's network.
+    In a dual-stack lab, SSH uses the address outside the cluster network.
     """
     text = (FILES / DECLARATION).read_text()
-    for one in hosts(len(LEADING) + 1, lab.settings.family):
-        ssh = "".join(f"\n      ssh: {{host: {other}}}" for other in one.others)
-        text = text.replace(f"address: @{one.name}@", f"address: {one.address}{ssh}")
+    for host in list_hosts(len(NON_WORKER_NODES) + 1, lab.settings.family):
+        ssh = "".join(f"\n      ssh: {{host: {address}}}" for address in host.other_addresses)
+        text = text.replace(f"address: @{host.name}@", f"address: {host.address}{ssh}")
     return text
 
 
-def filled(lab: Lab, text: str) -> str:
-    """Return a file of the lab with the values of this cluster."""
+def render_template(lab: Lab, filename: str) -> str:
+    """Return a file from lab/files with its ``@NAME@`` placeholders filled in."""
     networks = NETWORKS[lab.bootstrap.address.version]
+    uses_imitation = lab.settings.tree == "134"
     values = {
         "ARCHIVE": ARCHIVE,
         "VERSION": VERSION,
         "SALTENV": SALTENV,
-        "MINE": MINE,
+        "MINE": MINE_CONFIG,
         "ADDRESS": str(lab.bootstrap.address),
         "NETWORK": str(SUBNETS[lab.settings.family][0]),
         "PODS": networks.pod,
         "SERVICES": networks.service,
-        # Salt looks for an IPv4 address otherwise.
+        # Without this option, Salt resolves only IPv4 addresses.
         "IPV6": "ipv6: true\n" if lab.bootstrap.address.version == 6 else "",
-        "PILLARS": PILLARS_OF_134 if lab.settings.tree == "134" else "",
-        "LOGIN": LOGIN_OF_134 if lab.settings.tree == "134" else "",
+        "PILLARS": IMITATION_EXT_PILLARS if uses_imitation else "",
+        "LOGIN": IMITATION_API_AUTH if uses_imitation else "",
     }
+    text = (FILES / filename).read_text()
     for name, value in values.items():
         text = text.replace(f"@{name}@", value)
     return text
 
 
-def extension(lab: Lab) -> str:
-    """Return the operator's part of the master's configuration: the trees and the pillar.
+def render_extension_config(lab: Lab) -> str:
+    """Return the master configuration that an operator adds to enable the extension.
 
-    With the wheel it names no tree from which a sync would update the master itself.
+    With the wheel, it omits the trees from which a sync would overwrite the master's own modules.
     """
-    # Salt joins the lists of both files, MetalK8s's first.
-    trees = [f"{EXTENSION}/salt"]
-    package = f"{EXTENSION}/salt/_utils/metalk8s_expand"
     if lab.settings.install == "wheel":
-        python = salt_python.library(lab.settings.salt_version)
+        python = salt_python.get_library_directory_name(lab.settings.salt_version)
         package = f"/opt/salt/lib/{python}/site-packages/metalk8s_expand"
-        trees = [MINIONS_TREE, f"{package}/srv/beside"]
-    return json.dumps(
-        {
-            "file_roots": {SALTENV: trees},
-            "pillar_roots": {"base": [f"{package}/pillar_guard", f"{EXTENSION}/pillar"]},
-            # Our role states request all certificates of a node at once. MetalK8s's own request
-            # each by the function that its configuration permits.
-            "peer": {".*": ["metalk8s_expand_ca.sign"]},
-        },
-        indent=1,
-    )
+        file_roots = [MINIONS_TREE, f"{package}/srv/beside"]
+    else:
+        package = f"{EXTENSION_DIR}/salt/_utils/metalk8s_expand"
+        file_roots = [f"{EXTENSION_DIR}/salt"]
+    config = {
+        # Salt appends these roots to those in MetalK8s's configuration file.
+        "file_roots": {SALTENV: file_roots},
+        "pillar_roots": {"base": [f"{package}/pillar_guard", f"{EXTENSION_DIR}/pillar"]},
+        # Our roles request all certificates of a node in one call. MetalK8s's roles request them
+        # one by one, with a function that its own configuration already allows.
+        "peer": {".*": ["metalk8s_expand_ca.sign"]},
+    }
+    return json.dumps(config, indent=1)
 
 
-def manifest(lab: Lab) -> str:
-    """Return the static Pod of the Salt master; another image makes another Pod."""
-    image = master_image(lab)
-    text = filled(lab, (FILES / "salt-master.yaml").read_text())
-    return text.replace("@IMAGE@", image["image"]).replace("@DIGEST@", image["sha256"])
+def render_master_manifest(lab: Lab) -> str:
+    """Return the Salt master's static Pod manifest.
+
+    It contains the image's checksum, so that the kubelet replaces the Pod when the image changes.
+    """
+    reference, checksum = _describe_master_image(lab)
+    text = render_template(lab, "salt-master.yaml")
+    return text.replace("@IMAGE@", reference).replace("@DIGEST@", checksum)
 
 
-def master_image(lab: Lab) -> dict[str, str]:
-    """Return the name and the checksum of the image of the Salt master."""
+def _describe_master_image(lab: Lab) -> tuple[str, str]:
+    """Return the reference of the Salt master's image and the SHA-256 of its archive."""
     if lab.settings.install == "wheel":
         archive = wheel_image.build(lab.settings, lab.artifacts) / wheel_image.ARCHIVE
-        return {"image": wheel_image.REFERENCE, "sha256": file_digest(archive)}
-    found: dict[str, str] = json.loads((lab.artifacts / "artifacts.json").read_text())[
-        "images/salt-master.tar"
-    ]
-    return found
+        return wheel_image.REFERENCE, file_digest(archive)
+    artifact = artifacts.read_index(lab.artifacts)["images/salt-master.tar"]
+    return artifact["image"], artifact["sha256"]
 
 
-def cluster(lab: Lab) -> dict[str, Any]:
-    """Return the pillar that describes the cluster to every minion."""
-    artifacts = json.loads((lab.artifacts / "artifacts.json").read_text())
-    images = {Path(name).stem: item["image"] for name, item in artifacts.items() if "image" in item}
+def render_cluster_pillar(lab: Lab) -> str:
+    """Return the pillar that describes the cluster to every minion, as JSON."""
+    checksums = {}
+    images = {}
+    for name, artifact in artifacts.read_index(lab.artifacts).items():
+        checksums[name] = artifact["sha256"]
+        if "image" in artifact:
+            images[Path(name).stem] = artifact["image"]
+
     address = lab.bootstrap.address
     networks = NETWORKS[address.version]
-    store = f"[{address}]" if address.version == 6 else str(address)
-    description = {
+    url_host = f"[{address}]" if address.version == 6 else str(address)
+    cluster = {
         "version": VERSION,
         "bootstrap": {
-            "name": NAME,
+            "name": BOOTSTRAP,
             "address": str(address),
             "roles": ["bootstrap", "master", "etcd", "infra"],
             "taints": ["bootstrap", "infra"],
@@ -297,81 +319,71 @@ def cluster(lab: Lab) -> dict[str, Any]:
             "domain": "cluster.local",
         },
         "artifacts": {
-            "url": f"http://{store}:8080",
+            "url": f"http://{url_host}:8080",
             "directory": "/srv/artifacts",
-            "sha256": {name: item["sha256"] for name, item in artifacts.items()},
+            "sha256": checksums,
         },
         "images": images,
-        # Only containers that share a kernel need these values: real machines keep the defaults.
+        # Only containers that share a kernel need these values. Real machines keep the defaults.
         "cgroup_driver": "cgroupfs",
         "restrict_oom_score_adj": True,
         "kubelet": {"failCgroupV1": False, "failSwapOn": False},
     }
-    return {"metalk8s": {"cluster": description}}
+    return json.dumps({"metalk8s": {"cluster": cluster}}, indent=1, sort_keys=True)
 
 
-def known_hosts(lab: Lab) -> str:
-    """Return the known hosts: the keys that an operator records when installing the hosts."""
+def render_known_hosts(lab: Lab) -> str:
+    """Return a known_hosts file for all hosts, as an operator would record on installing them."""
     lines = []
-    for one in lab.hosts:
-        key = (
-            (lab.settings.state / "identity" / one.name / "ssh_host_ed25519_key.pub")
-            .read_text()
-            .split()
-        )
-        names = ",".join([*map(str, one.addresses), one.name])
-        lines.append(f"{names} {key[0]} {key[1]}")
-    return "\n".join(lines) + "\n"
+    for host in lab.hosts:
+        key_file = lab.settings.state / "identity" / host.name / "ssh_host_ed25519_key.pub"
+        key_type, key = key_file.read_text().split()[:2]
+        names = ",".join([*map(str, host.addresses), host.name])
+        lines.append(f"{names} {key_type} {key}\n")
+    return "".join(lines)
 
 
 def apply_roles(lab: Lab) -> None:
-    """Apply the role states of the bootstrap node.
-
-    Raise ``LabError`` with the failed states.
-    """
-    # The pillar queries the API server if it is installed. After a start it is not ready at once.
-    wait = (
+    """Apply the bootstrap role without a master. Raise ``LabError`` if any state fails."""
+    # If an API server is installed, the pillar queries it. It may still be starting after a boot.
+    wait_for_api = (
         "test -e /etc/kubernetes/manifests/kube-apiserver.yaml || exit 0; "
         "for i in $(seq 120); do kubectl get --raw /readyz >/dev/null 2>&1 && exit 0; sleep 1; done; "
         "exit 1"
     )
-    lab.exec(
-        NAME, ["env", "KUBECONFIG=/etc/kubernetes/admin.conf", "sh", "-c", wait], timeout=LIMIT
-    )
-    local = ["salt-call", "--local", "--config-dir=/etc/salt/local", "--retcode-passthrough"]
-    lab.exec(NAME, [*local, "saltutil.sync_all", f"saltenv={SALTENV}"], timeout=LIMIT)
+    wait = ["env", "KUBECONFIG=/etc/kubernetes/admin.conf", "sh", "-c", wait_for_api]
+    lab.exec(BOOTSTRAP, wait, timeout=COMMAND_TIMEOUT_S)
+
+    salt_call = ["salt-call", "--local", "--config-dir=/etc/salt/local", "--retcode-passthrough"]
+    sync = [*salt_call, "saltutil.sync_all", f"saltenv={SALTENV}"]
+    lab.exec(BOOTSTRAP, sync, timeout=COMMAND_TIMEOUT_S)
+
     pillar = json.dumps({"metalk8s": {"new_etcd_cluster": True}})
-    done = lab.exec(
-        NAME,
-        [
-            *local,
-            "--out=json",
-            "state.apply",
-            "metalk8s.roles.bootstrap",
-            f"saltenv={SALTENV}",
-            f"pillar={pillar}",
-        ],
-        timeout=LIMIT,
-        check=False,
-    )
-    failed = _failed(done.stdout)
-    if done.returncode or failed:
-        raise LabError(
-            "the bootstrap node's roles failed:\n"
-            + ("\n".join(failed) or done.stdout + done.stderr)
-        )
+    apply = [
+        *salt_call,
+        "--out=json",
+        "state.apply",
+        "metalk8s.roles.bootstrap",
+        f"saltenv={SALTENV}",
+        f"pillar={pillar}",
+    ]
+    result = lab.exec(BOOTSTRAP, apply, timeout=COMMAND_TIMEOUT_S, check=False)
+    failures = _parse_state_failures(result.stdout)
+    if result.returncode or failures:
+        details = "\n".join(failures) or result.stdout + result.stderr
+        raise LabError(f"the bootstrap node's roles failed:\n{details}")
 
 
 def import_image(lab: Lab) -> None:
-    """Import the master's image as soon as containerd answers.
+    """Import the Salt master's image as soon as containerd responds.
 
-    It runs in parallel to the role states, because unpacking takes longer than they do.
+    This runs concurrently with the role states, because the import takes longer than they do.
     """
-    want, archive = master_image(lab)["sha256"], "/srv/artifacts/images/salt-master.tar"
+    _, checksum = _describe_master_image(lab)
+    archive = "/srv/artifacts/images/salt-master.tar"
     if lab.settings.install == "wheel":
-        lab.copy_tree(
-            NAME, wheel_image.build(lab.settings, lab.artifacts), "/var/cache/metalk8s/wheel"
-        )
+        image_directory = wheel_image.build(lab.settings, lab.artifacts)
+        lab.copy_tree(BOOTSTRAP, image_directory, "/var/cache/metalk8s/wheel")
         archive = f"/var/cache/metalk8s/wheel/{wheel_image.ARCHIVE}"
     script = """
 marker=/var/lib/containerd/salt-master.imported
@@ -381,25 +393,26 @@ for i in $(seq 600); do
     ctr --namespace k8s.io images import "$2" && echo "$1" > $marker
     exit
 done
-echo 'containerd does not answer' >&2
+echo 'containerd does not respond' >&2
 exit 1
 """
-    lab.exec(NAME, ["sh", "-c", script, "import", want, archive], timeout=LIMIT)
+    command = ["sh", "-c", script, "import", checksum, archive]
+    lab.exec(BOOTSTRAP, command, timeout=COMMAND_TIMEOUT_S)
 
 
-def run_salt(lab: Lab) -> None:
-    """Start the master and the minion.
+def start_salt(lab: Lab) -> None:
+    """Start the Salt master and the bootstrap minion, and sync the minion's modules.
 
-    The script compares the minion's key with the file on the same host before it accepts the key.
+    The minion's pending key is accepted only if it matches the minion's key file on this host.
     """
     script = """
 set -e
-# Before it starts: a running master keeps an older library, or that it found none.
+# Sync first: a running master would keep using an old library, or remember that it found none.
 rm -rf /var/cache/salt/master/extmods
 mkdir -p /var/cache/salt/master/proc
 test "$1" = wheel || /opt/salt/bin/salt-run saltutil.sync_all "saltenv=$2" >/dev/null
-# The add-ons create the Node before the kubelet registers it, and until then the kubelet counts a
-# Node without capacity: it denies a static Pod once and never tries it again.
+# The add-ons create the Node before the kubelet registers it. Until then the Node has no capacity,
+# so the kubelet would reject the static Pod and never retry it.
 for i in $(seq 60); do
     test -z "$(/usr/local/bin/kubectl --kubeconfig=/etc/kubernetes/admin.conf get node bootstrap \
         --output='jsonpath={.status.allocatable.pods}' 2>/dev/null)" || break
@@ -412,39 +425,43 @@ systemctl daemon-reload
 systemctl enable --quiet salt-minion
 systemctl restart salt-minion
 for i in $(seq 60); do
-    # Again and again: a master that handles the minion's next request at that moment makes it pending once more.
+    # Check in every round: a concurrent request from the minion can make the key pending again.
     if test "$(cat /etc/salt/pki/minion/minion.pub)" = "$(cat /etc/salt/pki/master/minions_pre/bootstrap 2>/dev/null)"; then
         salt-key --yes --accept=bootstrap >/dev/null
     fi
     salt --timeout=2 bootstrap test.ping >/dev/null 2>&1 && exit 0
 done
-echo 'the bootstrap minion does not answer' >&2
+echo 'the bootstrap minion does not respond' >&2
 exit 1
 """
-    words = ["sh", "-c", script, "run", lab.settings.install, SALTENV, TREE]
-    lab.exec(NAME, words, timeout=LIMIT)
+    command = ["sh", "-c", script, "run", lab.settings.install, SALTENV, METALK8S_TREE]
+    lab.exec(BOOTSTRAP, command, timeout=COMMAND_TIMEOUT_S)
+
     jobs = [["saltutil.sync_all", f"saltenv={SALTENV}"]]
     if lab.settings.tree == "134":
         # The API proxies of all nodes read the address of each master from the mine.
-        jobs += [["state.apply", "metalk8s.node.grains", f"saltenv={SALTENV}"], ["mine.update"]]
-        jobs += [["state.apply", PROBLEM_DETECTOR, f"saltenv={SALTENV}"]]
+        jobs.append(["state.apply", "metalk8s.node.grains", f"saltenv={SALTENV}"])
+        jobs.append(["mine.update"])
+        jobs.append(["state.apply", PROBLEM_DETECTOR_SLS, f"saltenv={SALTENV}"])
     for job in jobs:
-        lab.exec(NAME, ["salt", "bootstrap", *job], timeout=LIMIT)
+        lab.exec(BOOTSTRAP, ["salt", "bootstrap", *job], timeout=COMMAND_TIMEOUT_S)
 
 
-def _once(lab: Lab, path: str, content: str) -> None:
+def _write_if_missing(lab: Lab, path: str, content: str) -> None:
     """Write a file unless it exists: the operator may have edited it."""
-    if lab.exec(NAME, ["test", "-e", path], check=False).returncode:
-        lab.write_file(NAME, path, content)
+    if lab.exec(BOOTSTRAP, ["test", "-e", path], check=False).returncode:
+        lab.write_file(BOOTSTRAP, path, content)
 
 
-def _failed(text: str) -> list[str]:
+def _parse_state_failures(output: str) -> list[str]:
+    """Return one message for each failed state in the JSON output of ``salt-call``."""
     try:
-        states = json.loads(text)["local"]
+        states = json.loads(output)["local"]
     except (ValueError, KeyError, TypeError):
         return []
     if not isinstance(states, dict):
+        # Salt returns a list of errors if it cannot compile the states.
         return [str(states)]
     return [
-        f"{key}: {item['comment']}" for key, item in states.items() if not item.get("result", False)
+        f"{key}: {state['comment']}" for key, state in states.items() if not state.get("result")
     ]

@@ -1,4 +1,4 @@
-"""Run the command line: ``./lab/lab COMMAND``."""
+"""The command-line interface: ``./lab/lab COMMAND``."""
 
 from __future__ import annotations
 
@@ -13,68 +13,74 @@ from metalk8s_lab.errors import LabError
 from metalk8s_lab.hosts import host, machine
 from metalk8s_lab.lab import Lab
 from metalk8s_lab.lock import locked
-from metalk8s_lab.progress import progress
-from metalk8s_lab.topology import DEFAULT_NODES, find
+from metalk8s_lab.progress import print_progress
+from metalk8s_lab.topology import DEFAULT_NODES, find_host
 
-# Docker uses the same code: it differs from the usual exit codes of the command in the host.
-_NO_SUCH_HOST = 125
+# The exit code when ``exec`` cannot start the command. Docker uses the same one, because commands
+# rarely return it themselves.
+_EXEC_FAILED = 125
+_HOST_COMMANDS = {
+    "start": "start a host",
+    "stop": "power off a host",
+    "kill": "simulate a crash of a host",
+    "reset": "erase a host's disk and start it again with the same name, address and keys",
+}
 
 
-def parser() -> argparse.ArgumentParser:
-    """Return the parser of all commands and their arguments."""
-    top = argparse.ArgumentParser(
-        prog="lab", description="Real hosts on this machine, in a network of their own."
+def build_parser() -> argparse.ArgumentParser:
+    """Return the argument parser for all commands."""
+    parser = argparse.ArgumentParser(
+        prog="lab", description="Run real hosts on this machine, in an isolated network."
     )
-    commands = top.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+
     up = commands.add_parser(
-        "up",
-        help="build what is missing, start all hosts, make the first cluster on the bootstrap host",
+        "up", help="build what is missing, start all hosts, and bootstrap a one-node cluster"
     )
     up.add_argument(
         "--nodes",
         type=int,
         metavar="N",
-        help=f"how many blank hosts (at first {DEFAULT_NODES}, then as before)",
+        help=f"number of blank hosts (default: unchanged, or {DEFAULT_NODES} for a new lab)",
     )
     up.add_argument(
         "--blank",
         action="store_true",
-        help="make no cluster; hosts that exist keep what is on their disks",
+        help="do not bootstrap a cluster; existing hosts keep their disks",
     )
-    commands.add_parser("down", help="stop all hosts; their disks stay")
+
+    commands.add_parser("down", help="stop all hosts, but keep their disks")
     commands.add_parser(
-        "destroy", help="down, and delete the disks, snapshots and keys; the cache stays"
+        "destroy", help="stop all hosts and delete the disks, snapshots and keys, but not the cache"
     )
-    commands.add_parser("build", help="only fill the cache")
-    commands.add_parser("status", help="which hosts there are and run").add_argument(
-        "--json", action="store_true"
-    )
+    commands.add_parser("build", help="fill the cache without starting any host")
+
+    status = commands.add_parser("status", help="list the hosts and whether they are running")
+    status.add_argument("--json", action="store_true")
+
     execute = commands.add_parser("exec", help="run a command in a host: lab exec NODE -- CMD…")
     execute.add_argument("node")
     execute.add_argument("argv", nargs=argparse.REMAINDER, metavar="-- CMD")
-    for name, text in {
-        "start": "let a host run",
-        "stop": "power a host off",
-        "kill": "let a host crash",
-        "reset": "make a host blank again (same name, address and keys) and start it",
-    }.items():
-        commands.add_parser(name, help=text).add_argument("node")
-    commands.add_parser("snapshot", help="keep all disks under a name").add_argument(
-        "name", nargs="?", default="default"
-    )
-    back = commands.add_parser("rollback", help="put all disks back and start all hosts")
-    back.add_argument("name", nargs="?", default="default")
-    back.add_argument("--start", nargs="+", metavar="NODE", help="start these only")
-    return top
+
+    for name, help_text in _HOST_COMMANDS.items():
+        host_command = commands.add_parser(name, help=help_text)
+        host_command.add_argument("node")
+
+    snapshot = commands.add_parser("snapshot", help="save the disks of all hosts as a snapshot")
+    snapshot.add_argument("name", nargs="?", default="default")
+
+    rollback = commands.add_parser("rollback", help="restore a snapshot and start all hosts")
+    rollback.add_argument("name", nargs="?", default="default")
+    rollback.add_argument("--start", nargs="+", metavar="NODE", help="start only these hosts")
+    return parser
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
-    """Parse the arguments; ``exec`` gets the words after the first ``--`` unchanged."""
-    words = list(argv)
-    cut = words.index("--") if "--" in words else len(words)
-    arguments = parser().parse_args(words[:cut])
+    """Parse the command line. Everything after the first ``--`` goes to ``exec`` unchanged."""
+    separator = argv.index("--") if "--" in argv else len(argv)
+    arguments = build_parser().parse_args(argv[:separator])
     if arguments.command == "exec":
-        arguments.argv += words[cut + 1 :]
+        arguments.argv += argv[separator + 1 :]
     return arguments
 
 
@@ -89,7 +95,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _run(arguments)
     except LabError as error:
         print(f"lab: {error}", file=sys.stderr)
-        return _NO_SUCH_HOST if arguments.command == "exec" else 1
+        return _EXEC_FAILED if arguments.command == "exec" else 1
     except BrokenPipeError:
         # The reader of the output, such as ``head``, has closed the pipe.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -104,7 +110,7 @@ def _run(arguments: argparse.Namespace) -> int:
     if arguments.command == "exec":
         return _exec(lab, arguments.node, arguments.argv)
     if arguments.command == "status":
-        return _status(lab, arguments.json)
+        return _print_status(lab, arguments.json)
     if arguments.command in ("up", "build"):
         machine.check(lab.settings)
         _announce_build(lab)
@@ -113,28 +119,28 @@ def _run(arguments: argparse.Namespace) -> int:
     with locked(lab.settings.state):
         if arguments.command in ("up", "build"):
             machine.install_packages()
-        _change(lab, arguments)
+        _run_locked_command(lab, arguments)
     return 0
 
 
 def _announce_build(lab: Lab) -> None:
     """Warn that the first start is slower than later ones."""
     if not lab.is_built():
-        progress(
+        print_progress(
             "The lab has to download and build its programs first. That takes a few minutes, and"
             f" the results are cached in {lab.settings.cache}"
         )
 
 
-def _change(lab: Lab, arguments: argparse.Namespace) -> None:
-    with_node: dict[str, Callable[[str], None]] = {
+def _run_locked_command(lab: Lab, arguments: argparse.Namespace) -> None:
+    host_actions: dict[str, Callable[[str], None]] = {
         "start": lab.start,
         "stop": lab.stop,
         "kill": lab.kill,
         "reset": lab.reset,
     }
-    if arguments.command in with_node:
-        with_node[arguments.command](arguments.node)
+    if arguments.command in host_actions:
+        host_actions[arguments.command](arguments.node)
     elif arguments.command == "snapshot":
         lab.snapshot(arguments.name)
     elif arguments.command == "rollback":
@@ -152,26 +158,25 @@ def _change(lab: Lab, arguments: argparse.Namespace) -> None:
 
 
 def _exec(lab: Lab, node: str, argv: list[str]) -> int:
-    """Replace this process with the command, which inherits input, output, signals, exit code."""
+    """Replace this process with a command in a host, so that it inherits streams and signals."""
     if not argv:
-        raise LabError("exec: which command? lab exec NODE -- CMD…")
+        raise LabError("exec needs a command: lab exec NODE -- CMD…")
     machine.check_root()
-    words = host.exec_argv(find(lab.hosts, node).name, argv)
+    command = host.exec_argv(find_host(lab.hosts, node).name, argv)
     sys.stdout.flush()
-    os.execvp(words[0], words)
+    os.execvp(command[0], command)
 
 
-def _status(lab: Lab, as_json: bool) -> int:
+def _print_status(lab: Lab, as_json: bool) -> int:
     status = lab.status()
     if as_json:
         print(json.dumps(status, indent=2))
         return 0
-    for each in status["hosts"]:  # type: ignore[attr-defined]
-        print(
-            f"{each['name']:<12} {each['address']:<14}"
-            f" {'running, PID ' + str(each['pid']) if each['pid'] else 'stopped'}"
-        )
+    for host_status in status["hosts"]:
+        pid = host_status["pid"]
+        state = f"running, PID {pid}" if pid else "stopped"
+        print(f"{host_status['name']:<12} {host_status['address']:<14} {state}")
     print(f"network namespace: {status['namespace'] or 'none'}")
-    print(f"snapshots: {', '.join(status['snapshots']) or 'none'}")  # type: ignore[arg-type]
+    print(f"snapshots: {', '.join(status['snapshots']) or 'none'}")
     print(f"state: {status['state']}  cache: {status['cache']}")
     return 0

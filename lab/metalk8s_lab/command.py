@@ -1,4 +1,4 @@
-"""Run other programs, always with a list of arguments and a timeout."""
+"""Run external programs, always with an argument list and a timeout."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from metalk8s_lab.errors import LabError
 
-_TAIL_CHARACTERS = 3000
+_MAX_OUTPUT_CHARACTERS = 3000
 
 
 def run(
@@ -20,14 +20,15 @@ def run(
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
 ) -> subprocess.CompletedProcess[str]:
-    """Run a program to its end and return its result.
+    """Run a program, wait for it to exit, and return the result with its captured output.
 
-    Raise ``LabError`` with the end of its output if it fails, and also after ``timeout`` seconds.
+    Raise ``LabError`` if it cannot be started, if it exceeds ``timeout`` seconds, or if ``check``
+    is true and the exit code is not 0.
     """
-    words = [str(word) for word in argv]
+    arguments = [str(argument) for argument in argv]
     try:
-        done = subprocess.run(
-            words,
+        result = subprocess.run(
+            arguments,
             timeout=timeout,
             input=input,
             stdin=subprocess.DEVNULL if input is None else None,
@@ -39,13 +40,13 @@ def run(
             check=False,
         )
     except subprocess.TimeoutExpired as error:
-        raise LabError(f"{' '.join(words)}: not done within {timeout:.0f} s") from error
+        raise LabError(f"{' '.join(arguments)}: timed out after {timeout:.0f} s") from error
     except OSError as error:
-        raise LabError(f"{words[0]} cannot be run: {error}") from error
-    if check and done.returncode != 0:
-        output = (done.stdout + done.stderr).strip()[-_TAIL_CHARACTERS:]
-        raise LabError(f"{' '.join(words)}: exit code {done.returncode}\n{output}")
-    return done
+        raise LabError(f"cannot run {arguments[0]}: {error}") from error
+    if check and result.returncode != 0:
+        output = (result.stdout + result.stderr).strip()[-_MAX_OUTPUT_CHARACTERS:]
+        raise LabError(f"{' '.join(arguments)}: exit code {result.returncode}\n{output}")
+    return result
 
 
 def succeeds(argv: Sequence[str | Path], *, timeout: float = 30) -> bool:

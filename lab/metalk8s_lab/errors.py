@@ -1,4 +1,4 @@
-"""Define the error that the lab raises on purpose: the user sees only its text."""
+"""The exception for expected failures in the lab."""
 
 
 class LabError(Exception):

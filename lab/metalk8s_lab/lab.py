@@ -1,69 +1,102 @@
-"""Implement the commands of the lab, and the interface that ``bootstrap.provision`` uses."""
+"""The ``Lab`` class, which implements the lab's commands and gives access to its hosts."""
 
 from __future__ import annotations
 
 import json
 import subprocess
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 from metalk8s_lab.builders import artifacts, rootfs
 from metalk8s_lab.errors import LabError
 from metalk8s_lab.hosts import cgroups, disk, host, identity, machine, network
 from metalk8s_lab.parallel import for_each
-from metalk8s_lab.progress import progress, working
+from metalk8s_lab.progress import print_progress, report_step
 from metalk8s_lab.settings import Settings
-from metalk8s_lab.topology import BOOTSTRAP, DEFAULT_NODES, NAMESPACE, Host, find, hosts
+from metalk8s_lab.topology import BOOTSTRAP, DEFAULT_NODES, NAMESPACE, Host, find_host, list_hosts
 
-# The read-only mount of the cache from which the bootstrap host serves the artifacts to all hosts.
+# Where the bootstrap host mounts the artifacts (read-only) in order to serve them to other hosts.
 ARTIFACTS_ON_BOOTSTRAP = "/srv/artifacts"
 
 
-class Lab:
-    """All hosts of the lab and the commands on them.
+class HostStatus(TypedDict):
+    """One host in the output of ``lab status``."""
 
-    A caller that changes something holds the lock (``lock.py``).
+    name: str
+    address: str
+    # The process ID of the host's init, or None if the host is stopped.
+    pid: int | None
+
+
+class LabStatus(TypedDict):
+    """The output of ``lab status --json``."""
+
+    # The name of the network namespace, or None if it does not exist.
+    namespace: str | None
+    hosts: list[HostStatus]
+    snapshots: list[str]
+    # The path of the state directory.
+    state: str
+    # The path of the cache directory.
+    cache: str
+    # The path of the private SSH key that all hosts accept.
+    ssh_key: str
+
+
+class _SavedLayout(TypedDict, total=False):
+    """The content of lab.json."""
+
+    # The number of hosts, not counting the bootstrap host.
+    nodes: int
+    # The address family of the hosts.
+    family: str
+
+
+class Lab:
+    """The hosts of a lab and the operations on them.
+
+    Callers must hold the lock from ``lock.py`` while they modify the lab.
     """
 
     def __init__(self, settings: Settings) -> None:
-        """Store the settings; change nothing on the machine.
+        """Load the lab's saved layout without changing anything on the machine.
 
-        A lab keeps the family of addresses with which ``up`` has created it.
+        An existing lab keeps the address family that it was created with.
         """
-        self._wanted_family = settings.family
+        self._requested_family = settings.family
         self.settings = settings
-        if record := self._record():
-            self.settings = replace(settings, family=record.get("family", "ipv4"))
-        self.progress: Callable[[str], None] = progress
+        layout = self._read_layout()
+        if layout:
+            self.settings = replace(settings, family=layout.get("family", "ipv4"))
 
     # The interface that bootstrap.provision uses.
 
     @property
     def hosts(self) -> list[Host]:
         """All hosts, the bootstrap host first."""
-        return hosts(self._nodes(), self.settings.family)
+        return list_hosts(self._read_node_count(), self.settings.family)
 
     @property
     def bootstrap(self) -> Host:
-        """The host that the cluster begins with."""
-        return find(self.hosts, BOOTSTRAP)
+        """The host that becomes the first node of the cluster."""
+        return find_host(self.hosts, BOOTSTRAP)
 
     @property
     def ssh_key(self) -> Path:
-        """The master's private key on this machine, with the public key in ``.pub`` beside it.
+        """The path of the Salt master's private SSH key on this machine.
 
-        The accounts root and ``deploy`` of every host accept it.
+        Every host accepts the key for the accounts root and ``deploy``.
         """
         return self.settings.ssh_key
 
     @property
     def artifacts(self) -> Path:
-        """The directory with all artifacts on this machine.
+        """The artifacts directory on this machine, which is built on first use.
 
-        It is ``ARTIFACTS_ON_BOOTSTRAP`` on the bootstrap host.
+        The bootstrap host mounts it at ``ARTIFACTS_ON_BOOTSTRAP``.
         """
         return artifacts.build(self.settings)
 
@@ -83,23 +116,14 @@ class Lab:
         return host.execute(name, argv, input=input, timeout=timeout, check=check)
 
     def write_file(self, name: str, path: str, content: str, mode: int = 0o644) -> None:
-        """Write a file into a host and create its directories."""
+        """Write a file on a host, creating its parent directories."""
         self.exec(name, ["install", "-D", "-m", f"{mode:04o}", "/dev/stdin", path], input=content)
 
     def copy_tree(self, name: str, source: Path, target: str) -> None:
-        """Copy a directory to a host and delete all other files in the target."""
+        """Replace the directory ``target`` on a host with a copy of ``source``."""
         self.exec(name, ["sh", "-c", 'rm -rf "$1" && mkdir -p "$1"', "sh", target])
-        pack = [
-            "tar",
-            "-C",
-            str(source),
-            "--exclude=__pycache__",
-            "--owner=0",
-            "--group=0",
-            "-cf",
-            "-",
-            ".",
-        ]
+        options = ["--exclude=__pycache__", "--owner=0", "--group=0"]
+        pack = ["tar", "-C", str(source), *options, "-cf", "-", "."]
         with subprocess.Popen(pack, stdout=subprocess.PIPE) as tar:
             unpack = subprocess.run(
                 host.exec_argv(name, ["tar", "-C", target, "--no-same-owner", "-xf", "-"]),
@@ -110,32 +134,35 @@ class Lab:
             )
         if tar.returncode or unpack.returncode:
             raise LabError(
-                f"{name}: {source} cannot be copied to {target}:"
+                f"{name}: cannot copy {source} to {target}:"
                 f" {unpack.stderr.decode(errors='replace')}"
             )
 
     # The commands.
 
     def is_built(self) -> bool:
-        """Return whether the cache has all input of the hosts."""
-        return artifacts.cache_path(self.settings).exists()
+        """Return whether the artifacts are already in the cache."""
+        return artifacts.get_cache_path(self.settings).exists()
 
     def build(self) -> Path:
-        """Fill the cache with all input of the hosts; return the directory of the artifacts."""
+        """Build the artifacts and the hosts' base system, and return the artifacts directory."""
         directory = self.artifacts
         # Cached artifacts do not imply that the hosts' system is still in the cache.
         rootfs.build(self.settings)
         return directory
 
     def up(self, nodes: int | None = None) -> None:
-        """Build what is missing and start all hosts."""
-        wanted = self._nodes() if nodes is None else nodes
-        hosts(wanted)  # refuses an impossible number before anything is built
-        self._refuse_other_family()
+        """Build what is missing and start all hosts.
+
+        ``nodes`` is the number of hosts besides the bootstrap host. None keeps the current number.
+        """
+        node_count = self._read_node_count() if nodes is None else nodes
+        list_hosts(node_count)  # Reject an invalid number before the slow build.
+        self._validate_family()
         self.build()
-        identity.make_key(self.ssh_key, "metalk8s-lab master")
-        self._declare(wanted)
-        self._start(self.hosts)
+        identity.ensure_key_pair(self.ssh_key, "metalk8s-lab master")
+        self._resize(node_count)
+        self._launch_with_progress(self.hosts)
 
     def down(self) -> None:
         """Stop all hosts and remove their mounts, control groups and network."""
@@ -144,11 +171,11 @@ class Lab:
         network.delete()
 
     def destroy(self) -> None:
-        """Stop all hosts and delete their disks, snapshots and keys; the cache stays."""
-        self._crash_all()
+        """Stop all hosts and delete their disks, snapshots and keys, but not the cache."""
+        self._kill_all()
         self.down()
-        for path in ("disk.img", "disk.img.new", "lab.json"):
-            (self.settings.state / path).unlink(missing_ok=True)
+        for name in ("disk.img", "disk.img.new", "lab.json"):
+            (self.settings.state / name).unlink(missing_ok=True)
         for name in ("disk", "mnt", "log", "identity", "keys"):
             subprocess.run(
                 ["rm", "-rf", "--one-file-system", str(self.settings.state / name)],
@@ -158,134 +185,149 @@ class Lab:
 
     def start(self, name: str) -> None:
         """Start a host."""
-        self._launch([find(self.hosts, name)])
+        self._launch([find_host(self.hosts, name)])
 
     def stop(self, name: str) -> None:
         """Power off a host."""
-        self._stop([find(self.hosts, name).name])
+        self._stop([find_host(self.hosts, name).name])
 
     def kill(self, name: str) -> None:
         """Crash a host."""
-        host.kill(self.settings, find(self.hosts, name).name)
+        host.kill(self.settings, find_host(self.hosts, name).name)
 
     def reset(self, name: str) -> None:
-        """Make a host blank again and start it."""
-        one = find(self.hosts, name)
+        """Erase a host's disk and start it again."""
+        target = find_host(self.hosts, name)
         host.clean_up(self.settings, name)
-        self._prepare()
-        host.make_blank(self.settings, one, rootfs.build(self.settings))
-        self._launch([one])
+        self._prepare_disk_and_network()
+        host.reset_disk(self.settings, target, rootfs.build(self.settings))
+        self._launch([target])
 
     def snapshot(self, name: str) -> None:
-        """Copy the disks of all hosts under a name; stop running hosts and start them again."""
-        running = [each for each in self.hosts if host.leader(each.name)]
-        self._prepare()
+        """Save the disks of all hosts as a snapshot. Running hosts are stopped and restarted."""
+        running_hosts = [lab_host for lab_host in self.hosts if host.leader(lab_host.name)]
+        self._prepare_disk_and_network()
         self._stop_all()
-        with working(f"snapshot {name}"):
-            kept = [
-                each.name for each in self.hosts if disk.host_dir(self.settings, each.name).is_dir()
+        with report_step(f"snapshot {name}"):
+            names_with_disk = [
+                lab_host.name
+                for lab_host in self.hosts
+                if disk.get_host_directory(self.settings, lab_host.name).is_dir()
             ]
-            disk.snapshot(self.settings, name, kept, {"nodes": self._nodes(), "time": time.time()})
-        self._launch(running)
+            metadata = disk.SnapshotMetadata(
+                nodes=self._read_node_count(), time=time.time(), hosts=names_with_disk
+            )
+            disk.create_snapshot(self.settings, name, metadata)
+        self._launch(running_hosts)
 
-    def rollback(self, name: str, some: Sequence[str] | None = None) -> None:
-        """Restore all hosts from a snapshot; start all of them, or those in ``some``."""
-        self._prepare()
-        facts = disk.snapshot_facts(self.settings, name)
-        kept = [str(each) for each in facts["hosts"]]  # type: ignore[attr-defined]
-        known = hosts(int(str(facts["nodes"])))
-        chosen = [find(known, one) for one in some] if some else known
-        self._crash_all()  # the rollback discards anything that they still write
-        with working(f"rollback to {name}"):
-            self._declare(int(str(facts["nodes"])))
-            disk.rollback(self.settings, name, kept)
-        self._start(chosen)
+    def rollback(self, name: str, names_to_start: Sequence[str] | None = None) -> None:
+        """Restore all hosts from a snapshot, and start the given ones (by default, all)."""
+        self._prepare_disk_and_network()
+        metadata = disk.read_snapshot_metadata(self.settings, name)
+        snapshot_hosts = list_hosts(metadata["nodes"])
+        hosts_to_start = snapshot_hosts
+        if names_to_start:
+            hosts_to_start = [find_host(snapshot_hosts, host_name) for host_name in names_to_start]
+        # A clean shutdown is unnecessary, because the current disks are about to be discarded.
+        self._kill_all()
+        with report_step(f"rollback to {name}"):
+            self._resize(metadata["nodes"])
+            disk.restore_snapshot(self.settings, name, metadata["hosts"])
+        self._launch_with_progress(hosts_to_start)
 
-    def status(self) -> dict[str, object]:
-        """Return the hosts, snapshots and paths of the lab; a stopped host has no ``pid``."""
+    def status(self) -> LabStatus:
+        """Return the current state of the hosts, the snapshots and the lab's paths."""
         return {
             "namespace": NAMESPACE if network.exists() else None,
-            "hosts": [
-                {"name": each.name, "address": str(each.address), "pid": host.leader(each.name)}
-                for each in self.hosts
-            ],
+            "hosts": [_read_host_status(lab_host) for lab_host in self.hosts],
             "snapshots": disk.snapshots(self.settings),
             "state": str(self.settings.state),
             "cache": str(self.settings.cache),
             "ssh_key": str(self.ssh_key),
         }
 
-    # Parts of the commands.
+    # Helpers for the commands.
 
-    def _nodes(self) -> int:
-        return int(self._record().get("nodes", DEFAULT_NODES))
+    def _read_node_count(self) -> int:
+        return int(self._read_layout().get("nodes", DEFAULT_NODES))
 
-    def _refuse_other_family(self) -> None:
-        own = self.settings.family
-        if self._wanted_family not in (own, "ipv4"):
+    def _validate_family(self) -> None:
+        """Reject a change of the address family. The default, ipv4, counts as unspecified."""
+        if self._requested_family not in (self.settings.family, "ipv4"):
             raise LabError(
-                f"this lab has {own} addresses, LAB_FAMILY is {self._wanted_family}: ./lab/lab"
-                " destroy, then up"
+                f"this lab has {self.settings.family} addresses, but LAB_FAMILY is"
+                f" {self._requested_family}: run ./lab/lab destroy, then ./lab/lab up"
             )
 
-    def _record(self) -> dict[str, Any]:
-        """Return what the last ``up`` recorded; empty before the first one."""
+    def _read_layout(self) -> _SavedLayout:
+        """Return the content of lab.json, which is empty before the first ``up``."""
         try:
-            record: dict[str, Any] = json.loads((self.settings.state / "lab.json").read_text())
+            layout: _SavedLayout = json.loads((self.settings.state / "lab.json").read_text())
         except FileNotFoundError:
             return {}
-        return record
+        return layout
 
-    def _declare(self, nodes: int) -> None:
-        """Record the number of nodes; stop the hosts beyond that number and delete their disks."""
-        keep = {each.name for each in hosts(nodes)}
+    def _resize(self, node_count: int) -> None:
+        """Save the number of nodes. Stop any surplus hosts and delete their disks."""
+        desired_names = {lab_host.name for lab_host in list_hosts(node_count)}
         disk.attach(self.settings)
-        known = {path.name for path in (self.settings.disk / "hosts").glob("[!.]*")}
-        for name in sorted((known | cgroups.left_hosts()) - keep):
-            progress(f"{name} is no longer part of the lab")
+        names_with_disk = {path.name for path in (self.settings.disk / "hosts").glob("[!.]*")}
+        existing_names = names_with_disk | cgroups.list_host_names()
+        for name in sorted(existing_names - desired_names):
+            print_progress(f"{name} is no longer part of the lab")
             host.clean_up(self.settings, name)
-            disk.forget(self.settings, disk.host_dir(self.settings, name))
-        record = {"nodes": nodes, "family": self.settings.family}
-        (self.settings.state / "lab.json").write_text(json.dumps(record))
+            disk.discard(self.settings, disk.get_host_directory(self.settings, name))
+        layout = _SavedLayout(nodes=node_count, family=self.settings.family)
+        (self.settings.state / "lab.json").write_text(json.dumps(layout))
 
-    def _prepare(self) -> None:
+    def _prepare_disk_and_network(self) -> None:
         disk.attach(self.settings)
         network.create(self.settings.family)
 
-    def _start(self, some: Sequence[Host]) -> None:
-        with working(f"starting {len(some)} hosts"):
-            self._launch(some)
+    def _launch_with_progress(self, hosts: Sequence[Host]) -> None:
+        with report_step(f"starting {len(hosts)} hosts"):
+            self._launch(hosts)
 
-    def _launch(self, some: Iterable[Host]) -> None:
-        chosen = list(some)
-        if not chosen:
+    def _launch(self, hosts: Sequence[Host]) -> None:
+        """Start the hosts in parallel, and wait until they accept SSH connections."""
+        if not hosts:
             return
-        self._prepare()
-        machine.let_watch()
-        system, store = rootfs.build(self.settings), self.artifacts
+        self._prepare_disk_and_network()
+        machine.raise_inotify_limit()
+        system = rootfs.build(self.settings)
+        artifacts_bind = f"{self.artifacts}:{ARTIFACTS_ON_BOOTSTRAP}"
 
-        def launch(one: Host) -> None:
-            binds = [f"{store}:{ARTIFACTS_ON_BOOTSTRAP}"] if one.is_bootstrap else []
-            host.launch(self.settings, one, system, binds)
-            host.await_ready(self.settings, one)
+        def launch(lab_host: Host) -> None:
+            binds = [artifacts_bind] if lab_host.is_bootstrap else []
+            host.launch(self.settings, lab_host, system, binds)
+            host.wait_until_ready(self.settings, lab_host)
 
-        for_each(launch, chosen)
+        for_each(launch, hosts)
+
+    def _list_all_host_names(self) -> list[str]:
+        """Return the names of the lab's hosts and of former hosts that still have a cgroup."""
+        names = {lab_host.name for lab_host in self.hosts}
+        return sorted(names | cgroups.list_host_names())
 
     def _stop_all(self) -> None:
-        names = sorted({each.name for each in self.hosts} | cgroups.left_hosts())
+        names = self._list_all_host_names()
         if any(host.leader(name) for name in names):
-            with working("stopping all hosts"):
+            with report_step("stopping all hosts"):
                 self._stop(names)
         else:
             self._stop(names)
 
-    def _crash_all(self) -> None:
-        names = sorted({each.name for each in self.hosts} | cgroups.left_hosts())
-        for_each(lambda name: host.clean_up(self.settings, name), names)
+    def _kill_all(self) -> None:
+        for_each(lambda name: host.clean_up(self.settings, name), self._list_all_host_names())
 
     def _stop(self, names: Iterable[str]) -> None:
         def stop(name: str) -> None:
             if not host.stop(self.settings, name):
-                progress(f"{name} did not power off by itself and was killed")
+                print_progress(f"{name} did not power off in time and was killed")
 
         for_each(stop, names)
+
+
+def _read_host_status(lab_host: Host) -> HostStatus:
+    pid = host.leader(lab_host.name)
+    return HostStatus(name=lab_host.name, address=str(lab_host.address), pid=pid)

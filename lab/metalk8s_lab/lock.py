@@ -1,4 +1,4 @@
-"""Lock the lab so that one command at a time changes it; read-only commands do not wait."""
+"""Allow only one command at a time to modify the lab. Read-only commands take no lock."""
 
 from __future__ import annotations
 
@@ -10,14 +10,17 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from metalk8s_lab.errors import LabError
-from metalk8s_lab.progress import progress
+from metalk8s_lab.progress import print_progress
 
-_WAIT_SECONDS = 1800.0
+_LOCK_TIMEOUT_S = 1800.0
 
 
 @contextmanager
-def locked(directory: Path, wait: float = _WAIT_SECONDS) -> Iterator[None]:
-    """Hold the lab's lock; the kernel releases it when this process ends, even by SIGKILL."""
+def locked(directory: Path, wait: float = _LOCK_TIMEOUT_S) -> Iterator[None]:
+    """Hold the lab's lock, waiting up to ``wait`` seconds to acquire it.
+
+    The kernel releases the lock when this process exits, even after SIGKILL.
+    """
     directory.mkdir(parents=True, exist_ok=True, mode=0o755)
     with (directory / "lock").open("a+") as file:
         _acquire(file.fileno(), directory / "lock", wait)
@@ -30,7 +33,7 @@ def locked(directory: Path, wait: float = _WAIT_SECONDS) -> Iterator[None]:
 
 def _acquire(descriptor: int, path: Path, wait: float) -> None:
     deadline = time.monotonic() + wait
-    told = False
+    is_announced = False
     while True:
         try:
             return fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -40,7 +43,7 @@ def _acquire(descriptor: int, path: Path, wait: float) -> None:
             raise LabError(
                 f"another lab command (process {holder}) still holds {path} after {wait:.0f} s"
             )
-        if not told:
-            progress(f"another lab command runs (process {holder}); waiting for it")
-            told = True
+        if not is_announced:
+            print_progress(f"another lab command is running (process {holder}); waiting for it")
+            is_announced = True
         time.sleep(0.2)

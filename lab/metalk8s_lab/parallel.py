@@ -29,12 +29,15 @@ def for_each(function: Callable[[Item], Result], items: Iterable[Item]) -> list[
         except KeyboardInterrupt:
             _interrupted.set()
             raise
-    errors = [error for future in futures if (error := future.exception())]
-    for error in errors:
-        if not isinstance(error, LabError):
+    messages = []
+    for future in futures:
+        error = future.exception()
+        if isinstance(error, LabError):
+            messages.append(str(error))
+        elif error is not None:
             raise error
-    if errors:
-        raise LabError("\n".join(str(error) for error in errors))
+    if messages:
+        raise LabError("\n".join(messages))
     return [future.result() for future in futures]
 
 

@@ -1,7 +1,4 @@
-"""Print the progress of the lab to stderr with the time since the command began.
-
-The lines show the user that the command does not hang.
-"""
+"""Print timestamped progress to stderr, so that the user can tell a slow step from a hang."""
 
 from __future__ import annotations
 
@@ -13,36 +10,36 @@ from contextlib import contextmanager
 
 from metalk8s_lab.errors import LabError
 
-_BEGAN = time.monotonic()
-_REPEAT_SECONDS = 30.0
+_COMMAND_STARTED_AT = time.monotonic()
+_REMINDER_INTERVAL_S = 30.0
 
 
-def progress(message: str) -> None:
-    """Print one line with the seconds since this command began."""
-    # A single write keeps the lines of parallel steps apart.
-    sys.stderr.write(f"[{time.monotonic() - _BEGAN:6.1f}s] {message}\n")
+def print_progress(message: str) -> None:
+    """Print a message, prefixed with the seconds since the command started."""
+    # A single write prevents the lines of parallel steps from interleaving.
+    sys.stderr.write(f"[{time.monotonic() - _COMMAND_STARTED_AT:6.1f}s] {message}\n")
     sys.stderr.flush()
 
 
 @contextmanager
-def working(message: str) -> Iterator[None]:
-    """Print a line when work begins, one every 30 seconds, and its duration at the end."""
-    began = time.monotonic()
-    done = threading.Event()
+def report_step(message: str) -> Iterator[None]:
+    """Print a line when the block starts, a reminder every 30 seconds, and the total duration."""
+    started_at = time.monotonic()
+    finished = threading.Event()
 
     def remind() -> None:
-        while not done.wait(_REPEAT_SECONDS):
-            progress(f"{message} … still running after {time.monotonic() - began:.0f} s")
+        while not finished.wait(_REMINDER_INTERVAL_S):
+            print_progress(f"{message} … still running after {time.monotonic() - started_at:.0f} s")
 
-    progress(f"{message} …")
+    print_progress(f"{message} …")
     reminder = threading.Thread(target=remind, daemon=True)
     reminder.start()
     try:
         yield
     except LabError:
         # The error itself is printed last, after the parallel steps have finished.
-        progress(f"{message}: failed after {time.monotonic() - began:.1f} s")
+        print_progress(f"{message}: failed after {time.monotonic() - started_at:.1f} s")
         raise
     finally:
-        done.set()
-    progress(f"{message}: done in {time.monotonic() - began:.1f} s")
+        finished.set()
+    print_progress(f"{message}: done in {time.monotonic() - started_at:.1f} s")

@@ -30,14 +30,14 @@ CONDA_FORGE = Registry(
 
 
 @contextmanager
-def downloading(what: str, registry: Registry) -> Iterator[None]:
-    """Add the download's name and the registry's hint to a ``LabError`` raised in the block."""
+def explain_download_errors(description: str, registry: Registry) -> Iterator[None]:
+    """Add the download's description and the registry's hint to any ``LabError`` in the block."""
     raise_if_interrupted()
     try:
         yield
     except LabError as error:
         raise LabError(
-            f"cannot get {what} from {registry.name}:\n{error}\n"
+            f"cannot get {description} from {registry.name}:\n{error}\n"
             f"If this is a network problem, {registry.hint}.\n"
             "Then run the same command again. It skips the steps that have finished."
         ) from error

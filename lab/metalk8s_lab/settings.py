@@ -1,4 +1,4 @@
-"""Define the paths and the versions of the lab. Only this module reads environment variables."""
+"""The lab's paths, options and pinned versions, and the environment variables that set them."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ KUBERNETES_VERSION = "v1.34.3"
 SALT_VERSION = "3006.28"
 _CONDA_CHANNEL = "conda-forge"
 _DEFAULT_NAME = "metalk8s-lab"
-# Another name makes a second lab beside the first. It has its own namespace, control groups and
-# disks; the labs share only the cache.
+# Labs with different names can run at the same time. Each has its own network namespace, cgroups
+# and disks; they share only the cache.
 LAB_NAME = os.environ.get("METALK8S_LAB_NAME") or _DEFAULT_NAME
 KUBERNETES_CLIENT_VERSION = "37.0.2"
 
@@ -23,38 +23,41 @@ KUBERNETES_CLIENT_VERSION = "37.0.2"
 class Settings:
     """The paths and options of a lab, from environment variables."""
 
+    # The directory for this lab's disks, snapshots, keys and logs.
     state: Path
+    # The directory for downloads and build results, which all labs share.
     cache: Path
+    # The version of Salt to install from PyPI.
     salt_version: str
+    # A directory of programs to use instead of downloading or compiling them.
     prebuilt: Path | None
     # How the Salt master gets this project: "synced" from file_roots, or as a "wheel" in its image.
     install: str = "synced"
-    # Whose deployment of a node the master serves: the project's "own", or one with the interface
-    # of MetalK8s "134".
+    # Which states deploy a node: this project's ("own"), or the imitation of MetalK8s ("134").
     tree: str = "own"
-    # The addresses of the hosts: "ipv4", "ipv6", or "dual" for an IPv6 cluster on hosts of both.
+    # The address family: "ipv4", "ipv6", or "dual" for an IPv6 cluster on dual-stack hosts.
     family: str = "ipv4"
     # The name of the conda channel with the prebuilt programs, or the URL of a mirror.
     conda_channel: str = _CONDA_CHANNEL
 
     @property
     def keys(self) -> Path:
-        """The directory of the SSH key pair that opens every host."""
+        """The directory of the SSH key pair that every host accepts."""
         return self.state / "keys"
 
     @property
     def ssh_key(self) -> Path:
-        """The private key of the Salt master; the public key is beside it."""
+        """The Salt master's private SSH key. The public key has the suffix ``.pub``."""
         return self.keys / "master"
 
     @property
     def disk(self) -> Path:
-        """The file system for hosts and snapshots; it can share blocks between files."""
+        """The file system that stores the hosts' disks and the snapshots. It supports reflinks."""
         return self.state / "disk"
 
     @property
     def mounts(self) -> Path:
-        """The directory with the root of each running host."""
+        """The directory in which the root file system of each running host is mounted."""
         return self.state / "mnt"
 
     @property
@@ -64,31 +67,33 @@ class Settings:
 
     @property
     def constraints(self) -> Path:
-        """The pinned versions of Salt's dependencies; the file exists only for a pinned version."""
+        """The pip constraints for Salt's dependencies. Not every Salt version has such a file."""
         return LAB_DIR / "salt" / f"constraints-{self.salt_version}.txt"
 
 
 def from_environment() -> Settings:
     """Return the settings from environment variables, or their defaults."""
     prebuilt = os.environ.get("KUBERNETES_BINARIES")
-    state = "/var/lib/metalk8s-expand-lab" + ("" if LAB_NAME == _DEFAULT_NAME else f".{LAB_NAME}")
+    default_state = "/var/lib/metalk8s-expand-lab"
+    if LAB_NAME != _DEFAULT_NAME:
+        default_state += f".{LAB_NAME}"
+    state = os.environ.get("METALK8S_LAB_STATE", default_state)
+    cache = os.environ.get("METALK8S_LAB_CACHE", "/var/cache/metalk8s-expand-lab")
     return Settings(
-        state=Path(os.environ.get("METALK8S_LAB_STATE", state)).absolute(),
-        cache=Path(
-            os.environ.get("METALK8S_LAB_CACHE", "/var/cache/metalk8s-expand-lab")
-        ).absolute(),
+        state=Path(state).absolute(),
+        cache=Path(cache).absolute(),
         salt_version=os.environ.get("SALT_VERSION") or SALT_VERSION,
         prebuilt=Path(prebuilt).absolute() if prebuilt else None,
-        install=_one_of("LAB_INSTALL", "synced", "wheel"),
-        tree=_one_of("LAB_TREE", "own", "134"),
-        family=_one_of("LAB_FAMILY", "ipv4", "ipv6", "dual"),
+        install=_read_choice("LAB_INSTALL", "synced", "wheel"),
+        tree=_read_choice("LAB_TREE", "own", "134"),
+        family=_read_choice("LAB_FAMILY", "ipv4", "ipv6", "dual"),
         conda_channel=os.environ.get("CONDA_FORGE_MIRROR") or _CONDA_CHANNEL,
     )
 
 
-def _one_of(variable: str, *allowed: str) -> str:
-    """Return the value of an environment variable; the first allowed one is the default."""
-    found = os.environ.get(variable) or allowed[0]
-    if found not in allowed:
-        raise LabError(f"{variable} is {found!r}: write {' or '.join(allowed)}")
-    return found
+def _read_choice(variable: str, *allowed: str) -> str:
+    """Return an environment variable that must be one of ``allowed``; the default is the first."""
+    value = os.environ.get(variable) or allowed[0]
+    if value not in allowed:
+        raise LabError(f"{variable} is {value!r}: expected {' or '.join(allowed)}")
+    return value

@@ -17,7 +17,7 @@ BRIDGE = "br-lab"
 Address: TypeAlias = IPv4Address | IPv6Address
 SUBNET = IPv4Network("10.200.0.0/24")
 SUBNET_6 = IPv6Network("fd00:200::/64")
-# The subnets of the hosts. The first one is the network of the cluster.
+# The hosts' subnets for each address family. The first one is the cluster network.
 SUBNETS: dict[str, tuple[IPv4Network | IPv6Network, ...]] = {
     "ipv4": (SUBNET,),
     "ipv6": (SUBNET_6,),
@@ -26,9 +26,9 @@ SUBNETS: dict[str, tuple[IPv4Network | IPv6Network, ...]] = {
 BOOTSTRAP = "bootstrap"
 DEFAULT_NODES = 5
 MAX_NODES = 100
-_FIRST_HOST = 10
-_GATEWAY = 1
-LEADING = ("cp-1", "cp-2", "infra-1")
+_FIRST_HOST_NUMBER = 10
+_GATEWAY_NUMBER = 1
+NON_WORKER_NODES = ("cp-1", "cp-2", "infra-1")
 
 
 @dataclass(frozen=True)
@@ -40,6 +40,7 @@ class ClusterNetworks:
     dns: str
 
 
+# The networks for each IP version.
 NETWORKS = {
     4: ClusterNetworks("10.233.0.0/16", "10.96.0.0/12", "10.96.0.10"),
     6: ClusterNetworks("fd00:233::/48", "fd00:96::/112", "fd00:96::a"),
@@ -48,16 +49,18 @@ NETWORKS = {
 
 @dataclass(frozen=True)
 class Host:
-    """A host of the lab: its name, its permanent address and those of the other subnets."""
+    """A host of the lab."""
 
     name: str
+    # The address in the cluster network.
     address: Address
-    others: tuple[Address, ...] = ()
+    # The addresses in other subnets. Only dual-stack hosts have any.
+    other_addresses: tuple[Address, ...] = ()
 
     @property
     def addresses(self) -> tuple[Address, ...]:
-        """All addresses, the one in the network of the cluster first."""
-        return (self.address, *self.others)
+        """All addresses of the host, starting with the one in the cluster network."""
+        return (self.address, *self.other_addresses)
 
     @property
     def is_bootstrap(self) -> bool:
@@ -65,52 +68,54 @@ class Host:
         return self.name == BOOTSTRAP
 
 
-def node_names(count: int) -> list[str]:
-    """Return the names of the first ``count`` blank hosts.
-
-    The hosts for the documented roles come first, then only workers.
-    """
+def _list_node_names(count: int) -> list[str]:
+    """Return the names of ``count`` blank hosts: ``NON_WORKER_NODES`` first, then workers."""
     if not 0 <= count <= MAX_NODES:
-        raise LabError(f"{count} nodes: the lab holds from 0 to {MAX_NODES}")
-    workers = [f"worker-{number}" for number in range(1, count - len(LEADING) + 1)]
-    return [*LEADING, *workers][:count]
+        raise LabError(f"invalid number of nodes {count}: expected 0 to {MAX_NODES}")
+    workers = [f"worker-{number}" for number in range(1, count - len(NON_WORKER_NODES) + 1)]
+    return [*NON_WORKER_NODES, *workers][:count]
 
 
-def hosts(count: int, family: str = "ipv4") -> list[Host]:
+def list_hosts(count: int, family: str = "ipv4") -> list[Host]:
     """Return the bootstrap host and ``count`` blank hosts with their addresses.
 
     ``family`` is a key of ``SUBNETS``. The addresses of a host end with the same digits.
     """
-    found = []
-    for number, name in enumerate([BOOTSTRAP, *node_names(count)], _FIRST_HOST):
-        address, *others = (address_in(subnet, number) for subnet in SUBNETS[family])
-        found.append(Host(name, address, tuple(others)))
-    return found
+    hosts = []
+    for number, name in enumerate([BOOTSTRAP, *_list_node_names(count)], _FIRST_HOST_NUMBER):
+        address, *others = (_make_address(subnet, number) for subnet in SUBNETS[family])
+        hosts.append(Host(name, address, tuple(others)))
+    return hosts
 
 
-def address_in(subnet: IPv4Network | IPv6Network, number: int) -> Address:
-    """Return the address of a subnet that ends with these decimal digits."""
-    return subnet[int(str(number), 16) if subnet.version == 6 else number]
+def _make_address(subnet: IPv4Network | IPv6Network, number: int) -> Address:
+    """Return the address in ``subnet`` whose last part is written as ``number``.
+
+    For example, 11 gives 10.200.0.11 or fd00:200::11.
+    """
+    if subnet.version == 6:
+        return subnet[int(str(number), 16)]
+    return subnet[number]
 
 
-def gateways(family: str) -> list[tuple[Address, int]]:
-    """Return the addresses of the bridge, each with the length of its prefix."""
-    return [(address_in(subnet, _GATEWAY), subnet.prefixlen) for subnet in SUBNETS[family]]
+def list_gateways(family: str) -> list[tuple[Address, int]]:
+    """Return the bridge's address and prefix length in each subnet of the address family."""
+    return [
+        (_make_address(subnet, _GATEWAY_NUMBER), subnet.prefixlen) for subnet in SUBNETS[family]
+    ]
 
 
 def is_host_name(name: str) -> bool:
-    """Return whether a host of any lab can have this name."""
-    return name in (BOOTSTRAP, *LEADING) or (
-        name.startswith("worker-") and name.removeprefix("worker-").isdigit()
-    )
+    """Return whether this is a possible host name in a lab of any size."""
+    if name in (BOOTSTRAP, *NON_WORKER_NODES):
+        return True
+    return name.startswith("worker-") and name.removeprefix("worker-").isdigit()
 
 
-def find(all_hosts: list[Host], name: str) -> Host:
-    """Return the host of that name; raise ``LabError`` with all names if it does not exist."""
-    for host in all_hosts:
+def find_host(hosts: list[Host], name: str) -> Host:
+    """Return the host with this name, or raise a ``LabError`` that lists the valid names."""
+    for host in hosts:
         if host.name == name:
             return host
-    raise LabError(
-        f"there is no host {name!r} in this lab; its hosts are:"
-        f" {', '.join(h.name for h in all_hosts)}"
-    )
+    names = ", ".join(host.name for host in hosts)
+    raise LabError(f"there is no host {name!r} in this lab; its hosts are: {names}")

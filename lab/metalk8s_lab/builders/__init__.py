@@ -1,4 +1,5 @@
-"""Build the artifacts of the hosts: binaries, images, archives.
+"""Build the programs, container images and archives that the hosts need.
 
-The builders run on the machine of the lab. They cache their results by a digest of the input.
+The builders run on the machine that hosts the lab. Each caches its result under a digest of its
+inputs.
 """

@@ -1,6 +1,6 @@
-"""Pack all artifacts of the hosts with their checksums into a directory.
+"""Pack the archives and images for the hosts, with their checksums, into one directory.
 
-Any HTTP server can serve the directory.
+Any HTTP server can serve that directory.
 """
 
 from __future__ import annotations
@@ -8,41 +8,59 @@ from __future__ import annotations
 import json
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import TypedDict
 
 from metalk8s_lab.builders import binaries, debs, images, rootfs, salt_env, salt_image, tarball
-from metalk8s_lab.builders.cache import cached, digest, file_digest
+from metalk8s_lab.builders.cache import digest, file_digest, get_or_build
 from metalk8s_lab.builders.tarball import Entry
 from metalk8s_lab.parallel import run_all
 from metalk8s_lab.settings import Settings
 
-_SOURCES = ("artifacts.py", "images.py", "salt_image.py", "tarball.py")
+# The source code of these modules is part of the cache key.
+_PACKING_SOURCES = ("artifacts.py", "images.py", "salt_image.py", "tarball.py")
 _MASTER_IMAGE = "images/salt-master.tar"
-_CLIENTS = ("kubectl", "etcdctl", "crictl")
+_CLIENT_PROGRAMS = ("kubectl", "etcdctl", "crictl")
 
 
-def cache_path(settings: Settings) -> Path:
+class Artifact(TypedDict, total=False):
+    """The description of one archive in artifacts.json."""
+
+    sha256: str
+    # The size in bytes.
+    size: int
+    # The image reference. Only container images have this key.
+    image: str
+
+
+def get_cache_path(settings: Settings) -> Path:
     """Return the directory of the artifacts, which exists only once they are built."""
     sources = _hash_sources()
-    key = digest(rootfs.key(), salt_env.key(settings), debs.key(), binaries.key(settings), sources)
+    key = digest(
+        rootfs.compute_cache_key(),
+        salt_env.compute_cache_key(settings),
+        debs.compute_cache_key(),
+        binaries.compute_cache_key(settings),
+        sources,
+    )
     return settings.cache / "artifacts" / key
 
 
 def build(settings: Settings) -> Path:
-    """Return the directory with all artifacts; build it if it is not in the cache."""
-    place = cache_path(settings)
-    if place.exists():
-        return place
+    """Return the directory with all artifacts, building it if it is not in the cache."""
+    path = get_cache_path(settings)
+    if path.exists():
+        return path
     # Downloads and package installation overlap with compilation. Each step caches its result.
     run_all(lambda: binaries.collect(settings), lambda: _install_packages(settings))
-    return cached(place, "packing the artifacts", lambda into: _pack(settings, into))
+    return get_or_build(path, "packing the artifacts", lambda output: _pack(settings, output))
 
 
 def _hash_sources() -> list[str]:
-    return [file_digest(Path(__file__).parent / name) for name in _SOURCES]
+    return [file_digest(Path(__file__).parent / name) for name in _PACKING_SOURCES]
 
 
 def _install_packages(settings: Settings) -> None:
-    """Build the hosts' system, and then the parts that are installed in copies of it."""
+    """Build the hosts' base system, then everything that is installed in a copy of it."""
     rootfs.build(settings)
     run_all(lambda: _build_master_image(settings), lambda: debs.build(settings))
 
@@ -50,60 +68,67 @@ def _install_packages(settings: Settings) -> None:
 def _build_master_image(settings: Settings) -> Path:
     """Return the archive with the Salt master's image; build it if it is not in the cache."""
     salt = salt_env.build(settings)
-    key = digest(rootfs.key(), salt_env.key(settings), _hash_sources())
+    key = digest(rootfs.compute_cache_key(), salt_env.compute_cache_key(settings), _hash_sources())
 
-    def write_image(into: Path) -> None:
-        with salt_image.entries(settings, salt / "salt-master.tar") as files:
-            images.write(images.salt_master_image(files), into / "image.tar")
+    def write_image(output: Path) -> None:
+        with salt_image.collect_entries(settings, salt / "salt-master.tar") as files:
+            images.write(images.define_salt_master_image(files), output / "image.tar")
 
     directory = settings.cache / "salt" / f"image-{key}"
-    return cached(directory, "packing the Salt master's image", write_image) / "image.tar"
+    return get_or_build(directory, "packing the Salt master's image", write_image) / "image.tar"
 
 
-def _pack(settings: Settings, into: Path) -> None:
+def _pack(settings: Settings, output: Path) -> None:
+    """Write the archives and images for the hosts, and their index, to ``output``."""
     programs = binaries.collect(settings)
     debian = debs.build(settings)
     salt = salt_env.build(settings)
     for name in ("salt-minion.tar", "salt-master.tar"):
-        (into / name).hardlink_to(salt / name)
-    node = [
+        (output / name).hardlink_to(salt / name)
+    node_entries = [
         Entry(entry.name.lstrip("/"), 0o755, entry.source)
-        for entry in tarball.tree(debian / "node", "")
+        for entry in tarball.walk_tree(debian / "node", "")
     ]
-    node += [
-        _program("usr/local/bin/kubelet", programs["kubelet"]),
-        _program("opt/cni/bin/flannel", programs["flannel"]),
+    node_entries += [
+        _make_program_entry("usr/local/bin/kubelet", programs["kubelet"]),
+        _make_program_entry("opt/cni/bin/flannel", programs["flannel"]),
     ]
-    tarball.write(into / "node.tar", node)
+    tarball.write(output / "node.tar", node_entries)
     tarball.write(
-        into / "client.tar",
-        [_program(f"usr/local/bin/{name}", programs[name]) for name in _CLIENTS],
+        output / "client.tar",
+        [_make_program_entry(f"usr/local/bin/{name}", programs[name]) for name in _CLIENT_PROGRAMS],
     )
-    (into / "images").mkdir()
-    (into / _MASTER_IMAGE).hardlink_to(_build_master_image(settings))
-    by_path = {
-        f"images/{image.name}.tar": image for image in images.cluster_images(programs, debian)
+    (output / "images").mkdir()
+    (output / _MASTER_IMAGE).hardlink_to(_build_master_image(settings))
+    images_by_path = {
+        f"images/{image.name}.tar": image
+        for image in images.define_cluster_images(programs, debian)
     }
+    targets = [output / path for path in images_by_path]
     with ThreadPoolExecutor(max_workers=2) as pool:
-        list(pool.map(lambda item: images.write(item[1], into / item[0]), by_path.items()))
-    references = {path: image.reference for path, image in by_path.items()}
-    _describe(into, {**references, _MASTER_IMAGE: salt_image.REFERENCE})
+        list(pool.map(images.write, images_by_path.values(), targets))
+    references = {path: image.reference for path, image in images_by_path.items()}
+    _write_index(output, {**references, _MASTER_IMAGE: salt_image.REFERENCE})
 
 
-def _program(path: str, source: Path) -> Entry:
+def _make_program_entry(path: str, source: Path) -> Entry:
     return Entry(path, 0o755, source=source)
 
 
-def _describe(directory: Path, references: dict[str, str]) -> None:
-    """Write checksums for ``sha256sum --check``, and JSON with sizes and image names too."""
-    described: dict[str, dict[str, object]] = {}
-    for path in sorted(path for path in directory.rglob("*.tar")):
+def _write_index(directory: Path, references: dict[str, str]) -> None:
+    """Write artifacts.json, and SHA256SUMS for ``sha256sum --check``."""
+    index: dict[str, Artifact] = {}
+    for path in sorted(directory.rglob("*.tar")):
         name = str(path.relative_to(directory))
-        described[name] = {"sha256": file_digest(path), "size": path.stat().st_size}
+        index[name] = {"sha256": file_digest(path), "size": path.stat().st_size}
         if name in references:
-            described[name]["image"] = references[name]
-    (directory / "artifacts.json").write_text(
-        json.dumps(described, indent=2, sort_keys=True) + "\n"
-    )
-    sums = [f"{facts['sha256']}  {name}\n" for name, facts in sorted(described.items())]
-    (directory / "SHA256SUMS").write_text("".join(sums))
+            index[name]["image"] = references[name]
+    (directory / "artifacts.json").write_text(json.dumps(index, indent=2, sort_keys=True) + "\n")
+    lines = [f"{index[name]['sha256']}  {name}\n" for name in sorted(index)]
+    (directory / "SHA256SUMS").write_text("".join(lines))
+
+
+def read_index(directory: Path) -> dict[str, Artifact]:
+    """Return the descriptions of the artifacts in ``directory``, keyed by relative path."""
+    index: dict[str, Artifact] = json.loads((directory / "artifacts.json").read_text())
+    return index

@@ -33,19 +33,19 @@ CLUSTER_PROGRAMS = (
 )
 
 
-def key(settings: Settings) -> str:
-    """Return a digest that changes with any program of the cluster. It downloads nothing."""
+def compute_cache_key(settings: Settings) -> str:
+    """Return a digest that changes whenever a cluster program does, without downloading any."""
     provided = _find_provided(settings, CLUSTER_PROGRAMS)
     missing = set(CLUSTER_PROGRAMS).difference(provided)
     return digest(
         {name: (path.stat().st_size, path.stat().st_mtime_ns) for name, path in provided.items()},
         [package.sha256 for package in conda.select_packages(missing)],
-        go_programs.key(missing),
+        go_programs.compute_cache_key(missing),
     )
 
 
 def collect(settings: Settings, programs: Collection[str] = CLUSTER_PROGRAMS) -> dict[str, Path]:
-    """Return the paths of the programs by name; download and compile what the cache lacks."""
+    """Return the path of each program by name, downloading or compiling it if it is not cached."""
     provided = _find_provided(settings, programs)
     missing = set(programs).difference(provided)
     downloaded, compiled = run_all(

@@ -1,6 +1,6 @@
 """Cache the results of slow builds in directories.
 
-The name of a directory contains the digest of its input. A directory appears only when complete.
+A directory's name contains a digest of the build's inputs, and it appears only once it is complete.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from metalk8s_lab.parallel import raise_if_interrupted
-from metalk8s_lab.progress import working
+from metalk8s_lab.progress import report_step
 
 
 def digest(*inputs: object) -> str:
@@ -30,26 +30,26 @@ def file_digest(path: Path) -> str:
     return sha.hexdigest()
 
 
-def cached(place: Path, what: str, make: Callable[[Path], None]) -> Path:
-    """Return ``place``; build it by ``make(directory)`` if it does not exist.
+def get_or_build(path: Path, description: str, build: Callable[[Path], None]) -> Path:
+    """Return the cache directory ``path``, calling ``build`` to fill it if it does not exist.
 
-    An incomplete directory never appears at ``place``. Older variants with another digest stay, so
-    that a return to an earlier branch finds them in the cache.
+    ``build`` receives a temporary directory, which is renamed to ``path`` on success. Entries with
+    other digests are never deleted, so that switching back to an earlier branch needs no rebuild.
     """
-    if place.exists():
-        return place
-    place.parent.mkdir(parents=True, exist_ok=True)
+    if path.exists():
+        return path
+    path.parent.mkdir(parents=True, exist_ok=True)
     # Labs share the cache, so another process may be building the same directory.
-    with place.with_name(f".lock-{place.name}").open("w") as lock:
+    with path.with_name(f".lock-{path.name}").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if place.exists():
-            return place
-        unfinished = place.with_name(f".new-{place.name}")
+        if path.exists():
+            return path
+        unfinished = path.with_name(f".new-{path.name}")
         shutil.rmtree(unfinished, ignore_errors=True)
         unfinished.mkdir()
-        with working(what):
-            make(unfinished)
+        with report_step(description):
+            build(unfinished)
             # Ctrl-C may have killed a command whose failure the build tolerates.
             raise_if_interrupted()
-        unfinished.rename(place)
-    return place
+        unfinished.rename(path)
+    return path

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from metalk8s_lab.builders import pypi
-from metalk8s_lab.builders.cache import cached
+from metalk8s_lab.builders.cache import get_or_build
 from metalk8s_lab.command import run
 from metalk8s_lab.errors import LabError
 from metalk8s_lab.parallel import for_each
-from metalk8s_lab.registries import CONDA_FORGE, downloading
+from metalk8s_lab.registries import CONDA_FORGE, explain_download_errors
 from metalk8s_lab.settings import KUBERNETES_VERSION, Settings
 
 ARCHITECTURE = "x86_64"
@@ -76,20 +76,20 @@ def select_packages(programs: set[str]) -> list[Package]:
 
 
 def fetch(settings: Settings, programs: set[str]) -> dict[str, Path]:
-    """Return the paths of those programs that conda-forge provides; download them if needed."""
+    """Return the path of each requested program that conda-forge has, downloading it if needed."""
     packages = select_packages(programs)
-    missing = [package for package in packages if not _cache_path(settings, package).exists()]
+    missing = [package for package in packages if not _get_cache_path(settings, package).exists()]
     if missing:
         rattler = pypi.install(settings, _RATTLER)
         for_each(lambda package: _download(settings, package, rattler), missing)
-    return {
-        name: _cache_path(settings, package) / "bin" / name
-        for package in packages
-        for name in programs.intersection(package.programs)
-    }
+    paths = {}
+    for package in packages:
+        for name in programs.intersection(package.programs):
+            paths[name] = _get_cache_path(settings, package) / "bin" / name
+    return paths
 
 
-def _cache_path(settings: Settings, package: Package) -> Path:
+def _get_cache_path(settings: Settings, package: Package) -> Path:
     return settings.cache / "conda" / package.sha256[:16]
 
 
@@ -98,8 +98,8 @@ def _download(settings: Settings, package: Package, rattler: Path) -> None:
         path = f"{_SUBDIRECTORY}/{package.filename}"
         arguments = [settings.conda_channel, path, package.sha256, str(directory)]
         environment = {**os.environ, "PYTHONPATH": str(rattler)}
-        with downloading(package.filename, CONDA_FORGE):
+        with explain_download_errors(package.filename, CONDA_FORGE):
             run([sys.executable, _UNPACK_SCRIPT, *arguments], env=environment, timeout=1800)
 
     description = f"downloading {package.filename} from conda-forge"
-    cached(_cache_path(settings, package), description, unpack)
+    get_or_build(_get_cache_path(settings, package), description, unpack)

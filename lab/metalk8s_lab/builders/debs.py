@@ -1,6 +1,6 @@
-"""Collect programs from Debian packages.
+"""Extract programs from Debian packages.
 
-They are the container runtime, the CNI plugins and the proxy of a node, and tools of the images.
+Nodes need the container runtime, the CNI plugins and HAProxy. Images need nginx and a few tools.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ import shutil
 from pathlib import Path
 
 from metalk8s_lab.builders import chroot, rootfs
-from metalk8s_lab.builders.cache import cached, digest
+from metalk8s_lab.builders.cache import digest, get_or_build
 from metalk8s_lab.settings import Settings
 
 _PACKAGES = (
     "containerd", "runc", "containernetworking-plugins", "haproxy", "busybox-static", "nginx",
     "libnginx-mod-stream",
 )  # fmt: skip
-# The path in a Debian system → the path on a node.
+# Maps the path of each program in Debian to its path on a node.
 NODE_PROGRAMS = {
     "/usr/bin/containerd": "usr/local/bin/containerd",
     "/usr/bin/containerd-shim-runc-v2": "usr/local/bin/containerd-shim-runc-v2",
@@ -29,7 +29,7 @@ NODE_PROGRAMS = {
     },
 }
 NGINX_STREAM = "/usr/lib/nginx/modules/ngx_stream_module.so"
-# The directory of the result → the programs in it, each with its libraries.
+# Maps each output directory to the programs that are copied there with their libraries.
 _IMAGE_PROGRAMS = {
     # Tools of the hosts' own system that some images need too.
     "image": ("/usr/sbin/nft", "/usr/sbin/xtables-nft-multi"),
@@ -38,44 +38,53 @@ _IMAGE_PROGRAMS = {
 # What a dynamically linked Go program needs, such as the Kubernetes programs of conda-forge.
 _C_LIBRARIES = ("libc.so.6", "libdl.so.2", "libpthread.so.0", "libresolv.so.2")
 BUSYBOX = "busybox"
-_RECIPE = 1  # raise it when a change of the steps below changes their result
+# Increase this to invalidate the cache when a change to the code below changes its output.
+_RECIPE_VERSION = 1
 
 
-def key() -> str:
-    """Return a digest of the input of the files."""
-    return digest(rootfs.key(), _PACKAGES, NODE_PROGRAMS, _IMAGE_PROGRAMS, _C_LIBRARIES, _RECIPE)
-
-
-def build(settings: Settings) -> Path:
-    """Return a directory with ``node/``, ``image/``, ``nginx/``, ``libc/`` and ``busybox``.
-
-    The file ``applets`` lists busybox's commands. The content of the four directories belongs at /.
-    """
-    return cached(
-        settings.cache / "debs" / key(),
-        "installing containerd and other node programs from Debian",
-        lambda into: _make(settings, into),
+def compute_cache_key() -> str:
+    """Return a digest of everything that determines the extracted files."""
+    return digest(
+        rootfs.compute_cache_key(),
+        _PACKAGES,
+        NODE_PROGRAMS,
+        _IMAGE_PROGRAMS,
+        _C_LIBRARIES,
+        _RECIPE_VERSION,
     )
 
 
-def _make(settings: Settings, into: Path) -> None:
-    with chroot.build_root(settings, "debs") as system:
+def build(settings: Settings) -> Path:
+    """Return the directory of extracted files, building it if it is not in the cache.
+
+    It contains four trees to unpack at / (``node``, ``image``, ``nginx`` and ``libc``), the
+    program ``busybox``, and the file ``applets``, which lists busybox's commands.
+    """
+    return get_or_build(
+        settings.cache / "debs" / compute_cache_key(),
+        "installing containerd and other node programs from Debian",
+        lambda output: _extract_programs(settings, output),
+    )
+
+
+def _extract_programs(settings: Settings, output: Path) -> None:
+    with chroot.create_temporary(settings, "debs") as system:
         system.install(*_PACKAGES)
         for source, target in NODE_PROGRAMS.items():
-            _copy(system, source, into / "node" / target)
-            for library in system.libraries(source):
+            _copy(system, source, output / "node" / target)
+            for library in system.list_libraries(source):
                 if not (system.system / library.lstrip("/")).exists():
-                    _copy(system, library, into / "node/usr/local/lib" / Path(library).name)
+                    _copy(system, library, output / "node/usr/local/lib" / Path(library).name)
         for directory, programs in _IMAGE_PROGRAMS.items():
             for program in programs:
-                for path in [program, *system.libraries(program)]:
-                    _copy(system, path, into / directory / _merged(path))
+                for path in [program, *system.list_libraries(program)]:
+                    _copy(system, path, output / directory / _normalize_usr_path(path))
         for directory in ("libc", "image"):
-            _copy_c_libraries(system, into / directory)
+            _copy_c_libraries(system, output / directory)
         plugins = next(system.root.glob("usr/lib/*/xtables"))
-        shutil.copytree(plugins, into / "image" / plugins.relative_to(system.root))
-        _copy(system, "/usr/bin/busybox", into / BUSYBOX)
-        (into / "applets").write_text(system.run("busybox", "--list"))
+        shutil.copytree(plugins, output / "image" / plugins.relative_to(system.root))
+        _copy(system, "/usr/bin/busybox", output / BUSYBOX)
+        (output / "applets").write_text(system.run("busybox", "--list"))
 
 
 def _copy_c_libraries(system: chroot.Chroot, target: Path) -> None:
@@ -83,8 +92,8 @@ def _copy_c_libraries(system: chroot.Chroot, target: Path) -> None:
     for name in _C_LIBRARIES:
         library = next(system.root.glob(f"usr/lib/*/{name}"))
         path = f"/{library.relative_to(system.root)}"
-        for dependency in [path, *system.libraries(path)]:
-            _copy(system, dependency, target / _merged(dependency))
+        for dependency in [path, *system.list_libraries(path)]:
+            _copy(system, dependency, target / _normalize_usr_path(dependency))
 
 
 def _copy(system: chroot.Chroot, path: str, target: Path) -> None:
@@ -92,6 +101,6 @@ def _copy(system: chroot.Chroot, path: str, target: Path) -> None:
     shutil.copy(system.root / path.lstrip("/"), target)
 
 
-def _merged(path: str) -> str:
-    """Return the path without the links of a merged /usr: /lib64/x is /usr/lib64/x."""
+def _normalize_usr_path(path: str) -> str:
+    """Return the relative path with merged-/usr links resolved: /lib64/x becomes usr/lib64/x."""
     return path.lstrip("/") if path.startswith("/usr/") else f"usr{path}"

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from metalk8s_lab.builders import golang
-from metalk8s_lab.builders.cache import cached, digest, file_digest
+from metalk8s_lab.builders.cache import digest, file_digest, get_or_build
 from metalk8s_lab.command import run
-from metalk8s_lab.registries import GO_PROXY, downloading
+from metalk8s_lab.registries import GO_PROXY, explain_download_errors
 from metalk8s_lab.settings import LAB_DIR, Settings
 
 _FLANNEL = "github.com/flannel-io/flannel"
@@ -45,7 +45,7 @@ _BUILD_FLAGS = (
 )
 _TIMEOUT_S = 3600
 # Increase this to rebuild cached programs, such as after a change to the steps or to the toolchain.
-_RECIPE = 1
+_RECIPE_VERSION = 1
 
 
 @dataclass(frozen=True)
@@ -82,9 +82,9 @@ MODULES = (
 )
 
 
-def key(programs: set[str]) -> str:
+def compute_cache_key(programs: set[str]) -> str:
     """Return a digest of everything that these programs are built from."""
-    return digest([_module_key(module) for module in _select_modules(programs)])
+    return digest([_compute_module_key(module) for module in _select_modules(programs)])
 
 
 def build(settings: Settings, programs: set[str]) -> dict[str, Path]:
@@ -106,23 +106,25 @@ def _select_modules(programs: set[str]) -> list[Module]:
     return modules
 
 
-def _module_key(module: Module) -> str:
+def _compute_module_key(module: Module) -> str:
     files = sorted(path for path in module.directory.rglob("*") if path.is_file())
     sources = {str(path.relative_to(module.directory)): file_digest(path) for path in files}
-    return digest(sources, module.packages, _BUILD_FLAGS, _RECIPE)
+    return digest(sources, module.packages, _BUILD_FLAGS, _RECIPE_VERSION)
 
 
 def _build_module(settings: Settings, module: Module) -> Path:
-    path = settings.cache / "binaries" / f"{module.name}-{_module_key(module)}"
+    path = settings.cache / "binaries" / f"{module.name}-{_compute_module_key(module)}"
     description = f"compiling {', '.join(module.packages)}"
-    return cached(path, description, lambda into: _compile(golang.find(settings), module, into))
+    return get_or_build(
+        path, description, lambda output: _compile(golang.find(settings), module, output)
+    )
 
 
-def _compile(go: Path, module: Module, into: Path) -> None:
+def _compile(go: Path, module: Module, output: Path) -> None:
     packages = list(module.packages.values())
     with tempfile.TemporaryDirectory() as scratch:
         flags = list(_BUILD_FLAGS)
-        with downloading(f"the sources of {', '.join(module.packages)}", GO_PROXY):
+        with explain_download_errors(f"the sources of {', '.join(module.packages)}", GO_PROXY):
             if _FLANNELD in packages:
                 flags.append(f"-overlay={_write_flanneld_overlay(go, module, Path(scratch))}")
             # Listing the dependencies downloads them, and nothing else. Go runs one download per
@@ -130,11 +132,11 @@ def _compile(go: Path, module: Module, into: Path) -> None:
             _run_go(go, module, ["list", "-deps", *flags, *packages], GOMAXPROCS="16")
         # One command for all programs keeps every core busy. Fewer garbage collections make the
         # compiler faster at the cost of memory.
-        _run_go(go, module, ["build", *flags, "-o", f"{into}{os.sep}", *packages], GOGC="400")
+        _run_go(go, module, ["build", *flags, "-o", f"{output}{os.sep}", *packages], GOGC="400")
     for name, package in module.packages.items():
         # Go names a program after the last element of its package, ignoring a major version.
-        built = into / Path(package.removesuffix("/v3")).name
-        built.rename(into / name)
+        built = output / Path(package.removesuffix("/v3")).name
+        built.rename(output / name)
 
 
 def _write_flanneld_overlay(go: Path, module: Module, scratch: Path) -> Path:
@@ -170,7 +172,7 @@ def _reduce_imports(source: str) -> str:
 
 
 def _run_go(go: Path, module: Module, arguments: list[str], **variables: str) -> str:
-    environment = {**golang.environment(go), **variables}
+    environment = {**golang.make_environment(go), **variables}
     # Go can use every core at any time, but the other build steps use one core each and depend on
     # each other. They go first, so that no core is idle at the end of the build.
     command = ["nice", str(go), *arguments]

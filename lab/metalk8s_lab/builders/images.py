@@ -21,7 +21,7 @@ from metalk8s_lab.settings import KUBERNETES_VERSION
 
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/opt/bin:/opt/salt/bin"
-_BASE = (
+_BASE_ENTRIES = (
     Entry(
         "etc/passwd",
         0o644,
@@ -35,13 +35,13 @@ _BASE = (
     Entry("root", 0o700),
     Entry("run"),
 )
-# Debian's has the proxy for TCP as a module of its own, and a user that the image does not know.
-_NGINX = (
+# Debian's nginx has the TCP proxy in a separate module, and its default user is not in the image.
+_NGINX_ENTRYPOINT = (
     "/usr/sbin/nginx",
     "-g",
     f"load_module {debs.NGINX_STREAM}; user nobody nogroup; daemon off;",
 )
-_IPTABLES = [
+_IPTABLES_COMMANDS = [
     f"{family}{suffix}"
     for family in ("iptables", "ip6tables")
     for suffix in ("", "-save", "-restore")
@@ -50,98 +50,116 @@ _IPTABLES = [
 
 @dataclass(frozen=True)
 class Image:
-    """An image: the name of its file, its reference, its entrypoint and its files."""
+    """The definition of a container image."""
 
+    # The name of its archive, without ".tar".
     name: str
+    # The repository and tag by which Pods refer to it.
     reference: str
     entrypoint: tuple[str, ...]
+    # The files of its only layer.
     entries: tuple[Entry, ...]
 
 
-def salt_master_image(files: Sequence[Entry]) -> Image:
+def define_salt_master_image(files: Sequence[Entry]) -> Image:
     """Return the image of the Salt master."""
-    return _image("salt-master", salt_image.REFERENCE, "/opt/salt/bin/salt-master", list(files))
+    return _define_image(
+        "salt-master", salt_image.REFERENCE, "/opt/salt/bin/salt-master", list(files)
+    )
 
 
-def cluster_images(programs: dict[str, Path], debian: Path) -> list[Image]:
-    """Return all other images of the lab, which contain the built programs and Debian's files."""
-    tools = _merged_usr(debian / "image")
-    # The programs from conda-forge need it, and so may any from KUBERNETES_BINARIES.
-    libc = _merged_usr(debian / "libc")
+def define_cluster_images(programs: dict[str, Path], debian: Path) -> list[Image]:
+    """Return all images except the Salt master's.
+
+    ``programs`` is the result of ``binaries.collect``, and ``debian`` that of ``debs.build``.
+    """
+    tools = _list_merged_usr_entries(debian / "image")
+    # The programs from conda-forge need libc, and so may any from KUBERNETES_BINARIES.
+    libc = _list_merged_usr_entries(debian / "libc")
     kube = [
-        _kube(name, programs, libc)
+        _define_kubernetes_image(name, programs, libc)
         for name in ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
     ]
-    iptables = [Entry(f"usr/sbin/{name}", link="xtables-nft-multi") for name in _IPTABLES]
+    iptables = [Entry(f"usr/sbin/{name}", link="xtables-nft-multi") for name in _IPTABLES_COMMANDS]
     etcd = [
-        _program(f"usr/local/bin/{name}", programs[name]) for name in ("etcd", "etcdctl", "etcdutl")
+        _make_program_entry(f"usr/local/bin/{name}", programs[name])
+        for name in ("etcd", "etcdctl", "etcdutl")
     ]
     return [
-        _image(
+        _define_image(
             "pause",
             "registry.k8s.io/pause:3.10.1",
             "/pause",
-            [_program("pause", programs["pause"]), *libc],
+            [_make_program_entry("pause", programs["pause"]), *libc],
         ),
-        _image("etcd", "registry.k8s.io/etcd:3.6.5-0", "/usr/local/bin/etcd", [*etcd, *libc]),
+        _define_image(
+            "etcd", "registry.k8s.io/etcd:3.6.5-0", "/usr/local/bin/etcd", [*etcd, *libc]
+        ),
         *kube,
-        _kube("kube-proxy", programs, tools),
-        _image(
+        _define_kubernetes_image("kube-proxy", programs, tools),
+        _define_image(
             "coredns",
             f"registry.k8s.io/coredns/coredns:v{conda.COREDNS_VERSION}",
             "/coredns",
-            [_program("coredns", programs["coredns"]), *libc],
+            [_make_program_entry("coredns", programs["coredns"]), *libc],
         ),
-        _image(
+        _define_image(
             "flannel",
             "docker.io/flannel/flannel:v0.26.7",
             "/opt/bin/flanneld",
-            [_program("opt/bin/flanneld", programs["flanneld"]), *tools, *iptables],
+            [_make_program_entry("opt/bin/flanneld", programs["flanneld"]), *tools, *iptables],
         ),
-        _nginx(debian),
-        _image("busybox", "docker.io/library/busybox:1.37", "/bin/sh", _busybox(debian)),
+        _define_nginx_image(debian),
+        _define_image(
+            "busybox", "docker.io/library/busybox:1.37", "/bin/sh", _list_busybox_entries(debian)
+        ),
     ]
 
 
-def _image(name: str, reference: str, entrypoint: str, entries: list[Entry]) -> Image:
-    return Image(name, reference, (entrypoint,), (*_BASE, *entries))
+def _define_image(name: str, reference: str, entrypoint: str, entries: list[Entry]) -> Image:
+    return Image(name, reference, (entrypoint,), (*_BASE_ENTRIES, *entries))
 
 
-def _kube(name: str, programs: dict[str, Path], system_files: list[Entry]) -> Image:
+def _define_kubernetes_image(
+    name: str, programs: dict[str, Path], system_files: list[Entry]
+) -> Image:
     path = f"usr/local/bin/{name}"
-    entries = [_program(path, programs[name]), *system_files]
-    return _image(name, f"registry.k8s.io/{name}:{KUBERNETES_VERSION}", f"/{path}", entries)
+    entries = [_make_program_entry(path, programs[name]), *system_files]
+    return _define_image(name, f"registry.k8s.io/{name}:{KUBERNETES_VERSION}", f"/{path}", entries)
 
 
-def _nginx(debian: Path) -> Image:
-    """Return the image of MetalK8s's API proxy. Like Alpine, it has busybox without ``httpd``."""
-    places = [Entry(name) for name in ("var/log/nginx", "var/lib/nginx")]
+def _define_nginx_image(debian: Path) -> Image:
+    """Return the image for MetalK8s's API proxy. As in Alpine, its busybox lacks ``httpd``."""
+    directories = [Entry(name) for name in ("var/log/nginx", "var/lib/nginx")]
     applets = ("sh", "cat", "mkdir", "seq", "sleep", "wget")
     tools = [
-        _program("usr/bin/busybox", debian / "busybox"),
+        _make_program_entry("usr/bin/busybox", debian / "busybox"),
         *(Entry(f"usr/bin/{name}", link="busybox") for name in applets),
     ]
-    entries = (*_BASE, *places, *_merged_usr(debian / "nginx"), *tools)
-    return Image("nginx", "docker.io/library/nginx:1.26", _NGINX, entries)
+    entries = (*_BASE_ENTRIES, *directories, *_list_merged_usr_entries(debian / "nginx"), *tools)
+    return Image("nginx", "docker.io/library/nginx:1.26", _NGINX_ENTRYPOINT, entries)
 
 
-def _program(path: str, source: Path) -> Entry:
+def _make_program_entry(path: str, source: Path) -> Entry:
     return Entry(path, 0o755, source=source)
 
 
-def _merged_usr(directory: Path) -> list[Entry]:
-    """Return programs with their libraries, and the links that lead to the dynamic linker."""
+def _list_merged_usr_entries(directory: Path) -> list[Entry]:
+    """Return a directory's files, plus the merged-/usr links that lead to the dynamic linker."""
     links = [Entry(name, link=f"usr/{name}") for name in ("bin", "sbin", "lib", "lib64")]
     return [
-        *(replace(entry, name=entry.name.lstrip("/")) for entry in tarball.tree(directory, "")),
+        *(
+            replace(entry, name=entry.name.lstrip("/"))
+            for entry in tarball.walk_tree(directory, "")
+        ),
         *links,
     ]
 
 
-def _busybox(debian: Path) -> list[Entry]:
+def _list_busybox_entries(debian: Path) -> list[Entry]:
     applets = [name for name in (debian / "applets").read_text().split() if name != "busybox"]
     return [
-        _program("bin/busybox", debian / "busybox"),
+        _make_program_entry("bin/busybox", debian / "busybox"),
         *(Entry(f"bin/{name}", link="busybox") for name in applets),
     ]
 
@@ -152,7 +170,7 @@ def write(image: Image, target: Path) -> None:
         layer = Path(scratch) / "layer.tar"
         tarball.write(layer, image.entries)
         digest = file_digest(layer)
-        config = json.dumps(_config(image, digest), sort_keys=True).encode()
+        config = json.dumps(_make_config(image, digest), sort_keys=True).encode()
         config_name = f"{hashlib.sha256(config).hexdigest()}.json"
         layer_name = f"{digest}/layer.tar"
         manifest = [{"Config": config_name, "RepoTags": [image.reference], "Layers": [layer_name]}]
@@ -165,29 +183,38 @@ def write(image: Image, target: Path) -> None:
 
 
 def extend(base: Path, reference: str, entries: Sequence[Entry], target: Path) -> None:
-    """Write an archive as ``write`` does: the image in ``base`` with an additional layer."""
-    with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
+    """Write a copy of the image archive ``base`` with a new reference and an additional layer."""
+    with tempfile.TemporaryDirectory(dir=target.parent) as scratch_name:
+        scratch = Path(scratch_name)
         run(["tar", "-C", scratch, "-xf", base], timeout=300)
-        [manifest] = json.loads((Path(scratch) / "manifest.json").read_text())
-        config = json.loads((Path(scratch) / manifest["Config"]).read_text())
-        layer = Path(scratch) / "layer.tar"
+        [base_manifest] = json.loads((scratch / "manifest.json").read_text())
+
+        layer = scratch / "layer.tar"
         tarball.write(layer, entries)
-        added = file_digest(layer)
-        config["rootfs"]["diff_ids"].append(f"sha256:{added}")
+        layer_digest = file_digest(layer)
+        layer_name = f"{layer_digest}/layer.tar"
+
+        config = json.loads((scratch / base_manifest["Config"]).read_text())
+        config["rootfs"]["diff_ids"].append(f"sha256:{layer_digest}")
+        # The history needs one entry per layer, and the base image has a single layer.
         config["history"] *= 2
-        text = json.dumps(config, sort_keys=True).encode()
-        name = f"{hashlib.sha256(text).hexdigest()}.json"
-        layers = [*manifest["Layers"], f"{added}/layer.tar"]
-        described = [{"Config": name, "RepoTags": [reference], "Layers": layers}]
-        old = [Entry(path, 0o644, source=Path(scratch) / path) for path in manifest["Layers"]]
-        new = [Entry(layers[-1], 0o644, source=layer), Entry(name, 0o644, content=text)]
-        tarball.write(
-            target,
-            [*old, *new, Entry("manifest.json", 0o644, content=json.dumps(described).encode())],
-        )
+        config_bytes = json.dumps(config, sort_keys=True).encode()
+        config_name = f"{hashlib.sha256(config_bytes).hexdigest()}.json"
+
+        base_layers = base_manifest["Layers"]
+        manifest = [
+            {"Config": config_name, "RepoTags": [reference], "Layers": [*base_layers, layer_name]}
+        ]
+        members = [
+            *(Entry(name, 0o644, source=scratch / name) for name in base_layers),
+            Entry(layer_name, 0o644, source=layer),
+            Entry(config_name, 0o644, content=config_bytes),
+            Entry("manifest.json", 0o644, content=json.dumps(manifest).encode()),
+        ]
+        tarball.write(target, members)
 
 
-def _config(image: Image, layer_digest: str) -> dict[str, object]:
+def _make_config(image: Image, layer_digest: str) -> dict[str, object]:
     machine = platform.machine()
     return {
         "architecture": _ARCHITECTURES.get(machine, machine),

@@ -7,10 +7,10 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-from metalk8s_lab.builders.cache import cached, digest
+from metalk8s_lab.builders.cache import digest, get_or_build
 from metalk8s_lab.command import run, succeeds
 from metalk8s_lab.hosts import machine
-from metalk8s_lab.registries import PYPI, downloading
+from metalk8s_lab.registries import PYPI, explain_download_errors
 from metalk8s_lab.settings import Settings
 
 # Wheels are installed in parallel, but two runs of apt-get update cannot overlap.
@@ -31,7 +31,7 @@ def install(settings: Settings, wheel: Wheel) -> Path:
     """Return the directory with the unpacked wheel; download it if it is not in the cache."""
     path = settings.cache / "tools" / f"{wheel.name}-{digest(wheel.version, wheel.checksums)}"
     description = f"downloading {wheel.name} {wheel.version} from PyPI"
-    return cached(path, description, lambda directory: _run_pip(wheel, directory))
+    return get_or_build(path, description, lambda directory: _run_pip(wheel, directory))
 
 
 def _run_pip(wheel: Wheel, directory: Path) -> None:
@@ -41,7 +41,7 @@ def _run_pip(wheel: Wheel, directory: Path) -> None:
     requirements.write_text(f"{wheel.name}=={wheel.version} {hashes}\n")
     pip = [_find_python_with_pip(), "-m", "pip", "install", "--quiet"]
     options = ["--no-deps", "--no-compile", "--only-binary=:all:", "--require-hashes"]
-    with downloading(f"{wheel.name} {wheel.version}", PYPI):
+    with explain_download_errors(f"{wheel.name} {wheel.version}", PYPI):
         run([*pip, *options, "--target", directory, "--requirement", requirements], timeout=900)
 
 

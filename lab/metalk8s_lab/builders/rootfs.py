@@ -1,6 +1,6 @@
-"""Build the system of a blank host: Debian with systemd, sshd, Python and sudo.
+"""Build the hosts' base system: Debian with systemd, sshd, Python and sudo.
 
-It contains no part of a cluster.
+It contains no Kubernetes or Salt components.
 """
 
 from __future__ import annotations
@@ -8,9 +8,9 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from metalk8s_lab.builders.cache import cached, digest
+from metalk8s_lab.builders.cache import digest, get_or_build
 from metalk8s_lab.command import run
-from metalk8s_lab.registries import DEBIAN, downloading
+from metalk8s_lab.registries import DEBIAN, explain_download_errors
 from metalk8s_lab.settings import Settings
 
 _SUITE = "trixie"
@@ -34,7 +34,7 @@ _PACKAGES = [
     "ethtool",
     "socat",
 ]
-_MASKED = [
+_MASKED_UNITS = [
     "apt-daily.timer",
     "apt-daily-upgrade.timer",
     "dpkg-db-backup.timer",
@@ -103,34 +103,37 @@ bind kernel.panic_on_oops 1
 """
     ),
 }
-_EXECUTABLE = {"usr/local/sbin/lab-host": 0o755, "etc/sudoers.d/deploy": 0o440}
+_FILE_MODES = {"usr/local/sbin/lab-host": 0o755, "etc/sudoers.d/deploy": 0o440}
 
 
-def key() -> str:
-    """Return a digest of the input of the system."""
-    return digest(_SUITE, _MIRROR, _PACKAGES, _MASKED, _FILES, _steps(Path("/")))
+def compute_cache_key() -> str:
+    """Return a digest of everything that determines the base system."""
+    return digest(
+        _SUITE, _MIRROR, _PACKAGES, _MASKED_UNITS, _FILES, _list_setup_commands(Path("/"))
+    )
 
 
 def build(settings: Settings) -> Path:
-    """Return the directory of the read-only system; build it if it is not in the cache."""
-    place = settings.cache / "rootfs" / key()
-    return cached(place, "installing Debian for the hosts", _make)
+    """Return the directory of the read-only base system, building it if it is not in the cache."""
+    path = settings.cache / "rootfs" / compute_cache_key()
+    return get_or_build(path, "installing Debian for the hosts", _install_debian)
 
 
-def _make(directory: Path) -> None:
+def _install_debian(directory: Path) -> None:
     directory.rmdir()
     include = ",".join(_PACKAGES)
     options = ["--quiet", "--variant=minbase", f"--include={include}"]
-    with downloading("the packages of the hosts' system", DEBIAN):
+    with explain_download_errors("the packages of the hosts' system", DEBIAN):
         run(["mmdebstrap", *options, _SUITE, str(directory), _MIRROR], timeout=1200)
     for name, content in _FILES.items():
         path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.unlink(missing_ok=True)
         path.write_text(content)
-        path.chmod(_EXECUTABLE.get(name, 0o644))
-    for step in _steps(directory):
-        run(step)
+        path.chmod(_FILE_MODES.get(name, 0o644))
+    for command in _list_setup_commands(directory):
+        run(command)
+    # Each host gets its own SSH host keys and machine ID later.
     for path in [
         *directory.glob("etc/ssh/ssh_host_*"),
         directory / "etc/machine-id",
@@ -141,12 +144,12 @@ def _make(directory: Path) -> None:
     directory.chmod(0o755)
 
 
-def _steps(directory: Path) -> list[list[str | Path]]:
-    enter: list[str | Path] = ["chroot", directory]
+def _list_setup_commands(directory: Path) -> list[list[str | Path]]:
+    chroot: list[str | Path] = ["chroot", directory]
     return [
-        [*enter, "useradd", "--create-home", "--shell", "/bin/bash", "deploy"],
+        [*chroot, "useradd", "--create-home", "--shell", "/bin/bash", "deploy"],
         [
-            *enter,
+            *chroot,
             "systemctl",
             "enable",
             "--quiet",
@@ -154,5 +157,5 @@ def _steps(directory: Path) -> list[list[str | Path]]:
             "ssh.service",
             "lab-host.service",
         ],
-        [*enter, "systemctl", "mask", "--quiet", *_MASKED],
+        [*chroot, "systemctl", "mask", "--quiet", *_MASKED_UNITS],
     ]

@@ -5,98 +5,106 @@ from __future__ import annotations
 from pathlib import Path
 
 from metalk8s_lab.builders import chroot, rootfs, salt_python, tarball
-from metalk8s_lab.builders.cache import cached, digest, file_digest
-from metalk8s_lab.registries import PYPI, downloading
+from metalk8s_lab.builders.cache import digest, file_digest, get_or_build
+from metalk8s_lab.registries import PYPI, explain_download_errors
 from metalk8s_lab.settings import KUBERNETES_CLIENT_VERSION, Settings
 
-_HOME = "opt/salt"
-_RECIPE = 3  # raise it when a change of the steps below changes their result
-_PIP = ("pip/", "pip-")
+_VENV = "opt/salt"
+# Increase this to invalidate the cache when a change to the code below changes its output.
+_RECIPE_VERSION = 3
+_PIP_PREFIXES = ("pip/", "pip-")
 # The drivers of salt-cloud, and the asyncio half of the Kubernetes client.
-_UNUSED = ("libcloud/", "kubernetes/aio/")
+_UNUSED_PREFIXES = ("libcloud/", "kubernetes/aio/")
 
 
-def key(settings: Settings) -> str:
-    """Return a digest of the input of the environments."""
-    pinned = file_digest(settings.constraints) if settings.constraints.exists() else None
-    python = salt_python.key(settings.salt_version)
+def compute_cache_key(settings: Settings) -> str:
+    """Return a digest of everything that determines the two Salt environments."""
+    constraints_digest = (
+        file_digest(settings.constraints) if settings.constraints.exists() else None
+    )
+    python = salt_python.list_cache_inputs(settings.salt_version)
     return digest(
-        rootfs.key(),
+        rootfs.compute_cache_key(),
         settings.salt_version,
         KUBERNETES_CLIENT_VERSION,
-        pinned,
-        _PIP,
-        _UNUSED,
-        _RECIPE,
+        constraints_digest,
+        _PIP_PREFIXES,
+        _UNUSED_PREFIXES,
+        _RECIPE_VERSION,
         *python,
     )
 
 
 def build(settings: Settings) -> Path:
     """Return the directory with ``salt-minion.tar`` and ``salt-master.tar``."""
-    place = settings.cache / "salt" / f"{settings.salt_version}-{key(settings)}"
-    return cached(
-        place,
+    path = settings.cache / "salt" / f"{settings.salt_version}-{compute_cache_key(settings)}"
+    return get_or_build(
+        path,
         f"installing Salt {settings.salt_version} from PyPI",
-        lambda into: _make(settings, into),
+        lambda output: _install_and_pack(settings, output),
     )
 
 
-def _make(settings: Settings, into: Path) -> None:
-    with chroot.build_root(settings, f"salt-{settings.salt_version}") as system:
-        python = salt_python.install(system, settings.salt_version, f"/{_HOME}/python")
-        system.run(python, "-m", "venv", f"/{_HOME}", timeout=300)
+def _install_and_pack(settings: Settings, output: Path) -> None:
+    with chroot.create_temporary(settings, f"salt-{settings.salt_version}") as system:
+        python = salt_python.install(system, settings.salt_version, f"/{_VENV}/python")
+        system.run(python, "-m", "venv", f"/{_VENV}", timeout=300)
 
         _pip_install(system, settings, f"salt=={settings.salt_version}")
         minion_files = _list_files(system, with_pip=False)
         _compile(system, minion_files)
         # List the files again to include the new bytecode.
-        tarball.write(into / "salt-minion.tar", _list_files(system, with_pip=False))
+        tarball.write(output / "salt-minion.tar", _list_files(system, with_pip=False))
 
         _pip_install(system, settings, f"kubernetes=={KUBERNETES_CLIENT_VERSION}")
         _compile(system, _list_files(system, with_pip=True) - minion_files)
-        tarball.write(into / "salt-master.tar", _list_files(system, with_pip=True))
-        (into / "freeze.txt").write_text(system.run(f"/{_HOME}/bin/pip", "freeze"))
+        tarball.write(output / "salt-master.tar", _list_files(system, with_pip=True))
+        (output / "freeze.txt").write_text(system.run(f"/{_VENV}/bin/pip", "freeze"))
 
 
 def _pip_install(system: chroot.Chroot, settings: Settings, requirement: str) -> None:
     # pip's bytecode is validated by timestamps, which our archives do not keep.
-    pip = [f"/{_HOME}/bin/pip", "install", "--quiet", "--no-compile"]
+    pip = [f"/{_VENV}/bin/pip", "install", "--quiet", "--no-compile"]
     if settings.constraints.exists():
         (system.root / "constraints.txt").write_text(settings.constraints.read_text())
         pip += ["--constraint", "/constraints.txt"]
-    with downloading(requirement, PYPI):
+    with explain_download_errors(requirement, PYPI):
         system.run(*pip, requirement, timeout=1800)
 
 
 def _list_files(system: chroot.Chroot, *, with_pip: bool) -> set[tarball.Entry]:
     """Return the files of the environment that belong in an archive."""
-    return set(tarball.tree(system.root / _HOME, _HOME, lambda path: _is_needed(path, with_pip)))
+    return set(
+        tarball.walk_tree(system.root / _VENV, _VENV, lambda path: _is_needed(path, with_pip))
+    )
 
 
 def _compile(system: chroot.Chroot, files: set[tarball.Entry]) -> None:
-    """Compile the Python sources among the files, so that no host has to.
+    """Compile the Python files to bytecode, so that the hosts do not have to.
 
-    The files never change, so Python need not check them: a start then reads half as much.
+    The sources never change, so the bytecode is unchecked. That halves the reads at startup.
     """
     sources = sorted(f"/{file.name}\n" for file in files if file.name.endswith(".py"))
     (system.root / "sources.txt").write_text("".join(sources))
-    compileall = [f"/{_HOME}/bin/python", "-m", "compileall", "-q", "-f", "-i", "/sources.txt"]
+    compileall = [f"/{_VENV}/bin/python", "-m", "compileall", "-q", "-f", "-i", "/sources.txt"]
     compileall.append("--invalidation-mode=unchecked-hash")
     # Salt contains files for other Python versions that do not compile: pack their source alone.
     system.run("sh", "-c", '"$@" || true', "sh", *compileall, timeout=1800)
 
 
 def _is_needed(path: str, with_pip: bool) -> bool:
-    """Return whether a node needs this file.
+    """Return whether a path, relative to the virtualenv, belongs in the archive.
 
-    It needs no tests, no headers and no wheels, which only serve to make other environments.
+    Tests, headers and wheels are left out. The wheels only serve to create other virtualenvs.
     """
-    below = path.partition("site-packages/")[2]
-    if (below + "/").startswith(_UNUSED if with_pip else (*_UNUSED, *_PIP)):
+    package_path = path.partition("site-packages/")[2] + "/"
+    if package_path.startswith(_UNUSED_PREFIXES):
         return False
-    parts = path.split("/")
-    is_test = not {"tests", "test"}.isdisjoint(parts[:-1])
-    return not (
-        is_test or path.startswith(("include/", "share/")) or path.endswith((".whl", ".pyi", ".c"))
-    )
+    if not with_pip and package_path.startswith(_PIP_PREFIXES):
+        return False
+    parents = path.split("/")[:-1]
+    if "tests" in parents or "test" in parents:
+        return False
+    if path.startswith(("include/", "share/")):
+        return False
+    return not path.endswith((".whl", ".pyi", ".c"))

@@ -1,7 +1,7 @@
-"""Select the files of the Salt master's image.
+"""Select the files for the Salt master's image.
 
-They are packages of the hosts' Debian, and the master's Salt at /opt/salt. The running container
-cannot write there, so the builder compiles Python beforehand.
+The image consists of Debian packages from the hosts' base system, and Salt at /opt/salt. The
+running container cannot write bytecode there, so the Python files are compiled in advance.
 """
 
 from __future__ import annotations
@@ -24,104 +24,128 @@ PACKAGES = (
     "libstdc++6", "openssh-client", "procps", "python3", "sed", "tar", "util-linux",
 )  # fmt: skip
 # Dependencies that do nothing in a container.
-_WITHOUT = {"adduser", "debconf", "init-system-helpers", "mawk", "passwd", "perl-base", "tzdata"}
-_UNUSED = (
+_EXCLUDED_PACKAGES = {
+    "adduser",
+    "debconf",
+    "init-system-helpers",
+    "mawk",
+    "passwd",
+    "perl-base",
+    "tzdata",
+}
+_EXCLUDED_DIRECTORIES = (
     "/usr/share/doc/",
     "/usr/share/man/",
     "/usr/share/locale/",
     "/usr/share/info/",
     "/usr/lib/systemd/",
 )
-_OWN = ("/etc/passwd", "/etc/group", "/etc/nsswitch.conf", "/tmp", "/root", "/run")
-# No package lists these files: installation scripts make them. Python needs ldconfig's cache.
-_MADE = ("/etc/ssl/certs/ca-certificates.crt", "/etc/ld.so.cache")
-_LINKS = ("bin", "sbin", "lib", "lib64")
-_LIBRARY = "usr/lib/python3.13"
-# The image of MetalK8s has this file.
-SSH = Entry("root/.ssh/config", 0o600, content=b"Host *\n    StrictHostKeyChecking no\n")
+_PATHS_IN_EVERY_IMAGE = ("/etc/passwd", "/etc/group", "/etc/nsswitch.conf", "/tmp", "/root", "/run")
+# Maintainer scripts create these files, so no package lists them. Python needs ld.so.cache.
+_GENERATED_FILES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/ld.so.cache")
+_MERGED_USR_LINKS = ("bin", "sbin", "lib", "lib64")
+_PYTHON_LIBRARY = "usr/lib/python3.13"
+# MetalK8s's Salt master image has the same file.
+_SSH_CONFIG = Entry("root/.ssh/config", 0o600, content=b"Host *\n    StrictHostKeyChecking no\n")
 
 
 @contextmanager
-def entries(settings: Settings, salt: Path) -> Iterator[list[Entry]]:
-    """Yield all files of the image, with the Salt of an archive.
+def collect_entries(settings: Settings, salt_archive: Path) -> Iterator[list[Entry]]:
+    """Yield the list of all files for the image, including those in ``salt_archive``.
 
-    Their sources exist only inside the context.
+    The entries refer to temporary files, so they are valid only inside the ``with`` block.
     """
-    with chroot.build_root(settings, "salt-master") as system:
-        run(["tar", "-C", system.root, "-xf", salt], timeout=300)
-        compiling = ["-m", "compileall", "-q", "-f", "--invalidation-mode", "unchecked-hash"]
-        system.run("/usr/bin/python3", *compiling, f"/{_LIBRARY}", timeout=600)
-        own = tarball.tree(system.root / "opt/salt", "opt/salt")
-        yield [*_debian(system.root), SSH, *own]
+    with chroot.create_temporary(settings, "salt-master") as system:
+        run(["tar", "-C", system.root, "-xf", salt_archive], timeout=300)
+        compileall = ["-m", "compileall", "-q", "-f", "--invalidation-mode", "unchecked-hash"]
+        system.run("/usr/bin/python3", *compileall, f"/{_PYTHON_LIBRARY}", timeout=600)
+        salt_entries = tarball.walk_tree(system.root / "opt/salt", "opt/salt")
+        yield [*_collect_debian_entries(system.root), _SSH_CONFIG, *salt_entries]
 
 
-def _debian(system: Path) -> Iterator[Entry]:
-    yield from (Entry(name, link=f"usr/{name}") for name in _LINKS)
-    yield Entry("var/run", link="/run")
-    found = {
-        path for package in with_dependencies(system, PACKAGES) for path in _files(system, package)
-    }
-    found |= set(_MADE)
-    found |= {f"/{path.relative_to(system)}" for path in (system / _LIBRARY).rglob("*.pyc")}
-    for path in sorted(found):
-        if not path.startswith(_UNUSED) and path not in _OWN:
-            yield from _entry(system, path)
+def _collect_debian_entries(system: Path) -> list[Entry]:
+    """Return the files of ``PACKAGES`` and their dependencies, and the generated files."""
+    paths = set(_GENERATED_FILES)
+    for package in resolve_dependencies(system, PACKAGES):
+        paths.update(_list_package_files(system, package))
+    for bytecode in (system / _PYTHON_LIBRARY).rglob("*.pyc"):
+        paths.add(f"/{bytecode.relative_to(system)}")
+
+    entries = [Entry(name, link=f"usr/{name}") for name in _MERGED_USR_LINKS]
+    entries.append(Entry("var/run", link="/run"))
+    for path in sorted(paths):
+        if path.startswith(_EXCLUDED_DIRECTORIES) or path in _PATHS_IN_EVERY_IMAGE:
+            continue
+        entry = _make_entry(system, path.lstrip("/"))
+        if entry is not None:
+            entries.append(entry)
+    return entries
 
 
-def _entry(system: Path, path: str) -> Iterator[Entry]:
-    source = system / path.lstrip("/")
+def _make_entry(system: Path, name: str) -> Entry | None:
+    """Return the entry for a regular file or a symbolic link, or None for anything else."""
+    source = system / name
     try:
         status = source.lstat()
     except FileNotFoundError:
-        return
-    if stat.S_ISLNK(status.st_mode) and path.lstrip("/") not in (*_LINKS, "var/run"):
-        yield Entry(path.lstrip("/"), 0o777, link=os.readlink(source))
-    elif stat.S_ISREG(status.st_mode):
-        yield Entry(path.lstrip("/"), status.st_mode & 0o777, source=source)
+        return None
+    # The caller adds the links for merged /usr and for /var/run itself.
+    if stat.S_ISLNK(status.st_mode) and name not in (*_MERGED_USR_LINKS, "var/run"):
+        return Entry(name, 0o777, link=os.readlink(source))
+    if stat.S_ISREG(status.st_mode):
+        return Entry(name, status.st_mode & 0o777, source=source)
+    return None
 
 
-def with_dependencies(system: Path, packages: Sequence[str]) -> list[str]:
-    """Return these packages and all their dependencies that are installed."""
-    installed = _dependencies((system / "var/lib/dpkg/status").read_text())
-    found: set[str] = set()
-    left = list(packages)
-    while left:
-        name = left.pop()
-        if name in installed and name not in found and name not in _WITHOUT:
-            found.add(name)
-            left += installed[name]
-    return sorted(found)
+def resolve_dependencies(system: Path, packages: Sequence[str]) -> list[str]:
+    """Return the packages and their transitive dependencies, as far as they are installed."""
+    dependencies = _parse_dpkg_status((system / "var/lib/dpkg/status").read_text())
+    resolved: set[str] = set()
+    pending = list(packages)
+    while pending:
+        name = pending.pop()
+        if name in dependencies and name not in resolved and name not in _EXCLUDED_PACKAGES:
+            resolved.add(name)
+            pending += dependencies[name]
+    return sorted(resolved)
 
 
-def _dependencies(status: str) -> dict[str, list[str]]:
-    """Return by package the names that can satisfy its dependencies."""
-    found: dict[str, list[str]] = {}
-    for block in status.split("\n\n"):
-        fields = dict(
-            line.split(": ", 1)
-            for line in block.splitlines()
-            if ": " in line and not line.startswith(" ")
-        )
-        needed = (
-            ", ".join(fields.get(key, "") for key in ("Depends", "Pre-Depends"))
-            .replace("|", ",")
-            .split(",")
-        )
+def _parse_dpkg_status(status: str) -> dict[str, list[str]]:
+    """Map each package in dpkg's status file to the packages that can satisfy its dependencies."""
+    dependencies = {}
+    for paragraph in status.split("\n\n"):
+        fields = {}
+        for line in paragraph.splitlines():
+            if ": " in line and not line.startswith(" "):
+                name, value = line.split(": ", 1)
+                fields[name] = value
         if "Package" in fields:
-            found[fields["Package"]] = [
-                words[0].partition(":")[0] for words in map(str.split, needed) if words
-            ]
-    return found
+            depends = _parse_package_names(fields.get("Depends", ""))
+            pre_depends = _parse_package_names(fields.get("Pre-Depends", ""))
+            dependencies[fields["Package"]] = depends + pre_depends
+    return dependencies
 
 
-def _files(system: Path, package: str) -> list[str]:
+def _parse_package_names(relations: str) -> list[str]:
+    """Return all package names in a field such as ``libc6:any (>= 2), vim | nano``."""
+    names = []
+    for relation in relations.replace("|", ",").split(","):
+        words = relation.split()
+        if words:
+            names.append(words[0].partition(":")[0])
+    return names
+
+
+def _list_package_files(system: Path, package: str) -> list[str]:
     for path in sorted((system / "var/lib/dpkg/info").glob(f"{package}*.list")):
         if path.name.removesuffix(".list").partition(":")[0] == package:
-            return [_merged(line) for line in path.read_text().splitlines()]
+            return [_normalize_usr_path(line) for line in path.read_text().splitlines()]
     return []
 
 
-def _merged(path: str) -> str:
-    """Return the path without the links of a merged /usr."""
-    top = path.lstrip("/").partition("/")[0]
-    return f"/usr{path}" if top in _LINKS and path.lstrip("/") != top else path
+def _normalize_usr_path(path: str) -> str:
+    """Return the path with merged-/usr links resolved: /lib/x becomes /usr/lib/x."""
+    top_level, separator, _ = path.lstrip("/").partition("/")
+    if separator and top_level in _MERGED_USR_LINKS:
+        return f"/usr{path}"
+    return path

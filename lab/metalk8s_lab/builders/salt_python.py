@@ -1,31 +1,31 @@
-"""Provide the Python of Salt's environment: the hosts' own, or that of an older Debian.
+"""Provide the Python interpreter for Salt: the hosts' Python, or one from an older Debian release.
 
-Salt 3006 contains its own Tornado, whose coroutines hang forever on Python 3.13. For it the
-environment contains a Python, as in Salt's own packages. That Python is not part of a host's
-system.
+Salt 3006 vendors a version of Tornado whose coroutines hang on Python 3.13. Its environment
+therefore bundles an older interpreter, as Salt's official packages do. That interpreter is not part
+of the hosts' base system.
 """
 
 from __future__ import annotations
 
 from metalk8s_lab.builders.chroot import Chroot
-from metalk8s_lab.registries import DEBIAN, downloading
+from metalk8s_lab.registries import DEBIAN, explain_download_errors
 
-_NEEDS_OLDER = ("3006.",)
-_VERSION = "3.11"
+_SALT_VERSIONS_FOR_OLDER_PYTHON = ("3006.",)
+_OLDER_VERSION = "3.11"
 _HOSTS_VERSION = "3.13"
 _SUITE = "bookworm"
 _MIRROR = "http://deb.debian.org/debian"
-_KEYS = "/usr/share/keyrings/debian-archive-keyring.gpg"
+_KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 # The hosts' own Python needs the same shared libraries, so the hosts have them.
 _PACKAGES = (
-    f"libpython{_VERSION}-minimal",
-    f"libpython{_VERSION}-stdlib",
-    f"python{_VERSION}-minimal",
-    f"python{_VERSION}-venv",
+    f"libpython{_OLDER_VERSION}-minimal",
+    f"libpython{_OLDER_VERSION}-stdlib",
+    f"python{_OLDER_VERSION}-minimal",
+    f"python{_OLDER_VERSION}-venv",
     "python3-pip-whl",
     "python3-setuptools-whl",
 )
-_UNPACK = """
+_UNPACK_SCRIPT = """
 set -e
 echo "deb [signed-by=$1] $2 $3 main" > /etc/apt/sources.list
 apt-get update -qq
@@ -41,30 +41,44 @@ cp -a /usr/lib/python$version $home/lib/
 """
 
 
-def key(salt_version: str) -> list[object]:
-    """Return the input of the older Python for the digest; empty if the hosts' Python works."""
-    return (
-        [_VERSION, _SUITE, _MIRROR, _PACKAGES, _UNPACK]
-        if salt_version.startswith(_NEEDS_OLDER)
-        else []
-    )
+def _needs_older_python(salt_version: str) -> bool:
+    return salt_version.startswith(_SALT_VERSIONS_FOR_OLDER_PYTHON)
 
 
-def install(system: Chroot, salt_version: str, place: str) -> str:
-    """Return the Python program that makes the virtual environment.
+def list_cache_inputs(salt_version: str) -> list[object]:
+    """Return the values that the bundled interpreter, if any, adds to the cache key."""
+    if not _needs_older_python(salt_version):
+        return []
+    return [_OLDER_VERSION, _SUITE, _MIRROR, _PACKAGES, _UNPACK_SCRIPT]
 
-    Install an older Python with its library below ``place`` if this Salt needs it.
+
+def install(system: Chroot, salt_version: str, prefix: str) -> str:
+    """Install a suitable Python, and return the command with which to create Salt's virtualenv.
+
+    If this version of Salt needs an older Python, it is installed below ``prefix``.
     """
-    if not key(salt_version):
+    if not _needs_older_python(salt_version):
         # Some dependencies of newer Salt versions have no wheel and need a compiler.
         system.install("gcc", "libc6-dev", "python3-dev", "python3-venv")
         return "python3"
-    unpack = ["sh", "-c", _UNPACK, "unpack", _KEYS, _MIRROR, _SUITE, place, _VERSION, *_PACKAGES]
-    with downloading(f"Python {_VERSION}", DEBIAN):
+    unpack = [
+        "sh",
+        "-c",
+        _UNPACK_SCRIPT,
+        "unpack",
+        _KEYRING,
+        _MIRROR,
+        _SUITE,
+        prefix,
+        _OLDER_VERSION,
+        *_PACKAGES,
+    ]
+    with explain_download_errors(f"Python {_OLDER_VERSION}", DEBIAN):
         system.run(*unpack, timeout=600)
-    return f"{place}/bin/python{_VERSION}"
+    return f"{prefix}/bin/python{_OLDER_VERSION}"
 
 
-def library(salt_version: str) -> str:
-    """Return the name of the directory of the environment's packages, such as ``python3.13``."""
-    return f"python{_VERSION if key(salt_version) else _HOSTS_VERSION}"
+def get_library_directory_name(salt_version: str) -> str:
+    """Return the name of the virtualenv's directory below lib/, such as ``python3.13``."""
+    version = _OLDER_VERSION if _needs_older_python(salt_version) else _HOSTS_VERSION
+    return f"python{version}"

@@ -1,6 +1,6 @@
-"""Write reproducible tar archives: sorted, without times, owned by root.
+"""Write reproducible tar archives: sorted, without timestamps, and owned by root.
 
-The same files always give the same bytes.
+The same files always produce the same bytes.
 """
 
 from __future__ import annotations
@@ -15,15 +15,16 @@ from pathlib import Path
 
 @dataclass(frozen=True, order=True)
 class Entry:
-    """An entry of an archive.
+    """An archive member. It is a directory unless ``source``, ``content`` or ``link`` is set."""
 
-    It is a file (``source`` on disk or ``content``), a symbolic link, or otherwise a directory.
-    """
-
+    # The path in the archive.
     name: str
     mode: int = 0o755
+    # The file on disk from which to read the content.
     source: Path | None = None
+    # The content itself.
     content: bytes | None = None
+    # The target of a symbolic link.
     link: str | None = None
 
 
@@ -50,7 +51,8 @@ def _add(archive: tarfile.TarFile, entry: Entry) -> None:
     info = tarfile.TarInfo(entry.name)
     info.mode = entry.mode
     if entry.link is not None:
-        info.type, info.linkname = tarfile.SYMTYPE, entry.link
+        info.type = tarfile.SYMTYPE
+        info.linkname = entry.link
         archive.addfile(info)
     elif entry.source is not None:
         info.size = entry.source.stat().st_size
@@ -64,25 +66,30 @@ def _add(archive: tarfile.TarFile, entry: Entry) -> None:
         archive.addfile(info)
 
 
-def tree(root: Path, prefix: str, keep: Callable[[str], bool] = lambda _: True) -> Iterator[Entry]:
-    """Yield the files and links below a directory as entries below ``prefix``.
+def walk_tree(
+    root: Path, prefix: str, keep: Callable[[str], bool] = lambda _: True
+) -> Iterator[Entry]:
+    """Yield an entry for each file and symbolic link below ``root``, named ``prefix/PATH``.
 
-    ``keep`` selects them by their path relative to the directory.
+    ``keep`` receives each path relative to ``root``. If it rejects a directory, everything in that
+    directory is skipped.
     """
-    for directory, names, files in os.walk(root):
-        here = Path(directory)
-        links = [name for name in names if (here / name).is_symlink()]
-        names[:] = [
+    for directory, subdirectories, files in os.walk(root):
+        parent = Path(directory)
+        links = [name for name in subdirectories if (parent / name).is_symlink()]
+        subdirectories[:] = [
             name
-            for name in names
-            if name not in links and keep(str((here / name).relative_to(root)))
+            for name in subdirectories
+            if name not in links and keep(str((parent / name).relative_to(root)))
         ]
         for name in [*files, *links]:
-            path = here / name
-            below = str(path.relative_to(root))
-            if not keep(below):
+            path = parent / name
+            relative_path = str(path.relative_to(root))
+            if not keep(relative_path):
                 continue
             if path.is_symlink():
-                yield Entry(f"{prefix}/{below}", mode=0o777, link=os.readlink(path))
+                yield Entry(f"{prefix}/{relative_path}", mode=0o777, link=os.readlink(path))
             elif path.is_file():
-                yield Entry(f"{prefix}/{below}", mode=path.stat().st_mode & 0o777, source=path)
+                yield Entry(
+                    f"{prefix}/{relative_path}", mode=path.stat().st_mode & 0o777, source=path
+                )

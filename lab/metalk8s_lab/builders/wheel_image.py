@@ -1,6 +1,6 @@
-"""Build the Salt master's image with this project, which pip installs from a wheel.
+"""Build a variant of the Salt master's image in which this project is installed from a wheel.
 
-The project is an additional layer over the unchanged image.
+The project is an additional layer on top of the regular image.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import shutil
 from pathlib import Path
 
 from metalk8s_lab.builders import chroot, images, tarball
-from metalk8s_lab.builders.cache import cached, digest, file_digest
+from metalk8s_lab.builders.cache import digest, file_digest, get_or_build
 from metalk8s_lab.command import run
 from metalk8s_lab.settings import LAB_DIR, Settings
 
@@ -22,41 +22,39 @@ _OFFLINE = ("--no-index", "--no-deps")
 
 
 def build(settings: Settings, artifacts: Path) -> Path:
-    """Return the directory with the archive of the image; build it from the current tree."""
-    place = settings.cache / "wheel" / key(artifacts)
-    return cached(
-        place,
-        "image of Salt's master with the wheel",
-        lambda into: _make(settings, artifacts, into),
+    """Return the directory with the image archive for the working tree, building it if needed."""
+    path = settings.cache / "wheel" / compute_cache_key(artifacts)
+    return get_or_build(
+        path,
+        "building the Salt master's image with the wheel",
+        lambda output: _build_image(settings, artifacts, output),
     )
 
 
-def key(artifacts: Path) -> str:
-    """Return a digest of the input of the image."""
-    tops = [_REPOSITORY / name for name in SOURCES]
-    found = [
-        path
-        for top in tops
-        for path in ([top] if top.is_file() else top.rglob("*"))
-        if _counts(path)
-    ]
-    own = [file_digest(Path(__file__).parent / name) for name in ("images.py", "wheel_image.py")]
-    return digest(
-        artifacts.name,
-        own,
-        {str(path.relative_to(_REPOSITORY)): file_digest(path) for path in sorted(found)},
-    )
+def compute_cache_key(artifacts: Path) -> str:
+    """Return a digest of the base image, the project's sources and the code that packs them."""
+    source_digests = {}
+    for name in SOURCES:
+        source = _REPOSITORY / name
+        paths = [source] if source.is_file() else list(source.rglob("*"))
+        for path in paths:
+            if _is_source_file(path):
+                source_digests[str(path.relative_to(_REPOSITORY))] = file_digest(path)
+    builders = Path(__file__).parent
+    builder_digests = [file_digest(builders / name) for name in ("images.py", "wheel_image.py")]
+    return digest(artifacts.name, builder_digests, source_digests)
 
 
-def _counts(path: Path) -> bool:
+def _is_source_file(path: Path) -> bool:
     return path.is_file() and "__pycache__" not in path.parts
 
 
-def _make(settings: Settings, artifacts: Path, into: Path) -> None:
-    with chroot.build_root(settings, "wheel") as system:
+def _build_image(settings: Settings, artifacts: Path, output: Path) -> None:
+    with chroot.create_temporary(settings, "wheel") as system:
         run(["tar", "-C", system.root, "-xf", artifacts / "salt-master.tar"], timeout=300)
         for name in SOURCES:
-            source, target = _REPOSITORY / name, system.root / "src" / name
+            source = _REPOSITORY / name
+            target = system.root / "src" / name
             target.parent.mkdir(exist_ok=True)
             if source.is_dir():
                 shutil.copytree(source, target, ignore=shutil.ignore_patterns("__pycache__"))
@@ -73,12 +71,14 @@ def _make(settings: Settings, artifacts: Path, into: Path) -> None:
         )
         [wheel] = (system.root / "wheel").glob("*.whl")
         system.run(*_PIP, "install", *_OFFLINE, "--no-compile", f"/wheel/{wheel.name}", timeout=300)
-        [packages] = (system.root / "opt/salt/lib").glob("python3*/site-packages")
-        inside = f"/{packages.relative_to(system.root)}/metalk8s_expand"
-        compiling = ("-m", "compileall", "-q", "--invalidation-mode", "unchecked-hash")
-        system.run("/opt/salt/bin/python", *compiling, inside, timeout=300)
-        below = f"{packages.relative_to(system.root)}"
+        [site_packages] = (system.root / "opt/salt/lib").glob("python3*/site-packages")
+        package_directory = f"/{site_packages.relative_to(system.root)}/metalk8s_expand"
+        compileall = ("-m", "compileall", "-q", "--invalidation-mode", "unchecked-hash")
+        system.run("/opt/salt/bin/python", *compileall, package_directory, timeout=300)
+        prefix = f"{site_packages.relative_to(system.root)}"
         entries = list(
-            tarball.tree(packages, below, lambda path: path.startswith("metalk8s_expand"))
+            tarball.walk_tree(
+                site_packages, prefix, lambda path: path.startswith("metalk8s_expand")
+            )
         )
-        images.extend(artifacts / "images" / ARCHIVE, REFERENCE, entries, into / ARCHIVE)
+        images.extend(artifacts / "images" / ARCHIVE, REFERENCE, entries, output / ARCHIVE)

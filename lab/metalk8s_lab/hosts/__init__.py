@@ -1,4 +1,4 @@
-"""Run the hosts: machines with their disks, cgroups, identities and network.
+"""Manage the lab's hosts: their containers, disks, cgroups, identities and network.
 
-The modules run on the machine of the lab as root.
+This code runs as root on the machine that hosts the lab.
 """

@@ -1,8 +1,9 @@
-"""Put each host into its own control group in every hierarchy.
+"""Put each host into its own cgroup in every hierarchy.
 
-Kubelets that share a /kubepods kill each other's Pods. The groups are children of the caller's
-group, so that the limits of the caller also apply to the hosts. The module finds the groups by name
-in the whole hierarchy, because another caller may clean up than the one that started the host.
+Kubelets that share /kubepods kill each other's Pods. A host's cgroups are children of the caller's
+cgroups, so that the caller's resource limits apply to the host. They are looked up by name in the
+whole hierarchy, because the process that cleans up may be in a different cgroup than the process
+that started the host.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from metalk8s_lab.settings import LAB_NAME
 from metalk8s_lab.topology import is_host_name
 
 _ROOT = Path("/sys/fs/cgroup")
-_OWN = Path("/proc/self/cgroup")
+_PROC_SELF_CGROUP = Path("/proc/self/cgroup")
 _PREFIX = f"{LAB_NAME}-"
 
 
@@ -27,31 +28,32 @@ def is_unified() -> bool:
     return (_ROOT / "cgroup.controllers").exists()
 
 
-def _own_groups() -> list[Path]:
-    """Return this process's directory in every hierarchy.
+def _list_parent_groups() -> list[Path]:
+    """Return this process's cgroup in every hierarchy, as parents for the cgroups of hosts.
 
-    On a hybrid machine nspawn takes the path of a host from the v2 hierarchy and uses it in the one
-    of systemd too. Without a group there, all hosts share the same groups, and their kubelets
-    remove each other's.
+    This includes the v2 hierarchy of a hybrid machine, because systemd-nspawn reuses a host's v2
+    path in the systemd hierarchy. Without a v2 cgroup of their own, all hosts would share the same
+    cgroups, and their kubelets would remove each other's.
     """
     groups = []
-    for line in _OWN.read_text().splitlines():
+    for line in _PROC_SELF_CGROUP.read_text().splitlines():
         _, controllers, path = line.split(":", 2)
-        mount = _hierarchy(controllers)
+        mount = _find_hierarchy(controllers)
         if mount is not None and (mount / path.lstrip("/")).is_dir():
-            groups.append(mount / _above_hosts(path))
+            groups.append(mount / _strip_host_group(path))
     return groups
 
 
-def _hierarchy(controllers: str) -> Path | None:
+def _find_hierarchy(controllers: str) -> Path | None:
+    """Return the mount point for a controller list from /proc/self/cgroup, or None if missing."""
     if not controllers and is_unified():
         return _ROOT
     name = controllers.removeprefix("name=") or "unified"
     return _ROOT / name if (_ROOT / name).is_dir() else None
 
 
-def _above_hosts(path: str) -> str:
-    """Return the part of a group's path above any host of a lab, without a leading slash."""
+def _strip_host_group(path: str) -> str:
+    """Cut off a cgroup path before the first host's cgroup, and return it as a relative path."""
     parts: list[str] = []
     for part in path.strip("/").split("/"):
         if part.startswith(_PREFIX):
@@ -61,35 +63,37 @@ def _above_hosts(path: str) -> str:
 
 
 def find(host: str) -> list[Path]:
-    """Return the host's group in every hierarchy, from any caller."""
-    found = []
-    for directory, names, _ in os.walk(_ROOT):
-        if _PREFIX + host in names:
-            found.append(Path(directory) / (_PREFIX + host))
-        names[:] = [
+    """Return the host's cgroup in every hierarchy, no matter which process created it."""
+    groups = []
+    for directory, subdirectories, _ in os.walk(_ROOT):
+        if _PREFIX + host in subdirectories:
+            groups.append(Path(directory) / (_PREFIX + host))
+        subdirectories[:] = [
             name
-            for name in names
+            for name in subdirectories
             if not name.startswith(_PREFIX) and name not in ("kubepods", "system.slice")
         ]
-    return found
+    return groups
 
 
-def left_hosts() -> set[str]:
-    """Return the names of all hosts that have a group, running or not."""
+def list_host_names() -> set[str]:
+    """Return the names of all hosts that have a cgroup, whether or not they are running."""
     hosts: set[str] = set()
-    for _, names, _ in os.walk(_ROOT):
-        hosts.update(name.removeprefix(_PREFIX) for name in names if name.startswith(_PREFIX))
-        names[:] = [name for name in names if not name.startswith(_PREFIX)]
+    for _, subdirectories, _ in os.walk(_ROOT):
+        hosts.update(
+            name.removeprefix(_PREFIX) for name in subdirectories if name.startswith(_PREFIX)
+        )
+        subdirectories[:] = [name for name in subdirectories if not name.startswith(_PREFIX)]
     return {host for host in hosts if is_host_name(host)}
 
 
 def create(host: str) -> list[Path]:
-    """Create the host's groups and return their ``cgroup.procs`` files.
+    """Create the host's cgroups and return their ``cgroup.procs`` files.
 
-    A process joins the host's groups when its ID is written to all of these files.
+    A process joins the host's cgroups when its ID is written to all of these files.
     """
     files = []
-    for parent in _own_groups():
+    for parent in _list_parent_groups():
         group = parent / (_PREFIX + host)
         group.mkdir(exist_ok=True)
         for name in ("cpuset.cpus", "cpuset.mems"):
@@ -99,42 +103,42 @@ def create(host: str) -> list[Path]:
     return files
 
 
-def members(host: str) -> set[int]:
-    """Return the process IDs of the host in all its groups and their descendants."""
+def list_pids(host: str) -> set[int]:
+    """Return the IDs of all processes in the host's cgroups and their descendants."""
     pids: set[int] = set()
-    for directory in _tree(host):
+    for directory in _walk_groups(host):
         try:
             pids.update(int(pid) for pid in (directory / "cgroup.procs").read_text().split())
         except OSError:
-            continue  # deleted meanwhile, or threaded
+            continue  # The cgroup was just deleted, or is threaded.
     return pids - {0}
 
 
 def thaw(host: str) -> None:
-    """Thaw all groups of the host: a frozen process cannot be killed.
+    """Thaw all cgroups of the host, because a frozen process cannot be killed.
 
-    The runtime freezes a container to end it, and may itself be killed meanwhile.
+    The container runtime freezes a container to stop it, and may be killed before it thaws it.
     """
-    for directory in _tree(host):
+    for directory in _walk_groups(host):
         for name, value in (("freezer.state", "THAWED"), ("cgroup.freeze", "0")):
-            # The group may be deleted meanwhile.
+            # The cgroup can disappear at any time.
             with suppress(OSError):
                 if (directory / name).exists():
                     (directory / name).write_text(value)
 
 
-def _tree(host: str) -> Iterator[Path]:
-    """Yield the host's group in every hierarchy, and the groups below."""
+def _walk_groups(host: str) -> Iterator[Path]:
+    """Yield the host's cgroup in every hierarchy, and all their descendants."""
     for group in find(host):
         for directory, _, _ in os.walk(group):
             yield Path(directory)
 
 
 def remove(host: str, timeout: float = 10) -> None:
-    """Remove the host's groups from every hierarchy.
+    """Remove the host's cgroups from every hierarchy.
 
-    The processes must be killed before. Raise ``LabError`` if they do not exit within ``timeout``
-    seconds.
+    Kill the host's processes first. Raise ``LabError`` if any cgroup is still in use after
+    ``timeout`` seconds.
     """
     deadline = time.monotonic() + timeout
     while groups := find(host):
@@ -145,9 +149,7 @@ def remove(host: str, timeout: float = 10) -> None:
                 except OSError:
                     continue
         if time.monotonic() > deadline:
-            left = [str(group) for group in groups if group.exists()]
-            if left:
-                raise LabError(
-                    f"{host}: control groups not removed within {timeout:.0f} s: {', '.join(left)}"
-                )
+            remaining = ", ".join(str(group) for group in groups if group.exists())
+            if remaining:
+                raise LabError(f"{host}: cannot remove cgroups within {timeout:.0f} s: {remaining}")
         time.sleep(0.05)

@@ -17,9 +17,9 @@ from metalk8s_lab.hosts import cgroups, disk, identity, network
 from metalk8s_lab.settings import Settings
 from metalk8s_lab.topology import BRIDGE, Host
 
-_POWER_OFF = signal.SIGRTMIN + 4  # asks systemd to power off without D-Bus
-_STOP_SECONDS = 30.0
-_START_SECONDS = 60.0
+_POWER_OFF_SIGNAL = signal.SIGRTMIN + 4  # asks systemd to power off without D-Bus
+_STOP_TIMEOUT_S = 30.0
+_START_TIMEOUT_S = 60.0
 _ENVIRONMENT = {
     "PATH": "/usr/local/sbin:/opt/salt/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     "HOME": "/root",
@@ -27,54 +27,52 @@ _ENVIRONMENT = {
     "LANG": "C.UTF-8",
 }
 _ADMIN_CONFIG = "/etc/kubernetes/admin.conf"
-# The shell joins the control groups of the first arguments, then executes the command after them.
-_JOIN = (
+# The arguments are a count, that many cgroup.procs files to join, and the command to execute.
+_JOIN_CGROUPS_SCRIPT = (
     'count=$1; shift; while [ "$count" -gt 0 ]; do echo $$ >"$1"; shift; count=$((count-1)); done;'
     ' exec "$@"'
 )
 
 
 def leader(name: str) -> int | None:
-    """Return the process ID of the host's PID 1, or None if the host does not run."""
-    for pid in cgroups.members(name):
+    """Return the machine-wide process ID of the host's init, or None if the host is stopped."""
+    for pid in cgroups.list_pids(name):
         try:
             status = Path(f"/proc/{pid}/status").read_text()
         except OSError:
             continue
         fields = dict(line.split(":\t", 1) for line in status.splitlines() if ":\t" in line)
-        if fields["NSpid"].split()[1:] == ["1"] and not fields["State"].startswith(("Z", "X")):
+        is_init = fields["NSpid"].split()[1:] == ["1"]
+        if is_init and not fields["State"].startswith(("Z", "X")):  # Not a zombie, and not dead.
             return pid
     return None
 
 
-def make_blank(settings: Settings, host: Host, system: Path) -> None:
-    """Give a stopped host a fresh disk; it keeps its name, address, keys and machine ID."""
+def reset_disk(settings: Settings, host: Host, system: Path) -> None:
+    """Give a stopped host an empty disk. It keeps its name, address, keys and machine ID."""
     disk.unmount_root(settings, host.name)
-    disk.forget(settings, disk.host_dir(settings, host.name))
+    disk.discard(settings, disk.get_host_directory(settings, host.name))
     identity.install(settings, host, disk.mount_root(settings, host.name, system))
 
 
 def launch(settings: Settings, host: Host, system: Path, binds: Sequence[str] = ()) -> None:
-    """Start the boot of the host unless it runs already; ``await_ready`` waits for its end."""
+    """Start the host unless it is running, without waiting for it to boot.
+
+    ``system`` is the base system for a host that has no disk yet. ``binds`` are read-only bind
+    mounts in the form ``SOURCE:TARGET``.
+    """
     if leader(host.name):
         return
     clean_up(settings, host.name)
-    if not disk.host_dir(settings, host.name).is_dir():
-        make_blank(settings, host, system)
+    if not disk.get_host_directory(settings, host.name).is_dir():
+        reset_disk(settings, host, system)
     root = disk.mount_root(settings, host.name, system)
-    procs = [str(file) for file in cgroups.create(host.name)]
+    procs_files = cgroups.create(host.name)
+    nspawn = _build_nspawn_command(settings, host, root, binds)
     settings.logs.mkdir(parents=True, exist_ok=True)
     with (settings.logs / f"{host.name}.log").open("ab") as log:
         subprocess.Popen(
-            [
-                "/bin/sh",
-                "-c",
-                _JOIN,
-                "join",
-                str(len(procs)),
-                *procs,
-                *_nspawn(settings, host, root, binds),
-            ],
+            _wrap_in_cgroups(nspawn, procs_files),
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -83,8 +81,16 @@ def launch(settings: Settings, host: Host, system: Path, binds: Sequence[str] = 
         )
 
 
-def _nspawn(settings: Settings, host: Host, root: Path, binds: Sequence[str]) -> list[str]:
-    data = disk.host_dir(settings, host.name) / "data"
+def _wrap_in_cgroups(command: Sequence[str], procs_files: Sequence[Path]) -> list[str]:
+    """Return a command line that joins the cgroups of these files and then runs ``command``."""
+    paths = [str(file) for file in procs_files]
+    return ["/bin/sh", "-c", _JOIN_CGROUPS_SCRIPT, "join", str(len(paths)), *paths, *command]
+
+
+def _build_nspawn_command(
+    settings: Settings, host: Host, root: Path, binds: Sequence[str]
+) -> list[str]:
+    data = disk.get_host_directory(settings, host.name) / "data"
     options = [
         "--quiet",
         f"--directory={root}",
@@ -99,38 +105,43 @@ def _nspawn(settings: Settings, host: Host, root: Path, binds: Sequence[str]) ->
         f"--network-bridge={BRIDGE}",
         "--capability=all",
         "--system-call-filter=@keyring bpf @mount",
-        *(f"--bind={data / name}:{target}" for name, target in disk.DATA.items()),
+        *(f"--bind={data / name}:{target}" for name, target in disk.DATA_DIRECTORIES.items()),
         *(f"--bind-ro={bind}" for bind in binds),
     ]
     return [*network.ENTER, "systemd-nspawn", *options]
 
 
-def await_ready(settings: Settings, host: Host) -> None:
-    """Wait until sshd answers at the host's address; raise ``LabError`` after 60 seconds."""
-    deadline = time.monotonic() + _START_SECONDS
-    probe = f"exec 3<>/dev/tcp/{host.address}/22 && read -r -t 2 line <&3 && [[ $line == SSH-* ]]"
-    while not (
-        leader(host.name) and succeeds([*network.ENTER, "timeout", "5", "bash", "-c", probe])
-    ):
+def wait_until_ready(settings: Settings, host: Host) -> None:
+    """Wait until the host's sshd responds. Raise ``LabError`` after 60 seconds."""
+    deadline = time.monotonic() + _START_TIMEOUT_S
+    while not _is_ready(host):
         if time.monotonic() > deadline:
             log = settings.logs / f"{host.name}.log"
-            tail = "\n".join(log.read_text(errors="replace").splitlines()[-15:])
-            what = (
-                f"{host.name}: sshd does not answer at {host.address} after {_START_SECONDS:.0f} s"
+            last_lines = log.read_text(errors="replace").splitlines()[-15:]
+            raise LabError(
+                f"{host.name}: sshd did not respond at {host.address} within"
+                f" {_START_TIMEOUT_S:.0f} s. The last lines of {log}:\n" + "\n".join(last_lines)
             )
-            raise LabError(f"{what}; see {log}, which ends:\n{tail}")
         time.sleep(0.1)
 
 
-def exec_argv(name: str, argv: Sequence[str]) -> list[str]:
-    """Return the command line that runs a command in a running host in the environment of root.
+def _is_ready(host: Host) -> bool:
+    """Return whether the host is running and sends an SSH banner."""
+    if not leader(host.name):
+        return False
+    probe = f"exec 3<>/dev/tcp/{host.address}/22 && read -r -t 2 line <&3 && [[ $line == SSH-* ]]"
+    return succeeds([*network.ENTER, "timeout", "5", "bash", "-c", probe])
 
-    The command gets SIGTERM when the caller dies, so that a killed ``exec`` leaves no process
-    behind. Raise ``LabError`` if the host does not run.
+
+def exec_argv(name: str, argv: Sequence[str]) -> list[str]:
+    """Return a command line that runs ``argv`` as root inside a running host.
+
+    The command receives SIGTERM when the caller dies, so that killing ``lab exec`` leaves no
+    orphan. Raise ``LabError`` if the host is not running.
     """
     pid = leader(name)
     if pid is None:
-        raise LabError(f"{name} does not run; start it: ./lab/lab start {name}")
+        raise LabError(f"{name} is not running; start it: ./lab/lab start {name}")
     environment = {**_ENVIRONMENT, "TERM": os.environ.get("TERM", "dumb"), "HOSTNAME": name}
     if Path(f"/proc/{pid}/root{_ADMIN_CONFIG}").exists():
         environment["KUBECONFIG"] = _ADMIN_CONFIG
@@ -159,12 +170,10 @@ def exec_argv(name: str, argv: Sequence[str]) -> list[str]:
         "--",
         *argv,
     ]
-    procs = (
-        []
-        if cgroups.is_unified()
-        else [str(group / "cgroup.procs") for group in cgroups.find(name)]
-    )
-    return ["/bin/sh", "-c", _JOIN, "join", str(len(procs)), *procs, *command]
+    procs_files = []
+    if not cgroups.is_unified():
+        procs_files = [group / "cgroup.procs" for group in cgroups.find(name)]
+    return _wrap_in_cgroups(command, procs_files)
 
 
 def execute(
@@ -175,62 +184,63 @@ def execute(
     timeout: float = 60,
     check: bool = True,
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command in a host to its end.
+    """Run a command inside a host, and return the result with its captured output.
 
-    Raise ``LabError`` with the command and its output if it fails and ``check`` is true.
+    If ``check`` is true and the command fails, raise a ``LabError`` that includes the output.
     """
-    done = run(exec_argv(name, argv), input=input, timeout=timeout, check=False)
-    if check and done.returncode != 0:
-        output = (done.stdout + done.stderr).strip()[-3000:]
-        raise LabError(f"{name}: {shlex.join(argv)}: exit code {done.returncode}\n{output}")
-    return done
+    result = run(exec_argv(name, argv), input=input, timeout=timeout, check=False)
+    if check and result.returncode != 0:
+        output = (result.stdout + result.stderr).strip()[-3000:]
+        raise LabError(f"{name}: {shlex.join(argv)}: exit code {result.returncode}\n{output}")
+    return result
 
 
 def stop(settings: Settings, name: str) -> bool:
-    """Power off the host; kill it after 30 seconds. Return whether it powered off by itself."""
-    pid, clean = leader(name), True
+    """Power off the host, or kill it after 30 seconds. Return whether it shut down cleanly."""
+    is_clean_shutdown = True
+    pid = leader(name)
     if pid is not None:
-        _signal(pid, _POWER_OFF)
-        clean = _gone(name, _STOP_SECONDS)
+        _send_signal(pid, _POWER_OFF_SIGNAL)
+        is_clean_shutdown = _wait_for_exit(name, _STOP_TIMEOUT_S)
     clean_up(settings, name)
-    return clean
+    return is_clean_shutdown
 
 
 def kill(settings: Settings, name: str) -> None:
-    """Crash the host: its processes are killed without notice."""
+    """Simulate a crash by killing all processes of the host with SIGKILL."""
     pid = leader(name)
     if pid is None:
-        raise LabError(f"{name} does not run")
-    _signal(pid, signal.SIGKILL)
-    _gone(name, 10)
+        raise LabError(f"{name} is not running")
+    _send_signal(pid, signal.SIGKILL)
+    _wait_for_exit(name, 10)
     clean_up(settings, name)
 
 
 def clean_up(settings: Settings, name: str) -> None:
-    """Remove the processes, interface, mounts and control groups of a host; its disk stays."""
+    """Kill a host's processes, and remove its interface, mounts and cgroups. Keep its disk."""
     deadline = time.monotonic() + 20
-    while pids := cgroups.members(name):
+    while pids := cgroups.list_pids(name):
         for pid in pids:
-            _signal(pid, signal.SIGKILL)
+            _send_signal(pid, signal.SIGKILL)
         cgroups.thaw(name)
         if time.monotonic() > deadline:
             raise LabError(f"{name}: these processes cannot be killed: {sorted(pids)}")
         time.sleep(0.05)
-    network.unplug(name)
+    network.remove_interface(name)
     disk.unmount_root(settings, name)
     cgroups.remove(name)
 
 
-def _gone(name: str, seconds: float) -> bool:
-    """Return whether all the host's processes, also its supervisor, end within ``seconds``."""
-    deadline = time.monotonic() + seconds
-    while cgroups.members(name):
+def _wait_for_exit(name: str, timeout_s: float) -> bool:
+    """Wait for the host's processes, including systemd-nspawn, to exit. Return False on timeout."""
+    deadline = time.monotonic() + timeout_s
+    while cgroups.list_pids(name):
         if time.monotonic() > deadline:
             return False
         time.sleep(0.05)
     return True
 
 
-def _signal(pid: int, number: int) -> None:
+def _send_signal(pid: int, number: int) -> None:
     with suppress(ProcessLookupError):
         os.kill(pid, number)

@@ -8,10 +8,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from metalk8s_lab.command import run, succeeds
-from metalk8s_lab.topology import BRIDGE, NAMESPACE, gateways
+from metalk8s_lab.topology import BRIDGE, NAMESPACE, list_gateways
 
 NAMESPACE_FILE = Path("/run/netns") / NAMESPACE
-# `ip netns exec` remounts /sys, and systemd-nspawn fails then: nsenter enters only the network.
+# The prefix that runs a command in the lab's network namespace. `ip netns exec` would also remount
+# /sys, which breaks systemd-nspawn.
 ENTER = ["nsenter", f"--net={NAMESPACE_FILE}"]
 
 
@@ -31,15 +32,15 @@ def create(family: str) -> None:
     run(["ip", "netns", "add", NAMESPACE])
     run([*ENTER, "ip", "link", "set", "lo", "up"])
     run([*ENTER, "ip", "link", "add", BRIDGE, "type", "bridge", "forward_delay", "0"])
-    for address, length in gateways(family):
+    for address, length in list_gateways(family):
         run([*ENTER, "ip", "address", "add", f"{address}/{length}", "dev", BRIDGE])
     run([*ENTER, "ip", "link", "set", BRIDGE, "up"])
 
 
-def unplug(host: str) -> None:
-    """Remove the interface of a stopped host.
+def remove_interface(host: str) -> None:
+    """Remove the network interface of a stopped host.
 
-    The kernel removes it late, and the host cannot start again before that.
+    The kernel would remove it only after a delay, during which the host cannot start again.
     """
     link = f"vb-{host}"
     if exists() and succeeds([*ENTER, "ip", "link", "show", link]):
@@ -47,6 +48,6 @@ def unplug(host: str) -> None:
 
 
 def delete() -> None:
-    """Remove the namespace with its bridge, and an empty file that a crash leaves."""
+    """Remove the namespace and its bridge, or the empty namespace file left by a crash."""
     if NAMESPACE_FILE.exists() and not succeeds(["ip", "netns", "delete", NAMESPACE]):
         NAMESPACE_FILE.unlink(missing_ok=True)

@@ -11,7 +11,7 @@ import pytest
 import yaml
 from metalk8s_lab import bootstrap, cli, parallel, settings
 from metalk8s_lab.builders import artifacts, golang, salt_env
-from metalk8s_lab.builders.cache import cached, digest
+from metalk8s_lab.builders.cache import digest, get_or_build
 from metalk8s_lab.errors import LabError
 from metalk8s_lab.hosts import host, identity, machine
 from metalk8s_lab.lab import Lab
@@ -55,7 +55,9 @@ def test_lab_keeps_the_family_of_its_first_start(monkeypatch, tmp_path, capsys):
         assert cli.main(["status", "--json"]) == 0
         assert json.loads(capsys.readouterr().out)["hosts"][0]["address"] == "fd00:200::10"
         monkeypatch.setenv("LAB_FAMILY", "dual")
-        with pytest.raises(LabError, match=r"has ipv6 addresses, LAB_FAMILY is dual: .* destroy"):
+        with pytest.raises(
+            LabError, match=r"has ipv6 addresses, but LAB_FAMILY is dual: .* destroy"
+        ):
             Lab(settings.from_environment()).up()
 
 
@@ -82,29 +84,27 @@ def test_host_and_declaration_have_addresses_of_the_family(
     monkeypatch.setenv("METALK8S_LAB_STATE", str(tmp_path))
     monkeypatch.setenv("LAB_FAMILY", family)
     lab = Lab(settings.from_environment())
-    one = lab.hosts[1]
-    assert network in identity._network(one, family)
-    declared = yaml.safe_load(bootstrap.declaration(lab))["metalk8s_expand"]["nodes"]
+    lab_host = lab.hosts[1]
+    assert network in identity._render_network_config(lab_host, family)
+    declared = yaml.safe_load(bootstrap.render_declaration(lab))["metalk8s_expand"]["nodes"]
     assert list(declared) == ["cp-1", "cp-2", "infra-1", "worker-1"]
-    cp_1 = {"profile": "control-plane", "address": str(one.address), **expected}
+    cp_1 = {"profile": "control-plane", "address": str(lab_host.address), **expected}
     assert declared["cp-1"] == cp_1
-    values = yaml.safe_load(bootstrap.filled(lab, (bootstrap.FILES / "bootstrap.yaml").read_text()))
+    values = yaml.safe_load(bootstrap.render_template(lab, "bootstrap.yaml"))
     networks = values["networks"]
-    assert ipaddress.ip_address(str(one.address)) in ipaddress.ip_network(
+    assert ipaddress.ip_address(str(lab_host.address)) in ipaddress.ip_network(
         networks["controlPlane"]["cidr"][0]
     )
-    master = yaml.safe_load(
-        bootstrap.filled(lab, (bootstrap.FILES / "99-metalk8s.conf").read_text())
-    )
+    master = yaml.safe_load(bootstrap.render_template(lab, "99-metalk8s.conf"))
     assert master["interface"] == str(lab.bootstrap.address)
     assert master.get("ipv6", False) is (family != "ipv4")
 
 
 @pytest.fixture
 def build(monkeypatch, tmp_path, capsys):
-    """Return a function that calls ``lab build`` with an empty cache, and returns what it says.
+    """Return a function that runs ``lab build`` and returns its exit code and standard error.
 
-    The machine is taken as it is, and nothing is built.
+    The cache starts empty. The machine checks and the build itself are mocked.
     """
     monkeypatch.setenv("METALK8S_LAB_STATE", str(tmp_path / "state"))
     monkeypatch.setenv("METALK8S_LAB_CACHE", str(tmp_path / "cache"))
@@ -128,14 +128,14 @@ def test_only_the_first_build_warns_of_its_duration(build, tmp_path):
     assert code == 0
     assert str(tmp_path / "cache") in stderr
 
-    artifacts.cache_path(settings.from_environment()).mkdir(parents=True)
+    artifacts.get_cache_path(settings.from_environment()).mkdir(parents=True)
 
     assert build() == (0, "")
 
 
-def test_build_refuses_missing_directory_of_programs(build, tmp_path):
-    code, said = build(KUBERNETES_BINARIES=tmp_path / "nowhere")
-    assert (code, said.count("there is no such directory")) == (1, 1)
+def test_build_rejects_missing_directory_of_programs(build, tmp_path):
+    code, stderr = build(KUBERNETES_BINARIES=tmp_path / "nowhere")
+    assert (code, stderr.count("there is no such directory")) == (1, 1)
 
 
 def test_lock_has_one_holder_at_a_time(tmp_path):
@@ -151,10 +151,10 @@ def test_cache_ignores_result_of_failed_build(tmp_path):
         raise LabError("no")
 
     with pytest.raises(LabError):
-        cached(tmp_path / "thing", "a thing", fail)
+        get_or_build(tmp_path / "thing", "a thing", fail)
     assert not (tmp_path / "thing").exists()
     assert list(
-        cached(
+        get_or_build(
             tmp_path / "thing", "a thing", lambda directory: (directory / "whole").touch()
         ).iterdir()
     ) == [tmp_path / "thing" / "whole"]
@@ -171,7 +171,7 @@ def test_concurrent_builds_of_one_cache_entry_run_once(tmp_path):
 
     def request(_):
         all_started.wait()
-        return len(list(cached(tmp_path / "thing", "a thing", build).iterdir()))
+        return len(list(get_or_build(tmp_path / "thing", "a thing", build).iterdir()))
 
     with ThreadPoolExecutor(4) as pool:
         assert list(pool.map(request, range(4))) == [100] * 4
@@ -189,7 +189,7 @@ def test_interrupted_parallel_build_is_not_cached(tmp_path):
             mock.patch.object(parallel, "_interrupted", threading.Event()),
             pytest.raises(KeyboardInterrupt),
         ):
-            parallel.run_all(lambda: cached(tmp_path / "thing", "a thing", build))
+            parallel.run_all(lambda: get_or_build(tmp_path / "thing", "a thing", build))
     finally:
         signal.signal(signal.SIGINT, previous_handler)
 
@@ -205,7 +205,7 @@ def test_digest_depends_on_every_input():
     [("go version go1.26.8 linux/amd64", (1, 26)), ("go version go1.9 x", (1, 9)), ("?", (0, 0))],
 )
 def test_go_version_is_parsed_to_two_numbers(text, numbers):
-    assert golang.version_numbers(text) == numbers
+    assert golang.parse_version(text) == numbers
 
 
 @pytest.mark.parametrize(

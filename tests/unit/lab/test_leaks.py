@@ -38,16 +38,19 @@ def test_key_pieces_come_from_the_private_key_only(
     key: ec.EllipticCurvePrivateKey, form: PrivateFormat
 ) -> None:
     text = key.private_bytes(Encoding.PEM, form, NoEncryption()).decode()
-    wanted = leaks.pieces(text)
-    assert wanted
-    assert all(len(piece) > 40 and piece in text for piece in wanted)
+    pieces = leaks.pieces(text)
+    assert pieces
+    assert all(len(piece) > 40 and piece in text for piece in pieces)
     public = key.public_key()
-    shown = [public.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)]
-    shown.append(public.public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH))
+    public_encodings = [public.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)]
+    public_encodings.append(public.public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH))
     raw = public.public_bytes(Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
-    shown += [base64.b64encode(raw[offset:]) for offset in range(3)]
+    public_encodings += [base64.b64encode(raw[offset:]) for offset in range(3)]
     assert not [
-        piece for piece in wanted for text in shown if piece.encode() in text.replace(b"\n", b"")
+        piece
+        for piece in pieces
+        for text in public_encodings
+        if piece.encode() in text.replace(b"\n", b"")
     ]
 
 
@@ -59,16 +62,16 @@ def test_search_covers_files_and_arguments(tmp_path: Path) -> None:
     """The search reports caches that may contain a pillar separately."""
     for name in ("log", "kept", "clean"):
         (tmp_path / name).write_text("nothing" if name == "clean" else "xx-hidden-in-a-file-yy")
-    asked = {
+    request = {
         "secrets": {"file": ["hidden-in-a-file"], "argument": ["hidden-in-an-" + "argument"]},
         "places": [str(tmp_path)],
         "pillars": f"{tmp_path}/kept",
     }
     program = [sys.executable, "-c", leaks.SEARCH, "hidden-in-an-argument"]
-    done = subprocess.run(
-        program, input=json.dumps(asked), capture_output=True, text=True, timeout=60, check=True
+    process = subprocess.run(
+        program, input=json.dumps(request), capture_output=True, text=True, timeout=60, check=True
     )
-    found = json.loads(done.stdout)
-    assert [f"{tmp_path}/log", "file"] in found["found"]
-    assert [label for where, label in found["found"] if where.endswith("/cmdline")] == ["argument"]
-    assert list(found["kept"]) == [f"{tmp_path}/kept"]
+    report = json.loads(process.stdout)
+    assert [f"{tmp_path}/log", "file"] in report["found"]
+    assert [label for where, label in report["found"] if where.endswith("/cmdline")] == ["argument"]
+    assert list(report["kept"]) == [f"{tmp_path}/kept"]

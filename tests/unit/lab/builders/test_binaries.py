@@ -154,11 +154,11 @@ def test_provided_programs_are_neither_downloaded_nor_compiled(mirror, go_direct
 
 def test_replacing_a_provided_program_changes_the_cache_key(provided):
     (provided / "kubectl").write_text("old")
-    old_key = binaries.key(settings.from_environment())
+    old_key = binaries.compute_cache_key(settings.from_environment())
 
     (provided / "kubectl").write_text("newer")
 
-    assert binaries.key(settings.from_environment()) != old_key
+    assert binaries.compute_cache_key(settings.from_environment()) != old_key
 
 
 def test_other_architecture_must_provide_the_downloaded_programs(mirror, provided):

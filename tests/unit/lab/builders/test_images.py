@@ -29,7 +29,7 @@ def image(program):
     return Image("program", "registry.example/program:1.0", ("/usr/bin/program",), entries)
 
 
-def read(path):
+def read_archive(path):
     with tarfile.open(path) as archive:
         return {
             member.name: (member, archive.extractfile(member).read() if member.isfile() else None)
@@ -39,10 +39,10 @@ def read(path):
 
 def test_archive_manifest_names_config_layer_and_reference(image, tmp_path):
     images.write(image, tmp_path / "image.tar")
-    found = read(tmp_path / "image.tar")
-    (manifest,) = json.loads(found["manifest.json"][1])
+    contents = read_archive(tmp_path / "image.tar")
+    (manifest,) = json.loads(contents["manifest.json"][1])
     assert manifest["RepoTags"] == ["registry.example/program:1.0"]
-    config, layer = found[manifest["Config"]][1], found[manifest["Layers"][0]][1]
+    config, layer = contents[manifest["Config"]][1], contents[manifest["Layers"][0]][1]
     assert manifest["Config"] == f"{hashlib.sha256(config).hexdigest()}.json"
     assert json.loads(config)["rootfs"]["diff_ids"] == [
         f"sha256:{hashlib.sha256(layer).hexdigest()}"
@@ -55,7 +55,7 @@ def test_layer_contains_the_files_of_the_image(image, tmp_path):
     images.write(image, tmp_path / "image.tar")
     layer = next(
         content
-        for name, (_, content) in read(tmp_path / "image.tar").items()
+        for name, (_, content) in read_archive(tmp_path / "image.tar").items()
         if name.endswith("/layer.tar")
     )
     with tarfile.open(fileobj=io.BytesIO(layer)) as archive:
@@ -76,7 +76,7 @@ def test_archive_members_belong_to_root_and_have_no_time(image, tmp_path):
     images.write(image, tmp_path / "image.tar")
     assert {
         (member.uid, member.gid, member.mtime)
-        for member, _ in read(tmp_path / "image.tar").values()
+        for member, _ in read_archive(tmp_path / "image.tar").values()
     } == {(0, 0, 0)}
 
 
@@ -92,11 +92,11 @@ def test_tree_keeps_links_and_omits_filtered_paths(tmp_path):
     (tmp_path / "lib/tests/test_x.py").write_text("")
     (tmp_path / "lib/x.py").write_text("")
     (tmp_path / "lib64").symlink_to("lib")
-    found = {
+    contents = {
         entry.name: entry.link
-        for entry in tarball.tree(tmp_path, "opt/x", lambda path: "tests" not in path)
+        for entry in tarball.walk_tree(tmp_path, "opt/x", lambda path: "tests" not in path)
     }
-    assert found == {"opt/x/lib/x.py": None, "opt/x/lib64": "lib"}
+    assert contents == {"opt/x/lib/x.py": None, "opt/x/lib64": "lib"}
 
 
 def test_all_images_contain_every_image_of_the_cluster(tmp_path):
@@ -107,9 +107,12 @@ def test_all_images_contain_every_image_of_the_cluster(tmp_path):
     (tmp_path / "libc/usr/lib64/ld-linux-x86-64.so.2").write_text("")
     (tmp_path / "applets").write_text("sh\nbusybox\nwget\n")
     programs = {name: tmp_path / name for name in names}
-    all_images = [*images.cluster_images(programs, tmp_path), images.salt_master_image([])]
-    found = {image.reference: image for image in all_images}
-    assert sorted(found) == [
+    all_images = [
+        *images.define_cluster_images(programs, tmp_path),
+        images.define_salt_master_image([]),
+    ]
+    contents = {image.reference: image for image in all_images}
+    assert sorted(contents) == [
         "docker.io/flannel/flannel:v0.26.7",
         "docker.io/library/busybox:1.37",
         "docker.io/library/nginx:1.26",
@@ -122,7 +125,7 @@ def test_all_images_contain_every_image_of_the_cluster(tmp_path):
         "registry.k8s.io/kube-scheduler:v1.34.3",
         "registry.k8s.io/pause:3.10.1",
     ]
-    proxy = {entry.name for entry in found["registry.k8s.io/kube-proxy:v1.34.3"].entries}
+    proxy = {entry.name for entry in contents["registry.k8s.io/kube-proxy:v1.34.3"].entries}
     assert {
         "usr/local/bin/kube-proxy",
         "usr/sbin/nft",
@@ -130,7 +133,7 @@ def test_all_images_contain_every_image_of_the_cluster(tmp_path):
         "etc/nsswitch.conf",
         "tmp",
     } <= proxy
-    images_by_name = {image.name: image for image in found.values()}
+    images_by_name = {image.name: image for image in contents.values()}
     kubernetes = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
     for name in (*kubernetes, "coredns", "etcd", "pause"):
         files = {entry.name for entry in images_by_name[name].entries}
@@ -145,12 +148,14 @@ def test_extended_image_has_an_additional_layer(image, tmp_path):
         [Entry("opt/x", content=b"x")],
         tmp_path / "more.tar",
     )
-    base, found = read(tmp_path / "base.tar"), read(tmp_path / "more.tar")
-    (before,), (manifest,) = (json.loads(archive["manifest.json"][1]) for archive in (base, found))
+    base, contents = read_archive(tmp_path / "base.tar"), read_archive(tmp_path / "more.tar")
+    (before,), (manifest,) = (
+        json.loads(archive["manifest.json"][1]) for archive in (base, contents)
+    )
     assert manifest["RepoTags"] == ["registry.example/program:2.0"]
     assert manifest["Layers"][:-1] == before["Layers"]
-    layers = [found[name][1] for name in manifest["Layers"]]
-    config = json.loads(found[manifest["Config"]][1])
+    layers = [contents[name][1] for name in manifest["Layers"]]
+    config = json.loads(contents[manifest["Config"]][1])
     assert config["rootfs"]["diff_ids"] == [
         f"sha256:{hashlib.sha256(layer).hexdigest()}" for layer in layers
     ]

@@ -52,7 +52,7 @@ def system(tmp_path):
 
 
 def test_packages_include_their_installed_dependencies(system):
-    assert salt_image.with_dependencies(system, ["openssh-client"]) == [
+    assert salt_image.resolve_dependencies(system, ["openssh-client"]) == [
         "libc6",
         "libedit2",
         "libgcc-s1",
@@ -62,8 +62,8 @@ def test_packages_include_their_installed_dependencies(system):
 
 def test_image_contains_files_of_packages_and_of_their_installation(system):
     with mock.patch.object(salt_image, "PACKAGES", ("openssh-client",)):
-        found = {entry.name: entry for entry in salt_image._debian(system)}
-        assert sorted(found) == [
+        entries = {entry.name: entry for entry in salt_image._collect_debian_entries(system)}
+        assert sorted(entries) == [
             "bin",
             "lib",
             "lib64",
@@ -74,4 +74,4 @@ def test_image_contains_files_of_packages_and_of_their_installation(system):
             "usr/lib/x86_64/libc.so.6",
             "var/run",
         ]
-        assert (found["usr/bin/slogin"].link, found["usr/bin/ssh"].mode) == ("ssh", 0o755)
+        assert (entries["usr/bin/slogin"].link, entries["usr/bin/ssh"].mode) == ("ssh", 0o755)

@@ -1,4 +1,4 @@
-"""The control groups of a host, in directories that stand for the hierarchies of a machine."""
+"""Test the cgroups of a host, with temporary directories in place of /sys/fs/cgroup."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def machine(tmp_path: Path) -> Iterator[Path]:
     (tmp_path / "own").write_text(HYBRID)
     with (
         mock.patch.object(cgroups, "_ROOT", tmp_path / "groups"),
-        mock.patch.object(cgroups, "_OWN", tmp_path / "own"),
+        mock.patch.object(cgroups, "_PROC_SELF_CGROUP", tmp_path / "own"),
     ):
         yield tmp_path / "groups"
 
@@ -36,7 +36,7 @@ def test_host_has_a_group_in_every_hierarchy(machine: Path) -> None:
 def test_host_on_machine_with_v2_only_has_one_group(machine: Path) -> None:
     (machine / "cgroup.controllers").touch()
     (machine / "caller").mkdir()
-    cgroups._OWN.write_text("0::/caller\n")
+    cgroups._PROC_SELF_CGROUP.write_text("0::/caller\n")
     assert cgroups.create("cp-1") == [machine / f"caller/{cgroups._PREFIX}cp-1/cgroup.procs"]
 
 
@@ -50,5 +50,5 @@ def test_groups_of_host_are_thawed(machine: Path, name: str, frozen: str, thawed
         (group / "kubepods").mkdir()
         (group / "kubepods" / name).write_text(frozen)
     cgroups.thaw("cp-1")
-    found = {group.name: (group / "kubepods" / name).read_text() for group in groups}
-    assert list(found.values()) == [thawed, frozen]
+    states = {group.name: (group / "kubepods" / name).read_text() for group in groups}
+    assert list(states.values()) == [thawed, frozen]
