@@ -1,19 +1,18 @@
-"""Read the last lines of the logs of the host that the script runs on and print them as JSON.
-Change nothing, leave no files.
+"""Print the last lines of this host's logs as JSON, without changing or creating any file.
 
-The master sends the script to ``python3 -`` in one SSH call, as ``host_facts.py``. So it is one
-file, uses only the standard library, and supports every Python from 3.6. Its only argument is the
-request, as JSON. It reads a bounded part of each log, and ends at its deadline. The receiver leaves
-out the secrets.
+Like ``host_facts.py``, this script is piped to ``python3 -`` over SSH. It must therefore remain a
+single file that uses only the standard library and runs on Python 3.6. Its only argument is the
+request, as JSON; see ``DEFAULT_REQUEST``. It reads a bounded amount of each log and exits at its
+deadline. Secrets are redacted by the receiver, ``status/node_logs.py``.
 
-The answer is short, so that a reader sees why a unit does not run: repeated lines appear once, and
-lines that only inform give way to warnings and errors.
+The output is kept short, so that the reason for a failure stands out: repeated lines appear once,
+and informational lines may be dropped in favor of warnings and errors.
 """
 
 import sys
 
-# As root, Python would write compiled modules into a host's installation that has none. Salt's
-# processes import this file too, and they must keep caching their bytecode.
+# As root, Python would write bytecode into a host's installation that has none. Salt's processes
+# import this file too, and they must keep caching their bytecode.
 if __name__ == "__main__":
     sys.dont_write_bytecode = True
 
@@ -24,39 +23,51 @@ import subprocess
 import threading
 import time
 
-# The mark separates the answer from other output of a login shell.
-MARK = "metalk8s-expand-logs:"
+# Separates the response from anything else that a login shell prints.
+OUTPUT_MARKER = "metalk8s-expand-logs:"
 
-DEFAULTS = {"lines": 50, "bytes": 32768, "seconds": 10, "node": ""}
+DEFAULT_REQUEST = {
+    # The maximum number of lines and of bytes to return per log.
+    "lines": 50,
+    "bytes": 32768,
+    # The time limit for reading all logs.
+    "seconds": 10,
+    # If set, only this node's static Pods are read.
+    "node": "",
+}
+
 MINION_LOG = "/var/log/salt/minion"
 POD_LOGS = "/var/log/pods"
-# A control-plane node has five static Pods with one container each.
-CONTAINERS = 20
+# A control-plane node normally has five static Pods with one container each.
+MAX_CONTAINERS = 20
 # The kubelet names the directory of a static Pod NAMESPACE_NAME-NODE_HASH. Other Pods have a UUID.
-STATIC_POD = re.compile(r"(?P<namespace>[^_]+)_(?P<pod>[^_]+)_(?P<hash>[0-9a-f]{32})")
+STATIC_POD_DIRECTORY = re.compile(r"(?P<namespace>[^_]+)_(?P<pod>[^_]+)_(?P<hash>[0-9a-f]{32})")
 
-# More of a log is read than is shown: repeated lines, or the 76 lines of a start of containerd,
-# would otherwise hide what was before them.
-READ_LINES, READ_BYTES = 1000, 262144
-# Lines of the longest cycle that is recognised: what a program logs from its start to its end.
-CYCLE = 100
-# What differs between repetitions: identities and numbers, so also time stamps.
-NUMBER = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{8,}|[0-9]+")
-# The level of a line of containerd, of etcd, of Salt, and of Kubernetes. The first one counts.
-LEVEL = re.compile(
+# More is read than is returned. Otherwise repeated lines, or the 76 lines that containerd logs when
+# it starts, would hide what came before them.
+MAX_READ_LINES = 1000
+MAX_READ_BYTES = 262144
+MAX_STDERR_LENGTH = 300
+# The longest repeating block that is recognized, such as the output of one crash of a program.
+MAX_CYCLE_LINES = 100
+MAX_FOLD_PASSES = 3
+# The parts of a line that differ between repetitions: IDs and numbers, including timestamps.
+VARIABLE_PART = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{8,}|[0-9]+")
+# The log level in the formats of containerd, etcd, Salt and Kubernetes. The first match counts.
+LOG_LEVEL = re.compile(
     r"(?:\blevel=|\"level\":\"|\[)(trace|debug|info|warn|error|fatal|panic|critical)"
     r"|\b([IWEF])[0-9]{4} [0-9]{2}:",
     re.IGNORECASE,
 )
-INFORMS = ("trace", "debug", "info", "i")
-# Other lines of the file of Salt continue the line above.
-DATED = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}[T ]")
-# The receiver needs all lines of a key to leave it out.
-KEY = "PRIVATE KEY-----"
+INFORMATIONAL_LEVELS = ("trace", "debug", "info", "i")
+# A log record starts with a date. In Salt's log, other lines continue the previous record.
+RECORD_START = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}[T ]")
+PRIVATE_KEY_MARKER = "PRIVATE KEY-----"
 
+# The systemd unit that writes each log.
 UNITS = {"minion": "salt-minion", "kubelet": "kubelet", "containerd": "containerd"}
-COMMANDS = ("ExecCondition", "ExecStartPre", "ExecStart", "ExecStartPost")
-PROPERTIES = (
+COMMAND_PROPERTIES = ("ExecCondition", "ExecStartPre", "ExecStart", "ExecStartPost")
+STATE_PROPERTIES = (
     "LoadState",
     "LoadError",
     "ActiveState",
@@ -68,55 +79,81 @@ PROPERTIES = (
     "DropInPaths",
     "ExecMainStartTimestampMonotonic",
 )
-# A command that has ended, as systemctl shows it. systemd ignores the failure of some.
-ENDED = re.compile(
+# A finished command in the output of ``systemctl show``, unless systemd ignores its failure.
+FINISHED_COMMAND = re.compile(
     r"\{ path=.*? ; argv\[\]=(?P<command>.*) ; ignore_errors=no ; .*"
     r" ; code=(?P<code>[a-z]+) ; status=(?P<status>\S+) \}"
 )
-# Seconds for which a unit may seem to start well before it fails again.
-SETTLE = 3
-DISTRIBUTION = ("/usr/lib/", "/lib/")
-# MetalK8s writes these drop-ins.
-DEPLOYMENT = ("09-standalone.conf", "10-metalk8s.conf", "50-metalk8s.conf")
+# How long a restarted unit may look healthy before it fails again.
+SETTLE_TIME_S = 3
+POLL_INTERVAL_S = 0.3
+DISTRIBUTION_DIRECTORIES = ("/usr/lib/", "/lib/")
+# The drop-ins that the deployment of a node writes.
+DEPLOYMENT_DROP_INS = ("09-standalone.conf", "10-metalk8s.conf", "50-metalk8s.conf")
 
 
-def end_of_file(path, lines, most):
-    """Return the last lines of a file and whether earlier text was left out."""
-    with open(path, "rb") as stream:
-        size = stream.seek(0, os.SEEK_END)
-        stream.seek(max(0, size - most))
-        data = stream.read(most)
-    return end_of_text(data, lines, size > len(data))
+# Reading logs
 
 
-def end_of_text(data, lines, cut):
-    """Return the last lines of bytes, and whether earlier lines were left out.
+def build_part(name, source, lines=(), truncated=False, problem=None):
+    """Return the response for one log. For its keys, see ``status.node_logs.LogPart``."""
+    return {
+        "part": name,
+        "source": source,
+        "lines": list(lines),
+        "times": [1] * len(lines),
+        "left_out": 0,
+        "cut": truncated,
+        "problem": problem,
+        "state": [],
+    }
 
-    ``cut`` is true if the bytes do not begin at the start of the log.
+
+def tail_bytes(data, max_lines, starts_midway):
+    """Return the last lines of ``data``, and whether the log has earlier ones.
+
+    ``starts_midway`` is true if ``data`` does not include the beginning of the log.
     """
-    rows = data.decode("utf-8", "replace").split("\n")
-    if rows and not rows[-1]:
-        del rows[-1]
-    if cut and len(rows) > 1:
-        # The first line has lost its beginning.
-        del rows[0]
-    kept = rows[-lines:]
-    return kept, cut or len(rows) > len(kept)
+    lines = data.decode("utf-8", "replace").split("\n")
+    if lines and not lines[-1]:
+        del lines[-1]
+    if starts_midway and len(lines) > 1:
+        # The first line is incomplete.
+        del lines[0]
+    return lines[-max_lines:], starts_midway or len(lines) > max_lines
 
 
-def minion(request):
-    """Return the log file of the Salt minion."""
-    path = (request.get("sources") or {}).get(MINION_LOG, MINION_LOG)
-    return [file_part("minion", path)]
-
-
-def unit(name, request):
-    """Return the journal of a unit of systemd."""
-    command = ["journalctl", "--unit", name, "--no-pager", "--output", "short-iso", "--lines"]
-    command.append(str(READ_LINES))
-    source = "journalctl --unit " + name
+def read_log_file(name, path):
+    """Return the end of a log file, or the reason why it cannot be read."""
     try:
-        done = subprocess.run(  # noqa: UP022 - Python 3.6 has no capture_output
+        with open(path, "rb") as stream:
+            size = stream.seek(0, os.SEEK_END)
+            stream.seek(max(0, size - MAX_READ_BYTES))
+            data = stream.read(MAX_READ_BYTES)
+    except OSError as error:
+        return build_part(name, path, problem=error.strerror or str(error))
+    lines, truncated = tail_bytes(data, MAX_READ_LINES, size > len(data))
+    return build_part(name, path, lines, truncated, None if lines else "the file is empty")
+
+
+def resolve_path(request, path):
+    """Return the path to read instead of ``path``, if the request's ``sources`` overrides it."""
+    overrides = request.get("sources") or {}
+    return overrides.get(path, path)
+
+
+def read_minion_log(request):
+    """Read the Salt minion's log file."""
+    return [read_log_file("minion", resolve_path(request, MINION_LOG))]
+
+
+def read_journal(unit, request):
+    """Read the journal of a systemd unit."""
+    command = ["journalctl", "--unit", unit, "--no-pager", "--output", "short-iso"]
+    command += ["--lines", str(MAX_READ_LINES)]
+    source = "journalctl --unit " + unit
+    try:
+        process = subprocess.run(  # noqa: UP022 - Python 3.6 has no capture_output
             command,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -125,289 +162,325 @@ def unit(name, request):
             check=False,
         )
     except FileNotFoundError:
-        return [part(name, source, problem="this host has no journalctl")]
+        return [build_part(unit, source, problem="this host has no journalctl")]
     except subprocess.TimeoutExpired:
-        return [part(name, source, problem="journalctl did not end in time")]
-    if done.returncode:
-        said = done.stderr.decode("utf-8", "replace").strip()[-300:]
-        return [part(name, source, problem=said or "journalctl failed")]
-    data = done.stdout[-READ_BYTES:]
-    rows, cut = end_of_text(data, READ_LINES, len(done.stdout) > len(data))
-    rows = [row for row in rows if not row.startswith("-- ")]
-    problem = "" if rows else "the journal has no entry of this unit"
-    # The journal has earlier lines if it has as many lines as requested.
-    return [part(name, source, rows, cut or len(rows) >= READ_LINES, problem)]
+        return [build_part(unit, source, problem="journalctl timed out")]
+    if process.returncode:
+        stderr = process.stderr.decode("utf-8", "replace").strip()[-MAX_STDERR_LENGTH:]
+        return [build_part(unit, source, problem=stderr or "journalctl failed")]
+
+    data = process.stdout[-MAX_READ_BYTES:]
+    lines, truncated = tail_bytes(data, MAX_READ_LINES, len(process.stdout) > len(data))
+    # Drop journalctl's own remarks, such as "-- No entries --".
+    lines = [line for line in lines if not line.startswith("-- ")]
+    if len(lines) >= MAX_READ_LINES:
+        # journalctl stopped at the requested number, so assume that there are earlier lines.
+        truncated = True
+    problem = None if lines else "the journal has no entries for this unit"
+    return [build_part(unit, source, lines, truncated, problem)]
 
 
-def state(name, request):
-    """Return why a unit of systemd does not run, as lines, and whether it has failed.
-
-    Return no lines for a unit that runs, and on a host without systemd.
-    """
-    until = time.monotonic() + min(SETTLE, request["seconds"] / 3)
-    shown, commands = properties(name, request["seconds"])
-    while is_starting(shown) and time.monotonic() < until:
-        time.sleep(0.3)
-        shown, commands = properties(name, request["seconds"])
-    if shown.get("ActiveState", "active") in ("active", "reloading"):
-        return [], False
-    if shown.get("LoadState") == "not-found":
-        return ["this host has no unit " + name], False
-    # A signal that stops a unit as it should is no failure of its command.
-    failed = shown.get("Result") != "success"
-    lines = [summary(name, shown), *(commands if failed else [])]
-    is_loaded = shown.get("LoadState") == "loaded"
-    if not is_loaded:
-        lines.append(shown.get("LoadError") or shown.get("LoadState", ""))
-    if shown.get("ConditionResult") == "no" and shown.get("ConditionTimestampMonotonic") != "0":
-        lines.append("a condition of the unit is not met")
-    return lines + site_drop_ins(shown), failed or not is_loaded
-
-
-def summary(name, shown):
-    """Return the state of a unit as ``systemctl status`` has it."""
-    text = "{} does not run: {ActiveState} ({SubState})".format(name, **shown)
-    if shown.get("Result") != "success":
-        text += ", result: " + shown.get("Result", "unknown")
-    if shown.get("NRestarts", "0") != "0":
-        text += ", restarts: " + shown["NRestarts"]
-    return text
-
-
-def site_drop_ins(shown):
-    """Return the drop-ins that neither the distribution nor the deployment has written."""
-    paths = shown.get("DropInPaths", "").split()
-    return [
-        "drop-in of this site: " + path
-        for path in paths
-        if not path.startswith(DISTRIBUTION) and os.path.basename(path) not in DEPLOYMENT
-    ]
-
-
-def properties(name, seconds):
-    """Return properties of a unit, and its commands that have failed."""
-    command = ["systemctl", "show", name, "--no-pager", "--property"]
-    command.append(",".join(PROPERTIES + COMMANDS))
-    try:
-        done = subprocess.run(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-            timeout=max(1, seconds - 1),
-            check=False,
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return {}, []
-    shown, failed = {}, []
-    for row in done.stdout.decode("utf-8", "replace").split("\n"):
-        key, _, value = row.partition("=")
-        if key in PROPERTIES:
-            shown[key] = value
-        ended = ENDED.fullmatch(value) if key in COMMANDS else None
-        if ended and (ended.group("code"), ended.group("status")) != ("exited", "0"):
-            failed.append("{}={command}: {code}, status {status}".format(key, **ended.groupdict()))
-    return shown, failed
-
-
-def is_starting(shown):
-    """Return whether a unit may fail at any moment: between two failures it seems to be well."""
-    if shown.get("ActiveState") != "active":
-        return shown.get("ActiveState") == "activating" and shown.get("SubState") != "auto-restart"
-    started = int(shown.get("ExecMainStartTimestampMonotonic") or 0) / 1000000
-    return shown.get("NRestarts", "0") != "0" and time.monotonic() - started < SETTLE
-
-
-def static_pods(request):
-    """Return the newest log file of each container of the static Pods of this node."""
-    top = (request.get("sources") or {}).get(POD_LOGS, POD_LOGS)
+def read_static_pod_logs(request):
+    """Read the newest log file of each container in this node's static Pods."""
+    root = resolve_path(request, POD_LOGS)
     node = request["node"]
     parts = []
-    for name in names(top):
-        static = STATIC_POD.fullmatch(name)
-        if not static or (node and not static.group("pod").endswith("-" + node)):
+    for pod_directory in list_directory(root):
+        match = STATIC_POD_DIRECTORY.fullmatch(pod_directory)
+        if not match:
             continue
-        for container in names(os.path.join(top, name)):
-            directory = os.path.join(top, name, container)
-            logs = [file for file in names(directory) if re.fullmatch(r"\d+\.log", file)]
-            if logs:
-                newest = max(logs, key=lambda file: int(file.partition(".")[0]))
-                title = static.group("pod") + "/" + container
-                parts.append(file_part(title, os.path.join(directory, newest)))
+        pod = match.group("pod")
+        if node and not pod.endswith("-" + node):
+            continue
+        for container in list_directory(os.path.join(root, pod_directory)):
+            path = find_newest_log(os.path.join(root, pod_directory, container))
+            if path:
+                parts.append(read_log_file(pod + "/" + container, path))
     if not parts:
-        return [part("static Pods", POD_LOGS, problem="this node has no log of a static Pod")]
-    return parts[:CONTAINERS]
+        return [build_part("static Pods", POD_LOGS, problem="this node has no log of a static Pod")]
+    return parts[:MAX_CONTAINERS]
 
 
-def names(path):
-    """Return the names in a directory, an empty list if it cannot be read."""
+def find_newest_log(directory):
+    """Return the path of a container's newest log, or None. Logs are named by restart count."""
+    names = [name for name in list_directory(directory) if re.fullmatch(r"\d+\.log", name)]
+    if not names:
+        return None
+    newest = max(names, key=lambda name: int(name.partition(".")[0]))
+    return os.path.join(directory, newest)
+
+
+def list_directory(path):
+    """Return the sorted names in a directory, or an empty list if it cannot be read."""
     try:
         return sorted(os.listdir(path))
     except OSError:
         return []
 
 
-def file_part(title, path):
-    """Return the end of a log file, or why it cannot be read."""
+# Diagnosing systemd units
+
+
+def diagnose_unit(unit, timeout_s):
+    """Return lines that explain why a unit is not running, and whether it has failed.
+
+    There are no lines if the unit is running, or if the host does not use systemd.
+    """
+    deadline = time.monotonic() + min(SETTLE_TIME_S, timeout_s / 3)
+    properties, failed_commands = query_unit(unit, timeout_s)
+    while is_starting(properties) and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_S)
+        properties, failed_commands = query_unit(unit, timeout_s)
+
+    if properties.get("ActiveState", "active") in ("active", "reloading"):
+        return [], False
+    if properties.get("LoadState") == "not-found":
+        return ["this host has no unit " + unit], False
+
+    lines = [summarize_unit(unit, properties)]
+    has_failed = properties.get("Result") != "success"
+    # After a normal stop, a command may have been killed by a signal. That is not a failure.
+    if has_failed:
+        lines += failed_commands
+    is_loaded = properties.get("LoadState") == "loaded"
+    if not is_loaded:
+        lines.append(properties.get("LoadError") or properties.get("LoadState", ""))
+    conditions_were_checked = properties.get("ConditionTimestampMonotonic") != "0"
+    if conditions_were_checked and properties.get("ConditionResult") == "no":
+        lines.append("a condition of the unit is not met")
+    lines += ["local drop-in: " + path for path in list_local_drop_ins(properties)]
+    return lines, has_failed or not is_loaded
+
+
+def query_unit(unit, timeout_s):
+    """Return a unit's properties, and a description of each of its commands that failed."""
+    command = ["systemctl", "show", unit, "--no-pager"]
+    command += ["--property", ",".join(STATE_PROPERTIES + COMMAND_PROPERTIES)]
     try:
-        rows, cut = end_of_file(path, READ_LINES, READ_BYTES)
-    except OSError as error:
-        return part(title, path, problem=error.strerror or str(error))
-    return part(title, path, rows, cut, "" if rows else "the file is empty")
+        process = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            timeout=max(1, timeout_s - 1),
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return {}, []
+
+    properties = {}
+    failed_commands = []
+    for line in process.stdout.decode("utf-8", "replace").split("\n"):
+        key, _, value = line.partition("=")
+        if key in STATE_PROPERTIES:
+            properties[key] = value
+        elif key in COMMAND_PROPERTIES:
+            match = FINISHED_COMMAND.fullmatch(value)
+            if match and match.group("code", "status") != ("exited", "0"):
+                outcome = "{command}: {code}, status {status}".format(**match.groupdict())
+                failed_commands.append(key + "=" + outcome)
+    return properties, failed_commands
 
 
-def part(title, source, rows=(), cut=False, problem=""):
-    """Return one part of the answer, with all lines that were read."""
-    return {
-        "part": title,
-        "source": source,
-        "lines": list(rows),
-        "times": [1] * len(rows),
-        "left_out": 0,
-        "cut": bool(cut),
-        "problem": problem or None,
-        "state": [],
-    }
+def is_starting(properties):
+    """Return whether it is too early to assess a unit, which looks healthy between crashes."""
+    active_state = properties.get("ActiveState")
+    if active_state != "active":
+        return active_state == "activating" and properties.get("SubState") != "auto-restart"
+    started_s = int(properties.get("ExecMainStartTimestampMonotonic") or 0) / 1000000
+    has_restarted = properties.get("NRestarts", "0") != "0"
+    return has_restarted and time.monotonic() - started_s < SETTLE_TIME_S
 
 
-def shorten(item, request, only_warnings):
-    """Keep the last lines of a part, each repeated one once.
+def summarize_unit(unit, properties):
+    """Describe a stopped unit in one line, in the terms of ``systemctl status``."""
+    text = "{} is not running: {ActiveState} ({SubState})".format(unit, **properties)
+    if properties.get("Result") != "success":
+        text += ", result: " + properties.get("Result", "unknown")
+    if properties.get("NRestarts", "0") != "0":
+        text += ", restarts: " + properties["NRestarts"]
+    return text
 
-    With ``only_warnings``, leave out the lines that only inform, and what continues them.
+
+def list_local_drop_ins(properties):
+    """Return the unit's drop-ins that come from neither the distribution nor the deployment."""
+    return [
+        path
+        for path in properties.get("DropInPaths", "").split()
+        if not path.startswith(DISTRIBUTION_DIRECTORIES)
+        and os.path.basename(path) not in DEPLOYMENT_DROP_INS
+    ]
+
+
+# Shortening logs
+
+
+def shorten_part(part, request, only_warnings):
+    """Fold the repeated lines of a log and trim it to the requested size, in place.
+
+    With ``only_warnings``, also drop informational records.
     """
-    rows = item["lines"]
-    pairs = [(row, 1) for row in rows]
-    if not any(KEY in row for row in rows):
+    lines = part["lines"]
+    if any(PRIVATE_KEY_MARKER in line for line in lines):
+        # The receiver needs every line of a private key in order to redact it.
+        counted = [(line, 1) for line in lines]
+    else:
         if only_warnings:
-            rows = warnings(rows)
-            item["left_out"] = len(item["lines"]) - len(rows)
-            if item["left_out"] and not rows:
-                item["problem"] = "no warning and no error"
-        pairs = folded(rows)
-    kept = pairs[-request["lines"] :]
-    size = sum(len(row) for row, _ in kept)
+            lines = drop_informational_lines(lines)
+            part["left_out"] = len(part["lines"]) - len(lines)
+            if part["left_out"] and not lines:
+                part["problem"] = "no warnings or errors"
+        counted = fold_repeats(lines)
+
+    kept = counted[-request["lines"] :]
+    size = sum(len(line) for line, _ in kept)
     while len(kept) > 1 and size > request["bytes"]:
-        size -= len(kept.pop(0)[0])
-    item["cut"] = item["cut"] or len(kept) < len(pairs)
-    item["lines"] = [row[-request["bytes"] :] for row, _ in kept]
-    item["times"] = [times for _, times in kept]
+        dropped_line, _ = kept.pop(0)
+        size -= len(dropped_line)
+    part["cut"] = part["cut"] or len(kept) < len(counted)
+    part["lines"] = [line[-request["bytes"] :] for line, _ in kept]
+    part["times"] = [count for _, count in kept]
 
 
-def levels(rows):
-    """Return the level of each line, "" for one without."""
-    found, level = [], ""
-    for row in rows:
-        if DATED.match(row):
-            match = LEVEL.search(row)
-            level = (match.group(1) or match.group(2)).lower() if match else ""
-        found.append(level)
-    return found
+def parse_levels(lines):
+    """Return the log level of each line, or None. A continuation line has its record's level."""
+    levels = []
+    level = None
+    for line in lines:
+        if RECORD_START.match(line):
+            match = LOG_LEVEL.search(line)
+            level = (match.group(1) or match.group(2)).lower() if match else None
+        levels.append(level)
+    return levels
 
 
-def warnings(rows):
-    """Return the lines that do more than inform."""
-    found = levels(rows)
-    return [row for index, row in enumerate(rows) if found[index] not in INFORMS]
+def has_warnings(lines):
+    """Return whether any line is marked as a warning or worse."""
+    return any(level and level not in INFORMATIONAL_LEVELS for level in parse_levels(lines))
 
 
-def folded(rows):
-    """Return pairs of a line and how many times it was logged, in the order of the log.
+def drop_informational_lines(lines):
+    """Return the warnings, the errors and the lines without a level."""
+    levels = parse_levels(lines)
+    return [line for index, line in enumerate(lines) if levels[index] not in INFORMATIONAL_LEVELS]
 
-    Lines that differ in numbers alone, one after another or in a repeating cycle, become the last
-    one of them.
+
+def fold_repeats(lines):
+    """Collapse repeated lines. Return (line, count) pairs in the order of the log.
+
+    Lines count as equal if they differ only in numbers and IDs. When a line or a block of lines
+    repeats back to back, only its last occurrence is kept.
     """
-    # Interned texts are compared by identity, which is fast.
-    keys = [sys.intern(NUMBER.sub("0", row)) for row in rows]
-    pairs = [(row, 1) for row in rows]
-    # A cycle may contain repeated lines, which are one after another when it has become one.
-    for _ in range(3):
-        cycles = repetitions(keys)
-        times = [number for _, number in pairs]
+    # Interning makes the many comparisons in find_cycles cheap.
+    keys = [sys.intern(VARIABLE_PART.sub("0", line)) for line in lines]
+    counted = [(line, 1) for line in lines]
+    # A block may itself contain repeated lines, which only a later pass can collapse.
+    for _ in range(MAX_FOLD_PASSES):
+        cycles = find_cycles(keys)
+        counts = [count for _, count in counted]
         kept = []  # type: list[int]
-        place = 0
-        while place < len(keys):
-            length, period = cycles[place]
-            for earlier in range(place, place + length):
-                times[earlier + period] += times[earlier]
-            kept.extend(range(place + length, place + length + period))
-            place += length + period
+        start = 0
+        while start < len(keys):
+            repeated, period = cycles[start]
+            last_block = start + repeated
+            for index in range(start, last_block):
+                counts[index + period] += counts[index]
+            kept.extend(range(last_block, last_block + period))
+            start = last_block + period
         if len(kept) == len(keys):
             break
-        pairs = [(pairs[index][0], times[index]) for index in kept]
+        counted = [(counted[index][0], counts[index]) for index in kept]
         keys = [keys[index] for index in kept]
-    return pairs
+    return counted
 
 
-def repetitions(keys):
-    """Return for each place how many lines from there on come again, and after how many lines.
+def find_cycles(keys):
+    """Return a (repeated, period) pair for each index of ``keys``.
 
-    A cycle counts if all of its lines come again.
+    Starting at that index, ``repeated`` keys each occur again ``period`` keys later. A cycle counts
+    only if it repeats in full at least once. Where none starts, the pair is (0, 1).
     """
-    best = [(0, 1)] * len(keys)
+    cycles = [(0, 1)] * len(keys)
     if len(set(keys)) == len(keys):
-        return best
-    for period in range(1, min(CYCLE, len(keys) // 2) + 1):
-        length = 0
-        for place in range(len(keys) - period - 1, -1, -1):
-            length = length + 1 if keys[place] == keys[place + period] else 0
-            if length >= period and length > best[place][0]:
-                best[place] = (length, period)
-    return best
+        return cycles
+    for period in range(1, min(MAX_CYCLE_LINES, len(keys) // 2) + 1):
+        repeated = 0
+        for index in reversed(range(len(keys) - period)):
+            repeated = repeated + 1 if keys[index] == keys[index + period] else 0
+            if repeated >= period and repeated > cycles[index][0]:
+                cycles[index] = (repeated, period)
+    return cycles
 
 
-def logs(request):
-    """Return the parts of all logs within ``request["seconds"]``.
+# Entry points
 
-    A log that cannot be read in time is a part with a problem. If a unit has failed, the logs of
-    the others have warnings and errors alone.
+
+def read_concurrently(request):
+    """Read all logs and diagnose all units, giving up after ``request["seconds"]``.
+
+    Return a list of (log name, parts) pairs, and the results of ``diagnose_unit`` by log name.
     """
-    request = dict(DEFAULTS, **request)
     readers = [
-        ("minion", lambda: minion(request)),
-        ("kubelet", lambda: unit("kubelet", request)),
-        ("containerd", lambda: unit("containerd", request)),
-        ("static Pods", lambda: static_pods(request)),
+        ("minion", lambda: read_minion_log(request)),
+        ("kubelet", lambda: read_journal("kubelet", request)),
+        ("containerd", lambda: read_journal("containerd", request)),
+        ("static Pods", lambda: read_static_pod_logs(request)),
     ]
-    results, states, problems = {}, {}, {}
+    parts = {name: [build_part(name, "", problem="reading it timed out")] for name, _ in readers}
+    diagnoses = {}
 
-    def run(title, reader):
+    def run_reader(name, read):
         try:
-            results[title] = reader()
+            parts[name] = read()
         except Exception as error:
-            problems[title] = type(error).__name__ + ": " + str(error)
+            parts[name] = [build_part(name, "", problem=type(error).__name__ + ": " + str(error))]
 
-    def run_state(title, name):
-        states[title] = state(name, request)
+    def run_diagnosis(name, unit):
+        diagnoses[name] = diagnose_unit(unit, request["seconds"])
 
-    until = time.monotonic() + request["seconds"]
-    # A file on a hung file system must not delay the others.
-    threads = [threading.Thread(target=run, args=item, daemon=True) for item in readers]
-    threads += [threading.Thread(target=run_state, args=it, daemon=True) for it in UNITS.items()]
+    deadline = time.monotonic() + request["seconds"]
+    # Each log has its own thread, so that a hung file system does not delay the others.
+    threads = []
+    for name, read in readers:
+        threads.append(threading.Thread(target=run_reader, args=(name, read), daemon=True))
+    for name, unit in UNITS.items():
+        threads.append(threading.Thread(target=run_diagnosis, args=(name, unit), daemon=True))
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(max(0, until - time.monotonic()))
-    answers = []
-    for title, _ in readers:
-        late = [part(title, "", problem=problems.get(title, "it was not read in time"))]
-        answers.append((title, results.get(title) or late))
-    # The threads that hang may still write.
-    states = dict(states)
-    for title, items in answers:
-        lines, failed = states.get(title, ([], False))
-        other_failed = not failed and any(others for _, others in states.values())
-        for item in items:
-            item["state"] = lines
-            # A start of containerd alone logs more lines that inform than are shown by default.
-            warns = title == "containerd" and set(levels(item["lines"])) - {"", *INFORMS}
-            shorten(item, request, other_failed or warns)
-    return [item for _, items in answers for item in items]
+        thread.join(max(0, deadline - time.monotonic()))
+    # Return copies, because threads that are still running may write to the dictionaries.
+    return [(name, parts[name]) for name, _ in readers], dict(diagnoses)
+
+
+def logs(request):
+    """Return the end of every log, within ``request["seconds"]``.
+
+    A log that cannot be read in time is returned with a problem instead of lines. If a unit has
+    failed, the other logs are reduced to their warnings and errors.
+    """
+    request = dict(DEFAULT_REQUEST, **request)
+    parts_by_log, diagnoses = read_concurrently(request)
+    any_unit_failed = any(has_failed for _, has_failed in diagnoses.values())
+    all_parts = []
+    for name, parts in parts_by_log:
+        state, has_failed = diagnoses.get(name, ([], False))
+        for part in parts:
+            part["state"] = state
+            only_warnings = any_unit_failed and not has_failed
+            # One start of containerd logs more lines than the default limit, which would push out
+            # an earlier warning.
+            if name == "containerd" and has_warnings(part["lines"]):
+                only_warnings = True
+            shorten_part(part, request, only_warnings)
+            all_parts.append(part)
+    return all_parts
 
 
 def main(arguments):
-    """Print one line and exit without waiting for threads that hang."""
+    """Print the response on one line, and exit without waiting for hung threads."""
     parts = logs(json.loads(arguments[0]) if arguments else {})
-    print(MARK + json.dumps({"parts": parts}), flush=True)
+    print(OUTPUT_MARKER + json.dumps({"parts": parts}), flush=True)
     os._exit(0)
 
 

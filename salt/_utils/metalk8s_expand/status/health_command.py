@@ -1,15 +1,12 @@
-"""Implement ``health``: show the cluster, check it, and report all its problems together."""
+"""Implement ``health``: check the cluster and report all of its problems at once."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from itertools import chain
 
 from metalk8s_expand.certificates import expiry
-from metalk8s_expand.certificates import inspection as certificates_inspection
-from metalk8s_expand.certificates.collection import collect_certificates, summarize_expiry
-from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import cache, minions, saltenv
@@ -36,97 +33,125 @@ from metalk8s_expand.nodes.heartbeats import watch_heartbeats
 from metalk8s_expand.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight import cluster_checks
+from metalk8s_expand.status.inspection import (
+    CertificatesByNode,
+    list_deployed_nodes,
+    read_certificates,
+    read_nodes,
+    summarize_certificates,
+)
 from metalk8s_expand.status.overview import Overview, Unknown, summarize_api_servers
 from metalk8s_expand.status.overview_reader import read_overview
 from metalk8s_expand.status.render import render_health
 from metalk8s_expand.status.report_command import list_recent_runs
+from metalk8s_expand.status.schema import HealthData
 
 log = logging.getLogger(__name__)
 
-
-# The number of past runs that are shown with their outcome.
-HISTORY = 3
-
-
-# Why a minion gives no answer, if the master does not reach it.
-CONTACT_LOST = (minions.NO_KEY, minions.NO_RESPONSE)
+MAX_HISTORY_ENTRIES = 3
+# What is reported instead of a node's certificates if the master cannot reach its minion.
+UNREACHABLE_REASONS = (minions.NO_KEY, minions.NO_RESPONSE)
 
 
 def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
-    """Return the overview of the cluster with its warnings, or with the error of all its problems.
+    """Check the cluster and return a ``HealthData``.
 
-    The exit code is that of the error. Raises UnreachableError if the API does not answer.
+    All problems are collected into one error, which also sets the exit code. Raises
+    UnreachableError if the Kubernetes API does not respond.
     """
     settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.settings())
     access = ctx.cluster.access()
-    watch = watch_heartbeats(access.kube)
-    observed = index_nodes(ctx)
+    heartbeats = watch_heartbeats(access.kube)
+    observed = read_nodes(ctx)
     overview = read_overview(access, ctx.cluster.leases(), list(observed.values()), ctx.clock.now())
+    selected = settings.chosen(names)
+    selected_names = {node.name for node in selected}
+    deployed_names = list_deployed_nodes(observed, names)
+    log.debug("Checking %d declared and %d deployed nodes", len(selected), len(deployed_names))
+
     problems = verification.find_cluster_problems(access, overview.members)
-    problems += [
-        termination.explain(observed[name], settings.nodes.get(name))
-        for name in (observed if names is None else names)
-        if termination.is_terminating(observed.get(name))
-    ]
+    problems += _find_terminating_nodes(settings, observed, names)
     problems += verification.find_addon_problems(access, observed.values())
-    chosen = settings.chosen(names)
-    # The bootstrap node is not declared, and its controllers serve all nodes.
-    others = verification.find_restarting_pods(access.kube, {node.name for node in chosen})
-    problems += [text for texts in others.values() for text in texts]
-    there = list_deployed_nodes(observed, names)
-    running = frozenset(there)
-    deployed = [node for node in chosen if node.name in running]
-    last = read_last_deployments(ctx.cluster, [node.name for node in deployed])
-    unfinished = find_unfinished_deployments(ctx.cluster, deployed, observed, last)
-    problems += _node_problems(access, chosen, observed, overview.members, unfinished)
-    problems += verification.find_agent_problems(access, there)
-    kubelets = verification.find_kubelet_problems(observed[name] for name in there)
-    problems += [text for texts in kubelets.values() for text in texts]
-    undeclared = [observed[name] for name in there if name not in settings.nodes]
-    problems += [text for item in undeclared for text in find_ready_problems(item)]
-    problems += _api_server_problems(overview, {node.name for node in chosen})
-    answers = collect_certificate_status(ctx, there)
-    renewal = _renewal(ctx)
-    problems += expiry.find_problems(answers, settings.certificates, renewal)
-    problems += expiry.find_missing_certificates(answers, renewal)
-    # The wait comes last: meanwhile most kubelets have renewed their Leases.
-    # The API also shows a dead host as Ready for a while.
-    ready = [name for name in there if not find_ready_problems(observed[name])]
-    problems += watch.wait(ready, ctx.clock).values()
-    data = {
+    # Check the Pods of other nodes too: the bootstrap node is not declared, but its controllers
+    # serve all nodes.
+    restarting_pods = verification.find_restarting_pods(access.kube, selected_names)
+    problems += chain.from_iterable(restarting_pods.values())
+    unfinished = _read_unfinished_deployments(ctx, selected, deployed_names, observed)
+    problems += _check_declared_nodes(access, selected, observed, overview.members, unfinished)
+    problems += _check_deployed_nodes(access, settings, deployed_names, observed)
+    problems += _check_other_api_servers(overview, selected_names)
+
+    certificates = read_certificates(ctx, deployed_names)
+    renewal = _read_renewal_method(ctx)
+    problems += expiry.find_problems(certificates, settings.certificates, renewal)
+    problems += expiry.find_missing_certificates(certificates, renewal)
+
+    # The API reports a dead host as Ready for a while, so wait for a heartbeat from each Ready
+    # node. This comes last because most kubelets will have renewed their Leases by now.
+    ready_names = [name for name in deployed_names if not find_ready_problems(observed[name])]
+    problems += heartbeats.wait(ready_names, ctx.clock).values()
+
+    data: HealthData = {
         "healthy": not problems,
         "nodes": len(settings.nodes),
-        "checked": len(chosen),
-        "warnings": expiry.find_warnings(answers, settings.certificates, renewal),
-        "untested": [nodes_health.UNTESTED, *_describe_unchecked(settings, observed, names)],
+        "checked": len(selected),
+        "warnings": expiry.find_warnings(certificates, settings.certificates, renewal),
+        "untested": [nodes_health.UNTESTED, *_describe_unchecked_nodes(settings, observed, names)],
         "overview": overview.as_dict(),
-        "certificates": summarize_expiry(answers),
-        "history": list_recent_runs(cache.index_reports(ctx.opts), HISTORY),
+        "certificates": summarize_certificates(certificates),
+        "history": list_recent_runs(cache.index_reports(ctx.opts), MAX_HISTORY_ENTRIES),
     }
     if problems:
         error = DeployError(
-            "the cluster is not as declared",
-            # The health of an etcd member is a problem of etcd and of its node.
+            "the cluster is unhealthy or does not match its declaration",
+            code="cluster-unhealthy",
+            # Remove duplicates: an unhealthy etcd member is reported for etcd and for its node.
             problems=list(dict.fromkeys(problems)),
-            hint=_hint(settings, answers, all(node.name in observed for node in chosen)),
+            hint=_build_hint(settings, certificates, selected_names <= observed.keys()),
             log=verification.LOG,
         )
         with hide_logs_from_terminal(ctx.opts):
             log.error("health: %s", error)
-        data.update(retcode=error.retcode, error=error.as_dict())
-    return ctx.render(render_health, data)
+        data["retcode"] = error.retcode
+        data["error"] = error.as_dict()
+    return ctx.render(lambda _: render_health(data), dict(data))
 
 
-def _node_problems(
+def _find_terminating_nodes(
+    settings: Settings, observed: Mapping[str, NodeObject], names: Sequence[str] | None
+) -> list[str]:
+    """Return a problem for each terminating Node among ``names``, or among all Nodes if None."""
+    candidates = list(observed) if names is None else names
+    return [
+        termination.explain(observed[name], settings.nodes.get(name))
+        for name in candidates
+        if termination.is_terminating(observed.get(name))
+    ]
+
+
+def _read_unfinished_deployments(
+    ctx: CommandContext,
+    selected: Sequence[NodeSpec],
+    deployed_names: Collection[str],
+    observed: Mapping[str, NodeObject],
+) -> Mapping[str, str]:
+    """Return the reason for each selected node whose last deployment did not finish."""
+    deployed = set(deployed_names)
+    nodes = [node for node in selected if node.name in deployed]
+    last_deployments = read_last_deployments(ctx.cluster, [node.name for node in nodes])
+    return find_unfinished_deployments(ctx.cluster, nodes, observed, last_deployments)
+
+
+def _check_declared_nodes(
     access: ClusterAccess,
     nodes: Sequence[NodeSpec],
     observed: Mapping[str, NodeObject],
     members: Sequence[Member] | None,
     unfinished: Mapping[str, str],
 ) -> list[str]:
-    """Return what is wrong on each declared node. The agents are checked for all nodes at once.
+    """Compare each node with its declaration and return the problems.
 
-    ``unfinished`` has the reasons of unfinished deployments. The next one removes their cordon.
+    ``unfinished`` maps the names of nodes with an unfinished deployment to the reason.
     """
     problems = []
     for node in nodes:
@@ -135,10 +160,11 @@ def _node_problems(
             problems.append(f"Node {node.name} is declared and not registered")
             continue
         if termination.is_terminating(node_obj):
-            # The caller reports it, and no other advice applies to it.
+            # It has already been reported, and no other advice applies to it.
             continue
         problems += verification.find_node_problems(access, node, members, node_obj)
         if node.name in unfinished:
+            # A cordon is not worth reporting here: finishing the deployment removes it.
             command = node.command()
             problems.append(f"Node {node.name}: {unfinished[node.name]}; finish it: {command}")
         else:
@@ -146,91 +172,76 @@ def _node_problems(
     return problems
 
 
-def _api_server_problems(overview: Overview, checked: Collection[str]) -> list[str]:
-    """Return the API servers that serve no clients, apart from those of the ``checked`` nodes."""
+def _check_deployed_nodes(
+    access: ClusterAccess,
+    settings: Settings,
+    names: Sequence[str],
+    observed: Mapping[str, NodeObject],
+) -> list[str]:
+    """Check the agents and kubelets of the named nodes, and that undeclared ones are Ready."""
+    problems = list(verification.find_agent_problems(access, names))
+    kubelet_problems = verification.find_kubelet_problems(observed[name] for name in names)
+    problems += chain.from_iterable(kubelet_problems.values())
+    for name in names:
+        if name not in settings.nodes:
+            problems += find_ready_problems(observed[name])
+    return problems
+
+
+def _check_other_api_servers(overview: Overview, already_checked: Collection[str]) -> list[str]:
+    """Return a problem for each API server that serves no clients, except on the given nodes."""
     if isinstance(overview.endpoints, Unknown):
         return [f"the state of the API servers is unknown: {overview.endpoints.cause}"]
-    others = [
-        item
-        for item in overview.nodes
-        if get_name(item) not in checked
-        and is_deployed(item)
-        and get_internal_ip(item)
-        and not termination.is_terminating(item)
+    other_nodes = [
+        node_obj
+        for node_obj in overview.nodes
+        if get_name(node_obj) not in already_checked
+        and is_deployed(node_obj)
+        and get_internal_ip(node_obj)
+        and not termination.is_terminating(node_obj)
     ]
+    missing = summarize_api_servers(other_nodes, overview.endpoints)["missing"]
     return [
-        f"the API server of {name} is not an endpoint of the Service kubernetes; see its log:"
+        f"the API server of {name} is not an endpoint of the kubernetes Service; see its log:"
         f" {format_command('logs', name)}"
-        for name in summarize_api_servers(others, overview.endpoints)["missing"]
+        for name in missing
     ]
 
 
-def _describe_unchecked(
+def _describe_unchecked_nodes(
     settings: Settings, observed: Mapping[str, NodeObject], names: Sequence[str] | None
 ) -> list[str]:
-    """Return the nodes that the verdict does not cover."""
+    """Return a message that names the nodes that were not checked, or no message if all were."""
     if names is not None:
-        skipped = sorted({*settings.nodes, *observed} - set(names))
-        return (
-            [f"the nodes that were not selected: {format_first_names(skipped)}"] if skipped else []
-        )
-    undeployed = [
-        name
-        for name, node_obj in observed.items()
-        if name not in settings.nodes and not is_deployed(node_obj)
-    ]
-    if not undeployed:
+        label = "the nodes that were not selected"
+        unchecked = sorted({*settings.nodes, *observed} - set(names))
+    else:
+        label = "the Nodes that are neither declared nor deployed"
+        unchecked = [
+            name
+            for name, node_obj in observed.items()
+            if name not in settings.nodes and not is_deployed(node_obj)
+        ]
+    if not unchecked:
         return []
-    return [f"the Nodes that are neither declared nor deployed: {format_first_names(undeployed)}"]
+    return [f"{label}: {format_first_names(unchecked)}"]
 
 
-def _renewal(ctx: CommandContext) -> expiry.Renewal:
-    """Return how certificates of this cluster are renewed."""
-    version = ctx.cluster.version()
-    if version is None:
+def _read_renewal_method(ctx: CommandContext) -> expiry.Renewal:
+    """Determine how this cluster's certificates are renewed, so that hints can give the command."""
+    sourced_version = ctx.cluster.version()
+    if sourced_version is None:
         return expiry.Renewal()
-    name = version.items[0]
-    of_metalk8s = ctx.cluster.is_of_metalk8s(name)
-    return expiry.Renewal(saltenv.format_saltenv(name), of_metalk8s, get_master_node(ctx.opts))
+    version = sourced_version.items[0]
+    uses_metalk8s = ctx.cluster.is_of_metalk8s(version)
+    return expiry.Renewal(saltenv.format_saltenv(version), uses_metalk8s, get_master_node(ctx.opts))
 
 
-def _hint(settings: Settings, answers: Mapping[str, Any], complete: bool) -> str:
-    """Return the remedy, with the commands for minions that the master does not reach.
-
-    ``complete`` says whether every declared node is registered.
-    """
-    unreached = [name for name, answer in answers.items() if answer in CONTACT_LOST]
-    commands = cluster_checks.format_minion_hints(settings.nodes, unreached)
-    if not complete:
-        commands = [f"add what is not registered: {format_command('expand')}", *commands]
-    return "; ".join(["the first problem often causes the others", *commands])
-
-
-def index_nodes(ctx: CommandContext) -> dict[str, NodeObject]:
-    return {node_obj["metadata"]["name"]: node_obj for node_obj in ctx.cluster.kube.nodes()}
-
-
-def list_deployed_nodes(
-    observed: Mapping[str, NodeObject], names: Sequence[str] | None = None
-) -> list[str]:
-    """Return the deployed nodes among ``names``, or all of them, also undeclared ones.
-
-    Terminating Nodes are left out.
-    """
-    chosen = observed.keys() if names is None else observed.keys() & set(names)
-    return [
-        name
-        for name, node_obj in observed.items()
-        if name in chosen and is_deployed(node_obj) and not termination.is_terminating(node_obj)
-    ]
-
-
-def collect_certificate_status(ctx: CommandContext, names: Sequence[str]) -> dict[str, Any]:
-    """Return the data of these nodes' certificates and the master's API client certificate."""
-    kubeconfig = find_kubeconfig(ctx.opts)
-    return {
-        **collect_certificates(ctx.minions, names),
-        **certificates_inspection.inspect_master_certificate(
-            kubeconfig.path, kubeconfig.context, ctx.clock
-        ),
-    }
+def _build_hint(settings: Settings, certificates: CertificatesByNode, all_registered: bool) -> str:
+    """Suggest next steps, including commands for unregistered nodes and unreachable minions."""
+    hints = ["the first problem often causes the others"]
+    if not all_registered:
+        hints.append(f"add the unregistered nodes: {format_command('expand')}")
+    unreachable = [name for name, result in certificates.items() if result in UNREACHABLE_REASONS]
+    hints += cluster_checks.format_minion_hints(settings.nodes, unreachable)
+    return "; ".join(hints)

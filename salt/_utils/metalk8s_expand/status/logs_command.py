@@ -1,11 +1,11 @@
-"""Implement ``logs``: read the logs of a node over Salt, or over SSH if its minion is silent."""
+"""Implement ``logs``: read a node's logs over Salt, or over SSH if its minion does not respond."""
 
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from metalk8s_expand.clients.salt import orchestration_result
 from metalk8s_expand.clients.salt.minions import Minions
@@ -15,91 +15,121 @@ from metalk8s_expand.cluster import roster
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.request import parse_node_name
-from metalk8s_expand.config.settings import WRONG_ARGUMENTS
+from metalk8s_expand.config.settings import WRONG_ARGUMENTS, Settings
 from metalk8s_expand.errors import ExpandError, InvalidField, SettingsError, UnreachableError
 from metalk8s_expand.nodes.observed import infer_spec
 from metalk8s_expand.parsing.suggestions import suggest
 from metalk8s_expand.remote import host_facts, read_logs
-from metalk8s_expand.status.node_logs import SALT, SSH, render_node_logs, sanitize_logs
+from metalk8s_expand.status.node_logs import LogPart, LogsData, Transport, sanitize_logs
+from metalk8s_expand.status.render import render_logs
 
-FUNCTION = "metalk8s_expand_host.logs"
-# Seconds that the host has, and that the SSH connection may take beside them.
-HOST_S = 10.0
-DEFAULT_LINES = 50
+log = logging.getLogger(__name__)
+
+MINION_FUNCTION = "metalk8s_expand_host.logs"
+# How long the script may spend reading logs on the host.
+SCRIPT_TIMEOUT_S = 10.0
+# Extra time for the script to start and to send its output.
+SCRIPT_OVERHEAD_S = 5
 MAX_LINES = 1000
 
 
 def logs(ctx: CommandContext, node: object, lines: object) -> Result:
-    """Return the last lines of the logs of a node. Nothing is changed.
+    """Return the last lines of a node's logs as a ``LogsData``.
 
-    A declared node needs no API server. Raises SettingsError for an unknown node, and
-    UnreachableError if the host cannot be reached.
+    For a declared node, this works even if the Kubernetes API is down. Raises SettingsError if the
+    node is unknown, and UnreachableError if its host cannot be reached.
     """
     name = parse_node_name(node)
-    most = arguments.parse_count("lines", lines, MAX_LINES)
+    max_lines = arguments.parse_count("lines", lines, MAX_LINES)
     settings = ctx.declaration()
-    declared = settings.nodes.get(name)
-    if not (declared or ctx.minions.accepted([name]) or ctx.cluster.kube.node(name)):
-        remedy = suggest(name, [*settings.nodes, *sorted(ctx.minions.accepted())])
-        problem = InvalidField("node", name, "is no declared node, no Node and no minion", remedy)
-        raise SettingsError(WRONG_ARGUMENTS, problems=[problem])
+    _ensure_node_exists(ctx, settings, name)
+    data = fetch_node_logs(
+        name,
+        max_lines,
+        ctx.minions,
+        lambda: _build_ssh_target(ctx, settings, name),
+        settings.ssh_timeout,
+    )
+    return ctx.render(lambda _: render_logs(data), dict(data))
 
-    def target() -> Target:
-        node = declared
-        if node is None:
-            node_obj = ctx.cluster.kube.node(name)
-            if node_obj is None:
-                raise ExpandError("neither the pillar nor a Node has its address", node=name)
-            node = infer_spec(node_obj)
-        return roster.build_ssh_targets([node], roster.build_access(ctx.opts, settings))[0]
 
-    data = fetch_node_logs(name, most, ctx.minions, target, settings.ssh_timeout)
-    return ctx.render(render_node_logs, {"node": name, "lines": most, **data})
+def _ensure_node_exists(ctx: CommandContext, settings: Settings, name: str) -> None:
+    # The Kubernetes API is queried last, because it may be down.
+    if name in settings.nodes or ctx.minions.accepted([name]) or ctx.cluster.kube.node(name):
+        return
+    hint = suggest(name, [*settings.nodes, *sorted(ctx.minions.accepted())])
+    problem = InvalidField("node", name, "is not a declared node, a Node or a minion", hint)
+    raise SettingsError(WRONG_ARGUMENTS, problems=[problem])
+
+
+def _build_ssh_target(ctx: CommandContext, settings: Settings, name: str) -> Target:
+    """Build the SSH target from the node's declaration or, failing that, from its Node object."""
+    node = settings.nodes.get(name)
+    if node is None:
+        node_obj = ctx.cluster.kube.node(name)
+        if node_obj is None:
+            raise ExpandError("neither the pillar nor a Node has its address", node=name)
+        node = infer_spec(node_obj)
+    return roster.build_ssh_targets([node], roster.build_access(ctx.opts, settings))[0]
 
 
 def fetch_node_logs(
     node: str,
-    lines: int,
+    max_lines: int,
     minions: Minions,
-    target: Callable[[], Target],
-    ssh_timeout: float,
-) -> dict[str, Any]:
-    """Return the parts of the logs of a node, and over which connection they came.
+    get_ssh_target: Callable[[], Target],
+    ssh_timeout_s: float,
+) -> LogsData:
+    """Read a node's logs over Salt, falling back to SSH.
 
-    ``target`` returns the SSH target of the host, and is called only if the minion does not answer.
-    ``ssh_timeout`` is in seconds. Raises UnreachableError with both reasons if no connection works.
+    ``get_ssh_target`` is called only for the fallback. If both fail, raises UnreachableError with
+    both reasons.
     """
     try:
-        answers = minions.ask([node], FUNCTION, [lines, node])
+        parts = _fetch_over_salt(node, max_lines, minions)
     except UnreachableError as error:
-        silence = error.message
+        salt_failure = error.message
     else:
-        parts = sanitize_logs(answers.get(node), lines)
-        if parts is not None:
-            return {"over": SALT, "parts": parts, "notes": []}
-        silence = "the minion has no accepted key, or does not answer"
-        if node in answers:
-            silence = f"the minion answers: {orchestration_result.summarize_return(answers[node])}"
+        return LogsData(
+            node=node, lines=max_lines, over=Transport.SALT.value, parts=parts, notes=[]
+        )
+
+    log.debug("Cannot read the logs of %s over Salt; trying SSH", node)
     try:
-        parts = _over_ssh(node, lines, target(), ssh_timeout)
+        parts = _fetch_over_ssh(node, max_lines, get_ssh_target(), ssh_timeout_s)
     except ExpandError as error:
         raise UnreachableError(
-            "its logs can be read neither over Salt nor over SSH",
+            "cannot read its logs over Salt or SSH",
+            code="logs-unavailable",
             node=node,
-            problems=[f"Salt: {silence}", f"SSH: {error.summary}"],
+            problems=[f"Salt: {salt_failure}", f"SSH: {error.summary}"],
             hint=error.hint or format_check_hint(node),
             log=error.log,
             cause=error.cause,
         ) from error
-    return {"over": SSH, "parts": parts, "notes": [f"not over Salt: {silence}"]}
+    note = f"Salt could not be used: {salt_failure}"
+    return LogsData(node=node, lines=max_lines, over=Transport.SSH.value, parts=parts, notes=[note])
 
 
-def _over_ssh(node: str, lines: int, target: Target, timeout: float) -> list[dict[str, Any]]:
-    source = Path(read_logs.__file__).read_text(encoding="utf-8")
-    request = json.dumps({"lines": lines, "node": node, "seconds": HOST_S})
-    answer = run_script(target, source, request, timeout + HOST_S + 5)
-    document = host_facts.answer(answer.stdout, read_logs.MARK)  # type: ignore[no-untyped-call]
-    parts = sanitize_logs((document or {}).get("parts"), lines)
+def _fetch_over_salt(node: str, max_lines: int, minions: Minions) -> list[LogPart]:
+    """Request the logs from the node's minion. Raises UnreachableError if it sends none."""
+    responses = minions.ask([node], MINION_FUNCTION, [max_lines, node])
+    if node not in responses:
+        raise UnreachableError("the minion has no accepted key, or does not respond")
+    parts = sanitize_logs(responses[node], max_lines)
     if parts is None:
-        raise build_no_output_error(node, "the script", answer)
+        summary = orchestration_result.summarize_return(responses[node])
+        raise UnreachableError(f"the minion returned: {summary}")
+    return parts
+
+
+def _fetch_over_ssh(node: str, max_lines: int, target: Target, timeout_s: float) -> list[LogPart]:
+    """Run ``remote/read_logs.py`` on the host and return the logs that it prints."""
+    script = Path(read_logs.__file__).read_text(encoding="utf-8")
+    request = json.dumps({"lines": max_lines, "node": node, "seconds": SCRIPT_TIMEOUT_S})
+    process = run_script(target, script, request, timeout_s + SCRIPT_TIMEOUT_S + SCRIPT_OVERHEAD_S)
+    response = host_facts.answer(process.stdout, read_logs.OUTPUT_MARKER)  # type: ignore[no-untyped-call]
+    parts = sanitize_logs((response or {}).get("parts"), max_lines)
+    if parts is None:
+        raise build_no_output_error(node, "the script", process)
     return parts

@@ -1,208 +1,231 @@
-"""The last lines of the logs of a node, without secrets, as data and as text.
+"""Validate the logs that a node sends, and remove secrets and control characters from them.
 
-Leave secrets out of the text of logs: keys, tokens, passwords, credentials of a kubeconfig. The
-rules prefer to leave out too much. They keep the name of a secret, so that a reader sees what was
-there.
+Secrets are private keys, tokens, passwords and kubeconfig credentials. The rules err on the side of
+redacting too much. They keep the name of each secret, so that a reader can tell what was there.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TypedDict
 
+from metalk8s_expand.enums import StrEnum
 from metalk8s_expand.sanitize import sanitize
 
-Object = Mapping[str, Any]
-
-
 REDACTED = "[left out]"
-# Characters of a line. A rule reads a line more than once, which takes long for a long line.
+# Lines are truncated to this many characters before redaction. The patterns scan a line more than
+# once, which is slow for very long lines.
 LONGEST_READ = 8_000
+# The limit for a returned line, in characters. A single log line can hold an entire document.
+MAX_LINE_LENGTH = 2000
+MAX_STATE_LINES = 20
+# No host reads this many lines, so a larger count is invalid.
+MAX_LINE_COUNT = 1_000_000
 
-# A name that ends in one of these words has a secret value. ``secretName`` and ``token-ttl`` do not
-# end so.
-_WORDS = (
+# A field holds a secret if its name ends in one of these words. ``secretName`` and ``token-ttl``
+# therefore do not match.
+_SECRET_WORDS = (
     r"passwords?|passwd|passphrase|pwd|secrets?|tokens?|credentials?|api[-_]?keys?|access[-_]?keys?"
     r"|access[-_]?key[-_]?id|private[-_]?keys?|secret[-_]?keys?|encryption[-_]?keys?|session[-_]?keys?"
     r"|client[-_]key|client[-_]?key[-_]?data|client[-_]?certificate[-_]?data"
     r"|certificate[-_]?authority[-_]?data"
 )
-# ``tls.key`` of a Secret; the path of a key file is not a name.
-_NAME = rf"(?<![\w./-])(?:[\w.-]*?(?:{_WORDS})|[\w-]+\.key)"
-# A value ends with its quotation mark, or with the line. Within JSON in a string, each mark has
-# backslashes.
+# The name of a secret field. This includes a Secret's ``tls.key``, but not the path of a key file.
+_SECRET_NAME = rf"(?<![\w./-])(?:[\w.-]*?(?:{_SECRET_WORDS})|[\w-]+\.key)"
+# A quoted value ends at its closing quote or at the end of the line. In JSON that is embedded in a
+# string, the quotes are escaped with backslashes.
 _QUOTED = (
     r"(?:\"(?:[^\"\\]|\\.)*(?:\"|\\?$)|'(?:[^'\\]|\\.|'')*(?:'|\\?$)"
     r"|(?P<quote>\\+[\"']).*?(?:(?<!\\)(?P=quote)|$))"
 )
-_HEADERS = (
+_SECRET_HEADERS = (
     "authorization|proxy-authorization|www-authenticate|cookie|set-cookie|x-auth-token|x-api-key"
     "|x-amz-security-token"
 )
 
+# Pairs of a pattern and its replacement, applied in order.
 _RULES: tuple[tuple[re.Pattern[str], str], ...] = (
-    # A header, to the end of the line: its value may have any form.
-    (re.compile(rf"(?i)\b(?P<kept>(?:{_HEADERS})\\*[\"']?\s*[:=]).*"), rf"\g<kept> {REDACTED}"),
-    # Options of a command line.
+    # An HTTP header. Its value can have any form, so the rest of the line is redacted.
+    (
+        re.compile(rf"(?i)\b(?P<kept>(?:{_SECRET_HEADERS})\\*[\"']?\s*[:=]).*"),
+        rf"\g<kept> {REDACTED}",
+    ),
+    # A command-line option.
     (
         re.compile(
-            rf"(?i)(?<![\w-])(?P<kept>--[\w-]*(?:{_WORDS})(?:=|\s+))(?:{_QUOTED}|[^\s\[]\S*)"
+            rf"(?i)(?<![\w-])(?P<kept>--[\w-]*(?:{_SECRET_WORDS})(?:=|\s+))(?:{_QUOTED}|[^\s\[]\S*)"
         ),
         rf"\g<kept>{REDACTED}",
     ),
-    # Quoted values of JSON, of YAML and of structured log lines.
+    # A quoted value in JSON, YAML or a structured log line.
     (
-        re.compile(rf"(?i)(?P<kept>{_NAME}\\*[\"']?\s*[:=]\s*){_QUOTED}"),
+        re.compile(rf"(?i)(?P<kept>{_SECRET_NAME}\\*[\"']?\s*[:=]\s*){_QUOTED}"),
         rf"\g<kept>{REDACTED}",
     ),
-    # A value without quotation marks of YAML may contain blanks.
+    # An unquoted YAML value, which may contain spaces.
     (
-        re.compile(rf"(?i)(?P<kept>{_NAME}\\*[\"']?\s*:\s+)(?!\[left out\])\S.*"),
+        re.compile(rf"(?i)(?P<kept>{_SECRET_NAME}\\*[\"']?\s*:\s+)(?!\[left out\])\S.*"),
         rf"\g<kept>{REDACTED}",
     ),
+    # Any other unquoted value.
     (
-        re.compile(rf"(?i)(?P<kept>{_NAME}\\*[\"']?\s*[:=]\s*)(?!\[left out\])\S+"),
+        re.compile(rf"(?i)(?P<kept>{_SECRET_NAME}\\*[\"']?\s*[:=]\s*)(?!\[left out\])\S+"),
         rf"\g<kept>{REDACTED}",
     ),
+    # HTTP credentials outside of a header.
     (re.compile(r"(?i)\b(?P<kept>bearer|basic)\s+(?!\[left out\])\S+"), rf"\g<kept> {REDACTED}"),
-    # A JSON Web Token, as of a service account.
+    # A JSON Web Token, such as a service account token.
     (re.compile(r"\beyJ[\w-]{8,}(?:\.[\w-]*){0,4}"), REDACTED),
-    # A bootstrap token of Kubernetes.
+    # A Kubernetes bootstrap token.
     (re.compile(r"(?<![\w.-])[a-z0-9]{6}\.[a-z0-9]{16}(?![\w.-])"), REDACTED),
-    # The password of a URL.
+    # The password in a URL.
     (
         re.compile(r"(?P<kept>(?<![a-z0-9+.-])[a-z][a-z0-9+.-]*://[^\s:/@]*:)[^\s/@]+(?=@)"),
         rf"\g<kept>{REDACTED}",
     ),
 )
-_BEGIN = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY-----")
-_END = re.compile(r"-----END [A-Z0-9 ]*PRIVATE KEY-----")
-_WHOLE = re.compile(_BEGIN.pattern + "(?:(?!-----BEGIN).)*?" + _END.pattern)
-_BASE64 = re.compile(r"(?:^|\s)[A-Za-z0-9+/=]{16,}$")
+_KEY_BEGIN = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY-----")
+_KEY_END = re.compile(r"-----END [A-Z0-9 ]*PRIVATE KEY-----")
+_WHOLE_KEY = re.compile(_KEY_BEGIN.pattern + "(?:(?!-----BEGIN).)*?" + _KEY_END.pattern)
+_KEY_BODY = re.compile(r"(?:^|\s)[A-Za-z0-9+/=]{16,}$")
 REDACTED_KEY = f"private key {REDACTED}"
 
-SALT = "salt"
-SSH = "ssh"
-# Characters of one line: a line may hold a whole document.
-LONGEST_SHOWN = 2000
-MOST_STATE_LINES = 20
-# No host reads as many lines.
-MOST_TIMES = 1_000_000
-_OVER = {SALT: "over Salt", SSH: "over SSH"}
+
+class Transport(StrEnum):
+    """How the logs were fetched from the node."""
+
+    SALT = "salt"
+    SSH = "ssh"
+
+
+class LogPart(TypedDict):
+    """The end of one log."""
+
+    # The name of the log, such as "kubelet".
+    part: str
+    # The file or the command that it was read from.
+    source: str
+    lines: list[str]
+    # How many times each of the lines was logged.
+    times: list[int]
+    # The number of informational lines that were omitted.
+    left_out: int
+    # Whether the log has earlier lines.
+    cut: bool
+    # Why there are no lines.
+    problem: str | None
+    # Lines that explain why the systemd unit is not running. It is empty if the unit is running.
+    state: list[str]
+
+
+class LogsData(TypedDict):
+    """The result of ``logs``."""
+
+    node: str
+    # The requested maximum number of lines per log.
+    lines: int
+    # A value of ``Transport``.
+    over: str
+    parts: list[LogPart]
+    notes: list[str]
 
 
 def without_secrets(lines: Sequence[str]) -> list[str]:
-    """Return the lines of a text with ``[left out]`` in place of each secret.
+    """Replace each secret in the lines with ``[left out]``.
 
-    A private key in several lines becomes one line. The text may begin or end within a key. Only
-    the first ``LONGEST`` characters of a line remain.
+    A multi-line private key becomes a single line, even if the lines start or end in the middle of
+    it. Very long lines are truncated.
     """
-    kept: list[str] = []
-    inside = False
+    redacted: list[str] = []
+    in_key = False
     for line in lines:
-        text = _WHOLE.sub(REDACTED_KEY, line)
-        if _END.search(text):
-            if not inside:
-                # The last lines are the rest of a key whose first line is not in the text.
-                while kept and _BASE64.search(kept[-1]):
-                    kept.pop()
-                kept.append(REDACTED_KEY)
-            inside = False
-            text = text[[match.end() for match in _END.finditer(text)][-1] :]
+        text = _WHOLE_KEY.sub(REDACTED_KEY, line)
+        if _KEY_END.search(text):
+            if not in_key:
+                # The key began before the first line, so its body has been passed through.
+                while redacted and _KEY_BODY.search(redacted[-1]):
+                    redacted.pop()
+                redacted.append(REDACTED_KEY)
+            in_key = False
+            text = _KEY_END.split(text)[-1]
             if not text.strip():
                 continue
-        elif inside:
+        elif in_key:
             continue
-        begin = _BEGIN.search(text)
-        if begin:
-            kept.append(_without_secrets(text[: begin.start()]) + REDACTED_KEY)
-            inside = True
-            continue
-        kept.append(_without_secrets(text))
-    return kept
+
+        key_begin = _KEY_BEGIN.search(text)
+        if key_begin:
+            redacted.append(_redact_line(text[: key_begin.start()]) + REDACTED_KEY)
+            in_key = True
+        else:
+            redacted.append(_redact_line(text))
+    return redacted
 
 
-def _without_secrets(line: str) -> str:
+def _redact_line(line: str) -> str:
     line = line[:LONGEST_READ]
     for pattern, replacement in _RULES:
         line = pattern.sub(replacement, line)
     return line
 
 
-def sanitize_logs(parts: object, most_lines: int) -> list[dict[str, Any]] | None:
-    """Return the parts that a host sends, without secrets and control characters.
+def sanitize_logs(response: object, max_lines: int) -> list[LogPart] | None:
+    """Return the logs in a host's response, without secrets or control characters.
 
-    Each part has ``part`` (its name), ``source`` (the file or the command), ``lines``, ``times``
-    (how often each line was logged), ``left_out`` (the number of lines that only inform and are
-    left out), ``cut`` (whether the log has earlier lines), ``problem`` (why it has no lines, or
-    None) and ``state`` (lines that say why the unit does not run; none if it runs). Return None if
-    the answer has another form: a host can send any answer.
+    A host can send anything, so return None unless the response is a list of logs.
     """
-    if not isinstance(parts, Sequence) or isinstance(parts, str):
+    if not isinstance(response, Sequence) or isinstance(response, str):
         return None
-    readable = []
-    for item in parts:
-        if not isinstance(item, Mapping) or not isinstance(item.get("lines"), Sequence):
+    parts = []
+    for raw_part in response:
+        if not isinstance(raw_part, Mapping) or not isinstance(raw_part.get("lines"), Sequence):
             return None
-        problem, state, times = item.get("problem"), item.get("state"), item.get("times")
-        lines = list(map(str, item["lines"]))
-        shown = _readable_lines(lines[-most_lines:])
-        known_times = times[-most_lines:] if isinstance(times, list) else []
-        if len(known_times) != len(shown):
-            known_times = [1] * len(shown)
-        readable.append(
-            {
-                "part": sanitize(item.get("part", "")),
-                "source": sanitize(item.get("source", "")),
-                "lines": shown,
-                "times": [_number(count) or 1 for count in known_times],
-                "left_out": _number(item.get("left_out")),
-                "cut": bool(item.get("cut")) or len(lines) > most_lines,
-                "problem": _readable_lines([str(problem)])[0] if problem else None,
-                "state": _readable_lines(
-                    [str(line) for line in state[:MOST_STATE_LINES]]
-                    if isinstance(state, list)
-                    else []
-                ),
-            }
+        raw_lines = [str(line) for line in raw_part["lines"]]
+        lines = _sanitize_lines(raw_lines[-max_lines:])
+        problem = raw_part.get("problem")
+        parts.append(
+            LogPart(
+                part=sanitize(raw_part.get("part", "")),
+                source=sanitize(raw_part.get("source", "")),
+                lines=lines,
+                times=_parse_repeat_counts(raw_part.get("times"), max_lines, len(lines)),
+                left_out=_parse_count(raw_part.get("left_out"), default=0),
+                cut=bool(raw_part.get("cut")) or len(raw_lines) > max_lines,
+                problem=_sanitize_lines([str(problem)])[0] if problem else None,
+                state=_sanitize_state(raw_part.get("state")),
+            )
         )
-    return readable
+    return parts
 
 
-def _number(value: object) -> int:
-    return value if isinstance(value, int) and 0 < value <= MOST_TIMES else 0
+def _parse_repeat_counts(value: object, max_lines: int, line_count: int) -> list[int]:
+    """Return how often each line was logged, or all ones if the counts do not match the lines."""
+    counts = value[-max_lines:] if isinstance(value, list) else []
+    if len(counts) != line_count:
+        return [1] * line_count
+    return [_parse_count(count, default=1) for count in counts]
 
 
-def _readable_lines(lines: Sequence[str]) -> list[str]:
-    readable = []
-    # A tab is for people; it does not control the terminal.
-    for line in without_secrets([line.expandtabs(4) for line in lines]):
+def _parse_count(value: object, default: int) -> int:
+    if isinstance(value, int) and 0 < value <= MAX_LINE_COUNT:
+        return value
+    return default
+
+
+def _sanitize_state(value: object) -> list[str]:
+    if not isinstance(value, list):
+        return []
+    return _sanitize_lines([str(line) for line in value[:MAX_STATE_LINES]])
+
+
+def _sanitize_lines(lines: Sequence[str]) -> list[str]:
+    # Tabs are harmless formatting. Expand them, or they would be escaped as control characters.
+    expanded = [line.expandtabs(4) for line in lines]
+    sanitized = []
+    for line in without_secrets(expanded):
         text = sanitize(line.rstrip("\r"))
-        readable.append(text if len(text) <= LONGEST_SHOWN else f"{text[:LONGEST_SHOWN]}…")
-    return readable
-
-
-def render_node_logs(data: Object) -> str:
-    """Return the text for the result of ``logs``."""
-    blocks = [f"Logs of {data['node']}, {_OVER[data['over']]}, at most {data['lines']} lines each"]
-    blocks += [f"- {note}" for note in data["notes"]]
-    # The reader of a failed run wants to know first why a unit does not run.
-    for item in sorted(data["parts"], key=lambda item: not item.get("state")):
-        title = f"== {item['part']}: {item['source']}"
-        if item["cut"]:
-            title += " (its end)"
-        times = item.get("times") or [1] * len(item["lines"])
-        body = [
-            *item.get("state", ()),
-            *(
-                line if number == 1 else f"{number} times: {line}"
-                for line, number in zip(item["lines"], times, strict=True)
-            ),
-        ]
-        if item["problem"]:
-            body.append(f"({item['problem']})")
-        if item.get("left_out"):
-            body.append(f"({item['left_out']} lines that only inform are left out)")
-        blocks.append("\n".join([title, *body]))
-    return "\n\n".join(blocks)
+        if len(text) > MAX_LINE_LENGTH:
+            text = f"{text[:MAX_LINE_LENGTH]}…"
+        sanitized.append(text)
+    return sanitized

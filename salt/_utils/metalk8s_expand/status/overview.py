@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TypedDict, cast
 
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.clients.kubernetes.types import NodeObject, PodObject
@@ -16,155 +16,209 @@ from metalk8s_expand.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.runs.lock_rules import Lease
 from metalk8s_expand.runs.reports.cluster_state import describe_member
 from metalk8s_expand.sanitize import sanitize_json
+from metalk8s_expand.status.schema import (
+    ApiServersSummary,
+    DnsSummary,
+    EtcdSummary,
+    LockSummary,
+    NodeCount,
+    NodesSummary,
+    OverviewData,
+)
 
-Object = Mapping[str, Any]
+# EndpointSlice objects. They are only passed on to ``health.list_ready_addresses``.
+EndpointSlices = Sequence[Mapping[str, object]]
+
+
+class LabelSelector(TypedDict, total=False):
+    matchLabels: dict[str, str]
+
+
+class DeploymentSpec(TypedDict, total=False):
+    replicas: int
+    selector: LabelSelector
+
+
+class DeploymentObject(TypedDict, total=False):
+    """The fields of a Kubernetes Deployment that the overview reads."""
+
+    spec: DeploymentSpec
 
 
 @dataclass(frozen=True)
 class Unknown:
-    """An answer that was not given, with its cause."""
+    """Stands in for a part of the overview that could not be read."""
 
+    # The message of the error that prevented it.
     cause: str
 
 
 @dataclass(frozen=True)
 class Dns:
-    """The Deployment of CoreDNS and its Pods."""
+    """The CoreDNS Deployment and its Pods."""
 
-    deployment: Object
+    deployment: DeploymentObject
     pods: Sequence[PodObject]
 
 
 @dataclass(frozen=True)
 class Overview:
-    """The answers of the cluster. ``endpoints`` are the EndpointSlices of the API servers.
-
-    ``alive`` says whether the holder of the lock still renews it.
-    """
+    """The state of the cluster, as read from the Kubernetes API and etcd."""
 
     nodes: Sequence[NodeObject]
     etcd: Sequence[Member] | Unknown
-    endpoints: Sequence[Object] | Unknown
+    # The EndpointSlices of the ``kubernetes`` Service, which list the API servers.
+    endpoints: EndpointSlices | Unknown
     dns: Dns | Unknown
+    # None if the Lease does not exist.
     lock: Lease | Unknown | None
-    alive: bool = True
+    # Whether the holder of the lock is still renewing it.
+    is_holder_alive: bool = True
 
     @property
     def members(self) -> list[Member] | None:
-        """The members of etcd, or None if it does not answer."""
+        """The etcd members, or None if etcd did not respond."""
         return None if isinstance(self.etcd, Unknown) else list(self.etcd)
 
-    def as_dict(self) -> dict[str, Any]:
-        """Return the overview with the parts of this module as keys."""
-        parts = {
+    def as_dict(self) -> OverviewData:
+        """Return the JSON form, with all text made safe to print."""
+        stale_proxies = [
+            get_name(node) for node in self.nodes if STALE_PROXY_LABEL in get_labels(node)
+        ]
+        data: OverviewData = {
             "nodes": summarize_nodes(self.nodes),
             "etcd": summarize_etcd(self.etcd),
             "api_servers": summarize_api_servers(self.nodes, self.endpoints),
             "dns": summarize_dns(self.dns),
-            # The API proxy of these Nodes does not list every API server.
-            "proxies_behind": [
-                get_name(node) for node in self.nodes if STALE_PROXY_LABEL in get_labels(node)
-            ],
-            "lock": summarize_lock(self.lock, self.alive),
+            "proxies_behind": stale_proxies,
+            "lock": summarize_lock(self.lock, self.is_holder_alive),
         }
-        return dict(sanitize_json(parts))
+        return cast(OverviewData, sanitize_json(data))
 
 
-def summarize_nodes(nodes: Iterable[NodeObject]) -> dict[str, Any]:
-    """Return the number of Nodes and of Ready ones, ``total`` and ``ready``, also by role.
-
-    A Node counts in each of its ``roles``. A terminating Node does not count as ready.
-    """
-    every = {"total": 0, "ready": 0}
-    by_role: dict[str, dict[str, int]] = {}
-    for item in nodes:
-        ready = not health.find_ready_problems(item) and not termination.is_terminating(item)
-        counts = [every]
-        for role in roles.parse_roles(get_labels(item)):
-            counts.append(by_role.setdefault(role, {"total": 0, "ready": 0}))
-        for count in counts:
+def summarize_nodes(nodes: Iterable[NodeObject]) -> NodesSummary:
+    """Count the Nodes and the Ready ones, overall and by role."""
+    overall = NodeCount(total=0, ready=0)
+    by_role = {role: NodeCount(total=0, ready=0) for role in roles.KNOWN}
+    for node in nodes:
+        is_ready = not health.find_ready_problems(node) and not termination.is_terminating(node)
+        role_counts = [by_role[role] for role in roles.parse_roles(get_labels(node))]
+        for count in (overall, *role_counts):
             count["total"] += 1
-            count["ready"] += ready
-    return {**every, "roles": {role: by_role[role] for role in roles.KNOWN if role in by_role}}
-
-
-def summarize_etcd(answer: Sequence[Member] | Unknown) -> dict[str, Any]:
-    """Return the members of etcd, their leader, their tolerance, and the size of the database.
-
-    ``members`` are as in a report; ``voters``, ``healthy``, ``needed`` and ``failures``, how many
-    more members may fail, count voters; ``db_size`` is that of the largest store in bytes;
-    ``alarms`` are names such as NOSPACE; ``problems`` are sentences about alarms, learners and
-    members that are not healthy.
-    """
-    if isinstance(answer, Unknown):
-        counts = dict.fromkeys(("voters", "healthy", "needed", "failures", "leader", "db_size"))
-        return {"members": [], **counts, "alarms": [], "problems": [], "unknown": answer.cause}
-    leader = next((member.name for member in answer if member.leads), None)
-    sizes = [member.db_size for member in answer if member.db_size is not None]
+            if is_ready:
+                count["ready"] += 1
     return {
-        "members": list(map(describe_member, answer)),
-        **quorum.compute_tolerance(answer),
+        "total": overall["total"],
+        "ready": overall["ready"],
+        "roles": {role: count for role, count in by_role.items() if count["total"]},
+    }
+
+
+def summarize_etcd(members: Sequence[Member] | Unknown) -> EtcdSummary:
+    """Summarize etcd's members, fault tolerance, leader, database size and alarms."""
+    if isinstance(members, Unknown):
+        return {
+            "members": [],
+            "voters": None,
+            "healthy": None,
+            "needed": None,
+            "failures": None,
+            "leader": None,
+            "db_size": None,
+            "alarms": [],
+            "problems": [],
+            "unknown": members.cause,
+        }
+    tolerance = quorum.compute_tolerance(members)
+    leader = next((member.name for member in members if member.leads), None)
+    db_sizes = [member.db_size for member in members if member.db_size is not None]
+    alarms = {alarm.kind for member in members for alarm in member.alarms}
+    return {
+        "members": [describe_member(member) for member in members],
+        "voters": tolerance["voters"],
+        "healthy": tolerance["healthy"],
+        "needed": tolerance["needed"],
+        "failures": tolerance["failures"],
         "leader": leader,
-        "db_size": max(sizes, default=None),
-        "alarms": sorted({alarm.kind for member in answer for alarm in member.alarms}),
-        "problems": quorum.find_health_problems(answer),
+        "db_size": max(db_sizes, default=None),
+        "alarms": sorted(alarms),
+        "problems": quorum.find_health_problems(members),
         "unknown": None,
     }
 
 
 def summarize_api_servers(
-    nodes: Iterable[NodeObject], endpoints: Sequence[Object] | Unknown
-) -> dict[str, Any]:
-    """Return which control-plane nodes have an API server that is an endpoint of its Service.
+    nodes: Iterable[NodeObject], endpoints: EndpointSlices | Unknown
+) -> ApiServersSummary:
+    """Sort the master Nodes by whether their API server is an endpoint of its Service.
 
-    An API server that ends leaves the endpoints within some fifteen seconds. ``answering`` and
-    ``missing`` are names of Nodes, ``total`` is their number.
+    An API server that stops is removed from the endpoints within about fifteen seconds.
     """
-    masters = [item for item in nodes if roles.format_label_key(roles.MASTER) in get_labels(item)]
-    part: dict[str, Any] = {"total": len(masters), "answering": [], "missing": [], "unknown": None}
+    master_label = roles.format_label_key(roles.MASTER)
+    masters = [node for node in nodes if master_label in get_labels(node)]
+    summary = ApiServersSummary(total=len(masters), answering=[], missing=[], unknown=None)
     if isinstance(endpoints, Unknown):
-        return {**part, "unknown": endpoints.cause}
-    ready = set(health.list_ready_addresses({"items": endpoints}))
-    for item in masters:
-        answers = not ready.isdisjoint(list_internal_ips(item))
-        part["answering" if answers else "missing"].append(get_name(item))
-    return part
+        summary["unknown"] = endpoints.cause
+        return summary
+
+    ready_addresses = set(health.list_ready_addresses({"items": endpoints}))
+    for node in masters:
+        if ready_addresses.isdisjoint(list_internal_ips(node)):
+            summary["missing"].append(get_name(node))
+        else:
+            summary["answering"].append(get_name(node))
+    return summary
 
 
-def summarize_dns(answer: Dns | Unknown) -> dict[str, Any]:
-    """Return the ``ready`` and the ``wanted`` Pods of CoreDNS, and the ``nodes`` of ready ones."""
-    if isinstance(answer, Unknown):
-        return {"ready": None, "wanted": None, "nodes": [], "unknown": answer.cause}
-    pods = [
-        pod
-        for pod in answer.pods
-        if not (pod.get("metadata") or {}).get("deletionTimestamp")
-        and not health.find_ready_problems(pod)
-    ]
-    places = {str((pod.get("spec") or {}).get("nodeName", "")) for pod in pods}
-    wanted = int((answer.deployment.get("spec") or {}).get("replicas", 1))
-    return {"ready": len(pods), "wanted": wanted, "nodes": sorted(places), "unknown": None}
+def summarize_dns(dns: Dns | Unknown) -> DnsSummary:
+    """Count the ready and desired CoreDNS Pods, and list the nodes that run the ready ones."""
+    if isinstance(dns, Unknown):
+        return {"ready": None, "wanted": None, "nodes": [], "unknown": dns.cause}
+    ready_pods = [pod for pod in dns.pods if _is_serving(pod)]
+    node_names = {str((pod.get("spec") or {}).get("nodeName", "")) for pod in ready_pods}
+    spec = dns.deployment.get("spec") or {}
+    return {
+        "ready": len(ready_pods),
+        "wanted": int(spec.get("replicas", 1)),
+        "nodes": sorted(node_names),
+        "unknown": None,
+    }
 
 
-def summarize_lock(answer: Lease | Unknown | None, alive: bool) -> dict[str, Any]:
-    """Return whether a run holds the lock, and its ``run``, ``command``, ``user`` and ``host``.
+def _is_serving(pod: PodObject) -> bool:
+    """Return whether a Pod is Ready and not being deleted."""
+    metadata = pod.get("metadata") or {}
+    return not metadata.get("deletionTimestamp") and not health.find_ready_problems(pod)
 
-    ``since`` and ``renewed`` are times of the holder's clock in RFC 3339. ``alive`` is False if the
-    holder was killed: the next run takes the lock over.
-    """
-    described = dict.fromkeys(("run", "command", "user", "host", "since", "renewed", "alive"))
-    if isinstance(answer, Unknown):
-        return {"held": None, **described, "unknown": answer.cause}
-    if answer is None or not answer.holder:
-        return {"held": False, **described, "unknown": None}
+
+def summarize_lock(lease: Lease | Unknown | None, is_holder_alive: bool) -> LockSummary:
+    """Report whether a run holds the lock, and which one."""
+    if isinstance(lease, Unknown):
+        return _summarize_lock_without_holder(held=None, unknown=lease.cause)
+    if lease is None or not lease.holder:
+        return _summarize_lock_without_holder(held=False, unknown=None)
     return {
         "held": True,
-        "run": answer.run,
-        "command": answer.doing,
-        "user": answer.user,
-        "host": answer.host,
-        "since": answer.acquired,
-        "renewed": answer.renewed,
-        "alive": alive,
+        "run": lease.run,
+        "command": lease.doing,
+        "user": lease.user,
+        "host": lease.host,
+        "since": lease.acquired,
+        "renewed": lease.renewed,
+        "alive": is_holder_alive,
         "unknown": None,
+    }
+
+
+def _summarize_lock_without_holder(held: bool | None, unknown: str | None) -> LockSummary:
+    return {
+        "held": held,
+        "run": None,
+        "command": None,
+        "user": None,
+        "host": None,
+        "since": None,
+        "renewed": None,
+        "alive": None,
+        "unknown": unknown,
     }

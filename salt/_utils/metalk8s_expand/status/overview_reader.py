@@ -1,14 +1,15 @@
-"""Read the overview of the cluster: a fixed number of requests, which run at the same time.
+"""Read the cluster overview with a fixed number of concurrent requests.
 
-None of them is about a single node, so a fleet costs no more than one node. What cannot be read is
-unknown, with the cause, and fails no command.
+No request is made per node, so a large cluster needs no more of them than a small one. A part that
+cannot be read is reported as unknown, with the cause, instead of failing the command.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
@@ -19,47 +20,60 @@ from metalk8s_expand.errors import ExpandError, UnreachableError
 from metalk8s_expand.etcd.members import Member
 from metalk8s_expand.runs import lock_rules
 from metalk8s_expand.runs.lock_holder import is_alive
-from metalk8s_expand.status.overview import Dns, Overview, Unknown
+from metalk8s_expand.status.overview import DeploymentObject, Dns, Overview, Unknown
 
-Answer = TypeVar("Answer")
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 
 def read_overview(
     access: ClusterAccess, leases: LeaseClient, nodes: Sequence[NodeObject], now: float
 ) -> Overview:
-    """Return the overview of the cluster with these Node objects. ``now`` is in epoch seconds."""
+    """Read etcd, the API endpoints, DNS and the lock, and combine them with the given Nodes.
+
+    ``now`` is in seconds since the epoch.
+    """
     kube = access.kube
     with ThreadPoolExecutor(max_workers=4) as pool:
-        etcd = pool.submit(_known, lambda: _members(access))
-        endpoints = pool.submit(_known, kube.kubernetes_endpoints)
-        dns = pool.submit(_known, lambda: _dns(kube))
-        lock = pool.submit(_known, lambda: lock_rules.parse_lease(leases.get()))
+        etcd = pool.submit(_try_read, "etcd", lambda: _read_members(access))
+        endpoints = pool.submit(_try_read, "the API endpoints", kube.kubernetes_endpoints)
+        dns = pool.submit(_try_read, "CoreDNS", lambda: _read_dns(kube))
+        lock = pool.submit(_try_read, "the lock", lambda: lock_rules.parse_lease(leases.get()))
     lease = lock.result()
-    alive = not isinstance(lease, Unknown) and is_alive(lease, now)
-    return Overview(nodes, etcd.result(), endpoints.result(), dns.result(), lease, alive)
+    return Overview(
+        nodes=nodes,
+        etcd=etcd.result(),
+        endpoints=endpoints.result(),
+        dns=dns.result(),
+        lock=lease,
+        is_holder_alive=not isinstance(lease, Unknown) and is_alive(lease, now),
+    )
 
 
-def _known(ask: Callable[[], Answer]) -> Answer | Unknown:
+def _try_read(subject: str, read: Callable[[], T]) -> T | Unknown:
     try:
-        return ask()
+        return read()
     except ExpandError as error:
+        log.debug("Cannot read %s for the overview: %s", subject, error.message)
         return Unknown(error.message)
 
 
-def _members(access: ClusterAccess) -> list[Member]:
+def _read_members(access: ClusterAccess) -> list[Member]:
     if access.etcd is None:
         raise UnreachableError("no Node with the etcd role has an address")
     return access.etcd.members()
 
 
-def _dns(kube: Kube) -> Dns:
-    """Return the Deployment and the Pods that it selects."""
-    deployment = kube.deployment(NAMESPACE, COREDNS)
+def _read_dns(kube: Kube) -> Dns:
+    """Read the CoreDNS Deployment and the Pods that it selects."""
+    deployment = cast("DeploymentObject | None", kube.deployment(NAMESPACE, COREDNS))
     if deployment is None:
         raise UnreachableError(f"there is no Deployment {COREDNS} in {NAMESPACE}")
-    selector = (deployment.get("spec") or {}).get("selector") or {}
-    labels = selector.get("matchLabels") or {}
+    spec = deployment.get("spec") or {}
+    selector = spec.get("selector") or {}
+    labels = selector.get("matchLabels")
     if not labels:
-        raise UnreachableError(f"the Deployment {COREDNS} selects its Pods by no label")
-    query = ",".join(f"{key}={value}" for key, value in labels.items())
-    return Dns(deployment, kube.pods(NAMESPACE, {"labelSelector": query}))
+        raise UnreachableError(f"the selector of the Deployment {COREDNS} has no matchLabels")
+    label_selector = ",".join(f"{key}={value}" for key, value in labels.items())
+    return Dns(deployment, kube.pods(NAMESPACE, {"labelSelector": label_selector}))

@@ -1,9 +1,9 @@
-"""Render the results of ``status`` and ``health``."""
+"""Render the results of ``status``, ``health`` and ``logs`` for a terminal."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple, TypeVar
 
 from metalk8s_expand.console.error_text import render_error
 from metalk8s_expand.console.formatting import format_count
@@ -25,170 +25,255 @@ from metalk8s_expand.console.text import (
 )
 from metalk8s_expand.etcd.snapshots import snapshot_policy
 from metalk8s_expand.expansion.queue.rules import format_requests
-from metalk8s_expand.runs.reports.cluster_state import NOT_READY, READY, format_tolerance
+from metalk8s_expand.runs.reports.cluster_state import format_tolerance
 from metalk8s_expand.runs.reports.history import render_history
+from metalk8s_expand.status.node_logs import LogPart, LogsData, Transport
+from metalk8s_expand.status.schema import (
+    ApiServersSummary,
+    CertificateSummary,
+    ConfigurationData,
+    DnsSummary,
+    EtcdSummary,
+    HealthData,
+    LockSummary,
+    NodesSummary,
+    NodeState,
+    NodeStatusData,
+    OverviewData,
+    Section,
+    StatusData,
+)
 
-Object = Mapping[str, Any]
+MAX_CERTIFICATE_ROWS = 5
+# Other states are styled as warnings.
+STATE_STYLES: dict[NodeState, Style] = {NodeState.READY: "good", NodeState.NOT_READY: "bad"}
+TRANSPORT_LABELS = {Transport.SALT: "Salt", Transport.SSH: "SSH"}
 
-
-# So many certificates are shown, those that end first.
-CERTIFICATES = 5
-
-
-def render_overview(overview: Object) -> Block:
-    """Return the table of ``Overview.as_dict()``."""
-
-    def known(key: str, describe: Callable[[Object], Segment]) -> Segment:
-        cause = overview[key]["unknown"]
-        return Segment(f"unknown: {cause}", "warn") if cause else describe(overview[key])
-
-    proxies = Segment("no node is known to be behind", "good")
-    if behind := overview["proxies_behind"]:
-        proxies = Segment(
-            f"behind on {format_count(len(behind), 'node')}: {format_names(behind)}", "warn"
-        )
-    rows: list[Row] = [
-        ("nodes", _node_counts(overview["nodes"])),
-        ("etcd", known("etcd", _etcd)),
-        ("API servers", known("api_servers", _api_servers)),
-        ("DNS", known("dns", _dns)),
-        ("API proxies", proxies),
-        ("lock", known("lock", _lock)),
-    ]
-    return Block(header=("cluster", "state"), rows=tuple(rows), noun="rows")
+SectionT = TypeVar("SectionT", bound=Section)
 
 
-def _node_counts(part: Object) -> Segment:
-    every = f"{part['ready']} of {part['total']} ready"
-    by_role = [f"{role} {row['ready']} of {row['total']}" for role, row in part["roles"].items()]
-    text = f"{every}: {', '.join(by_role)}" if by_role else every
-    return Segment(text, "good" if part["ready"] == part["total"] else "bad")
+class _NodeCells(NamedTuple):
+    """What the table of nodes shows about a node. Nodes with equal cells can share a row."""
+
+    roles: str
+    state: NodeState
+    is_declared: bool
 
 
-def _etcd(part: Object) -> Segment:
-    """Return the state of etcd. The list of problems has the sentences about them."""
-    texts = [format_tolerance(part), f"leader {part['leader'] or 'unknown'}"]
-    if part["db_size"] is not None:
-        texts.append(f"database {snapshot_policy.format_size(part['db_size'])}")
-    ill = [member["name"] for member in part["members"] if member["healthy"] is not True]
-    learners = [member["name"] for member in part["members"] if member["learner"]]
-    for title, names in (("alarm", part["alarms"]), ("not healthy", ill), ("learner", learners)):
-        if names:
-            texts.append(f"{title}: {', '.join(names)}")
-    return Segment("; ".join(texts), "bad" if part["problems"] else "good")
+def render_status(data: StatusData, current_run: str) -> list[Block]:
+    """Render the result of ``status``. ``current_run`` describes the active run, or is empty."""
+    node_names = [*data["nodes"], *data["undeclared"]]
+    blocks = []
+    if "error" in data:
+        blocks += render_error(data["error"])
+    blocks.append(render_overview(data["overview"]))
+    blocks.append(_render_nodes(data))
 
-
-def _api_servers(part: Object) -> Segment:
-    if not part["total"]:
-        return Segment("no Node has the role master", "warn")
-    text = f"{len(part['answering'])} of {part['total']} answer"
-    if part["missing"]:
-        return Segment(f"{text}; not in the endpoints: {format_names(part['missing'])}", "bad")
-    return Segment(f"{text}: {format_names(part['answering'])}", "good")
-
-
-def _dns(part: Object) -> Segment:
-    text = f"{part['ready']} of {part['wanted']} CoreDNS Pods ready"
-    if part["nodes"]:
-        text += f", on {format_count(len(part['nodes']), 'node')}: {format_names(part['nodes'])}"
-    if part["ready"] and part["ready"] >= part["wanted"]:
-        return Segment(text, "good")
-    return Segment(text, "warn" if part["ready"] else "bad")
-
-
-def _lock(part: Object) -> Segment:
-    if not part["held"]:
-        return Segment("free")
-    run = f"run {part['run'] or '?'} ({part['command'] or '?'}) of {part['user'] or '?'}"
-    place = f"on {part['host'] or '?'}"
-    if not part["alive"]:
-        text = f"left by {run} {place}, which was killed; the next run takes it over"
-        return Segment(f"{text}; last renewed {part['renewed']}", "warn")
-    since = f"since {part['since']}, last renewed {part['renewed']}"
-    return Segment(f"held by {run} {place}, {since}", "warn")
-
-
-def render_status(data: Object, active: str) -> list[Block]:
-    """Return the document for the result of ``status``, with the text of the active run."""
-    known = [*data["nodes"], *data["undeclared"]]
-    blocks = [render_overview(data["overview"]), _nodes(data)]
-    problems = [*data["overview"]["etcd"]["problems"]]
-    for item in (*data["nodes"].values(), *data["undeclared"].values()):
-        problems += item["problems"]
+    problems = list(data["overview"]["etcd"]["problems"])
+    for node in (*data["nodes"].values(), *data["undeclared"].values()):
+        problems += node["problems"]
     if problems:
-        texts = group_messages(problems, known)
-        blocks.append(
-            build_list_block(build_paragraph(Segment("Problems:", "bad")), texts, "problems")
-        )
+        heading = build_paragraph(Segment("Problems:", "bad"))
+        blocks.append(build_list_block(heading, group_messages(problems, node_names), "problems"))
+
     if data["certificates"]:
-        blocks.append(render_certificates(data["certificates"]))
-    if active:
-        blocks.append(build_message_block(active, "nodes", known))
+        blocks.append(_render_certificates(data["certificates"]))
+    if current_run:
+        blocks.append(build_message_block(current_run, "nodes", node_names))
     if data["queue"]:
-        blocks.append(build_message_block(format_requests(data["queue"]), "requests", known))
+        blocks.append(build_message_block(format_requests(data["queue"]), "requests", node_names))
     blocks.append(render_history(data["history"]))
-    # One line for each value of the configuration, with its source, and one for each problem.
-    configuration = data["configuration"]
-    kubeconfig = configuration["kubeconfig"]
-    context = f", context {kubeconfig['context']}" if kubeconfig["context"] else ""
-    lines = [f"Kubeconfig: {kubeconfig['path']}{context}, from {kubeconfig['source']}"]
-    for key, item in configuration["cluster"].items():
-        lines.append(f"{key}: {', '.join(item['value'])}, from {item['source']}")
-    lines += [f"- {problem}" for problem in configuration["problems"]]
-    entries = tuple((build_paragraph(line),) for line in lines)
-    return [*blocks, Block(entries=entries, noun="values")]
+    blocks.append(_render_configuration(data["configuration"]))
+    return blocks
 
 
-def _nodes(data: Object) -> Block:
-    """Return one row for each node, or for those of the same state; ready nodes come last."""
-    states = [
-        (name, (", ".join(item["roles"]), item["state"] + note))
-        for part, note in (("nodes", ""), ("undeclared", ", not declared"))
-        for name, item in data[part].items()
+def render_health(data: HealthData) -> list[Block]:
+    """Render the result of ``health``. The overall outcome comes last."""
+    blocks = [render_overview(data["overview"])]
+    if data["certificates"]:
+        blocks.append(_render_certificates(data["certificates"]))
+    blocks.append(render_history(data["history"]))
+    blocks += render_warnings(data["warnings"])
+    if "error" in data:
+        return blocks + render_error(data["error"])
+
+    blocks += render_warnings(data["untested"], Segment("Not tested: ", "warn"))
+    scope = format_count(data["nodes"], "declared node")
+    if data["checked"] < data["nodes"]:
+        scope = f"checked {data['checked']} of {scope}"
+    outcome = build_text_block(Segment("Healthy: ", "good"), f"no check found a problem; {scope}")
+    return [*blocks, outcome]
+
+
+def render_overview(overview: OverviewData) -> Block:
+    """Render the overview as a table with one row per component."""
+    rows: tuple[Row, ...] = (
+        ("nodes", _describe_node_counts(overview["nodes"])),
+        ("etcd", _describe_section(overview["etcd"], _describe_etcd)),
+        ("API servers", _describe_section(overview["api_servers"], _describe_api_servers)),
+        ("DNS", _describe_section(overview["dns"], _describe_dns)),
+        ("API proxies", _describe_proxies(overview["proxies_behind"])),
+        ("lock", _describe_section(overview["lock"], _describe_lock)),
+    )
+    return Block(header=("cluster", "state"), rows=rows, noun="rows")
+
+
+def _describe_section(section: SectionT, describe: Callable[[SectionT], Segment]) -> Segment:
+    if section["unknown"]:
+        return Segment(f"unknown: {section['unknown']}", "warn")
+    return describe(section)
+
+
+def _describe_node_counts(nodes: NodesSummary) -> Segment:
+    text = f"{nodes['ready']} of {nodes['total']} ready"
+    role_counts = [
+        f"{role} {count['ready']} of {count['total']}" for role, count in nodes["roles"].items()
     ]
-    states.sort(key=lambda row: row[1][1].startswith(READY))
+    if role_counts:
+        text += f": {', '.join(role_counts)}"
+    return Segment(text, "good" if nodes["ready"] == nodes["total"] else "bad")
+
+
+def _describe_etcd(etcd: EtcdSummary) -> Segment:
+    """Describe etcd in one line. Its problems are explained in full below the table."""
+    clauses = [format_tolerance(etcd), f"leader {etcd['leader'] or 'unknown'}"]
+    if etcd["db_size"] is not None:
+        clauses.append(f"database {snapshot_policy.format_size(etcd['db_size'])}")
+    if etcd["alarms"]:
+        clauses.append(f"alarm: {', '.join(etcd['alarms'])}")
+    unhealthy = [member["name"] for member in etcd["members"] if not member["healthy"]]
+    if unhealthy:
+        clauses.append(f"not healthy: {', '.join(unhealthy)}")
+    learners = [member["name"] for member in etcd["members"] if member["learner"]]
+    if learners:
+        clauses.append(f"learner: {', '.join(learners)}")
+    return Segment("; ".join(clauses), "bad" if etcd["problems"] else "good")
+
+
+def _describe_api_servers(servers: ApiServersSummary) -> Segment:
+    if not servers["total"]:
+        return Segment("no Node has the master role", "warn")
+    text = f"{len(servers['answering'])} of {servers['total']} serving"
+    if servers["missing"]:
+        return Segment(f"{text}; not in the endpoints: {format_names(servers['missing'])}", "bad")
+    return Segment(f"{text}: {format_names(servers['answering'])}", "good")
+
+
+def _describe_dns(dns: DnsSummary) -> Segment:
+    text = f"{dns['ready']} of {dns['wanted']} CoreDNS Pods ready"
+    if dns["nodes"]:
+        text += f", on {_format_node_list(dns['nodes'])}"
+    if not dns["ready"]:
+        return Segment(text, "bad")
+    if dns["ready"] < (dns["wanted"] or 0):
+        return Segment(text, "warn")
+    return Segment(text, "good")
+
+
+def _describe_proxies(outdated: Sequence[str]) -> Segment:
+    if outdated:
+        return Segment(f"outdated on {_format_node_list(outdated)}", "warn")
+    return Segment("none known to be outdated", "good")
+
+
+def _format_node_list(names: Sequence[str]) -> str:
+    return f"{format_count(len(names), 'node')}: {format_names(names)}"
+
+
+def _describe_lock(lock: LockSummary) -> Segment:
+    if not lock["held"]:
+        return Segment("free")
+    holder = (
+        f"run {lock['run'] or '?'} ({lock['command'] or '?'})"
+        f" of {lock['user'] or '?'} on {lock['host'] or '?'}"
+    )
+    if lock["alive"]:
+        text = f"held by {holder}, since {lock['since']},"
+    else:
+        text = f"left by {holder}, which was killed; the next run takes it over;"
+    return Segment(f"{text} last renewed {lock['renewed']}", "warn")
+
+
+def _render_nodes(data: StatusData) -> Block:
+    """Render the table of nodes. Similar nodes can share a row, and ready nodes come last."""
+    nodes = _list_node_cells(data["nodes"], is_declared=True)
+    nodes += _list_node_cells(data["undeclared"], is_declared=False)
+    nodes.sort(key=lambda named_cells: named_cells[1].state is NodeState.READY)
     rows: list[Row] = []
-    for names, equal in group_rows(states, lambda row: row):
-        own_roles, state = equal[0][1]
-        style: Style = "bad" if state.startswith(NOT_READY) else "warn"
-        rows.append(
-            (names, own_roles, Segment(state, "good" if state.startswith(READY) else style))
-        )
+    for label, group in group_rows(nodes, lambda cells: cells):
+        _, cells = group[0]
+        state = cells.state.value if cells.is_declared else f"{cells.state}, not declared"
+        rows.append((label, cells.roles, Segment(state, STATE_STYLES.get(cells.state, "warn"))))
     return Block(header=("node", "roles", "state"), rows=tuple(rows), noun="rows")
 
 
-def render_certificates(rows: Mapping[str, Object]) -> Block:
-    """Return the certificates that end first, and the nodes whose certificates are unknown."""
-    known = [(name, row) for name, row in rows.items() if "days_left" in row]
-    known.sort(key=lambda item: float(item[1]["days_left"]))
-    cells: list[Row] = [
-        (name, row["first"], row["not_after"], str(row["days_left"]))
-        for name, row in known[:CERTIFICATES]
+def _list_node_cells(
+    nodes: Mapping[str, NodeStatusData], is_declared: bool
+) -> list[tuple[str, _NodeCells]]:
+    return [
+        (name, _NodeCells(", ".join(node["roles"]), NodeState(node["state"]), is_declared))
+        for name, node in nodes.items()
     ]
-    unknown = [f"{name}: {row['unknown']}" for name, row in rows.items() if "unknown" in row]
-    entries = build_list_block(None, group_messages(unknown, rows)).entries
-    more = len(known) - len(cells)
-    title = "Certificates that end first:" if cells else "Certificates are unknown:"
-    if more:
-        title = f"Certificates that end first, of {len(known)} nodes:"
-    header = ("node", "certificate", "ends on", "days left")
-    return Block(build_paragraph(Segment(title, "title")), header, tuple(cells), entries, "nodes")
 
 
-def render_health(data: Object) -> list[Block]:
-    """Return the document for the result of ``health``. The verdict comes last."""
-    blocks = [render_overview(data["overview"])]
-    if data["certificates"]:
-        blocks.append(render_certificates(data["certificates"]))
-    blocks.append(render_history(data["history"]))
-    blocks += render_warnings(data["warnings"])
-    if data.get("error"):
-        return blocks + render_error(data["error"])
-    blocks += render_warnings(data["untested"], Segment("Not tested: ", "warn"))
-    checked = format_count(data["nodes"], "declared node")
-    if data["checked"] < data["nodes"]:
-        checked = f"checked {data['checked']} of {checked}"
-    blocks.append(
-        build_text_block(Segment("Healthy: ", "good"), f"no check found a problem; {checked}")
-    )
-    return blocks
+def _render_certificates(summaries: Mapping[str, CertificateSummary]) -> Block:
+    """Render the certificates that expire first, and list the nodes with unreadable ones."""
+    readable = [name for name, summary in summaries.items() if "days_left" in summary]
+    readable.sort(key=lambda name: summaries[name]["days_left"])
+    rows: list[Row] = []
+    for name in readable[:MAX_CERTIFICATE_ROWS]:
+        summary = summaries[name]
+        rows.append((name, summary["first"], summary["not_after"], str(summary["days_left"])))
+
+    failures = [
+        f"{name}: {summary['unknown']}"
+        for name, summary in summaries.items()
+        if "unknown" in summary
+    ]
+    entries = build_list_block(None, group_messages(failures, summaries)).entries
+
+    if len(readable) > len(rows):
+        heading = f"Certificates that expire first, among {len(readable)} nodes:"
+    elif rows:
+        heading = "Certificates that expire first:"
+    else:
+        heading = "Certificates could not be read:"
+    header = ("node", "certificate", "expires", "days left")
+    return Block(build_paragraph(Segment(heading, "title")), header, tuple(rows), entries, "nodes")
+
+
+def _render_configuration(configuration: ConfigurationData) -> Block:
+    """Render one line for each value, with its source, and one for each problem."""
+    kubeconfig = configuration["kubeconfig"]
+    context = f", context {kubeconfig['context']}" if kubeconfig["context"] else ""
+    lines = [f"Kubeconfig: {kubeconfig['path']}{context}, from {kubeconfig['source']}"]
+    for key, setting in configuration["cluster"].items():
+        lines.append(f"{key}: {', '.join(setting['value'])}, from {setting['source']}")
+    lines += [f"- {problem}" for problem in configuration["problems"]]
+    entries = tuple((build_paragraph(line),) for line in lines)
+    return Block(entries=entries, noun="values")
+
+
+def render_logs(data: LogsData) -> str:
+    """Render the result of ``logs``."""
+    transport = TRANSPORT_LABELS[Transport(data["over"])]
+    sections = [f"Logs of {data['node']}, over {transport}, at most {data['lines']} lines each"]
+    sections += [f"- {note}" for note in data["notes"]]
+    # Units that are not running come first, because they usually explain a failed run.
+    parts = sorted(data["parts"], key=lambda part: not part["state"])
+    sections += [_format_log(part) for part in parts]
+    return "\n\n".join(sections)
+
+
+def _format_log(part: LogPart) -> str:
+    heading = f"== {part['part']}: {part['source']}"
+    if part["cut"]:
+        heading += " (last lines)"
+    lines = [heading, *part["state"]]
+    for line, count in zip(part["lines"], part["times"], strict=True):
+        lines.append(line if count == 1 else f"{count} times: {line}")
+    if part["problem"]:
+        lines.append(f"({part['problem']})")
+    if part["left_out"]:
+        lines.append(f"({part['left_out']} informational lines omitted)")
+    return "\n".join(lines)

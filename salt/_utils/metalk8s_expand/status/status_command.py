@@ -1,18 +1,16 @@
-"""Implement ``status``, ``stop`` and ``trees``: what this master does and serves.
+"""Implement ``status``, ``stop`` and ``trees``.
 
-``status`` reports the declared nodes, the active run, the queue and past runs. ``stop`` requests
-that the active run ends after its current steps.
+``status`` reports the nodes, the active run, the queue and past runs. ``stop`` asks the active run
+to exit after its current steps. ``trees`` reports where this master loads the extension from.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from metalk8s_expand import supported
-from metalk8s_expand.certificates.collection import summarize_expiry
 from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.clients.kubernetes.metadata import get_labels
 from metalk8s_expand.clients.kubernetes.types import NodeObject
@@ -33,139 +31,196 @@ from metalk8s_expand.config.sources import (
     read_cluster_configuration,
     read_valid_declaration,
 )
-from metalk8s_expand.console.error_text import render_error
-from metalk8s_expand.console.text import Block
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.expansion.queue.diagnosis import find_problems
 from metalk8s_expand.expansion.queue.store import list_requests
 from metalk8s_expand.nodes import health, roles, termination
 from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.runs.journal_reader import describe_current_run, follow_run, render_current_run
+from metalk8s_expand.runs.journal_reader import (
+    CurrentRunData,
+    describe_current_run,
+    follow_run,
+    render_current_run,
+)
 from metalk8s_expand.runs.lock_holder import describe_this_process
 from metalk8s_expand.runs.stop import render_stop, request_stop
-from metalk8s_expand.status.health_command import (
-    collect_certificate_status,
-    index_nodes,
+from metalk8s_expand.status.inspection import (
     list_deployed_nodes,
+    read_certificates,
+    read_nodes,
+    summarize_certificates,
 )
 from metalk8s_expand.status.overview_reader import read_overview
 from metalk8s_expand.status.render import render_status
 from metalk8s_expand.status.report_command import list_recent_runs
+from metalk8s_expand.status.schema import (
+    CertificateSummary,
+    ConfigurationData,
+    DeclaredNodeStatusData,
+    NodeState,
+    NodeStatusData,
+    StatusData,
+)
 
-# The number of past runs that are shown with their outcome.
-HISTORY = 10
+MAX_HISTORY_ENTRIES = 10
+MAX_RUN_IDS = 20
+# The orchestration that deploys a node, relative to a Salt file root.
 DEPLOYMENT = "metalk8s/orchestrate/deploy_node.sls"
 
 
+class StatusResult(StatusData):
+    """The result of ``status``."""
+
+    # The active or interrupted run, if there is one.
+    now: CurrentRunData | None
+
+
 def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = True) -> Result:
-    """Return the state of every declared node, the active run, the requests and the past runs."""
+    """Return a ``StatusResult``. With ``follow``, first show the active run until it finishes."""
     arguments.validate_flags(follow=follow, certificates=with_certificates)
-    kube, leases = ctx.cluster.kube, ctx.cluster.leases()
+    kube = ctx.cluster.kube
+    leases = ctx.cluster.leases()
     if follow:
         try:
             follow_run(kube, leases, ctx.progress.follow_line, ctx.clock, ctx.progress.show)
         finally:
             ctx.progress.close()
-    settings, configuration, mistake = _configured(ctx)
-    observed = index_nodes(ctx)
+
+    settings, configuration, declaration_error = _read_configuration(ctx)
+    observed = read_nodes(ctx)
     overview = read_overview(ctx.cluster.access(), leases, list(observed.values()), ctx.clock.now())
-    runs = cache.index_reports(ctx.opts)
+    report_paths = cache.index_reports(ctx.opts)
     configuration["problems"] += find_problems(ctx.opts, kube, ctx.clock.now())
-    active = describe_current_run(kube, leases, ctx.clock.now())
-    # What a dead run was doing explains no problem of a node.
-    doing = active["nodes"] if active and active["alive"] else {}
-    in_progress = {name for name, step in doing.items() if not step["earlier_run"]}
-    names = list_deployed_nodes(observed) if with_certificates else []
-    expiry = summarize_expiry(collect_certificate_status(ctx, names) if with_certificates else {})
-    rows = {}
-    for name, node in settings.nodes.items():
-        rows[name] = _status(node, observed.get(name), name in in_progress)
-        rows[name]["certificates"] = expiry.get(name)
-    data: Result = {
+    current_run = describe_current_run(kube, leases, ctx.clock.now())
+    certificates = {}
+    if with_certificates:
+        certificates = summarize_certificates(read_certificates(ctx, list_deployed_nodes(observed)))
+
+    data: StatusResult = {
         "overview": overview.as_dict(),
-        "nodes": rows,
-        "certificates": expiry,
-        # The pillar does not declare the bootstrap node, for example.
+        "nodes": _describe_declared_nodes(settings, observed, current_run, certificates),
+        "certificates": certificates,
         "undeclared": {
-            name: _describe_undeclared(node_obj)
+            name: _describe_undeclared_node(node_obj)
             for name, node_obj in observed.items()
             if name not in settings.nodes
         },
         "queue": list_requests(kube),
-        "runs": list(runs)[-20:],
-        "history": list_recent_runs(runs, HISTORY),
-        "now": active,
+        "runs": list(report_paths)[-MAX_RUN_IDS:],
+        "history": list_recent_runs(report_paths, MAX_HISTORY_ENTRIES),
+        "now": current_run,
         "configuration": configuration,
     }
-    if mistake:
-        data.update(retcode=mistake.retcode, error=mistake.as_dict())
-    return ctx.render(_document, data)
+    if declaration_error:
+        data["retcode"] = declaration_error.retcode
+        data["error"] = declaration_error.as_dict()
+    return ctx.render(lambda _: render_status(data, render_current_run(current_run)), dict(data))
 
 
-def _configured(ctx: CommandContext) -> tuple[Settings, Result, SettingsError | None]:
-    """Return the declaration completed with the cluster's values, and where each value is from.
+def _read_configuration(
+    ctx: CommandContext,
+) -> tuple[Settings, ConfigurationData, SettingsError | None]:
+    """Return the effective settings, the source of each value, and any error in the declaration.
 
-    A contradiction between the two is among the problems, so that both are shown. A mistake in the
-    declaration is returned with its valid part: the state of the cluster is shown also then.
+    An invalid declaration must not hide the state of the cluster, so its valid part is used and the
+    error is returned instead of raised. Likewise, a declared value that contradicts the cluster is
+    listed as a problem, which shows both values.
     """
-    declared, pillar, mistake = read_valid_declaration(ctx.opts)
-    if mistake is None and PILLAR_KEY not in pillar:
-        mistake = build_missing_declaration_error(ctx.opts)
-    known = read_cluster_configuration(ctx.opts, pillar)
+    declared, pillar, error = read_valid_declaration(ctx.opts)
+    if error is None and PILLAR_KEY not in pillar:
+        error = build_missing_declaration_error(ctx.opts)
+    cluster_values = read_cluster_configuration(ctx.opts, pillar)
     version = ctx.cluster.version()
     if version:
-        known = known.with_value(VERSION, version)
-    problems = [*known.problems, *map(str, find_contradictions(declared, known))]
+        cluster_values = cluster_values.with_value(VERSION, version)
+
+    problems = list(cluster_values.problems)
+    problems += map(str, find_contradictions(declared, cluster_values))
     problems += roster.find_host_key_warnings(ctx.opts, declared.nodes.values())
-    problems += filter(None, [supported.describe_vulnerability()])
-    configuration = {
+    vulnerability = supported.describe_vulnerability()
+    if vulnerability:
+        problems.append(vulnerability)
+
+    configuration: ConfigurationData = {
         "kubeconfig": find_kubeconfig(ctx.opts).as_dict(),
-        "cluster": list_declared_values(declared).with_fallback(known).as_dict(),
+        "cluster": list_declared_values(declared).with_fallback(cluster_values).as_dict(),
         "problems": problems,
     }
-    return fill_defaults(declared, known), configuration, mistake
+    return fill_defaults(declared, cluster_values), configuration, error
 
 
-def _status(node: NodeSpec, node_obj: NodeObject | None, in_progress: bool) -> dict[str, Any]:
-    """Return the state of a node. A node in deployment has no problems to report yet."""
+def _describe_declared_nodes(
+    settings: Settings,
+    observed: Mapping[str, NodeObject],
+    current_run: CurrentRunData | None,
+    certificates: Mapping[str, CertificateSummary],
+) -> dict[str, DeclaredNodeStatusData]:
+    in_progress = _find_nodes_in_progress(current_run)
+    nodes: dict[str, DeclaredNodeStatusData] = {}
+    for name, node in settings.nodes.items():
+        node_status = _describe_declared_node(node, observed.get(name), name in in_progress)
+        nodes[name] = {**node_status, "certificates": certificates.get(name)}
+    return nodes
+
+
+def _find_nodes_in_progress(current_run: CurrentRunData | None) -> set[str]:
+    """Return the nodes that a live run is working on.
+
+    Steps left over from a dead run do not count, because they would hide the nodes' problems.
+    """
+    if not current_run or not current_run["alive"]:
+        return set()
+    return {name for name, step in current_run["nodes"].items() if not step["earlier_run"]}
+
+
+def _describe_declared_node(
+    node: NodeSpec, node_obj: NodeObject | None, in_progress: bool
+) -> NodeStatusData:
     if node_obj is not None and termination.is_terminating(node_obj):
         problem = termination.explain(node_obj, node)
-        return {"state": termination.STATE, "roles": list(node.roles), "problems": [problem]}
-    if in_progress or node_obj is None:
-        state = "in progress" if in_progress else "not registered"
-        return {"state": state, "roles": list(node.roles), "problems": []}
-    return _registered(node_obj, node.roles, health.find_node_problems(node, node_obj))
+        return _build_node_status(NodeState.TERMINATING, node.roles, [problem])
+    if in_progress:
+        # It is too early to report problems of a node that is still being deployed.
+        return _build_node_status(NodeState.IN_PROGRESS, node.roles)
+    if node_obj is None:
+        return _build_node_status(NodeState.NOT_REGISTERED, node.roles)
+    problems = health.find_node_problems(node, node_obj)
+    return _describe_registered_node(node_obj, node.roles, problems, is_declared=True)
 
 
-def _describe_undeclared(node_obj: NodeObject) -> dict[str, Any]:
-    """Return the state of a Node that the pillar does not declare."""
+def _describe_undeclared_node(node_obj: NodeObject) -> NodeStatusData:
     node_roles = roles.parse_roles(get_labels(node_obj))
     if termination.is_terminating(node_obj):
         problem = termination.explain(node_obj)
-        return {"state": termination.STATE, "roles": list(node_roles), "problems": [problem]}
-    return _registered(node_obj, node_roles, health.find_ready_problems(node_obj), declared=False)
+        return _build_node_status(NodeState.TERMINATING, node_roles, [problem])
+    problems = health.find_ready_problems(node_obj)
+    return _describe_registered_node(node_obj, node_roles, problems, is_declared=False)
 
 
-def _registered(
-    node_obj: NodeObject, node_roles: Sequence[str], problems: list[str], declared: bool = True
-) -> dict[str, Any]:
-    """Return the state of a registered Node with these problems, and with its cordon."""
-    cordon = health.find_cordon_problems(node_obj, declared)
-    state = "cordoned" if cordon else "ready"
-    if problems:
-        state = "not ready"
+def _describe_registered_node(
+    node_obj: NodeObject, node_roles: Sequence[str], problems: list[str], is_declared: bool
+) -> NodeStatusData:
+    """Derive the state of a Node from its problems. A cordon is added to them."""
+    cordon_problems = health.find_cordon_problems(node_obj, is_declared)
     if not health.is_deployed(node_obj):
-        state = "registered, not deployed"
-    return {"state": state, "roles": list(node_roles), "problems": problems + cordon}
+        state = NodeState.NOT_DEPLOYED
+    elif problems:
+        state = NodeState.NOT_READY
+    elif cordon_problems:
+        state = NodeState.CORDONED
+    else:
+        state = NodeState.READY
+    return _build_node_status(state, node_roles, problems + cordon_problems)
 
 
-def _document(data: Result) -> list[Block]:
-    mistake = render_error(data["error"]) if "error" in data else []
-    return [*mistake, *render_status(data, render_current_run(data["now"]))]
+def _build_node_status(
+    state: NodeState, node_roles: Sequence[str], problems: Sequence[str] = ()
+) -> NodeStatusData:
+    return {"state": state.value, "roles": list(node_roles), "problems": list(problems)}
 
 
 def stop(ctx: CommandContext, wait_s: float = 0) -> Result:
-    """Request the end of the active run; wait up to ``wait_s`` seconds for it."""
+    """Ask the active run to stop, and wait up to ``wait_s`` seconds for it to exit."""
     caller = describe_this_process(ctx.progress.run, "stop")
     result = request_stop(
         ctx.cluster.leases(),
@@ -177,21 +232,22 @@ def stop(ctx: CommandContext, wait_s: float = 0) -> Result:
 
 
 def trees(ctx: CommandContext) -> Result:
-    """Return where the library is, and the roots that serve the deployment, by saltenv."""
+    """Return the paths of the library, its state trees, and the file roots that deploy nodes."""
     library = Path(sys.modules["metalk8s_expand"].__file__ or "").resolve().parent
-    packaged, beside = library / "srv" / "salt", library / "srv" / "beside"
-    # A sync copies only the Python files of the library.
-    guard = library / "pillar_guard"
-    served = {}
+    packaged = library / "srv" / "salt"
+    packaged_beside = library / "srv" / "beside"
+    # Salt's sync copies only the library's Python files, so the guard's SLS files may be missing.
+    pillar_guard = library / "pillar_guard"
+    roots_by_saltenv = {}
     for saltenv, roots in (ctx.opts.get("file_roots") or {}).items():
-        with_deployment = [str(root) for root in roots if (Path(root) / DEPLOYMENT).is_file()]
-        if with_deployment:
-            served[saltenv] = with_deployment
+        deployment_roots = [str(root) for root in roots if (Path(root) / DEPLOYMENT).is_file()]
+        if deployment_roots:
+            roots_by_saltenv[saltenv] = deployment_roots
     return {
         "library": str(library),
         "packaged": str(packaged) if packaged.is_dir() else None,
-        "packaged_beside": str(beside) if beside.is_dir() else None,
-        "pillar_guard": str(guard) if (guard / "top.sls").is_file() else None,
-        "served": served,
+        "packaged_beside": str(packaged_beside) if packaged_beside.is_dir() else None,
+        "pillar_guard": str(pillar_guard) if (pillar_guard / "top.sls").is_file() else None,
+        "served": roots_by_saltenv,
         "declared": PILLAR_KEY in read_master_pillar(ctx.opts),
     }

@@ -1,4 +1,4 @@
-"""A host whose kubelet does not start, as its journal, its systemd and its minion have described it."""
+"""A fake host whose kubelet fails to start, built from logs and systemctl output of a real one."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from metalk8s_expand.remote import host_facts, read_logs
 
 RECORDED = Path(__file__).parent / "recorded"
 SOURCE = Path(read_logs.__file__).read_text(encoding="utf-8")
-# The journal and the properties of a unit are files. Properties that were shown before others are
-# in a file for one answer.
+# Stand-ins that print UNIT.journal and UNIT.show. If UNIT.starting exists, the first call of
+# systemctl prints that instead.
 PROGRAMS = {
     "journalctl": 'cat "$HOST/$2.journal" 2>/dev/null || echo "-- No entries --"',
     "systemctl": 'mv "$HOST/$2.starting" "$HOST/$2.once" 2>/dev/null && exec cat "$HOST/$2.once"; cat "$HOST/$2.show"',
@@ -24,51 +24,54 @@ PROGRAMS = {
 
 
 class FailedHost:
-    """The host's files below ``place``, which a test may change."""
+    """The host's files in ``directory``, which a test may modify."""
 
-    def __init__(self, place: Path) -> None:
-        self.place = place
-        (place / "bin").mkdir()
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        (directory / "bin").mkdir()
         for file in RECORDED.iterdir():
             if file.suffix != ".starting":
-                shutil.copy(file, place)
+                shutil.copy(file, directory)
         for name, script in PROGRAMS.items():
-            (place / "bin" / name).write_text(f"#!/bin/sh\n{script}\n", encoding="utf-8")
-            (place / "bin" / name).chmod(0o755)
+            (directory / "bin" / name).write_text(f"#!/bin/sh\n{script}\n", encoding="utf-8")
+            (directory / "bin" / name).chmod(0o755)
 
     def write(self, name: str, text: str) -> None:
-        path = self.place / name
+        path = self.directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, encoding="utf-8")
 
-    def change(self, name: str, old: str, new: str) -> None:
-        text = (self.place / name).read_text(encoding="utf-8")
+    def replace(self, name: str, old: str, new: str) -> None:
+        text = (self.directory / name).read_text(encoding="utf-8")
         assert old in text
         self.write(name, text.replace(old, new))
 
     def append(self, name: str, *lines: str) -> None:
-        text = (self.place / name).read_text(encoding="utf-8")
+        text = (self.directory / name).read_text(encoding="utf-8")
         self.write(name, text + "".join(f"{line}\n" for line in lines))
 
-    def parts(self, python: str = sys.executable, **request: Any) -> list[dict[str, Any]]:
+    def read_logs(self, python: str = sys.executable, **request: Any) -> list[dict[str, Any]]:
         """Run the script as the master does over SSH, and return the parts that it prints."""
         sources = {
-            read_logs.MINION_LOG: str(self.place / "minion.log"),
-            read_logs.POD_LOGS: str(self.place / "pods"),
+            read_logs.MINION_LOG: str(self.directory / "minion.log"),
+            read_logs.POD_LOGS: str(self.directory / "pods"),
         }
         argument = json.dumps({"node": "cp-2", "sources": sources, **request})
-        done = subprocess.run(
+        process = subprocess.run(
             [python, *command.OPTIONS, argument],
             input=SOURCE,
             capture_output=True,
             text=True,
             timeout=60,
             check=False,
-            env={"HOST": str(self.place), "PATH": f"{self.place / 'bin'}:{os.environ['PATH']}"},
+            env={
+                "HOST": str(self.directory),
+                "PATH": f"{self.directory / 'bin'}:{os.environ['PATH']}",
+            },
         )
-        assert (done.returncode, done.stderr) == (0, "")
-        document = host_facts.answer(done.stdout, read_logs.MARK)
-        return list(document["parts"])
+        assert (process.returncode, process.stderr) == (0, "")
+        response = host_facts.answer(process.stdout, read_logs.OUTPUT_MARKER)
+        return list(response["parts"])
 
-    def part(self, name: str, **request: Any) -> dict[str, Any]:
-        return next(item for item in self.parts(**request) if item["part"] == name)
+    def read_log(self, name: str, **request: Any) -> dict[str, Any]:
+        return next(part for part in self.read_logs(**request) if part["part"] == name)

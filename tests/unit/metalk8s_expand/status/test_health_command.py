@@ -1,4 +1,4 @@
-"""``health`` checks the cluster."""
+"""Test the ``health`` command."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ from tests.timing import GENEROUS_S
 
 class TestHealth:
     def test_healthy_cluster_has_no_warnings(self, make_runner: MakeRunner) -> None:
-        found = make_runner(*everyone()).health(None)
-        assert (found["healthy"], found["nodes"], found["warnings"]) == (True, 3, [])
-        assert "retcode" not in found
-        json.dumps(found)
+        result = make_runner(*everyone()).health(None)
+        assert (result["healthy"], result["nodes"], result["warnings"]) == (True, 3, [])
+        assert "retcode" not in result
+        json.dumps(result)
 
-    def test_overview_is_above_the_verdict(self, make_runner: MakeRunner) -> None:
-        well = make_runner(*everyone(), __cli="salt-run")
-        well.expand()
-        text = well.health()["text"]
+    def test_overview_is_above_the_outcome(self, make_runner: MakeRunner) -> None:
+        healthy = make_runner(*everyone(), __cli="salt-run")
+        healthy.expand()
+        text = healthy.health()["text"]
         assert text.startswith(
             "cluster      state\nnodes        3 of 3 ready: infra 1 of 1, node 2"
         )
@@ -48,77 +48,78 @@ class TestHealth:
         assert "expand succeeded none" in " ".join(text.split())
         assert text.endswith("Healthy: no check found a problem; 3 declared nodes")
         assert "Not tested: whether the nodes start new Pods" in text
-        ill = make_runner(node("w-1"), __cli="salt-run").health()
-        assert ill["retcode"] == 8
-        assert ill["text"].index("nodes        1 of 1 ready") < ill["text"].index("Error: ")
-        assert "w-2, i-1 (2 nodes): is declared and not registered" in ill["text"]
+        unhealthy = make_runner(node("w-1"), __cli="salt-run").health()
+        assert unhealthy["retcode"] == 8
+        assert unhealthy["text"].index("nodes        1 of 1 ready") < unhealthy["text"].index(
+            "Error: "
+        )
+        assert "w-2, i-1 (2 nodes): is declared and not registered" in unhealthy["text"]
 
     def test_problem_is_in_the_log(
         self, make_runner: MakeRunner, caplog: pytest.LogCaptureFixture
     ) -> None:
         make_runner(node("w-1")).health()
-        assert "health: the cluster is not as declared" in caplog.text
+        assert "health: the cluster is unhealthy" in caplog.text
 
-    def test_etcd_is_asked_once(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
-        etcd, asked = call.cluster.etcd, []
-        members = etcd.members
-        with mock.patch.object(etcd, "members", lambda: asked.append(1) or members()):
-            call.health()
-            assert len(asked) == 1
+    def test_etcd_is_queried_once(self, make_runner: MakeRunner) -> None:
+        runner = make_runner(*everyone())
+        etcd = runner.cluster.etcd
+        with mock.patch.object(etcd, "members", wraps=etcd.members) as members:
+            runner.health()
+        members.assert_called_once()
 
     def test_expiring_certificates_are_warnings_or_errors(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
-        call.minions.every = certificate(20)
-        assert len(call.health(None)["warnings"]) == 3
-        assert len(call.health("w-1")["warnings"]) == 1
-        call.minions.every = certificate(6)
-        [problem] = call.health("w-1")["error"]["problems"]
-        ends = "certificate kubelet-client of w-1 expires on 2027-01-01T00:00:00Z, in 6 days"
-        assert ends in problem
-        lax = make_runner(
+        runner = make_runner(*everyone())
+        runner.minions.every = certificate(20)
+        assert len(runner.health(None)["warnings"]) == 3
+        assert len(runner.health("w-1")["warnings"]) == 1
+        runner.minions.every = certificate(6)
+        [problem] = runner.health("w-1")["error"]["problems"]
+        message = "certificate kubelet-client of w-1 expires on 2027-01-01T00:00:00Z, in 6 days"
+        assert message in problem
+        lenient = make_runner(
             *everyone(), pillar={**PILLAR, "certificates": {"error_days": 1, "warning_days": 2}}
         )
-        lax.minions.every = certificate(6)
-        assert lax.health(None)["warnings"] == []
+        lenient.minions.every = certificate(6)
+        assert lenient.health(None)["warnings"] == []
 
-    @pytest.mark.parametrize("theirs", [True, False])
+    @pytest.mark.parametrize("uses_metalk8s", [True, False])
     def test_certificate_is_renewed_by_a_command_that_the_master_has(
-        self, make_runner: MakeRunner, tmp_path: Path, theirs: bool
+        self, make_runner: MakeRunner, tmp_path: Path, uses_metalk8s: bool
     ) -> None:
-        """MetalK8s has no SLS of this project, and its own needs node and file."""
-        call = make_runner(*everyone())
+        """On MetalK8s, the hint uses MetalK8s's own SLS, which needs the node and the file."""
+        runner = make_runner(*everyone())
         annotations = {VERSION_ANNOTATION: "2.0"}
         namespace = {"metadata": {"name": "kube-system", "annotations": annotations}}
-        call.cluster.kube.put("/api/v1/namespaces", namespace)
-        call.minions.every = certificate(6)
-        if not theirs:
+        runner.cluster.kube.put("/api/v1/namespaces", namespace)
+        runner.minions.every = certificate(6)
+        if not uses_metalk8s:
             (tmp_path / "tree/metalk8s/orchestrate/renew_certificates.sls").touch()
-        [problem] = call.health("w-1")["error"]["problems"]
+        [problem] = runner.health("w-1")["error"]["problems"]
         command = problem.partition("renew it: ")[2]
-        if not theirs:
+        if not uses_metalk8s:
             sls = "metalk8s.orchestrate.renew_certificates"
             assert command == f"salt-run state.orchestrate {sls} saltenv=metalk8s-2.0"
             return
         *words, pillar = shlex.split(command)
         assert words[2:] == ["metalk8s.orchestrate.certs.renew", "saltenv=metalk8s-2.0"]
         path = "/etc/kubernetes/pki/kubelet-client.crt"
-        chosen = yaml.safe_load(pillar.removeprefix("pillar="))
-        assert chosen == {"orchestrate": {"target": "w-1", "certificates": [path]}}
+        renewal_pillar = yaml.safe_load(pillar.removeprefix("pillar="))
+        assert renewal_pillar == {"orchestrate": {"target": "w-1", "certificates": [path]}}
 
-    def test_silent_minion_is_not_healthy(self, make_runner: MakeRunner) -> None:
-        call = make_runner(*everyone())
-        call.minions.answers = {"w-2": False}
-        call.minions.without_key = {"i-1"}
-        call.minions.answers["i-1"] = None
-        error = call.health(None)["error"]
+    def test_unresponsive_minion_is_not_healthy(self, make_runner: MakeRunner) -> None:
+        runner = make_runner(*everyone())
+        runner.minions.answers = {"w-2": False}
+        runner.minions.without_key = {"i-1"}
+        runner.minions.answers["i-1"] = None
+        error = runner.health(None)["error"]
         assert "the certificates of w-2 are unknown" in error["text"]
         assert "of i-1 are unknown: the master has no accepted key of its minion" in error["text"]
         assert "salt-run metalk8s_expand.expand w-2,i-1" in error["hint"]
-        assert call.health("w-1")["healthy"] is True
+        assert runner.health("w-1")["healthy"] is True
 
     @pytest.mark.parametrize(
-        "answer",
+        "response",
         [
             {"kubelet-client": {"path": "/x", "not_after": "soon", "seconds_left": "text"}},
             {"kubelet-client": {"path": "/x", "not_after": "soon", "seconds_left": 10**400}},
@@ -131,25 +132,26 @@ class TestHealth:
         ],
         ids=["text", "400 digits", "no date", "error and end", "nothing", "deep", "a list", "5 MB"],
     )
-    def test_odd_answer_of_one_minion_is_its_own_problem(
-        self, make_runner: MakeRunner, answer: Any
+    def test_malformed_response_affects_only_its_node(
+        self, make_runner: MakeRunner, response: Any
     ) -> None:
-        call = make_runner(*everyone())
-        call.minions.answers["w-1"] = answer
-        [problem] = call.health()["error"]["problems"]
+        runner = make_runner(*everyone())
+        runner.minions.answers["w-1"] = response
+        [problem] = runner.health()["error"]["problems"]
         assert problem.startswith("the certificates of w-1 are unknown: its minion")
         assert len(problem) < 5_000
-        found = call.status()["certificates"]
-        assert ("unknown" in found["w-1"], found["w-2"]["days_left"]) == (True, 300.0)
+        result = runner.status()["certificates"]
+        assert ("unknown" in result["w-1"], result["w-2"]["days_left"]) == (True, 300.0)
 
     def test_health_reports_all_problems_together(self, make_runner: MakeRunner) -> None:
         cordoned = node("w-2")
         cordoned["spec"] = {"unschedulable": True}
-        call = make_runner(cordoned, node("i-1"), infra("other"))
-        call.cluster.kube.coredns["status"] = {}
-        found = call.health(None)
-        assert (found["healthy"], found["retcode"], found["error"]["retcode"]) == (False, 8, 8)
-        text = found["error"]["text"]
+        runner = make_runner(cordoned, node("i-1"), infra("other"))
+        runner.cluster.kube.coredns["status"] = {}
+        result = runner.health(None)
+        assert (result["healthy"], result["retcode"], result["error"]["retcode"]) == (False, 8, 8)
+        assert result["error"]["code"] == "cluster-unhealthy"
+        text = result["error"]["text"]
         assert "CoreDNS: 0 of 2" in text
         assert "Node w-2 is cordoned" in text
         assert "Node w-1 is declared and not registered" in text
@@ -157,22 +159,22 @@ class TestHealth:
     def test_node_needs_a_kubelet_that_the_api_server_reaches(
         self, make_runner: MakeRunner, patches: ExitStack
     ) -> None:
-        """Its status comes from the kubelet itself, so the Node is Ready behind a firewall."""
-        behind = node("w-1")
-        behind["status"]["addresses"] = [{"type": "InternalIP", "address": "127.0.0.1"}]
+        """The kubelet reports its own status, so a firewalled Node is still Ready."""
+        firewalled = node("w-1")
+        firewalled["status"]["addresses"] = [{"type": "InternalIP", "address": "127.0.0.1"}]
         with socket.create_server(("127.0.0.1", 0)) as kubelet:
             port = kubelet.getsockname()[1]
             patches.enter_context(mock.patch.object(readiness, "KUBELET_PORT", port))
-            assert make_runner(behind, infra("other")).health("w-1")["healthy"] is True
-        [problem] = make_runner(behind, infra("other")).health("w-1")["error"]["problems"]
+            assert make_runner(firewalled, infra("other")).health("w-1")["healthy"] is True
+        [problem] = make_runner(firewalled, infra("other")).health("w-1")["error"]["problems"]
         assert (
             f"does not reach the kubelet of w-1 at 127.0.0.1:{port}: Connection refused" in problem
         )
 
-    def test_address_that_is_none_is_a_problem_of_its_node(self, make_runner: MakeRunner) -> None:
-        odd = node("w-1")
-        odd["status"]["addresses"] = [{"type": "InternalIP", "address": "a..b"}]
-        [problem] = make_runner(odd, infra("other")).health("w-1")["error"]["problems"]
+    def test_invalid_address_is_a_problem_of_its_node(self, make_runner: MakeRunner) -> None:
+        invalid = node("w-1")
+        invalid["status"]["addresses"] = [{"type": "InternalIP", "address": "a..b"}]
+        [problem] = make_runner(invalid, infra("other")).health("w-1")["error"]["problems"]
         assert "does not reach the kubelet of w-1 at a..b: it is no IP address" in problem
 
     def test_kubelet_is_reached_although_first_packet_is_lost(self) -> None:
@@ -180,33 +182,36 @@ class TestHealth:
         with socket.socket() as kubelet, socket.socket() as other:
             kubelet.bind(("127.0.0.1", 0))
             kubelet.listen(0)
-            place = kubelet.getsockname()
-            with mock.patch.multiple(readiness, KUBELET_PORT=place[1], KUBELETS_S=GENEROUS_S):
+            address = kubelet.getsockname()
+            with mock.patch.multiple(readiness, KUBELET_PORT=address[1], KUBELETS_S=GENEROUS_S):
                 # The kernel drops the first packet while the queue of the listener is full.
-                other.connect(place)
+                other.connect(address)
                 accept = threading.Timer(0.3, kubelet.accept)
                 accept.start()
-                assert readiness.find_unreachable_kubelets({"w-1": place[0]}) == {}
+                assert readiness.find_unreachable_kubelets({"w-1": address[0]}) == {}
                 accept.join()
 
     def test_health_covers_named_node_only(self, make_runner: MakeRunner) -> None:
         assert make_runner(node("w-1"), infra("other")).health("w-1")["healthy"] is True
 
 
-def test_job_that_an_earlier_run_has_left_hides_no_problem(make_runner: MakeRunner) -> None:
-    ill = node("w-1")
-    ill["status"] = {**ill["status"], "conditions": [{"type": "Ready", "status": "False"}]}
-    call = make_runner(ill, node("w-2"), node("i-1"))
+def test_job_left_by_an_earlier_run_hides_no_problem(make_runner: MakeRunner) -> None:
+    unhealthy = node("w-1")
+    unhealthy["status"] = {
+        **unhealthy["status"],
+        "conditions": [{"type": "Ready", "status": "False"}],
+    }
+    runner = make_runner(unhealthy, node("w-2"), node("i-1"))
     for number, name in enumerate(("w-1", "w-2")):
         run = f"run-of-{number}"
-        with acquire(call.cluster.leases(), who(str(number)), clock=call.clock) as held:
-            record = JournalRecord(run, "expand", "boot", held.epoch, call.clock.now())
-            journal = JournalWriter(call.cluster.kube, record, call.clock)
+        with acquire(runner.cluster.leases(), who(str(number)), clock=runner.clock) as lock:
+            record = JournalRecord(run, "expand", "boot", lock.epoch, runner.clock.now())
+            journal = JournalWriter(runner.cluster.kube, record, runner.clock)
             journal.step_started(name, "deploy")
-            found = call.status()
-        call.clock.sleep(60)
-    assert found["now"]["nodes"]["w-1"]["earlier_run"] is True
-    assert (found["nodes"]["w-1"]["state"], found["nodes"]["w-2"]["state"]) == (
+            result = runner.status()
+        runner.clock.sleep(60)
+    assert result["now"]["nodes"]["w-1"]["earlier_run"] is True
+    assert (result["nodes"]["w-1"]["state"], result["nodes"]["w-2"]["state"]) == (
         "not ready",
         "in progress",
     )

@@ -24,8 +24,8 @@ def declared_nodes() -> list[dict[str, Any]]:
     return [node(name) for name in ("w-1", "w-2", "i-1")]
 
 
-def report_certificates(runner: RunnerCalls, answer: dict[str, Any]) -> None:
-    runner.ctx.minions.every = lambda name: answer  # type: ignore[attr-defined]
+def report_certificates(runner: RunnerCalls, response: dict[str, Any]) -> None:
+    runner.ctx.minions.every = lambda name: response  # type: ignore[attr-defined]
 
 
 def test_selection_counts_only_the_checked_nodes(make_runner: MakeRunner) -> None:
@@ -113,15 +113,15 @@ def test_certificate_in_the_kubelets_kubeconfig_expires_first(make_runner: MakeR
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [{}, {"ca": CA}, {"ca": CA, "kubelet.conf": {"path": KUBECONFIG, "error": "damaged"}}],
     ids=["nothing", "older-library", "unreadable"],
 )
 def test_unread_certificate_of_the_kubelet_is_unknown(
-    make_runner: MakeRunner, answer: dict[str, Any]
+    make_runner: MakeRunner, response: dict[str, Any]
 ) -> None:
     runner = make_runner(*declared_nodes())
-    report_certificates(runner, answer)
+    report_certificates(runner, response)
 
     assert runner.health("w-1")["healthy"] is False
     assert runner.status()["nodes"]["w-1"]["certificates"]["unknown"]

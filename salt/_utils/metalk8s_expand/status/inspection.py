@@ -1,0 +1,53 @@
+"""Read the Nodes and their certificates, which both ``status`` and ``health`` need."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import cast
+
+from metalk8s_expand.certificates.collection import collect_certificates, summarize_expiry
+from metalk8s_expand.certificates.expiry import NodeCertificates
+from metalk8s_expand.certificates.inspection import inspect_master_certificate
+from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
+from metalk8s_expand.clients.kubernetes.types import NodeObject
+from metalk8s_expand.commands.context import CommandContext
+from metalk8s_expand.nodes.health import is_deployed
+from metalk8s_expand.nodes.termination import is_terminating
+from metalk8s_expand.status.schema import CertificateSummary
+
+# The certificates of each node, or the reason why they could not be read.
+CertificatesByNode = Mapping[str, NodeCertificates | str]
+
+
+def read_nodes(ctx: CommandContext) -> dict[str, NodeObject]:
+    """Return all Node objects by name."""
+    return {node_obj["metadata"]["name"]: node_obj for node_obj in ctx.cluster.kube.nodes()}
+
+
+def list_deployed_nodes(
+    observed: Mapping[str, NodeObject], names: Sequence[str] | None = None
+) -> list[str]:
+    """Return the names of the deployed Nodes, declared or not, that are not terminating.
+
+    If ``names`` is given, only those Nodes are considered.
+    """
+    selected = set(observed if names is None else names)
+    return [
+        name
+        for name, node_obj in observed.items()
+        if name in selected and is_deployed(node_obj) and not is_terminating(node_obj)
+    ]
+
+
+def read_certificates(ctx: CommandContext, names: Sequence[str]) -> CertificatesByNode:
+    """Read the certificates of the named nodes, and the Salt master's API client certificate."""
+    kubeconfig = find_kubeconfig(ctx.opts)
+    return {
+        **collect_certificates(ctx.minions, names),
+        **inspect_master_certificate(kubeconfig.path, kubeconfig.context, ctx.clock),
+    }
+
+
+def summarize_certificates(certificates: CertificatesByNode) -> dict[str, CertificateSummary]:
+    """Return the certificate of each node that expires first."""
+    return cast("dict[str, CertificateSummary]", summarize_expiry(certificates))

@@ -1,0 +1,210 @@
+"""The JSON form of the results of ``status`` and ``health``. The keys are a public interface."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, TypedDict
+
+from metalk8s_expand.config.cluster_values import SourcedValueData
+from metalk8s_expand.enums import StrEnum
+from metalk8s_expand.errors import ErrorData
+from metalk8s_expand.nodes import termination
+from metalk8s_expand.runs.reports.history import HistoryEntry
+from metalk8s_expand.runs.reports.schema import MemberData
+
+
+class NodeState(StrEnum):
+    """The state of a node, as ``status`` reports it."""
+
+    # The node is declared, but has no Node object.
+    NOT_REGISTERED = "not registered"
+    # The Node object exists, but no kubelet has reported for it yet.
+    NOT_DEPLOYED = "registered, not deployed"
+    # The active run is working on the node.
+    IN_PROGRESS = "in progress"
+    NOT_READY = "not ready"
+    # The cordon is the node's only problem.
+    CORDONED = "cordoned"
+    READY = "ready"
+    # The Node object is being deleted.
+    TERMINATING = termination.STATE
+
+
+class NodeCount(TypedDict):
+    """The size of a group of Nodes, and how many of them are Ready and not terminating."""
+
+    total: int
+    ready: int
+
+
+class NodesSummary(NodeCount):
+    """The number of Nodes in the cluster."""
+
+    # The same counts by role. A Node counts toward each of its roles.
+    roles: dict[str, NodeCount]
+
+
+class Section(TypedDict):
+    """A part of the overview that may be unreadable. Its other values are then None or empty."""
+
+    # Why the section could not be read, or None if it was read.
+    unknown: str | None
+
+
+class EtcdSummary(Section):
+    """The members and fault tolerance of etcd."""
+
+    members: list[MemberData]
+    voters: int | None
+    # The number of healthy voters.
+    healthy: int | None
+    # The number of voters that make a quorum.
+    needed: int | None
+    # How many more voters may fail before the quorum is lost.
+    failures: int | None
+    # The name of the leader.
+    leader: str | None
+    # The size of the largest member's database, in bytes.
+    db_size: int | None
+    # The names of active alarms, such as NOSPACE.
+    alarms: list[str]
+    # Messages about alarms, learners and unhealthy members.
+    problems: list[str]
+
+
+class ApiServersSummary(Section):
+    """Which API servers are endpoints of the ``kubernetes`` Service."""
+
+    # The number of Nodes with the master role.
+    total: int
+    # The names of the Nodes whose API server is a ready endpoint.
+    answering: list[str]
+    # The names of the other master Nodes.
+    missing: list[str]
+
+
+class DnsSummary(Section):
+    """The availability of CoreDNS."""
+
+    # The number of ready Pods.
+    ready: int | None
+    # The desired number of replicas.
+    wanted: int | None
+    # The names of the nodes that run the ready Pods.
+    nodes: list[str]
+
+
+class LockSummary(Section):
+    """The holder of the cluster's lock. The holder's details are None if the lock is free."""
+
+    held: bool | None
+    # The run ID.
+    run: str | None
+    command: str | None
+    user: str | None
+    host: str | None
+    # When the lock was acquired, in RFC 3339 format, by the holder's clock.
+    since: str | None
+    # When the lock was last renewed, in the same form.
+    renewed: str | None
+    # False if the holder was killed. The next run then takes over the lock.
+    alive: bool | None
+
+
+class OverviewData(TypedDict):
+    """The summary of the cluster with which ``status`` and ``health`` begin."""
+
+    nodes: NodesSummary
+    etcd: EtcdSummary
+    api_servers: ApiServersSummary
+    dns: DnsSummary
+    # The names of the Nodes whose local API proxy does not list every API server.
+    proxies_behind: list[str]
+    lock: LockSummary
+
+
+class CertificateSummary(TypedDict, total=False):
+    """The certificate of a node that expires first."""
+
+    # The name of the certificate.
+    first: str
+    not_after: str
+    days_left: float
+    # Why some or all of the node's certificates could not be read.
+    unknown: str
+
+
+class NodeStatusData(TypedDict):
+    """The state of one node."""
+
+    # A value of ``NodeState``.
+    state: str
+    roles: list[str]
+    problems: list[str]
+
+
+class DeclaredNodeStatusData(NodeStatusData):
+    """The state of a node that the pillar declares."""
+
+    # None if the node is not deployed, or if certificates were not requested.
+    certificates: CertificateSummary | None
+
+
+class FailureFields(TypedDict, total=False):
+    """The keys that a result has only if the command failed."""
+
+    # The exit code of ``salt-run``.
+    retcode: int
+    error: ErrorData
+
+
+class StatusData(FailureFields):
+    """What ``status`` reports about the cluster, the queue and past runs."""
+
+    overview: OverviewData
+    # The declared nodes, by name.
+    nodes: dict[str, DeclaredNodeStatusData]
+    # By node name. It includes undeclared nodes.
+    certificates: dict[str, CertificateSummary]
+    # The Nodes that the pillar does not declare, such as the bootstrap node.
+    undeclared: dict[str, NodeStatusData]
+    # The queued expansion requests, oldest first.
+    queue: Sequence[Mapping[str, Any]]
+    # The IDs of recent runs, oldest first.
+    runs: list[str]
+    history: list[HistoryEntry]
+    configuration: ConfigurationData
+
+
+class KubeconfigSummary(TypedDict):
+    """The kubeconfig in use. Its client module is not imported here, because it does I/O."""
+
+    path: str
+    context: str | None
+    # The setting that selected it.
+    source: str
+
+
+class ConfigurationData(TypedDict):
+    """The configuration in effect, with the source of each value."""
+
+    kubeconfig: KubeconfigSummary
+    cluster: dict[str, SourcedValueData]
+    problems: list[str]
+
+
+class HealthData(FailureFields):
+    """The result of ``health``. If the cluster is unhealthy, ``error`` lists its problems."""
+
+    healthy: bool
+    # The number of declared nodes.
+    nodes: int
+    # The number of declared nodes that were checked.
+    checked: int
+    warnings: list[str]
+    # What the checks did not cover.
+    untested: list[str]
+    overview: OverviewData
+    # By node name.
+    certificates: dict[str, CertificateSummary]
+    history: list[HistoryEntry]
