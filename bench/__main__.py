@@ -1,4 +1,4 @@
-"""Measure, print the table, exit with 1 if a limit is missed: ``python -m bench [PART …]``."""
+"""Run the benchmarks and print a table. Exit with 1 if any of them misses its limit."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ import importlib
 import sys
 from collections.abc import Iterator, Sequence
 
-from bench.rows import Line, table
+from bench.rows import Line, format_table
 
-# Each part is a module with a function ``rows``.
+# Each part is a module whose ``rows`` function yields its results.
 PARTS = ("api", "ssh", "preflight")
-# These take minutes, or need the lab and take an hour.
+# These run only when named: "fleet" takes minutes, and "expansion" needs the lab and an hour.
 ON_REQUEST = ("expansion", "fleet")
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Measure the selected parts and return the exit code: 0 if all rows keep their limits."""
+    """Run the selected parts. Return 0 if every row is within its limit."""
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument(
         "part",
@@ -24,15 +24,15 @@ def main(arguments: Sequence[str]) -> int:
         default=PARTS,
         help=f"{', '.join(PARTS)}, which are the default, or {', '.join(ON_REQUEST)}",
     )
-    chosen = parser.parse_args(arguments).part
-    if unknown := sorted(set(chosen) - {*PARTS, *ON_REQUEST}):
+    selected = parser.parse_args(arguments).part
+    if unknown := sorted(set(selected) - {*PARTS, *ON_REQUEST}):
         parser.error(f"unknown: {', '.join(unknown)}")
-    lines = list(_measured(chosen))
-    print(f"\n{table(lines)}")
+    lines = list(_run_parts(selected))
+    print(f"\n{format_table(lines)}")
     return 0 if lines and all(line.ok for line in lines) else 1
 
 
-def _measured(parts: Sequence[str]) -> Iterator[Line]:
+def _run_parts(parts: Sequence[str]) -> Iterator[Line]:
     for part in parts:
         for line in importlib.import_module(f"bench.{part}").rows():
             print(line, flush=True)

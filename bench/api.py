@@ -1,4 +1,4 @@
-"""Measure the work on Node objects against kubectl and bare requests.
+"""Compare operations on Node objects with kubectl and with raw HTTP requests.
 
 The API server and etcd are real and listen on loopback.
 """
@@ -16,9 +16,18 @@ from typing import Any
 from bench.bare import Bare
 from bench.cluster import Cluster, running
 from bench.master import Master
-from bench.nodes import NODES, RECORDS, joined, pillar, reads, registration, renewed, reported
+from bench.nodes import (
+    NODES,
+    RECORDS,
+    build_lease_creation,
+    build_lookups,
+    build_node_creation,
+    build_pillar,
+    build_registration_requests,
+    build_status_report,
+)
 from bench.population import open_kubelet_ports
-from bench.rows import Figure, Line, Row, in_turns, timed
+from bench.rows import Figure, Line, Row, time_alternately, time_call
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.config import settings
 from metalk8s_expand.errors import QuorumError
@@ -26,10 +35,13 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.registration import node_registration
 from tests.integration import metrics
 
-NEW, DECLARED, THERE = 100, 5000, 4990
-FEW = 5
+# The numbers of nodes in the scenarios.
+NEW_NODES = 100
+DECLARED_NODES = 5000
+EXISTING_NODES = 4990
+SMALL_PLAN_NODES = 5
 ROUNDS = 5
-# kubectl takes long, so its noise is small in relation.
+# kubectl is slow, so its noise is relatively small and fewer rounds are enough.
 SLOW_ROUNDS = 3
 REPEATS = 25
 MAX_MB = 300
@@ -38,37 +50,38 @@ ROOT = Path(__file__).resolve().parents[1]
 
 
 def rows() -> Iterator[Line]:
-    """Yield all rows, on one API server, from few Nodes to many."""
+    """Run all scenarios on one API server, from the smallest cluster to the largest."""
     with running() as cluster:
-        bare, master = Bare(cluster.server), Master(cluster.root / "salt", cluster.server.admin)
-        yield from _start(master)
-        yield from _registration(cluster, bare, "new Nodes", _nodes(NEW))
-        yield from _registration(
+        bare = Bare(cluster.server)
+        master = Master(cluster.root / "salt", cluster.server.admin)
+        yield from _measure_startup(master)
+        yield from _measure_registration(cluster, bare, "new Nodes", _build_nodes(NEW_NODES))
+        yield from _measure_registration(
             cluster,
             bare,
             "new Nodes with a label of the operator's",
-            _nodes(NEW, labels={"example.com/rack": "7"}),
+            _build_nodes(NEW_NODES, labels={"example.com/rack": "7"}),
         )
-        yield from _large(cluster, bare)
-        yield _compiled(master)
+        yield from _measure_large_cluster(cluster, bare)
+        yield _measure_pillar(master)
 
 
-def _nodes(count: int, **node: Any) -> list[NodeSpec]:
-    return list(settings.parse(pillar(count, **node)).nodes.values())
+def _build_nodes(count: int, **node: Any) -> list[NodeSpec]:
+    return list(settings.parse(build_pillar(count, **node)).nodes.values())
 
 
-def _start(master: Master) -> Iterator[Line]:
-    """Measure the start of a command: its time beyond that of a runner that does nothing."""
-    master.declare(pillar(FEW))
+def _measure_startup(master: Master) -> Iterator[Line]:
+    """Measure a command's startup time, beyond that of a runner function that does nothing."""
+    master.declare(build_pillar(SMALL_PLAN_NODES))
 
     def plan() -> Any:
-        # The API server has no Node yet, so the plan has the refusal of a cluster without etcd.
+        # The API server has no Node yet, so the plan is rejected for lack of etcd.
         return master.run("metalk8s_expand.plan", code=QuorumError.retcode)
 
     assert len(plan()["waves"]) == 2
-    ours, bare = in_turns(SLOW_ROUNDS + 2, plan, lambda: master.run("test.arg"))
+    ours, bare = time_alternately(SLOW_ROUNDS + 2, plan, lambda: master.run("test.arg"))
     yield Row(
-        f"salt-run metalk8s_expand.plan on {FEW} nodes, beyond test.arg",
+        f"salt-run metalk8s_expand.plan on {SMALL_PLAN_NODES} nodes, beyond test.arg",
         ours - bare,
         "allowed",
         MAX_START_S,
@@ -77,45 +90,50 @@ def _start(master: Master) -> Iterator[Line]:
     yield Figure("salt-run test.arg", bare)
 
 
-def _registration(
-    cluster: Cluster, bare: Bare, what: str, nodes: Sequence[NodeSpec]
+def _measure_registration(
+    cluster: Cluster, bare: Bare, label: str, nodes: Sequence[NodeSpec]
 ) -> Iterator[Line]:
-    """Measure the registration of new Nodes, then of the same Nodes, one after another.
+    """Measure registering new Nodes one at a time, and then registering them again.
 
     The peer sends the same requests.
     """
-    creations = [request for node in nodes for request in registration(node)]
-    looks = [request for node in nodes for request in reads(node)]
-    new: list[float] = []
-    again: list[float] = []
-    created: list[float] = []
-    read: list[float] = []
-    written = 0
+    creations = [request for node in nodes for request in build_registration_requests(node)]
+    lookups = [request for node in nodes for request in build_lookups(node)]
+    first_times: list[float] = []
+    repeat_times: list[float] = []
+    bare_create_times: list[float] = []
+    bare_read_times: list[float] = []
+    write_count = 0
     for _ in range(ROUNDS):
-        new.append(_from_nothing(cluster, lambda: _register(cluster, nodes, changes=True)))
+        first_times.append(
+            _time_on_empty_cluster(cluster, lambda: _register(cluster, nodes, changes=True))
+        )
         before = metrics.requests(cluster.kube, "nodes", "configmaps")
-        again.append(timed(lambda: _register(cluster, nodes, changes=False)))
-        asked = metrics.requests(cluster.kube, "nodes", "configmaps") - before
-        written += metrics.writes(asked).total()
+        repeat_times.append(time_call(lambda: _register(cluster, nodes, changes=False)))
+        sent = metrics.requests(cluster.kube, "nodes", "configmaps") - before
+        write_count += metrics.writes(sent).total()
         bare.connect()
-        read.append(timed(lambda: bare.send_in_turn(looks)))
-        created.append(_from_nothing(cluster, lambda: bare.send_in_turn(creations)))
-    _from_nothing(cluster, lambda: None)
+        bare_read_times.append(time_call(lambda: bare.send_in_turn(lookups)))
+        bare_create_times.append(
+            _time_on_empty_cluster(cluster, lambda: bare.send_in_turn(creations))
+        )
+    _time_on_empty_cluster(cluster, lambda: None)
     for title, ours, peer in (
-        (f"register {len(nodes)} {what}", new, created),
-        ("the same with nothing changed", again, read),
+        (f"register {len(nodes)} {label}", first_times, bare_create_times),
+        ("the same with nothing changed", repeat_times, bare_read_times),
     ):
-        taken, bare_taken = statistics.median(ours), statistics.median(peer)
-        yield Row(title, taken, "the same requests, bare", bare_taken, 2)
-    yield Row("the same with nothing changed: writes", written, "none allowed", 1, 0, unit="")
+        yield Row(
+            title, statistics.median(ours), "the same requests, bare", statistics.median(peer), 2
+        )
+    yield Row("the same with nothing changed: writes", write_count, "none allowed", 1, 0, unit="")
 
 
-def _from_nothing(cluster: Cluster, work: Callable[[], object]) -> float:
-    """Return the seconds that the work takes on an API server without Nodes."""
+def _time_on_empty_cluster(cluster: Cluster, work: Callable[[], object]) -> float:
+    """Delete all Nodes, then return how many seconds ``work`` takes."""
     cluster.kube.request("DELETE", NODES)
     cluster.kube.request("DELETE", RECORDS)
     assert cluster.kube.nodes() == []
-    return timed(work)
+    return time_call(work)
 
 
 def _register(cluster: Cluster, nodes: Sequence[NodeSpec], changes: bool) -> None:
@@ -123,7 +141,7 @@ def _register(cluster: Cluster, nodes: Sequence[NodeSpec], changes: bool) -> Non
         assert bool(node_registration.register(cluster.kube, node)) == changes, node.name
 
 
-def _kubectl(cluster: Cluster, *arguments: str) -> None:
+def _run_kubectl(cluster: Cluster, *arguments: str) -> None:
     program = [
         str(cluster.server.programs["kubectl"]),
         f"--kubeconfig={cluster.server.admin}",
@@ -132,37 +150,39 @@ def _kubectl(cluster: Cluster, *arguments: str) -> None:
     subprocess.run(program, stdout=subprocess.DEVNULL, check=True, timeout=600)
 
 
-def _large(cluster: Cluster, bare: Bare) -> Iterator[Line]:
-    """Measure on a cluster of many Nodes in service.
+def _measure_large_cluster(cluster: Cluster, bare: Bare) -> Iterator[Line]:
+    """Measure planning and the roster on a cluster with thousands of Ready Nodes.
 
     The cluster has most of the declared Nodes and a few undeclared ones.
     """
-    declaration = pillar(DECLARED, ("worker", "infra", "worker-infra"))
+    declaration = build_pillar(DECLARED_NODES, ("worker", "infra", "worker-infra"))
     declared = settings.parse(declaration)
     nodes = list(declared.nodes.values())
-    strangers = [
-        NodeSpec(f"stranger-{number}", *_like(nodes[0])) for number in range(DECLARED - THERE)
+    undeclared = [
+        NodeSpec(f"stranger-{number}", *_copy_fields(nodes[0]))
+        for number in range(DECLARED_NODES - EXISTING_NODES)
     ]
-    there = [*nodes[:THERE], *strangers]
+    existing = [*nodes[:EXISTING_NODES], *undeclared]
     bare.connect()
-    bare.send([joined(node) for node in there])
-    bare.send([reported(node) for node in there])
-    bare.send([renewed(node) for node in there])
-    yield Figure(f"size of {len(there)} Nodes", len(bare.get(NODES)) / 1e6, "MB")
+    bare.send([build_node_creation(node) for node in existing])
+    bare.send([build_status_report(node) for node in existing])
+    bare.send([build_lease_creation(node) for node in existing])
+    yield Figure(f"size of {len(existing)} Nodes", len(bare.get(NODES)) / 1e6, "MB")
     with open_kubelet_ports(node.ssh.host for node in nodes):
-        yield from _plan(cluster, declaration)
-    yield _roster(cluster, bare, declared, strangers[0].name)
+        yield from _measure_plan(cluster, declaration)
+    yield _measure_roster(cluster, bare, declared, undeclared[0].name)
 
 
-def _like(node: NodeSpec) -> tuple[Any, ...]:
+def _copy_fields(node: NodeSpec) -> tuple[Any, ...]:
+    """Return the arguments, after the name, for a similar NodeSpec with another address."""
     return node.version, node.roles, node.taints, node.labels, node.ssh, "198.19.255.254"
 
 
-def _plan(cluster: Cluster, declaration: dict[str, Any]) -> Iterator[Line]:
+def _measure_plan(cluster: Cluster, declaration: dict[str, Any]) -> Iterator[Line]:
     path = cluster.root / "pillar.json"
     path.write_text(json.dumps(declaration))
     command = [sys.executable, "-m", "bench.planning", str(cluster.server.admin), str(path)]
-    answers: list[dict[str, Any]] = []
+    results: list[dict[str, Any]] = []
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT
     ) as child:
@@ -170,19 +190,19 @@ def _plan(cluster: Cluster, declaration: dict[str, Any]) -> Iterator[Line]:
         assert child.stdout is not None
         kubectl = []
         for _ in range(SLOW_ROUNDS):
-            kubectl.append(timed(lambda: _kubectl(cluster, "get", "nodes", "-o", "json")))
+            kubectl.append(time_call(lambda: _run_kubectl(cluster, "get", "nodes", "-o", "json")))
             print(file=child.stdin, flush=True)
-            answers.append(json.loads(child.stdout.readline()))
+            results.append(json.loads(child.stdout.readline()))
         child.stdin.close()
-    assert {(answer["due"], answer["unchanged"]) for answer in answers} == {
-        (DECLARED - THERE, THERE)
-    }, answers
-    what = f"plan for {DECLARED} declared Nodes, {THERE} there"
-    ours = statistics.median(answer["seconds"] for answer in answers)
-    yield Row(what, ours, "kubectl get nodes -o json", statistics.median(kubectl), 3)
+    assert {(result["due"], result["unchanged"]) for result in results} == {
+        (DECLARED_NODES - EXISTING_NODES, EXISTING_NODES)
+    }, results
+    label = f"plan for {DECLARED_NODES} declared Nodes, {EXISTING_NODES} there"
+    ours = statistics.median(result["seconds"] for result in results)
+    yield Row(label, ours, "kubectl get nodes -o json", statistics.median(kubectl), 3)
     yield Row(
-        f"{what}: memory",
-        max(answer["peak"] for answer in answers),
+        f"{label}: memory",
+        max(result["peak"] for result in results),
         "allowed",
         MAX_MB,
         1,
@@ -190,7 +210,7 @@ def _plan(cluster: Cluster, declaration: dict[str, Any]) -> Iterator[Line]:
     )
 
 
-def _roster(cluster: Cluster, bare: Bare, declared: settings.Settings, name: str) -> Line:
+def _measure_roster(cluster: Cluster, bare: Bare, declared: settings.Settings, name: str) -> Line:
     access = roster.RosterAccess(declared.key_directory, str(cluster.root / "known_hosts"))
 
     def ours() -> None:
@@ -199,20 +219,20 @@ def _roster(cluster: Cluster, bare: Bare, declared: settings.Settings, name: str
         ]
 
     bare.connect()
-    taken, peer = in_turns(10 * REPEATS, ours, lambda: bare.get(f"{NODES}/{name}"))
-    what = f"roster for one undeclared Node among {DECLARED}"
-    return Row(what, taken * 1000, "the bare request", peer * 1000, 2, unit="ms")
+    seconds, peer = time_alternately(10 * REPEATS, ours, lambda: bare.get(f"{NODES}/{name}"))
+    label = f"roster for one undeclared Node among {DECLARED_NODES}"
+    return Row(label, seconds * 1000, "the bare request", peer * 1000, 2, unit="ms")
 
 
-def _compiled(master: Master) -> Line:
-    """Return the time of Salt's part of a large plan, which has no peer."""
+def _measure_pillar(master: Master) -> Line:
+    """Measure compiling and parsing a large pillar. There is no peer for this."""
     import salt.config
 
     from metalk8s_expand.clients.salt.pillar import read_declared_pillar
 
-    master.declare(pillar(DECLARED))
+    master.declare(build_pillar(DECLARED_NODES))
     opts = salt.config.master_config(str(master.base / "master"))
     return Figure(
-        f"compiling and parsing the pillar of {DECLARED} nodes",
-        timed(lambda: settings.parse(read_declared_pillar(opts))),
+        f"compiling and parsing the pillar of {DECLARED_NODES} nodes",
+        time_call(lambda: settings.parse(read_declared_pillar(opts))),
     )

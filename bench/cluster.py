@@ -1,4 +1,4 @@
-"""Run an API server with its etcd on loopback for a measurement."""
+"""Run an API server and its etcd on loopback for a benchmark."""
 
 from __future__ import annotations
 
@@ -18,19 +18,21 @@ from tests.integration.programs import find
 
 @dataclass(frozen=True)
 class Cluster:
-    """The server, a client of this project with administrator rights, and a temporary directory."""
+    """A running API server."""
 
     server: ApiServer
+    # This project's client, with administrator rights.
     kube: Kube
+    # A temporary directory.
     root: Path
 
 
 @contextmanager
 def running() -> Iterator[Cluster]:
-    """Run both daemons, configured as the roles do it, until the end of the block."""
+    """Run both daemons for the duration of the block, configured as the Salt roles would."""
     with tempfile.TemporaryDirectory(prefix="metalk8s-expand-bench-") as directory:
         root = Path(directory)
-        host = Host(_site(root / "etcd-pki"), root / "host", 1).power_on()
+        host = Host(_build_site(root / "etcd-pki"), root / "host", 1).power_on()
         try:
             host.deploy([], new_cluster=True)
             server = ApiServer(host, root)
@@ -42,7 +44,7 @@ def running() -> Iterator[Cluster]:
             host.power_off()
 
 
-def _site(pki: Path) -> Site:
+def _build_site(pki: Path) -> Site:
     network = loopback_network((*PORTS, 6443), 1)
     authority = Authority(pki / "ca.crt", "etcd-ca")
     authority.sign(pki / "server", "etcd", sans=["127.0.0.1", f"{network}.1"])

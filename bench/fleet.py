@@ -1,8 +1,8 @@
 """Measure what a cluster of thousands of Nodes costs: CPU seconds, requests and bytes.
 
-These depend less on the load of the machine than seconds do. The API server and etcd are real and
-listen on loopback. ``NODES`` is the number of Nodes: NODES=200 makes a short run, whose expansions
-are too small for the rows of added nodes: the journal of a run grows with its first hundred steps.
+Unlike wall time, these hardly depend on machine load. The API server and etcd are real and
+listen on loopback. ``NODES`` is the number of Nodes: NODES=200 makes a short run, but its per-node
+rows are not meaningful, because a run's journal still grows during its first hundred steps.
 """
 
 from __future__ import annotations
@@ -20,20 +20,24 @@ NODES = 5000
 ROUNDS = 3
 MAX_MB = 300
 MAX_GROWTH = 1.3
-MAX_REPORT_MB, MAX_RESUMED_S = 2, 30
+MAX_REPORT_MB = 2
+MAX_RESUMED_S = 30
 # The smaller cluster has a tenth of the Nodes. An expansion adds a fifth of each.
-TENTH, FIFTH = 10, 5
-# The nodes of the expansion that is killed.
-KILLED = 10
+TENTH = 10
+FIFTH = 5
+# The number of nodes in the expansion that is killed.
+KILLED_RUN_NODES = 10
 
 
 def rows(count: int = 0) -> Iterator[Line]:
-    """Yield all rows: first those of growing clusters, then those of the whole one."""
+    """Measure expansions of a small and a large cluster, then commands on the large one."""
     count = count or int(os.environ.get("NODES") or NODES)
-    with running() as cluster, populated(cluster, count + KILLED) as fleet:
-        small, large = count // TENTH, count
-        few, many = (fleet.grow(total - total // FIFTH, total) for total in (small, large))
-        what = f"each of {large // FIFTH} nodes added to {large - large // FIFTH}"
+    with running() as cluster, populated(cluster, count + KILLED_RUN_NODES) as fleet:
+        small = count // TENTH
+        large = count
+        few = fleet.grow(small - small // FIFTH, small)
+        many = fleet.grow(large - large // FIFTH, large)
+        label = f"each of {large // FIFTH} nodes added to {large - large // FIFTH}"
         peer = f"each of {small // FIFTH} added to {small - small // FIFTH}"
         for title, unit, ours, theirs in (
             ("CPU", "ms", many.cpu_ms, few.cpu_ms),
@@ -42,7 +46,7 @@ def rows(count: int = 0) -> Iterator[Line]:
             ("stored by etcd", "kB", many.stored_kb, few.stored_kb),
             ("CPU of an empty orchestration", "ms", many.orchestration_ms, few.orchestration_ms),
         ):
-            yield Row(f"{what}: {title}", ours, peer, theirs, MAX_GROWTH, unit=unit)
+            yield Row(f"{label}: {title}", ours, peer, theirs, MAX_GROWTH, unit=unit)
         for title, size in (("report", many.report_mb), ("page", many.page_mb)):
             yield Row(
                 f"{title} of {large // FIFTH} added nodes",
@@ -52,15 +56,15 @@ def rows(count: int = 0) -> Iterator[Line]:
                 1,
                 unit="MB",
             )
-        first = fleet.resume(count, count + KILLED)
-        yield Row("killed and resumed: until the next node", first, "allowed", MAX_RESUMED_S, 1)
+        resume_s = fleet.resume(count, count + KILLED_RUN_NODES)
+        yield Row("killed and resumed: until the next node", resume_s, "allowed", MAX_RESUMED_S, 1)
         fleet.run_pods()
-        yield from _commands(fleet, count)
-        yield from _idle(fleet, count)
+        yield from _measure_commands(fleet, count)
+        yield from _measure_idle_expansion(fleet, count)
 
 
-def _commands(fleet: Fleet, count: int) -> Iterator[Line]:
-    """Compare commands that only read with kubectl, in turns."""
+def _measure_commands(fleet: Fleet, count: int) -> Iterator[Line]:
+    """Compare the read-only commands with kubectl, alternating between them."""
     names = ("plan", "status", "health")
     peer: list[float] = []
     ours: dict[str, list[float]] = {name: [] for name in names}
@@ -73,13 +77,13 @@ def _commands(fleet: Fleet, count: int) -> Iterator[Line]:
             memory[name] = max(memory[name], costs["memory"])
     kubectl = statistics.median(peer)
     for name in names:
-        taken = statistics.median(ours[name])
-        yield Row(f"{name} of {count} Nodes: CPU", taken, "kubectl get nodes -o json", kubectl, 1)
+        cpu_s = statistics.median(ours[name])
+        yield Row(f"{name} of {count} Nodes: CPU", cpu_s, "kubectl get nodes -o json", kubectl, 1)
     for name in names:
         yield Row(f"{name} of {count} Nodes: memory", memory[name], "allowed", MAX_MB, 1, unit="MB")
 
 
-def _idle(fleet: Fleet, count: int) -> Iterator[Line]:
+def _measure_idle_expansion(fleet: Fleet, count: int) -> Iterator[Line]:
     """Measure an expansion that has nothing to deploy."""
     _, costs = fleet.command("expand")
     yield Figure(f"expand of {count} deployed Nodes: CPU", costs["cpu"])

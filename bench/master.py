@@ -21,7 +21,7 @@ EMPTY_SLS = "metalk8s.empty"
 
 
 class Master:
-    """A master's configuration below ``base``; no daemon runs."""
+    """A Salt master's configuration in the directory ``base``. No daemon runs."""
 
     def __init__(self, base: Path, kubeconfig: Path) -> None:
         self.base = base
@@ -56,16 +56,18 @@ class Master:
         (self.base / "pillar" / "declared.sls").write_text(json.dumps({"metalk8s_expand": pillar}))
 
     def run(self, *arguments: str, code: int = 0) -> Any:
-        """Return the answer of a runner function, which must end with this exit code.
+        """Call a runner function, check its exit code, and return its result.
 
-        Raise ``RuntimeError`` for an answer that is a string: it says that the function is unknown.
+        Raise ``RuntimeError`` if the result is a string, which means the function is unknown.
         """
         program = str(Path(sys.executable).with_name("salt-run"))
         command = [program, "-c", str(self.base), "--out=json", *arguments]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
-        if done.returncode != code:
-            raise RuntimeError(f"{arguments}: {done.returncode}: {done.stdout}{done.stderr}")
-        answer = json.loads(done.stdout)
-        if isinstance(answer, str):
-            raise RuntimeError(f"{arguments}: {answer}")
-        return answer
+        process = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+        if process.returncode != code:
+            raise RuntimeError(
+                f"{arguments}: {process.returncode}: {process.stdout}{process.stderr}"
+            )
+        result = json.loads(process.stdout)
+        if isinstance(result, str):
+            raise RuntimeError(f"{arguments}: {result}")
+        return result

@@ -1,4 +1,4 @@
-"""Make declarations of nodes, and Node objects of a realistic size."""
+"""Build node declarations, and requests that create Node objects of a realistic size."""
 
 from __future__ import annotations
 
@@ -19,12 +19,11 @@ NODES = "/api/v1/nodes"
 PROFILES = ("control-plane", "infra", "worker", "worker-infra")
 IMAGES = 25
 VERSION = "132.0.1"
-# A declaration refuses loopback addresses, so the declared ones are of the network for benchmarks,
-# which no router forwards. What connects to a host uses its loopback address instead: the SSH host
-# of the declaration, and the first address that the Node reports. No other network of the tests is
-# in 127.251.0.0/16.
-DECLARED = ipaddress.ip_address("198.18.0.1")
-REACHED = ipaddress.ip_address("127.251.0.1")
+# Loopback addresses cannot be declared, so the nodes use the unrouted range that is reserved for
+# benchmarks. Connections go to a loopback address instead, which is both the node's SSH host and
+# the first address that its Node reports. No other test uses 127.251.0.0/16.
+FIRST_DECLARED_ADDRESS = ipaddress.ip_address("198.18.0.1")
+FIRST_LOOPBACK_ADDRESS = ipaddress.ip_address("127.251.0.1")
 CLOSED_PORT = 1
 PODS = "/api/v1/namespaces/kube-system/pods"
 RECORDS = f"/api/v1/namespaces/{ownership_record.NAMESPACE}/configmaps"
@@ -33,7 +32,7 @@ SHARED_RECORD = "/api/v1/namespaces/{}/configmaps/{}".format(*ownership_record.S
 FIRST_RENEWAL = 1_735_689_600
 
 
-def pillar(count: int, profiles: tuple[str, ...] = PROFILES, **node: Any) -> dict[str, Any]:
+def build_pillar(count: int, profiles: tuple[str, ...] = PROFILES, **node: Any) -> dict[str, Any]:
     """Return the declaration of ``count`` nodes; the profiles alternate.
 
     ``node`` holds additional fields of each node.
@@ -41,8 +40,8 @@ def pillar(count: int, profiles: tuple[str, ...] = PROFILES, **node: Any) -> dic
     nodes = {
         f"node-{number:05}": {
             "profile": profiles[number % len(profiles)],
-            "address": str(DECLARED + number),
-            "ssh": {"host": str(REACHED + number), "port": CLOSED_PORT},
+            "address": str(FIRST_DECLARED_ADDRESS + number),
+            "ssh": {"host": str(FIRST_LOOPBACK_ADDRESS + number), "port": CLOSED_PORT},
             **node,
         }
         for number in range(count)
@@ -50,31 +49,31 @@ def pillar(count: int, profiles: tuple[str, ...] = PROFILES, **node: Any) -> dic
     return {"defaults": {"version": VERSION}, "nodes": nodes}
 
 
-def reads(node: NodeSpec) -> list[Request]:
-    """Return the requests that read the records of the node, the old one first, and its Node."""
+def build_lookups(node: NodeSpec) -> list[Request]:
+    """Return the requests that read the legacy ownership record, the node's own, and its Node."""
     paths = (SHARED_RECORD, f"{RECORDS}/{node.name}", f"{NODES}/{node.name}")
     return [Request("GET", path) for path in paths]
 
 
-def registration(node: NodeSpec) -> list[Request]:
-    """Return all requests of the registration of a new node.
+def build_registration_requests(node: NodeSpec) -> list[Request]:
+    """Return all requests that registering a new node makes.
 
-    The labels of the operator's are recorded before and after the Node is created.
+    Custom labels are recorded before and after the Node is created.
     """
-    shared, record, _ = reads(node)
+    shared, record, _ = build_lookups(node)
     creation = Request("POST", NODES, json.dumps(manifest.build_registration(node)).encode())
     if not node.labels:
-        return [*reads(node), shared, creation, shared]
+        return [*build_lookups(node), shared, creation, shared]
     line = ownership_record.serialize(manifest.OwnedFields(frozenset(node.labels)))
     data = {ownership_record.KEY: line}
     body = json.dumps({"metadata": {"name": node.name}, "data": data}).encode()
     before = Request("POST", RECORDS, body)
     after = Request("PUT", f"{RECORDS}/{node.name}", body)
-    return [*reads(node), shared, record, before, creation, shared, record, after]
+    return [*build_lookups(node), shared, record, before, creation, shared, record, after]
 
 
-def joined(node: NodeSpec) -> Request:
-    """Return the request that creates the node as a Node in service."""
+def build_node_creation(node: NodeSpec) -> Request:
+    """Return the request that creates the Node as it looks after joining the cluster."""
     body = manifest.build_manifest(node)
     body["metadata"]["labels"] |= {
         "beta.kubernetes.io/arch": "amd64",
@@ -90,19 +89,19 @@ def joined(node: NodeSpec) -> Request:
     return Request("POST", NODES, json.dumps(body).encode())
 
 
-def reported(node: NodeSpec) -> Request:
-    """Return the request with which the kubelet of the node first reports its status."""
+def build_status_report(node: NodeSpec) -> Request:
+    """Return the request with which the node's kubelet first reports its status."""
     path = f"{NODES}/{node.name}/status?fieldManager=kubelet"
     return Request(
         "PATCH",
         path,
-        json.dumps({"status": _status(node)}).encode(),
+        json.dumps({"status": _build_status(node)}).encode(),
         MERGE_PATCH,
     )
 
 
-def renewed(node: NodeSpec) -> Request:
-    """Return the request with which the kubelet of the node first renews its Lease."""
+def build_lease_creation(node: NodeSpec) -> Request:
+    """Return the request with which the node's kubelet first renews its Lease."""
     body = {
         "metadata": {"name": node.name},
         "spec": {
@@ -114,32 +113,35 @@ def renewed(node: NodeSpec) -> Request:
     return Request("POST", LEASES, json.dumps(body).encode())
 
 
-def renewed_again(name: str, seconds: int) -> Request:
+def build_lease_renewal(name: str, seconds: int) -> Request:
     """Return the request that renews the Lease of a node this long after its first renewal."""
     body = {"spec": {"renewTime": format_micro_time(FIRST_RENEWAL + seconds)}}
     return Request("PATCH", f"{LEASES}/{name}", json.dumps(body).encode(), MERGE_PATCH)
 
 
-def components(node: NodeSpec) -> tuple[str, ...]:
+def list_components(node: NodeSpec) -> tuple[str, ...]:
     """Return MetalK8s's agents, which each node has, and the static Pods of the node's roles."""
     return (*METALK8S_AGENTS, *list_static_pod_components(node))
 
 
-def pods(node: NodeSpec) -> list[Request]:
-    """Return the requests that create the Pods of the components of the node."""
-    return [_pod(f"{component}-{node.name}", component, node) for component in components(node)]
+def build_pod_creations(node: NodeSpec) -> list[Request]:
+    """Return the requests that create the Pods of the node's components."""
+    return [
+        _build_pod_request(f"{component}-{node.name}", component, node)
+        for component in list_components(node)
+    ]
 
 
-def pods_reported(node: NodeSpec) -> list[Request]:
-    """Return the requests with which the kubelet of the node reports these Pods as Ready."""
+def build_pod_status_reports(node: NodeSpec) -> list[Request]:
+    """Return the requests with which the node's kubelet reports these Pods as Ready."""
     ready = {"type": "Ready", "status": "True", "lastTransitionTime": "2025-01-01T00:00:00Z"}
     status = {"status": {"phase": "Running", "conditions": [ready]}}
-    paths = [f"{PODS}/{component}-{node.name}/status" for component in components(node)]
+    paths = [f"{PODS}/{component}-{node.name}/status" for component in list_components(node)]
     return [Request("PATCH", path, json.dumps(status).encode(), MERGE_PATCH) for path in paths]
 
 
-def _pod(name: str, component: str, node: NodeSpec) -> Request:
-    """Return the request that creates a Pod as a kubelet mirrors it: it needs no account."""
+def _build_pod_request(name: str, component: str, node: NodeSpec) -> Request:
+    """Return the request that creates a mirror Pod, which needs no service account."""
     variables = [{"name": f"SETTING_{number}", "value": "value"} for number in range(30)]
     container = {
         "name": component,
@@ -159,7 +161,7 @@ def _pod(name: str, component: str, node: NodeSpec) -> Request:
     return Request("POST", PODS, json.dumps(body).encode())
 
 
-def _status(node: NodeSpec) -> dict[str, Any]:
+def _build_status(node: NodeSpec) -> dict[str, Any]:
     resources = {
         "cpu": "32",
         "ephemeral-storage": "1919758376Ki",
@@ -167,34 +169,34 @@ def _status(node: NodeSpec) -> dict[str, Any]:
         "memory": "131693004Ki",
         "pods": "250",
     }
-    places = dict.fromkeys((node.ssh.host, node.address))
+    addresses = dict.fromkeys((node.ssh.host, node.address))
     return {
         "addresses": [
-            *({"type": "InternalIP", "address": each} for each in places),
+            *({"type": "InternalIP", "address": address} for address in addresses),
             {"type": "Hostname", "address": node.name},
         ],
         "allocatable": resources,
         "capacity": resources,
         "conditions": [
-            _condition(
+            _build_condition(
                 "MemoryPressure",
                 "False",
                 "KubeletHasSufficientMemory",
                 "kubelet has sufficient memory available",
             ),
-            _condition(
+            _build_condition(
                 "DiskPressure", "False", "KubeletHasNoDiskPressure", "kubelet has no disk pressure"
             ),
-            _condition(
+            _build_condition(
                 "PIDPressure",
                 "False",
                 "KubeletHasSufficientPID",
                 "kubelet has sufficient PID available",
             ),
-            _condition("Ready", "True", "KubeletReady", "kubelet is posting ready status"),
+            _build_condition("Ready", "True", "KubeletReady", "kubelet is posting ready status"),
         ],
         "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},
-        "images": [_image(number) for number in range(IMAGES)],
+        "images": [_build_image(number) for number in range(IMAGES)],
         "nodeInfo": {
             "architecture": "amd64",
             "bootID": "f7bcb7e6-9f2a-4d5e-8a5e-0e2f6d3c1b7a",
@@ -213,7 +215,7 @@ def _status(node: NodeSpec) -> dict[str, Any]:
     }
 
 
-def _condition(kind: str, status: str, reason: str, message: str) -> dict[str, str]:
+def _build_condition(kind: str, status: str, reason: str, message: str) -> dict[str, str]:
     times = {
         "lastHeartbeatTime": "2025-01-01T00:00:00Z",
         "lastTransitionTime": "2025-01-01T00:00:00Z",
@@ -221,7 +223,7 @@ def _condition(kind: str, status: str, reason: str, message: str) -> dict[str, s
     return {"type": kind, "status": status, "reason": reason, "message": message, **times}
 
 
-def _image(number: int) -> dict[str, Any]:
+def _build_image(number: int) -> dict[str, Any]:
     name = f"metalk8s-registry-from-config.invalid/metalk8s-132.0.1/component-{number:02}"
     return {
         "names": [f"{name}@sha256:{number:064x}", f"{name}:v1.34.{number}"],

@@ -1,7 +1,7 @@
-"""Make plans in a separate warm process: ``python -m bench.planning KUBECONFIG PILLAR``.
+"""Compute plans in a separate, warm process: ``python -m bench.planning KUBECONFIG PILLAR``.
 
-The peak memory of the process is that of its plans. For every line on its standard input it makes a
-plan and prints a line of JSON.
+A separate process makes its peak memory a measure of planning alone. For each line on standard
+input, it computes a plan and prints a line of JSON.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.fakes.minions import FakeMinions, live_minions
 
 
 class MeasuredCluster(ClusterContext):
-    """A cluster whose minions answer at once: the measurement is that of the API."""
+    """A cluster whose minions respond instantly, so that only API work is measured."""
 
     def minions(self) -> FakeMinions:  # type: ignore[override]
         """Return minions that need no master."""
@@ -31,26 +31,26 @@ class MeasuredCluster(ClusterContext):
 
 
 def main(kubeconfig: str, pillar: str) -> None:
-    """Make plans until standard input ends."""
+    """Compute plans until standard input ends."""
     opts = salt.config.master_config(None)
-    world = MeasuredCluster(opts, Kube.from_kubeconfig(kubeconfig))
+    cluster = MeasuredCluster(opts, Kube.from_kubeconfig(kubeconfig))
     # The first request imports the API client, which must not count.
-    world.kube.text("/readyz")
+    cluster.kube.text("/readyz")
     text = Path(pillar).read_bytes()
     for _ in sys.stdin:
         declared = json.loads(text)
         started = time.perf_counter()
-        found = planner.compute_plan(world, settings.parse(declared), None, Clock())
-        shown = found.as_dict()
-        taken = time.perf_counter() - started
+        plan = planner.compute_plan(cluster, settings.parse(declared), None, Clock())
+        plan_data = plan.as_dict()
+        seconds = time.perf_counter() - started
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
-        answer = {
-            "seconds": taken,
+        result = {
+            "seconds": seconds,
             "peak": peak,
-            "due": len(found.nodes),
-            "unchanged": len(shown["unchanged"]),
+            "due": len(plan.nodes),
+            "unchanged": len(plan_data["unchanged"]),
         }
-        print(json.dumps(answer), flush=True)
+        print(json.dumps(result), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,13 +1,13 @@
-"""Measure the preflight against check_ssh of the same hosts.
+"""Compare the preflight checks with check_ssh on the same hosts.
 
-The difference is the cost of all facts over the check of Python alone.
+The difference is the cost of collecting all facts, rather than only checking for Python.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from bench.rows import Row, in_turns
+from bench.rows import Row, time_alternately
 from bench.sshd import Hosts, running
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.ssh.target import Target
@@ -18,21 +18,23 @@ from metalk8s_expand.preflight.checks.context import ClusterFacts, Endpoint
 from metalk8s_expand.preflight.hosts import collect_host_facts
 from metalk8s_expand.preflight.ssh import ReachableHost, check_ssh
 
-COUNT, AT_A_TIME, ROUNDS = 100, 32, 3
+HOST_COUNT = 100
+PARALLELISM = 32
+ROUNDS = 3
 DEADLINE_S = 60.0
 
 
 def rows() -> Iterator[Row]:
-    """Yield the row for workers: the disk test of etcd hosts is slow by intention."""
+    """Measure workers only, because the disk test for etcd hosts is deliberately slow."""
     with running() as hosts:
-        targets = hosts.targets(COUNT)
-        ours, peer = in_turns(
-            ROUNDS, lambda: _preflight(hosts, targets), lambda: _check_ssh(targets)
+        targets = hosts.targets(HOST_COUNT)
+        ours, peer = time_alternately(
+            ROUNDS, lambda: _run_preflight(hosts, targets), lambda: _check_ssh(targets)
         )
-        yield Row(f"preflight of {COUNT} hosts", ours, "check_ssh of the same hosts", peer, 2)
+        yield Row(f"preflight of {HOST_COUNT} hosts", ours, "check_ssh of the same hosts", peer, 2)
 
 
-def _preflight(hosts: Hosts, targets: Sequence[Target]) -> None:
+def _run_preflight(hosts: Hosts, targets: Sequence[Target]) -> None:
     worker = PROFILES["worker"]
     nodes = [
         NodeSpec(
@@ -46,24 +48,24 @@ def _preflight(hosts: Hosts, targets: Sequence[Target]) -> None:
         for check in ("api", "artifacts", "salt-master")
     )
     settings = Settings(
-        {node.name: node for node in nodes}, ssh_timeout=int(DEADLINE_S), ssh_parallel=AT_A_TIME
+        {node.name: node for node in nodes}, ssh_timeout=int(DEADLINE_S), ssh_parallel=PARALLELISM
     )
-    found = collect_host_facts(
+    results = collect_host_facts(
         nodes,
         settings,
         ClusterFacts(endpoints=endpoints),
         targets,
         Clock(),
     )
-    if len(found.facts) != COUNT:
+    if len(results.facts) != HOST_COUNT:
         raise RuntimeError(
-            f"{len(found.unreachable)} hosts are unreachable:"
-            f" {next(iter(found.unreachable.values()))}"
+            f"{len(results.unreachable)} hosts are unreachable:"
+            f" {next(iter(results.unreachable.values()))}"
         )
 
 
 def _check_ssh(targets: Sequence[Target]) -> None:
-    found = check_ssh(targets, DEADLINE_S, AT_A_TIME)
-    bad = [answer for answer in found.values() if not isinstance(answer, ReachableHost)]
-    if bad:
-        raise RuntimeError(f"{len(bad)} hosts are not well: {bad[0]}")
+    results = check_ssh(targets, DEADLINE_S, PARALLELISM)
+    failures = [result for result in results.values() if not isinstance(result, ReachableHost)]
+    if failures:
+        raise RuntimeError(f"{len(failures)} hosts failed the check: {failures[0]}")

@@ -1,4 +1,4 @@
-"""Define a measurement with its peer, and the table of all measurements."""
+"""Benchmark results, their limits, and helpers for timing code."""
 
 from __future__ import annotations
 
@@ -10,19 +10,18 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Row:
-    """The values of this project and of the peer in the same unit.
+    """A measurement of this project and of a peer, in the same unit."""
 
-    The quotient ours / peer is at most ``limit``. With ``faster``, peer / ours is at least
-    ``limit``. A row reports a missed ``aim``, which does not change the exit code.
-    """
-
+    # The title of the row.
     what: str
     ours: float
     peer_title: str
     peer: float
+    # The maximum of ours / peer or, with ``faster``, the minimum of peer / ours.
     limit: float
     faster: bool = False
     unit: str = "s"
+    # A stricter target for the same ratio. Missing it is reported, but is not a failure.
     aim: float | None = None
 
     @property
@@ -31,30 +30,30 @@ class Row:
 
     @property
     def ok(self) -> bool:
-        return self._keeps(self.limit)
+        return self._meets(self.limit)
 
     def __str__(self) -> str:
         relation = ">=" if self.faster else "<="
-        verdict = "ok" if self.ok else "MISSED"
+        outcome = "ok" if self.ok else "MISSED"
         return (
             f"{self.what:<62} {self.ours:>8.3f} {self.unit:<2} {self.peer:>8.3f} {self.unit:<2}"
-            f" {self.ratio:>7.2f} {relation} {self.limit:<5g} {verdict:<6}  peer: {self.peer_title}"
-            f"{self._aim(relation)}"
+            f" {self.ratio:>7.2f} {relation} {self.limit:<5g} {outcome:<6}  peer: {self.peer_title}"
+            f"{self._format_aim(relation)}"
         )
 
-    def _keeps(self, limit: float) -> bool:
+    def _meets(self, limit: float) -> bool:
         return self.ratio >= limit if self.faster else self.ratio <= limit
 
-    def _aim(self, relation: str) -> str:
+    def _format_aim(self, relation: str) -> str:
         if self.aim is None:
             return ""
-        verdict = "reached" if self._keeps(self.aim) else "not reached"
-        return f"; aim {relation} {self.aim:g} {verdict}"
+        outcome = "reached" if self._meets(self.aim) else "not reached"
+        return f"; aim {relation} {self.aim:g} {outcome}"
 
 
 @dataclass(frozen=True)
 class Figure:
-    """A measurement without a peer and a limit."""
+    """A measurement with neither a peer nor a limit."""
 
     what: str
     value: float
@@ -80,46 +79,49 @@ class Bounded:
         return self.value <= self.limit
 
     def __str__(self) -> str:
-        verdict = "ok" if self.ok else "MISSED"
+        outcome = "ok" if self.ok else "MISSED"
         text = (
-            f"{self.what:<62} {self.value:>8.3f} {self.unit:<22} <= {self.limit:<5g} {verdict:<6}"
+            f"{self.what:<62} {self.value:>8.3f} {self.unit:<22} <= {self.limit:<5g} {outcome:<6}"
         )
         if self.aim is None:
             return text.rstrip()
-        aim_verdict = "reached" if self.value <= self.aim else "not reached"
-        return f"{text}  aim <= {self.aim:g} {aim_verdict}"
+        aim_outcome = "reached" if self.value <= self.aim else "not reached"
+        return f"{text}  aim <= {self.aim:g} {aim_outcome}"
 
 
 Line = Row | Figure | Bounded
 
 
-def timed(work: Callable[[], object]) -> float:
-    """Return the seconds that the work takes."""
+def time_call(work: Callable[[], object]) -> float:
+    """Return how many seconds a call of ``work`` takes."""
     started = time.perf_counter()
     work()
     return time.perf_counter() - started
 
 
-def in_turns(rounds: int, *works: Callable[[], object]) -> list[float]:
-    """Return the median seconds of each work.
+def time_alternately(rounds: int, *functions: Callable[[], object]) -> list[float]:
+    """Time each function ``rounds`` times, and return the median seconds of each.
 
-    The works take turns, in reverse order every other round, so that the load of the machine
+    The functions take turns, in reverse order every other round, so that the load of the machine
     affects all of them equally.
     """
-    taken: list[list[float]] = [[] for _ in works]
+    durations: list[list[float]] = [[] for _ in functions]
     for turn in range(rounds):
-        for number in list(range(len(works)))[:: -1 if turn % 2 else 1]:
-            taken[number].append(timed(works[number]))
-    return [statistics.median(found) for found in taken]
+        order = list(range(len(functions)))
+        if turn % 2:
+            order.reverse()
+        for number in order:
+            durations[number].append(time_call(functions[number]))
+    return [statistics.median(samples) for samples in durations]
 
 
 def median(work: Callable[[], object], times: int) -> float:
-    """Return the median of the seconds that the work takes."""
-    return in_turns(times, work)[0]
+    """Call ``work`` repeatedly and return its median duration in seconds."""
+    return time_alternately(times, work)[0]
 
 
-def table(lines: Iterable[Line]) -> str:
-    """Return all lines as text, each row with its ratio and whether it keeps its limit."""
+def format_table(lines: Iterable[Line]) -> str:
+    """Format the results as a table that shows each ratio and whether it is within its limit."""
     return "\n".join(
         [f"{'what':<62} {'ours':>11} {'peer':>11} {'ratio':>7} {'limit':>8}", *map(str, lines)]
     )

@@ -15,93 +15,106 @@ from pathlib import Path
 import yaml
 
 from bench import ansible
-from bench.rows import Row, in_turns, timed
+from bench.rows import Row, time_alternately, time_call
 from bench.sshd import Hosts, running
 from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.preflight.ssh import ReachableHost, build_script, check_ssh
 
-COUNT, SILENT, FEW = 500, 50, 100
-AT_A_TIME = 32
-# All hosts run on the few CPUs of this machine, so a deadline must hold for all of them together.
+HOST_COUNT = 500
+SILENT_HOST_COUNT = 50
+# The number of hosts in the comparison with salt-ssh.
+SALT_SSH_HOST_COUNT = 100
+PARALLELISM = 32
+# All hosts run on the few CPUs of this machine, so the deadline must allow for all of them.
 DEADLINE_S = 60.0
 ROUNDS = 2
 
 
 def rows() -> Iterator[Row]:
     """Yield the rows; check_ssh and its peers take turns, so that the load affects both equally."""
-    program = ansible.program("ansible")
+    program = ansible.ensure_program("ansible")
     with running() as hosts:
-        targets = hosts.targets(COUNT)
-        ours, xargs, playing = in_turns(
+        targets = hosts.targets(HOST_COUNT)
+        ours, xargs, ansible_s = time_alternately(
             ROUNDS,
-            lambda: _all_well(targets),
-            lambda: _xargs(targets),
-            lambda: _ansible_raw(program, hosts, targets),
+            lambda: _check_reachable_hosts(targets),
+            lambda: _run_xargs(targets),
+            lambda: _run_ansible_raw(program, hosts, targets),
         )
-        what = f"check_ssh of {COUNT} hosts"
-        yield Row(what, ours, f"xargs -P{AT_A_TIME} ssh, same command", xargs, 1.15)
+        label = f"check_ssh of {HOST_COUNT} hosts"
+        yield Row(label, ours, f"xargs -P{PARALLELISM} ssh, same command", xargs, 1.15)
         yield Row(
-            what,
+            label,
             ours,
-            f"{ansible.PACKAGE} -m raw -f {AT_A_TIME}, same command",
-            playing,
+            f"{ansible.PACKAGE} -m raw -f {PARALLELISM}, same command",
+            ansible_s,
             1.7,
             faster=True,
         )
-        few = targets[:FEW]
-        _salt_ssh(hosts, few[:1])
-        some, salt = in_turns(1, lambda: _all_well(few), lambda: _salt_ssh(hosts, few))
+        few = targets[:SALT_SSH_HOST_COUNT]
+        _run_salt_ssh(hosts, few[:1])
+        ours_on_few, salt = time_alternately(
+            1, lambda: _check_reachable_hosts(few), lambda: _run_salt_ssh(hosts, few)
+        )
         yield Row(
-            f"check_ssh of {FEW} hosts",
-            some,
+            f"check_ssh of {SALT_SSH_HOST_COUNT} hosts",
+            ours_on_few,
             "salt-ssh test.ping, thin deployed before",
             salt,
             10,
             faster=True,
         )
-        taken = timed(lambda: _some_silent(hosts.targets(COUNT, SILENT)))
+        seconds = time_call(
+            lambda: _check_with_silent_hosts(hosts.targets(HOST_COUNT, SILENT_HOST_COUNT))
+        )
         yield Row(
-            f"check_ssh of {COUNT} hosts, {SILENT} of them silent",
-            taken,
+            f"check_ssh of {HOST_COUNT} hosts, {SILENT_HOST_COUNT} of them silent",
+            seconds,
             "the deadline of a host",
             DEADLINE_S,
             1.2,
         )
 
 
-def _all_well(targets: Sequence[Target]) -> None:
-    found = check_ssh(targets, DEADLINE_S, AT_A_TIME)
-    bad = [answer for answer in found.values() if not isinstance(answer, ReachableHost)]
-    if bad:
-        raise RuntimeError(f"{len(bad)} hosts are not well: {bad[0]}")
+def _check_reachable_hosts(targets: Sequence[Target]) -> None:
+    results = check_ssh(targets, DEADLINE_S, PARALLELISM)
+    failures = [result for result in results.values() if not isinstance(result, ReachableHost)]
+    if failures:
+        raise RuntimeError(f"{len(failures)} hosts failed the check: {failures[0]}")
 
 
-def _some_silent(targets: Sequence[Target]) -> None:
-    found = check_ssh(targets, DEADLINE_S, AT_A_TIME).values()
+def _check_with_silent_hosts(targets: Sequence[Target]) -> None:
+    results = check_ssh(targets, DEADLINE_S, PARALLELISM).values()
     silent = [
-        answer
-        for answer in found
-        if isinstance(answer, UnreachableError) and answer.cause == "banner-time-out"
+        result
+        for result in results
+        if isinstance(result, UnreachableError) and result.cause == "banner-time-out"
     ]
-    well = [answer for answer in found if isinstance(answer, ReachableHost)]
-    if (len(well), len(silent)) != (COUNT - SILENT, SILENT):
-        raise RuntimeError(f"{len(well)} hosts are well and {len(silent)} silent")
+    reachable = [result for result in results if isinstance(result, ReachableHost)]
+    if (len(reachable), len(silent)) != (HOST_COUNT - SILENT_HOST_COUNT, SILENT_HOST_COUNT):
+        raise RuntimeError(f"{len(reachable)} hosts are reachable and {len(silent)} silent")
 
 
-def _command() -> str:
+def _build_remote_command() -> str:
     return shlex.join(["/bin/sh", "-c", build_script(False, "0123456789abcdef")])
 
 
-def _xargs(targets: Sequence[Target]) -> None:
+def _run_xargs(targets: Sequence[Target]) -> None:
     # setsid gives every ssh its own session, as check_ssh does: a kernel may share CPUs by session.
-    arguments = ["setsid", *targets[0].openssh(connect_timeout=DEADLINE_S), "--", "{}", _command()]
+    arguments = [
+        "setsid",
+        *targets[0].openssh(connect_timeout=DEADLINE_S),
+        "--",
+        "{}",
+        _build_remote_command(),
+    ]
     addresses = "\n".join(target.host for target in targets)
-    done = _run(["xargs", f"-P{AT_A_TIME}", "-I{}", *arguments], addresses)
-    _complete("xargs", done.count("end ["), targets)
+    output = _run(["xargs", f"-P{PARALLELISM}", "-I{}", *arguments], addresses)
+    _ensure_all_responded("xargs", output.count("end ["), targets)
 
 
-def _ansible_raw(program: Path, hosts: Hosts, targets: Sequence[Target]) -> None:
+def _run_ansible_raw(program: Path, hosts: Hosts, targets: Sequence[Target]) -> None:
     inventory = hosts.base / "inventory"
     options = shlex.join(part for option in targets[0].options for part in ("-o", option))
     common = (
@@ -121,11 +134,21 @@ def _ansible_raw(program: Path, hosts: Hosts, targets: Sequence[Target]) -> None
             ]
         )
     )
-    arguments = ["all", "-i", str(inventory), "-m", "raw", "-f", str(AT_A_TIME), "-a", _command()]
+    arguments = [
+        "all",
+        "-i",
+        str(inventory),
+        "-m",
+        "raw",
+        "-f",
+        str(PARALLELISM),
+        "-a",
+        _build_remote_command(),
+    ]
     shared = hosts.base / "shared"
     home = {"HOME": str(hosts.base / "home"), "ANSIBLE_SSH_CONTROL_PATH_DIR": str(shared)}
-    done = _run([str(program), *arguments], "", {**os.environ, **home, "LC_ALL": "C.UTF-8"})
-    _complete("ansible", done.count("end ["), targets)
+    output = _run([str(program), *arguments], "", {**os.environ, **home, "LC_ALL": "C.UTF-8"})
+    _ensure_all_responded("ansible", output.count("end ["), targets)
     # Ansible leaves its connections open for a minute, and the next run would reuse them.
     for path in shared.glob("*"):
         subprocess.run(
@@ -136,7 +159,7 @@ def _ansible_raw(program: Path, hosts: Hosts, targets: Sequence[Target]) -> None
         )
 
 
-def _salt_ssh(hosts: Hosts, targets: Sequence[Target]) -> None:
+def _run_salt_ssh(hosts: Hosts, targets: Sequence[Target]) -> None:
     """Run salt-ssh with its own roster file and directory; all hosts share one thin directory."""
     root = hosts.base / "salt"
     root.mkdir(exist_ok=True)
@@ -156,15 +179,22 @@ def _salt_ssh(hosts: Hosts, targets: Sequence[Target]) -> None:
         yaml.safe_dump({"root_dir": str(root), "cachedir": str(root / "cache")})
     )
     program = str(Path(sys.executable).parent / "salt-ssh")
-    given = ["-c", str(root), "--roster-file", str(root / "roster"), "--max-procs", str(AT_A_TIME)]
-    done = _run([program, *given, "*", "test.ping"])
-    _complete("salt-ssh", done.count("True"), targets)
+    salt_options = [
+        "-c",
+        str(root),
+        "--roster-file",
+        str(root / "roster"),
+        "--max-procs",
+        str(PARALLELISM),
+    ]
+    output = _run([program, *salt_options, "*", "test.ping"])
+    _ensure_all_responded("salt-ssh", output.count("True"), targets)
 
 
 def _run(
     arguments: Sequence[str], data: str = "", environment: dict[str, str] | None = None
 ) -> str:
-    done = subprocess.run(
+    process = subprocess.run(
         arguments,
         input=data,
         capture_output=True,
@@ -173,14 +203,14 @@ def _run(
         check=False,
         timeout=1800,
     )
-    if done.returncode:
+    if process.returncode:
         raise RuntimeError(
-            f"{arguments[0]} ended with {done.returncode}: {done.stdout[-500:]}"
-            f" {done.stderr[-1000:]}"
+            f"{arguments[0]} exited with {process.returncode}: {process.stdout[-500:]}"
+            f" {process.stderr[-1000:]}"
         )
-    return done.stdout
+    return process.stdout
 
 
-def _complete(what: str, answers: int, targets: Sequence[Target]) -> None:
-    if answers != len(targets):
-        raise RuntimeError(f"{what}: {answers} answers of {len(targets)} hosts")
+def _ensure_all_responded(label: str, response_count: int, targets: Sequence[Target]) -> None:
+    if response_count != len(targets):
+        raise RuntimeError(f"{label}: {response_count} of {len(targets)} hosts responded")

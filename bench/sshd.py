@@ -23,15 +23,15 @@ NETWORK = "127.77"
 
 
 class Hosts:
-    """The hosts; they share a client key, a host key and a home directory without a profile."""
+    """The simulated hosts. They share their keys and a home directory without a profile."""
 
     def __init__(self, base: Path) -> None:
         self.base = base
-        self.port = _free_port()
-        self.key = _keygen(base / "client")
+        self.port = _find_free_port()
+        self.key = _generate_key(base / "client")
         self.known_hosts = base / "known_hosts"
         (base / "home").mkdir()
-        host_key = _keygen(base / "host")
+        host_key = _generate_key(base / "host")
         kind, body = Path(f"{host_key}.pub").read_text().split()[:2]
         self.known_hosts.write_text(f"[{NETWORK}.*]:{self.port} {kind} {body}\n")
         (base / "sshd_config").write_text(
@@ -44,12 +44,12 @@ class Hosts:
 
     def targets(self, count: int, silent: int = 0) -> list[Target]:
         """Return ``count`` roster targets; ``silent`` of them, evenly spread, are silent."""
-        first = [number * count // silent for number in range(silent)] if silent else []
-        ports = {number: int(self._silent.getsockname()[1]) for number in first}
+        silent_numbers = [number * count // silent for number in range(silent)]
+        ports = {number: int(self._silent.getsockname()[1]) for number in silent_numbers}
         return [self._target(number, ports.get(number, self.port)) for number in range(count)]
 
     def start(self) -> subprocess.Popen[bytes]:
-        """Start sshd and wait up to 10 seconds for its answer; return its process."""
+        """Start sshd and wait up to 10 seconds for it to listen. Return its process."""
         Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
         with (self.base / "log").open("wb") as log:
             process = subprocess.Popen(
@@ -82,7 +82,7 @@ class Hosts:
 
 @contextmanager
 def running() -> Iterator[Hosts]:
-    """Run the hosts until the end of the block."""
+    """Run the hosts for the duration of the block."""
     with tempfile.TemporaryDirectory(prefix="metalk8s-expand-bench-") as directory:
         hosts = Hosts(Path(directory))
         process = hosts.start()
@@ -94,7 +94,7 @@ def running() -> Iterator[Hosts]:
             hosts.close()
 
 
-def _keygen(path: Path) -> Path:
+def _generate_key(path: Path) -> Path:
     subprocess.run(
         ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(path)],
         check=True,
@@ -103,8 +103,8 @@ def _keygen(path: Path) -> Path:
     return path
 
 
-def _free_port() -> int:
-    with socket.socket() as found:
-        found.bind(("0.0.0.0", 0))
-        port: int = found.getsockname()[1]
+def _find_free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("0.0.0.0", 0))
+        port: int = probe.getsockname()[1]
         return port

@@ -1,7 +1,7 @@
-"""Measure whole expansions on real hosts of the lab, beside peers that reach the same end.
+"""Measure whole expansions on lab hosts, and compare them with peers that reach the same state.
 
-Set ``ROUNDS`` to the number of runs of each work (3), whose medians count. Set ``WORKS`` to a
-comma-separated selection of works. These run on the imitation of MetalK8s:
+Set ``ROUNDS`` to the number of runs per scenario (default 3); the median is reported. Set ``WORKS``
+to a comma-separated list of scenarios. These run on the imitation of MetalK8s:
 
 * ``metalk8s``: ``expand`` of six nodes, with the restarts and downtime of controller managers;
 * ``metalk8s-hand``: the same nodes by ``deploy_node``, one at a time;

@@ -1,4 +1,4 @@
-"""Prepare the cluster for a run, and verify the end that all peers must reach."""
+"""Prepare the cluster for a run, and verify the final state that all peers must reach."""
 
 from __future__ import annotations
 
@@ -10,33 +10,33 @@ from pathlib import Path
 from bench.expansion.lab import (
     ADDRESS,
     BOOTSTRAP,
-    BY_NAME,
     ENVIRONMENT,
     LAB,
+    METALK8S_NODES,
     NODES,
-    NODES_OF_METALK8S,
-    answers,
+    NODES_BY_NAME,
     lab,
     on,
-    until,
+    succeeds,
+    wait_until,
 )
 from tests.lab.hosts import EXEC, PILLAR
 
 HERE = Path(__file__).parent
 SCRIPTS = ("kit.sh", "keys.sh", "sign.sh", "host.sh", "floor.sh")
 DIRECTORY = "/root/bench"
-FRESH = "fresh"
-ON_EVERY_NODE = ("pause", "kube-proxy", "flannel", "busybox")
+FRESH_SNAPSHOT = "fresh"
+COMMON_IMAGES = ("pause", "kube-proxy", "flannel", "busybox")
 CONTROL_PLANE = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")
 # The images of a node by its roles.
 IMAGES = {
-    "master,etcd": (*ON_EVERY_NODE, *CONTROL_PLANE),
-    "infra": (*ON_EVERY_NODE, "coredns"),
-    "node": ON_EVERY_NODE,
+    "master,etcd": (*COMMON_IMAGES, *CONTROL_PLANE),
+    "infra": (*COMMON_IMAGES, "coredns"),
+    "node": COMMON_IMAGES,
 }
 # The master has just started. Each of its twelve workers loads its modules with its first requests,
 # which takes eight CPU seconds in all. A master that has run for days has done that.
-SERVE_REQUESTS = f"""
+WARM_UP_MASTER = f"""
 import salt.client
 client = salt.client.LocalClient()
 for _ in range(2):
@@ -58,40 +58,40 @@ ETCDCTL = (
 
 
 def make() -> None:
-    """Make a lab with a bootstrap node, the scripts of the peers and four blank hosts."""
+    """Create a lab with a bootstrap node, the scripts of the peers and four blank hosts."""
     lab("destroy")
     lab("up", "--nodes", str(len(NODES)), timeout=3600)
     for name in SCRIPTS:
         install(BOOTSTRAP, (HERE / name).read_bytes(), f"{DIRECTORY}/{name}")
     on(BOOTSTRAP, "bash", f"{DIRECTORY}/kit.sh", DIRECTORY)
-    lab("snapshot", FRESH)
+    lab("snapshot", FRESH_SNAPSHOT)
 
 
 def make_metalk8s() -> None:
-    """Make a lab whose master serves the imitation of MetalK8s, with six declared blank hosts."""
+    """Create a lab whose master serves the imitation of MetalK8s, with six declared blank hosts."""
     lab("destroy")
-    lab("up", "--nodes", str(len(NODES_OF_METALK8S)), timeout=3600, tree="134")
-    for node in NODES_OF_METALK8S[len(NODES) :]:
+    lab("up", "--nodes", str(len(METALK8S_NODES)), timeout=3600, tree="134")
+    for node in METALK8S_NODES[len(NODES) :]:
         entry = f"    {node.name}:\n      profile: worker\n      address: {node.address}\n"
         on(BOOTSTRAP, "tee", "--append", PILLAR, data=entry)
-    lab("snapshot", FRESH)
+    lab("snapshot", FRESH_SNAPSHOT)
 
 
 def restore() -> None:
     """Restore the bootstrap node and the blank hosts, and wait until the cluster is idle."""
-    lab("rollback", FRESH)
-    until("the API", lambda: answers(BOOTSTRAP, "kubectl", "get", "--raw", "/readyz"))
-    until("Salt's master", lambda: answers(BOOTSTRAP, "salt", "bootstrap", "test.ping"))
-    until(
+    lab("rollback", FRESH_SNAPSHOT)
+    wait_until("the API", lambda: succeeds(BOOTSTRAP, "kubectl", "get", "--raw", "/readyz"))
+    wait_until("Salt's master", lambda: succeeds(BOOTSTRAP, "salt", "bootstrap", "test.ping"))
+    wait_until(
         "the Pods of the bootstrap node",
-        lambda: answers(
+        lambda: succeeds(
             BOOTSTRAP,
             *("kubectl", "wait", "--for=condition=Ready", "pod", "--all"),
             *("--namespace=kube-system", f"--field-selector=spec.nodeName={BOOTSTRAP}"),
             "--timeout=60s",
         ),
     )
-    on(BOOTSTRAP, *EXEC, "/opt/salt/bin/python3", "-c", SERVE_REQUESTS)
+    on(BOOTSTRAP, *EXEC, "/opt/salt/bin/python3", "-c", WARM_UP_MASTER)
 
 
 def verify(names: Sequence[str]) -> None:
@@ -101,15 +101,15 @@ def verify(names: Sequence[str]) -> None:
     """
     nodes = json.loads(on(BOOTSTRAP, "kubectl", "get", "nodes", "--output=json"))["items"]
     ready = {node["metadata"]["name"] for node in nodes if is_ready(node)}
-    masters = [name for name in names if "master" in BY_NAME[name].roles]
+    masters = [name for name in names if "master" in NODES_BY_NAME[name].roles]
     problems = [f"{name} is not Ready" for name in names if name not in ready]
     members = json.loads(on(BOOTSTRAP, *ETCDCTL, "member", "list", "--write-out=json"))["members"]
     problems += member_problems(members, [BOOTSTRAP, *masters])
     if problems:
-        raise RuntimeError(f"the run ended, but {'; '.join(problems)}")
+        raise RuntimeError(f"the run finished, but {'; '.join(problems)}")
     on(BOOTSTRAP, *ETCDCTL, "endpoint", "health", "--cluster")
     for name in masters:
-        url = f"https://{BY_NAME[name].address}:6443/readyz"
+        url = f"https://{NODES_BY_NAME[name].address}:6443/readyz"
         on(BOOTSTRAP, "curl", "--fail", "--silent", "--cacert", "/etc/kubernetes/pki/ca.crt", url)
 
 
@@ -117,29 +117,31 @@ def is_ready(node: dict[str, object]) -> bool:
     """Return whether a Node object has the condition Ready."""
     status = node.get("status")
     conditions = status.get("conditions", ()) if isinstance(status, dict) else ()
-    return any(one["type"] == "Ready" and one["status"] == "True" for one in conditions)
+    return any(
+        condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions
+    )
 
 
 def member_problems(members: Sequence[dict[str, object]], names: Sequence[str]) -> list[str]:
-    """Return what prevents the members from being exactly these voters."""
-    voters = sorted(str(each.get("name")) for each in members if not each.get("isLearner"))
+    """Return a problem unless the members are exactly the named voters."""
+    voters = sorted(str(member.get("name")) for member in members if not member.get("isLearner"))
     if voters == sorted(names) and len(members) == len(names):
         return []
     return [f"etcd has the voters {', '.join(voters)} among {len(members)} members"]
 
 
 def install(host: str, content: bytes, path: str) -> None:
-    """Write an executable file of a host."""
+    """Write an executable file on a host."""
     _run(host, ["install", "-D", "-m", "0755", "/dev/stdin", path], content)
 
 
 def read(host: str, *arguments: str) -> bytes:
-    """Return an archive of files of a host; the arguments are those of ``tar``."""
+    """Run ``tar`` with these arguments on a host, and return the archive."""
     return _run(host, ["tar", "-cf", "-", *arguments], b"")
 
 
 def unpack(host: str, archive: bytes, directory: str) -> None:
-    """Unpack an archive in a host."""
+    """Unpack an archive on a host."""
     on(host, "mkdir", "-p", directory)
     _run(host, ["tar", "-C", directory, "-xf", "-"], archive)
 

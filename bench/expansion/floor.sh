@@ -1,5 +1,5 @@
 #!/bin/bash
-# The page's expansion without Salt, from the bootstrap node over parallel ssh: floor.sh NAME=ADDRESS=ROLES...
+# The four-node expansion without Salt, from the bootstrap node over parallel ssh: floor.sh NAME=ADDRESS=ROLES...
 set -euo pipefail
 cd /root/bench
 export KUBECONFIG=/etc/kubernetes/admin.conf
@@ -62,9 +62,9 @@ add() { # NAME ADDRESS
 
 join() { # NAME ADDRESS
     local member cluster
-    # A kubelet whose Node has no capacity yet denies a static Pod and never tries it again.
+    # A kubelet whose Node has no capacity yet rejects a static Pod and never retries it.
     repeat kubectl wait --for=condition=Ready --timeout=120s "node/$1"
-    # etcd refuses an addition for some seconds after another.
+    # etcd rejects a new member for a few seconds after the previous one.
     repeat add "$1" "$2"
     member=$(<member)
     cluster=$(sed -n 's/^ETCD_INITIAL_CLUSTER="\(.*\)"/\1/p' <<<"$member")

@@ -30,7 +30,7 @@ cd /etc
 shopt -s nullglob
 sed -i "s/\b${bootstrap//./\\.}\b/$address/g; s/\bbootstrap\b/$name/g" \
     systemd/system/kubelet.service kubernetes/kubelet.conf kubernetes/etcd/*.yaml kubernetes/ready-pods/*
-# The taints are those of the Node, which exists.
+# The Node already exists, with its taints.
 sed -i '/^registerWithTaints/,/^[a-z]/ { /^registerWithTaints/d; /^[- ]/d }' kubernetes/kubelet.yaml
 install -d -m 0700 kubernetes/manifests /var/lib/etcd
 fetch node.tar

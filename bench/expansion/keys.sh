@@ -1,5 +1,5 @@
 #!/bin/bash
-# Make the keys of a node and print an archive of the requests for their certificates: keys.sh NAME ADDRESS ROLES.
+# Generate a node's keys and print an archive of their certificate signing requests: keys.sh NAME ADDRESS ROLES.
 set -euo pipefail
 name=$1 address=$2 roles=$3
 umask 077

@@ -1,4 +1,4 @@
-"""Run commands in a lab of the benchmark's own, and read the CPU time of its hosts."""
+"""Run commands in the benchmark's own lab, and read the CPU time of its hosts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STATE = Path(os.environ.get("METALK8S_LAB_STATE") or f"/var/lib/metalk8s-expand-
 CGROUPS = Path("/sys/fs/cgroup")
 BOOTSTRAP = "bootstrap"
 SSH_KEY = STATE / "keys" / "master"
-HEALTHY_S = 300
+WAIT_TIMEOUT_S = 300
 
 
 @dataclass(frozen=True)
@@ -45,12 +45,12 @@ NODES = (
     Node("worker-1", "10.200.0.14", "node"),
 )
 # On the lab that imitates MetalK8s's deployment: two control-plane nodes and four workers.
-NODES_OF_METALK8S = (
+METALK8S_NODES = (
     *NODES,
     Node("worker-2", "10.200.0.15", "node"),
     Node("worker-3", "10.200.0.16", "node"),
 )
-BY_NAME = {node.name: node for node in NODES_OF_METALK8S}
+NODES_BY_NAME = {node.name: node for node in METALK8S_NODES}
 ADDRESS = "10.200.0.10"
 
 
@@ -67,21 +67,21 @@ class Run:
         return sum(self.cpu.values())
 
 
-def lab(*words: str, timeout: float = 900, tree: str = "own") -> None:
+def lab(*arguments: str, timeout: float = 900, tree: str = "own") -> None:
     """Run ``./lab/lab``; raise ``CalledProcessError`` if it fails.
 
-    ``tree`` says whose deployment the master serves after ``up``.
+    ``tree`` selects the deployment that the master serves after ``up``.
     """
     environment = {**ENVIRONMENT, "LAB_TREE": tree}
-    subprocess.run([LAB, *words], env=environment, timeout=timeout, check=True)
+    subprocess.run([LAB, *arguments], env=environment, timeout=timeout, check=True)
 
 
 def on(host: str, *command: str, data: str | None = None, timeout: float = 120) -> str:
-    """Run a command in a host and return its output.
+    """Run a command on a host and return its output.
 
     Raise ``RuntimeError`` with the end of its output if it fails.
     """
-    done = subprocess.run(
+    process = subprocess.run(
         [LAB, "exec", host, "--", *command],
         env=ENVIRONMENT,
         input=data,
@@ -90,25 +90,25 @@ def on(host: str, *command: str, data: str | None = None, timeout: float = 120) 
         timeout=timeout,
         check=False,
     )
-    if done.returncode:
-        output = f"{done.stdout[-2000:]}\n{done.stderr[-3000:]}"
+    if process.returncode:
+        output = f"{process.stdout[-2000:]}\n{process.stderr[-3000:]}"
         raise RuntimeError(
-            f"{host}: {' '.join(command)[:300]}: exit code {done.returncode}\n{output}"
+            f"{host}: {' '.join(command)[:300]}: exit code {process.returncode}\n{output}"
         )
-    return done.stdout
+    return process.stdout
 
 
-def until(what: str, holds: Callable[[], bool], timeout: float = HEALTHY_S) -> None:
+def wait_until(what: str, is_met: Callable[[], bool], timeout: float = WAIT_TIMEOUT_S) -> None:
     """Wait until the condition holds; raise ``RuntimeError`` after ``timeout`` seconds."""
     deadline = time.monotonic() + timeout
-    while not holds():
+    while not is_met():
         if time.monotonic() > deadline:
             raise RuntimeError(f"waited {timeout:.0f} s for {what}")
         time.sleep(1)
 
 
-def answers(host: str, *command: str) -> bool:
-    """Return whether a command succeeds in a host within two minutes."""
+def succeeds(host: str, *command: str) -> bool:
+    """Return whether a command succeeds on a host within two minutes."""
     try:
         on(host, *command)
     except (RuntimeError, subprocess.TimeoutExpired):
@@ -117,8 +117,8 @@ def answers(host: str, *command: str) -> bool:
 
 
 @contextmanager
-def measured(*hosts: str, port: int = 0) -> Iterator[Run]:
-    """Measure the block; the result is complete when the block has ended.
+def measure_run(*hosts: str, port: int = 0) -> Iterator[Run]:
+    """Measure the block. The result is complete once the block exits.
 
     With ``port`` a client on the bootstrap node writes continuously through that port.
     """
@@ -135,7 +135,7 @@ def measured(*hosts: str, port: int = 0) -> Iterator[Run]:
 
 def cpu_seconds(host: str) -> float:
     """Return the CPU seconds of all processes of a running host since its start."""
-    document = subprocess.run(
+    lab_status = subprocess.run(
         [LAB, "status", "--json"],
         env=ENVIRONMENT,
         capture_output=True,
@@ -143,12 +143,12 @@ def cpu_seconds(host: str) -> float:
         timeout=60,
         check=True,
     )
-    pids = {item["name"]: item["pid"] for item in json.loads(document.stdout)["hosts"]}
+    pids = {entry["name"]: entry["pid"] for entry in json.loads(lab_status.stdout)["hosts"]}
     groups = Path(f"/proc/{pids[host]}/cgroup").read_text()
-    return usage(CGROUPS, groups, f"{NAME}-{host}")
+    return read_cgroup_cpu_seconds(CGROUPS, groups, f"{NAME}-{host}")
 
 
-def usage(root: Path, groups: str, name: str) -> float:
+def read_cgroup_cpu_seconds(root: Path, groups: str, name: str) -> float:
     """Return the CPU seconds of a control group.
 
     ``groups`` is the text of ``/proc/PID/cgroup`` of a process in or below the group ``name``.
@@ -159,10 +159,10 @@ def usage(root: Path, groups: str, name: str) -> float:
         parts = path.strip("/").split("/")
         if name not in parts:
             continue
-        below = "/".join(parts[: parts.index(name) + 1])
+        group_path = "/".join(parts[: parts.index(name) + 1])
         if "cpuacct" in controllers.split(","):
-            return int((root / controllers / below / "cpuacct.usage").read_text()) / 1e9
+            return int((root / controllers / group_path / "cpuacct.usage").read_text()) / 1e9
         if not controllers:
-            text = (root / below / "cpu.stat").read_text()
+            text = (root / group_path / "cpu.stat").read_text()
             return int(dict(line.split() for line in text.splitlines())["usage_usec"]) / 1e6
     raise RuntimeError(f"no control group {name} counts CPU time")

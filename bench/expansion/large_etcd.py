@@ -8,7 +8,7 @@ import time
 
 from bench.expansion import cluster, salt
 from bench.expansion.cluster import ETCD_CREDENTIALS, ETCDCTL, HERE
-from bench.expansion.lab import ADDRESS, BOOTSTRAP, ENVIRONMENT, LAB, Run, measured, on
+from bench.expansion.lab import ADDRESS, BOOTSTRAP, ENVIRONMENT, LAB, Run, measure_run, on
 from tests.lab.hosts import EXEC
 
 # This fits etcd's default quota of 2 GiB, so the members keep the flags that MetalK8s gives them.
@@ -50,7 +50,7 @@ def take_snapshot_with_etcdctl() -> Run:
 def add_member() -> tuple[Run, float]:
     """Add a second etcd member; return the run and the longest gap between etcd writes.
 
-    The gap of the run itself is that of writes through the API proxy and the API server.
+    The gap in the returned run is measured for writes through the API proxy and the API server.
     """
     script = (HERE / "write_etcd.py").read_text()
     command = ("python3", "-c", script, ADDRESS, "2379", *ETCD_CREDENTIALS)
@@ -89,7 +89,7 @@ def _measure_snapshot(*command: str) -> Run:
     # An interrupted run may have left a snapshot, which would be reused instead of taken.
     _delete_snapshots()
     on(BOOTSTRAP, "mkdir", "--mode=0700", SNAPSHOTS)
-    with measured(BOOTSTRAP) as run:
+    with measure_run(BOOTSTRAP) as run:
         on(BOOTSTRAP, *command, timeout=TIMEOUT_S)
     size = int(on(BOOTSTRAP, "find", SNAPSHOTS, "-type", "f", "-printf", "%s"))
     _delete_snapshots()

@@ -1,4 +1,4 @@
-"""Measure each work from the same snapshot of the lab, in turns, and compare the medians."""
+"""Run each scenario from the same lab snapshot, in alternating order, and compare the medians."""
 
 from __future__ import annotations
 
@@ -11,46 +11,53 @@ from functools import partial
 from typing import Any, TypeVar
 
 from bench.expansion import cluster, controller_managers, floor, kubeadm, large_etcd, playbook, salt
-from bench.expansion.lab import BOOTSTRAP, NODES_OF_METALK8S, Run, lab
+from bench.expansion.lab import BOOTSTRAP, METALK8S_NODES, Run, lab
 from bench.rows import Bounded, Figure, Line, Row
 
 T = TypeVar("T")
 ROUNDS = 3
 # The CPU seconds of the whole expansion when the limit was set, on a quiet machine with two cores.
-EARLIER_CPU_S, MAX_CPU_S, AIM_CPU_S = 197, 110, 80
-PAGE = "the page's expansion, four blank hosts"
+EARLIER_CPU_S = 197
+MAX_CPU_S = 110
+AIM_CPU_S = 80
+# The title of the expansion that MetalK8s's guide describes.
+GUIDE_EXPANSION = "the page's expansion, four blank hosts"
 
 
-def _seconds(run: Run) -> float:
+def _get_seconds(run: Run) -> float:
     return run.seconds
 
 
-def _gap(run: Run) -> float:
+def _get_gap(run: Run) -> float:
     return run.gap
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """A row of the table: the titles of two works, the compared value, the limit and the aim."""
+    """The definition of a ``Row`` that compares two scenarios."""
 
     what: str
+    # The key of our scenario in ``Results.runs``.
     ours: str
+    # The key of the peer's scenario.
     peer: str
     peer_title: str
     limit: float
     aim: float
     faster: bool = False
-    value: Callable[[Run], float] = _seconds
+    # Extracts the value to compare from a run.
+    value: Callable[[Run], float] = _get_seconds
 
 
 @dataclass(frozen=True)
 class Bound:
-    """A row without a peer: the title of a value, its limit and its aim.
+    """The definition of a row that has an absolute limit instead of a peer.
 
     The worst round counts, because a disturbance of the cluster is not noise.
     """
 
     what: str
+    # The key in ``Results.values``.
     title: str
     limit: float
     aim: float
@@ -60,7 +67,7 @@ class Bound:
 # The limits against deploy_node by hand (four hosts), the floor and salt-run test.arg catch
 # regressions: they are just above the worst ratios measured on two cores, 0.83, 2.2 and 1.9.
 COMPARISONS = (
-    Comparison(PAGE, "expand", "hand", "deploy_node by hand, four times", 0.85, 0.45),
+    Comparison(GUIDE_EXPANSION, "expand", "hand", "deploy_node by hand, four times", 0.85, 0.45),
     Comparison(
         "MetalK8s's deployment: two control-plane nodes, four workers",
         "expand on MetalK8s",
@@ -77,8 +84,10 @@ COMPARISONS = (
         1.5,
         1,
     ),
-    Comparison(PAGE, "expand", "floor", "the floor: a script over parallel ssh", 2.3, 1.2),
-    Comparison(PAGE, "expand", "playbook", "an Ansible playbook", 1, 2, faster=True),
+    Comparison(
+        GUIDE_EXPANSION, "expand", "floor", "the floor: a script over parallel ssh", 2.3, 1.2
+    ),
+    Comparison(GUIDE_EXPANSION, "expand", "playbook", "an Ansible playbook", 1, 2, faster=True),
     Comparison(
         "prepared host to verified control-plane member",
         "prepared member",
@@ -110,7 +119,7 @@ COMPARISONS = (
         "during kubeadm join --control-plane",
         1,
         0.5,
-        value=_gap,
+        value=_get_gap,
     ),
     Comparison(
         "the same, expand of one control-plane node",
@@ -119,7 +128,7 @@ COMPARISONS = (
         "during kubeadm join --control-plane",
         1,
         0.5,
-        value=_gap,
+        value=_get_gap,
     ),
 )
 BOUNDS = (
@@ -131,7 +140,7 @@ BOUNDS = (
 
 @dataclass
 class Results:
-    """The runs of each work in the order of the rounds, by the title of the work."""
+    """The runs of each scenario, by title, in the order of the rounds."""
 
     runs: dict[str, list[Run]] = field(default_factory=dict)
     # The value of each round, by the title of its entry in ``BOUNDS``.
@@ -151,40 +160,40 @@ class Results:
         print(f"-- {title}: {value:.3g}", flush=True)
 
     def select_complete(self, rounds: int) -> Results:
-        """Return the results of the works that have finished all their rounds."""
+        """Return the results of the scenarios that have finished all their rounds."""
         return Results(
             {title: runs for title, runs in self.runs.items() if len(runs) >= rounds},
             {title: values for title, values in self.values.items() if len(values) >= rounds},
         )
 
     def median(self, title: str, value: Callable[[Run], float]) -> float:
-        """Return the median of a value of the runs of a work."""
+        """Return the median of a value over a scenario's runs."""
         return statistics.median(value(run) for run in self.runs[title])
 
 
 def rows() -> Iterator[Line]:
-    """Yield each row as soon as its works have finished their last round.
+    """Yield each row as soon as its scenarios have finished their last round.
 
-    The lab is made at the start and destroyed at the end. With ``KEEP_LAB=1`` it stays, and
-    ``LAB_AS_IT_IS=1`` uses the lab that stayed.
+    The lab is created at the start and destroyed at the end. ``KEEP_LAB=1`` keeps it, and
+    ``LAB_AS_IT_IS=1`` reuses a lab that was kept.
     """
     rounds = int(os.environ.get("ROUNDS") or ROUNDS)
-    asked = (os.environ.get("WORKS") or ",".join((*WORKS, *WORKS_ON_METALK8S))).split(",")
-    if unknown := sorted(set(asked) - {*WORKS, *WORKS_ON_METALK8S}):
+    requested = (os.environ.get("WORKS") or ",".join((*WORKS, *WORKS_ON_METALK8S))).split(",")
+    if unknown := sorted(set(requested) - {*WORKS, *WORKS_ON_METALK8S}):
         raise ValueError(f"WORKS has unknown names: {', '.join(unknown)}")
     results = Results()
     reported: list[Line] = []
     try:
-        for make, works in ((cluster.make, WORKS), (cluster.make_metalk8s, WORKS_ON_METALK8S)):
-            names = [name for name in asked if name in works]
+        for make, scenarios in ((cluster.make, WORKS), (cluster.make_metalk8s, WORKS_ON_METALK8S)):
+            names = [name for name in requested if name in scenarios]
             if names and not os.environ.get("LAB_AS_IT_IS"):
                 make()
                 if "kubeadm" in names:
                     kubeadm.make()
             for turn in range(rounds):
-                for name in in_turn(names, turn):
-                    works[name](results)
-                    lines = compared(results.select_complete(rounds))
+                for name in order_for_round(names, turn):
+                    scenarios[name](results)
+                    lines = build_rows(results.select_complete(rounds))
                     new_lines = [line for line in lines if line not in reported]
                     reported += new_lines
                     yield from new_lines
@@ -193,21 +202,21 @@ def rows() -> Iterator[Line]:
             lab("destroy")
 
 
-def in_turn(works: Sequence[T], turn: int) -> Sequence[T]:
-    """Return the works of one round; every other round reverses their order."""
-    return works[:: -1 if turn % 2 else 1]
+def order_for_round(scenarios: Sequence[T], turn: int) -> Sequence[T]:
+    """Return the scenarios in the order for this round. Every other round is reversed."""
+    return scenarios[::-1] if turn % 2 else scenarios
 
 
 def _expand(results: Results) -> None:
     cluster.restore()
     run, _ = salt.expand()
     results.add("expand", run)
-    again, bare = salt.in_turns("metalk8s_expand.expand", "test.arg")
+    again, bare = salt.time_runner_functions("metalk8s_expand.expand", "test.arg")
     results.add("expand again", again)
     results.add("bare runner", bare)
 
 
-def _writes(results: Results) -> None:
+def _expand_during_writes(results: Results) -> None:
     cluster.restore()
     run, _ = salt.expand(writes=True)
     results.add("expand beside writes", run)
@@ -216,22 +225,22 @@ def _writes(results: Results) -> None:
     results.add("member beside writes", run)
 
 
-def _by_hand(results: Results) -> None:
+def _deploy_by_hand(results: Results) -> None:
     cluster.restore()
     results.add("hand", salt.deploy_by_hand())
 
 
-def _floor(results: Results) -> None:
+def _run_floor_script(results: Results) -> None:
     cluster.restore()
     results.add("floor", floor.expand())
 
 
-def _playbook(results: Results) -> None:
+def _run_playbook(results: Results) -> None:
     cluster.restore()
     results.add("playbook", playbook.expand())
 
 
-def _single(results: Results) -> None:
+def _add_single_nodes(results: Results) -> None:
     cluster.restore()
     run, _ = salt.expand("worker-1")
     results.add("worker", run)
@@ -240,22 +249,22 @@ def _single(results: Results) -> None:
     results.add("prepared member", Run(seconds_after_preparation(report, "cp-1")))
 
 
-def _kubeadm(results: Results) -> None:
+def _join_with_kubeadm(results: Results) -> None:
     kubeadm.restore()
     results.add("kubeadm worker", kubeadm.join("worker-1"))
     results.add("kubeadm member", kubeadm.join("cp-1"))
 
 
-def _on_metalk8s(results: Results) -> None:
+def _expand_on_metalk8s(results: Results) -> None:
     cluster.restore()
     with _observe_controller_managers():
-        run, _ = salt.expand(nodes=NODES_OF_METALK8S)
+        run, _ = salt.expand(nodes=METALK8S_NODES)
     results.add("expand on MetalK8s", run)
 
 
 def _add_workers_on_metalk8s(results: Results) -> None:
     cluster.restore()
-    workers = [node for node in NODES_OF_METALK8S if not node.name.startswith("cp-")]
+    workers = [node for node in METALK8S_NODES if not node.name.startswith("cp-")]
     with _observe_controller_managers() as observation:
         run, _ = salt.expand(*(node.name for node in workers), nodes=workers)
     results.add("workers on MetalK8s", run)
@@ -263,17 +272,17 @@ def _add_workers_on_metalk8s(results: Results) -> None:
     results.add_value("downtime", observation.sum_downtime())
 
 
-def _by_hand_on_metalk8s(results: Results) -> None:
+def _deploy_by_hand_on_metalk8s(results: Results) -> None:
     cluster.restore()
     # Both sides of the comparison pay for the observation.
     with _observe_controller_managers():
-        run = salt.deploy_by_hand(NODES_OF_METALK8S)
+        run = salt.deploy_by_hand(METALK8S_NODES)
     results.add("hand on MetalK8s", run)
 
 
 @contextmanager
 def _observe_controller_managers() -> Iterator[controller_managers.Observation]:
-    hosts = [BOOTSTRAP, *(node.name for node in NODES_OF_METALK8S)]
+    hosts = [BOOTSTRAP, *(node.name for node in METALK8S_NODES)]
     find = partial(controller_managers.find_processes, hosts)
     with controller_managers.observe(find) as observation:
         yield observation
@@ -287,12 +296,12 @@ def _observe_controller_managers() -> Iterator[controller_managers.Observation]:
 
 def _take_large_snapshots(results: Results) -> None:
     large_etcd.prepare()
-    works = (
+    scenarios = (
         ("snapshot", large_etcd.take_snapshot),
         ("etcdctl snapshot", large_etcd.take_snapshot_with_etcdctl),
     )
     turn = len(results.runs.get("snapshot", ()))
-    for title, take in in_turn(works, turn):
+    for title, take in order_for_round(scenarios, turn):
         results.add(title, take())
 
 
@@ -305,17 +314,17 @@ def _add_member_to_large_etcd(results: Results) -> None:
 
 WORKS: Mapping[str, Callable[[Results], None]] = {
     "expand": _expand,
-    "writes": _writes,
-    "hand": _by_hand,
-    "floor": _floor,
-    "playbook": _playbook,
-    "single": _single,
-    "kubeadm": _kubeadm,
+    "writes": _expand_during_writes,
+    "hand": _deploy_by_hand,
+    "floor": _run_floor_script,
+    "playbook": _run_playbook,
+    "single": _add_single_nodes,
+    "kubeadm": _join_with_kubeadm,
 }
 # These have a lab of their own, whose master serves the imitation of MetalK8s's deployment.
 WORKS_ON_METALK8S: Mapping[str, Callable[[Results], None]] = {
-    "metalk8s": _on_metalk8s,
-    "metalk8s-hand": _by_hand_on_metalk8s,
+    "metalk8s": _expand_on_metalk8s,
+    "metalk8s-hand": _deploy_by_hand_on_metalk8s,
     "metalk8s-workers": _add_workers_on_metalk8s,
     # In this order, both share one filled database.
     "metalk8s-snapshot": _take_large_snapshots,
@@ -330,7 +339,8 @@ def seconds_after_preparation(report: Mapping[str, Any], name: str) -> float:
     host itself.
     """
     [node] = [node for node in report["nodes"] if node["name"] == name]
-    ends, starts = [], []
+    ends = []
+    starts = []
     for step in node["steps"]:
         kind = step["name"].partition(":")[0]
         if kind == "prepare":
@@ -341,30 +351,30 @@ def seconds_after_preparation(report: Mapping[str, Any], name: str) -> float:
     return float(report["started"] + report["elapsed"] - begin)
 
 
-def compared(results: Results) -> Iterator[Line]:
-    """Yield the rows of all works that were measured."""
-    for each in COMPARISONS:
-        if {each.ours, each.peer} <= set(results.runs):
+def build_rows(results: Results) -> Iterator[Line]:
+    """Yield the rows of all scenarios that were measured."""
+    for comparison in COMPARISONS:
+        if {comparison.ours, comparison.peer} <= set(results.runs):
             yield Row(
-                each.what,
-                results.median(each.ours, each.value),
-                each.peer_title,
-                results.median(each.peer, each.value),
-                each.limit,
-                each.faster,
-                aim=each.aim,
+                comparison.what,
+                results.median(comparison.ours, comparison.value),
+                comparison.peer_title,
+                results.median(comparison.peer, comparison.value),
+                comparison.limit,
+                comparison.faster,
+                aim=comparison.aim,
             )
     for bound in BOUNDS:
         if values := results.values.get(bound.title):
             yield Bounded(bound.what, max(values), bound.limit, bound.unit, bound.aim)
-    yield from _cpu(results)
+    yield from _build_cpu_rows(results)
 
 
-def _cpu(results: Results) -> Iterator[Line]:
-    """Yield the CPU seconds of each work, and those of the whole expansion by host."""
+def _build_cpu_rows(results: Results) -> Iterator[Line]:
+    """Yield the CPU seconds of each scenario, and those of the whole expansion by host."""
     if expansions := results.runs.get("expand"):
         yield Row(
-            f"{PAGE}: CPU",
+            f"{GUIDE_EXPANSION}: CPU",
             results.median("expand", lambda run: run.cpu_total),
             f"allowed; {EARLIER_CPU_S} when the limit was set",
             MAX_CPU_S,

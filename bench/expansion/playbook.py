@@ -1,4 +1,4 @@
-"""Do the page's expansion by an Ansible playbook.
+"""Perform the four-node expansion with an Ansible playbook.
 
 Ansible runs on this machine, in the network of the lab.
 """
@@ -17,10 +17,10 @@ import yaml
 
 from bench import ansible
 from bench.expansion.cluster import DIRECTORY, HERE, IMAGES, read, verify
-from bench.expansion.lab import ADDRESS, BOOTSTRAP, NAME, NODES, SSH_KEY, Node, Run, measured
+from bench.expansion.lab import ADDRESS, BOOTSTRAP, NAME, NODES, SSH_KEY, Node, Run, measure_run
 from bench.expansion.salt import HOSTS
 
-LIMIT_S = 900
+TIMEOUT_S = 900
 # The default ``max_parallel`` of an expansion.
 FORKS = 10
 CONTROLLER = "controller"
@@ -28,7 +28,7 @@ CONTROLLER = "controller"
 
 def expand() -> Run:
     """Run the playbook for all four nodes; the CPU time includes Ansible's own."""
-    program = ansible.program("ansible-playbook")
+    program = ansible.ensure_program("ansible-playbook")
     with tempfile.TemporaryDirectory(prefix="metalk8s-expand-bench-") as directory:
         base = Path(directory)
         kit = base / "kit.tar"
@@ -40,17 +40,17 @@ def expand() -> Run:
             *("nsenter", f"--net=/run/netns/{NAME}", str(program), f"--forks={FORKS}"),
             *("--inventory", str(base / "inventory.yaml"), str(HERE / "playbook.yaml")),
         ]
-        with measured(*HOSTS) as run:
-            before = _children_cpu()
+        with measure_run(*HOSTS) as run:
+            before = _read_children_cpu_seconds()
             _run(command, base)
-            controller = _children_cpu() - before
+            controller = _read_children_cpu_seconds() - before
         run.cpu[CONTROLLER] = controller
     verify([node.name for node in NODES])
     return run
 
 
 def inventory(nodes: Sequence[Node], kit: str, sums: Mapping[str, str]) -> dict[str, Any]:
-    """Return the inventory with the groups and variables that the playbook names."""
+    """Return the inventory with the groups and variables that the playbook uses."""
     hosts: dict[str, Any] = {BOOTSTRAP: {"ansible_host": ADDRESS}}
     for node in nodes:
         hosts[node.name] = {
@@ -76,14 +76,14 @@ def inventory(nodes: Sequence[Node], kit: str, sums: Mapping[str, str]) -> dict[
 
 
 def checksums(text: str) -> dict[str, str]:
-    """Return the SHA-256 of each file that the output of ``sha256sum`` names."""
+    """Return the SHA-256 of each file in the output of ``sha256sum``."""
     pairs = (line.split(maxsplit=1) for line in text.splitlines())
     return {name: digest for digest, name in pairs}
 
 
-def _children_cpu() -> float:
-    used = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return used.ru_utime + used.ru_stime
+def _read_children_cpu_seconds() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 def _run(command: Sequence[str], base: Path) -> None:
@@ -95,13 +95,15 @@ def _run(command: Sequence[str], base: Path) -> None:
         "ANSIBLE_PYTHON_INTERPRETER": "/usr/bin/python3",
         "ANSIBLE_SSH_CONTROL_PATH_DIR": str(base / "shared"),
     }
-    done = subprocess.run(
+    process = subprocess.run(
         command,
         env={**os.environ, **settings},
         capture_output=True,
         text=True,
-        timeout=LIMIT_S,
+        timeout=TIMEOUT_S,
         check=False,
     )
-    if done.returncode:
-        raise RuntimeError(f"the playbook failed: {done.stdout[-4000:]} {done.stderr[-1000:]}")
+    if process.returncode:
+        raise RuntimeError(
+            f"the playbook failed: {process.stdout[-4000:]} {process.stderr[-1000:]}"
+        )

@@ -1,4 +1,4 @@
-# The page's expansion from blank hosts, with Ansible's own modules. The inventory has the groups bootstrap, nodes and
+# The four-node expansion from blank hosts, with built-in modules. The inventory has the groups bootstrap, nodes and
 # control_plane, and for each node: address, roles, images. Variables: bootstrap_address, kit (a directory), sums.
 - name: Register the Nodes
   hosts: bootstrap
@@ -121,7 +121,7 @@
         {{ etcdctl }} member add {{ inventory_hostname }} --peer-urls=https://{{ address }}:2380 --learner
       delegate_to: bootstrap
       register: added
-      # etcd refuses an addition for some seconds after another.
+      # etcd rejects a new member for a few seconds after the previous one.
       until: added is succeeded
       retries: 120
       delay: 1

@@ -9,16 +9,17 @@ from typing import Any
 
 from bench import rows
 from bench.expansion.cluster import verify
-from bench.expansion.lab import BOOTSTRAP, NODES, Node, Run, measured, on
+from bench.expansion.lab import BOOTSTRAP, NODES, Node, Run, measure_run, on
 
-LIMIT_S = 3600
+TIMEOUT_S = 3600
 CALLS = 7
 # Clients of MetalK8s use the local proxy in front of all API servers.
-PROXY = 7443
+PROXY_PORT = 7443
 SALTENV = "metalk8s-134.0.0"
 HOSTS = (BOOTSTRAP, *(node.name for node in NODES))
-# MetalK8s's deployment ends by killing them, and ``expand`` waits until they are up again.
-RESTARTED = (
+# MetalK8s's deployment ends by killing the controller managers, and ``expand`` waits for them to
+# come back. The manual deployment must therefore wait too.
+WAIT_FOR_CONTROLLER_MANAGERS = (
     *("kubectl", "wait", "--for=condition=Ready", "pod", "--namespace=kube-system"),
     *("--selector=component=kube-controller-manager", "--timeout=600s"),
 )
@@ -29,11 +30,16 @@ def expand(
 ) -> tuple[Run, dict[str, Any]]:
     """Expand to all ``nodes``, or to the named ones; return the measurement and the report.
 
-    With ``writes``, a client writes meanwhile; its CPU time and that of its requests are included.
+    With ``writes``, a client writes during the run. Its CPU time, and the cost of its requests,
+    are included.
     """
     selection = [f"nodes={','.join(names)}"] if names else []
-    with measured(*_hosts(nodes), port=PROXY if writes else 0) as run:
-        text = on(BOOTSTRAP, *_runner("metalk8s_expand.expand", *selection), timeout=LIMIT_S)
+    with measure_run(*_list_hosts(nodes), port=PROXY_PORT if writes else 0) as run:
+        text = on(
+            BOOTSTRAP,
+            *_build_runner_command("metalk8s_expand.expand", *selection),
+            timeout=TIMEOUT_S,
+        )
     verify(names or [node.name for node in nodes])
     report: dict[str, Any] = json.loads(text)
     for node in report["nodes"]:
@@ -42,13 +48,16 @@ def expand(
     return run, report
 
 
-def in_turns(*functions: str) -> list[Run]:
-    """Return the median call of each of these runner functions without arguments.
+def time_runner_functions(*functions: str) -> list[Run]:
+    """Call each runner function repeatedly, without arguments, and return the median durations.
 
     A single call of a second or two varies by a quarter.
     """
-    calls = [partial(on, BOOTSTRAP, *_runner(each), timeout=LIMIT_S) for each in functions]
-    return [Run(seconds) for seconds in rows.in_turns(CALLS, *calls)]
+    calls = [
+        partial(on, BOOTSTRAP, *_build_runner_command(function), timeout=TIMEOUT_S)
+        for function in functions
+    ]
+    return [Run(seconds) for seconds in rows.time_alternately(CALLS, *calls)]
 
 
 def deploy_by_hand(nodes: Sequence[Node] = NODES) -> Run:
@@ -59,24 +68,24 @@ def deploy_by_hand(nodes: Sequence[Node] = NODES) -> Run:
     for node in nodes:
         manifest = on(BOOTSTRAP, "salt-run", "metalk8s_expand.manifest", node.name)
         on(BOOTSTRAP, "kubectl", "apply", "--filename=-", data=manifest)
-    with measured(*_hosts(nodes)) as run:
+    with measure_run(*_list_hosts(nodes)) as run:
         for node in nodes:
             pillar = json.dumps({"orchestrate": {"node_name": node.name}})
-            command = _runner(
+            command = _build_runner_command(
                 "state.orchestrate",
                 "metalk8s.orchestrate.deploy_node",
                 f"saltenv={SALTENV}",
                 f"pillar={pillar}",
             )
-            on(BOOTSTRAP, *command, timeout=LIMIT_S)
-        on(BOOTSTRAP, *RESTARTED, timeout=LIMIT_S)
+            on(BOOTSTRAP, *command, timeout=TIMEOUT_S)
+        on(BOOTSTRAP, *WAIT_FOR_CONTROLLER_MANAGERS, timeout=TIMEOUT_S)
     verify([node.name for node in nodes])
     return run
 
 
-def _hosts(nodes: Sequence[Node]) -> list[str]:
+def _list_hosts(nodes: Sequence[Node]) -> list[str]:
     return [BOOTSTRAP, *(node.name for node in nodes)]
 
 
-def _runner(function: str, *arguments: str) -> Sequence[str]:
+def _build_runner_command(function: str, *arguments: str) -> Sequence[str]:
     return ("salt-run", "--out=json", function, *arguments)

@@ -10,8 +10,8 @@ import pytest
 import yaml
 
 from bench.expansion import cluster, measure, playbook, write_etcd
-from bench.expansion.lab import NODES, Run, usage
-from bench.expansion.measure import Results, compared, in_turn, seconds_after_preparation
+from bench.expansion.lab import NODES, Run, read_cgroup_cpu_seconds
+from bench.expansion.measure import Results, build_rows, order_for_round, seconds_after_preparation
 from bench.rows import Bounded, Row
 
 V1 = "9:name=systemd:/payload\n2:cpu,cpuacct:/above/second-cp-1/system.slice\n0::/payload\n"
@@ -32,19 +32,19 @@ def test_cpu_of_host_is_read_in_hierarchy_that_counts_it(tmp_path: Path) -> None
     group = tmp_path / "cpu,cpuacct" / "above" / "second-cp-1"
     group.mkdir(parents=True)
     (group / "cpuacct.usage").write_text("2500000000\n")
-    assert usage(tmp_path, V1, "second-cp-1") == 2.5
+    assert read_cgroup_cpu_seconds(tmp_path, V1, "second-cp-1") == 2.5
 
 
 def test_cpu_of_host_is_read_in_unified_hierarchy(tmp_path: Path) -> None:
     group = tmp_path / "above" / "second-cp-1"
     group.mkdir(parents=True)
     (group / "cpu.stat").write_text("usage_usec 1500000\nuser_usec 1\n")
-    assert usage(tmp_path, V2, "second-cp-1") == 1.5
+    assert read_cgroup_cpu_seconds(tmp_path, V2, "second-cp-1") == 1.5
 
 
 def test_cpu_of_unknown_group_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(RuntimeError, match="second-cp-2"):
-        usage(tmp_path, V1, "second-cp-2")
+        read_cgroup_cpu_seconds(tmp_path, V1, "second-cp-2")
 
 
 def test_member_counts_from_end_of_preparation() -> None:
@@ -76,23 +76,29 @@ def test_node_without_conditions_is_not_ready() -> None:
     assert cluster.is_ready({"status": {"conditions": [{"type": "Ready", "status": "True"}]}})
 
 
-def test_works_of_every_other_round_are_reversed() -> None:
-    assert [list(in_turn("abc", turn)) for turn in range(2)] == [["a", "b", "c"], ["c", "b", "a"]]
+def test_scenarios_of_every_other_round_are_reversed() -> None:
+    assert [list(order_for_round("abc", turn)) for turn in range(2)] == [
+        ["a", "b", "c"],
+        ["c", "b", "a"],
+    ]
 
 
-def test_medians_of_measured_works_are_compared() -> None:
+def test_medians_of_measured_scenarios_are_compared() -> None:
     results = Results()
     for seconds in (90.0, 30.0, 40.0):
         results.add("expand", Run(seconds, {"bootstrap": 50.0, "cp-1": 10.0}, 1.0))
         results.add("floor", Run(seconds / 2))
-    lines = list(compared(results))
+    lines = list(build_rows(results))
     [beside, cpu] = [line for line in lines if isinstance(line, Row)]
     assert (beside.ours, beside.peer, beside.limit, beside.aim) == (40.0, 20.0, 2.3, 1.2)
     assert (cpu.ours, cpu.peer, cpu.ok) == (60.0, 110, True)
 
 
-def test_limits_are_those_that_were_agreed() -> None:
-    limits = {(each.ours, each.peer): (each.limit, each.aim) for each in measure.COMPARISONS}
+def test_comparisons_have_the_expected_limits() -> None:
+    limits = {
+        (comparison.ours, comparison.peer): (comparison.limit, comparison.aim)
+        for comparison in measure.COMPARISONS
+    }
     assert limits[("expand", "hand")] == (0.85, 0.45)
     assert limits[("expand on MetalK8s", "hand on MetalK8s")] == (0.4, 0.3)
     assert limits[("snapshot", "etcdctl snapshot")] == (1.5, 1)
@@ -112,11 +118,11 @@ def test_disturbance_in_one_round_misses_the_limit(title: str, limit: float) -> 
     results = Results()
     results.add_value(title, limit)
     results.add_value(title, limit)
-    assert [line.ok for line in compared(results)] == [True]
+    assert [line.ok for line in build_rows(results)] == [True]
 
     results.add_value(title, limit + 0.5)
 
-    [line] = compared(results)
+    [line] = build_rows(results)
     assert isinstance(line, Bounded)
     assert (line.value, line.ok) == (limit + 0.5, False)
     assert "MISSED" in str(line)
@@ -129,12 +135,12 @@ def test_row_is_reported_once_right_after_its_last_round(monkeypatch: pytest.Mon
         events.append("value")
         results.add_value("etcd gap", len(events))
 
-    works = {"other": lambda results: events.append("other"), "value": add_value}
+    scenarios = {"other": lambda results: events.append("other"), "value": add_value}
     monkeypatch.setenv("WORKS", "other,value")
     monkeypatch.setenv("ROUNDS", "2")
     monkeypatch.setenv("LAB_AS_IT_IS", "1")
     monkeypatch.setenv("KEEP_LAB", "1")
-    with mock.patch.object(measure, "WORKS_ON_METALK8S", works):
+    with mock.patch.object(measure, "WORKS_ON_METALK8S", scenarios):
         for line in measure.rows():
             assert isinstance(line, Bounded)
             events.append(line.value)
@@ -155,11 +161,11 @@ def test_longest_gap_between_etcd_writes(writes: list[float], gap: float, gap_at
     assert summary == {"writes": len(writes), "gap": gap, "gap_at": gap_at}
 
 
-def test_inventory_has_what_playbook_names() -> None:
+def test_inventory_defines_what_the_playbook_uses() -> None:
     sums = playbook.checksums("aa  node.tar\nbb  images/etcd.tar\n")
     assert sums == {"node.tar": "aa", "images/etcd.tar": "bb"}
-    made = yaml.safe_load(yaml.safe_dump(playbook.inventory(NODES, "/kit", sums)))["all"]
-    assert set(made["children"]["control_plane"]["hosts"]) == {"cp-1", "cp-2"}
-    assert "coredns" in made["hosts"]["infra-1"]["images"]
+    inventory = yaml.safe_load(yaml.safe_dump(playbook.inventory(NODES, "/kit", sums)))["all"]
+    assert set(inventory["children"]["control_plane"]["hosts"]) == {"cp-1", "cp-2"}
+    assert "coredns" in inventory["hosts"]["infra-1"]["images"]
     plays = yaml.safe_load((cluster.HERE / "playbook.yaml").read_text())
-    assert {play["hosts"] for play in plays} == set(made["children"])
+    assert {play["hosts"] for play in plays} == set(inventory["children"])

@@ -24,7 +24,7 @@ from bench.rows import Figure, Line, Row
         (1.0, 1.0, 0.0, False, 1.0, False),
     ],
 )
-def test_row_reports_whether_its_ratio_keeps_the_limit(
+def test_row_reports_whether_its_ratio_is_within_the_limit(
     ours: float, peer: float, limit: float, faster: bool, ratio: float, ok: bool
 ) -> None:
     row = Row("it", ours, "the peer", peer, limit, faster)
@@ -34,27 +34,29 @@ def test_row_reports_whether_its_ratio_keeps_the_limit(
 
 
 @pytest.mark.parametrize(
-    ("ours", "faster", "said"),
+    ("ours", "faster", "suffix"),
     [
         (1.0, False, "; aim <= 0.5 reached"),
         (1.5, False, "; aim <= 0.5 not reached"),
         (4.0, True, "; aim >= 0.5 reached"),
     ],
 )
-def test_missed_aim_is_reported_and_is_no_failure(ours: float, faster: bool, said: str) -> None:
+def test_missed_aim_is_reported_and_is_not_a_failure(
+    ours: float, faster: bool, suffix: str
+) -> None:
     row = Row("it", ours, "the peer", 2, 0.5 if faster else 1, faster, aim=0.5)
-    assert str(row).endswith(said)
+    assert str(row).endswith(suffix)
     assert row.ok
 
 
-def test_works_alternate_and_reverse_every_other_round() -> None:
-    taken: list[str] = []
-    rows.in_turns(3, lambda: taken.append("a"), lambda: taken.append("b"))
-    assert "".join(taken) == "abbaab"
+def test_functions_alternate_and_reverse_every_other_round() -> None:
+    calls: list[str] = []
+    rows.time_alternately(3, lambda: calls.append("a"), lambda: calls.append("b"))
+    assert "".join(calls) == "abbaab"
 
 
 def test_table_contains_all_lines() -> None:
-    head, *lines = rows.table(
+    head, *lines = rows.format_table(
         [Row("it", 1, "the peer", 2, 3), Figure("that", 4, "MB")]
     ).splitlines()
     assert [line.split()[0] for line in (head, *lines)] == ["what", "it", "that"]
@@ -84,5 +86,5 @@ def test_unknown_part_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     assert "kube" in capsys.readouterr().err
 
 
-def test_part_on_real_hosts_runs_on_request_alone() -> None:
+def test_part_on_real_hosts_runs_only_on_request() -> None:
     assert not {*program.ON_REQUEST} & {*program.PARTS}
