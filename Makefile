@@ -10,7 +10,7 @@ CACHE := $(or $(METALK8S_LAB_CACHE),/var/cache/metalk8s-expand-lab)
 else
 CACHE := $(or $(METALK8S_LAB_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/metalk8s-expand)
 endif
-# The name of a virtual environment holds the hash of what it is made of, so a change makes a new one.
+# The name of a virtual environment includes a hash of its inputs, so changing them creates a new one.
 venv = $(CACHE)/venv-$(shell cat $(1) tests/setup 2>/dev/null | sha256sum | cut -c1-12)
 VENV := $(call venv,tests/requirements.txt)
 VENV_3006 := $(call venv,tests/requirements-3006.txt)
@@ -18,24 +18,24 @@ VENV_3007 := $(call venv,tests/requirements-3007.txt)
 VENV_DOCS := $(call venv,docs/requirements.txt)
 VENV_RELEASE := $(call venv,packaging/release/requirements.txt)
 BIN := $(VENV)/bin
-# Seconds for one test with its fixtures; 0 is no limit. A test that takes longer fails with the stack of each thread.
+# The timeout in seconds for one test and its fixtures, or 0 for none. A timeout prints the stack of each thread.
 TEST_S := 1200
 LIMIT = -o faulthandler_timeout=$(TEST_S) -o faulthandler_exit_on_timeout=true
 PYTEST = $(BIN)/python -m pytest $(LIMIT)
-# Programs that a test starts reach this machine alone, whatever address a fixture has. Where the kernel refuses it, as
-# for users that are not root, only the guard in Python watches.
+# Run tests in a loopback-only network namespace, so that their subprocesses cannot reach other machines. If the kernel
+# does not allow that, as for unprivileged users, only the Python network guard applies.
 ALONE := $(if $(shell unshare --net ip link set lo up 2>&1 || echo no),,unshare --net sh -c 'ip link set lo up && exec "$$@"' alone)
 INSTALL_PYTHON := @command -v python3 >/dev/null || { apt-get update -qq && apt-get install -y -qq python3; }
 # Many unit tests wait for a subprocess, so it pays to have more workers than cores.
 PARALLEL := --numprocesses 4 --dist worksteal
 UNIT_TESTS := --ignore=tests/unit/release tests/unit
 COVERAGE := --cov=metalk8s_expand --cov-branch --cov-report=
-# The bootstrap node, with master, runner and the only etcd member, loses power during a deployment.
+# With this seed, the bootstrap node (Salt master, runner and only etcd member) loses power during a deployment.
 CI_SEED := 70
 LAB_TESTS := tests/lab
 IMITATION := tests/lab/test_metalk8s.py
-# The tests of one Salt. `make test` runs a few of them on one other Salt, that of MetalK8s: its loader, its exit codes,
-# and the archive, which the functional tests then leave out. The lab's nodes have that Salt, too, and show the rest.
+# The tests to run for each Salt version. `make test` also runs a subset on MetalK8s's version: the loader, exit codes
+# and the archive, which the functional suite therefore skips. The lab's nodes run that version too, and cover the rest.
 TESTS := tests/functional tests/unit/metalk8s_expand
 ARCHIVE := tests/functional/test_bundle.py
 OTHER_SALT_TESTS := -m 'not full' $(ARCHIVE) tests/functional/test_boundary.py tests/functional/test_loader.py \
@@ -100,7 +100,7 @@ lint-types:
 lint-imports:
 	PYTHONPATH=salt/_utils:lab $(BIN)/lint-imports
 
-# Any test may be chosen, and the first one on nodes builds the lab.
+# The timeout is long because the selection may include lab tests, the first of which builds the lab.
 pytest: TEST_S := 7200
 pytest: $(VENV)/.done ## Run selected tests: make pytest ARGS="-k swap tests/unit"
 	$(PYTEST) $(ARGS)
@@ -116,7 +116,7 @@ unit: $(VENV)/.done
 release-tests: $(VENV)/.done $(VENV_RELEASE)/.done
 	$(PYTEST) $(PARALLEL) tests/unit/release
 
-# A test that finds nothing has no end: 124 says that its time is over.
+# Each test runs until it finds a counterexample, so exit code 124 (timeout) means that it passed.
 properties: TEST_S := 0
 properties: $(VENV)/.done ## Run each property test with new examples for 30 minutes, or MINUTES=N
 	@for test in $$($(PYTEST) -m hypothesis -k "$(ONLY)" --collect-only -q tests/unit | grep ::); do \
@@ -136,7 +136,7 @@ integration: $(VENV)/.done lab-build
 other-salt:
 	$(MAKE) --no-print-directory salt-3006-installed TESTS="$(OTHER_SALT_TESTS)"
 
-# ./lab/lab writes no bytecode into the checkout, but the tests start it so often that it pays.
+# ./lab/lab writes no bytecode into the checkout, but the tests start it so often that compiling it pays off.
 lab-build:
 	python3 -m compileall -q lab/metalk8s_lab
 	./lab/lab build
@@ -194,7 +194,7 @@ docs: $(VENV_DOCS)/.done ## Build the manual as HTML and check its spelling
 	git ls-files docs '*.md' pillar salt packaging lab/metalk8s_lab | xargs $(VENV_DOCS)/bin/codespell
 	@echo docs/_build/html/add-nodes.html
 
-# No environment: what an operator's machine has is enough.
+# This needs no virtual environment, so that it works on an operator's machine.
 bundle: ## Build the archive that installs the extension on MetalK8s
 	@python3 packaging/bundle/build.py
 
@@ -204,7 +204,7 @@ release: $(VENV_RELEASE)/.done ## Build the wheel, archive, checksums and SBOM o
 clean: ## Delete build output from this directory
 	rm -rf build dist docs/_build salt/_utils/*.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .coverage
 
-# Another make, of another tree, may want the same environment at the same time: the lock lets one of them make it.
+# Another checkout may need the same environment at the same time. The lock ensures that only one creates it.
 $(VENV)/.done: | tests/requirements.txt
 $(VENV_3006)/.done: | tests/requirements-3006.txt
 $(VENV_3007)/.done: | tests/requirements-3007.txt
