@@ -11,6 +11,7 @@ from bench.rows import Row, time_alternately
 from bench.sshd import Hosts, running
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.ssh.target import Target
+from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.nodes.roles import PROFILES
 from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
@@ -44,7 +45,7 @@ def _run_preflight(hosts: Hosts, targets: Sequence[Target]) -> None:
     ]
     # Every cluster has an API server, an artifact store and a master to connect to.
     endpoints = tuple(
-        Endpoint(check, check, "127.0.0.1", hosts.port)
+        Endpoint(CheckName(check), check, "127.0.0.1", hosts.port)
         for check in ("api", "artifacts", "salt-master")
     )
     settings = Settings(
