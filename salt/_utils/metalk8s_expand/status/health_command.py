@@ -7,6 +7,8 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import chain
 
 from metalk8s_expand.certificates import expiry
+from metalk8s_expand.certificates.collection import summarize_expiry
+from metalk8s_expand.certificates.expiry import CertificatesByNode
 from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import cache, minions, saltenv
@@ -34,11 +36,9 @@ from metalk8s_expand.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight import cluster_checks
 from metalk8s_expand.status.inspection import (
-    CertificatesByNode,
     list_deployed_nodes,
     read_certificates,
     read_nodes,
-    summarize_certificates,
 )
 from metalk8s_expand.status.overview import Overview, Unknown, summarize_api_servers
 from metalk8s_expand.status.overview_reader import read_overview
@@ -98,7 +98,7 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
         "warnings": expiry.find_warnings(certificates, settings.certificates, renewal),
         "untested": [nodes_health.UNTESTED, *_describe_unchecked_nodes(settings, observed, names)],
         "overview": overview.as_dict(),
-        "certificates": summarize_certificates(certificates),
+        "certificates": summarize_expiry(certificates),
         "history": list_recent_runs(cache.index_reports(ctx.opts), MAX_HISTORY_ENTRIES),
     }
     if problems:

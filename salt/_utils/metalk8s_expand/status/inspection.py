@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import cast
 
-from metalk8s_expand.certificates.collection import collect_certificates, summarize_expiry
-from metalk8s_expand.certificates.expiry import NodeCertificates
+from metalk8s_expand.certificates.collection import collect_certificates
+from metalk8s_expand.certificates.expiry import CertificatesByNode
 from metalk8s_expand.certificates.inspection import inspect_master_certificate
 from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.nodes.health import is_deployed
 from metalk8s_expand.nodes.termination import is_terminating
-from metalk8s_expand.status.schema import CertificateSummary
-
-# The certificates of each node, or the reason why they could not be read.
-CertificatesByNode = Mapping[str, NodeCertificates | str]
 
 
 def read_nodes(ctx: CommandContext) -> dict[str, NodeObject]:
@@ -46,8 +41,3 @@ def read_certificates(ctx: CommandContext, names: Sequence[str]) -> Certificates
         **collect_certificates(ctx.minions, names),
         **inspect_master_certificate(kubeconfig.path, kubeconfig.context, ctx.clock),
     }
-
-
-def summarize_certificates(certificates: CertificatesByNode) -> dict[str, CertificateSummary]:
-    """Return the certificate of each node that expires first."""
-    return cast("dict[str, CertificateSummary]", summarize_expiry(certificates))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
+from metalk8s_expand.certificates.expiry import ExpirySummary
 from metalk8s_expand.console.error_text import render_error
 from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.console.grouping import (
@@ -30,7 +31,6 @@ from metalk8s_expand.runs.reports.history import render_history
 from metalk8s_expand.status.node_logs import LogPart, LogsData, Transport
 from metalk8s_expand.status.schema import (
     ApiServersSummary,
-    CertificateSummary,
     ConfigurationData,
     DnsSummary,
     EtcdSummary,
@@ -216,7 +216,7 @@ def _list_node_cells(
     ]
 
 
-def _render_certificates(summaries: Mapping[str, CertificateSummary]) -> Block:
+def _render_certificates(summaries: Mapping[str, ExpirySummary]) -> Block:
     """Render the certificates that expire first, and list the nodes with unreadable ones."""
     readable = [name for name, summary in summaries.items() if "days_left" in summary]
     readable.sort(key=lambda name: summaries[name]["days_left"])

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, TypedDict
+from typing import TypedDict
 
+from metalk8s_expand.certificates.expiry import ExpirySummary
 from metalk8s_expand.config.cluster_values import SourcedValueData
 from metalk8s_expand.enums import StrEnum
 from metalk8s_expand.errors import ErrorData
+from metalk8s_expand.expansion.queue.rules import RequestData
 from metalk8s_expand.nodes import termination
 from metalk8s_expand.runs.reports.history import HistoryEntry
 from metalk8s_expand.runs.reports.schema import MemberData
@@ -123,17 +124,6 @@ class OverviewData(TypedDict):
     lock: LockSummary
 
 
-class CertificateSummary(TypedDict, total=False):
-    """The certificate of a node that expires first."""
-
-    # The name of the certificate.
-    first: str
-    not_after: str
-    days_left: float
-    # Why some or all of the node's certificates could not be read.
-    unknown: str
-
-
 class NodeStatusData(TypedDict):
     """The state of one node."""
 
@@ -147,7 +137,7 @@ class DeclaredNodeStatusData(NodeStatusData):
     """The state of a node that the pillar declares."""
 
     # None if the node is not deployed, or if certificates were not requested.
-    certificates: CertificateSummary | None
+    certificates: ExpirySummary | None
 
 
 class FailureFields(TypedDict, total=False):
@@ -165,11 +155,11 @@ class StatusData(FailureFields):
     # The declared nodes, by name.
     nodes: dict[str, DeclaredNodeStatusData]
     # By node name. It includes undeclared nodes.
-    certificates: dict[str, CertificateSummary]
+    certificates: dict[str, ExpirySummary]
     # The Nodes that the pillar does not declare, such as the bootstrap node.
     undeclared: dict[str, NodeStatusData]
     # The queued expansion requests, oldest first.
-    queue: Sequence[Mapping[str, Any]]
+    queue: list[RequestData]
     # The IDs of recent runs, oldest first.
     runs: list[str]
     history: list[HistoryEntry]
@@ -206,5 +196,5 @@ class HealthData(FailureFields):
     untested: list[str]
     overview: OverviewData
     # By node name.
-    certificates: dict[str, CertificateSummary]
+    certificates: dict[str, ExpirySummary]
     history: list[HistoryEntry]

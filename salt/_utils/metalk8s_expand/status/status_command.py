@@ -11,6 +11,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from metalk8s_expand import supported
+from metalk8s_expand.certificates.collection import summarize_expiry
+from metalk8s_expand.certificates.expiry import ExpirySummary
 from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.clients.kubernetes.metadata import get_labels
 from metalk8s_expand.clients.kubernetes.types import NodeObject
@@ -48,13 +50,11 @@ from metalk8s_expand.status.inspection import (
     list_deployed_nodes,
     read_certificates,
     read_nodes,
-    summarize_certificates,
 )
 from metalk8s_expand.status.overview_reader import read_overview
 from metalk8s_expand.status.render import render_status
 from metalk8s_expand.status.report_command import list_recent_runs
 from metalk8s_expand.status.schema import (
-    CertificateSummary,
     ConfigurationData,
     DeclaredNodeStatusData,
     NodeState,
@@ -94,7 +94,7 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
     current_run = describe_current_run(kube, leases, ctx.clock.now())
     certificates = {}
     if with_certificates:
-        certificates = summarize_certificates(read_certificates(ctx, list_deployed_nodes(observed)))
+        certificates = summarize_expiry(read_certificates(ctx, list_deployed_nodes(observed)))
 
     data: StatusResult = {
         "overview": overview.as_dict(),
@@ -153,7 +153,7 @@ def _describe_declared_nodes(
     settings: Settings,
     observed: Mapping[str, NodeObject],
     current_run: CurrentRunData | None,
-    certificates: Mapping[str, CertificateSummary],
+    certificates: Mapping[str, ExpirySummary],
 ) -> dict[str, DeclaredNodeStatusData]:
     in_progress = _find_nodes_in_progress(current_run)
     nodes: dict[str, DeclaredNodeStatusData] = {}
