@@ -205,7 +205,7 @@ def _decide(calls: RunnerCalls) -> dict[str, Any]:
 
     with (
         _without_hosts(),
-        mock.patch.object(minions, "ask", ask),
+        mock.patch.object(minions, "run_job", ask),
         mock.patch.object(MeasuredFleet, "minions", return_value=minions),
         mock.patch.object(planner, "find_missing_files", absent_files),
         mock.patch.object(node_conditions, "find_missing_files", absent_files),
@@ -246,7 +246,13 @@ def _without_hosts() -> Iterator[None]:
     with ExitStack() as stack:
         for place, name, value in (
             (running_jobs, "list_runners", lambda opts: []),
-            (hosts, "run_host_preflight", lambda *_: PreflightResult()),
+            (
+                hosts,
+                "run_host_preflight",
+                lambda _cluster, nodes, *_: PreflightResult(
+                    {node.name: {"leftovers": []} for node in nodes}
+                ),
+            ),
             (planner, "find_missing_files", _refuse),
             (node_conditions, "find_missing_files", _refuse),
             (operation, "Orchestrations", Deployments),

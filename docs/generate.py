@@ -112,7 +112,7 @@ def _example() -> str:
 def reference() -> str:
     """Return the whole page."""
     parts = (HEAD, _functions(), _pillar(), _profiles(), _checks(), _ssh(), _errors(), _states(),
-             _steps(), _events(), _paths())  # fmt: skip
+             _execution_module(), _steps(), _events(), _paths())  # fmt: skip
     return "\n".join(parts)
 
 
@@ -137,6 +137,16 @@ def _states() -> str:
         signature = f"metalk8s_expand.{function.name}({ast.unparse(function.args)})"
         lines += [f"`{signature}`", "", _described(ast.get_docstring(function) or ""), ""]
     return "\n".join(lines)
+
+
+def _execution_module() -> str:
+    introduction = "For Jinja in orchestrations, and for `salt-run salt.cmd`, on the master."
+    lines = ["## Execution module", "", introduction, ""]
+    for function in _public(SALT / "_modules" / "metalk8s_expand.py"):
+        signature = f"metalk8s_expand.{function.name}({ast.unparse(function.args)})"
+        summary = " ".join((ast.get_docstring(function) or "").split("\n\n")[0].split())
+        lines.append(f"* `{signature}`: {summary}")
+    return "\n".join([*lines, ""])
 
 
 def _described(text: str) -> str:
@@ -344,13 +354,43 @@ def _errors() -> str:
                 values.get("retry", ""), retries[base]
             )
             text = " ".join((ast.get_docstring(item) or "").split("\n\n")[0].split())
-            rows.append((codes[item.name], f"`{item.name}`", retries[item.name], text))
+            code = f"`{ast.literal_eval(values['code'])}`" if "code" in values else ""
+            rows.append((codes[item.name], f"`{item.name}`", code, retries[item.name], text))
     rows.sort(key=lambda row: int(row[0]))
-    text = (
-        "The key `type` of an error has the class. *Retry* says whether the same command may"
-        " succeed later without a change."
+    introduction = (
+        "An error's `type` is its class, and its `code` identifies the cause. Programs should use"
+        " these, because the wording of messages can change. *Retry* says whether the same command"
+        " may succeed later without any change."
     )
-    return f"## Errors\n\n{text}\n\n{_table(('Exit code', 'Class', 'Retry', 'Meaning'), rows)}"
+    table = _table(("Exit code", "Class", "General code", "Retry", "Meaning"), rows)
+    specific = ", ".join(f"`{code}`" for code in list_error_codes())
+    return (
+        f"## Errors\n\n{introduction}\n\n{table}\n\nMost errors have a more specific code:"
+        f" {specific}.\n"
+    )
+
+
+def list_error_codes() -> list[str]:
+    """Return the codes that the library gives to individual errors."""
+    codes = set()
+    for path in LIBRARY.rglob("*.py"):
+        # Findings of the preflight have codes of their own.
+        if "checks" in path.parts or path.name in ("errors.py", "findings.py"):
+            continue
+        for node in ast.walk(_tree(path)):
+            is_argument = isinstance(node, ast.keyword) and node.arg == "code"
+            is_variable = isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "code"
+            if isinstance(node, (ast.keyword, ast.Assign)) and (is_argument or is_variable):
+                codes.update(_list_literals(node.value))
+    return sorted(codes)
+
+
+def _list_literals(value: ast.expr) -> list[str]:
+    if isinstance(value, ast.IfExp):
+        return _list_literals(value.body) + _list_literals(value.orelse)
+    if isinstance(value, ast.Constant) and isinstance(value.value, str):
+        return [value.value]
+    return []
 
 
 def _assigned(item: ast.ClassDef) -> Iterator[tuple[str, str]]:

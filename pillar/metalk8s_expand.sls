@@ -105,26 +105,26 @@ metalk8s_expand:
     skip: []
     # Host requirements. Where they depend on the role, a node must meet the highest value among its roles.
     thresholds:
-      # Seconds between the host's clock and the master's, and the median of all hosts.
+      # Maximum seconds by which a host's clock may differ from the master's, and from the median of all hosts.
       clock_skew_s: 5
-      # Processors, by role.
+      # Minimum CPUs, by role.
       cpus: {master: 2, etcd: 2, infra: 1, node: 1, registry: 1}
-      # Megabytes of memory, by role.
+      # Minimum memory in megabytes, by role.
       memory_mb: {master: 1700, etcd: 900, infra: 900, node: 900, registry: 900}
-      # Free megabytes where images, Pods and etcd's data will be, by role.
+      # Minimum free space in megabytes for images, Pods and etcd data, by role.
       disk_mb: {master: 5000, etcd: 5000, infra: 5000, node: 5000, registry: 5000}
-      # Free inodes, where the file system counts them.
+      # Minimum free inodes, on file systems that report them.
       disk_inodes: 50000
-      # Milliseconds within which 99 of 100 writes are on the disk. A slower disk is a warning. etcd advises 10.
+      # 99th percentile of fsync latency, in milliseconds, above which preflight warns. etcd recommends 10.
       fsync_warning_ms: 10
-      # Milliseconds as above. A slower disk is an error. 100 is the interval of etcd's heartbeat. Not below
+      # The same latency above which preflight fails. 100 is etcd's heartbeat interval. Must be at least
       # `fsync_warning_ms`.
       fsync_error_ms: 100
-      # Seconds for one connection: `dns`, `api`, `artifacts`, `salt-master`, `etcd-peers`.
+      # Timeout in seconds for each connection of the checks `dns`, `api`, `artifacts`, `salt-master` and `etcd-peers`.
       connect_timeout_s: 3
-      # Seconds for which a new member listens for the others: `etcd-inbound`.
+      # Seconds that a new etcd host listens for the other members in the check `etcd-inbound`.
       etcd_window_s: 10
-      # Seconds for the whole probe of a host. Longer than the two before it.
+      # Timeout in seconds for probing one host. Must exceed `connect_timeout_s` and `etcd_window_s`.
       probe_timeout_s: 20
 
   # An etcd snapshot is taken before a run first adds or removes a member.

@@ -240,7 +240,8 @@ def preflight(nodes=None, profiles=None):
     Check that the hosts of declared nodes meet the requirements, and report all problems at once.
 
     Returns ``hosts`` (by node: passed, failed or unreachable), ``findings`` (each with ``node``,
-    ``check``, ``found``, ``wanted``, ``remedy`` and a ``severity`` of error, warning or unknown)
+    ``check``, ``code``, ``found``, ``wanted``, ``remedy`` and a ``severity`` of error, warning or
+    unknown)
     and ``unreachable``. Exits with 3 if a check failed, or 4 if a host was unreachable. Warnings
     and unknown results do not fail the command.
 

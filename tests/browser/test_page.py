@@ -127,7 +127,7 @@ def test_keyboard_reaches_every_part(tab: Tab, pages: dict[str, Path]) -> None:
         order.append(tab.evaluate("document.activeElement.innerText.split('\\n')[0]"))
     assert order[:6] == ["Skip to the result", "Failures", "Notes", "Cluster", "Timeline",
                          "Differences"]  # fmt: skip
-    assert "The same facts as a table" in order
+    assert "Show as a table" in order
 
 
 @pytest.mark.parametrize("name", ["failed", "fleet"])

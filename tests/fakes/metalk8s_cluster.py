@@ -17,7 +17,6 @@ import salt.config
 
 from metalk8s_expand.clients.kubernetes.client import NODES
 from metalk8s_expand.clients.salt import (
-    cache,
     capacity,
     minions,
     running_jobs,
@@ -51,8 +50,8 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import FakeEtcd, voter
 from tests.fakes.kube import CONFIG_MAPS, PODS, FakeKube
 from tests.fakes.minions import FakeMinions
-from tests.fakes.removal_cluster import COMPILED_TEMPLATES, load_runner, ready_node
-from tests.fakes.runner import Heard
+from tests.fakes.removal_cluster import ready_node
+from tests.fakes.runner import Heard, load_runner
 
 IMITATION = ROOT / "lab" / "metalk8s_134"
 MASTER_OPTIONS = salt.config.master_config(None)
@@ -483,7 +482,6 @@ class MetalK8sCluster:
             (metalk8s_proxies, "update_stale", lambda *arguments: []),
             (verification, "find_unreachable_kubelets", lambda addresses: {}),
             (verification, "find_api_server_problems", lambda address, authority: []),
-            (cache, "CompiledTemplates", lambda opts: COMPILED_TEMPLATES),
             (minions, "Minions", lambda opts: self.minions),
             (self.minions, "ask", self._ask_minions),
         )

@@ -11,11 +11,10 @@ import shlex
 from dataclasses import replace
 from functools import partial
 
-import jinja2
 import mock
 import salt.utils.args
 
-from metalk8s_expand.clients.salt import cache, minions, running_jobs, saltenv
+from metalk8s_expand.clients.salt import minions, running_jobs, saltenv
 from metalk8s_expand.clients.ssh.command import CommandResult
 from metalk8s_expand.cluster import context, etcd_snapshot
 from metalk8s_expand.cluster.access import ClusterAccess
@@ -40,22 +39,6 @@ from tests.fakes.runner import Heard, load_runner
 
 ADDRESSES = {"cp-1": "192.0.2.1", "boot": "192.0.2.2", "cp-2": "192.0.2.3", "w-1": "192.0.2.4"}
 MASTER_KEY = "the master's public key"
-
-
-class TemplatesInMemory(jinja2.BytecodeCache):
-    """Compiled templates for all tests: compiling the HTML report takes longer than a removal."""
-
-    def __init__(self):
-        self._bytecode = {}
-
-    def load_bytecode(self, bucket):
-        bucket.bytecode_from_string(self._bytecode.get(bucket.key, b""))
-
-    def dump_bytecode(self, bucket):
-        self._bytecode[bucket.key] = bucket.bytecode_to_string()
-
-
-COMPILED_TEMPLATES = TemplatesInMemory()
 
 
 def ready_node(name, *node_roles, address=None):
@@ -284,7 +267,6 @@ class RemovalCluster:
         replacements = (
             (CommandContext, "settings", lambda ctx: self._settings()),
             (host_reset, "run_script", self._run_script),
-            (cache, "CompiledTemplates", lambda opts: COMPILED_TEMPLATES),
             (context, "build_access", self._connect),
             (discovery, "build_access", self._connect),
             (FakeCluster, "access", context.ClusterContext.access),

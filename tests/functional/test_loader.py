@@ -104,6 +104,9 @@ def mode(request: pytest.FixtureRequest) -> Installation:
 def test_modules_and_states_load(mode: Installation) -> None:
     modules = mode.call("sys.list_functions", "metalk8s_expand*")
     assert set(modules) >= {f"metalk8s_expand_{name}" for name in MODULES}
+    assert set(modules) >= {
+        f"metalk8s_expand.{name}" for name in ("check_ssh", "manifest", "register")
+    }
     states = mode.call("sys.list_state_functions", "metalk8s_expand*")
     assert set(states) >= {f"metalk8s_expand{name}" for name in STATES}
 
@@ -143,7 +146,7 @@ def test_double_installation_is_refused_with_reason(
 ) -> None:
     both = Installation(salt_factories, tmp_path, True, wheel)
     answer = " ".join(both.run("metalk8s_expand.plan").split())
-    assert "is there twice" in answer
+    assert "is installed twice" in answer
     assert "pip uninstall metalk8s-expand" in answer
     assert both.call("sys.list_functions", "metalk8s_expand*") == []
     assert both.call("sys.list_state_functions", "metalk8s_expand*") == []

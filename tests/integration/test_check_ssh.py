@@ -300,7 +300,7 @@ from metalk8s_expand.clients.ssh import command
 from metalk8s_expand.clients.ssh.command import Target
 from metalk8s_expand.preflight.ssh import check_ssh
 # The diagnosis starts `ssh -G`, which must not time out on a busy machine.
-command.DIAGNOSIS_S = 60
+command.DIAGNOSIS_TIMEOUT_S = 60
 name_server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 name_server.bind(("127.0.0.1", 53))
 hosts = [Target("v4", "192.0.2.1"), Target("v6", "2001:db8::1"), Target("name", "host.example")]
@@ -313,7 +313,7 @@ print(json.dumps({name: error.as_dict() for name, error in found.items()}))
         "v6": "no-route",
         "name": "name-does-not-resolve",
     }
-    assert "does not answer" in found["name"]["message"]
+    assert "timed out after" in found["name"]["message"]
 
 
 Serve = Callable[[socket.socket], None]
@@ -366,7 +366,7 @@ def test_closed_connection_is_reported(server: Server, listener: Callable[[Serve
 @pytest.fixture
 def patient_diagnosis() -> Iterator[None]:
     """Give `ssh -G` in the diagnosis the time that it needs on a busy machine."""
-    with mock.patch.object(command, "DIAGNOSIS_S", HANG_S):
+    with mock.patch.object(command, "DIAGNOSIS_TIMEOUT_S", HANG_S):
         yield
 
 

@@ -186,7 +186,7 @@ def test_old_disk_of_replaced_member_is_no_data(trio: list[Host]) -> None:
     a, b, _ = trio[:3]
     old_id = member_id(b, seen_by=a)
     cluster = next(member.cluster_id for member in a.members())
-    assert b.files.identity() == (old_id, cluster)
+    assert b.files.read_identity() == (old_id, cluster)
     b.power_off()
     b.files.data.rename(b.root / "old")
     b.files.data.mkdir(mode=0o700)
@@ -402,15 +402,15 @@ def test_run_with_older_epoch_does_not_promote(single: list[Host]) -> None:
     def newer() -> object:
         return fence.check_fencing_epoch(path, 7)
 
-    assert list(b.add(single, admit=older)) == ["added"]
+    assert list(b.add(single, check_fence=older)) == ["added"]
     b.write_manifest()
     newer()
     with pytest.raises(LockLostError, match="the epoch 6, but a job with the epoch 7"):
-        b.promote(single, admit=older)
+        b.promote(single, check_fence=older)
     assert [(member.name, member.learner) for member in a.members() if member.learner] == [
         (b.name, True)
     ]
-    assert list(b.deploy(single, admit=newer)) == ["promoted", "sealed"]
+    assert list(b.deploy(single, check_fence=newer)) == ["promoted", "sealed"]
     assert voters(a) == [a.name, b.name]
 
 

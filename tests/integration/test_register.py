@@ -156,14 +156,14 @@ def test_bearer_token_is_accepted(server: ApiServer, kube: Kube) -> None:
         str(server.kubeconfig("token", {"token": answer["status"]["token"]}))
     )
     assert client.node("absent") is None
-    with pytest.raises(UnreachableError, match=r"answered 403: .*salt-master"):
+    with pytest.raises(UnreachableError, match=r"returned status 403: .*salt-master"):
         client.pods("kube-system")
 
 
 def test_wrong_token_and_missing_credentials_are_reported(server: ApiServer) -> None:
-    with pytest.raises(UnreachableError, match="answered 401: Unauthorized"):
+    with pytest.raises(UnreachableError, match="returned status 401: Unauthorized"):
         Kube.from_kubeconfig(str(server.kubeconfig("wrong", {"token": "wrong"}))).nodes()
-    with pytest.raises(UnreachableError, match=r"answered 403: .*system:anonymous"):
+    with pytest.raises(UnreachableError, match=r"returned status 403: .*system:anonymous"):
         Kube.from_kubeconfig(str(server.kubeconfig("nobody", {}))).nodes()
 
 
@@ -224,7 +224,7 @@ def test_list_of_compacted_revision_restarts(kube: Kube, member: Host, many: lis
     token = base64.urlsafe_b64encode(json.dumps(old).encode()).decode().rstrip("=")
     compacted = member.ctl("compact", str(member.revision()))
     assert compacted.returncode == 0, compacted.stderr
-    with pytest.raises(UnreachableError, match="answered 410"):
+    with pytest.raises(UnreachableError, match="returned status 410"):
         kube.request("GET", "/api/v1/nodes", query={"limit": "500", "continue": token})
     assert [item["metadata"]["name"] for item in Late().nodes("tests/many=yes")] == many
     assert asked[0] == asked[2] == ""

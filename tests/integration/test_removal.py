@@ -23,7 +23,7 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.registration import node_registration, ownership_record
 from metalk8s_expand.registration.ownership_store import has_record
 from metalk8s_expand.removal import commands as removal_commands
-from metalk8s_expand.removal import discovery, host_reset, operation, steps
+from metalk8s_expand.removal import discovery, etcd_steps, host_reset, operation
 from metalk8s_expand.removal.commands import remove_node
 from metalk8s_expand.removal.plan import RemovalOptions
 from metalk8s_expand.runs import context
@@ -49,12 +49,12 @@ def test_leader_transfers_leadership_before_removal(trio: list[Host]) -> None:
     etcd = second.etcd([third], own=True)
     second.put("before", "kept")
     removal = removal_of(etcd, leader.name)
-    assert steps.transfer_leadership(removal) != operation.NOTHING_TO_DO
+    assert etcd_steps.transfer_leadership(removal) != operation.NOTHING_TO_DO
     assert not leader.leads()
-    assert steps.transfer_leadership(removal) == operation.NOTHING_TO_DO
-    assert steps.remove_member(removal) != operation.NOTHING_TO_DO
+    assert etcd_steps.transfer_leadership(removal) == operation.NOTHING_TO_DO
+    assert etcd_steps.remove_member(removal) != operation.NOTHING_TO_DO
     eventually("two voters", lambda: voters(second) == sorted([second.name, third.name]))
-    assert steps.remove_member(removal) == operation.NOTHING_TO_DO
+    assert etcd_steps.remove_member(removal) == operation.NOTHING_TO_DO
     assert third.get("before") == "kept"
 
 
@@ -64,7 +64,7 @@ def test_dead_member_is_removed_and_second_removal_is_refused(trio: list[Host]) 
     etcd = leader.etcd([second], own=True)
     with pytest.raises(QuorumError, match="would have 2 voters and need 2 healthy"):
         wait_until(Wait("the guard", 1.0, error=QuorumError), lambda: guard(etcd, second), Clock())
-    assert steps.remove_member(removal_of(etcd, third.name)) != operation.NOTHING_TO_DO
+    assert etcd_steps.remove_member(removal_of(etcd, third.name)) != operation.NOTHING_TO_DO
     eventually("two healthy voters", is_up(leader, [leader, second]))
 
 
@@ -80,7 +80,7 @@ def test_cluster_of_two_members_shrinks_to_single_member(trio: list[Host]) -> No
     leader, second, third = by_leadership(trio)
     etcd = leader.etcd([], own=True)
     for host in (third, second):
-        steps.remove_member(removal_of(etcd, host.name))
+        etcd_steps.remove_member(removal_of(etcd, host.name))
         host.power_off()
         host.wipe()
     assert voters(leader) == [leader.name]
@@ -91,7 +91,7 @@ def test_cluster_of_two_members_shrinks_to_single_member(trio: list[Host]) -> No
 def test_member_removed_and_wiped_joins_again_immediately(trio: list[Host]) -> None:
     leader, second, third = by_leadership(trio)
     etcd = leader.etcd([second], own=True)
-    steps.remove_member(removal_of(etcd, third.name))
+    etcd_steps.remove_member(removal_of(etcd, third.name))
     third.power_off()
     third.wipe()
     third.files.config.unlink()

@@ -444,12 +444,14 @@ PRIVILEGED = pod(containers=[{"name": "c", "image": "c", "securityContext": {"pr
 def test_role_is_refused_host_access_and_secrets(
     kube: Kube, path: str, body: dict[str, Any] | None, words: str
 ) -> None:
-    with pytest.raises(UnreachableError, match=rf"answered 403: .*{words}"):
+    with pytest.raises(UnreachableError, match=rf"returned status 403: .*{words}"):
         kube.request("GET" if body is None else "POST", path, body)
 
 
 def test_master_without_role_gets_missing_right(server: ApiServer) -> None:
     nobody = Kube.from_kubeconfig(str(server.kubeconfig("nobody", {})))
-    with pytest.raises(UnreachableError, match=r"answered 403: .*nodes is forbidden") as told:
+    with pytest.raises(
+        UnreachableError, match=r"returned status 403: .*nodes is forbidden"
+    ) as told:
         nobody.nodes()
     assert "permissions of the kubeconfig" in str(told.value.hint)

@@ -265,7 +265,7 @@ def test_wheel_beside_synced_plugins_is_refused(wheel: None) -> None:
     words = ("salt-run", "--log-level=warning", "metalk8s_expand.plan")
     done = inside("env", f"PYTHONPATH={SITE}", *words, check=False)
     said = done.stdout + done.stderr
-    assert "is there twice" in said, said
+    assert "is installed twice" in said, said
     assert "pip uninstall metalk8s-expand, or remove the synced files" in said
 
 

@@ -792,7 +792,7 @@ def test_job_outlives_its_orchestration_and_is_not_rolled_back() -> None:
             on("worker-1", "pkill", "-CONT", "-f", "salt-minion")
     assert code == 8, report
     [node] = report["nodes"]
-    assert "its host still works on it" in node["undone"][0], node
+    assert "a job is still running on its host" in node["undone"][0], node
     assert runner("expand", "worker-1")[0] == 0
     assert is_true(get("node", "worker-1"), "Ready")
 

@@ -232,7 +232,7 @@ def test_minion_that_is_down_is_warning_of_plan() -> None:
     try:
         code, found, _ = runner("plan", "nodes=cp-2", timeout=900)
         assert (code, found["refusal"]) == (0, None), found
-        assert any("do not answer" in text and "infra-1" in text for text in found["warnings"])
+        assert any("do not respond" in text and "infra-1" in text for text in found["warnings"])
     finally:
         on("infra-1", "systemctl", "start", "salt-minion")
 

@@ -96,7 +96,7 @@ def test_wheel_with_plugins_synced_to_master_is_refused() -> None:
             check=False,
             timeout=300,
         )
-        assert "is there twice" in refused.stdout + refused.stderr
+        assert "is installed twice" in refused.stdout + refused.stderr
     finally:
         on("bootstrap", *EXEC, "salt-run", "saltutil.sync_all", timeout=300)
     assert "was not found" not in on("bootstrap", *words, check=False, timeout=300).stdout

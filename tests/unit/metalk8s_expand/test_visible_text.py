@@ -70,7 +70,7 @@ def test_error_shows_message_and_problems_as_escapes() -> None:
 def test_progress_prints_and_records_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     progress = Progress({"__cli": "salt-run"}, FakeClock())
     recorded: list[str] = []
-    progress.listener = recorded.append
+    progress.listener = lambda line: recorded.append(line.text)
     progress("w-1", "deploy", HOSTILE)
     assert capsys.readouterr().err.splitlines() == recorded
     assert recorded[0].endswith(f"deploy: {SHOWN}")

@@ -134,7 +134,7 @@ def extract_signed_certificates(
     if not responses:
         raise UnreachableError(
             f"the CA minion {ca_server} did not respond to the request for certificates",
-            code="ca-unreachable",
+            code="ca-minion-unreachable",
             hint=(
                 "check that salt-minion runs there, and that the master's peer option allows"
                 f" minions to call {SIGN_FUNCTION}"

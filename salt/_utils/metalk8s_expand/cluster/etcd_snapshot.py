@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.etcd.snapshots import backup
-from metalk8s_expand.etcd.snapshots.backup import ProgressCallback
+from metalk8s_expand.etcd.snapshots.backup import ProgressCallback, SnapshotReport
 
 
 def take_etcd_snapshot(
@@ -17,7 +15,7 @@ def take_etcd_snapshot(
     run_id: str,
     clock: Clock,
     progress: ProgressCallback = backup.ignore_progress,
-) -> dict[str, Any] | None:
+) -> SnapshotReport | None:
     """Save and verify a snapshot of the cluster's etcd, and return its ``SnapshotReport``.
 
     Return None if snapshots are disabled or the cluster has no etcd yet. See

@@ -72,6 +72,17 @@ def find_node_problems(
     return problems
 
 
+def find_local_problems(
+    access: ClusterAccess, node: NodeSpec, node_obj: NodeObject, members: Sequence[Member] | None
+) -> list[str]:
+    """Check that a Node is Ready and that its control-plane components are running.
+
+    This ignores drift from the declaration, and problems of the etcd cluster as a whole.
+    """
+    problems = health.find_ready_problems(node_obj)
+    return problems + _find_component_problems(access, node, members, check_cluster_id=False)
+
+
 def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[str]]:
     """Check that each Ready node accepts Pods and that its kubelet's port is reachable.
 
@@ -290,6 +301,7 @@ def _find_component_problems(
     node: NodeSpec,
     members: Sequence[Member] | None = None,
     restarting_components: Collection[str] = (),
+    check_cluster_id: bool = True,
 ) -> list[str]:
     """Check the node's static Pods, etcd member and API server, as far as its roles have them."""
     problems: list[str] = []
@@ -302,7 +314,7 @@ def _find_component_problems(
             if pod_name not in tolerated_pods:
                 problems += pod_problems
     if node.is_etcd:
-        problems += _find_etcd_member_problems(access, node, members)
+        problems += _find_etcd_member_problems(access, node, members, check_cluster_id)
     if node.is_master:
         problems += find_api_server_problems(node.address, access.authority)
         endpoint_slices = access.kube.kubernetes_endpoints()
@@ -311,10 +323,10 @@ def _find_component_problems(
 
 
 def _find_etcd_member_problems(
-    access: ClusterAccess, node: NodeSpec, members: Sequence[Member] | None
+    access: ClusterAccess, node: NodeSpec, members: Sequence[Member] | None, check_cluster_id: bool
 ) -> list[str]:
     if members is not None:
-        return find_member_problems(node, members)
+        return find_member_problems(node, members, check_cluster_id)
     if access.etcd is None:
         return ["etcd has no reachable member"]
     try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 
 from metalk8s_expand.boundary import is_called_by_operator, prints_for_terminal
 from metalk8s_expand.clients.clock import Clock, TickingClock
@@ -30,6 +30,7 @@ from metalk8s_expand.sanitize import escape_lines
 
 # What a runner function returns to Salt. The keys depend on the command.
 Result = dict[str, Any]
+Data = TypeVar("Data", bound=Mapping[str, Any])
 Connect = Callable[[Mapping[str, Any]], ClusterContext]
 QUESTION = "Do you want to perform these actions? Only 'yes' is accepted: "
 YES = "yes"
@@ -137,8 +138,8 @@ class CommandContext:
 
     def render(
         self,
-        renderer: Callable[[Result], Sequence[Block] | str],
-        data: Result,
+        renderer: Callable[[Data], Sequence[Block] | str],
+        data: Data,
         exit_code: bool = True,
     ) -> Result:
         """Return ``data`` as it is for programs, or rendered as text for an operator.
@@ -147,7 +148,7 @@ class CommandContext:
         With ``exit_code=False``, rendered output exits with 0 whatever ``data`` says.
         """
         if not self.for_people:
-            return data
+            return dict(data)
         retcode = int(data.get("retcode", 0)) if exit_code else 0
         content = renderer(data)
         if isinstance(content, str):

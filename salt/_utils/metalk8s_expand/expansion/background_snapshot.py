@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Generator
-from typing import Any
 
 from metalk8s_expand.clients.child_process import ChildCall
 from metalk8s_expand.clients.clock import Clock
@@ -12,6 +11,7 @@ from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import DeadlineError, raise_if_error
 from metalk8s_expand.etcd.snapshots import backup, snapshot_policy
+from metalk8s_expand.etcd.snapshots.backup import SnapshotReport
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.steps import StepName
@@ -26,12 +26,12 @@ MIN_DATABASE_BYTES = 100 * 2**20
 class BackgroundSnapshot:
     """A snapshot that a child process is taking."""
 
-    def __init__(self, run: RunContext, child: ChildCall[dict[str, Any]], timeout_s: float) -> None:
+    def __init__(self, run: RunContext, child: ChildCall[SnapshotReport], timeout_s: float) -> None:
         self._run = run
         self._child = child
         self._deadline = run.clock.monotonic() + timeout_s
 
-    def wait(self) -> Generator[None, None, dict[str, Any]]:
+    def wait(self) -> Generator[None, None, SnapshotReport]:
         """Yield until the snapshot is saved, and return its details for the report.
 
         An error in the child process is raised here.

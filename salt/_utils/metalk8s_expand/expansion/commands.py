@@ -144,4 +144,4 @@ def expand(
 
 
 def _render_preview(ctx: CommandContext, data: PreviewData) -> Result:
-    return ctx.render(lambda _: render_plan(data), dict(data))
+    return ctx.render(render_plan, data)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
 
 from metalk8s_expand.cluster import standalone_proxies, verification
 from metalk8s_expand.errors import DeployError, ExpandError, LockedError, StoppedError
@@ -18,6 +17,7 @@ from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.expansion.recovery import wait_for_recovery
 from metalk8s_expand.expansion.scheduler import run_task, skip_if_stopped
 from metalk8s_expand.runs.operation import build_node_error
+from metalk8s_expand.runs.reports.schema import ClusterStateData
 from metalk8s_expand.runs.reports.storage import read_cluster_state
 
 
@@ -152,7 +152,7 @@ def update_stale_proxies(expansion: Expansion) -> list[str]:
     return notes + run.update_proxies_of_metalk8s(failed=expansion.errors)
 
 
-def read_final_state(expansion: Expansion) -> dict[str, Any] | None:
+def read_final_state(expansion: Expansion) -> ClusterStateData | None:
     """Return the state of the cluster after the changes, or None if it cannot be read."""
     run = expansion.run
     return run.after_changes(

@@ -17,7 +17,6 @@ from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.members import Member
 from metalk8s_expand.expansion.repair_rules import (
     HostState,
@@ -193,19 +192,9 @@ def find_runtime_problems(
         if termination.is_terminating(node_obj):
             problems[node.name] = [termination.explain(node_obj, node)]
             continue
-        problems[node.name] = _find_local_problems(access, node, node_obj, members)
+        problems[node.name] = verification.find_local_problems(access, node, node_obj, members)
     otherwise_healthy = [node_objects[node.name] for node in nodes if not problems[node.name]]
     return problems | verification.find_kubelet_problems(otherwise_healthy)
-
-
-def _find_local_problems(
-    access: ClusterAccess, node: NodeSpec, node_obj: NodeObject, members: Sequence[Member] | None
-) -> list[str]:
-    ignored = set(health.find_node_problems(node, node_obj))
-    ignored.difference_update(health.find_ready_problems(node_obj))
-    ignored.update(quorum.find_cluster_problems(members or ()))
-    problems = verification.find_node_problems(access, node, members, node_obj)
-    return [problem for problem in problems if problem not in ignored]
 
 
 def find_interrupted_upgrades(

@@ -16,7 +16,7 @@ from metalk8s_expand.expansion.plan import NodePlan, Plan
 from metalk8s_expand.nodes import termination
 from metalk8s_expand.nodes.heartbeats import HeartbeatWatch, watch_heartbeats
 from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.preflight.checks.context import HostFacts
+from metalk8s_expand.preflight.checks.facts import HostFacts
 from metalk8s_expand.preflight.findings import PreflightResult
 from metalk8s_expand.runs import events
 from metalk8s_expand.runs.context import RunContext

@@ -101,7 +101,9 @@ def exclude_failed_hosts(plan: Plan, hosts: PreflightResult, skip_failed: bool) 
 def format_host_warnings(hosts: PreflightResult) -> list[str]:
     """Return the preflight warnings, followed by one line for each inconclusive check."""
     warnings = [
-        str(finding) for finding in hosts.findings if finding.severity == checks_context.WARNING
+        str(finding)
+        for finding in hosts.findings
+        if finding.severity == checks_context.Severity.WARNING
     ]
     return warnings + format_unknown_checks([finding.as_dict() for finding in hosts.findings])
 

@@ -65,7 +65,9 @@ def _has_container_panicked(container: ContainerStatus) -> bool:
     return terminated.get("exitCode") == PANIC
 
 
-def find_member_problems(node: NodeSpec, members: Sequence[Member]) -> list[str]:
+def find_member_problems(
+    node: NodeSpec, members: Sequence[Member], check_cluster_id: bool = True
+) -> list[str]:
     """Check that an etcd node's member is a healthy, up-to-date voter in the same cluster.
 
     Alarms are not checked here, because they affect the whole cluster. See
@@ -79,7 +81,7 @@ def find_member_problems(node: NodeSpec, members: Sequence[Member]) -> list[str]
     member = find_by_peer_url(members, url)
     if member is None:
         return [f"etcd has no member at {url}, the address of {node.name}"]
-    problems = quorum.find_identity_problems(members)
+    problems = quorum.find_identity_problems(members) if check_cluster_id else []
     if member.learner:
         problems.append(f"etcd member {member.title} is still a learner")
     return problems + quorum.find_readiness_problems(members, member)

@@ -47,7 +47,7 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
         "warnings": roster.find_host_key_warnings(ctx.opts, settings.nodes.values()),
         "retcode": UnreachableError.retcode if unreachable else 0,
     }
-    return ctx.render(lambda _: render_ssh(data), dict(data))
+    return ctx.render(render_ssh, data)
 
 
 def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
@@ -57,7 +57,7 @@ def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
         ctx.cluster, settings.chosen(names), settings, ctx.clock, ctx.progress
     )
     data = result.as_dict()
-    return ctx.render(lambda _: render_preflight(data), dict(data))
+    return ctx.render(render_preflight, data)
 
 
 def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
@@ -81,7 +81,7 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
         "unreachable": unreachable,
         "retcode": UnreachableError.retcode if unreachable else 0,
     }
-    return ctx.render(lambda _: render_host_keys(data), dict(data))
+    return ctx.render(render_host_keys, data)
 
 
 def _scan_host(node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float) -> ScannedHostData:

@@ -236,7 +236,7 @@ def _run_probe(target: Target, script: str, request: FactsRequest, settings: Set
     if problem := find_schema_error(facts, host_facts.FACTS_SCHEMA, "its response"):
         raise UnreachableError(
             f"the probe's facts cannot be used: {problem}",
-            code="probe-invalid-output",
+            code="invalid-host-response",
             node=target.name,
             hint="log in by hand, and find the program that replaces python3 or its output",
         )
@@ -262,7 +262,7 @@ def _silence(target: Target, result: CommandResult, timeout: float) -> Unreachab
     output = result.stderr.strip() or result.stdout.strip() or "no output"
     return UnreachableError(
         f"the probe exited with {result.returncode}: {output[:300]}",
-        code="probe-failed",
+        code="host-inspection-failed",
         node=target.name,
         hint="log in by hand, run python3 and read its output",
         log="journalctl --unit ssh --unit sshd on the host",

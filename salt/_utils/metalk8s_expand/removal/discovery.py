@@ -17,6 +17,7 @@ from metalk8s_expand.cluster import former_hosts
 from metalk8s_expand.cluster.access import build_access
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
+from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.errors import SettingsError, UnreachableError
 from metalk8s_expand.etcd.client import Etcd
 from metalk8s_expand.etcd.snapshots.backup import predict_failure
@@ -181,10 +182,19 @@ def _add_registry(
     """Add the node's registry archives, which may still exist after its role label is removed."""
     label = roles.format_label_key(roles.REGISTRY)
     registry_nodes = [get_name(node) for node in nodes if label in get_labels(node)]
+    name = inventory.name
+    archives = list_archives(kube, name)
+    warnings = list(inventory.warnings)
+    if archives is None and inventory.has_registry_label:
+        warnings.append(
+            f"whether {name} leaves registry archives behind is unknown, because the master may not"
+            f" list them; to allow it: kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"
+        )
     return replace(
         inventory,
-        archives=list_archives(kube, inventory.name),
-        is_last_registry=registry_nodes == [inventory.name],
+        archives=archives,
+        is_last_registry=registry_nodes == [name],
+        warnings=tuple(warnings),
     )
 
 

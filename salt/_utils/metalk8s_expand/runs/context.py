@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from metalk8s_expand.clients.clock import Clock, TickingClock
 from metalk8s_expand.clients.signals import SignalFlag
@@ -14,7 +14,7 @@ from metalk8s_expand.cluster import etcd_snapshot, metalk8s_proxies
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import ExpandError, StoppedError
-from metalk8s_expand.etcd.snapshots.backup import COPY_TIMEOUT_S
+from metalk8s_expand.etcd.snapshots.backup import COPY_TIMEOUT_S, SnapshotReport
 from metalk8s_expand.runs.journal import JournalWriter
 from metalk8s_expand.runs.lock import Lock
 from metalk8s_expand.runs.progress import Progress
@@ -93,7 +93,7 @@ class RunContext:
         with self.lock.renewing(timeout_s), self.signal.ends_block():
             yield
 
-    def save_etcd(self, settings: Settings) -> dict[str, Any] | None:
+    def save_etcd(self, settings: Settings) -> SnapshotReport | None:
         """Take an etcd snapshot while a thread renews the lock. Return its entry for the report."""
         with self.interruptible(settings.etcd_snapshot.timeout_s + COPY_TIMEOUT_S):
             return etcd_snapshot.take_etcd_snapshot(

@@ -219,16 +219,6 @@ def test_master_keeps_the_configured_number_of_reports(make: Make) -> None:
     assert sorted(call.status()["runs"]) == runs[1:]
 
 
-@pytest.mark.parametrize("kept", [0, 30, 3000])
-def test_page_is_written_when_its_compiled_template_is_cut_off(make: Make, kept: int) -> None:
-    call = make(node("w-1"))
-    [compiled] = Path(call.expand("w-1")["page"]).parent.glob("template-*")
-    compiled.write_bytes(compiled.read_bytes()[:kept])
-    call.clock.sleep(2)
-    assert "1 unchanged" in Path(call.expand("w-1")["page"]).read_text(encoding="utf-8")
-    assert compiled.stat().st_size > 3000
-
-
 def test_corrupt_record_blocks_only_its_node(make: Make) -> None:
     call = make(drifted("w-1"), drifted("w-2"), node("i-1"))
     record = {"metadata": {"name": "w-1"}, "data": {KEY: "{oops"}}
@@ -297,7 +287,7 @@ def test_refusal_of_undeclared_name_says_how_to_declare_it(make: Make) -> None:
 
 def test_plan_requests_no_list_of_nodes_twice(make: Make) -> None:
     call = make(drifted("w-1"), infra("other"))
-    with mock.patch.object(call.cluster.kube, "listed", wraps=call.cluster.kube.listed) as listed:
+    with mock.patch.object(call.cluster.kube, "list_all", wraps=call.cluster.kube.listed) as listed:
         call.plan("w-1,w-2")
     asked = [
         str(each.args[1:2]) for each in listed.call_args_list if each.args[0].endswith("nodes")

@@ -154,7 +154,7 @@ class TestConfirmation:
         operator = FakeOperator()
         runner = make_runner(connect=unreachable, **caller)
         runner.ctx = replace(runner.ctx, operator=operator)
-        with pytest.raises(SettingsError, match="no operator has called"):
+        with pytest.raises(SettingsError, match="not called directly"):
             runner.expand(confirm=True)
         assert operator.asked == []
 
@@ -272,7 +272,7 @@ class TestDryRun:
         with pytest.raises(SettingsError) as error:
             runner.remove_node(12, wait_s="soon", force="no")
         text = str(error.value)
-        assert "node: is a number or a truth value to Salt" in text
+        assert "node: is a number or a boolean to Salt" in text
         assert "wait_s is 'soon'" in text
         assert "force is 'no'" in text
 

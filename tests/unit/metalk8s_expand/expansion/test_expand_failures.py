@@ -231,7 +231,7 @@ def test_job_has_not_ended_when_its_busy_minion_misses_one_question(
             return {}
         return {"w-1": [{"jid": "44", "fun": "state.sls"}] if clock.time - begun < 120 else []}
 
-    with mock.patch.object(runner.cluster.salt, "ask", running):
+    with mock.patch.object(runner.cluster.salt, "run_job", running):
         assert runner.expand("w-1")["ok"]
     [(started, _)] = jobs.started
     assert started - begun >= 120

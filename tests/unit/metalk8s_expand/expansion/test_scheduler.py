@@ -855,7 +855,7 @@ class TestPreparation:
             sleep(seconds)
 
         class Broken(FakeProgress):
-            def __call__(self, node: str, step: str, what: str) -> None:
+            def __call__(self, node: str, step: str, what: str, **options: bool) -> None:
                 if what.startswith("the host is prepared") and node == "cp-1":
                     raise ValueError("I/O operation on closed file")
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from metalk8s_expand.expansion.workflow import format_host_warnings
-from metalk8s_expand.preflight.checks.context import ERROR, UNKNOWN, WARNING
+from metalk8s_expand.preflight.checks.context import Severity
 from metalk8s_expand.preflight.findings import Finding, PreflightResult
 
 
 def unknown(node: str, check: str = "product-uuid") -> Finding:
-    return Finding(node, check, "the host does not report it", "a known value", "look", UNKNOWN)
+    return Finding(
+        node, check, "the host does not report it", "a known value", "look", Severity.UNKNOWN
+    )
 
 
 def test_unknown_facts_are_one_note_for_each_check() -> None:
@@ -24,6 +26,6 @@ def test_unknown_facts_are_one_note_for_each_check() -> None:
 
 
 def test_warnings_are_notes_and_errors_are_not() -> None:
-    warning = Finding("w-1", "fsync", "20 ms", "10 ms", "use a faster disk", WARNING)
-    error = Finding("w-2", "cpus", "1", "2", "add one", ERROR)
+    warning = Finding("w-1", "fsync", "20 ms", "10 ms", "use a faster disk", Severity.WARNING)
+    error = Finding("w-2", "cpus", "1", "2", "add one", Severity.ERROR)
     assert format_host_warnings(PreflightResult(findings=(warning, error))) == [str(warning)]

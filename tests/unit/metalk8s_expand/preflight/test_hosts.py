@@ -264,7 +264,7 @@ class TestProbeOutput:
         )
         error = run_preflight(sshd, [node()]).unreachable["w-1"]
         assert "the probe exited with 3: broken" in error.message
-        assert (error.code, error.node) == ("probe-failed", "w-1")
+        assert (error.code, error.node) == ("host-inspection-failed", "w-1")
 
     @pytest.mark.slow
     def test_unresponsive_host_does_not_block_the_others(
@@ -273,7 +273,7 @@ class TestProbeOutput:
         nodes = [node("silent"), node("good")]
         targets = [Target("silent", "127.0.0.1", silent_port), sshd.target("good")]
         settings = replace(NO_CHECKS, ssh_timeout=HANG_S)
-        with mock.patch.object(command, "BANNER_S", 5.0), does_not_hang():
+        with mock.patch.object(command, "MAX_BANNER_TIMEOUT_S", 5.0), does_not_hang():
             result = collect_host_facts(nodes, settings, ClusterFacts(), targets, Clock())
         assert (list(result.unreachable), list(result.facts)) == (["silent"], ["good"])
 

@@ -183,7 +183,7 @@ def test_plan_of_described_nodes_has_no_difference(
         name for name in description.pillar["nodes"] if name in deployed
     ]
     for item in plan.nodes:
-        assert (item.changes, item.refused) == ((), None)
+        assert (item.changes, item.blocker) == ((), None)
         assert [step.name for step in item.steps] == ["check_ssh", "preflight", "deploy", "verify"]
 
 

@@ -132,7 +132,7 @@ def test_script_has_syntax_of_python_3_6() -> None:
 
 def test_script_does_not_import_slow_modules() -> None:
     """Importing each of these costs more than gathering all facts."""
-    program = f"{SOURCE.rpartition('if __name__')[0]}\nfacts({{}})\nprint(*sys.modules)\n"
+    program = f"{SOURCE.rpartition('if __name__')[0]}\ngather_facts({{}})\nprint(*sys.modules)\n"
     done = subprocess.run(
         [sys.executable, "-BIS", "-"],
         input=program,

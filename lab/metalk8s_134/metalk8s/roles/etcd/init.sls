@@ -23,6 +23,6 @@ Create etcd database directory:
               {"image": cluster.images.etcd, "name": node.name, "address": node.address, "pki": pki ~ "/etcd",
                "state": "existing" if known else "new", "initial": members.items() | map("join", "=") | sort | join(",")},
               prepared=[{"file": "Create etcd database directory"},
-                        {"metalk8s_expand_certificates": "Have the certificates signed"},
+                        {"metalk8s_expand_certificates": "Issue the certificates"},
                         {"metalk8s_expand_artifacts": "Import the images"}]) }}
 {%- endif %}

@@ -35,7 +35,7 @@ Run the kubelet:
       - file: Write /etc/kubernetes/kubelet.conf
 {%- if has_static_pods %}
 
-Let the API know the kubelet:
+Wait for the Node to be Ready:
   metalk8s_expand_host.ready:
     - name: {{ node.name }}
     - done: test -e /etc/kubernetes/manifests/etcd.yaml

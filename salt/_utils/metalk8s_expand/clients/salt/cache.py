@@ -9,12 +9,8 @@ import os
 import tempfile
 import zlib
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
-
-import jinja2
-from jinja2.bccache import Bucket
 
 from metalk8s_expand.clients.salt.master import read_extension_options
 
@@ -43,23 +39,6 @@ def ensure_directory(opts: Mapping[str, Any]) -> Path:
     folder = locate_directory(opts)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     return folder
-
-
-class CompiledTemplates(jinja2.BytecodeCache):
-    """Caches compiled Jinja templates. Compiling takes a tenth of a run that changes nothing."""
-
-    def __init__(self, opts: Mapping[str, Any]) -> None:
-        self._opts = opts
-
-    def load_bytecode(self, bucket: Bucket) -> None:
-        # A damaged file raises what pickle and marshal raise. Jinja then compiles the template.
-        with suppress(Exception):
-            bucket.bytecode_from_string(
-                (locate_directory(self._opts) / f"template-{bucket.key}").read_bytes()
-            )
-
-    def dump_bytecode(self, bucket: Bucket) -> None:
-        _write(ensure_directory(self._opts) / f"template-{bucket.key}", bucket.bytecode_to_string())
 
 
 def save_report(opts: Mapping[str, Any], report: Mapping[str, Any]) -> Path:

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import TypedDict
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.errors import ConflictError, PreflightError, QuorumError, UnreachableError
@@ -93,7 +93,7 @@ def take_snapshot(
     run_id: str,
     clock: Clock,
     progress: ProgressCallback = ignore_progress,
-) -> dict[str, Any]:
+) -> SnapshotReport:
     """Save and verify a snapshot, copy it if configured, and delete expired ones.
 
     Return the fields of a ``SnapshotReport``. If this run has already saved a valid snapshot, that
@@ -139,7 +139,7 @@ def take_snapshot(
         if warning:
             report["warning"] = warning
     _remove_expired(storage, cluster_id, settings.keep, name)
-    return dict(report)
+    return report
 
 
 @dataclass(frozen=True)

@@ -53,7 +53,7 @@ class Learner:
         etcd = run.cluster.access().etcd
         if etcd is None:
             raise UnreachableError(
-                "no Node with the etcd role has an address", code="no-etcd-endpoint", node=name
+                "no Node with the etcd role has an address", code="etcd-no-endpoints", node=name
             )
         self._run = run
         self._name = name

@@ -21,7 +21,7 @@ from metalk8s_expand.etcd.learner import GUARD_HINT
 from metalk8s_expand.etcd.members import find_by_peer_url
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.preflight.checks.context import HostFacts
+from metalk8s_expand.preflight.checks.facts import HostFacts
 from metalk8s_expand.remote import clear_etcd
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.sanitize import sanitize

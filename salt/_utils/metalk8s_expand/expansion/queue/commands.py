@@ -36,4 +36,4 @@ def work(ctx: CommandContext) -> Result:
         ctx.clock,
     )
     result = worker.process()
-    return ctx.render(lambda _: render_requests(result), dict(result))
+    return ctx.render(render_requests, result)

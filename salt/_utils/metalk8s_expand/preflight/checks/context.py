@@ -20,8 +20,7 @@ from metalk8s_expand.config.thresholds import Thresholds
 from metalk8s_expand.enums import StrEnum
 from metalk8s_expand.nodes.address_conflicts import Owner
 from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.preflight.checks.facts import HostFacts as HostFacts  # noqa: PLC0414
-from metalk8s_expand.preflight.checks.facts import InterfaceFacts
+from metalk8s_expand.preflight.checks.facts import HostFacts, InterfaceFacts
 
 T = TypeVar("T")
 
@@ -33,11 +32,6 @@ class Severity(StrEnum):
     WARNING = "warning"
     # A fact is missing, so the check neither passed nor failed.
     UNKNOWN = "unknown"
-
-
-ERROR = Severity.ERROR
-WARNING = Severity.WARNING
-UNKNOWN = Severity.UNKNOWN
 
 
 class IdentifierKind(StrEnum):

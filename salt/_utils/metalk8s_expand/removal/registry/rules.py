@@ -6,7 +6,6 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from metalk8s_expand.clients.kubernetes.types import NodeObject
-from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.nodes import health, termination
 from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.sanitize import sanitize
@@ -42,11 +41,6 @@ def find_registry_warnings(inventory: NodeInventory) -> Iterator[str]:
         yield (
             f"{name} is the last node with the role registry: without it, the registry has no copy"
             " of its archives and serves no image. Give the role to another node first"
-        )
-    if inventory.archives is None and inventory.has_registry_label:
-        yield (
-            f"whether {name} leaves registry archives behind is unknown, because the master may not"
-            f" list them; to allow it: kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"
         )
     host_is_gone = inventory.host_abandoned or inventory.is_blank
     if inventory.archives and not can_agent_run(inventory.node, host_is_gone):

@@ -18,16 +18,17 @@ from metalk8s_expand.errors import ExpandError
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.reports.cluster_state import describe_cluster
 from metalk8s_expand.runs.reports.html_report import render_html
+from metalk8s_expand.runs.reports.schema import ClusterStateData
 from metalk8s_expand.sanitize import escape_control_chars
 
 log = logging.getLogger(__name__)
 
 
-def read_cluster_state(cluster: ClusterContext) -> dict[str, Any] | None:
-    """Read a ``ClusterStateData`` for the report. Return None if the API server fails."""
+def read_cluster_state(cluster: ClusterContext) -> ClusterStateData | None:
+    """Read the Nodes and etcd members for a report. Return None if the API server fails."""
     try:
         members = list_members(cluster.access())
-        return dict(describe_cluster(cluster.kube.nodes(), members))
+        return describe_cluster(cluster.kube.nodes(), members)
     except ExpandError as error:
         log.warning("cannot read the state of the cluster for the report: %s", error)
         return None

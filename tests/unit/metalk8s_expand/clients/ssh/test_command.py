@@ -78,7 +78,7 @@ def test_the_key_is_refused(sshd: Sshd, tmp_path: Path) -> None:
 def test_unresponsive_host_fails_within_timeout(silent_port: int) -> None:
     with (
         # The diagnosis starts `ssh -G`, which must not time out on a busy machine.
-        mock.patch.object(command, "DIAGNOSIS_S", GENEROUS_S),
+        mock.patch.object(command, "DIAGNOSIS_TIMEOUT_S", GENEROUS_S),
         mock.patch.object(process, "run_program", wraps=process.run_program) as run_program,
         mock.patch.object(diagnosis, "probe_port", wraps=diagnosis.probe_port) as probe_port,
     ):
