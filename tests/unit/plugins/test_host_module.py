@@ -113,7 +113,7 @@ def test_logs_return_parts_without_secrets(module: ModuleType) -> None:
         return [{**part, "lines": ["password: x", "up"]}]
 
     with (
-        mock.patch.object(module.read_logs, "logs", logs),
+        mock.patch.object(module.read_logs, "collect_logs", logs),
         mock.patch.object(module, "__opts__", {"id": "w-1"}, create=True),
     ):
         [answer] = module.logs(lines=2)

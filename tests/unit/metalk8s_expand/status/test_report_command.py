@@ -59,7 +59,7 @@ def test_failure_to_write_html_becomes_a_note(tmp_path: Path) -> None:
         ctx = build_context(tmp_path)
         saved = save(ctx, run_reports.expansion())
         assert "page" not in saved
-        [note] = [note for note in saved["notes"] if "page of the report was not written" in note]
+        [note] = [note for note in saved["notes"] if "HTML report was not written" in note]
         assert "No space left on device" in note
         assert note in report_command.report(ctx, None)["notes"]  # type: ignore[index]
 

@@ -156,7 +156,7 @@ class TestStatus:
     def test_status_warns_about_a_vulnerable_salt_version(self, make_runner: MakeRunner) -> None:
         with mock.patch("salt.version.__version_info__", (3006, 9)):
             [problem] = make_runner().status()["configuration"]["problems"]
-        assert "Salt 3006.9 lets a minion pass as another" in problem
+        assert "Salt 3006.9 lets a minion impersonate another" in problem
 
     def test_status_shows_file_that_is_not_readable(
         self, make_runner: MakeRunner, tmp_path: Path
