@@ -29,7 +29,7 @@ from bench.planning import MeasuredCluster
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
 from metalk8s_expand.clients.salt import cache, running_jobs
-from metalk8s_expand.clients.salt.minions import RESPONSE_TIMEOUT_S, RUNNING_S
+from metalk8s_expand.clients.salt.minions import GATHER_JOB_TIMEOUT_S, RESPONSE_TIMEOUT_S
 from metalk8s_expand.clients.salt.pillar import read_declared_pillar
 from metalk8s_expand.clients.salt.pillar_overlay import PillarOverlay
 from metalk8s_expand.clients.salt.saltenv import ORCHESTRATION
@@ -83,7 +83,7 @@ class Deployments:
     def __init__(self, opts: Mapping[str, Any], declared: int = 0) -> None:
         self._numbers = itertools.count(1)
 
-    def new(self) -> str:
+    def generate_job_id(self) -> str:
         """Return the ID of the next job."""
         return str(next(self._numbers))
 
@@ -98,7 +98,7 @@ class Deployments:
         """Return the result of a deployment that succeeded."""
         return SUCCESS
 
-    def begun_states(self, jid: str) -> list[str]:
+    def pop_started_states(self, jid: str) -> list[str]:
         """Return no state."""
         return []
 
@@ -196,7 +196,7 @@ def _decide(calls: RunnerCalls) -> dict[str, Any]:
 
     def ask(names: Sequence[str], *_: object) -> dict[str, bool]:
         if silent in names:
-            time.sleep(RESPONSE_TIMEOUT_S + RUNNING_S)
+            time.sleep(RESPONSE_TIMEOUT_S + GATHER_JOB_TIMEOUT_S)
         return {name: True for name in names if name != silent}
 
     def absent_files(world: object, declared: object, files: Sequence[str]) -> dict[str, list[str]]:

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from bench.cluster import running
 from bench.population import Fleet, populated
 from bench.rows import Figure, Line, Row
-from metalk8s_expand.runs.lock_rules import DURATION_S, SAFE_SHARE
+from metalk8s_expand.runs.lock_rules import DURATION_S, SAFE_DURATION_FRACTION
 
 NODES = 5000
 ROUNDS = 3
@@ -92,6 +92,6 @@ def _measure_idle_expansion(fleet: Fleet, count: int) -> Iterator[Line]:
         "a silent minion, a late kubelet: longest time without renewal",
         fleet.silence(),
         "the run has lost the lock",
-        DURATION_S * SAFE_SHARE,
+        DURATION_S * SAFE_DURATION_FRACTION,
         0.5,
     )

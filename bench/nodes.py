@@ -11,7 +11,7 @@ from metalk8s_expand.clients.kubernetes.api import MERGE_PATCH
 from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
 from metalk8s_expand.nodes import manifest
 from metalk8s_expand.nodes.health import AGENT_LABEL, METALK8S_AGENTS, list_static_pod_components
-from metalk8s_expand.nodes.heartbeats import LEASES
+from metalk8s_expand.nodes.heartbeats import LEASES_PATH
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.registration import ownership_record
 
@@ -27,7 +27,7 @@ FIRST_LOOPBACK_ADDRESS = ipaddress.ip_address("127.251.0.1")
 CLOSED_PORT = 1
 PODS = "/api/v1/namespaces/kube-system/pods"
 RECORDS = f"/api/v1/namespaces/{ownership_record.NAMESPACE}/configmaps"
-SHARED_RECORD = "/api/v1/namespaces/{}/configmaps/{}".format(*ownership_record.SHARED)
+SHARED_RECORD = "/api/v1/namespaces/{}/configmaps/{}".format(*ownership_record.LEGACY_CONFIG_MAP)
 # The first day of 2025.
 FIRST_RENEWAL = 1_735_689_600
 
@@ -110,13 +110,13 @@ def build_lease_creation(node: NodeSpec) -> Request:
             "renewTime": format_micro_time(FIRST_RENEWAL),
         },
     }
-    return Request("POST", LEASES, json.dumps(body).encode())
+    return Request("POST", LEASES_PATH, json.dumps(body).encode())
 
 
 def build_lease_renewal(name: str, seconds: int) -> Request:
     """Return the request that renews the Lease of a node this long after its first renewal."""
     body = {"spec": {"renewTime": format_micro_time(FIRST_RENEWAL + seconds)}}
-    return Request("PATCH", f"{LEASES}/{name}", json.dumps(body).encode(), MERGE_PATCH)
+    return Request("PATCH", f"{LEASES_PATH}/{name}", json.dumps(body).encode(), MERGE_PATCH)
 
 
 def list_components(node: NodeSpec) -> tuple[str, ...]:

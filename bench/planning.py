@@ -35,7 +35,7 @@ def main(kubeconfig: str, pillar: str) -> None:
     opts = salt.config.master_config(None)
     cluster = MeasuredCluster(opts, Kube.from_kubeconfig(kubeconfig))
     # The first request imports the API client, which must not count.
-    cluster.kube.text("/readyz")
+    cluster.kube.get_text("/readyz")
     text = Path(pillar).read_bytes()
     for _ in sys.stdin:
         declared = json.loads(text)

@@ -104,7 +104,7 @@ def _run_xargs(targets: Sequence[Target]) -> None:
     # setsid gives every ssh its own session, as check_ssh does: a kernel may share CPUs by session.
     arguments = [
         "setsid",
-        *targets[0].openssh(connect_timeout=DEADLINE_S),
+        *targets[0].build_ssh_command(connect_timeout=DEADLINE_S),
         "--",
         "{}",
         _build_remote_command(),

@@ -40,7 +40,7 @@ def probe(request=None):
 
         salt 'worker-*' metalk8s_expand_host.probe
     """
-    return host_facts.facts({**DEFAULT_REQUEST, **(request or {})})
+    return host_facts.gather_facts({**DEFAULT_REQUEST, **(request or {})})
 
 
 def connect(targets, window=10):
@@ -87,7 +87,7 @@ def logs(lines=50, node=""):
         salt worker-1 metalk8s_expand_host.logs lines=20
     """
     max_lines = max(1, min(int(lines), 1000))
-    parts = read_logs.logs({"lines": max_lines, "node": node or __opts__.get("id", "")})
+    parts = read_logs.collect_logs({"lines": max_lines, "node": node or __opts__.get("id", "")})
     return node_logs.sanitize_logs(parts, max_lines)
 
 

@@ -98,8 +98,8 @@ def known_to_proxies(name):
     except ExpandError as error:
         return {"ret": {"*": error.message}}
     changes = {"updated": list(outcome.updated)} if outcome.updated else {}
-    if outcome.behind:
-        return {**changes, "ret": dict(outcome.answers)}
+    if outcome.stale:
+        return {**changes, "ret": dict(outcome.job_returns)}
     return changes
 
 

@@ -19,7 +19,7 @@ from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.expansion import operation
 from metalk8s_expand.preflight import hosts
 from metalk8s_expand.remote import host_facts
-from metalk8s_expand.status.status_command import DEPLOYMENT
+from metalk8s_expand.status.status_command import DEPLOY_NODE_SLS_PATH
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube
@@ -50,7 +50,7 @@ class FakeSite:
         self._pillar.mkdir()
         (self._pillar / "top.sls").write_text(json.dumps({"base": {"lab_master": ["declared"]}}))
         self.declare(pillar)
-        deployment = root / "tree" / DEPLOYMENT
+        deployment = root / "tree" / DEPLOY_NODE_SLS_PATH
         deployment.parent.mkdir(parents=True)
         deployment.touch()
         opts = {

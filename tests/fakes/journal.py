@@ -19,10 +19,10 @@ class FakeJournal:
     fail: Callable[[str, str], None] = lambda node, step: None
 
     @contextmanager
-    def gathered(self) -> Iterator[None]:
+    def batch_writes(self) -> Iterator[None]:
         yield
 
-    def catch_up(self) -> None:
+    def flush_if_due(self) -> None:
         """Every entry is written at once."""
 
     def step_started(self, node: str, step: str) -> None:

@@ -10,11 +10,16 @@ from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.api import MERGE_PATCH
-from metalk8s_expand.clients.kubernetes.client import NODES, Kube
+from metalk8s_expand.clients.kubernetes.client import NODES_PATH, Kube
 from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
 from metalk8s_expand.errors import ConflictError, UnreachableError
-from metalk8s_expand.nodes.heartbeats import LEASES
-from metalk8s_expand.registration.ownership_record import EMPTY, KEY, NAMESPACE, SHARED
+from metalk8s_expand.nodes.heartbeats import LEASES_PATH
+from metalk8s_expand.registration.ownership_record import (
+    EMPTY_RECORD,
+    KEY,
+    LEGACY_CONFIG_MAP,
+    NAMESPACE,
+)
 from metalk8s_expand.removal.drain.api import PODS as ALL_PODS
 from tests.fakes.clock import FakeClock
 from tests.fakes.nodes import READY
@@ -45,7 +50,7 @@ class FakeKube(Kube):
         self.objects: dict[str, dict[str, JsonObject]] = defaultdict(dict)
         for entry in nodes:
             if entry is not None:
-                self.put(NODES, entry)
+                self.put(NODES_PATH, entry)
         self.readyz = (200, "ok")
         self.asked: list[str] = []
         self.writes: list[str] = []
@@ -91,7 +96,7 @@ class FakeKube(Kube):
 
     @property
     def nodes_by_name(self) -> dict[str, JsonObject]:
-        return self.objects[NODES]
+        return self.objects[NODES_PATH]
 
     @property
     def stored(self) -> JsonObject:
@@ -102,14 +107,14 @@ class FakeKube(Kube):
     @stored.setter
     def stored(self, obj: JsonObject) -> None:
         self.nodes_by_name.clear()
-        self.put(NODES, obj)
+        self.put(NODES_PATH, obj)
 
     @property
     def lines(self) -> dict[str, str]:
         """The lines of the ownership records with labels or taints."""
         stored = self.objects[CONFIG_MAPS.format(NAMESPACE)]
         lines = {name: entry["data"][KEY] for name, entry in stored.items()}
-        return {name: line for name, line in lines.items() if line != EMPTY}
+        return {name: line for name, line in lines.items() if line != EMPTY_RECORD}
 
     @lines.setter
     def lines(self, lines: Mapping[str, str]) -> None:
@@ -120,12 +125,12 @@ class FakeKube(Kube):
     @property
     def shared_lines(self) -> dict[str, str]:
         """The lines in the ConfigMap of the first release."""
-        namespace, name = SHARED
+        namespace, name = LEGACY_CONFIG_MAP
         return self.objects[CONFIG_MAPS.format(namespace)].get(name, {}).get("data") or {}
 
     @shared_lines.setter
     def shared_lines(self, lines: Mapping[str, str]) -> None:
-        namespace, name = SHARED
+        namespace, name = LEGACY_CONFIG_MAP
         body = {"metadata": {"name": name}, "data": dict(lines)}
         self.put(CONFIG_MAPS.format(namespace), self.changed(body))
 
@@ -150,11 +155,11 @@ class FakeKube(Kube):
 
     # The API server.
 
-    def text(self, path: str) -> tuple[int, str]:
+    def get_text(self, path: str) -> tuple[int, str]:
         assert path == "/readyz"
         return self.readyz
 
-    def answer(self, method, path, body, query=None, timeout=None):
+    def request_status(self, method, path, body, query=None, timeout=None):
         try:
             obj = self.request(method, path, body, query)
             return (404, "not obj") if obj is None else (201, "")
@@ -174,7 +179,7 @@ class FakeKube(Kube):
             if self.clock.monotonic() < self.down_until:
                 raise DOWN
             if method == "GET":
-                if path.startswith(LEASES):
+                if path.startswith(LEASES_PATH):
                     self._renew_leases()
                 obj = self._listed(path, query or {}) if _is_collection(path) else self._read(path)
             elif (query or {}).get("dryRun"):
@@ -199,10 +204,12 @@ class FakeKube(Kube):
     def put_lease(self, name: str, renewed: str) -> None:
         """Store the Lease of a kubelet as of its last renewal."""
         spec = {"holderIdentity": name, "leaseDurationSeconds": 40, "renewTime": renewed}
-        self.put(LEASES, {"metadata": {"name": name, "namespace": "kube-node-lease"}, "spec": spec})
+        self.put(
+            LEASES_PATH, {"metadata": {"name": name, "namespace": "kube-node-lease"}, "spec": spec}
+        )
 
     def _listed(self, path: str, query: Mapping[str, str]) -> JsonObject:
-        if path == NODES:
+        if path == NODES_PATH:
             self.asked.append("*")
         # The Pods of all namespaces are one collection, too.
         suffix = "/pods" if path == ALL_PODS else path
@@ -218,7 +225,7 @@ class FakeKube(Kube):
 
     def _read(self, path: str) -> JsonObject | None:
         collection, _, name = path.rpartition("/")
-        if collection == NODES:
+        if collection == NODES_PATH:
             self.asked.append(name)
         obj = self.objects[collection].get(name)
         # The API server omits an empty mapping.
@@ -297,11 +304,11 @@ def _describe_write(method: str, path: str, content_type: str) -> str:
         return f"evict {collection.rpartition('/')[2]}"
     if "/configmaps" in path:
         return "record"
-    if path == NODES:
+    if path == NODES_PATH:
         return "create"
-    if collection == NODES and method == "PATCH":
+    if collection == NODES_PATH and method == "PATCH":
         return "metadata" if content_type == MERGE_PATCH else "taints"
-    return f"delete {name}" if collection == NODES else f"{method} {path}"
+    return f"delete {name}" if collection == NODES_PATH else f"{method} {path}"
 
 
 def _check_preconditions(obj: Mapping[str, Any], preconditions: Mapping[str, Any]) -> None:

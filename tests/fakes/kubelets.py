@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.clients.kubernetes.client import NODES
+from metalk8s_expand.clients.kubernetes.client import NODES_PATH
 from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
-from metalk8s_expand.nodes.heartbeats import LEASES
+from metalk8s_expand.nodes.heartbeats import LEASES_PATH
 from tests.fakes.kube import PODS, FakeKube
 
 NAMESPACE = "ns"
@@ -37,13 +37,13 @@ class KubeWithKubelets(FakeKube):
             write.removeprefix(prefix) for write in self.writes if write.startswith(prefix)
         )
 
-    def answer(self, method, path, body, query=None, timeout=None):
+    def request_status(self, method, path, body, query=None, timeout=None):
         name = body["metadata"]["name"]
         if not query:
             self.eviction_requests.append(name)
         if name in self.rejections:
             return self.rejections[name]
-        response = super().answer(method, path, body, query)
+        response = super().request_status(method, path, body, query)
         if not query:
             self.on_eviction(name)
         return response
@@ -77,8 +77,8 @@ class KubeWithKubelets(FakeKube):
         if stored is not None and stored["metadata"].get("finalizers"):
             stored["metadata"]["deletionTimestamp"] = format_micro_time(self.clock.now())
             return stored
-        if collection == NODES:
-            self.objects[LEASES].pop(name, None)
+        if collection == NODES_PATH:
+            self.objects[LEASES_PATH].pop(name, None)
         return super()._delete(path, options)
 
     def _finish_terminations(self):

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 import mock
 import salt.config
 
-from metalk8s_expand.clients.kubernetes.client import NODES
+from metalk8s_expand.clients.kubernetes.client import NODES_PATH
 from metalk8s_expand.clients.salt import (
     capacity,
     minions,
@@ -42,7 +42,7 @@ from metalk8s_expand.preflight import hosts
 from metalk8s_expand.preflight.findings import PreflightResult
 from metalk8s_expand.remote import clear_etcd
 from metalk8s_expand.runs import journal_record
-from metalk8s_expand.runs.lock_rules import STOP
+from metalk8s_expand.runs.lock_rules import STOP_ANNOTATION
 from metalk8s_expand.runs.progress import Progress
 from tests.extension import ROOT
 from tests.fakes.clock import FakeClock
@@ -147,7 +147,7 @@ class MetalK8sCluster:
         })  # fmt: skip
         boot = ready_node("boot", "bootstrap", "master", "etcd", address=self._addresses["boot"])
         boot["metadata"]["labels"][manifest.VERSION_LABEL] = VERSION
-        self.kube.put(NODES, boot)
+        self.kube.put(NODES_PATH, boot)
         self.etcd.put(voter(1, name="boot", db_size=1000))
         self._start_node("boot")
 
@@ -210,8 +210,8 @@ class MetalK8sCluster:
         """Do what the runner function ``stop`` does."""
         leases = self.context.shared
         annotations = leases.stored["metadata"].setdefault("annotations", {})
-        if STOP not in annotations:
-            annotations[STOP] = "a test"
+        if STOP_ANNOTATION not in annotations:
+            annotations[STOP_ANNOTATION] = "a test"
             leases.kube.changed(leases.stored)
 
     def wait(self, seconds):
@@ -241,7 +241,7 @@ class MetalK8sCluster:
 
     # The master's orchestrations.
 
-    def new(self):
+    def generate_job_id(self):
         return str(round(self.clock.time * 1000) * 1000 + len(self.jobs))
 
     def start(self, jid, sls, saltenv, pillar, exclude=()):
@@ -258,7 +258,7 @@ class MetalK8sCluster:
     def is_dead(self, jid):
         return not self.is_running(jid) and self.result(jid) is None
 
-    def begun_states(self, jid):
+    def pop_started_states(self, jid):
         return []
 
     def forget_states(self, jid):
@@ -483,7 +483,7 @@ class MetalK8sCluster:
             (verification, "find_unreachable_kubelets", lambda addresses: {}),
             (verification, "find_api_server_problems", lambda address, authority: []),
             (minions, "Minions", lambda opts: self.minions),
-            (self.minions, "ask", self._ask_minions),
+            (self.minions, "run_job", self._ask_minions),
         )
         for owner, name, replacement in replacements:
             patches.enter_context(mock.patch.object(owner, name, replacement))

@@ -38,7 +38,7 @@ class FakeMinions:
     def accepted(self, names: Iterable[str] | None = None) -> set[str]:
         return set(self.others if names is None else names) - self.without_key
 
-    def ask(
+    def run_job(
         self,
         minions: Iterable[str],
         function: str,

@@ -26,7 +26,7 @@ class FakeOperator(OperatorTerminal):
     def columns(self) -> int:
         return 80
 
-    def missing(self) -> str:
+    def find_prompt_blocker(self) -> str:
         return self.absent
 
     def ask(self, text: str, question: str) -> str:

@@ -69,13 +69,13 @@ class FakeOrchestrations:
     pillars: dict[tuple[str, str], dict[str, Any]] = field(default_factory=dict)
     # The jobs of preparations.
     preparations: set[str] = field(default_factory=set)
-    # The jobs whose state ``begun_states`` has already reported.
+    # The jobs whose state ``pop_started_states`` has already reported.
     told: set[str] = field(default_factory=set)
     forgotten: list[str] = field(default_factory=list)
     # The finished preparations and deployments, in order: (kind, node, start, end).
     ended: list[tuple[str, str, float, float]] = field(default_factory=list)
 
-    def new(self) -> str:
+    def generate_job_id(self) -> str:
         self.made += 1
         return f"job-{self.made}"
 
@@ -96,7 +96,7 @@ class FakeOrchestrations:
         self.running[jid] = (name, self.clock.time + took)
         self.most = max(self.most, len(self.running))
 
-    def begun_states(self, jid: str) -> list[str]:
+    def pop_started_states(self, jid: str) -> list[str]:
         """Return the only state of an orchestration once, two seconds before its end."""
         _, end = self.running[jid]
         if jid in self.told or self.clock.time < end - 2:

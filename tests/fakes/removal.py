@@ -25,7 +25,7 @@ def removal_of(etcd: Any, name: str, admit: Callable[[], None] = _allow_change) 
         earlier_jobs=(),
         clock=getattr(etcd, "clock", Clock()),
         lock=SimpleNamespace(check=admit),
-        save_etcd=lambda settings: None,
+        take_etcd_snapshot=lambda settings: None,
     )
     return SimpleNamespace(
         run=run,

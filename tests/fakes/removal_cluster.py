@@ -25,7 +25,7 @@ from metalk8s_expand.nodes import manifest, roles, ssh_annotations
 from metalk8s_expand.remote import reset_host
 from metalk8s_expand.removal import commands as removal_commands
 from metalk8s_expand.removal import discovery, host_reset
-from metalk8s_expand.runs.lock_rules import STOP
+from metalk8s_expand.runs.lock_rules import STOP_ANNOTATION
 from metalk8s_expand.runs.progress import Progress
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import FakeEtcd, voter
@@ -44,7 +44,10 @@ MASTER_KEY = "the master's public key"
 def ready_node(name, *node_roles, address=None):
     """Return a deployed, Ready Node."""
     address = address or ADDRESSES[name]
-    labels = {**dict.fromkeys(roles.format_label_keys(node_roles), ""), manifest.HOSTNAME: name}
+    labels = {
+        **dict.fromkeys(roles.format_label_keys(node_roles), ""),
+        manifest.HOSTNAME_LABEL: name,
+    }
     annotations = {ssh_annotations.HOST: address}
     return {
         "metadata": {"name": name, "uid": f"uid-{name}", "labels": labels, "annotations": annotations},
@@ -97,12 +100,12 @@ class FakeHost:
     def respond(self, request):
         if self.ssh_failure:
             raise UnreachableError("SSH failed", cause=self.ssh_failure, hint="fix SSH")
-        if request["mode"] == host_reset.LOOK:
+        if request["mode"] == host_reset.INSPECT:
             return self.facts
         self.requests.append(request)
         changes = ["something"] if not self.refused and self.facts["services"] else []
         if changes and not self.failed:
-            is_reset = request["mode"] == host_reset.RETIRE
+            is_reset = request["mode"] == host_reset.RESET
             self.facts = dict(BLANK) if is_reset else {**self.facts, "api_server": False}
         return {"changes": changes, "left": [], "failed": self.failed, "refused": self.refused}
 
@@ -231,7 +234,9 @@ class RemovalCluster:
 
     def request_stop(self):
         """Do what the runner function ``stop`` does, and let the run see it at its next check."""
-        self.context.shared.stored["metadata"].setdefault("annotations", {})[STOP] = "a test"
+        self.context.shared.stored["metadata"].setdefault("annotations", {})[STOP_ANNOTATION] = (
+            "a test"
+        )
         self.context.shared.kube.changed(self.context.shared.stored)
         self.clock.time += 15
 
@@ -250,7 +255,7 @@ class RemovalCluster:
 
     # The master's file server.
 
-    def has(self, sls, env):
+    def has_sls(self, sls, env):
         return sls in self.sls
 
     def saltenvs(self):

@@ -19,7 +19,7 @@ from metalk8s_expand.expansion import node_conditions, operation, planner
 from metalk8s_expand.preflight import hosts as preflight_hosts
 from metalk8s_expand.preflight.findings import PreflightResult
 from metalk8s_expand.removal import discovery, host_reset
-from metalk8s_expand.status.status_command import DEPLOYMENT
+from metalk8s_expand.status.status_command import DEPLOY_NODE_SLS_PATH
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.inventories import LIVES
@@ -72,7 +72,7 @@ def make_runner(
         (tmp_path / "pillar" / "top.sls").write_text(json.dumps(top))
         declared = {} if pillar is None else {"metalk8s_expand": pillar}
         (tmp_path / "pillar" / "declared.sls").write_text(json.dumps(declared))
-        deployment = tmp_path / "tree" / DEPLOYMENT
+        deployment = tmp_path / "tree" / DEPLOY_NODE_SLS_PATH
         deployment.parent.mkdir(parents=True, exist_ok=True)
         deployment.touch()
         opts = copy.deepcopy(OPTIONS)

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.commands.context import QUESTION
+from metalk8s_expand.commands.context import CONFIRMATION_PROMPT
 from tests import masters
 from tests.fakes.runner import drifted
 from tests.functional.expanding_master import ExpandingMaster
@@ -57,7 +57,7 @@ class Asked:
         with suppress(OSError):
             while part := os.read(self.leader, 4096):
                 self.shown += part.decode()
-                if not asked and QUESTION in self.shown:
+                if not asked and CONFIRMATION_PROMPT in self.shown:
                     asked = True
                     os.write(self.leader, answer)
 
@@ -76,7 +76,7 @@ def test_yes_runs_the_shown_plan(master: ExpandingMaster) -> None:
 
 
 def test_question_without_colors_says_the_same(master: ExpandingMaster) -> None:
-    question = Asked(master, b"no\n", NO_COLOR="1").shown.partition(QUESTION)[0]
+    question = Asked(master, b"no\n", NO_COLOR="1").shown.partition(CONFIRMATION_PROMPT)[0]
     assert "Plan: 0 to add, 1 worker to change, 0 unchanged" in question
     assert "\033[" not in question
 

@@ -50,7 +50,7 @@ def test_fence_refuses_older_job_and_admits_manual_job(
     assert results(refused) == [False, False]
     assert "this job has the epoch 6" in refused[FENCE].full_return["comment"]
     comment = refused["Change the host"].full_return["comment"]
-    assert comment.startswith(orchestration_result.NOT_RUN)
+    assert comment.startswith(orchestration_result.REQUISITE_FAILED)
 
     assert results(apply("change")) == [True, True]
     assert epoch.read_text() == "7\n"

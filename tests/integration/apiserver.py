@@ -98,7 +98,7 @@ class ApiServer:
         def ready() -> bool:
             assert self._daemon.exit_code() is None, self._daemon.tail()
             try:
-                return kube.text("/readyz")[0] == 200
+                return kube.get_text("/readyz")[0] == 200
             except Exception:  # the server is not up yet
                 return False
 

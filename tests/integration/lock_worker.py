@@ -67,7 +67,7 @@ def crowd(options: Options) -> int:
 def member(options: Options, ready: int, go: tuple[int, int]) -> None:
     """Connect, wait for the start, try to acquire the lock."""
     kube = Kube.from_kubeconfig(options["kubeconfig"])
-    kube.text("/readyz")
+    kube.get_text("/readyz")
     os.close(go[1])
     os.write(ready, b".")
     os.read(go[0], 1)

@@ -20,7 +20,7 @@ def requests(kube: Kube, *resources: str) -> Requests:
     The API server counts from its start; dry runs are left out.
     """
     found: Requests = Counter()
-    for sample in _SAMPLE.finditer(kube.text("/metrics")[1]):
+    for sample in _SAMPLE.finditer(kube.get_text("/metrics")[1]):
         labels = dict(_LABEL.findall(sample["labels"]))
         if labels["resource"] in resources and not labels["dry_run"]:
             found[labels["verb"], labels["resource"]] += int(float(sample["value"]))

@@ -41,7 +41,7 @@ def refused(target: Target, timeout: float = TIMEOUT) -> UnreachableError:
     assert found.cause in HINTS
     assert found.hint
     assert "{" not in found.hint
-    assert f"SSH to {target.place}" in found.message
+    assert f"SSH to {target.description}" in found.message
     assert found.as_dict()["cause"] == found.cause
     return found
 
@@ -166,7 +166,7 @@ def test_unusable_key_file_is_reported(server: Server, tmp_path: Path) -> None:
 
 
 def test_missing_key_file_is_not_replaced_by_default_key(server: Server, tmp_path: Path) -> None:
-    arguments = server.target(key_path=str(tmp_path / "none")).openssh()
+    arguments = server.target(key_path=str(tmp_path / "none")).build_ssh_command()
     done = subprocess.run(
         [*arguments, "-G", "127.0.0.1"],
         capture_output=True,
@@ -265,7 +265,7 @@ def test_unknown_openssh_option_is_reported(server: Server) -> None:
 
 
 def test_host_behind_jump_host_passes(server: Server) -> None:
-    jump = [*server.target().openssh(), "-W", "%h:%p", "127.0.0.1"]
+    jump = [*server.target().build_ssh_command(), "-W", "%h:%p", "127.0.0.1"]
     through = (*trusting(server.known_hosts), f"ProxyCommand={' '.join(jump)}")
     assert isinstance(check_ssh([server.target(options=through)], TIMEOUT)["w-1"], ReachableHost)
     broken = (*trusting(server.known_hosts), "ProxyCommand=/bin/false")

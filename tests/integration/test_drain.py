@@ -46,7 +46,7 @@ def cluster(kube, tmp_path, patches):
     del node["metadata"]["uid"]
     kube.create_node(node)
     yield cluster
-    for pod in kube.listed(PODS):
+    for pod in kube.list_all(PODS):
         kube.merge_patch(f"{PODS}/{pod['metadata']['name']}", {"metadata": {"finalizers": None}})
     for path in (PODS, BUDGETS, WEBHOOKS, "/api/v1/nodes/w-1"):
         kube.request("DELETE", path, {"gracePeriodSeconds": 0})
@@ -90,7 +90,7 @@ def causes(result):
 
 
 def pod_names(kube):
-    return sorted(pod["metadata"]["name"] for pod in kube.listed(PODS))
+    return sorted(pod["metadata"]["name"] for pod in kube.list_all(PODS))
 
 
 def run_kubectl_commands(server, text, verb):
@@ -105,10 +105,10 @@ def run_kubectl_commands(server, text, verb):
 def test_dry_run_changes_no_pod_and_no_budget(cluster, kube):
     create_pod(kube, "web")
     create_budget(kube, "generous", "web", 1)
-    before = kube.listed(PODS), kube.listed(BUDGETS), kube.node("w-1")
+    before = kube.list_all(PODS), kube.list_all(BUDGETS), kube.node("w-1")
 
     assert cluster.remove("w-1", dry_run=True)["blocked_pods"] == []
-    assert (kube.listed(PODS), kube.listed(BUDGETS), kube.node("w-1")) == before
+    assert (kube.list_all(PODS), kube.list_all(BUDGETS), kube.node("w-1")) == before
 
 
 def test_blocking_budget_is_named(cluster, kube):
@@ -188,11 +188,11 @@ def test_volume_is_deleted_after_the_removal_by_the_suggested_commands(cluster, 
     finalizers = ["storage.metalk8s.scality.com/volume-protection"]
     definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
     kube.create(definitions, manifests.VOLUME_DEFINITION)
-    eventually("the Volume resource", lambda: kube.get(drain_api.VOLUMES))
+    eventually("the Volume resource", lambda: kube.get(drain_api.STORAGE_VOLUMES))
     volume = manifests.operator_volume("logs", "w-1")
     volume["metadata"]["finalizers"] = finalizers
-    kube.create(drain_api.VOLUMES, volume)
-    on_node = {"key": manifest.HOSTNAME, "operator": "In", "values": ["w-1"]}
+    kube.create(drain_api.STORAGE_VOLUMES, volume)
+    on_node = {"key": manifest.HOSTNAME_LABEL, "operator": "In", "values": ["w-1"]}
     spec = {
         "capacity": {"storage": "1Gi"},
         "accessModes": ["ReadWriteOnce"],
@@ -208,7 +208,7 @@ def test_volume_is_deleted_after_the_removal_by_the_suggested_commands(cluster, 
 
     assert (plan["refusal_codes"], report["retcode"]) == (["operator-volumes"], 0)
     run_kubectl_commands(server, ";".join(report["notes"]), "delete|patch")
-    assert kube.listed(drain_api.VOLUMES) == kube.listed(PERSISTENT_VOLUMES) == []
+    assert kube.list_all(drain_api.STORAGE_VOLUMES) == kube.list_all(PERSISTENT_VOLUMES) == []
 
 
 def test_objects_with_another_uid_are_left_alone(cluster, kube):

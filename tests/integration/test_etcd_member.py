@@ -17,8 +17,8 @@ import pytest
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.errors import DeployError, QuorumError, UnreachableError
 from metalk8s_expand.etcd.client import Etcd
-from metalk8s_expand.expansion.repair_rules import ETCD_DATA
-from metalk8s_expand.nodes.member_health import PANIC
+from metalk8s_expand.expansion.repair_rules import ETCD_WAL_DIRECTORY
+from metalk8s_expand.nodes.member_health import PANIC_EXIT_CODE
 from metalk8s_expand.runs.lock_rules import LockLostError
 from metalk8s_expand.standalone import etcd_member, fence
 from metalk8s_expand.standalone.etcd_files import MemberFiles
@@ -113,7 +113,7 @@ def test_wiped_member_does_not_vote_and_is_repaired_by_steps(trio: list[Host]) -
     assert "cannot fetch cluster info from peer urls" in b.log()
     assert not b.files.has_data()
     # The plan asks for the log: etcd makes the directory above it before it gives up.
-    log = Path(ETCD_DATA).relative_to("/var/lib/etcd")
+    log = Path(ETCD_WAL_DIRECTORY).relative_to("/var/lib/etcd")
     assert not (b.files.data / log).exists()
     assert (b.files.data / log.parent).exists()
     assert not b.files.is_listening()
@@ -201,7 +201,7 @@ def test_old_disk_of_replaced_member_is_no_data(trio: list[Host]) -> None:
         b.deploy(trio[:3])
     assert len(a.members()) == 3
     eventually("the kubelet starts it again", lambda: b.exits)
-    assert PANIC not in b.exits
+    assert PANIC_EXIT_CODE not in b.exits
 
 
 @pytest.mark.full
@@ -220,7 +220,7 @@ def test_member_that_was_rolled_back_panics_until_it_is_replaced(trio: list[Host
     b.exits.clear()
     b.power_on()
     eventually("the kubelet has tried twice", lambda: len(b.exits) >= 2)
-    assert set(b.exits) == {PANIC}
+    assert set(b.exits) == {PANIC_EXIT_CODE}
     b.power_off()
     # What remove_node does: the member leaves under the guard, and its host is wiped.
     remove = ("member", "remove", f"{member_id(b, seen_by=a):x}")

@@ -34,7 +34,7 @@ def fetch(port: int, timeout: float = GENEROUS_S, **ssh: Any) -> dict[str, Any]:
     }
     pillar = {"defaults": {"version": "2.0"}, "ssh_timeout": int(timeout), "nodes": {"w-1": entry}}
     context = mock.Mock(
-        written_declaration=lambda: (settings.parse(pillar), {"w-1": entry}),
+        read_raw_declaration=lambda: (settings.parse(pillar), {"w-1": entry}),
         render=lambda _, data: data,
     )
     return host_keys(context)

@@ -27,7 +27,7 @@ from metalk8s_expand.errors import LockedError
 from metalk8s_expand.runs import lock
 from metalk8s_expand.runs.lock import Lock, acquire
 from metalk8s_expand.runs.lock_holder import describe_this_process
-from metalk8s_expand.runs.lock_rules import DURATION_S, PREFIX
+from metalk8s_expand.runs.lock_rules import ANNOTATION_PREFIX, DURATION_S
 from metalk8s_expand.standalone import fence
 from tests.fakes.clock import FakeClock
 from tests.integration.apiserver import ApiServer
@@ -184,7 +184,7 @@ def test_lock_of_live_holder_is_not_taken_over(worker: Worker, kube: Kube) -> No
 
         def sleep(self, seconds: float) -> None:
             # The check before a change renews the Lease once the last renewal is this old.
-            time.sleep(lock.FRESH_LEASE_S)
+            time.sleep(lock.MAX_LEASE_AGE_S)
             worker.tell("change")
             assert worker.answer()["changed"]
             super().sleep(DURATION_S / 2)
@@ -240,7 +240,7 @@ def test_lock_of_holder_killed_on_other_host_is_taken_over_after_expiry(
     with pytest.raises(LockedError):
         take(kube)
     with take(kube, 2 * DURATION_S, clock) as held:
-        assert DURATION_S < clock.monotonic() - killed < DURATION_S + 2 * lock.POLL_S
+        assert DURATION_S < clock.monotonic() - killed < DURATION_S + 2 * lock.POLL_INTERVAL_S
         assert held.epoch == worker.epoch + 1
         held.check()
 
@@ -256,7 +256,7 @@ def test_frozen_holder_detects_lost_lock_before_next_change(
         assert held.epoch == worker.epoch + 1
         before = log.read_text()
         # The holder trusts its last renewal for this long.
-        time.sleep(lock.FRESH_LEASE_S)
+        time.sleep(lock.MAX_LEASE_AGE_S)
         worker.signal(signal.SIGCONT)
         worker.tell("change")
         answer = worker.answer()
@@ -337,12 +337,12 @@ def test_lease_shown_by_kubectl_keeps_foreign_annotation(server: ApiServer, kube
         assert held.epoch == found["spec"]["leaseTransitions"]
         noted = server.kubectl("annotate", *lease, "example.com/note=kept")
         assert noted.returncode == 0, noted.stderr
-        time.sleep(lock.FRESH_LEASE_S)
+        time.sleep(lock.MAX_LEASE_AGE_S)
         held.check()
     after = json.loads(server.kubectl("get", *lease, "--output=json").stdout)
     assert "holderIdentity" not in after["spec"]
     # The next run has a greater ID than the last one.
-    last = {f"{PREFIX}run": "run-2"}
+    last = {f"{ANNOTATION_PREFIX}run": "run-2"}
     assert after["metadata"]["annotations"] == {"example.com/note": "kept", **last}
 
 
@@ -350,7 +350,7 @@ def test_deleted_lease_is_lost_and_next_holder_gets_higher_epoch(
     server: ApiServer, kube: Kube
 ) -> None:
     with take(kube) as held:
-        time.sleep(lock.FRESH_LEASE_S)
+        time.sleep(lock.MAX_LEASE_AGE_S)
         deleted = server.kubectl("delete", "--namespace", LEASE_NAMESPACE, "lease", LEASE_NAME)
         assert deleted.returncode == 0, deleted.stderr
         with pytest.raises(LockedError, match="another client deleted the Lease"):
@@ -388,6 +388,6 @@ def test_lock_works_with_documented_rights_alone(server: ApiServer, kube: Kube) 
         str(server.kubeconfig("lock", {"token": token["status"]["token"]}))
     )
     with take(narrow) as held:
-        time.sleep(lock.FRESH_LEASE_S)
+        time.sleep(lock.MAX_LEASE_AGE_S)
         held.check()
     take(narrow).release()

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.kubernetes.client import NODES, Kube
+from metalk8s_expand.clients.kubernetes.client import NODES_PATH, Kube
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.errors import ConflictError
 from metalk8s_expand.registration import node_registration
@@ -50,17 +50,17 @@ def kube(master: Master) -> Iterator[Kube]:
         "addresses": [{"type": "InternalIP", "address": ADDRESS}],
         "nodeInfo": {"kubeletVersion": "v1", "machineID": hosts.FACTS["machine_id"]},
     }
-    client.merge_patch(f"{NODES}/old/status", {"status": status})
+    client.merge_patch(f"{NODES_PATH}/old/status", {"status": status})
     yield client
     client.merge_patch_node("old", {"metadata": {"finalizers": None}})
-    client.request("DELETE", f"{NODES}/old")
+    client.request("DELETE", f"{NODES_PATH}/old")
 
 
 def test_terminating_node_is_left_alone_until_the_advice_is_followed(
     master: Master, kube: Kube, server: ApiServer, programs: dict[str, Path]
 ) -> None:
     kube.merge_patch_node("old", {"metadata": {"finalizers": [FINALIZER]}})
-    kube.request("DELETE", f"{NODES}/old")
+    kube.request("DELETE", f"{NODES_PATH}/old")
     before = copy.deepcopy(kube.node("old"))
     declare(master, "old", labels={"example.com/new": "label"})
     runner = master.commands
@@ -99,5 +99,5 @@ def test_renamed_node_is_refused_until_the_old_node_is_gone(master: Master, kube
 
     assert "remove_node old" in finding["remedy"]
     assert "remove_node old" in master.commands.plan()["workers"][0]["refused"]
-    kube.request("DELETE", f"{NODES}/old")
+    kube.request("DELETE", f"{NODES_PATH}/old")
     assert master.commands.plan()["workers"][0]["refused"] is None

@@ -46,7 +46,7 @@ def everything(master: Master) -> dict[str, str]:
         "/api/v1/namespaces/kube-system/configmaps",
         "/apis/coordination.k8s.io/v1/leases",
     )
-    found = [(path, item["metadata"]) for path in paths for item in kube.listed(path)]
+    found = [(path, item["metadata"]) for path in paths for item in kube.list_all(path)]
     return {
         f"{path}/{meta['name']}": meta["resourceVersion"]
         for path, meta in found

@@ -10,13 +10,13 @@ import pytest
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.expansion.queue.rules import NAME, NAMESPACE
+from metalk8s_expand.expansion.queue.rules import CONFIG_MAP_NAME, NAMESPACE
 from metalk8s_expand.expansion.queue.store import change_requests, read_requests, store_request
 from tests.integration.apiserver import ApiServer
 from tests.timing import eventually
 
 CROWD = 20
-PATH = f"/api/v1/namespaces/{NAMESPACE}/configmaps/{NAME}"
+PATH = f"/api/v1/namespaces/{NAMESPACE}/configmaps/{CONFIG_MAP_NAME}"
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_concurrent_requests_for_different_nodes_are_kept(server: ApiServer, kub
 
 def test_concurrent_requests_for_same_node_are_stored_once(server: ApiServer, kube: Kube) -> None:
     assert at_once(server, ["worker-1"] * CROWD).count(True) == 1
-    stored = kube.config_map(NAMESPACE, NAME)
+    stored = kube.config_map(NAMESPACE, CONFIG_MAP_NAME)
     assert stored is not None and list(stored["data"]) == ["worker-1"]
 
 

@@ -19,7 +19,7 @@ import yaml
 from kubernetes import client, config
 
 from metalk8s_expand.clients.kubernetes.api import PAGE_SIZE
-from metalk8s_expand.clients.kubernetes.client import NODES, Kube
+from metalk8s_expand.clients.kubernetes.client import NODES_PATH, Kube
 from metalk8s_expand.errors import ConflictError, UnreachableError
 from metalk8s_expand.nodes import manifest, roles
 from metalk8s_expand.nodes.cordon import (
@@ -33,7 +33,7 @@ from metalk8s_expand.nodes.manifest import OwnedFields
 from metalk8s_expand.nodes.roles import Taint
 from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.registration import node_registration, ownership_record
-from metalk8s_expand.registration.conflicts import ATTEMPTS
+from metalk8s_expand.registration.conflicts import MAX_ATTEMPTS
 from tests.integration import metrics
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, Site
@@ -121,7 +121,7 @@ class Meddling(Kube):
 
 
 def test_client_certificate_is_accepted(kube: Kube) -> None:
-    assert kube.text("/readyz") == (200, "ok")
+    assert kube.get_text("/readyz") == (200, "ok")
     assert kube.node("absent") is None
 
 
@@ -242,7 +242,7 @@ def test_node_is_created_cordoned(kube: Kube, node: NodeSpec) -> None:
     assert manifest.is_created_by_us(stored)
     assert is_cordoned_by_us(stored)
     assert stored["metadata"]["labels"].keys() >= {
-        manifest.EXCLUDE_DISRUPTION,
+        manifest.EXCLUDE_DISRUPTION_LABEL,
         *roles.format_label_keys(node.roles),
     }
     assert [taint for taint in stored["spec"]["taints"] if roles.is_role_key(taint["key"])] == [
@@ -387,9 +387,9 @@ def test_taint_patch_that_stays_stale_gives_up(kube: Kube, node: NodeSpec) -> No
             kube.json_patch_node(name, [{"op": "add", "path": "/spec/taints/-", "value": taint}])
             return stored
 
-    with pytest.raises(ConflictError, match=f"could not be changed in {ATTEMPTS} attempts"):
+    with pytest.raises(ConflictError, match=f"could not be changed in {MAX_ATTEMPTS} attempts"):
         node_registration.register(Restless(), node)
-    assert next(writes) == ATTEMPTS
+    assert next(writes) == MAX_ATTEMPTS
 
 
 def test_node_created_concurrently_is_patched(kube: Kube, node: NodeSpec) -> None:
@@ -496,7 +496,7 @@ def line(kube: Kube, node: NodeSpec) -> str | None:
     """Return the record of a Node, or None if it has no labels and taints."""
     stored = kube.config_map(ownership_record.NAMESPACE, node.name) or {}
     text = (stored.get("data") or {}).get(ownership_record.KEY)
-    return None if text == ownership_record.EMPTY else text
+    return None if text == ownership_record.EMPTY_RECORD else text
 
 
 def test_label_and_taint_dropped_from_declaration_are_removed(kube: Kube, node: NodeSpec) -> None:
@@ -531,7 +531,7 @@ def test_ownership_record_follows_declared_labels(kube: Kube, node: NodeSpec) ->
 
 def test_record_of_first_release_is_moved(kube: Kube, node: NodeSpec) -> None:
     """Many processes move it at the same time, and each drops a label."""
-    namespace, name = ownership_record.SHARED
+    namespace, name = ownership_record.LEGACY_CONFIG_MAP
     nodes = [
         NodeSpec(f"moved-{number}", "1", (roles.NODE,), (), {}, SshSpec("192.0.2.1"))
         for number in range(12)
@@ -592,7 +592,7 @@ def test_own_cordon_is_reverted(kube: Kube, node: NodeSpec) -> None:
     assert node_registration.uncordon(kube, node.name)
     stored = found(kube, node)
     assert "unschedulable" not in stored["spec"]
-    assert manifest.EXCLUDE_DISRUPTION not in stored["metadata"]["labels"]
+    assert manifest.EXCLUDE_DISRUPTION_LABEL not in stored["metadata"]["labels"]
     assert CORDON_ANNOTATION not in stored["metadata"]["annotations"]
     assert manifest.is_created_by_us(stored)
     assert not node_registration.uncordon(kube, node.name)
@@ -663,7 +663,7 @@ def test_marks_of_cordon_undone_by_operator_are_removed(
     server.kubectl("uncordon", node.name)
     assert not node_registration.uncordon(kube, node.name)
     stored = found(kube, node)
-    assert manifest.EXCLUDE_DISRUPTION not in stored["metadata"]["labels"]
+    assert manifest.EXCLUDE_DISRUPTION_LABEL not in stored["metadata"]["labels"]
     assert not has_our_cordon_mark(stored)
 
 
@@ -711,7 +711,7 @@ def declared(profile: roles.Profile) -> NodeSpec:
 def test_api_accepts_every_profile(kube: Kube, profile: roles.Profile) -> None:
     node = declared(profile)
     for body in (manifest.build_manifest(node), manifest.build_registration(node)):
-        stored = kube.request("POST", NODES, body, {"dryRun": "All"})
+        stored = kube.request("POST", NODES_PATH, body, {"dryRun": "All"})
         assert stored is not None
         assert manifest.find_drift(node, stored) == ()
     assert kube.node(node.name) is None

@@ -129,7 +129,7 @@ def cluster(trio: list[Host], tmp_path: Path, request: pytest.FixtureRequest) ->
             }
             kube.merge_patch(f"/api/v1/nodes/{host.name}/status", {"status": status})
         eventually("kube-system", lambda: kube.get("/api/v1/namespaces/kube-system"))
-        namespace, name = ownership_record.SHARED
+        namespace, name = ownership_record.LEGACY_CONFIG_MAP
         record = {
             "metadata": {"name": name},
             "data": {trio[2].name: request.param, "other": "{}"},
@@ -149,7 +149,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
     def ask(
         world: Any, settings: Any, node: NodeSpec, mode: str, epoch: int | None = None
     ) -> dict[str, Any]:
-        if mode == host_reset.LOOK:
+        if mode == host_reset.INSPECT:
             return (
                 SAID
                 if "retire" in calls
@@ -161,7 +161,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                 }
             )
         calls.append(mode)
-        if mode == host_reset.RETIRE:
+        if mode == host_reset.RESET:
             leaving.power_off()
         return {"changes": [mode], "left": [], "failed": [], "refused": ""}
 

@@ -41,10 +41,10 @@ from metalk8s_expand.removal.registry.api import list_archives
 from metalk8s_expand.runs import journal
 from metalk8s_expand.runs.journal_reader import read_journal
 from metalk8s_expand.runs.journal_record import JournalRecord
-from metalk8s_expand.runs.lock import FRESH_LEASE_S, acquire
+from metalk8s_expand.runs.lock import MAX_LEASE_AGE_S, acquire
 from metalk8s_expand.runs.lock_holder import describe_this_process
 from metalk8s_expand.runs.stop import request_stop
-from metalk8s_expand.standalone import node_pillar
+from metalk8s_expand.standalone import orchestration_data
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, Site
 from tests.integration.master import DECLARED, Master
@@ -170,8 +170,8 @@ def events(
     )
     admin.create_node({"metadata": {"name": "boot", "labels": bootstrap}})
     admin.create_config_map(
-        ownership_record.SHARED[0],
-        {"metadata": {"name": ownership_record.SHARED[1]}, "data": {"old": "{}"}},
+        ownership_record.LEGACY_CONFIG_MAP[0],
+        {"metadata": {"name": ownership_record.LEGACY_CONFIG_MAP[1]}, "data": {"old": "{}"}},
     )
     register_and_plan(master)
     for name in ("boot", *DECLARED["nodes"]):
@@ -185,7 +185,7 @@ def events(
     hold(master)
     ask_for_nodes(master)
     worker = ClusterContext.from_opts(master.opts).node("plan-w")
-    assert "plan-w" in smoke_test.probe(
+    assert "plan-w" in smoke_test.probe_workers(
         kube, [worker], "RUN1", image=lambda *_: "busybox", timeout=1, clock=Clock()
     ), "no kubelet runs it"
     assert admin.pods(PROBE) == []
@@ -232,7 +232,7 @@ def look(master: Master) -> None:
     assert set(roster.resolve_entries(master.opts, "plan-*")) == set(DECLARED["nodes"])
     with contextlib.suppress(Exception):
         roster.resolve_entries(master.opts, "boot", "list")
-    assert node_pillar.build_deployment_data(world, "plan-w", {})["ca_server"] == "boot"
+    assert orchestration_data.build_deployment_data(world, "plan-w", {})["ca_server"] == "boot"
 
 
 def hold(master: Master) -> None:
@@ -245,7 +245,7 @@ def hold(master: Master) -> None:
             written = journal.JournalWriter(world.kube, new, clock)
             written.step_started("plan-w", "register")
             assert request_stop(world.leases(), "somebody", clock=Clock())["run"] == run
-            clock.sleep(FRESH_LEASE_S)
+            clock.sleep(MAX_LEASE_AGE_S)
             held.check()
             written.close("ended")
     assert read_journal(world.kube) is not None
@@ -313,7 +313,7 @@ def empty(admin: Kube, kube: Kube) -> None:
 
 def seen(server: ApiServer, kube: Kube) -> list[dict[str, Any]]:
     """Return all requests so far; wait for the log, which the server writes after the answer."""
-    kube.text("/metrics")
+    kube.get_text("/metrics")
     eventually(
         "the last event is written",
         lambda: any(event["requestURI"] == "/metrics" for event in server.audit()),

@@ -289,7 +289,7 @@ def test_plain_directory_for_copy_is_used_on_purpose_only(
     single: list[Host], elsewhere: Path, tmp_path: Path
 ) -> None:
     """The root file system has the mount point, and the directory of snapshots is on another."""
-    with mock.patch.object(snapshots_directory, "ROOT", (str(tmp_path),)):
+    with mock.patch.object(snapshots_directory, "ROOT_FILESYSTEM_PATHS", (str(tmp_path),)):
         (tmp_path / "mount").mkdir()
         chosen = SnapshotSettings(directory=str(elsewhere / "s"), copy_to=str(tmp_path / "mount"))
         with pytest.raises(

@@ -77,7 +77,7 @@ def test_stored_request_is_not_stored_twice(master: Master) -> None:
 
 def test_label_that_first_release_has_set_is_removed(server: ApiServer, master: Master) -> None:
     kube = Kube.from_kubeconfig(str(server.admin))
-    labels, annotations = {"example.com/rack": "7"}, {manifest.OWNED: "true"}
+    labels, annotations = {"example.com/rack": "7"}, {manifest.OWNED_ANNOTATION: "true"}
     kube.create_node(
         {"metadata": {"name": "infra-1", "labels": labels, "annotations": annotations}}
     )

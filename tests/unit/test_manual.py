@@ -31,7 +31,8 @@ def anchors(page: Path) -> set[str]:
 def test_links_lead_to_pages_and_titles() -> None:
     broken = []
     for page in [*ROOT.glob("*.md"), *DOCS.glob("*.md")]:
-        text = page.read_text(encoding="utf-8")
+        # Jinja's ``salt["name"](argument)`` in a code block looks like a link.
+        text = re.sub(r"(?s)```.*?```", "", page.read_text(encoding="utf-8"))
         for link in re.findall(r"\]\(([^)\s]+)\)|<img src=\"([^\"]+)\"", text):
             name, _, anchor = "".join(link).partition("#")
             target = page.parent / name if name else page

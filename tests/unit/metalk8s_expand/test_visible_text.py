@@ -88,8 +88,8 @@ def test_fact_of_host_is_escaped() -> None:
 
 
 def test_api_response_is_escaped() -> None:
-    assert api._reason(b'{"message": "a\\u001b[2Jb"}') == r"a\x1b[2Jb"
-    assert api._reason(b"a\x1b[2Jb") == r"a\x1b[2Jb"
+    assert api._parse_status_message(b'{"message": "a\\u001b[2Jb"}') == r"a\x1b[2Jb"
+    assert api._parse_status_message(b"a\x1b[2Jb") == r"a\x1b[2Jb"
 
 
 def test_login_shell_of_host_is_escaped(sshd: Sshd) -> None:
@@ -130,7 +130,7 @@ def test_stderr_of_preflight_is_escaped(sshd: Sshd) -> None:
     response = command.run(target, ["true"])
     # Even if the other checks of SSH find nothing.
     with mock.patch.object(hosts.ssh, "check_ssh", lambda *_: {target.name: None}):
-        error = hosts._silence(target, response, 10.0)
+        error = hosts._diagnose_probe_failure(target, response, 10.0)
         assert r"\x1b[2J\x1b]0;owned\x07\nforged" in error.message
         assert is_clean(error.message)
 
@@ -185,7 +185,7 @@ def test_minion_response_is_escaped() -> None:
         mock.patch.object(salt.client, "get_local_client", return_value=client),
         mock.patch.object(Keys, "accepted", return_value=["w-1"]),
     ):
-        responses = minions.Minions({"conf_file": "x"}).ask(["w-1"], "f", [])
+        responses = minions.Minions({"conf_file": "x"}).run_job(["w-1"], "f", [])
         assert responses == {"w-1": {SHOWN: {"subject": SHOWN, "seconds_left": 5}}}
 
 
@@ -230,18 +230,18 @@ def test_manager_of_cordon_is_escaped() -> None:
 
 def test_lease_of_lock_is_escaped() -> None:
     annotations = {
-        f"{lock_rules.PREFIX}{key}": HOSTILE for key in ("host", "user", "doing", "stop")
+        f"{lock_rules.ANNOTATION_PREFIX}{key}": HOSTILE for key in ("host", "user", "doing", "stop")
     }
     spec = {"holderIdentity": HOSTILE}
     lease = lock_rules.Lease.from_stored({"metadata": {"annotations": annotations}, "spec": spec})
-    assert is_clean([lease.title, lease.stop, lease.host, lease.holder])
+    assert is_clean([lease.description, lease.stop, lease.host, lease.holder])
 
 
 def test_journal_is_escaped() -> None:
     record = journal_record.JournalRecord("r", HOSTILE, "h", 1, 0.0, lines=(HOSTILE,))
     parsed = journal_record.parse(json.dumps(dataclasses.asdict(record)))
     assert parsed is not None
-    assert (parsed.doing, parsed.lines) == (SHOWN, (SHOWN,))
+    assert (parsed.command, [line.text for line in parsed.lines]) == (SHOWN, [SHOWN])
 
 
 # etcd, files of the master.

@@ -67,7 +67,7 @@ def test_unreachable_host_sets_the_exit_code_without_raising(module: Any) -> Non
 
     ctx, *selection = check_ssh.call_args.args
     assert selection == ["w-*", "worker"]
-    assert not ctx.for_people
+    assert not ctx.renders_text
     assert module.__context__["retcode"] == 4
 
 

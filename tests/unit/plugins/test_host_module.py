@@ -35,8 +35,8 @@ def test_probe_without_request_returns_facts_of_every_host(
     facts = module.probe({"sources": {"/etc/resolv.conf": "/dev/null"}})
     before_listening = {"ports", "listeners"}
     assert set(facts) == {
-        *host_facts.QUICK,
-        *host_facts.SLOW,
+        *host_facts.QUICK_FACTS,
+        *host_facts.SLOW_FACTS,
         *before_listening,
         "elapsed",
         "time",
@@ -69,7 +69,7 @@ def test_connections(module: ModuleType) -> None:
 
 
 def test_window_is_limited(module: ModuleType) -> None:
-    with mock.patch.object(host_facts, "LONGEST_WINDOW", 0.5), does_not_hang():
+    with mock.patch.object(host_facts, "MAX_WINDOW_S", 0.5), does_not_hang():
         assert set(module.connect([[LOCAL, free_port()]], window=3600).values()) == {
             "connection refused"
         }

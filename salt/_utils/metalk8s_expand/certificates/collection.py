@@ -29,7 +29,7 @@ def collect_certificates(
     for start in range(0, len(names), BATCH_SIZE):
         batch = names[start : start + BATCH_SIZE]
         try:
-            responses = minions.ask(batch, FUNCTION, [])
+            responses = minions.run_job(batch, FUNCTION, [])
         except UnreachableError as error:
             remaining = names[start:]
             log.debug("Skipping the certificates of %d nodes: %s", len(remaining), error.message)

@@ -69,7 +69,7 @@ class Renewal:
     # The saltenv of the cluster's version.
     saltenv: str = "metalk8s-VERSION"
     # Whether MetalK8s's states renew the certificates, rather than this project's.
-    of_metalk8s: bool = False
+    uses_metalk8s: bool = False
     # The node that runs the Salt master.
     master: str = "BOOTSTRAP"
     # Returns where a documentation file, such as ``docs/security.md``, is installed.
@@ -78,15 +78,15 @@ class Renewal:
     def format_hint(self, node: str, purpose: str, path: str) -> str:
         """Return the command that renews a certificate, or a pointer to the documentation."""
         if purpose in _CA_PURPOSES:
-            if self.of_metalk8s:
+            if self.uses_metalk8s:
                 return "see MetalK8s's documentation"
             return f"see {self.locate_document('docs/standalone.md')}"
 
-        is_renewed_by_metalk8s = self.of_metalk8s and path in _METALK8S_KUBECONFIG_PATHS
+        is_renewed_by_metalk8s = self.uses_metalk8s and path in _METALK8S_KUBECONFIG_PATHS
         if purpose in _KUBECONFIG_PURPOSES and not is_renewed_by_metalk8s:
             return f"see {self.locate_document('docs/security.md')}"
 
-        if not self.of_metalk8s:
+        if not self.uses_metalk8s:
             return f"renew it: salt-run state.orchestrate {RENEWAL} saltenv={self.saltenv}"
         target = self.master if node == MASTER else node
         pillar = json.dumps({"orchestrate": {"target": target, "certificates": [path]}})
@@ -97,7 +97,7 @@ class Renewal:
 
 
 @dataclass(frozen=True)
-class Limits:
+class ExpiryThresholds:
     """The thresholds for reporting a certificate that is about to expire."""
 
     # A certificate with fewer days left is a problem.
@@ -106,17 +106,19 @@ class Limits:
     warning: int = 30
 
 
-def parse_limits(reader: Reader) -> Limits:
+def parse_expiry_thresholds(reader: Reader) -> ExpiryThresholds:
     """Parse the ``certificates`` section of the settings. ``reader`` collects any errors."""
-    defaults = Limits()
+    defaults = ExpiryThresholds()
     parse_days = scalars.integer(0, MAX_THRESHOLD_DAYS)
     error_days = reader.take("error_days", parse_days, defaults.error)
     warning_days = reader.take("warning_days", parse_days, defaults.warning)
     if warning_days < error_days:
         hint = f"write at least {error_days}, the value of error_days"
-        reader.note(reader.at("warning_days"), warning_days, "is smaller than error_days", hint)
+        reader.add_problem(
+            reader.get_path("warning_days"), warning_days, "is smaller than error_days", hint
+        )
     reader.finish()
-    return Limits(error_days, warning_days)
+    return ExpiryThresholds(error_days, warning_days)
 
 
 def find_first_to_expire(certificates: NodeCertificates) -> ExpirySummary | None:
@@ -152,7 +154,7 @@ def describe_unread(node: str, certificates: NodeCertificates) -> list[str]:
 
 
 def find_problems(
-    certificates_by_node: CertificatesByNode, limits: Limits, renewal: Renewal = Renewal()
+    certificates_by_node: CertificatesByNode, limits: ExpiryThresholds, renewal: Renewal = Renewal()
 ) -> list[str]:
     """Return a message for each certificate problem, including nodes that could not be queried."""
     problems = []
@@ -166,7 +168,7 @@ def find_problems(
 
 
 def find_warnings(
-    certificates_by_node: CertificatesByNode, limits: Limits, renewal: Renewal = Renewal()
+    certificates_by_node: CertificatesByNode, limits: ExpiryThresholds, renewal: Renewal = Renewal()
 ) -> list[str]:
     """Return a message for each certificate that is between the warning and error thresholds."""
     warnings = []
@@ -242,7 +244,7 @@ def _has_kubeconfig_with_serial(certificates_by_node: CertificatesByNode, serial
 
 
 def _find_entry_problems(
-    node: str, purpose: str, entry: CertificateEntry, limits: Limits, renewal: Renewal
+    node: str, purpose: str, entry: CertificateEntry, limits: ExpiryThresholds, renewal: Renewal
 ) -> Iterator[str]:
     label = f"certificate {purpose} of {node}"
     if "error" in entry:

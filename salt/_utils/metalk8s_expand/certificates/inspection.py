@@ -240,7 +240,7 @@ def _find_listening_addresses(ports: Iterable[int]) -> dict[int, list[str]]:
     """Return the addresses at which this host accepts connections, for each of these ports."""
     host = host_facts.InspectedHost({"ports": list(ports)})  # type: ignore[no-untyped-call]
     addresses: dict[int, list[str]] = {}
-    for address, port, _ in host_facts.listeners(host):  # type: ignore[no-untyped-call]
+    for address, port, _ in host_facts.list_listeners(host):  # type: ignore[no-untyped-call]
         addresses.setdefault(port, []).append(_LOOPBACK_BY_WILDCARD.get(address, address))
     return addresses
 

@@ -28,7 +28,7 @@ class SignalFlag:
         self._acknowledge = acknowledge
         self._is_interruptible = False
 
-    def note(self, number: int, frame: FrameType | None) -> None:
+    def handle(self, number: int, frame: FrameType | None) -> None:
         """Handle a signal: record the first one, and raise KeyboardInterrupt on the second."""
         if self.name:
             raise KeyboardInterrupt
@@ -38,7 +38,7 @@ class SignalFlag:
             raise self._build_error()
 
     @contextmanager
-    def ends_block(self) -> Iterator[None]:
+    def interruptible(self) -> Iterator[None]:
         """Let the first signal interrupt this block immediately with StoppedError.
 
         Use it around long calls that change nothing or that undo their own changes.
@@ -67,7 +67,7 @@ def handle_signals(
         yield flag
         return
     handlers: dict[signal.Signals, Any] = {
-        **dict.fromkeys(STOP_SIGNALS, flag.note),
+        **dict.fromkeys(STOP_SIGNALS, flag.handle),
         **dict.fromkeys(IGNORED_SIGNALS, signal.SIG_IGN),
     }
     previous_handlers = {

@@ -26,7 +26,7 @@ class ClusterAccess:
     # None if no Node with the etcd role has reported an address.
     etcd: Etcd | None
     # The path of the cluster's CA certificate, for connecting to individual API servers.
-    authority: str = "/etc/kubernetes/pki/ca.crt"
+    ca_path: str = "/etc/kubernetes/pki/ca.crt"
 
 
 def build_access(

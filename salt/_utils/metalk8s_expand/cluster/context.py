@@ -50,7 +50,7 @@ class ClusterContext:
     # The Salt master's configuration.
     opts: Mapping[str, Any]
     kube: Kube
-    # One cache of etcd members for each active ``one_look`` block, the innermost last.
+    # One cache of etcd members for each active ``cache_reads`` block, the innermost last.
     _member_caches: list[list[Member]] = field(default_factory=list, init=False, compare=False)
 
     @classmethod
@@ -122,12 +122,12 @@ class ClusterContext:
         """The master's file server. One instance is reused because it caches SLS lookups."""
         return FileServer(self.opts)
 
-    def is_of_metalk8s(self, version: str) -> bool:
+    def uses_metalk8s(self, version: str) -> bool:
         """Return whether nodes of this version are deployed by MetalK8s, not the standalone states.
 
         Raises UnreachableError if the master's file server cannot be read.
         """
-        return saltenv.uses_metalk8s(self.files.has, saltenv.format_saltenv(version))
+        return saltenv.uses_metalk8s(self.files.has_sls, saltenv.format_saltenv(version))
 
     def leases(self) -> LeaseClient:
         """Return a client for the Lease that keeps two runs from overlapping."""
@@ -148,7 +148,7 @@ class ClusterContext:
         return access
 
     @contextmanager
-    def one_look(self) -> Iterator[None]:
+    def cache_reads(self) -> Iterator[None]:
         """Cache Node lists and etcd's members for the duration of the block.
 
         This saves seconds per query if an etcd member hangs. The block must not change Nodes or
@@ -156,7 +156,7 @@ class ClusterContext:
         """
         self._member_caches.append([])
         try:
-            with self.kube.one_list():
+            with self.kube.cache_node_lists():
                 yield
         finally:
             self._member_caches.pop()

@@ -21,9 +21,9 @@ from metalk8s_expand.nodes.spec import NodeSpec
 log = logging.getLogger(__name__)
 
 
-def remember(opts: Mapping[str, Any], node: NodeSpec) -> None:
+def save_manifest(opts: Mapping[str, Any], node: NodeSpec) -> None:
     """Save a node's manifest. A failure is only logged: the operator can declare the node later."""
-    path = locate(opts, node.name)
+    path = locate_manifest(opts, node.name)
     content = json.dumps(manifest.build_manifest(node))
     try:
         cache.store_file(str(path.parent), path.name, content)
@@ -31,17 +31,17 @@ def remember(opts: Mapping[str, Any], node: NodeSpec) -> None:
         log.warning("the address of %s was not saved in %s: %s", node.name, path, error.strerror)
 
 
-def recall(opts: Mapping[str, Any], name: str) -> NodeObject | None:
+def load_manifest(opts: Mapping[str, Any], name: str) -> NodeObject | None:
     """Return the saved manifest of a node, or None if there is none."""
-    return cast("NodeObject | None", cache.load_report(locate(opts, name)))
+    return cast("NodeObject | None", cache.load_report(locate_manifest(opts, name)))
 
 
-def forget(opts: Mapping[str, Any], name: str) -> None:
+def delete_manifest(opts: Mapping[str, Any], name: str) -> None:
     """Delete the saved manifest of a node whose host has been wiped."""
     with suppress(OSError):
-        locate(opts, name).unlink()
+        locate_manifest(opts, name).unlink()
 
 
-def locate(opts: Mapping[str, Any], name: str) -> Path:
+def locate_manifest(opts: Mapping[str, Any], name: str) -> Path:
     """Return the path of a node's file, which may not exist."""
     return cache.locate_directory(opts) / "former-hosts" / f"{name}.json"

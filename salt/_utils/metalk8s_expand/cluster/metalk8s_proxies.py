@@ -47,7 +47,7 @@ RESTART_BUDGET_S = 900.0
 # Stop restarting proxies after this many failures. Their cause could cut every node off the API.
 MAX_FAILURES = 2
 # The longest that an update can take: the last restart may start just before the budget runs out.
-LIMIT_S = RESTART_BUDGET_S + 3 * RESTART_TIMEOUT_S
+UPDATE_TIMEOUT_S = RESTART_BUDGET_S + 3 * RESTART_TIMEOUT_S
 
 NodesByName = Mapping[str, NodeObject]
 # Called with a node's name before its proxy is restarted. Returns whether to go ahead.
@@ -66,9 +66,9 @@ def update_stale(
     if result.updated:
         names = format_first_names(result.updated)
         notes.append(f"the API proxies of {names} have the current list of API servers now")
-    if result.behind:
-        notes.append(standalone_proxies.describe_stale(result.behind))
-    failures = list(orchestration_result.find_minion_failures(result.answers))
+    if result.stale:
+        notes.append(standalone_proxies.describe_stale(result.stale))
+    failures = list(orchestration_result.find_minion_failures(result.job_returns))
     if failures:
         summary = "; ".join(orchestration_result.truncate_failures(failures))
         notes.append(f"{saltenv.METALK8S_PROXY} failed {summary}")
@@ -136,7 +136,7 @@ def _list_metalk8s_nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
     nodes = {}
     for env in cluster.files.saltenvs():
         version = env.removeprefix(saltenv.PREFIX)
-        if cluster.is_of_metalk8s(version):
+        if cluster.uses_metalk8s(version):
             for node_obj in cluster.kube.nodes(f"{VERSION_LABEL}={version}"):
                 nodes[get_name(node_obj)] = node_obj
     return nodes
@@ -175,7 +175,9 @@ def _read_proxy_servers(client: Minions, names: Sequence[str]) -> dict[str, froz
     for start in range(0, len(names), BATCH_SIZE):
         batch = names[start : start + BATCH_SIZE]
         arguments = [CONFIG_PATH, f":{API_PORT}"]
-        returns = client.ask(batch, READ_FUNCTION, arguments, standalone_proxies.RESPONSE_TIMEOUT_S)
+        returns = client.run_job(
+            batch, READ_FUNCTION, arguments, standalone_proxies.RESPONSE_TIMEOUT_S
+        )
         for name, grep_output in returns.items():
             servers_by_node[name] = frozenset(_SERVER_PATTERN.findall(str(grep_output)))
     return servers_by_node
@@ -214,7 +216,7 @@ def _restart_proxies(
         log.debug("API proxies: restarting the proxy of %s", name)
         env = saltenv.format_saltenv(get_labels(node_obj)[VERSION_LABEL])
         arguments = [saltenv.METALK8S_PROXY, {"__kwarg__": True, "saltenv": env}]
-        returns[name] = client.ask([name], "state.sls", arguments, RESTART_TIMEOUT_S).get(name)
+        returns[name] = client.run_job([name], "state.sls", arguments, RESTART_TIMEOUT_S).get(name)
         if _may_have_broken_proxy(returns[name]):
             failures += 1
         if is_bootstrap:

@@ -30,7 +30,9 @@ PUBLIC_KEY_PATH = "/etc/salt/pki/minion/minion.pub"
 # The directories in which the master stores accepted and pending keys.
 ACCEPTED = "minions"
 PENDING = "minions_pre"
-LOG = "/var/log/salt/minion and journalctl --unit salt-minion on the node; /var/log/salt/master"
+LOG_LOCATION = (
+    "/var/log/salt/minion and journalctl --unit salt-minion on the node; /var/log/salt/master"
+)
 CONNECTION_HINT = (
     "check that salt-minion runs on the node and reaches the master on ports 4505 and 4506"
 )
@@ -49,7 +51,7 @@ def read_fingerprint(target: Target) -> str:
             code="minion-key-unreadable",
             node=target.name,
             hint="check that salt-minion runs on the host",
-            log=LOG,
+            log=LOG_LOCATION,
         )
     return compute_fingerprint(result.stdout)
 
@@ -79,7 +81,7 @@ def accept(
         timeout,
         node=name,
         hint=CONNECTION_HINT,
-        log=LOG,
+        log=LOG_LOCATION,
         code="minion-key-missing",
     )
     _wait_for_key(keys, target, key_arrival, clock)
@@ -100,7 +102,7 @@ def accept(
     return {} if was_accepted else {"accepted": fingerprint}
 
 
-def admit(keys: Keys, name: str, public_key: str) -> bool:
+def preaccept(keys: Keys, name: str, public_key: str) -> bool:
     """Accept a key that was read over SSH, without waiting for the minion to send it.
 
     Return whether the key was newly accepted. Raises ConflictError if it has been rejected or
@@ -140,7 +142,7 @@ def wait_for_response(
         interval=0.2,
         node=name,
         hint=CONNECTION_HINT,
-        log=LOG,
+        log=LOG_LOCATION,
         error=DeployError,
         code="minion-unresponsive",
     )
@@ -166,7 +168,7 @@ def reconnect(
         interval=2.0,
         node=target.name,
         hint=_format_redeploy_hint(target.name),
-        log=LOG,
+        log=LOG_LOCATION,
         error=DeployError,
         code="minion-unresponsive",
     )
@@ -194,7 +196,7 @@ def restart(target: Target) -> None:
             code="minion-restart-failed",
             node=target.name,
             hint=_format_redeploy_hint(target.name),
-            log=LOG,
+            log=LOG_LOCATION,
         )
 
 

@@ -19,7 +19,7 @@ from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.clients.salt.pillar import read_declared_pillar
-from metalk8s_expand.clients.ssh.host_keys import DECLARED
+from metalk8s_expand.clients.ssh.host_keys import DECLARED_ALIAS_PREFIX
 from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.cluster import salt_targets
 from metalk8s_expand.config import settings
@@ -33,7 +33,10 @@ log = logging.getLogger(__name__)
 KNOWN_HOSTS = "known_hosts"
 PRE_FLIGHT_SCRIPT = "ssh-preflight.sh"
 # The value of OpenSSH's StrictHostKeyChecking for each host key policy in the pillar.
-STRICT_HOST_KEY_CHECKING = {settings.KNOWN: "yes", settings.ACCEPT_NEW: "accept-new"}
+STRICT_HOST_KEY_CHECKING = {
+    settings.HOST_KEYS_KNOWN: "yes",
+    settings.HOST_KEYS_ACCEPT_NEW: "accept-new",
+}
 
 
 class _OptionalEntryFields(TypedDict, total=False):
@@ -61,7 +64,7 @@ class RosterAccess:
     key_directory: str = DEFAULT_KEY_DIRECTORY
     known_hosts: str = f"{DEFAULT_KEY_DIRECTORY}/{KNOWN_HOSTS}"
     # The host key policy: whether to accept the key of a host that is not in ``known_hosts``.
-    host_keys: str = settings.KNOWN
+    host_keys: str = settings.HOST_KEYS_KNOWN
     # The directory to which host keys from the pillar are written, for OpenSSH to read.
     declared_keys: str = ""
     # The file that receives host keys accepted on first contact. If empty, ``known_hosts`` does.
@@ -78,7 +81,7 @@ def resolve_entries(
     """Return the roster entries for a Salt target, using the master's pillar and kubeconfig."""
     for warning in find_host_key_warnings(opts):
         log.warning("%s", warning)
-    declared, problems = settings.parse_valid(read_declared_pillar(opts))
+    declared, problems = settings.parse_valid_nodes(read_declared_pillar(opts))
     for problem in problems:
         log.warning("%s", problem)
     names = salt_targets.list_literal_names(tgt, tgt_type)
@@ -167,7 +170,7 @@ def build_access(opts: Mapping[str, Any], declared: Settings) -> RosterAccess:
     nodegroups = dict(opts.get("nodegroups") or {})
     nodegroups.update(opts.get("ssh_list_nodegroups") or {})
     accepted_keys = ""
-    if declared.host_keys == settings.ACCEPT_NEW and not opts.get("known_hosts_file"):
+    if declared.host_keys == settings.HOST_KEYS_ACCEPT_NEW and not opts.get("known_hosts_file"):
         # MetalK8s mounts the key directory read-only into its Salt master.
         accepted_keys = str(cache.locate_configuration_directory(opts) / KNOWN_HOSTS)
     return RosterAccess(
@@ -232,7 +235,7 @@ def _build_host_key_options(name: str, ssh: SshSpec, access: RosterAccess) -> li
             f"UserKnownHostsFile={access.accepted_keys}",
             f"GlobalKnownHostsFile={access.known_hosts}",
         ]
-    alias = DECLARED + name
+    alias = DECLARED_ALIAS_PREFIX + name
     key_file = cache.store_file(access.declared_keys, name, f"{alias} {ssh.host_key}\n")
     return [
         "StrictHostKeyChecking=yes",

@@ -44,7 +44,7 @@ def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ())
     descriptions = []
     for runner in running_jobs.list_runners(cluster.opts):
         operation = _identify_operation(runner)
-        if operation is None or any(runner.does(job) for job in ignored_jobs):
+        if operation is None or any(runner.runs_job(job) for job in ignored_jobs):
             continue
         description = f"{operation} runs on this master, process {runner.pid}"
         if runner.job:
@@ -58,7 +58,7 @@ def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ())
     return descriptions
 
 
-def ensure_none(
+def ensure_none_running(
     cluster: ClusterContext,
     ignored_jobs: Collection[str] = (),
     consequence: str = DEFAULT_CONSEQUENCE,
@@ -84,7 +84,7 @@ def is_ours(runner: Runner, journal_jobs: Collection[str]) -> bool:
     """
     if _identify_operation(runner) == EARLIER_RUN_DESCRIPTION:
         return True
-    return any(runner.does(job) for job in journal_jobs)
+    return any(runner.runs_job(job) for job in journal_jobs)
 
 
 def _list_deploying_nodes(cluster: ClusterContext) -> list[str]:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from metalk8s_expand.clients.kubernetes.api import CONNECTIONS
+from metalk8s_expand.clients.kubernetes.api import MAX_CONNECTIONS
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.clients.kubernetes.readiness import API_PORT
@@ -46,9 +46,9 @@ class ProxyUpdate:
     # The nodes whose proxy was updated.
     updated: tuple[str, ...] = ()
     # The nodes whose proxy is still stale.
-    behind: tuple[str, ...] = ()
+    stale: tuple[str, ...] = ()
     # The job returns of the stale nodes, by name. None if a minion did not respond.
-    answers: Mapping[str, Any] = field(default_factory=dict, compare=False)
+    job_returns: Mapping[str, Any] = field(default_factory=dict, compare=False)
 
 
 def update(
@@ -79,7 +79,7 @@ def update(
     for env, names in sorted(names_by_saltenv.items()):
         keywords = {"__kwarg__": True, "saltenv": env, "concurrent": True}
         arguments = [saltenv.APISERVER_PROXY, keywords]
-        job_returns = client.ask(names, "state.sls", arguments, RESPONSE_TIMEOUT_S)
+        job_returns = client.run_job(names, "state.sls", arguments, RESPONSE_TIMEOUT_S)
         returns.update(job_returns)
         for name in names:
             if has_succeeded(job_returns.get(name)):
@@ -102,7 +102,7 @@ def select_standalone_nodes(
     return [
         node_obj
         for node_obj in nodes
-        if not cluster.is_of_metalk8s(get_labels(node_obj).get(VERSION_LABEL, ""))
+        if not cluster.uses_metalk8s(get_labels(node_obj).get(VERSION_LABEL, ""))
     ]
 
 
@@ -125,7 +125,7 @@ def announce_api_server(cluster: ClusterContext, new_node: NodeSpec) -> ProxyUpd
         and not health.find_ready_problems(node_obj)
     ]
     client = minions.Minions(cluster.opts)
-    servers_by_node = client.ask(queried, LIST_SERVERS_FUNCTION, [], RESPONSE_TIMEOUT_S)
+    servers_by_node = client.run_job(queried, LIST_SERVERS_FUNCTION, [], RESPONSE_TIMEOUT_S)
     endpoint = join_host_port(new_node.address, API_PORT)
     for name, servers in servers_by_node.items():
         if isinstance(servers, Mapping) and servers.get(new_node.name) == endpoint:
@@ -152,7 +152,7 @@ def _set_stale_label(kube: Kube, names: Iterable[str], value: str | None) -> Non
         with suppress(scalars.InvalidValueError):
             kube.merge_patch_node(scalars.node_name(name), patch)
 
-    with ThreadPoolExecutor(CONNECTIONS) as pool:
+    with ThreadPoolExecutor(MAX_CONNECTIONS) as pool:
         # Consume the results, so that errors are raised.
         list(pool.map(patch_node, names))
 
@@ -172,8 +172,8 @@ def update_stale(cluster: ClusterContext, excluded: Container[str] = ()) -> list
     if result.updated:
         names = format_first_names(result.updated)
         notes.append(f"the API proxies of {names} list every API server again")
-    if result.behind:
-        notes.append(describe_stale(result.behind))
+    if result.stale:
+        notes.append(describe_stale(result.stale))
     return notes
 
 

@@ -39,7 +39,7 @@ from metalk8s_expand.nodes.spec import NodeSpec
 # The namespace and name of the cluster's DNS Deployment.
 NAMESPACE = "kube-system"
 COREDNS = "coredns"
-LOG = "journalctl --unit kubelet, --unit containerd and /var/log/pods on the node"
+LOG_LOCATION = "journalctl --unit kubelet, --unit containerd and /var/log/pods on the node"
 
 
 def find_node_problems(
@@ -146,7 +146,7 @@ def find_restarting_pods(kube: Kube, besides: Collection[str] = ()) -> dict[str,
             continue
         if health.find_ready_problems(node_obj):
             continue
-        pods = kube.pods_of(name)
+        pods = kube.list_system_pods(name)
         problems.update(health.find_unready_static_pods(_build_actual_spec(node_obj), pods))
         if agent_problems := health.find_agent_problems(pods):
             problems[f"agents of {name}"] = agent_problems
@@ -191,7 +191,7 @@ def wait_until_healthy(
     watch = watch_kubelet(access.kube, node.name, renewed)
     return wait_until(
         _build_wait("the node to match its declaration", timeout, node.name),
-        lambda: find_node_problems(access, node) + watch.problems(node.name),
+        lambda: find_node_problems(access, node) + watch.find_problems(node.name),
         clock,
     )
 
@@ -201,7 +201,7 @@ def wait_until_running(access: ClusterAccess, name: str, timeout: float, clock: 
     watch = watch_kubelet(access.kube, name)
     return wait_until(
         _build_wait("the node to become healthy", timeout, name),
-        lambda: find_running_problems(access, name) + watch.problems(name),
+        lambda: find_running_problems(access, name) + watch.find_problems(name),
         clock,
     )
 
@@ -234,9 +234,9 @@ def find_broken_members(
             continue
         if etcd_members.format_peer_url(node.address) not in member.peer_urls:
             broken[node.name] = describe_address_change(member, node)
-        elif member.answered_by not in (None, member.id):
+        elif member.responder_id not in (None, member.id):
             broken[node.name] = describe_data_mismatch(member, node)
-        elif has_panicked(access.kube.pods_of(node.name), node.name):
+        elif has_panicked(access.kube.list_system_pods(node.name), node.name):
             broken[node.name] = describe_panic(member, node)
     return broken
 
@@ -279,7 +279,7 @@ def _build_wait(what: str, timeout: float, node_name: str) -> Wait:
         timeout,
         node=node_name,
         hint="read the kubelet's and the Pods' logs on the node, then run the same command again",
-        log=LOG,
+        log=LOG_LOCATION,
         error=DeployError,
         code="node-unhealthy",
     )
@@ -306,7 +306,7 @@ def _find_component_problems(
     """Check the node's static Pods, etcd member and API server, as far as its roles have them."""
     problems: list[str] = []
     if node.is_control_plane:
-        pods = access.kube.pods_of(node.name)
+        pods = access.kube.list_system_pods(node.name)
         existing_pods = {get_name(pod) for pod in pods}
         restarting_pods = {f"{component}-{node.name}" for component in restarting_components}
         tolerated_pods = restarting_pods & existing_pods
@@ -316,7 +316,7 @@ def _find_component_problems(
     if node.is_etcd:
         problems += _find_etcd_member_problems(access, node, members, check_cluster_id)
     if node.is_master:
-        problems += find_api_server_problems(node.address, access.authority)
+        problems += find_api_server_problems(node.address, access.ca_path)
         endpoint_slices = access.kube.kubernetes_endpoints()
         problems += health.find_endpoint_problems([node.address], {"items": endpoint_slices})
     return problems

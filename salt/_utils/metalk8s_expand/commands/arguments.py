@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from metalk8s_expand.config.settings import WRONG_ARGUMENTS
+from metalk8s_expand.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.errors import InvalidField, SettingsError
 
 # Node or profile names: a comma-separated string, a list, or None for all.
@@ -42,7 +42,10 @@ def _combine_errors(errors: Iterable[SettingsError]) -> SettingsError:
         if error.hint and error.hint not in hints:
             hints.append(error.hint)
     return SettingsError(
-        WRONG_ARGUMENTS, code="invalid-argument", problems=problems, hint="; ".join(hints) or None
+        INVALID_ARGUMENTS_MESSAGE,
+        code="invalid-argument",
+        problems=problems,
+        hint="; ".join(hints) or None,
     )
 
 
@@ -65,7 +68,7 @@ def parse_count(name: str, value: object, maximum: int) -> int:
     """Return the argument if it is an integer from 1 to ``maximum``, or raise SettingsError."""
     if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= maximum:
         problem = InvalidField(name, value, f"is not a number from 1 to {maximum}")
-        raise SettingsError(WRONG_ARGUMENTS, code="invalid-argument", problems=[problem])
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=[problem])
     return value
 
 
@@ -81,7 +84,9 @@ def validate_flags(**flags: object) -> None:
             "write several nodes as one argument, separated by commas; quote a glob, or the shell"
             " expands it"
         )
-    raise SettingsError(WRONG_ARGUMENTS, code="invalid-argument", problems=problems, hint=hint)
+    raise SettingsError(
+        INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems, hint=hint
+    )
 
 
 def find_flag_problems(flags: Mapping[str, object]) -> list[str]:

@@ -32,7 +32,7 @@ from metalk8s_expand.sanitize import escape_lines
 Result = dict[str, Any]
 Data = TypeVar("Data", bound=Mapping[str, Any])
 Connect = Callable[[Mapping[str, Any]], ClusterContext]
-QUESTION = "Do you want to perform these actions? Only 'yes' is accepted: "
+CONFIRMATION_PROMPT = "Do you want to perform these actions? Only 'yes' is accepted: "
 YES = "yes"
 
 
@@ -73,9 +73,9 @@ class CommandContext:
 
     def declaration(self) -> Settings:
         """Return the parsed declaration without the cluster's defaults. Makes no API request."""
-        return self.written_declaration()[0]
+        return self.read_raw_declaration()[0]
 
-    def written_declaration(self) -> tuple[Settings, dict[str, Any]]:
+    def read_raw_declaration(self) -> tuple[Settings, dict[str, Any]]:
         """Return the parsed declaration, and the raw pillar entry of each node by name."""
         return read_raw_declaration(self.opts)
 
@@ -96,20 +96,20 @@ class CommandContext:
         return settings, names
 
     def _is_deployed_by_metalk8s(self, version: str) -> bool:
-        return self.cluster.is_of_metalk8s(version)
+        return self.cluster.uses_metalk8s(version)
 
     @property
-    def for_people(self) -> bool:
+    def renders_text(self) -> bool:
         """Return whether the result should be rendered as text instead of returned as data."""
         return prints_for_terminal(self.opts)
 
-    def ensure_can_ask(self, hint: str) -> None:
+    def ensure_can_prompt(self, hint: str) -> None:
         """Raise SettingsError with this hint unless an operator can be prompted on a terminal.
 
         Reactors, orchestrations, scheduled calls and jobs have no operator, even if their process
         has inherited a terminal.
         """
-        obstacle = self.operator.missing()
+        obstacle = self.operator.find_prompt_blocker()
         if not is_called_by_operator(self.opts):
             obstacle = "this function was not called directly with salt-run"
         if obstacle:
@@ -128,7 +128,7 @@ class CommandContext:
         """
         width = min(self.operator.columns, terminal.MAX_WIDTH)
         text = render_with_colors(self.opts, plan, width)
-        if self.operator.ask(text, QUESTION) != YES:
+        if self.operator.ask(text, CONFIRMATION_PROMPT) != YES:
             raise StoppedError(
                 f"{command} was not confirmed, so nothing was changed",
                 code="not-confirmed",
@@ -147,7 +147,7 @@ class CommandContext:
         ``renderer`` returns either blocks to lay out, or a string that is printed without wrapping.
         With ``exit_code=False``, rendered output exits with 0 whatever ``data`` says.
         """
-        if not self.for_people:
+        if not self.renders_text:
             return dict(data)
         retcode = int(data.get("retcode", 0)) if exit_code else 0
         content = renderer(data)

@@ -67,7 +67,7 @@ def exclusive_run(
         progress.listener = journal.log_line
         progress.bus = ctx.bus.fire
         stop_notice.list_active_steps = lambda: [
-            f"{step.step} of {name}" for name, step in journal.now.doing_now.items()
+            f"{step.step} of {name}" for name, step in journal.record.current_steps.items()
         ]
         run = RunContext(
             ctx.cluster,
@@ -76,23 +76,23 @@ def exclusive_run(
             progress,
             lock,
             journal,
-            lambda: signal.name or stop_notice.announce_once(lock.stop),
+            lambda: signal.name or stop_notice.announce_once(lock.stop_requested_by),
             signal=signal,
         )
         outcome = "failed"
-        progress.show(lambda: journal.now)
-        progress.event(events.build_start_event(progress.run, command, journal.now.host))
+        progress.start_display(lambda: journal.record)
+        progress.event(events.build_start_event(progress.run, command, journal.record.host))
         try:
-            journal.keep()
+            journal.save()
             if changes_members:
-                unfinished = orphaned_jobs.select_etcd_nodes(ctx.cluster.kube, journal.now.nodes)
+                unfinished = orphaned_jobs.select_etcd_nodes(ctx.cluster.kube, journal.record.nodes)
                 nodes = {*nodes, *unfinished}
             waiting_clock = TickingClock(run.clock, lambda: while_waiting(run))
             waiting_run = replace(run, clock=waiting_clock)
             busy = _wait_for_earlier_jobs(waiting_run, nodes, jobs_timeout_s, gives_up)
             lock.check()
             waited = ctx.clock.monotonic() - started_at > MAX_DECLARATION_AGE_S
-            jobs = frozenset(journal.now.jobs)
+            jobs = frozenset(journal.record.jobs)
             yield replace(run, busy=busy, earlier_jobs=jobs, waited=waited)
             outcome = "ended"
         except KeyboardInterrupt:
@@ -142,7 +142,7 @@ def _wait_for_earlier_jobs(
     If only some of the nodes have such a job, they must not hold up the rest for long: the wait is
     shortened, and the run then continues without them.
     """
-    unfinished_steps = run.journal.now.nodes
+    unfinished_steps = run.journal.record.nodes
     start_times = [step.since for name, step in unfinished_steps.items() if name in nodes]
     has_idle_nodes = any(name not in unfinished_steps for name in nodes)
     if start_times and has_idle_nodes and not gives_up:

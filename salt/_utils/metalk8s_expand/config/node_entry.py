@@ -7,7 +7,11 @@ from dataclasses import dataclass, field
 
 from metalk8s_expand.config.check_names import CHECK_NAMES
 from metalk8s_expand.nodes import roles
-from metalk8s_expand.nodes.manifest import EXCLUDE_DISRUPTION, STALE_PROXY_LABEL, VERSION_LABEL
+from metalk8s_expand.nodes.manifest import (
+    EXCLUDE_DISRUPTION_LABEL,
+    STALE_PROXY_LABEL,
+    VERSION_LABEL,
+)
 from metalk8s_expand.nodes.roles import PROFILES, Profile, Taint
 from metalk8s_expand.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, NodeSpec, SshSpec
 from metalk8s_expand.parsing import scalars
@@ -17,7 +21,7 @@ from metalk8s_expand.parsing.suggestions import suggest
 # The kubelet or this project sets these labels and would overwrite a declared value.
 RESERVED_LABELS = (
     VERSION_LABEL,
-    EXCLUDE_DISRUPTION,
+    EXCLUDE_DISRUPTION_LABEL,
     STALE_PROXY_LABEL,
     "kubernetes.io/hostname",
     "kubernetes.io/os",
@@ -160,7 +164,7 @@ def parse_node(
     """
     profile = _resolve_profile(reader, defaults)
     if "address" not in reader:
-        reader.refuse("address", "is missing", "write the node's control-plane IP")
+        reader.reject("address", "is missing", "write the node's control-plane IP")
     address = reader.take("address", scalars.address, "")
     version = reader.take("version", scalars.version, defaults.version)
     labels = {**profile.labels, **_parse_labels(reader.section("labels"))}
@@ -198,9 +202,9 @@ def _resolve_profile(reader: Reader, defaults: NodeDefaults) -> Profile:
     if "roles" in reader or "taints" in reader:
         if "profile" in reader:
             hint = "set either profile, or roles and taints"
-            reader.refuse("profile", "is set together with roles or taints", hint)
+            reader.reject("profile", "is set together with roles or taints", hint)
         if "roles" not in reader:
-            reader.refuse("roles", "is missing", "set the roles of the node, too")
+            reader.reject("roles", "is missing", "set the roles of the node, too")
         return inline_profile
     name = name or defaults.profile
     if name:
@@ -208,7 +212,7 @@ def _resolve_profile(reader: Reader, defaults: NodeDefaults) -> Profile:
     # An invalid profile name has already been reported.
     if "profile" not in reader:
         hint = f"write one of {', '.join(defaults.profiles)}, or roles and taints"
-        reader.refuse("profile", "is missing", hint)
+        reader.reject("profile", "is missing", hint)
     return inline_profile
 
 
@@ -216,9 +220,9 @@ def _parse_roles(reader: Reader, required: bool) -> tuple[str, ...]:
     node_roles = reader.take_list("roles", _parse_role)
     if required and reader["roles"] in (None, [], ()):
         core_roles = [role for role in roles.DECLARABLE if role in roles.CORE]
-        reader.refuse("roles", "is empty", f"write at least one of {', '.join(core_roles)}")
+        reader.reject("roles", "is empty", f"write at least one of {', '.join(core_roles)}")
     if roles.MASTER in node_roles and roles.ETCD not in node_roles:
-        reader.refuse(
+        reader.reject(
             "roles",
             "has master without etcd",
             "an API server uses the etcd member on its own node: write both roles, or etcd alone",
@@ -231,7 +235,9 @@ def _parse_taints(reader: Reader) -> tuple[Taint, ...]:
     identities = [(taint.key, taint.effect) for taint in taints]
     repeated = {identity for identity in identities if identities.count(identity) > 1}
     for key, effect in repeated:
-        reader.note(reader.at("taints"), f"{key}:{effect}", "appears twice", "keep one of them")
+        reader.add_problem(
+            reader.get_path("taints"), f"{key}:{effect}", "appears twice", "keep one of them"
+        )
     return taints
 
 

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from metalk8s_expand.config.settings import PILLAR, WRONG_ARGUMENTS, Settings
+from metalk8s_expand.config.settings import INVALID_ARGUMENTS_MESSAGE, PILLAR, Settings
 from metalk8s_expand.errors import InvalidField, SettingsError
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.parsing.suggestions import join_names, suggest, suggest_names
@@ -85,7 +85,7 @@ def parse_selection(nodes: object = None, profiles: object = None) -> Selection:
     node_names = _parse_names(NODES, nodes, _NODES_SYNTAX, problems)
     profile_names = _parse_names(PROFILES, profiles, _PROFILES_SYNTAX, problems)
     if problems:
-        raise SettingsError(WRONG_ARGUMENTS, code="invalid-argument", problems=problems)
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems)
     if profile_names:
         # Profile names are always lowercase.
         profile_names = tuple(dict.fromkeys(name.lower() for name in profile_names))
@@ -100,7 +100,7 @@ def select_single_node(node: object) -> Selection:
         hint = "write the name of one node; expand takes several names, and globs"
         problems.append(InvalidField(NODE, node, "is not one name", hint))
     if problems:
-        raise SettingsError(WRONG_ARGUMENTS, code="invalid-argument", problems=problems)
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems)
     return Selection(names)
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from metalk8s_expand.certificates import expiry
-from metalk8s_expand.certificates.expiry import Limits
+from metalk8s_expand.certificates.expiry import ExpiryThresholds
 from metalk8s_expand.config import thresholds
 from metalk8s_expand.config.cluster_values import ClusterConfiguration
 from metalk8s_expand.config.node_entry import (
@@ -31,7 +31,7 @@ from metalk8s_expand.parsing.reader import Problems, Reader
 from metalk8s_expand.parsing.suggestions import suggest
 
 PILLAR = "metalk8s_expand"
-WRONG_ARGUMENTS = "the arguments are invalid; nothing was changed"
+INVALID_ARGUMENTS_MESSAGE = "the arguments are invalid; nothing was changed"
 
 MISSING_VERSION_HINT = (
     f"set it here or in {PILLAR}:defaults:version: the cluster reports no version"
@@ -40,8 +40,8 @@ _FIX_HINT = "fix these problems, then run the same command again"
 MAX_PARALLEL_LIMIT = 100
 # Policy for a host without a declared host key: known_hosts must contain the key (known), or SSH
 # adds it there at the first connection (accept-new).
-KNOWN = "known"
-ACCEPT_NEW = "accept-new"
+HOST_KEYS_KNOWN = "known"
+HOST_KEYS_ACCEPT_NEW = "accept-new"
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ class Settings:
     # How many hosts are contacted over SSH at a time.
     ssh_parallel: int = 32
     # KNOWN or ACCEPT_NEW.
-    host_keys: str = KNOWN
+    host_keys: str = HOST_KEYS_KNOWN
     pod_cidr: str | None = None
     service_cidr: str | None = None
     # The minion that signs the cluster's certificates. Set by ``complete_settings``.
@@ -81,21 +81,21 @@ class Settings:
     node_skip: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     etcd_snapshot: SnapshotSettings = field(default_factory=SnapshotSettings)
     # How close to expiry a certificate may get before ``health`` warns or fails.
-    certificates: Limits = field(default_factory=Limits)
+    certificates: ExpiryThresholds = field(default_factory=ExpiryThresholds)
 
     @property
     def key_directory(self) -> str:
         return self.defaults.key_directory
 
-    def skipped(self, name: str) -> frozenset[str]:
+    def get_skipped_checks(self, name: str) -> frozenset[str]:
         """Return the preflight checks that this node skips."""
         return frozenset((*self.skip, *self.node_skip.get(name, ())))
 
     def node(self, name: str) -> NodeSpec:
         """Return a declared node. Raises SettingsError if it is not declared."""
-        return self.chosen([name])[0]
+        return self.select_nodes([name])[0]
 
-    def chosen(self, names: Iterable[str] | None) -> list[NodeSpec]:
+    def select_nodes(self, names: Iterable[str] | None) -> list[NodeSpec]:
         """Return the named nodes in declaration order, or all nodes if ``names`` is None.
 
         Raises SettingsError that lists the names that are not declared.
@@ -130,7 +130,7 @@ def parse(pillar: object) -> Settings:
     return settings
 
 
-def parse_valid(pillar: object) -> tuple[Settings, Problems]:
+def parse_valid_nodes(pillar: object) -> tuple[Settings, Problems]:
     """Parse the declaration and drop the nodes that are invalid. Also return all problems.
 
     This is for commands that must work despite a mistake in the pillar, since one bad entry says
@@ -184,7 +184,9 @@ def parse_with_problems(pillar: object) -> tuple[Settings, Problems]:
         canary=reader.take("canary", scalars.boolean, Settings.canary),
         ssh_timeout=reader.take("ssh_timeout", scalars.integer(1, 600), Settings.ssh_timeout),
         ssh_parallel=reader.take("ssh_parallel", scalars.integer(1, 256), Settings.ssh_parallel),
-        host_keys=reader.take("host_keys", scalars.one_of(KNOWN, ACCEPT_NEW), KNOWN),
+        host_keys=reader.take(
+            "host_keys", scalars.one_of(HOST_KEYS_KNOWN, HOST_KEYS_ACCEPT_NEW), HOST_KEYS_KNOWN
+        ),
         pod_cidr=pod_cidr,
         service_cidr=service_cidr,
         probe_image=reader.take("probe_image", scalars.text, None),
@@ -192,7 +194,7 @@ def parse_with_problems(pillar: object) -> tuple[Settings, Problems]:
         thresholds=limits,
         node_skip=node_skip,
         etcd_snapshot=snapshot_policy.parse_settings(reader.section("etcd_snapshot")),
-        certificates=expiry.parse_limits(reader.section("certificates")),
+        certificates=expiry.parse_expiry_thresholds(reader.section("certificates")),
     )
     reader.finish()
     _validate_addresses(settings, f"{PILLAR}:nodes", settings.nodes, problems)
@@ -213,14 +215,17 @@ def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) ->
     reader.try_parse("add_node", name, scalars.node_name, "")
     node, skip = parse_node(reader, name, settings.defaults)
     if not node.version and "version" not in reader:
-        reader.refuse("version", "is missing", MISSING_VERSION_HINT)
+        reader.reject("version", "is missing", MISSING_VERSION_HINT)
     if name in settings.nodes:
         hint = "change it there, or omit the arguments"
         duplicate = InvalidField(f"{PILLAR}:nodes", name, "is declared in the pillar", hint)
         # Do not report missing keys, which the pillar provides. Invalid ones may be typos.
         invalid_arguments = [problem for problem in problems if problem.value is not None]
         raise_problems(
-            WRONG_ARGUMENTS, [duplicate, *invalid_arguments], name, code="node-already-declared"
+            INVALID_ARGUMENTS_MESSAGE,
+            [duplicate, *invalid_arguments],
+            name,
+            code="node-already-declared",
         )
     extended = dataclasses.replace(
         settings,
@@ -228,7 +233,7 @@ def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) ->
         node_skip={**settings.node_skip, name: skip},
     )
     _validate_addresses(extended, "add_node", [name], problems)
-    raise_problems(WRONG_ARGUMENTS, problems, name, code="invalid-argument")
+    raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, name, code="invalid-argument")
     return extended
 
 
@@ -239,7 +244,7 @@ def with_max_parallel(settings: Settings, value: object) -> Settings:
     problems: Problems = []
     reader = Reader({}, "max_parallel", problems)
     number = reader.try_parse(reader.path, value, scalars.integer(1, MAX_PARALLEL_LIMIT), 1)
-    raise_problems(WRONG_ARGUMENTS, problems, code="invalid-argument")
+    raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, code="invalid-argument")
     return dataclasses.replace(settings, max_parallel=number)
 
 
@@ -268,7 +273,7 @@ def _parse_networks(reader: Reader) -> tuple[str | None, str | None]:
         if pod_family != service_family:
             message = f"is {service_family}, but pod_cidr {pod_cidr} is {pod_family}"
             hint = "write networks of one family"
-            reader.note(reader.at("service_cidr"), service_cidr, message, hint)
+            reader.add_problem(reader.get_path("service_cidr"), service_cidr, message, hint)
     reader.finish()
     return pod_cidr, service_cidr
 

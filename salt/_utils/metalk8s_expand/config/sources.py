@@ -111,7 +111,7 @@ def read_valid_declaration(
     This is for commands that must work despite a mistake in the pillar.
     """
     compiled = compile_pillar(opts, master_id)
-    valid, problems = settings.parse_valid(compiled.data.get(PILLAR_KEY))
+    valid, problems = settings.parse_valid_nodes(compiled.data.get(PILLAR_KEY))
     return valid, compiled.data, compiled.error or settings.build_pillar_error(problems)
 
 

@@ -131,8 +131,8 @@ def parse_thresholds(reader: Reader) -> Thresholds:
 def _validate_consistency(thresholds: Thresholds, reader: Reader) -> None:
     """Record a problem for thresholds that contradict each other."""
     if thresholds.fsync_error_ms < thresholds.fsync_warning_ms:
-        reader.note(
-            reader.at("fsync_error_ms"),
+        reader.add_problem(
+            reader.get_path("fsync_error_ms"),
             thresholds.fsync_error_ms,
             "is smaller than fsync_warning_ms",
             f"write at least {thresholds.fsync_warning_ms}, the value of fsync_warning_ms",
@@ -141,8 +141,8 @@ def _validate_consistency(thresholds: Thresholds, reader: Reader) -> None:
     for key in ("connect_timeout_s", "etcd_window_s"):
         timeout_s = getattr(thresholds, key)
         if timeout_s >= thresholds.probe_timeout_s:
-            reader.note(
-                reader.at(key),
+            reader.add_problem(
+                reader.get_path(key),
                 timeout_s,
                 "is not shorter than the time limit of the probe",
                 f"write less than {thresholds.probe_timeout_s}, the value of probe_timeout_s",

@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 
 from metalk8s_expand.console.names import format_names
 from metalk8s_expand.console.text import (
-    SHORT,
+    MAX_CELL_LENGTH,
     WARNING,
     Block,
     Segment,
@@ -73,7 +73,7 @@ def group_rows(
             key = name
         names.setdefault(key, []).append(name)
         rows.setdefault(key, []).append(entry)
-    return [(format_group_label(names[key], SHORT, ""), row) for key, row in rows.items()]
+    return [(format_group_label(names[key], MAX_CELL_LENGTH, ""), row) for key, row in rows.items()]
 
 
 def group_by_cause(

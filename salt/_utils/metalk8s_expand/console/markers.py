@@ -12,7 +12,7 @@ REFUSED = "REFUSED"
 UNCHANGED = "unchanged"
 # The node is not healthy, and the expansion waits until it is.
 WAITING = "wait"
-SIGNS = {ADDED: "+", CHANGED: "~", REFUSED: "!", UNCHANGED: " ", WAITING: "?"}
+SYMBOLS = {ADDED: "+", CHANGED: "~", REFUSED: "!", UNCHANGED: " ", WAITING: "?"}
 STYLES: Mapping[str, Style] = {
     ADDED: "add",
     CHANGED: "change",

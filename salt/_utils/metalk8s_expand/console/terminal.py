@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import TextIO
 
-from metalk8s_expand.console.text import WIDTH
+from metalk8s_expand.console.text import DEFAULT_WIDTH
 
 # ANSI escape sequences.
 CURSOR_UP = "\x1b[{}A"
@@ -115,7 +115,7 @@ class OperatorTerminal:
         """The width of the terminal."""
         return TerminalBlock(sys.stderr).size.columns
 
-    def missing(self) -> str:
+    def find_prompt_blocker(self) -> str:
         """Return why the operator cannot be prompted, or an empty string if they can."""
         if not _is_terminal(sys.stdin):
             return "standard input is not a terminal"
@@ -169,8 +169,8 @@ def _raise_on_ctrl_c() -> Iterator[None]:
 def get_width() -> int:
     """Return the width to use for standard output: the terminal's, or 80 for a pipe or a file."""
     if not sys.stdout.isatty():
-        return WIDTH
-    return min(shutil.get_terminal_size((WIDTH, 24)).columns, MAX_WIDTH)
+        return DEFAULT_WIDTH
+    return min(shutil.get_terminal_size((DEFAULT_WIDTH, 24)).columns, MAX_WIDTH)
 
 
 def logs_to_terminal(handler: logging.Handler, *extra_streams: TextIO) -> bool:

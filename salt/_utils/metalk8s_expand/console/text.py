@@ -16,13 +16,13 @@ from typing import Literal, NamedTuple
 from metalk8s_expand.sanitize import escape_control_chars
 
 # The width of output that does not go to a terminal.
-WIDTH = 80
+DEFAULT_WIDTH = 80
 # Documents with more lines than this are shortened.
-HEIGHT = 60
+MAX_HEIGHT = 60
 # Narrower terminals have to wrap the lines themselves.
 MIN_WIDTH = 40
 # The limit for a list of node names in a table cell or a heading, in characters.
-SHORT = 120
+MAX_CELL_LENGTH = 120
 COLUMN_GAP = "  "
 # The extra indentation of a paragraph's continuation lines.
 HANGING_INDENT = 2
@@ -117,7 +117,9 @@ def build_list_block(title: Paragraph | None, items: Iterable[str], noun: str = 
     return Block(title, entries=tuple(entries), noun=noun)
 
 
-def lay_out(document: Document, width: int = WIDTH, height: int | None = HEIGHT) -> list[Line]:
+def lay_out(
+    document: Document, width: int = DEFAULT_WIDTH, height: int | None = MAX_HEIGHT
+) -> list[Line]:
     """Wrap a document to ``width`` columns and shorten it to ``height`` lines.
 
     To shorten it, the last entries of the longest blocks are replaced with a count. Titles and the
@@ -140,7 +142,9 @@ def strip_styles(lines: Iterable[Line]) -> str:
     return "\n".join(_join_text(line) for line in lines)
 
 
-def render_text(document: Document, width: int = WIDTH, height: int | None = HEIGHT) -> str:
+def render_text(
+    document: Document, width: int = DEFAULT_WIDTH, height: int | None = MAX_HEIGHT
+) -> str:
     """Lay out a document as plain text."""
     return strip_styles(lay_out(document, width, height))
 

@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 RequestBody = Mapping[str, object]
 
-PKI = "/etc/kubernetes/pki/etcd"
+PKI_DIRECTORY = "/etc/kubernetes/pki/etcd"
 MEMBER_LIST_PATH = "/v3/cluster/member/list"
 STATUS_PATH = "/v3/maintenance/status"
 # Learners reject a linearizable member list, and so does a voter that has lost its leader.
@@ -47,9 +47,9 @@ MAX_PARALLEL_REQUESTS = 8
 class Credentials:
     """The paths of etcd's CA certificate, and of a client certificate and its key."""
 
-    ca: str = f"{PKI}/ca.crt"
-    cert: str = f"{PKI}/healthcheck-client.crt"
-    key: str = f"{PKI}/healthcheck-client.key"
+    ca: str = f"{PKI_DIRECTORY}/ca.crt"
+    cert: str = f"{PKI_DIRECTORY}/healthcheck-client.crt"
+    key: str = f"{PKI_DIRECTORY}/healthcheck-client.key"
 
 
 class Etcd:
@@ -76,11 +76,13 @@ class Etcd:
         """
         if self.member_cache:
             return list(self.member_cache)
-        member_list = self._listed()
+        member_list = self._fetch_member_list()
         self._cluster_id = member_list.cluster_id
         with ThreadPoolExecutor(max_workers=MAX_PARALLEL_REQUESTS) as pool:
             members = list(
-                pool.map(lambda member: self._with_status(member, member_list), member_list.members)
+                pool.map(
+                    lambda member: self._fetch_status(member, member_list), member_list.members
+                )
             )
         if self.member_cache is not None:
             self.member_cache[:] = members
@@ -88,7 +90,7 @@ class Etcd:
 
     def list_members(self) -> list[Member]:
         """Return the members without their health. This takes one request."""
-        return list(self._listed().members)
+        return list(self._fetch_member_list().members)
 
     def without(self, peer_url: str) -> Etcd:
         """Return a client that does not use the member at this peer URL as an endpoint.
@@ -130,7 +132,7 @@ class Etcd:
 
     def leader(self) -> int:
         """Return the leader's ID according to the first voter that has a leader, or 0."""
-        for member in self._listed().members:
+        for member in self._fetch_member_list().members:
             if member.learner or not member.client_url:
                 continue
             with suppress(ExpandError):
@@ -147,7 +149,7 @@ class Etcd:
         Raises ConflictError if ``leader_id`` is no longer the leader.
         """
         log.debug("etcd: transferring leadership from %x to %x", leader_id, target_id)
-        for member in self._listed().members:
+        for member in self._fetch_member_list().members:
             if member.id == leader_id and member.client_url:
                 body = {"targetID": str(target_id)}
                 self._post(member.client_url, "/v3/maintenance/transfer-leadership", body)
@@ -157,7 +159,7 @@ class Etcd:
             code="etcd-leader-not-found",
         )
 
-    def tls(self) -> ssl.SSLContext:
+    def get_tls_context(self) -> ssl.SSLContext:
         """Return the TLS context that all requests share. It is created on first use."""
         if self._context is None:
             self._context = self.create_tls_context()
@@ -169,11 +171,11 @@ class Etcd:
         context.load_cert_chain(self._credentials.cert, self._credentials.key)
         return context
 
-    def _listed(self) -> MemberList:
+    def _fetch_member_list(self) -> MemberList:
         """Fetch the member list from the first endpoint that serves it."""
         return self._request_any(MEMBER_LIST_PATH, SERIALIZABLE_READ, responses.parse_member_list)
 
-    def _with_status(self, member: Member, reference: MemberList) -> Member:
+    def _fetch_status(self, member: Member, reference: MemberList) -> Member:
         """Query one member's health, and check that it agrees with the ``reference`` list."""
         url = member.client_url
         if not url:
@@ -294,7 +296,7 @@ class Etcd:
             endpoint.hostname or "",
             endpoint.port or CLIENT_PORT,
             timeout=self.timeout,
-            context=self.tls(),
+            context=self.get_tls_context(),
         )
         try:
             connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})

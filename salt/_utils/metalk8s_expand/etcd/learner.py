@@ -18,7 +18,7 @@ from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.client import Etcd
 from metalk8s_expand.etcd.members import Member, find_by_peer_url
 
-LOG = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the node"
+LOG_LOCATION = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the node"
 GUARD_HINT = "make every etcd member healthy, then run the same command again"
 
 

@@ -52,14 +52,14 @@ class Member:
     # Empty if the member has never started.
     client_url: str = ""
     # Whether the member is the leader.
-    leads: bool = False
+    is_leader: bool = False
     # The size of the database on disk, in bytes.
     db_size: int | None = None
     # The cluster's alarms. Every member reports them, and they do not make it unhealthy.
     alarms: tuple[Alarm, ...] = ()
     # The member ID in the status response. It differs from ``id`` if the process at this address
     # runs with another member's data.
-    answered_by: int | None = None
+    responder_id: int | None = None
 
     @property
     def title(self) -> str:

@@ -117,11 +117,11 @@ def apply_status(member: Member, status: Response) -> Member:
 
     return replace(
         member,
-        answered_by=responder_id,
+        responder_id=responder_id,
         healthy=not errors,
         learner=bool(status.get("isLearner", member.learner)),
         cluster_id=parse_cluster_id(status),
-        leads=leader_id == member.id,
+        is_leader=leader_id == member.id,
         db_size=int(status["dbSize"]) if "dbSize" in status else None,
         raft_index=int(status.get("raftIndex", 0)),
         applied_index=int(status.get("raftAppliedIndex", 0)),

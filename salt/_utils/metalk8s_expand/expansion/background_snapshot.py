@@ -42,7 +42,7 @@ class BackgroundSnapshot:
                 raise DeadlineError(
                     "the etcd snapshot did not finish in time, so no member was added",
                     code="snapshot-timeout",
-                    hint=f"check its file systems, or raise {backup.SWITCH}:timeout_s",
+                    hint=f"check its file systems, or raise {backup.PILLAR_PATH}:timeout_s",
                 )
             yield None
         return self._child.result()

@@ -80,7 +80,7 @@ def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:
 
     wait = Wait("the Pod network", POD_NETWORK_TIMEOUT_S, POLL_INTERVAL_S)
     try:
-        retry_until(wait, check_network, run.patient_clock)
+        retry_until(wait, check_network, run.stoppable_clock)
     except StoppedError:
         # The scheduler skips the remaining nodes.
         return None

@@ -22,7 +22,7 @@ from metalk8s_expand.expansion.preview import apply_saved_plan, plan_and_check, 
 from metalk8s_expand.expansion.recovery import find_unready_pods
 from metalk8s_expand.expansion.render_plan import render_confirmation, render_plan
 from metalk8s_expand.expansion.scheduler import schedule
-from metalk8s_expand.nodes.health import UNTESTED
+from metalk8s_expand.nodes.health import UNTESTED_NOTE
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.storage import read_cluster_state, save_report
 
@@ -55,10 +55,10 @@ def expand_or_preview(
         preview = preview_expansion(ctx, request, options, preflight=True)
         return _render_preview(ctx, {**preview.data, "dry_run": True})
     if options.confirm:
-        ctx.ensure_can_ask(NO_TERMINAL_HINT)
+        ctx.ensure_can_prompt(NO_TERMINAL_HINT)
         preview = preview_expansion(ctx, request, options, preflight=False)
         raise_if_error(preview.error)
-        if not preview.plan.empty:
+        if not preview.plan.is_empty:
             ctx.ask(f"expand {request.selection}", render_confirmation(preview.data))
         # Run only the plan that the operator has seen.
         options = replace(options, digest=preview.plan.digest)
@@ -78,7 +78,7 @@ def expand(
     """
     request = apply_saved_plan(ctx, request, options.digest)
     settings, names = ctx.resolve(request)
-    selected = settings.chosen(names)
+    selected = settings.select_nodes(names)
     with exclusive_run(
         ctx,
         f"expand {request.selection}",
@@ -89,7 +89,7 @@ def expand(
         while_waiting=InheritedLearners().promote_if_ready,
     ) as run:
         # Phase 1: check the cluster, plan, and check the hosts. Nothing is changed yet.
-        with run.interruptible(workflow.PLANNING_TIMEOUT_S), run.cluster.one_look():
+        with run.interruptible(workflow.PLANNING_TIMEOUT_S), run.cluster.cache_reads():
             if run.waited:
                 # The operator may have edited the declaration while this run was waiting.
                 settings, names = ctx.resolve(request)
@@ -117,7 +117,7 @@ def expand(
         expansion.monitors_pod_network = plan.pod_network is not None
         with workflow.take_snapshot_if_needed(expansion, changing):
             workflow.prepare_salt_ssh(run, changing)
-            run.progress.expect(len(changing.nodes))
+            run.progress.set_node_count(len(changing.nodes))
             already_unready = find_unready_pods(run, changing)
             # Deploy last, after minions have been reconnected: each of MetalK8s's deployments waits
             # for every minion that is down.
@@ -128,16 +128,16 @@ def expand(
         check_cluster = partial(run_final_checks, expansion, plan, names, options.probe)
         problems = finish_run(expansion, usable, already_unready, check_cluster)
         is_stopped = bool(run.stop_requested())
-        state_after = state_before if plan.empty else read_final_state(expansion)
+        state_after = state_before if plan.is_empty else read_final_state(expansion)
         report = expansion.build_report(expansion.build_node_reports(plan), problems, is_stopped)
         return save_report(
             run,
             {
                 **report.as_dict(),
-                "unchanged": plan.empty,
+                "unchanged": plan.is_empty,
                 "command": format_resume_command(request, options),
                 "cluster": {"before": state_before, "after": state_after},
-                "untested": [] if options.probe or plan.empty else [UNTESTED],
+                "untested": [] if options.probe or plan.is_empty else [UNTESTED_NOTE],
                 **plan.summarize(),
             },
         )

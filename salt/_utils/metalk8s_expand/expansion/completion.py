@@ -35,22 +35,22 @@ def finish_run(
     run = expansion.run
     notes = expansion.notes
     clean_up_learners(expansion)
-    for name in run.journal.now.learners:
+    for name in run.journal.record.learners:
         notes.append(
             f"{name}: its etcd member may still be a learner. Run the same command again before"
             " anything else, such as MetalK8s's UI, adds a member"
         )
 
-    deferred_work_problems = run.after_changes(
+    deferred_work_problems = run.call_or_note_failure(
         "the deferred work",
         partial(do_deferred_work, expansion),
         ["the deferred work is not done; run the same command again"],
         notes,
     )
-    notes += run.after_changes(
+    notes += run.call_or_note_failure(
         "the update of API proxies", partial(update_stale_proxies, expansion), [], notes
     )
-    pod_problems = run.after_changes(
+    pod_problems = run.call_or_note_failure(
         "the wait for the recovery of nodes",
         partial(wait_for_recovery, expansion, plan, already_unready),
         None,
@@ -58,10 +58,10 @@ def finish_run(
     )
     if pod_problems is None:
         _fail_unverified_nodes(expansion, plan)
-    cluster_problems = run.after_changes(
+    cluster_problems = run.call_or_note_failure(
         "the final check of the cluster", check_cluster, None, notes
     )
-    run.after_changes(
+    run.call_or_note_failure(
         "the check for deleted Nodes", partial(expansion.fail_deleted_nodes, plan), None, notes
     )
     return [*deferred_work_problems, *(pod_problems or ()), *(cluster_problems or ())]
@@ -78,7 +78,7 @@ def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
             code="recovery-unverified",
             problems=node_plan.problems,
             hint=node_plan.hint,
-            log=verification.LOG,
+            log=verification.LOG_LOCATION,
         )
         expansion.errors[name] = build_node_error(name, error)
 
@@ -91,25 +91,27 @@ def clean_up_learners(expansion: Expansion) -> None:
     run = expansion.run
 
     def clean_up(name: str, peer_url: str) -> None:
-        job = run.journal.now.unfinished.get(name)
+        job = run.journal.record.unfinished.get(name)
         if job and expansion.orchestrations.is_running(job):
             return
         learner = Learner(run, name, peer_url)
         if outcome := run_task(run, learner.promote_or_remove()):
             expansion.notes.append(f"{name}: {outcome}")
 
-    for name, peer_url in run.journal.now.learners.items():
+    for name, peer_url in run.journal.record.learners.items():
         description = f"the cleanup of the etcd learner of {name}"
-        run.after_changes(description, partial(clean_up, name, peer_url), None, expansion.notes)
+        run.call_or_note_failure(
+            description, partial(clean_up, name, peer_url), None, expansion.notes
+        )
 
 
 def do_deferred_work(expansion: Expansion) -> list[str]:
     """Do the deferred work of this run and of earlier ones, and return the problems."""
     run = expansion.run
-    if not run.journal.now.deferred:
+    if not run.journal.record.deferred:
         return []
     run.ensure_not_stopped()
-    nodes_by_kind = find_deferred_work(run.cluster.kube, run.journal.now)
+    nodes_by_kind = find_deferred_work(run.cluster.kube, run.journal.record)
 
     def list_nodes(kind: str) -> list[str]:
         return [name for name in nodes_by_kind.get(kind, ()) if name not in expansion.errors]
@@ -149,13 +151,13 @@ def update_stale_proxies(expansion: Expansion) -> list[str]:
     run.lock.check()
     with run.lock.renewing(FINAL_CHECKS_TIMEOUT_S):
         notes = standalone_proxies.update_stale(run.cluster, expansion.stale_proxies)
-    return notes + run.update_proxies_of_metalk8s(failed=expansion.errors)
+    return notes + run.update_metalk8s_proxies(failed=expansion.errors)
 
 
 def read_final_state(expansion: Expansion) -> ClusterStateData | None:
     """Return the state of the cluster after the changes, or None if it cannot be read."""
     run = expansion.run
-    return run.after_changes(
+    return run.call_or_note_failure(
         "the report of the cluster's state",
         partial(read_cluster_state, run.cluster),
         None,

@@ -32,7 +32,7 @@ def run_final_checks(
         return []
     with run.interruptible(FINAL_CHECKS_TIMEOUT_S):
         try:
-            problems = [] if plan.empty else wait_for_addons(run)
+            problems = [] if plan.is_empty else wait_for_addons(run)
             if probe:
                 run_smoke_test(expansion, plan, names)
         except StoppedError:
@@ -52,7 +52,7 @@ def wait_for_addons(run: RunContext) -> list[str]:
     access = run.cluster.access()
     wait = Wait("the addons to be available", VERIFY_TIMEOUT_S)
     try:
-        wait_until(wait, lambda: verification.find_addon_problems(access), run.patient_clock)
+        wait_until(wait, lambda: verification.find_addon_problems(access), run.stoppable_clock)
     except DeadlineError as error:
         return [str(problem) for problem in error.problems]
     return []
@@ -67,11 +67,11 @@ def run_smoke_test(expansion: Expansion, plan: Plan, names: Sequence[str] | None
     run = expansion.run
     healthy_names = set(plan.unchanged)
     healthy_names.update(
-        node_plan.name for node_plan in plan.nodes if expansion.report(node_plan.name).ok
+        node_plan.name for node_plan in plan.nodes if expansion.build_node_report(node_plan.name).ok
     )
     cordoned_names = {get_name(node_obj) for node_obj in run.cluster.kube.cordoned_nodes()}
     workers = []
-    for node in expansion.settings.chosen(names):
+    for node in expansion.settings.select_nodes(names):
         if node.is_control_plane or node.name not in healthy_names:
             continue
         if node.name in cordoned_names:
@@ -84,12 +84,12 @@ def run_smoke_test(expansion: Expansion, plan: Plan, names: Sequence[str] | None
     worker_names = ", ".join(node.name for node in workers)
     run.progress("", "probe", f"a Pod on each of {worker_names}, reached through a Service")
     run.lock.check()
-    failures = smoke_test.probe(
+    failures = smoke_test.probe_workers(
         run.cluster.kube,
         workers,
         run.progress.run,
         image=ProbeImages(run.cluster, expansion.settings.probe_image).select,
         timeout=smoke_test.TIMEOUT_S,
-        clock=run.patient_clock,
+        clock=run.stoppable_clock,
     )
     expansion.errors.update(failures)

@@ -13,7 +13,7 @@ from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import ExpandError, UnreachableError
 from metalk8s_expand.expansion.plan import NodePlan, Plan
 from metalk8s_expand.nodes import termination
-from metalk8s_expand.preflight.cluster_checks import SHOWN, format_minion_hints
+from metalk8s_expand.preflight.cluster_checks import MAX_MINIONS_PER_HINT, format_minion_hints
 from metalk8s_expand.runs.steps import StepName
 
 
@@ -67,7 +67,7 @@ def list_metalk8s_deployments(cluster: ClusterContext, plan: Plan) -> list[NodeP
     return [
         node_plan
         for node_plan in plan.nodes
-        if node_plan.has_step(StepName.DEPLOY) and cluster.is_of_metalk8s(node_plan.node.version)
+        if node_plan.has_step(StepName.DEPLOY) and cluster.uses_metalk8s(node_plan.node.version)
     ]
 
 
@@ -78,7 +78,7 @@ def _list_hints(
     terminating = {get_name(obj): obj for obj in node_objects if termination.is_terminating(obj)}
     active = [name for name in unresponsive if name not in terminating]
     hints = list(format_minion_hints(settings.nodes, active))
-    for name in unresponsive[:SHOWN]:
+    for name in unresponsive[:MAX_MINIONS_PER_HINT]:
         if name in terminating:
             hints.append(termination.explain(terminating[name], settings.nodes.get(name)))
     hints.append("delete the key of a host that is gone: salt-key --delete NAME")

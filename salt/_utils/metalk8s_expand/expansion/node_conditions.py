@@ -73,7 +73,7 @@ def find_unfinished_deployments(
         reason = explain_unfinished_deployment(
             node_objects[node.name],
             last_deployments.get(node.name),
-            cluster.is_of_metalk8s(node.version),
+            cluster.uses_metalk8s(node.version),
         )
         if reason:
             reasons[node.name] = reason
@@ -157,7 +157,7 @@ def _add_host_diagnosis(
     members: Sequence[Member] | None,
 ) -> NodeCondition:
     """Add a reason to deploy the node again or, failing that, a hint for the operator."""
-    uses_metalk8s = cluster.is_of_metalk8s(node.version)
+    uses_metalk8s = cluster.uses_metalk8s(node.version)
     if deploy_reason := explain_lost_deployment(node, host, members, uses_metalk8s):
         return replace(condition, deploy_reason=deploy_reason)
     if not condition.problems:
@@ -213,7 +213,7 @@ def find_interrupted_upgrades(
         condition = conditions[node.name]
         would_deploy = condition.deploy_reason or condition.redeploy
         is_candidate = would_deploy or is_cordoned_by_deployment(node_obj)
-        if not is_candidate or not cluster.is_of_metalk8s(node.version):
+        if not is_candidate or not cluster.uses_metalk8s(node.version):
             continue
         control_plane = select_control_plane(cluster)
         if blocker := versions.explain_interrupted_upgrade(node, node_obj, control_plane):

@@ -36,13 +36,13 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
     def find_problems() -> list[str]:
         access = expansion.run.cluster.access()
         problems = verification.find_node_problems(access, node, later=KILLED_COMPONENTS)
-        return [*problems, *expansion.heartbeats.problems(node.name)]
+        return [*problems, *expansion.heartbeats.find_problems(node.name)]
 
     wait = Wait(
         "the node to be healthy and match its declaration",
         VERIFY_TIMEOUT_S,
         hint=node_plan.hint or RETRY_HINT,
-        log=verification.LOG,
+        log=verification.LOG_LOCATION,
         error=DeployError,
         code="node-unhealthy",
     )
@@ -68,7 +68,7 @@ def _wait_for_pod_network(expansion: Expansion, node: NodeSpec) -> Task:
         "the node to reach the Pods of the other nodes",
         POD_NETWORK_TIMEOUT_S,
         hint=RETRY_HINT,
-        log=verification.LOG,
+        log=verification.LOG_LOCATION,
         error=DeployError,
         code="pod-network-unavailable",
     )

@@ -61,7 +61,7 @@ class Expansion(Operation):
             settings,
             orchestrations=Orchestrations(run.cluster.opts, declared=len(settings.nodes)),
             heartbeats=watch_heartbeats(run.cluster.kube),
-            created=set(run.journal.now.created),
+            created=set(run.journal.record.created),
         )
 
     @cached_property
@@ -75,7 +75,7 @@ class Expansion(Operation):
         """
         planned_names = [node_plan.name for node_plan in plan.nodes]
         names = dict.fromkeys([*planned_names, *self.errors])
-        return [self.report(name) for name in names]
+        return [self.build_node_report(name) for name in names]
 
     def fail_deleted_nodes(self, plan: Plan) -> None:
         """Record an error for each successful node whose Node was deleted after its last step."""

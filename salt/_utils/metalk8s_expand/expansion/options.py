@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from metalk8s_expand.commands.arguments import parse_all, parse_seconds, validate_flags
 from metalk8s_expand.commands.request import ExpandRequest
-from metalk8s_expand.config.settings import WRONG_ARGUMENTS
+from metalk8s_expand.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.errors import InvalidField, SettingsError
 from metalk8s_expand.hints import format_command
 
@@ -67,7 +67,7 @@ def parse_digest(value: object) -> str | None:
             " returns, in quotes"
         )
         raise SettingsError(
-            WRONG_ARGUMENTS,
+            INVALID_ARGUMENTS_MESSAGE,
             problems=[InvalidField("plan", value, "is not the digest of a plan", hint)],
         )
     return digest

@@ -74,7 +74,7 @@ def run_orchestration(
             yield from _recover_from_learner_race(expansion, node, result)
         ):
             has_retried_for_learner = True
-            run.ensure_may_begin(step)
+            run.ensure_step_can_start(step)
             run.progress(node.name, step, "MetalK8s ran into the etcd learner, so it runs again")
             continue
         problems = orchestration_result.find_problems(result)
@@ -106,7 +106,7 @@ def _start_job(
     """Record a new job ID in the journal and the report, start the job, and return the ID."""
     run = expansion.run
     start_time = run.clock.monotonic()
-    job = expansion.orchestrations.new()
+    job = expansion.orchestrations.generate_job_id()
     run.progress(node.name, step, f"job {job}")
     # Record the job first, because it may be running even if starting it raises an error.
     run.journal.job_started(node.name, job)
@@ -135,7 +135,7 @@ def _wait_for_result(
     try:
         while (result := expansion.orchestrations.result(job)) is None:
             _ensure_job_is_running(expansion, node, sls, job, deadline)
-            for state in expansion.orchestrations.begun_states(job):
+            for state in expansion.orchestrations.pop_started_states(job):
                 current_state = state
                 state_start_time = run.clock.monotonic()
                 next_reminder_s = FIRST_REMINDER_S
@@ -212,15 +212,19 @@ def _wait_for_conflicting_job(
     printed_description = None
     watch = JobWatch(run)
     while True:
-        running_jobs = watch.ask([minion]).get(minion, {})
+        running_jobs = watch.query([minion]).get(minion, {})
         # Go through the loop at least once, so that every retry is announced and checks the time.
-        if printed_description and conflict.job not in running_jobs and not watch.undecided():
+        if (
+            printed_description
+            and conflict.job not in running_jobs
+            and not watch.list_possibly_busy()
+        ):
             return
         description = running_jobs.get(conflict.job, description)
         if description != printed_description:
             printed_description = description
             run.progress(node.name, step, f"waits for {description}; this run did not start it")
-        run.ensure_may_begin(step)
+        run.ensure_step_can_start(step)
         if run.clock.monotonic() > deadline:
             raise LockedError(
                 f"another state job kept {minion} busy until the {step} step timed out; nothing was"

@@ -177,7 +177,7 @@ class Plan:
         return {plan.name for plan in self.nodes if plan.has_step(StepName.DEPLOY)}
 
     @property
-    def empty(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether there is nothing to change."""
         has_node_work = any(plan.is_needed and not plan.only_waits for plan in self.nodes)
         return not has_node_work and not self.deferred_work

@@ -37,7 +37,7 @@ def build_plan(
     conditions = conditions or {}
     owned = owned or {}
     node_plans = []
-    for node in settings.chosen(names):
+    for node in settings.select_nodes(names):
         node_plan = build_node_plan(
             node,
             node_objects.get(node.name),
@@ -45,7 +45,7 @@ def build_plan(
             owned.get(node.name, manifest.NOTHING_OWNED),
             can_prepare,
         )
-        skipped_checks = tuple(sorted(settings.skipped(node.name)))
+        skipped_checks = tuple(sorted(settings.get_skipped_checks(node.name)))
         node_plans.append(replace(node_plan, skipped_checks=skipped_checks))
 
     needed = [plan for plan in node_plans if plan.is_needed]

@@ -56,7 +56,7 @@ def compute_plan(
     This blocks for a few seconds if a kubelet has missed a Lease renewal or a minion does not
     respond. It connects to the hosts of unhealthy nodes over SSH to check their deployed files.
     """
-    selected = settings.chosen(names)
+    selected = settings.select_nodes(names)
     selected_names = None if names is None else [node.name for node in selected]
     observed = node_registration.observe(cluster.kube, selected_names)
     deployed_names = {name for name, obj in observed.nodes.items() if health.is_deployed(obj)}
@@ -91,12 +91,12 @@ def compute_plan(
         has_read_one_node = len(selected) == 1 and bool(names)
         all_nodes = cluster.kube.nodes() if has_read_one_node else observed.nodes.values()
         blockers |= _find_address_conflicts(cluster, settings, new, all_nodes)
-    blockers |= {name: observed.damage(name) for name in observed.damaged}
+    blockers |= {name: observed.describe_record_error(name) for name in observed.record_errors}
     for name, blocker in blockers.items():
         conditions[name] = replace(conditions.get(name, NodeCondition()), blocker=blocker)
 
     def can_prepare(node: NodeSpec) -> bool:
-        return cluster.files.has(saltenv.PREPARATION, saltenv.format_saltenv(node.version))
+        return cluster.files.has_sls(saltenv.PREPARATION, saltenv.format_saltenv(node.version))
 
     plan = build_plan(settings, observed.nodes, names, conditions, observed.owned, can_prepare)
     plan = _reject_unsupported_nodes(cluster, settings, plan)
@@ -126,7 +126,7 @@ def _find_address_conflicts(
         node_obj = nodes_by_address.get(node.address)
         if node_obj is None or get_name(node_obj) == node.name:
             continue
-        if ADDRESS_CHECK not in settings.skipped(node.name):
+        if ADDRESS_CHECK not in settings.get_skipped_checks(node.name):
             owners[node.name] = address_conflicts.Owner.from_node(node_obj, settings.nodes)
 
     # A reinstalled host and a stopped kubelet look the same in the API, so check the host.
@@ -136,7 +136,7 @@ def _find_address_conflicts(
     for name, owner in owners.items():
         missing_files = responses.get(name)
         is_blank = bool(missing_files) if isinstance(missing_files, list) else None
-        blockers[name] = address_conflicts.explain_refusal(settings.nodes[name], owner, is_blank)
+        blockers[name] = address_conflicts.explain_conflict(settings.nodes[name], owner, is_blank)
     return blockers
 
 
@@ -153,12 +153,12 @@ def _reject_unsupported_nodes(cluster: ClusterContext, settings: Settings, plan:
 def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
     """Add the state of the Pod network, which determines whether the plan needs a canary."""
     versions = {settings.nodes[name].version for name in plan.deploying}
-    if not any(cluster.is_of_metalk8s(version) for version in versions):
+    if not any(cluster.uses_metalk8s(version) for version in versions):
         return plan
     network = health.observe_pod_network(cluster.kube.nodes())
     plan = replace(plan, pod_network=network, allows_canary=settings.canary)
     has_monitor = any(
-        cluster.files.has(saltenv.PROBLEM_DETECTOR_PEERS, saltenv.format_saltenv(version))
+        cluster.files.has_sls(saltenv.PROBLEM_DETECTOR_PEERS, saltenv.format_saltenv(version))
         for version in versions
     )
     if network is None and has_monitor:
@@ -173,7 +173,7 @@ def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) ->
 def _add_deferred_work(cluster: ClusterContext, selected: Sequence[NodeSpec], plan: Plan) -> Plan:
     """Add the work that earlier runs left unfinished. Only MetalK8s's deployment defers work."""
     versions = {node.version for node in selected}
-    if not any(cluster.is_of_metalk8s(version) for version in versions):
+    if not any(cluster.uses_metalk8s(version) for version in versions):
         return plan
     return replace(plan, deferred_work=find_deferred_work(cluster.kube, read_journal(cluster.kube)))
 
@@ -184,11 +184,11 @@ def _limit_to_master_capacity(cluster: ClusterContext, plan: Plan) -> Plan:
     limit = capacity.find_deployment_limit(cluster.opts, desired)
     if not limit:
         return plan
-    plan = plan.limit_concurrency(limit.most)
+    plan = plan.limit_concurrency(limit.maximum)
     actual = plan.only(plan.deploying).concurrency
     warning = (
         f"the master deploys {actual} of these nodes at a time, not {desired}: {limit.reason};"
-        f" for {desired}, {limit.remedy}"
+        f" for {desired}, {limit.hint}"
     )
     log.debug("%s", warning)
     return replace(plan, capacity_warning=warning)

@@ -59,7 +59,7 @@ def preview_expansion(
             log.debug("the run would be rejected: %s", error.code)
             errors.append(error)
 
-    with ctx.cluster.one_look():
+    with ctx.cluster.cache_reads():
         plan, warnings = plan_and_check(ctx, request, options, settings, names, collect)
         data = cast(PreviewData, {**plan.as_dict(), **request.to_saved(names)})
         data["warnings"] = warnings
@@ -100,7 +100,7 @@ def plan_and_check(
     cluster = ctx.cluster
     earlier_jobs = run.earlier_jobs if run else ()
     handle_check(
-        cluster_checks.check_cluster(cluster, settings, settings.chosen(names), earlier_jobs)
+        cluster_checks.check_cluster(cluster, settings, settings.select_nodes(names), earlier_jobs)
     )
 
     plan = planner.compute_plan(cluster, settings, names, ctx.clock, request.redeploy)

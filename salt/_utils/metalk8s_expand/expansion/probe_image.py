@@ -31,7 +31,7 @@ class ProbeImages:
         """Return the image for a Pod on this node, in a cluster of this version."""
         if self._configured_image:
             return self._configured_image
-        if not self._cluster.is_of_metalk8s(version):
+        if not self._cluster.uses_metalk8s(version):
             return self._standalone_image
         return self._read_proxy_image(node) or self._format_utils_image(version)
 
@@ -50,7 +50,7 @@ class ProbeImages:
     def _format_utils_image(self, version: str) -> str:
         """Return the metalk8s-utils image. It is large, but its tag is simply the version."""
         environment = saltenv.format_saltenv(version)
-        defaults = self._cluster.files.document(saltenv.LISTS_FILE, environment)
+        defaults = self._cluster.files.read_yaml(saltenv.LISTS_FILE, environment)
         registry = _get_nested_string(defaults, "repo", "registry_endpoint") or METALK8S_REGISTRY
         return f"{registry}/{environment}/metalk8s-utils:{version}"
 

@@ -87,7 +87,7 @@ class _RecoveryMonitor:
         names = [node.name for node in nodes]
         # A host that has been off for longer than the timeout is unlikely to start during it.
         self._long_offline = find_stale(
-            expansion.heartbeats.first, names, VERIFY_TIMEOUT_S, expansion.run.clock.now()
+            expansion.heartbeats.baseline, names, VERIFY_TIMEOUT_S, expansion.run.clock.now()
         )
         # Why waiting cannot help, by node name.
         self._unrecoverable: dict[str, str] = {}
@@ -130,7 +130,7 @@ class _RecoveryMonitor:
             code="node-unhealthy",
             problems=problems,
             hint=hint,
-            log=verification.LOG,
+            log=verification.LOG_LOCATION,
         )
 
     def _check_nodes(self) -> None:
@@ -141,7 +141,9 @@ class _RecoveryMonitor:
         members = list_etcd_members(access, registered)
         problems = {node.name: [f"Node {node.name} is not registered"] for node in self._nodes}
         problems.update(find_runtime_problems(access, registered, node_objects, members))
-        unresponsive_kubelets = expansion.heartbeats.silent([node.name for node in registered])
+        unresponsive_kubelets = expansion.heartbeats.find_unrenewed_leases(
+            [node.name for node in registered]
+        )
         for name, problem in unresponsive_kubelets.items():
             problems[name].append(problem)
 

@@ -17,14 +17,14 @@ from metalk8s_expand.console.markers import (
     ADDED,
     CHANGED,
     REFUSED,
-    SIGNS,
     STYLES,
+    SYMBOLS,
     UNCHANGED,
     WAITING,
 )
 from metalk8s_expand.console.names import format_names
 from metalk8s_expand.console.text import (
-    SHORT,
+    MAX_CELL_LENGTH,
     Block,
     Paragraph,
     Row,
@@ -136,11 +136,11 @@ def _build_rows(nodes: Sequence[NodePlanData], unchanged: Sequence[str]) -> tupl
         profile, action, step_count = _get_row_values(group[0])
         addresses = [_format_address(node) for node in group]
         address_cell = format_names(addresses, MAX_ADDRESS_COLUMN_WIDTH)
-        action_cell = Segment(f"{SIGNS[action]} {action}", STYLES[action])
+        action_cell = Segment(f"{SYMBOLS[action]} {action}", STYLES[action])
         rows.append((label, profile or "", address_cell, action_cell, str(step_count)))
     if unchanged:
-        label = format_group_label(unchanged, SHORT, "")
-        rows.append((label, "", "", f"{SIGNS[UNCHANGED]} {UNCHANGED}", "0"))
+        label = format_group_label(unchanged, MAX_CELL_LENGTH, "")
+        rows.append((label, "", "", f"{SYMBOLS[UNCHANGED]} {UNCHANGED}", "0"))
     return tuple(rows)
 
 
@@ -180,7 +180,9 @@ def _render_section(
     if not all_details:
         return []
 
-    groups = group_by_cause(all_details, lambda details: (details.name, details.text), SHORT)
+    groups = group_by_cause(
+        all_details, lambda details: (details.name, details.text), MAX_CELL_LENGTH
+    )
     entries = []
     for label, group in groups:
         heading = build_paragraph(Segment(f"{label}:", "title"), indent=2)

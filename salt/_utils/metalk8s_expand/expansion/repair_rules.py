@@ -12,22 +12,22 @@ from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import health, manifest
 from metalk8s_expand.nodes.cordon import is_cordoned_by_deployment, is_cordoned_by_us
 from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.runs.journal_record import UNDONE
+from metalk8s_expand.runs.journal_record import REMOVAL_STARTED
 from metalk8s_expand.sanitize import sanitize
 
 # Both MetalK8s and the standalone deployment write these files.
 KUBELET_KUBECONFIG = "/etc/kubernetes/kubelet.conf"
 STATIC_POD_MANIFEST = "/etc/kubernetes/manifests/{component}.yaml"
 # The parent directory proves nothing: etcd creates it even if it has no data to start from.
-ETCD_DATA = "/var/lib/etcd/member/wal"
+ETCD_WAL_DIRECTORY = "/var/lib/etcd/member/wal"
 
 
 @dataclass(frozen=True)
 class LastDeployment:
     """A deployment that the journal records as started, but not as finished."""
 
-    # The Salt job ID. It is ``UNDONE`` if a removal has started, and empty if the record comes from
-    # an older release.
+    # The Salt job ID. It is ``REMOVAL_STARTED`` if a removal has started, and empty if the record
+    # comes from an older release.
     job: str
     # The result in the master's job cache, or None if the cache does not have it.
     succeeded: bool | None = None
@@ -50,7 +50,7 @@ def list_deployed_files(node: NodeSpec) -> list[str]:
     for component in health.list_static_pod_components(node):
         files.append(STATIC_POD_MANIFEST.format(component=component))
     if node.is_etcd:
-        files.append(ETCD_DATA)
+        files.append(ETCD_WAL_DIRECTORY)
     return files
 
 
@@ -77,7 +77,7 @@ def _explain_journal_entry(
     node_obj: NodeObject, last: LastDeployment, uses_metalk8s: bool
 ) -> str | None:
     """Return why a deployment that is not known to have succeeded must be repeated, or None."""
-    if last.job == UNDONE:
+    if last.job == REMOVAL_STARTED:
         return "its removal has begun and not ended"
     if last.job and not uses_metalk8s:
         return f"its last deployment has not succeeded: salt-run jobs.lookup_jid {last.job}"
@@ -98,7 +98,7 @@ def explain_lost_deployment(
     """
     if host.connection_error:
         return None
-    lost_files = [path for path in host.missing_files if path != ETCD_DATA]
+    lost_files = [path for path in host.missing_files if path != ETCD_WAL_DIRECTORY]
     if lost_files:
         return f"its host is blank or was changed: it lacks {', '.join(lost_files)}"
     if not node.is_etcd or not members:
@@ -115,7 +115,7 @@ def _explain_lost_member(member: Member | None, host: HostState, uses_metalk8s: 
         return None
     if member is None:
         return "etcd has no member at its address"
-    if ETCD_DATA in host.missing_files:
+    if ETCD_WAL_DIRECTORY in host.missing_files:
         return "the data directory of its etcd member is empty"
     return None
 

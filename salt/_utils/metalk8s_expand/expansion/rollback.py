@@ -109,14 +109,14 @@ def _find_active_job(
         if expansion.orchestrations.is_running(last_job):
             return ActiveJob(f"the orchestration {last_job}", is_confirmed=True)
         try:
-            running_jobs = watch.ask([name]).get(name, {})
-            if not watch.silent:
+            running_jobs = watch.query([name]).get(name, {})
+            if not watch.unresponsive:
                 description = "; ".join(running_jobs.values())
                 return ActiveJob(description, is_confirmed=True) if description else None
             reason = "its minion does not respond"
         except UnreachableError as error:
             reason = error.message
-        if not watch.undecided():
+        if not watch.list_possibly_busy():
             return ActiveJob(reason, is_confirmed=False)
         yield from watch.pause()
 
@@ -188,7 +188,7 @@ def delete_unclaimed_node(run: RunContext, node: NodeSpec) -> str | None:
     node_obj = kube.node(node.name)
     if node_obj is None or health.is_deployed(node_obj) or not has_our_cordon_mark(node_obj):
         return None
-    former_hosts.remember(run.cluster.opts, node)
+    former_hosts.save_manifest(run.cluster.opts, node)
     if termination.is_terminating(node_obj):
         return None
     run.lock.check()

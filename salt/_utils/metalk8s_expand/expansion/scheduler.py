@@ -76,7 +76,7 @@ def schedule(
     parallel: list[Task] = []
     workers_wait = plan.workers_wait
 
-    with expansion.run.journal.gathered():
+    with expansion.run.journal.batch_writes():
         while serial or parallel or queued or held_workers:
             may_overlap = progress.has_joined and plan.waves_may_overlap
             must_hold_workers = bool(serial) and workers_wait and not may_overlap
@@ -90,7 +90,7 @@ def schedule(
             # A learner can outlive its step, because a deployment keeps running after a timeout.
             for learner in expansion.learners.values():
                 learner.promote_if_ready()
-            expansion.run.journal.catch_up()
+            expansion.run.journal.flush_if_due()
             # Once the batch has stopped, the queued nodes are only skipped, which needs no pause.
             if not streak.has_stopped_batch or not queued:
                 expansion.run.clock.sleep(TICK_S)

@@ -79,7 +79,7 @@ class _Probe:
         return f"probe-{self.id}"
 
 
-def probe(
+def probe_workers(
     kube: Kube,
     workers: Sequence[NodeSpec],
     run_id: str,
@@ -241,7 +241,7 @@ def _read_phase(kube: Kube, pod_name: str) -> str | None:
 def _read_latest_warning(kube: Kube, pod: str) -> str | None:
     """Return the Pod's latest Warning event, which may explain why it has no sandbox."""
     try:
-        events = kube.listed(EVENTS_PATH, {"fieldSelector": f"involvedObject.name={pod}"})
+        events = kube.list_all(EVENTS_PATH, {"fieldSelector": f"involvedObject.name={pod}"})
     except ExpandError:
         # The RBAC role of an earlier release does not allow listing events.
         return None

@@ -47,7 +47,7 @@ def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task:
         "the control plane to be healthy",
         HEALTH_TIMEOUT_S,
         hint=RETRY_HINT,
-        log=verification.LOG,
+        log=verification.LOG_LOCATION,
         error=QuorumError,
         code="control-plane-unhealthy",
     )

@@ -33,7 +33,7 @@ def find_error(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> Quoru
             "repair the other etcd members first. A cluster of two needs a third member; or remove"
             " the node and add it again"
         ),
-        log=verification.LOG,
+        log=verification.LOG_LOCATION,
     )
 
 
@@ -65,7 +65,7 @@ def _may_restart_member(
     """
     if node_plan.is_requested_redeploy:
         return True
-    if not cluster.is_of_metalk8s(node_plan.node.version):
+    if not cluster.uses_metalk8s(node_plan.node.version):
         return False
     initial_cluster = _read_initial_cluster(cluster, node_plan.name)
     if initial_cluster is None:

@@ -72,7 +72,7 @@ def exclude_busy_nodes(expansion: Expansion, plan: Plan) -> Plan:
 
 def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
     """Run the preflight checks over SSH on every host that the plan will change."""
-    if plan.empty:
+    if plan.is_empty:
         return PreflightResult()
     run = expansion.run
     with run.lock.renewing(HOST_CHECKS_TIMEOUT_S):
@@ -83,7 +83,7 @@ def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
         )
     expansion.record_host_checks(plan, hosts)
     run.ensure_not_stopped()
-    run.journal.try_to_keep()
+    run.journal.try_save()
     return hosts
 
 
@@ -130,7 +130,7 @@ def ensure_no_other_operation(run: RunContext, plan: Plan) -> None:
     MetalK8s's UI does not take the lock, and checking many hosts takes minutes.
     """
     if plan.deploying:
-        running_operations.ensure_none(run.cluster, run.earlier_jobs)
+        running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
 
 
 @contextmanager
@@ -145,7 +145,7 @@ def take_snapshot_if_needed(expansion: Expansion, plan: Plan) -> Iterator[None]:
         run.lock.check()
         expansion.background_snapshot = background_snapshot.start(run, expansion.settings, plan)
         if expansion.background_snapshot is None:
-            expansion.snapshot = run.save_etcd(expansion.settings)
+            expansion.snapshot = run.take_etcd_snapshot(expansion.settings)
             run.lock.check()
     try:
         yield

@@ -94,7 +94,7 @@ def advise_replacement(node: NodeSpec, owner: Owner) -> str:
     )
 
 
-def explain_refusal(node: NodeSpec, owner: Owner, is_blank: bool | None) -> str:
+def explain_conflict(node: NodeSpec, owner: Owner, is_blank: bool | None) -> str:
     """Explain the address conflict that keeps the node out of the plan, and how to resolve it.
 
     ``is_blank`` says whether the host is freshly installed. It is None if it was not inspected.

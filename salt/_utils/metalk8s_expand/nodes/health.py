@@ -43,7 +43,7 @@ AGENT_SELECTOR = f"{AGENT_LABEL} in ({','.join(AGENTS)})"
 # A Node with one of these conditions stays Ready, but no new Pods are scheduled on it.
 BLOCKING_CONDITIONS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")
 # What these checks cannot establish without starting a Pod.
-UNTESTED = (
+UNTESTED_NOTE = (
     "whether the nodes start new Pods; test it on workers with"
     f" {format_command('expand', probe=True)}"
 )

@@ -26,7 +26,7 @@ from metalk8s_expand.nodes.heartbeat_rules import (
 
 log = logging.getLogger(__name__)
 
-LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
+LEASES_PATH = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 # The kubelet's default Lease duration.
 LEASE_DURATION_S = 40.0
 # Describes the missing RBAC permission if the API server responds with 403.
@@ -46,7 +46,9 @@ def list_heartbeats(kube: Kube) -> dict[str, Heartbeat]:
 
     Raises UnreachableError with a hint if the master lacks the RBAC permission.
     """
-    leases = explain_forbidden(PERMISSION, lambda: kube.listed(LEASES, slim=drop_managed_fields))
+    leases = explain_forbidden(
+        PERMISSION, lambda: kube.list_all(LEASES_PATH, slim=drop_managed_fields)
+    )
     heartbeats = {}
     for lease in leases:
         heartbeat = _parse_heartbeat(lease)
@@ -57,7 +59,7 @@ def list_heartbeats(kube: Kube) -> dict[str, Heartbeat]:
 
 def get_heartbeat(kube: Kube, name: str) -> dict[str, Heartbeat]:
     """Like ``list_heartbeats``, but read only one node's Lease. The result is empty without it."""
-    lease = explain_forbidden(PERMISSION, lambda: kube.get(f"{LEASES}/{name}"))
+    lease = explain_forbidden(PERMISSION, lambda: kube.get(f"{LEASES_PATH}/{name}"))
     heartbeat = _parse_heartbeat(lease) if lease else None
     return {name: heartbeat} if heartbeat else {}
 
@@ -86,16 +88,16 @@ class HeartbeatWatch:
 
     kube: Kube
     # The baseline: the heartbeats at the time the watch started.
-    first: Heartbeats
+    baseline: Heartbeats
 
-    def problems(self, name: str) -> list[str]:
+    def find_problems(self, name: str) -> list[str]:
         """Return a problem unless this kubelet has renewed its Lease since the watch started."""
         current = get_heartbeat(self.kube, name)
-        if find_unrenewed(self.first, current, [name]):
+        if find_unrenewed(self.baseline, current, [name]):
             return [describe_missing_renewal(name, current)]
         return []
 
-    def silent(self, names: Sequence[str]) -> dict[str, str]:
+    def find_unrenewed_leases(self, names: Sequence[str]) -> dict[str, str]:
         """Return a problem for each node whose Lease was not renewed since the watch started."""
         current: dict[str, Heartbeat] = {}
         if self._should_list(names):
@@ -103,7 +105,7 @@ class HeartbeatWatch:
         else:
             for name in names:
                 current.update(get_heartbeat(self.kube, name))
-        unrenewed = find_unrenewed(self.first, current, names)
+        unrenewed = find_unrenewed(self.baseline, current, names)
         return {name: describe_missing_renewal(name, current) for name in unrenewed}
 
     def wait(self, names: Sequence[str], clock: Clock) -> dict[str, str]:
@@ -112,12 +114,12 @@ class HeartbeatWatch:
         Return a problem for each node whose kubelet has not done so.
         """
         log.debug("waiting for %s kubelets to renew their Leases", len(names))
-        pending = {name: describe_missing_renewal(name, self.first) for name in names}
+        pending = {name: describe_missing_renewal(name, self.baseline) for name in names}
 
         def poll_pending() -> list[str]:
             nonlocal pending
             # A Lease that was renewed is not checked again.
-            pending = self.silent(list(pending))
+            pending = self.find_unrenewed_leases(list(pending))
             return list(pending.values())
 
         def choose_interval() -> float:
@@ -134,7 +136,7 @@ class HeartbeatWatch:
         return {}
 
     def _is_large_cluster(self) -> bool:
-        return len(self.first) >= LARGE_CLUSTER_NODES
+        return len(self.baseline) >= LARGE_CLUSTER_NODES
 
     def _should_list(self, names: Collection[str]) -> bool:
         """Return whether one list request is cheaper than one request for each of these nodes."""
@@ -164,7 +166,7 @@ def find_unresponsive_kubelets(kube: Kube, names: Sequence[str], clock: Clock) -
     ``RENEWAL_TIMEOUT_S`` for the overdue ones.
     """
     watch = watch_heartbeats(kube)
-    overdue = find_overdue(watch.first, names)
+    overdue = find_overdue(watch.baseline, names)
     if not overdue:
         return {}
     return watch.wait(sorted(overdue), clock)

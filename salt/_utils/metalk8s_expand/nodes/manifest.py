@@ -27,21 +27,21 @@ from metalk8s_expand.sanitize import sanitize
 
 VERSION_LABEL = "metalk8s.scality.com/version"
 # The annotation that marks a Node as created by this project.
-OWNED = "metalk8s-expand.scality.com/owned"
+OWNED_ANNOTATION = "metalk8s-expand.scality.com/owned"
 # Marks a Node whose API proxy has an outdated list of API servers. It is a label so that one
 # request can find all such Nodes.
 STALE_PROXY_LABEL = "metalk8s-expand.scality.com/api-proxy-behind"
 # A kubelet sets this label and this annotation when it creates its own Node. Without them, Pods
 # that select the node by hostname do not start, and volumes are not attached.
-HOSTNAME = "kubernetes.io/hostname"
+HOSTNAME_LABEL = "kubernetes.io/hostname"
 ATTACH_DETACH_ANNOTATION = "volumes.kubernetes.io/controller-managed-attach-detach"
 # The label that excludes a Node from the node controller's count of unhealthy Nodes.
-EXCLUDE_DISRUPTION = "node.kubernetes.io/exclude-disruption"
+EXCLUDE_DISRUPTION_LABEL = "node.kubernetes.io/exclude-disruption"
 # MetalK8s sets this on a Node when its deployment starts, and removes it at the end.
 IN_PROGRESS_ANNOTATION = "metalk8s.scality.com/version-in-progress"
 
 # A taint's key and effect, which together identify it on a Node.
-Identity = tuple[str, str]
+TaintIdentity = tuple[str, str]
 # New values for labels or annotations, by key. None removes the key.
 _Updates = dict[str, str | None]
 
@@ -59,11 +59,11 @@ class OwnedFields:
 
     # Label keys.
     labels: frozenset[str] = frozenset()
-    taints: frozenset[Identity] = frozenset()
+    taints: frozenset[TaintIdentity] = frozenset()
     # The Node's UID. Empty if the registration was interrupted while it was creating the Node.
     uid: str = ""
 
-    def of(self, node_obj: NodeObject) -> OwnedFields:
+    def restrict_to(self, node_obj: NodeObject) -> OwnedFields:
         """Return this record, or an empty one if it describes an earlier Node of the same name."""
         is_same_node = get_uid(node_obj) == self.uid if self.uid else is_created_by_us(node_obj)
         return self if is_same_node else NOTHING_OWNED
@@ -118,11 +118,11 @@ def build_registration(node: NodeSpec) -> NodeObject:
     """
     node_obj = build_manifest(node)
     metadata = node_obj["metadata"]
-    metadata["annotations"][OWNED] = "true"
+    metadata["annotations"][OWNED_ANNOTATION] = "true"
     metadata["annotations"][CORDON_ANNOTATION] = "true"
     metadata["annotations"][ATTACH_DETACH_ANNOTATION] = "true"
-    metadata["labels"][EXCLUDE_DISRUPTION] = ""
-    metadata["labels"][HOSTNAME] = node.name
+    metadata["labels"][EXCLUDE_DISRUPTION_LABEL] = ""
+    metadata["labels"][HOSTNAME_LABEL] = node.name
     spec: NodeObjectSpec = {"unschedulable": True}
     spec.update(node_obj.get("spec", {}))
     node_obj["spec"] = spec
@@ -139,7 +139,7 @@ def find_drift(
     node: NodeSpec, node_obj: NodeObject, owned: OwnedFields = NOTHING_OWNED
 ) -> tuple[Change, ...]:
     """Compare a Node with its declaration, considering only the fields that this project owns."""
-    owned = owned.of(node_obj)
+    owned = owned.restrict_to(node_obj)
     changes = []
     annotations = get_annotations(node_obj)
     for key, desired in _diff_annotations(node, node_obj).items():
@@ -158,7 +158,7 @@ def build_merge_patch(
     metadata = {}
     if annotations := _diff_annotations(node, node_obj):
         metadata["annotations"] = annotations
-    if labels := _diff_labels(node, node_obj, owned.of(node_obj)):
+    if labels := _diff_labels(node, node_obj, owned.restrict_to(node_obj)):
         metadata["labels"] = labels
     return {"metadata": metadata} if metadata else None
 
@@ -171,7 +171,7 @@ def build_taints_patch(
     Taints are one atomic list that controllers also write to. The patch therefore first tests that
     the list is unchanged, where null means that the Node has no taints.
     """
-    owned = owned.of(node_obj)
+    owned = owned.restrict_to(node_obj)
     if not _diff_taints(node, node_obj, owned):
         return None
     current = _get_taints(node_obj)
@@ -194,7 +194,7 @@ def is_self_registered(node_obj: NodeObject) -> bool:
 
 
 def is_created_by_us(node_obj: NodeObject) -> bool:
-    return get_annotations(node_obj).get(OWNED) == "true"
+    return get_annotations(node_obj).get(OWNED_ANNOTATION) == "true"
 
 
 def _diff_labels(node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> _Updates:
@@ -253,15 +253,17 @@ def _get_taints(node_obj: NodeObject) -> list[TaintData] | None:
     return spec.get("taints")
 
 
-def _index_declared_taints(node: NodeSpec) -> dict[Identity, str]:
+def _index_declared_taints(node: NodeSpec) -> dict[TaintIdentity, str]:
     """Map the key and effect of each declared taint to its value."""
     return {(taint.key, taint.effect): taint.value for taint in node.taints}
 
 
-def _is_owned_taint(taint: TaintData, declared: Mapping[Identity, str], owned: OwnedFields) -> bool:
+def _is_owned_taint(
+    taint: TaintData, declared: Mapping[TaintIdentity, str], owned: OwnedFields
+) -> bool:
     identity = _identify_taint(taint)
     return identity in _ROLE_TAINTS or identity in declared or identity in owned.taints
 
 
-def _identify_taint(taint: TaintData) -> Identity:
+def _identify_taint(taint: TaintData) -> TaintIdentity:
     return str(taint.get("key")), str(taint.get("effect"))

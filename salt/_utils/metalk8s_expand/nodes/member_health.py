@@ -12,7 +12,7 @@ from metalk8s_expand.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.nodes.spec import NodeSpec
 
 # The exit code of a Go program that panics. etcd exits with 1 if its configuration is invalid.
-PANIC = 2
+PANIC_EXIT_CODE = 2
 
 
 def describe_address_change(member: Member, node: NodeSpec) -> str:
@@ -28,7 +28,7 @@ def describe_data_mismatch(member: Member, node: NodeSpec) -> str:
     """Explain that the node's etcd runs with another member's data, and how to fix that."""
     return (
         f"the etcd at the address of {node.name} has the data of another etcd member"
-        f" ({member.answered_by or 0:x}), not that of {member.title}. Correct the address or the"
+        f" ({member.responder_id or 0:x}), not that of {member.title}. Correct the address or the"
         f" disk of the host, or replace the member: {node.replace_commands()}"
     )
 
@@ -62,7 +62,7 @@ def _has_container_panicked(container: ContainerStatus) -> bool:
         return False
     last_state = container.get("lastState") or {}
     terminated = state.get("terminated") or last_state.get("terminated") or {}
-    return terminated.get("exitCode") == PANIC
+    return terminated.get("exitCode") == PANIC_EXIT_CODE
 
 
 def find_member_problems(

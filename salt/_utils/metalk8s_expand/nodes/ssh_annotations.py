@@ -85,7 +85,7 @@ def parse_annotations(
         try:
             return parse(values[key])
         except scalars.InvalidValueError as error:
-            problems.append(InvalidField(f"{name}:{key}", values[key], error.message, error.remedy))
+            problems.append(InvalidField(f"{name}:{key}", values[key], error.message, error.hint))
             return default
 
     if HOST not in values:

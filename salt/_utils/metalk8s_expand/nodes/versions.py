@@ -16,7 +16,7 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.sanitize import sanitize
 
 # The annotation in which newer MetalK8s releases record the last fully deployed version.
-APPLIED = "metalk8s.scality.com/version-applied"
+APPLIED_VERSION_ANNOTATION = "metalk8s.scality.com/version-applied"
 
 
 def format_upgrade_command(version: str) -> str:
@@ -52,7 +52,7 @@ def explain_interrupted_upgrade(
     """
     annotations = get_annotations(node_obj)
     target = annotations.get(manifest.IN_PROGRESS_ANNOTATION) or node.version
-    if applied := annotations.get(APPLIED):
+    if applied := annotations.get(APPLIED_VERSION_ANNOTATION):
         is_upgrade = applied != target
     else:
         control_plane_versions = {

@@ -31,7 +31,7 @@ class Reader:
         self._mapping = value if isinstance(value, Mapping) else {}
         self._supported_keys: set[str] = set()
         if value is not None and not isinstance(value, Mapping):
-            self.note(path, value, "is not a mapping", "write keys and values below it")
+            self.add_problem(path, value, "is not a mapping", "write keys and values below it")
 
     def __contains__(self, key: str) -> bool:
         return self._mapping.get(key) is not None
@@ -39,24 +39,24 @@ class Reader:
     def __getitem__(self, key: str) -> object:
         return self._mapping.get(key)
 
-    def at(self, key: object) -> str:
+    def get_path(self, key: object) -> str:
         """Return the full pillar path of a key in this mapping."""
         return f"{self.path}:{key}"
 
-    def note(self, path: str, value: object, message: str, hint: str) -> None:
+    def add_problem(self, path: str, value: object, message: str, hint: str) -> None:
         """Record a problem at any path."""
         self.problems.append(InvalidField(path, value, message, hint))
 
-    def refuse(self, key: str, message: str, hint: str) -> None:
+    def reject(self, key: str, message: str, hint: str) -> None:
         """Record a problem with a key of this mapping, which may be absent."""
-        self.note(self.at(key), self._mapping.get(key), message, hint)
+        self.add_problem(self.get_path(key), self._mapping.get(key), message, hint)
 
     def take(self, key: str, parse: Callable[[object], T], default: D) -> T | D:
         """Parse the value of a key. Return ``default`` if it is absent or invalid."""
         self._supported_keys.add(key)
         if key not in self:
             return default
-        return self.try_parse(self.at(key), self._mapping[key], parse, default)
+        return self.try_parse(self.get_path(key), self._mapping[key], parse, default)
 
     def try_parse(
         self, path: str, value: object, parse: Callable[[object], T], default: D
@@ -65,17 +65,17 @@ class Reader:
         try:
             return parse(value)
         except InvalidValueError as error:
-            self.note(path, value, error.message, error.remedy)
+            self.add_problem(path, value, error.message, error.hint)
             return default
 
     def section(self, key: str) -> Reader:
         """Return a reader for the nested mapping under a key. It is empty if the key is absent."""
         self._supported_keys.add(key)
-        return Reader(self._mapping.get(key), self.at(key), self.problems)
+        return Reader(self._mapping.get(key), self.get_path(key), self.problems)
 
     def keys(self, parse: Callable[[object], str]) -> list[str]:
         """Parse keys that the operator chooses, such as node names. Return the valid ones."""
-        parsed = [self.try_parse(self.at(key), key, parse, None) for key in self._mapping]
+        parsed = [self.try_parse(self.get_path(key), key, parse, None) for key in self._mapping]
         return [key for key in parsed if key is not None]
 
     def take_list(self, key: str, parse: Callable[[object], T]) -> tuple[T, ...]:
@@ -85,17 +85,19 @@ class Reader:
             return ()
         elements = self._mapping[key]
         if not isinstance(elements, (list, tuple)):
-            self.note(self.at(key), elements, "is not a list", "write a list, one item per '-'")
+            self.add_problem(
+                self.get_path(key), elements, "is not a list", "write a list, one item per '-'"
+            )
             return ()
         parsed = [
-            self.try_parse(f"{self.at(key)}:{index}", element, parse, None)
+            self.try_parse(f"{self.get_path(key)}:{index}", element, parse, None)
             for index, element in enumerate(elements)
         ]
         for index, element in enumerate(elements):
             # Compare parsed strings too, to catch two spellings of the same word.
             is_same_word = isinstance(parsed[index], str) and parsed[index] in parsed[:index]
             if is_same_word or element in elements[:index]:
-                self.note(self.at(key), element, "appears twice", "keep one of them")
+                self.add_problem(self.get_path(key), element, "appears twice", "keep one of them")
         return tuple(value for value in parsed if value is not None)
 
     def finish(self) -> None:
@@ -105,4 +107,4 @@ class Reader:
                 # Without a space after the colon, YAML makes a password part of the key.
                 safe_key = redact_value(key) if isinstance(key, str) else key
                 hint = suggest(safe_key, sorted(self._supported_keys))
-                self.note(self.at(safe_key), safe_key, "is an unknown key", hint)
+                self.add_problem(self.get_path(safe_key), safe_key, "is an unknown key", hint)

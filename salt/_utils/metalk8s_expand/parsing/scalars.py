@@ -39,12 +39,12 @@ RESERVED_NAMES = ("kubernetes", "localhost")
 
 
 class InvalidValueError(ValueError):
-    """A parser rejected a value. ``remedy`` says what to write instead."""
+    """A parser rejected a value. ``hint`` says what to write instead."""
 
     def __init__(self, message: str, remedy: str) -> None:
         super().__init__(message)
         self.message = message
-        self.remedy = remedy
+        self.hint = remedy
 
 
 def _reject_yaml_conversion(value: object, expected: str) -> None:

@@ -34,7 +34,7 @@ from metalk8s_expand.runs import journal_record
 log = logging.getLogger(__name__)
 
 # The maximum number of minions that one hint names.
-SHOWN = 20
+MAX_MINIONS_PER_HINT = 20
 
 
 def check_cluster(
@@ -66,7 +66,7 @@ def check_cluster(
             code="cluster-unhealthy",
             problems=problems,
             hint=_build_health_hint(cluster, settings),
-            log=verification.LOG,
+            log=verification.LOG_LOCATION,
         )
     if operations:
         return running_operations.build_error(problems)
@@ -123,7 +123,9 @@ def find_version_blockers(
         return {}
     blockers = {}
     for node in nodes:
-        if node.version == version.items[0] or CheckName.VERSION in settings.skipped(node.name):
+        if node.version == version.items[0] or CheckName.VERSION in settings.get_skipped_checks(
+            node.name
+        ):
             continue
         blockers[node.name] = (
             f"{node.name} is declared with the version {node.version}, but the cluster's version is"
@@ -219,8 +221,8 @@ def format_minion_hints(declared: Collection[str], unresponsive: Sequence[str]) 
     Only the CA minion, which signs the certificates, is essential for a deployment. Any other
     unresponsive minion just slows it down, because MetalK8s waits for it.
     """
-    declared_names = [name for name in unresponsive if name in declared][:SHOWN]
-    other_names = [name for name in unresponsive if name not in declared][:SHOWN]
+    declared_names = [name for name in unresponsive if name in declared][:MAX_MINIONS_PER_HINT]
+    other_names = [name for name in unresponsive if name not in declared][:MAX_MINIONS_PER_HINT]
     hints = []
     if declared_names:
         command = format_command("expand", ",".join(declared_names))
@@ -240,14 +242,14 @@ def find_saltenv_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[
         names_by_saltenv.setdefault(format_saltenv(node.version), []).append(node.name)
     blockers = {}
     for saltenv, names in names_by_saltenv.items():
-        if files.has(ORCHESTRATION, saltenv):
+        if files.has_sls(ORCHESTRATION, saltenv):
             continue
         available = files.saltenvs()
         if saltenv in available:
             problem = f"has no {ORCHESTRATION}"
         else:
             problem = "does not exist on this master"
-        usable = ", ".join(other for other in available if files.has(ORCHESTRATION, other))
+        usable = ", ".join(other for other in available if files.has_sls(ORCHESTRATION, other))
         options = f"these saltenvs provide it: {usable}" if usable else "no saltenv provides it"
         message = (
             f"the saltenv {saltenv}, needed to deploy {format_first_names(names)}, {problem}:"

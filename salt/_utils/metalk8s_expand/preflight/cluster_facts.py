@@ -120,7 +120,7 @@ def _read_saltenv_lists(
     versions = {settings.nodes[name].version for name in names if name in settings.nodes}
     for version in sorted(versions):
         try:
-            document = cluster.files.document(LISTS_FILE, format_saltenv(version))
+            document = cluster.files.read_yaml(LISTS_FILE, format_saltenv(version))
         except UnreachableError as error:
             log.warning("the lists of MetalK8s %s are unknown: %s", version, error.message)
             unreadable.add(version)

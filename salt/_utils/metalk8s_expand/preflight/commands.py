@@ -31,7 +31,7 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
     """Check that salt-ssh will work on each host, and report the cause where it will not."""
     settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.declaration())
     targets = roster.build_ssh_targets(
-        settings.chosen(names), roster.build_access(ctx.opts, settings)
+        settings.select_nodes(names), roster.build_access(ctx.opts, settings)
     )
     reached = {}
     unreachable = {}
@@ -54,7 +54,7 @@ def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
     """Run the preflight checks on the hosts and report all findings."""
     settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.settings())
     result = run_host_preflight(
-        ctx.cluster, settings.chosen(names), settings, ctx.clock, ctx.progress
+        ctx.cluster, settings.select_nodes(names), settings, ctx.clock, ctx.progress
     )
     data = result.as_dict()
     return ctx.render(render_preflight, data)
@@ -62,7 +62,7 @@ def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
 
 def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
     """Fetch each host's SSH host keys and compare them with the declared key."""
-    declaration, pillar_entries = ctx.written_declaration()
+    declaration, pillar_entries = ctx.read_raw_declaration()
     settings, names = ExpandRequest.parse(nodes, profiles).resolve(declaration)
 
     def scan(node: NodeSpec) -> ScannedHostData:
@@ -70,7 +70,9 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
 
     hosts = {}
     unreachable = {}
-    for name, result in run_on_all(settings.chosen(names), scan, settings.ssh_parallel).items():
+    for name, result in run_on_all(
+        settings.select_nodes(names), scan, settings.ssh_parallel
+    ).items():
         if isinstance(result, UnreachableError):
             unreachable[name] = result.as_dict()
         else:

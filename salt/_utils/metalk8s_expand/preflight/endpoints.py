@@ -109,7 +109,7 @@ def _list_service_endpoints(cluster: ClusterContext, check: CheckName) -> list[E
     path = f"/apis/discovery.k8s.io/v1/namespaces/{SERVICE_NAMESPACE}/endpointslices"
     query = {"labelSelector": f"kubernetes.io/service-name={SERVICE_NAMES[check]}"}
     endpoints = []
-    for endpoint_slice in cluster.kube.listed(path, query):
+    for endpoint_slice in cluster.kube.list_all(path, query):
         port_entries = endpoint_slice.get("ports") or ()
         ports = [int(entry["port"]) for entry in port_entries if entry.get("port")]
         for address in health.list_ready_addresses(endpoint_slice):

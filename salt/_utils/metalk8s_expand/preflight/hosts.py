@@ -186,7 +186,7 @@ def _check_responses(
                 thresholds=settings.thresholds,
             )
         )
-    all_findings = findings.run_checks(hosts, settings.skipped)
+    all_findings = findings.run_checks(hosts, settings.get_skipped_checks)
     log.debug(
         "checked %d hosts: %d findings, %d hosts unreachable",
         len(hosts),
@@ -230,9 +230,9 @@ def _run_probe(target: Target, script: str, request: FactsRequest, settings: Set
     """
     timeout = settings.ssh_timeout + settings.thresholds.probe_timeout_s
     result = run_script(target, script, json.dumps(request), timeout)
-    facts: HostFacts | None = host_facts.answer(result.stdout)  # type: ignore[no-untyped-call]
+    facts: HostFacts | None = host_facts.parse_output(result.stdout)  # type: ignore[no-untyped-call]
     if facts is None:
-        raise _silence(target, result, settings.ssh_timeout)
+        raise _diagnose_probe_failure(target, result, settings.ssh_timeout)
     if problem := find_schema_error(facts, host_facts.FACTS_SCHEMA, "its response"):
         raise UnreachableError(
             f"the probe's facts cannot be used: {problem}",
@@ -250,7 +250,9 @@ def _run_probe(target: Target, script: str, request: FactsRequest, settings: Set
     return facts
 
 
-def _silence(target: Target, result: CommandResult, timeout: float) -> UnreachableError:
+def _diagnose_probe_failure(
+    target: Target, result: CommandResult, timeout: float
+) -> UnreachableError:
     """Find out why the probe printed no facts, and return that as an error.
 
     The diagnosis needs a second SSH call, which is why it is only made after a failure.

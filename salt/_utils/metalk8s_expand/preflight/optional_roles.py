@@ -18,10 +18,10 @@ def find_role_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str
         missing = [
             role
             for role in node.roles
-            if role in roles.OPTIONAL and not files.has(f"metalk8s.roles.{role}", saltenv_name)
+            if role in roles.OPTIONAL and not files.has_sls(f"metalk8s.roles.{role}", saltenv_name)
         ]
         # A saltenv that cannot deploy at all is reported by find_saltenv_blockers, more helpfully.
-        if missing and files.has(saltenv.ORCHESTRATION, saltenv_name):
+        if missing and files.has_sls(saltenv.ORCHESTRATION, saltenv_name):
             remedy = "remove it from" if len(missing) < len(node.roles) else "write node as"
             blockers[node.name] = (
                 f"{node.name} is declared with the role {', '.join(missing)}, which the saltenv"

@@ -97,7 +97,7 @@ def _connect_from_members(
 ) -> PortResults:
     targets = [[address, port] for address in addresses for port in ETCD_PORTS]
     try:
-        returns = minions.ask(members, CONNECT_FUNCTION, [targets, window])
+        returns = minions.run_job(members, CONNECT_FUNCTION, [targets, window])
     except UnreachableError as error:
         log.warning("cannot test connections from the current etcd members: %s", error)
         return {}

@@ -70,7 +70,7 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
     observation = node_registration.observe(ctx.cluster.kube)
     names = select_names(selected, observation.nodes)
     for name in requested_names:
-        raise_if_error(observation.damaged.get(name))
+        raise_if_error(observation.record_errors.get(name))
     description = _describe_observed_nodes(ctx, observation, names)
     rejected = [name for name in requested_names if name in description.undescribed]
     if rejected:
@@ -82,7 +82,7 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
             hint="fix these problems, or leave the Nodes out: salt-run metalk8s_expand.declare",
         )
     text = render_declaration(description, get_pillar_id(ctx.opts))
-    if ctx.for_people:
+    if ctx.renders_text:
         return text
     return {
         "declaration": {PILLAR_KEY: description.pillar},
@@ -96,7 +96,11 @@ def _describe_observed_nodes(
     ctx: CommandContext, observation: node_registration.Observation, names: list[str]
 ) -> Description:
     """Describe the named Nodes, except those that are terminating or have a corrupt record."""
-    excluded = {name: observation.damage(name) for name in names if name in observation.damaged}
+    excluded = {
+        name: observation.describe_record_error(name)
+        for name in names
+        if name in observation.record_errors
+    }
     for name in names:
         if termination.is_terminating(observation.nodes[name]):
             excluded[name] = termination.explain(observation.nodes[name])

@@ -11,7 +11,7 @@ from metalk8s_expand.nodes import termination
 
 log = logging.getLogger(__name__)
 
-ATTEMPTS = 15
+MAX_ATTEMPTS = 15
 T = TypeVar("T")
 
 
@@ -20,16 +20,16 @@ def retry_on_conflict(attempt: Callable[[], T], name: str) -> T:
 
     Raises ConflictError when the attempts run out, or immediately if the Node is terminating.
     """
-    for number in range(1, ATTEMPTS + 1):
+    for number in range(1, MAX_ATTEMPTS + 1):
         try:
             return attempt()
         except ConflictError as error:
             if termination.is_cause_of(error):
                 raise
-            log.debug("Node %s: conflict in attempt %d of %d", name, number, ATTEMPTS)
+            log.debug("Node %s: conflict in attempt %d of %d", name, number, MAX_ATTEMPTS)
             conflict = error
     raise ConflictError(
-        f"the Node could not be changed in {ATTEMPTS} attempts: {conflict.message}",
+        f"the Node could not be changed in {MAX_ATTEMPTS} attempts: {conflict.message}",
         code="too-many-conflicts",
         node=name,
         hint=(

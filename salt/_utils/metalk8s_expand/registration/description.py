@@ -18,7 +18,7 @@ from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.config import settings
 from metalk8s_expand.config.node_entry import RESERVED_LABELS, RESERVED_TAINT_PREFIX, NodeDefaults
 from metalk8s_expand.config.selection import Selection, is_glob, match_names
-from metalk8s_expand.config.settings import PILLAR, WRONG_ARGUMENTS
+from metalk8s_expand.config.settings import INVALID_ARGUMENTS_MESSAGE, PILLAR
 from metalk8s_expand.errors import InvalidField, SettingsError
 from metalk8s_expand.nodes import manifest, roles, ssh_annotations
 from metalk8s_expand.nodes.manifest import NOTHING_OWNED, OwnedFields
@@ -95,7 +95,9 @@ def describe_nodes(
     for name, node_obj in nodes.items():
         record = owned.get(name, NOTHING_OWNED)
         try:
-            entry, undeclarable = _build_entry(name, node_obj, record.of(node_obj), defaults)
+            entry, undeclarable = _build_entry(
+                name, node_obj, record.restrict_to(node_obj), defaults
+            )
             _ensure_no_difference(entry, node_obj, record, defaults)
         except _NotDescribableError as error:
             undescribed[name] = sanitize(error)
@@ -132,7 +134,7 @@ def select_names(selection: Selection, names: Collection[str]) -> list[str]:
         if is_glob(pattern) and not fnmatch.filter(names, pattern)
     ]
     if problems:
-        raise SettingsError(WRONG_ARGUMENTS, code="no-matching-node", problems=problems)
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="no-matching-node", problems=problems)
     return match_names(selection.nodes, names)
 
 

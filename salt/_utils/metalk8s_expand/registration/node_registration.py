@@ -24,7 +24,7 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.registration import ownership_record
 from metalk8s_expand.registration.blockers import find_blocker
 from metalk8s_expand.registration.conflicts import retry_on_conflict
-from metalk8s_expand.registration.ownership_record import SHARED
+from metalk8s_expand.registration.ownership_record import LEGACY_CONFIG_MAP
 from metalk8s_expand.registration.ownership_store import (
     migrate_legacy_records,
     read_records,
@@ -45,11 +45,11 @@ class Observation:
     # The labels and taints that registration has set on each Node.
     owned: Mapping[str, OwnedFields]
     # The error for each record that cannot be parsed.
-    damaged: Mapping[str, SettingsError]
+    record_errors: Mapping[str, SettingsError]
 
-    def damage(self, name: str) -> str:
+    def describe_record_error(self, name: str) -> str:
         """Describe what is wrong with a Node's corrupt record, and how to fix it."""
-        error = self.damaged[name]
+        error = self.record_errors[name]
         return f"{error.message}; {error.hint}"
 
 
@@ -58,7 +58,7 @@ def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
 
     A single Node is read directly. Otherwise one request lists all Nodes, and all are returned.
     """
-    owned, damaged = read_records(kube, names, kube.config_map(*SHARED))
+    owned, damaged = read_records(kube, names, kube.config_map(*LEGACY_CONFIG_MAP))
     # Read the Nodes last. Many clients write them, and fresher data causes fewer conflicts.
     nodes = {}
     if names is None or len(names) != 1:
@@ -85,7 +85,7 @@ def register(kube: Kube, node: NodeSpec, test: bool = False) -> Changes:
 
 def _try_register(kube: Kube, node: NodeSpec, test: bool) -> tuple[Changes, str | None]:
     """Read, compare and write once. Return the changes, and what blocked them, if anything."""
-    shared = kube.config_map(*SHARED)
+    shared = kube.config_map(*LEGACY_CONFIG_MAP)
     records, record_errors = read_records(kube, [node.name], shared)
     raise_if_error(record_errors.get(node.name))
     owned = records.get(node.name, NOTHING_OWNED)
@@ -135,7 +135,7 @@ def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | Non
                 "metadata": {
                     **_build_preconditions(node_obj),
                     "annotations": {CORDON_ANNOTATION: None},
-                    "labels": {manifest.EXCLUDE_DISRUPTION: None},
+                    "labels": {manifest.EXCLUDE_DISRUPTION_LABEL: None},
                 }
             }
             if was_cordoned_by_us:

@@ -18,7 +18,7 @@ from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_uid
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.nodes import roles
-from metalk8s_expand.nodes.manifest import NOTHING_OWNED, Identity, OwnedFields
+from metalk8s_expand.nodes.manifest import NOTHING_OWNED, OwnedFields, TaintIdentity
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.sanitize import sanitize
 
@@ -26,8 +26,8 @@ from metalk8s_expand.sanitize import sanitize
 NAMESPACE = "metalk8s-expand-owned"
 KEY = "owned"
 # The namespace and name of the legacy ConfigMap, in which the first release stored all records.
-SHARED = ("kube-system", "metalk8s-expand-owned")
-EMPTY = "{}"
+LEGACY_CONFIG_MAP = ("kube-system", "metalk8s-expand-owned")
+EMPTY_RECORD = "{}"
 
 
 def build_final_record(node: NodeSpec, observed: NodeObject, recorded: OwnedFields) -> OwnedFields:
@@ -35,7 +35,7 @@ def build_final_record(node: NodeSpec, observed: NodeObject, recorded: OwnedFiel
 
     It omits labels and taints that someone else had already set to the declared value.
     """
-    owned = recorded.of(observed)
+    owned = recorded.restrict_to(observed)
     owned_taints = recorded.taints if recorded.uid else owned.taints
     current_labels = get_labels(observed)
     current_taints = {
@@ -65,7 +65,7 @@ def build_interim_record(
 
     It covers both the old and the new labels and taints, so that an interrupted run loses none.
     """
-    current = recorded.of(observed)
+    current = recorded.restrict_to(observed)
     final = build_final_record(node, observed, recorded)
     return _build_record(
         current.labels | final.labels, current.taints | final.taints, get_uid(observed)
@@ -89,7 +89,7 @@ def bind_to_uid(owned: OwnedFields, observed: NodeObject) -> OwnedFields:
 def serialize(owned: OwnedFields) -> str:
     """Return the record as one line of JSON."""
     if owned == NOTHING_OWNED:
-        return EMPTY
+        return EMPTY_RECORD
     taints = sorted(f"{key}:{effect}" for key, effect in owned.taints)
     fields = {"labels": sorted(owned.labels), "taints": taints, "uid": owned.uid}
     return json.dumps(fields, separators=(",", ":"))
@@ -106,7 +106,7 @@ def parse(name: str, line: str, shared: bool = False) -> OwnedFields:
         labels = [_require_string(label) for label in fields.get("labels", [])]
         return _build_record(labels, taints, _require_string(fields.get("uid", "")))
     except (ValueError, TypeError, AttributeError) as error:
-        namespace, config_map = SHARED if shared else (NAMESPACE, name)
+        namespace, config_map = LEGACY_CONFIG_MAP if shared else (NAMESPACE, name)
         verb = "edit" if shared else "delete"
         raise SettingsError(
             f"the entry of this Node in ConfigMap {namespace}/{config_map}, which records the"
@@ -120,13 +120,13 @@ def parse(name: str, line: str, shared: bool = False) -> OwnedFields:
         ) from error
 
 
-def _build_record(labels: Iterable[str], taints: Iterable[Identity], uid: str) -> OwnedFields:
+def _build_record(labels: Iterable[str], taints: Iterable[TaintIdentity], uid: str) -> OwnedFields:
     """Build a record. Without labels and taints it is ``NOTHING_OWNED``, which has no UID."""
     record = OwnedFields(frozenset(labels), frozenset(taints), uid)
     return record if record.labels or record.taints else NOTHING_OWNED
 
 
-def _parse_taint_identity(taint: object) -> Identity:
+def _parse_taint_identity(taint: object) -> TaintIdentity:
     key, colon, effect = _require_string(taint).rpartition(":")
     if not colon:
         raise ValueError(taint)

@@ -16,13 +16,18 @@ from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-from metalk8s_expand.clients.kubernetes.api import CONNECTIONS, JsonObject
+from metalk8s_expand.clients.kubernetes.api import MAX_CONNECTIONS, JsonObject
 from metalk8s_expand.clients.kubernetes.client import Kube, explain_forbidden, store_config_map
 from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.errors import ConflictError, SettingsError, UnreachableError
 from metalk8s_expand.nodes.manifest import OwnedFields
 from metalk8s_expand.registration import ownership_record
-from metalk8s_expand.registration.ownership_record import EMPTY, KEY, NAMESPACE, SHARED
+from metalk8s_expand.registration.ownership_record import (
+    EMPTY_RECORD,
+    KEY,
+    LEGACY_CONFIG_MAP,
+    NAMESPACE,
+)
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +38,7 @@ _READ_PURPOSE = "read what registrations have set on Nodes"
 
 def has_record(kube: Kube, name: str) -> bool:
     """Return whether a Node has a record, even a corrupt one."""
-    records, errors = read_records(kube, [name], kube.config_map(*SHARED))
+    records, errors = read_records(kube, [name], kube.config_map(*LEGACY_CONFIG_MAP))
     return bool(records or errors)
 
 
@@ -90,7 +95,7 @@ def write_record(kube: Kube, name: str, old: OwnedFields, new: OwnedFields) -> N
 
 def delete_record(kube: Kube, name: str) -> None:
     """Delete the record of a Node that is being removed."""
-    migrate_legacy_records(kube, kube.config_map(*SHARED))
+    migrate_legacy_records(kube, kube.config_map(*LEGACY_CONFIG_MAP))
     kube.delete_config_map(NAMESPACE, name)
 
 
@@ -100,20 +105,20 @@ def migrate_legacy_records(kube: Kube, shared: JsonObject | None) -> None:
     if shared is None or not lines:
         return
     existing = _read_config_maps(kube, lines)
-    log.debug("Migrating %d ownership records from ConfigMap %s/%s", len(lines), *SHARED)
+    log.debug("Migrating %d ownership records from ConfigMap %s/%s", len(lines), *LEGACY_CONFIG_MAP)
 
     def copy(name: str) -> None:
         # A conflict means that another process has just copied this record.
         with suppress(ConflictError):
             _write_config_map(kube, name, lines[name], None)
 
-    with ThreadPoolExecutor(CONNECTIONS) as pool:
+    with ThreadPoolExecutor(MAX_CONNECTIONS) as pool:
         list(pool.map(copy, [name for name in lines if name not in existing]))
     version = shared["metadata"]["resourceVersion"]
     # A conflict here means that another process has emptied it.
     with suppress(ConflictError):
         kube.json_patch_config_map(
-            *SHARED,
+            *LEGACY_CONFIG_MAP,
             [
                 {"op": "test", "path": "/metadata/resourceVersion", "value": version},
                 {"op": "remove", "path": "/data"},
@@ -153,7 +158,7 @@ def _write_config_map(kube: Kube, name: str, line: str, config_map: JsonObject |
 
 
 def _parse_config_map(name: str, config_map: JsonObject | None) -> OwnedFields:
-    return ownership_record.parse(name, _get_data(config_map).get(KEY, EMPTY))
+    return ownership_record.parse(name, _get_data(config_map).get(KEY, EMPTY_RECORD))
 
 
 def _get_data(config_map: JsonObject | None) -> Mapping[str, str]:

@@ -34,7 +34,7 @@ import time
 MARK = "metalk8s-expand-probe:"
 
 # The upper limit, in seconds, for how long connect_all keeps retrying.
-LONGEST_WINDOW = 60
+MAX_WINDOW_S = 60
 # In seconds: the whole probe, a single connection, and the etcd listening window.
 DEFAULT_TIMEOUTS = {"seconds": 20, "timeout": 3, "window": 10}
 # Slow facts finish this long before the deadline, so that their partial results are reported.
@@ -530,7 +530,7 @@ def list_listening_ports(host):
     return sorted(ports)
 
 
-def listeners(host):
+def list_listeners(host):
     """Return [address, port, process name] for each socket listening on a requested port.
 
     The process name is empty if it is unknown.
@@ -822,7 +822,7 @@ def get_errno_name(error):
     return errno.errorcode.get(error.errno or 0, "EIO")
 
 
-def place(target):
+def join_host_port(target):
     """Format (host, port) as ``host:port``, with brackets around IPv6, as the checks expect."""
     template = "[{}]:{}" if ":" in target[0] else "{}:{}"
     return template.format(*target)
@@ -839,10 +839,14 @@ def probe_connections(host):
     duration = 2 * timeout
     tasks = {}
     for address, port in host.get_requested("connect"):
-        tasks[place((address, port))] = functools.partial(try_connect, address, port, timeout)
+        tasks[join_host_port((address, port))] = functools.partial(
+            try_connect, address, port, timeout
+        )
     window_end = host.started + window
     for address, port in host.get_requested("retry"):
-        tasks[place((address, port))] = functools.partial(retry_connect, address, port, window_end)
+        tasks[join_host_port((address, port))] = functools.partial(
+            retry_connect, address, port, window_end
+        )
         duration = max(duration, window + 1)
     return run_in_parallel(tasks, host.compute_deadline(duration))
 
@@ -853,11 +857,11 @@ def connect_all(targets, window):
     Returns the error, or an empty string on success, by ``host:port``. The minions of existing
     etcd members call this through the execution module.
     """
-    deadline = time.monotonic() + max(0, min(float(window), LONGEST_WINDOW))
+    deadline = time.monotonic() + max(0, min(float(window), MAX_WINDOW_S))
     tasks = {}
     for address, port in targets:
         target = (str(address), int(port))
-        tasks[place(target)] = functools.partial(retry_connect, *target, deadline)
+        tasks[join_host_port(target)] = functools.partial(retry_connect, *target, deadline)
     results = run_in_parallel(tasks, deadline + 1)
     return {key: "no answer" if problem is None else problem for key, problem in results.items()}
 
@@ -1499,7 +1503,7 @@ def create_tls_context(options):
 
 
 # The function that gathers each fact. These take milliseconds and run one after another.
-QUICK = {
+QUICK_FACTS = {
     "python": lambda host: list(sys.version_info[:3]),
     "architecture": get_architecture,
     "system": read_os_release,
@@ -1528,7 +1532,7 @@ QUICK = {
     "master_key": lambda host: host.read(MASTER_KEY),
 }
 # These wait for a disk, a process or the network, so they run in parallel.
-SLOW = {
+SLOW_FACTS = {
     "connections": probe_connections,
     "listen": listen_for_peers,
     "resolve": resolve_names,
@@ -1610,20 +1614,20 @@ FACTS_SCHEMA = {
 }
 
 
-def facts(request):
+def gather_facts(request):
     """Gather all facts within ``request["seconds"]``."""
     host = InspectedHost(request)
-    quick_facts = dict.fromkeys(QUICK, None)
+    quick_facts = dict.fromkeys(QUICK_FACTS, None)
     # Read the ports before this script starts listening itself.
     quick_facts["ports"] = call_or_none(list_listening_ports, host)
-    quick_facts["listeners"] = call_or_none(listeners, host)
+    quick_facts["listeners"] = call_or_none(list_listeners, host)
 
     # The quick facts also run in a thread, since even reading a file can hang.
     def gather_quick_facts():
-        for name, gather in QUICK.items():
+        for name, gather in QUICK_FACTS.items():
             quick_facts[name] = call_or_none(gather, host)
 
-    tasks = {name: functools.partial(gather, host) for name, gather in SLOW.items()}
+    tasks = {name: functools.partial(gather, host) for name, gather in SLOW_FACTS.items()}
     slow_facts = run_in_parallel(dict(tasks, quick=gather_quick_facts), host.deadline)
     del slow_facts["quick"]
     elapsed = round(time.monotonic() - host.started, 3)
@@ -1632,7 +1636,7 @@ def facts(request):
     return dict(quick_facts, elapsed=elapsed, time=now, **slow_facts)
 
 
-def answer(text, mark=MARK):
+def parse_output(text, mark=MARK):
     """Extract the JSON object from the last line of a script's output that starts with ``mark``.
 
     Returns None if there is no such line or it is invalid. This function runs on the master, for
@@ -1651,7 +1655,7 @@ def answer(text, mark=MARK):
 def main(arguments):
     """Print the facts as one line, and exit without waiting for threads that hang."""
     request = json.loads(arguments[0]) if arguments else {}
-    print(MARK + json.dumps(facts(request)), flush=True)
+    print(MARK + json.dumps(gather_facts(request)), flush=True)
     os._exit(0)
 
 

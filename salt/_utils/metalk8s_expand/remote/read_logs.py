@@ -453,7 +453,7 @@ def read_concurrently(request):
     return [(name, parts[name]) for name, _ in readers], dict(diagnoses)
 
 
-def logs(request):
+def collect_logs(request):
     """Return the end of every log, within ``request["seconds"]``.
 
     A log that cannot be read in time is returned with a problem instead of lines. If a unit has
@@ -479,7 +479,7 @@ def logs(request):
 
 def main(arguments):
     """Print the response on one line, and exit without waiting for hung threads."""
-    parts = logs(json.loads(arguments[0]) if arguments else {})
+    parts = collect_logs(json.loads(arguments[0]) if arguments else {})
     print(OUTPUT_MARKER + json.dumps({"parts": parts}), flush=True)
     os._exit(0)
 

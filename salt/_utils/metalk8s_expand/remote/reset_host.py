@@ -161,7 +161,7 @@ DATA_DIRECTORIES = ("/var/lib/etcd", "/var/lib/kubelet", "/var/lib/containerd")
 ETCD_DATA = "/var/lib/etcd"
 ETCD_CONFIG_DIRECTORY = "/etc/kubernetes/etcd"
 # The file in etcd's configuration directory that records the mount point of its data.
-MOUNT_RECORD = "data-mount"
+MOUNT_RECORD_NAME = "data-mount"
 # Mounts below these paths (not at them) belong to the kubelet and the runtime.
 POD_MOUNT_PARENTS = (
     "/var/lib/kubelet/pods",
@@ -373,7 +373,7 @@ def inspect_host(host):
         "master_key": host.read(MASTER_KEY),
         "authority": host.exists(CA_KEY),
         "api_server": host.exists(API_SERVER_MANIFEST) or is_listening(host, API_SERVER_PORT),
-        "services": [name for name in SERVICES if is_in_use(host, name)],
+        "services": [name for name in SERVICES if is_running_or_enabled(host, name)],
         "traces": find_cluster_paths(host),
         "containers": len(list_containers(host)),
     }
@@ -487,7 +487,7 @@ def ensure_root(host, point):
     return host.add_root(point)
 
 
-def unmounted(host, path, record_file):
+def find_missing_mount(host, path, record_file):
     """Return a mount point at or above ``path`` that should be mounted but is not.
 
     The expected mount points come from ``record_file`` and /etc/fstab. Return an empty string if
@@ -517,7 +517,7 @@ def qualify_unit(name: str) -> str:
     return name if name.endswith((".service", ".timer")) else name + ".service"
 
 
-def is_in_use(host, unit):
+def is_running_or_enabled(host, unit):
     """Return whether a systemd service or timer is running or enabled."""
     output = host.read_output(
         "systemctl", "show", "--property=ActiveState,UnitFileState", qualify_unit(unit)
@@ -641,7 +641,9 @@ def stop_api_server(host):
 
     # Let the kubelet stop it, but reserve enough time to stop the container directly.
     kubelet_timeout_s = host.request["seconds"] - 15
-    if not is_in_use(host, "kubelet") or not host.wait_until(is_port_closed, kubelet_timeout_s):
+    if not is_running_or_enabled(host, "kubelet") or not host.wait_until(
+        is_port_closed, kubelet_timeout_s
+    ):
         stop_containers(host, 'labels."io.kubernetes.container.name"==kube-apiserver')
     if host.wait_until(is_port_closed, PORT_CLOSE_TIMEOUT_S):
         host.changes.append("the API server has stopped")
@@ -683,7 +685,9 @@ def reset(host):
     uses_calico = host.exists(CALICO_CONFIG)
     is_node = bool(read_node_names(host))
 
-    missing_mount = unmounted(host, ETCD_DATA, ETCD_CONFIG_DIRECTORY + "/" + MOUNT_RECORD)
+    missing_mount = find_missing_mount(
+        host, ETCD_DATA, ETCD_CONFIG_DIRECTORY + "/" + MOUNT_RECORD_NAME
+    )
     if missing_mount:
         host.left.append(
             f"{missing_mount} is not mounted: the disk that belongs there may hold the data of the"
@@ -723,7 +727,7 @@ def remove_static_pod_manifests(host):
 
 def stop_service(host, name):
     """Stop and disable a systemd unit, if it is running or enabled."""
-    if not is_in_use(host, name):
+    if not is_running_or_enabled(host, name):
         return
     code, output = host.run(
         "systemctl", "disable", "--now", qualify_unit(name), timeout_s=SERVICE_STOP_TIMEOUT_S
@@ -1002,7 +1006,7 @@ def is_cluster_rule(line):
 # Removing a stale Pod network from a host that is joining. The minion imports these functions.
 
 
-def other_network(host, pod_cidr):
+def find_stale_interfaces(host, pod_cidr):
     """Return the interfaces that an earlier Node or cluster has left on this host.
 
     ``pod_cidr`` is this node's Pod network, or empty if it is unknown. Without a kubelet, all Pod
@@ -1010,7 +1014,7 @@ def other_network(host, pod_cidr):
     the Node was deleted, and was given a new Pod CIDR when it registered again.
     """
     interfaces = [name for name in INTERFACES if has_interface(host, name)]
-    if not is_in_use(host, "kubelet"):
+    if not is_running_or_enabled(host, "kubelet"):
         return interfaces
     if not pod_cidr or BRIDGE not in interfaces:
         return []
@@ -1027,14 +1031,14 @@ def read_bridge_addresses(host):
     return [ipaddress.ip_address(address) for address in addresses]
 
 
-def forget_other_network(host, pod_cidr):
+def remove_stale_network(host, pod_cidr):
     """Remove the Pod network that an earlier Node or cluster has left in the kernel."""
-    if not is_in_use(host, "kubelet"):
+    if not is_running_or_enabled(host, "kubelet"):
         networks = read_pod_networks(host)
         remove_pod_network(host, networks)
         remove_tunnel_addresses(host, networks)
         remove_iptables_rules(host)
-    elif other_network(host, pod_cidr):
+    elif find_stale_interfaces(host, pod_cidr):
         restart_pod_network(host, ipaddress.ip_network(pod_cidr))
 
 

@@ -83,7 +83,9 @@ def confirm_removal(ctx: CommandContext, node: str, options: RemovalOptions) -> 
     StoppedError if the operator declines.
     """
     preview_command = options.format_command(node, dry_run=True)
-    ctx.ensure_can_ask(f"show the removal with {preview_command}, then run it without confirm=True")
+    ctx.ensure_can_prompt(
+        f"show the removal with {preview_command}, then run it without confirm=True"
+    )
     plan = planner.preview(ctx.cluster, ctx.settings(), node, options, ctx.clock)
     raise_if_error(plan.rejection)
     if not plan.is_empty:
@@ -134,12 +136,14 @@ def remove_node(
         if result.ok:
             # This forks, so it cannot run concurrently with the thread that renews the lock below.
             clean_up = partial(metalk8s_references.clean_up, run, settings, removal.inventory)
-            notes += run.after_changes("the update of MetalK8s's add-ons", clean_up, [], notes)
+            notes += run.call_or_note_failure(
+                "the update of MetalK8s's add-ons", clean_up, [], notes
+            )
         with run.lock.renewing(CLEANUP_TIMEOUT_S):
             finish = partial(build_final_notes, removal, result)
-            notes += run.after_changes("the update of other nodes", finish, [], notes)
+            notes += run.call_or_note_failure("the update of other nodes", finish, [], notes)
             read_state = partial(read_cluster_state, run.cluster)
-            state_after = run.after_changes(
+            state_after = run.call_or_note_failure(
                 "the report of the cluster's state", read_state, None, notes
             )
 
@@ -174,7 +178,7 @@ def _prepare_removal(
 ) -> Removal:
     """Plan the removal without changing anything. Raise an error if it must not go ahead."""
     with run.interruptible(PLANNING_TIMEOUT_S):
-        running_operations.ensure_none(run.cluster, run.earlier_jobs)
+        running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
         run.progress(node, "look", "at the cluster and the host")
         inventory, plan = planner.discover_and_plan(run.cluster, settings, node, options, run.clock)
         if roles.ETCD in plan.roles and not plan.is_empty:
@@ -192,11 +196,11 @@ def _run_steps(removal: Removal) -> NodeReport:
     # run_steps yields so that an expansion can interleave nodes. A removal has only one node.
     for _ in removal.run_steps(name, _select_steps_to_run(removal), removal):
         pass
-    report = removal.report(name)
+    report = removal.build_node_report(name)
     if report.ok:
         removal.run.journal.deployment_settled(name)
         if removal.inventory.host_report:
-            former_hosts.forget(removal.run.cluster.opts, name)
+            former_hosts.delete_manifest(removal.run.cluster.opts, name)
     error_message = report.error["message"] if report.error else ""
     removal.run.journal.node_finished(name, error_message)
     return report

@@ -45,7 +45,7 @@ from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.removal.registry.api import list_archives
 from metalk8s_expand.runs.journal_reader import read_journal
-from metalk8s_expand.runs.journal_record import UNDONE
+from metalk8s_expand.runs.journal_record import REMOVAL_STARTED
 from metalk8s_expand.sanitize import sanitize
 
 log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ def discover_node(
     nodes = kube.nodes()
     node = _find_node(nodes, name)
     contact = _find_contact(cluster, settings, name, node)
-    contact_file = former_hosts.locate(cluster.opts, name)
+    contact_file = former_hosts.locate_manifest(cluster.opts, name)
     host = host_reset.inspect_host(cluster, settings, contact)
     pods = list_pods(kube, name)
     etcd = connect_to_remaining_members(cluster, name, nodes)
@@ -225,7 +225,7 @@ def _find_contact(
     """
     if name in settings.nodes:
         return settings.nodes[name]
-    contact = _parse_contact(node) or _parse_contact(former_hosts.recall(cluster.opts, name))
+    contact = _parse_contact(node) or _parse_contact(former_hosts.load_manifest(cluster.opts, name))
     if contact is None:
         return None
     # After a rename or a reinstallation, another declaration has the current SSH settings.
@@ -246,7 +246,7 @@ def _was_removed(cluster: ClusterContext, name: str) -> bool:
     """Return whether an earlier run has removed this node, even if it could not report so."""
     # A run that was killed, or that timed out on a finalizer, may still have deleted the Node.
     record = read_journal(cluster.kube)
-    if record and record.unfinished.get(name) == UNDONE:
+    if record and record.unfinished.get(name) == REMOVAL_STARTED:
         return True
     for path in reversed(cache.list_reports(cluster.opts)):
         report = cache.load_report(path)

@@ -140,7 +140,7 @@ def save_snapshot(removal: Removal) -> None:
     if removal.snapshot is not None:
         return
     try:
-        removal.snapshot = removal.run.save_etcd(removal.settings)
+        removal.snapshot = removal.run.take_etcd_snapshot(removal.settings)
     except PreflightError as error:
         # The exit code of PreflightError promises that nothing was changed, which is no longer so.
         raise DeployError(

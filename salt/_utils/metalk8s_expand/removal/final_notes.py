@@ -21,7 +21,7 @@ def build_final_notes(removal: Removal, result: NodeReport) -> list[str]:
         notes = [f"{name} does not exist: nothing to do"]
         if roles.MASTER in removal.inventory.roles:
             # An earlier run may have been killed right after it deleted the Node.
-            notes += removal.run.update_proxies_of_metalk8s()
+            notes += removal.run.update_metalk8s_proxies()
         return notes
     if not result.ok:
         return [_describe_failed_removal(removal, result)]
@@ -36,7 +36,7 @@ def build_final_notes(removal: Removal, result: NodeReport) -> list[str]:
         )
     if roles.MASTER in plan.roles:
         notes += _update_standalone_proxies(removal)
-        notes += removal.run.update_proxies_of_metalk8s()
+        notes += removal.run.update_metalk8s_proxies()
     return notes
 
 
@@ -75,9 +75,9 @@ def _update_standalone_proxies(removal: Removal) -> list[str]:
         result = standalone_proxies.update(cluster, nodes)
     except ExpandError as error:
         return [f"the API proxies may still list {name}: {error.message}; {reassurance}"]
-    if not result.behind:
+    if not result.stale:
         return []
-    stale_nodes = format_first_names(result.behind)
+    stale_nodes = format_first_names(result.stale)
     return [
         f"these API proxies may still list {name}: {stale_nodes}; {reassurance}; start their"
         " minions, and the next expand updates them"

@@ -33,14 +33,14 @@ from metalk8s_expand.sanitize import sanitize, sanitize_json
 log = logging.getLogger(__name__)
 
 # The script's modes. This one inspects the host and changes nothing.
-LOOK = "look"
+INSPECT = "look"
 # Stops the API server.
 STOP_API_SERVER = "withdraw"
 # Stops all cluster services and wipes their files.
-RETIRE = "retire"
+RESET = "retire"
 
 # The kubelet may be slow to stop an API server, and a disk may be slow to delete etcd's data.
-SCRIPT_TIMEOUTS_S: Mapping[str, float] = {LOOK: 15.0, STOP_API_SERVER: 90.0, RETIRE: 240.0}
+SCRIPT_TIMEOUTS_S: Mapping[str, float] = {INSPECT: 15.0, STOP_API_SERVER: 90.0, RESET: 240.0}
 # How much longer than the connection and script timeouts the whole SSH call may take.
 SSH_MARGIN_S = 30
 
@@ -93,7 +93,7 @@ _INSPECTION_SCHEMA: Schema = {
 }
 _CHANGE_SCHEMA: Schema = {"changes": [str], "left": [str], "failed": [str], "refused": str}
 # Completes the sentence "the host could not ...".
-_ACTIONS = {STOP_API_SERVER: "stop its API server", RETIRE: "complete the reset"}
+_ACTIONS = {STOP_API_SERVER: "stop its API server", RESET: "complete the reset"}
 
 
 def build_target(cluster: ClusterContext, settings: Settings, node: NodeSpec) -> Target:
@@ -109,7 +109,7 @@ def inspect_host(
     if node is None:
         return HostInventory(failure="neither the pillar nor a Node has its address")
     try:
-        response = run_action(cluster, settings, node, LOOK)
+        response = run_action(cluster, settings, node, INSPECT)
     except UnreachableError as error:
         log.debug("cannot inspect the host of %s: cause %s", sanitize(node.name), error.cause)
         return HostInventory(
@@ -182,7 +182,7 @@ def run_action(
         "node": node.name,
         "epoch": epoch,
         "master_key": read_master_key(cluster.opts),
-        "pod_networks": _read_pod_networks(cluster, settings) if mode == RETIRE else [],
+        "pod_networks": _read_pod_networks(cluster, settings) if mode == RESET else [],
         "seconds": script_timeout_s,
     }
     source = Path(reset_host.__file__).read_text(encoding="utf-8")
@@ -191,7 +191,7 @@ def run_action(
 
     log.debug("running reset_host.py on %s: mode %s, epoch %s", sanitize(node.name), mode, epoch)
     result = run_script(target, source, json.dumps(request), timeout_s)
-    response = host_facts.answer(result.stdout, reset_host.MARK)  # type: ignore[no-untyped-call]
+    response = host_facts.parse_output(result.stdout, reset_host.MARK)  # type: ignore[no-untyped-call]
     if response is None:
         # Diagnose the failure like every other command that uses SSH.
         ssh_result = check_ssh([target], settings.ssh_timeout)[target.name]
@@ -203,7 +203,7 @@ def run_action(
         description = f"the host gave no answer to {mode}, its command"
         raise build_no_output_error(node.name, description, result, hint)
 
-    schema = _INSPECTION_SCHEMA if mode == LOOK else _CHANGE_SCHEMA
+    schema = _INSPECTION_SCHEMA if mode == INSPECT else _CHANGE_SCHEMA
     problem = find_schema_error(response, schema, "its answer")
     if problem:
         raise UnreachableError(

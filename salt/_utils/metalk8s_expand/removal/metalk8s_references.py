@@ -201,9 +201,9 @@ def _find_upgrade_problems(kube: Kube, version: str) -> list[str]:
 
 def _orchestrate(run: RunContext, sls: str, version: str) -> list[str]:
     """Run an SLS as an orchestration, wait for its result, and return its failures."""
-    run.ensure_may_begin("references")
+    run.ensure_step_can_start("references")
     jobs = orchestrations.Orchestrations(run.cluster.opts)
-    job = jobs.new()
+    job = jobs.generate_job_id()
 
     def read_failures() -> list[str] | Pending:
         result = jobs.result(job)
@@ -217,7 +217,7 @@ def _orchestrate(run: RunContext, sls: str, version: str) -> list[str]:
     try:
         jobs.start(job, sls, saltenv.format_saltenv(version), {})
         wait = Wait(sls, ORCHESTRATION_TIMEOUT_S, code="orchestration-timeout")
-        return poll_until(wait, read_failures, run.patient_clock)
+        return poll_until(wait, read_failures, run.stoppable_clock)
     finally:
         jobs.forget_states(job)
 
@@ -230,7 +230,7 @@ def _describe_stale_etcd_endpoints(
     Changing the flag restarts every API server, so the operator chooses the time.
     """
     try:
-        pods = kube.listed(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
+        pods = kube.list_all(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
     except ExpandError as error:
         return [f"the API servers may still list {name} as an etcd endpoint: {error.as_problem}"]
     nodes = []
@@ -277,11 +277,11 @@ def _find_metalk8s_version(cluster: ClusterContext) -> str | None:
     if cluster_version is None:
         return None
     version = cluster_version.items[0]
-    return version if cluster.is_of_metalk8s(version) else None
+    return version if cluster.uses_metalk8s(version) else None
 
 
 def _has_sls(cluster: ClusterContext, sls: str, version: str) -> bool:
-    return cluster.files.has(sls, saltenv.format_saltenv(version))
+    return cluster.files.has_sls(sls, saltenv.format_saltenv(version))
 
 
 def _format_command(sls: str, version: str) -> str:

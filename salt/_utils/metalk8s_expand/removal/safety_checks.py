@@ -45,7 +45,7 @@ def ensure_safe_to_continue(removal: Removal) -> None:
     run = removal.run
     run.lock.check()
     # MetalK8s's user interface and upgrade script do not take our lock.
-    running_operations.ensure_none(run.cluster, run.earlier_jobs, "the removal has stopped")
+    running_operations.ensure_none_running(run.cluster, run.earlier_jobs, "the removal has stopped")
     if removal.inventory.is_identified:
         return
     wait = Wait(

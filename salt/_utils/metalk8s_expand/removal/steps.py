@@ -50,7 +50,7 @@ def reset_host(removal: Removal) -> str:
         etcd_steps.ensure_no_member(removal)
     ensure_safe_to_continue(removal)
     removal.run.cluster.keys().delete(removal.name)
-    return _change_host(removal, host_reset.RETIRE)
+    return _change_host(removal, host_reset.RESET)
 
 
 def delete_minion_key(removal: Removal) -> str:
@@ -79,7 +79,7 @@ def delete_node(removal: Removal) -> str:
     ensure_safe_to_continue(removal)
     if removal.plan.host_abandoned and removal.inventory.contact:
         # Save the address, so that a later removal can wipe the host if it comes back.
-        former_hosts.remember(removal.run.cluster.opts, removal.inventory.contact)
+        former_hosts.save_manifest(removal.run.cluster.opts, removal.inventory.contact)
     delete_record(kube, name)
     node = kube.node(name)
     if node is None:

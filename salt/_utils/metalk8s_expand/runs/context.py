@@ -46,7 +46,7 @@ class RunContext:
     # Whether the run had to wait before it started. If so, anything read earlier may be stale.
     waited: bool = False
 
-    def ensure_may_begin(self, step: str) -> None:
+    def ensure_step_can_start(self, step: str) -> None:
         """Raise LockLostError if the lock is lost, or StoppedError if a stop was requested."""
         self.lock.check()
         self.ensure_not_stopped(f"before the step {step}")
@@ -62,11 +62,13 @@ class RunContext:
             )
 
     @property
-    def patient_clock(self) -> Clock:
+    def stoppable_clock(self) -> Clock:
         """A clock for waits between steps. Its sleep renews the lock and honors stop requests."""
         return TickingClock(self.clock, self.ensure_not_stopped)
 
-    def after_changes(self, what: str, work: Callable[[], T], default: T, notes: list[str]) -> T:
+    def call_or_note_failure(
+        self, what: str, work: Callable[[], T], default: T, notes: list[str]
+    ) -> T:
         """Call ``work``. If it fails, add the error to ``notes`` and return ``default``.
 
         Use this once the run has changed the cluster: the report must list those changes whatever
@@ -90,22 +92,22 @@ class RunContext:
 
         The block must not start Salt jobs, and must either change nothing or undo its changes.
         """
-        with self.lock.renewing(timeout_s), self.signal.ends_block():
+        with self.lock.renewing(timeout_s), self.signal.interruptible():
             yield
 
-    def save_etcd(self, settings: Settings) -> SnapshotReport | None:
+    def take_etcd_snapshot(self, settings: Settings) -> SnapshotReport | None:
         """Take an etcd snapshot while a thread renews the lock. Return its entry for the report."""
         with self.interruptible(settings.etcd_snapshot.timeout_s + COPY_TIMEOUT_S):
             return etcd_snapshot.take_etcd_snapshot(
                 self.cluster, settings, self.progress.run, self.clock, self.progress
             )
 
-    def update_proxies_of_metalk8s(self, failed: Collection[str] = ()) -> list[str]:
+    def update_metalk8s_proxies(self, failed: Collection[str] = ()) -> list[str]:
         """Update MetalK8s's API proxies to list every API server. Return notes for the report.
 
         No proxy is restarted just to add one of the ``failed`` nodes.
         """
-        with self.lock.renewing(metalk8s_proxies.LIMIT_S):
+        with self.lock.renewing(metalk8s_proxies.UPDATE_TIMEOUT_S):
             return metalk8s_proxies.update_stale(
                 self.cluster, self.clock, self._confirm_proxy_restart, failed
             )

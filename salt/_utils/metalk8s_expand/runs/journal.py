@@ -60,13 +60,13 @@ class JournalWriter:
                 len(previous.unfinished),
             )
         # The current record, including changes that have not been written yet.
-        self.now = journal_record.build_next_record(previous, new)
+        self.record = journal_record.build_next_record(previous, new)
 
     @contextmanager
-    def gathered(self) -> Iterator[None]:
+    def batch_writes(self) -> Iterator[None]:
         """Batch the changes that a later run does not depend on, writing once a second at most.
 
-        The block must call ``catch_up`` frequently.
+        The block must call ``flush_if_due`` frequently.
         """
         self._is_batching = True
         try:
@@ -74,9 +74,9 @@ class JournalWriter:
         finally:
             self._is_batching = False
             if self._has_pending_changes:
-                self.try_to_keep()
+                self.try_save()
 
-    def catch_up(self) -> None:
+    def flush_if_due(self) -> None:
         """Write batched changes if they are due. If that fails, the next call tries again."""
         if self._has_pending_changes and self._is_write_due():
             try:
@@ -86,80 +86,80 @@ class JournalWriter:
 
     def reset(self, busy: Collection[str] = ()) -> None:
         """Forget the steps of earlier runs, except on the ``busy`` nodes."""
-        self.now = self.now.reset(busy)
-        self.keep()
+        self.record = self.record.reset(busy)
+        self.save()
 
     def step_started(self, node: str, step: str) -> None:
         """Record a step before starting it.
 
         Raises LockLostError or UnreachableError if the step must not start.
         """
-        self.now = self.now.step_started(node, step, self._clock.now())
-        self._write_or_batch(self.keep)
+        self.record = self.record.step_started(node, step, self._clock.now())
+        self._write_or_batch(self.save)
 
     def job_started(self, node: str, job: str) -> None:
         """Record the Salt job of a node's current step before starting the job."""
-        self.now = self.now.job_started(node, job)
-        self.keep()
+        self.record = self.record.job_started(node, job)
+        self.save()
 
     def node_created(self, node: str) -> None:
         """Record a Node before creating it."""
-        self.now = self.now.node_created(node)
-        self.keep()
+        self.record = self.record.node_created(node)
+        self.save()
 
     def record_learner(self, node: str, peer_url: str) -> None:
         """Record an etcd learner before adding it."""
-        self.now = self.now.record_learner(node, peer_url)
-        self.keep()
+        self.record = self.record.record_learner(node, peer_url)
+        self.save()
 
     def forget_learner(self, node: str) -> None:
         """Record that a node's learner was promoted or removed. The next write stores this."""
-        self.now = self.now.forget_learner(node)
+        self.record = self.record.forget_learner(node)
 
     def work_deferred(self, node: str, kinds: Collection[str]) -> None:
         """Record work to do after a node's deployment. It is stored along with the node's job."""
-        self.now = self.now.work_deferred(node, kinds)
+        self.record = self.record.work_deferred(node, kinds)
 
     def work_done(self, kind: str, nodes: Collection[str]) -> None:
         """Record that one kind of deferred work is done for these nodes."""
-        self.now = self.now.work_done(kind, nodes)
-        self._write_or_batch(self.try_to_keep)
+        self.record = self.record.work_done(kind, nodes)
+        self._write_or_batch(self.try_save)
 
     def node_claimed(self, node: str) -> None:
         """Record that a Node was claimed by a kubelet or deleted. The next write stores this."""
-        self.now = self.now.node_claimed(node)
+        self.record = self.record.node_claimed(node)
 
     def deployment_settled(self, node: str) -> None:
         """Record that a node was deployed or removed. The next write stores this."""
-        self.now = self.now.deployment_settled(node)
+        self.record = self.record.deployment_settled(node)
 
     def node_finished(self, node: str, failure: str = "") -> None:
         """Record that a node has succeeded or, if ``failure`` gives a reason, failed."""
-        self.now = self.now.node_finished(node, failure)
-        self._write_or_batch(self.try_to_keep)
+        self.record = self.record.node_finished(node, failure)
+        self._write_or_batch(self.try_save)
 
     def node_stopped(self, node: str) -> None:
         """Record that the run stopped between two steps of a node. This is not a failure."""
-        self.now = self.now.node_stopped(node)
-        self._write_or_batch(self.try_to_keep)
+        self.record = self.record.node_stopped(node)
+        self._write_or_batch(self.try_save)
 
     def log_line(self, line: LogLine) -> None:
         """Record a progress line. The next write stores it."""
-        self.now = self.now.log_line(line)
+        self.record = self.record.log_line(line)
 
     def close(self, outcome: str) -> None:
         """Record that the run has ended, and how."""
-        self.now = self.now.close(self._clock.now(), outcome)
-        self.try_to_keep()
+        self.record = self.record.close(self._clock.now(), outcome)
+        self.try_save()
 
-    def try_to_keep(self) -> None:
+    def try_save(self) -> None:
         """Write the journal, and only log a warning if that fails."""
         try:
-            self.keep()
+            self.save()
         except ExpandError as error:
             log.warning("cannot write the journal: %s", error.message)
 
-    def keep(self) -> None:
+    def save(self) -> None:
         """Write the journal, retrying after conflicts and connection errors.
 
         Raises LockLostError if a newer run has taken the journal over.
@@ -167,7 +167,7 @@ class JournalWriter:
         self._retry(self._write)
 
     def _write_or_batch(self, write: Callable[[], None]) -> None:
-        """Call ``write`` if a write is due. Otherwise leave the change to ``catch_up``."""
+        """Call ``write`` if a write is due. Otherwise leave the change to ``flush_if_due``."""
         self._has_pending_changes = True
         if self._is_write_due():
             write()
@@ -179,7 +179,7 @@ class JournalWriter:
 
     def _write(self) -> None:
         self._last_write_at = self._clock.monotonic()
-        data = {DATA_KEY: journal_record.serialize(self.now)}
+        data = {DATA_KEY: journal_record.serialize(self.record)}
         try:
             self._config_map = store_config_map(self._kube, NAMESPACE, NAME, data, self._config_map)
             self._has_pending_changes = False
@@ -188,9 +188,10 @@ class JournalWriter:
             log.debug("the journal write failed, reading it again: %s", error.message)
             config_map = self._kube.config_map(NAMESPACE, NAME)
             stored = journal_record.parse_config_map(config_map)
-            if stored is not None and stored.epoch > self.now.epoch:
+            if stored is not None and stored.epoch > self.record.epoch:
                 raise LockLostError(
-                    f"{stored.title} is newer than this run, which stops before its next change",
+                    f"{stored.description} is newer than this run, which stops before its"
+                    " next change",
                     hint="follow it: salt-run metalk8s_expand.status follow=True",
                 ) from error
             self._config_map = config_map

@@ -14,6 +14,7 @@ from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
 from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.errors import DeadlineError, UnreachableError
+from metalk8s_expand.hints import format_command
 from metalk8s_expand.runs import journal_record, lock_rules
 from metalk8s_expand.runs.journal import UPDATE_INTERVAL_S
 from metalk8s_expand.runs.journal_record import NAME, NAMESPACE, JournalRecord
@@ -73,7 +74,7 @@ def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> Current
     lease = lock_rules.parse_lease(leases.get())
     alive = lease is not None and lease.run == record.run and is_alive(lease, now)
 
-    current_steps = record.doing_now
+    current_steps = record.current_steps
     nodes: dict[str, CurrentStepData] = {}
     for name, step in record.nodes.items():
         nodes[name] = {
@@ -84,7 +85,7 @@ def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> Current
         }
     return {
         "run": record.run,
-        "doing": record.doing,
+        "doing": record.command,
         "host": record.host,
         "started": record.started,
         "alive": alive,
@@ -131,7 +132,7 @@ def follow_run(
     if first is None or first.ended is not None:
         print_line(LogLine("No run is active."))
         return
-    print_line(LogLine(f"{first.title}, since {clock.now() - first.started:.0f} s:"))
+    print_line(LogLine(f"{first.description}, since {clock.now() - first.started:.0f} s:"))
     latest = first
     printed_count = 0
     is_first_poll = True
@@ -143,7 +144,7 @@ def follow_run(
         if not is_first_poll:
             record = _read_live_journal(kube, leases, clock, watch)
             if record is None or record.run != first.run:
-                return f"{first.title} is over, another run has started"
+                return f"{first.description} is over, another run has started"
             latest = record
         is_first_poll = False
 
@@ -152,8 +153,8 @@ def follow_run(
         printed_count = latest.line_count
         if latest.ended is None:
             return Pending(())
-        report_command = f"salt-run metalk8s_expand.report {first.run}"
-        return f"{first.title} has {latest.outcome}. Its report: {report_command}"
+        report_command = f"{format_command('report')} {first.run}"
+        return f"{first.description} has {latest.outcome}. Its report: {report_command}"
 
     # There is no timeout, because a run may take hours. A dead run is detected through its Lease.
     wait = Wait("the run to end", math.inf, interval=UPDATE_INTERVAL_S)
@@ -182,7 +183,8 @@ def _read_live_journal(
         return record
     if lease is None or lease.run != record.run or watch.is_gone(lease, clock.monotonic()):
         raise DeadlineError(
-            f"{record.title} has stopped renewing its lock: it was killed, or its host is down",
+            f"{record.description} has stopped renewing its lock: it was killed, or its host"
+            " is down",
             code="run-dead",
             hint="run its command again with wait_s=90: it takes over and resumes the run",
             log=f"/var/log/salt/master on {record.host}",

@@ -36,7 +36,7 @@ MAX_BYTES = 900_000
 # Larger timestamps, in seconds since the epoch, are rejected as corrupt.
 MAX_TIMESTAMP = 1e12
 # Replaces the job ID in ``JournalRecord.unfinished`` once a removal starts to dismantle the node.
-UNDONE = "removal"
+REMOVAL_STARTED = "removal"
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class JournalRecord:
     # The run ID.
     run: str
     # The command and its nodes.
-    doing: str
+    command: str
     # The host on which the command runs.
     host: str
     # The fencing token of the run's lock. Later runs have higher values.
@@ -94,12 +94,12 @@ class JournalRecord:
         return {step.job for step in self.nodes.values() if step.job}
 
     @property
-    def title(self) -> str:
+    def description(self) -> str:
         """A description of the run for use in messages."""
-        return f"the run {self.run} ({self.doing}, on {self.host})"
+        return f"the run {self.run} ({self.command}, on {self.host})"
 
     @property
-    def doing_now(self) -> dict[str, StepInProgress]:
+    def current_steps(self) -> dict[str, StepInProgress]:
         """The steps in ``nodes`` that this run started, without those of earlier runs."""
         return {name: step for name, step in self.nodes.items() if step.since >= self.started}
 
@@ -108,7 +108,7 @@ class JournalRecord:
         nodes = {**self.nodes, node: StepInProgress(step, now)}
         unfinished = dict(self.unfinished)
         if step in DESTRUCTIVE_STEPS:
-            unfinished[node] = UNDONE
+            unfinished[node] = REMOVAL_STARTED
         return replace(self, nodes=nodes, unfinished=unfinished)
 
     def job_started(self, node: str, job: str) -> JournalRecord:
@@ -229,7 +229,7 @@ def _dump_json(record: JournalRecord) -> str:
     # Other releases read these keys: add new ones, but never rename or remove any.
     fields = {
         "run": record.run,
-        "doing": record.doing,
+        "doing": record.command,
         "host": record.host,
         "epoch": record.epoch,
         "started": record.started,
@@ -288,7 +288,7 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
     ended = fields.get("ended")
     return JournalRecord(
         run=str(fields["run"]),
-        doing=str(fields["doing"]),
+        command=str(fields["doing"]),
         host=str(fields["host"]),
         epoch=_parse_count(fields["epoch"]),
         started=parse_timestamp(fields["started"]),
@@ -330,7 +330,7 @@ def _infer_unfinished_deployments(record: JournalRecord) -> dict[str, str]:
         if step.step == StepName.DEPLOY:
             unfinished[node] = step.job
         if step.step in DESTRUCTIVE_STEPS:
-            unfinished[node] = UNDONE
+            unfinished[node] = REMOVAL_STARTED
     return unfinished
 
 

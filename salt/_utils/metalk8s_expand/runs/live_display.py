@@ -109,7 +109,7 @@ class LiveDisplay:
         """
         known_successes = sum(not node.failure for node in self._finished.values())
         new_successes = record.finished - known_successes
-        for name, step in record.doing_now.items():
+        for name, step in record.current_steps.items():
             self._node_start_times.setdefault(name, step.since)
 
         departed_names = [name for name in self._node_start_times if name not in record.nodes]
@@ -123,7 +123,7 @@ class LiveDisplay:
             self._finished[name] = FinishedNode(name, 0.0, escape_control_chars(reason))
 
     def _build_view(self, record: JournalRecord, now: float) -> LiveView:
-        steps = dict(record.doing_now)
+        steps = dict(record.current_steps)
         for name, step in self._announced_steps.items():
             if name not in record.nodes:
                 steps[name] = step

@@ -32,9 +32,9 @@ log = logging.getLogger(__name__)
 
 # The average interval between polls while waiting for the lock. Jitter keeps candidates that
 # started together from polling in lockstep.
-POLL_S = 0.5
+POLL_INTERVAL_S = 0.5
 # Before a change, the Lease is renewed unless the last renewal is more recent than this.
-FRESH_LEASE_S = 1.0
+MAX_LEASE_AGE_S = 1.0
 # How often a write is attempted if it conflicts. A waiting candidate then goes back to polling.
 MAX_WRITE_ATTEMPTS = 5
 
@@ -74,10 +74,10 @@ def acquire(
         if wait_s and lease and lease.holder != announced_holder:
             announced_holder = lease.holder
             log.debug("waiting up to %.0f s for the lock, held by %r", wait_s, lease.holder)
-            waiting(lease.title)
+            waiting(lease.description)
         return Pending((), _build_locked_error(lease, wait_s))
 
-    wait = Wait("the lock", wait_s, interval=lambda: POLL_S * random.uniform(0.5, 1.5))
+    wait = Wait("the lock", wait_s, interval=lambda: POLL_INTERVAL_S * random.uniform(0.5, 1.5))
     return poll_until(wait, try_acquire, clock)
 
 
@@ -176,7 +176,7 @@ class Lock:
         self._renew_if_older_than(self._lease.duration / lock_rules.RENEWALS_PER_DURATION)
 
     @property
-    def stop(self) -> str:
+    def stop_requested_by(self) -> str:
         """Who asked this run to stop, or an empty string.
 
         The value dates from the last renewal; call ``check`` to refresh it.
@@ -188,7 +188,7 @@ class Lock:
 
         Raises LockLostError if the Lease was taken away or was not renewed in time.
         """
-        self._renew_if_older_than(FRESH_LEASE_S)
+        self._renew_if_older_than(MAX_LEASE_AGE_S)
         if self._lost_reason:
             raise LockLostError(
                 "this run has lost the lock, so it stops before its next change:"
@@ -310,7 +310,7 @@ class Lock:
             if not stored.holder:
                 raise LockLostError("another client cleared its holder", hint=STATUS_HINT)
             if stored.holder != self._claim.identity:
-                raise LockLostError(f"it is held by {stored.title}", hint=STATUS_HINT)
+                raise LockLostError(f"it is held by {stored.description}", hint=STATUS_HINT)
             self._lease = stored
         raise ConflictError(
             "another client keeps changing the Lease", code="lease-conflict", hint=STATUS_HINT
@@ -325,7 +325,7 @@ def _build_locked_error(lease: Lease | None, wait_s: float) -> LockedError:
         )
     waited = f" after {wait_s:.0f} s of waiting" if wait_s else ""
     return LockedError(
-        f"another run holds the lock{waited}: {lease.title}",
+        f"another run holds the lock{waited}: {lease.description}",
         hint=(
             "wait for it with wait_s=SECONDS. If that run is dead, waiting more than"
             f" {lease.duration:.0f} s takes the lock over. Inspect the lock: {STATUS_HINT}"

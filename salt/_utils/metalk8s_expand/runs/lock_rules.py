@@ -24,17 +24,17 @@ RawLease = Mapping[str, Any]
 DURATION_S = 60
 # The holder trusts a renewal for this fraction of the lease duration. The rest is a margin for a
 # change that is already in progress, and for clocks that run at slightly different speeds.
-SAFE_SHARE = 0.9
+SAFE_DURATION_FRACTION = 0.9
 # At this rate, a call can block the run for more than half the duration without losing the Lease.
 RENEWALS_PER_DURATION = 5
 
-PREFIX = "metalk8s-expand.scality.com/"
-HOST_ANNOTATION = f"{PREFIX}host"
-USER_ANNOTATION = f"{PREFIX}user"
-RUN_ANNOTATION = f"{PREFIX}run"
-COMMAND_ANNOTATION = f"{PREFIX}doing"
-PROCESS_ANNOTATION = f"{PREFIX}process"
-STOP = f"{PREFIX}stop"
+ANNOTATION_PREFIX = "metalk8s-expand.scality.com/"
+HOST_ANNOTATION = f"{ANNOTATION_PREFIX}host"
+USER_ANNOTATION = f"{ANNOTATION_PREFIX}user"
+RUN_ANNOTATION = f"{ANNOTATION_PREFIX}run"
+COMMAND_ANNOTATION = f"{ANNOTATION_PREFIX}doing"
+PROCESS_ANNOTATION = f"{ANNOTATION_PREFIX}process"
+STOP_ANNOTATION = f"{ANNOTATION_PREFIX}stop"
 
 UNKNOWN_HOST = "the holder's host"
 # 2020-01-01 UTC. A new Lease starts with the seconds since then as its epoch, so that the epoch
@@ -62,7 +62,7 @@ class LeaseHolder:
     # The run ID. If it is empty, the next ID is assigned when the Lease is acquired.
     run: str
     # The command and its nodes, for display only.
-    doing: str
+    command: str
     # Lets other processes on the same host detect that the holder has exited. May be empty.
     process: str = ""
 
@@ -72,7 +72,7 @@ class LeaseHolder:
             HOST_ANNOTATION: self.host,
             USER_ANNOTATION: self.user,
             RUN_ANNOTATION: self.run,
-            COMMAND_ANNOTATION: self.doing,
+            COMMAND_ANNOTATION: self.command,
             PROCESS_ANNOTATION: self.process or None,
         }
 
@@ -96,7 +96,7 @@ class Lease:
     # The ID of the holder's run or, if the Lease is free, of the last run.
     run: str
     # The holder's command and its nodes.
-    doing: str
+    command: str
     user: str
     host: str
     # See ``LeaseHolder.process``.
@@ -124,18 +124,18 @@ class Lease:
             duration=float(spec.get("leaseDurationSeconds") or DURATION_S),
             version=(str(metadata.get("uid") or ""), str(metadata.get("resourceVersion") or "")),
             run=get_annotation(RUN_ANNOTATION),
-            doing=get_annotation(COMMAND_ANNOTATION),
+            command=get_annotation(COMMAND_ANNOTATION),
             user=get_annotation(USER_ANNOTATION),
             host=get_annotation(HOST_ANNOTATION, UNKNOWN_HOST),
             process=get_annotation(PROCESS_ANNOTATION),
-            stop=get_annotation(STOP),
+            stop=get_annotation(STOP_ANNOTATION),
             stored=stored,
         )
 
     @property
-    def title(self) -> str:
+    def description(self) -> str:
         """A description of the holder for use in messages."""
-        command = self.doing or "?"
+        command = self.command or "?"
         run = self.run or "?"
         user = self.user or "?"
         host = "?" if self.host == UNKNOWN_HOST else self.host
@@ -176,7 +176,7 @@ class RenewalWatch:
 
 def has_expired(renewed_at: float, duration: float, now: float) -> bool:
     """Return whether a holder must stop, given when it sent its last successful renewal."""
-    return now - renewed_at >= SAFE_SHARE * duration
+    return now - renewed_at >= SAFE_DURATION_FRACTION * duration
 
 
 def build_acquired(
@@ -208,7 +208,7 @@ def build_acquired(
         "renewTime": timestamp,
         "leaseTransitions": epoch,
     }
-    return _apply_changes(stored, spec, {**claim.annotations(), STOP: None})
+    return _apply_changes(stored, spec, {**claim.annotations(), STOP_ANNOTATION: None})
 
 
 def build_renewed(lease: Lease, timestamp: str) -> dict[str, Any]:
@@ -222,7 +222,13 @@ def build_released(lease: Lease, timestamp: str) -> dict[str, Any]:
     The epoch and the run ID are retained, so that the next holder can choose higher ones.
     """
     spec = {"holderIdentity": None, "renewTime": timestamp}
-    removed = (HOST_ANNOTATION, USER_ANNOTATION, COMMAND_ANNOTATION, PROCESS_ANNOTATION, STOP)
+    removed = (
+        HOST_ANNOTATION,
+        USER_ANNOTATION,
+        COMMAND_ANNOTATION,
+        PROCESS_ANNOTATION,
+        STOP_ANNOTATION,
+    )
     return _apply_changes(lease.stored, spec, dict.fromkeys(removed))
 
 
@@ -231,7 +237,7 @@ def build_stop_request(lease: Lease, requested_by: str) -> dict[str, Any]:
 
     The holder sees the request when it renews the Lease before its next step.
     """
-    return _apply_changes(lease.stored, {}, {STOP: requested_by})
+    return _apply_changes(lease.stored, {}, {STOP_ANNOTATION: requested_by})
 
 
 def _apply_changes(

@@ -70,7 +70,7 @@ class Operation:
         """
         try:
             for step in steps:
-                self.run.ensure_may_begin(step.name)
+                self.run.ensure_step_can_start(step.name)
                 assert step.run is not None, "host checks run before the steps of a node"
                 yield from self._run_step(node, step.name.value, partial(step.run, *args))
         except Exception as error:
@@ -111,7 +111,7 @@ class Operation:
         """Add a finished step to a node's results."""
         self.steps.setdefault(node, []).append(step)
 
-    def report(self, name: str) -> NodeReport:
+    def build_node_report(self, name: str) -> NodeReport:
         """Build the report of one node."""
         error = self.errors.get(name)
         return NodeReport(

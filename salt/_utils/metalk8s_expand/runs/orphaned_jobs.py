@@ -56,20 +56,22 @@ class JobWatch:
         self._started_at = run.clock.monotonic()
         self._last_response_at: dict[str, float] = {}
         # The minions that did not respond to the last query.
-        self.silent: set[str] = set()
+        self.unresponsive: set[str] = set()
 
-    def ask(self, nodes: Collection[str]) -> dict[str, dict[str, str]]:
+    def query(self, nodes: Collection[str]) -> dict[str, dict[str, str]]:
         """Return descriptions of the state jobs running on these nodes, by node and job ID.
 
         A host without an accepted minion key cannot be running a job from this master. Raises
         UnreachableError if no master can send the query.
         """
         minions = self._run.cluster.minions()
-        self.silent = set(nodes)
+        self.unresponsive = set(nodes)
         with self._run.lock.renewing(2 * QUERY_TIMEOUT_S):
-            responses = minions.ask(sorted(nodes), "saltutil.running", [], limit_s=QUERY_TIMEOUT_S)
+            responses = minions.run_job(
+                sorted(nodes), "saltutil.running", [], limit_s=QUERY_TIMEOUT_S
+            )
         self._last_response_at.update(dict.fromkeys(responses, self._run.clock.monotonic()))
-        self.silent = minions.accepted(nodes).difference(responses)
+        self.unresponsive = minions.accepted(nodes).difference(responses)
 
         jobs_by_node = {}
         for node in sorted(responses):
@@ -78,11 +80,11 @@ class JobWatch:
                 jobs_by_node[node] = jobs
         return jobs_by_node
 
-    def undecided(self) -> list[str]:
+    def list_possibly_busy(self) -> list[str]:
         """Return the unresponsive minions that do not count as idle yet."""
         cutoff = self._run.clock.monotonic() - RECONNECT_TIMEOUT_S
         nodes = []
-        for node in sorted(self.silent):
+        for node in sorted(self.unresponsive):
             if self._last_response_at.get(node, self._started_at) > cutoff:
                 nodes.append(node)
         return nodes
@@ -102,7 +104,7 @@ def wait_for_jobs(
     On timeout, raise LockedError or, with ``skip_busy_nodes``, return a description of the
     remaining jobs by node. An orchestration whose node is unknown always causes an error.
     """
-    steps = run.journal.now.nodes
+    steps = run.journal.record.nodes
     deadline = run.clock.monotonic() + timeout
     nodes_by_job = {step.job: node for node, step in steps.items() if step.job}
     nodes = set(steps).intersection(selected_nodes)
@@ -169,16 +171,16 @@ def kill_jobs(run: RunContext, node: str) -> None:
     Raises LockedError if the orchestration survives. A state job that survives is terminated along
     with its minion when the host is reset.
     """
-    step = run.journal.now.nodes.get(node)
+    step = run.journal.record.nodes.get(node)
     run.lock.check()
     run.progress(node, "resume", f"stopping what an interrupted run left: {run.busy[node]}")
     if step and step.job:
         _kill_orchestration(run, node, step.job)
-    for job_id in JobWatch(run).ask([node]).get(node, ()):
+    for job_id in JobWatch(run).query([node]).get(node, ()):
         log.debug("node %s: killing state job %s", node, sanitize(job_id, MAX_DESCRIPTION_LENGTH))
         with run.lock.renewing(2 * QUERY_TIMEOUT_S):
             minions = run.cluster.minions()
-            minions.ask([node], "saltutil.kill_job", [job_id], limit_s=QUERY_TIMEOUT_S)
+            minions.run_job([node], "saltutil.kill_job", [job_id], limit_s=QUERY_TIMEOUT_S)
 
 
 def _kill_orchestration(run: RunContext, node: str, job_id: str) -> None:
@@ -186,7 +188,7 @@ def _kill_orchestration(run: RunContext, node: str, job_id: str) -> None:
         # Each of a job's processes is listed only after the previous one has exited.
         survivors = []
         for runner in running_jobs.list_runners(run.cluster.opts):
-            if runner.does(job_id):
+            if runner.runs_job(job_id):
                 log.debug("node %s: killing process %s of job %s", node, runner.pid, job_id)
                 running_jobs.kill(runner)
                 survivors.append(f"process {runner.pid} still runs")
@@ -211,7 +213,7 @@ def _list_orchestrations(
     for runner in running_jobs.list_runners(run.cluster.opts):
         if not running_operations.is_ours(runner, set(nodes_by_job)):
             continue
-        matching_nodes = [node for job_id, node in nodes_by_job.items() if runner.does(job_id)]
+        matching_nodes = [node for job_id, node in nodes_by_job.items() if runner.runs_job(job_id)]
         node = matching_nodes[0] if matching_nodes else UNKNOWN_NODE
         if node == UNKNOWN_NODE or node in nodes:
             description = f"an orchestration, process {runner.pid} on this master"
@@ -223,8 +225,8 @@ def _list_orchestrations(
 
 def _list_state_jobs(watch: JobWatch, nodes: Collection[str]) -> JobsByNode:
     """List the state jobs on these nodes, counting a recently unresponsive minion as busy."""
-    jobs = {node: list(node_jobs.values()) for node, node_jobs in watch.ask(nodes).items()}
-    for node in watch.undecided():
+    jobs = {node: list(node_jobs.values()) for node, node_jobs in watch.query(nodes).items()}
+    for node in watch.list_possibly_busy():
         jobs[node] = [f"possibly a job on {node}, whose minion does not respond"]
     return jobs
 

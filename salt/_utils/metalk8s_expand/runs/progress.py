@@ -114,13 +114,13 @@ class Progress:
         else:
             self._display.set_detail(line.update.node, line.update.detail)
 
-    def show(self, get_record: Callable[[], JournalRecord | None]) -> None:
+    def start_display(self, get_record: Callable[[], JournalRecord | None]) -> None:
         """Start a live display of the record that ``get_record`` returns, if stderr supports it."""
         self._get_record = get_record
         if self._should_print and self._display is None:
             self._display = open_display(sys.stderr)
 
-    def expect(self, node_count: int) -> None:
+    def set_node_count(self, node_count: int) -> None:
         """Tell the live display how many nodes the run will process."""
         if self._display is not None:
             self._display.total = node_count

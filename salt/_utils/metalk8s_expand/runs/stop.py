@@ -44,9 +44,9 @@ def request_stop(
     lease = _store_request(leases, requested_by)
     if lease is not None and wait_s:
         _wait_for_release(leases, lease, wait_s, clock)
-        result = StopResult(run=lease.run or None, holder=lease.title, ended=True)
+        result = StopResult(run=lease.run or None, holder=lease.description, ended=True)
     elif lease is not None and is_alive(lease, clock.now()):
-        result = StopResult(run=lease.run or None, holder=lease.title, ended=False)
+        result = StopResult(run=lease.run or None, holder=lease.description, ended=False)
     else:
         result = StopResult(run=None, holder=None, ended=True)
     return dict(result)
@@ -95,7 +95,7 @@ def _wait_for_release(leases: LeaseClient, lease: Lease, timeout_s: float, clock
             return []
         if watch.is_gone(current, clock.monotonic()):
             return []
-        return [f"it holds the lock: {current.title}"]
+        return [f"it holds the lock: {current.description}"]
 
     wait = Wait(
         f"the run {lease.run} to stop",

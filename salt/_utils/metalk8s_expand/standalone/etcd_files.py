@@ -35,7 +35,7 @@ class MemberFiles:
 
     @property
     def _mount_record(self) -> Path:
-        return self.config.with_name(reset_host.MOUNT_RECORD)
+        return self.config.with_name(reset_host.MOUNT_RECORD_NAME)
 
     def has_data(self) -> bool:
         """Return whether the member has a write-ahead log, that is, whether it has ever started."""
@@ -51,7 +51,7 @@ class MemberFiles:
     def find_missing_mount(self) -> str | None:
         """Return the mount point that should hold the data but is not mounted, if there is one."""
         host = reset_host.Host({})  # type: ignore[no-untyped-call]
-        mount_point: str = reset_host.unmounted(  # type: ignore[no-untyped-call]
+        mount_point: str = reset_host.find_missing_mount(  # type: ignore[no-untyped-call]
             host, os.path.realpath(self.data), str(self._mount_record)
         )
         return mount_point or None

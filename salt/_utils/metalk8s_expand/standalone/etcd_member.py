@@ -25,8 +25,8 @@ from metalk8s_expand.errors import (
     UnreachableError,
 )
 from metalk8s_expand.etcd import quorum
-from metalk8s_expand.etcd.client import PKI, Etcd
-from metalk8s_expand.etcd.learner import GUARD_HINT, LOG, try_add, try_promote
+from metalk8s_expand.etcd.client import PKI_DIRECTORY, Etcd
+from metalk8s_expand.etcd.learner import GUARD_HINT, LOG_LOCATION, try_add, try_promote
 from metalk8s_expand.etcd.members import (
     Member,
     find_by_peer_url,
@@ -189,7 +189,7 @@ def promote_learner(
             "check the log to see why the member does not start or stay in sync, then run the same"
             " command again"
         ),
-        log=LOG,
+        log=LOG_LOCATION,
         error=QuorumError,
         code="etcd-promotion-timeout",
     )
@@ -237,7 +237,7 @@ def _validate_data(
                 "mount the disk with the data of this member, and run the same command again; if"
                 f" that data is lost: {quorum.format_replace_commands(desired.name)}"
             ),
-            log=LOG,
+            log=LOG_LOCATION,
         )
 
 
@@ -300,7 +300,7 @@ def _stop_local_etcd(files: MemberFiles, desired: DesiredMember, clock: Clock) -
         "the local etcd to stop",
         STOP_TIMEOUT_S,
         node=desired.name,
-        log=LOG,
+        log=LOG_LOCATION,
         code="etcd-stop-timeout",
     )
     wait_until(wait, lambda: ["its peer port is still open"] if files.is_listening() else [], clock)
@@ -342,7 +342,7 @@ def _build_addition_wait(desired: DesiredMember, timeout_s: float) -> Wait:
         timeout_s,
         node=desired.name,
         hint=GUARD_HINT,
-        log=LOG,
+        log=LOG_LOCATION,
         error=QuorumError,
     )
 
@@ -403,7 +403,7 @@ def _configure_to_join(
             "the member list contains no started member",
             code="etcd-no-started-member",
             node=desired.name,
-            log=LOG,
+            log=LOG_LOCATION,
         )
     initial_cluster: dict[str, Sequence[str]] = {desired.name: [desired.peer_url]}
     for member in started_members:
@@ -453,8 +453,8 @@ def _build_config(
 
 def _build_tls_config(certificate: str) -> dict[str, object]:
     return {
-        "trusted-ca-file": f"{PKI}/ca.crt",
-        "cert-file": f"{PKI}/{certificate}.crt",
-        "key-file": f"{PKI}/{certificate}.key",
+        "trusted-ca-file": f"{PKI_DIRECTORY}/ca.crt",
+        "cert-file": f"{PKI_DIRECTORY}/{certificate}.crt",
+        "key-file": f"{PKI_DIRECTORY}/{certificate}.key",
         "client-cert-auth": True,
     }

@@ -117,13 +117,13 @@ def remove_stale_pod_network(
     node_cidr = ""
     has_bridge = host.exists(f"/sys/class/net/{reset_host.BRIDGE}")
     # Without a running kubelet, the host has no Pods, and the API may not be reachable yet.
-    if has_bridge and reset_host.is_in_use(host, "kubelet"):  # type: ignore[no-untyped-call]
+    if has_bridge and reset_host.is_running_or_enabled(host, "kubelet"):  # type: ignore[no-untyped-call]
         node_cidr = _wait_for_pod_cidr(name, clock, read)
     if test:
-        interfaces = reset_host.other_network(host, node_cidr)  # type: ignore[no-untyped-call]
+        interfaces = reset_host.find_stale_interfaces(host, node_cidr)  # type: ignore[no-untyped-call]
         return {"would remove": interfaces} if interfaces else {}
 
-    reset_host.forget_other_network(host, node_cidr)  # type: ignore[no-untyped-call]
+    reset_host.remove_stale_network(host, node_cidr)  # type: ignore[no-untyped-call]
     if host.failed:
         raise DeployError(
             "the Pod network of an earlier cluster could not be removed from the host",

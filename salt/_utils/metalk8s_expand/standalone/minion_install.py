@@ -162,7 +162,7 @@ def ensure_minion_running(
     response = _run_minion_script(target, "install", request, INSTALL_TIMEOUT_S)
     changes = dict.fromkeys(response["changed"], "written")
     public_key = str(response["public_key"])
-    if minion_key.admit(keys, target.name, public_key):
+    if minion_key.preaccept(keys, target.name, public_key):
         changes["key"] = "accepted"
     if response["start"]:
         _run_minion_script(target, "start", {}, START_TIMEOUT_S)
@@ -179,7 +179,7 @@ def _run_minion_script(
     script = Path(minion_script.__file__).read_text(encoding="utf-8")
     source = f"import json\nREQUEST = json.loads({json.dumps(request)!r})\n{script}"
     process = run_script(target, source, mode, timeout_s)
-    response = host_facts.answer(process.stdout, minion_script.RESPONSE_MARKER)  # type: ignore[no-untyped-call]
+    response = host_facts.parse_output(process.stdout, minion_script.RESPONSE_MARKER)  # type: ignore[no-untyped-call]
     if response is None or find_schema_error(response, _RESPONSE_SCHEMA):
         context = f"the host returned no result for the {mode} of its minion, its command"
         raise build_no_output_error(target.name, context, process)
@@ -189,7 +189,7 @@ def _run_minion_script(
             code="minion-install-failed",
             node=target.name,
             hint="fix it on the host and run the same command again",
-            log=minion_key.LOG,
+            log=minion_key.LOG_LOCATION,
         )
     # Everything but the key is shown to the operator. The key must keep its line breaks.
     sanitized: _ScriptResponse = sanitize_json(response)

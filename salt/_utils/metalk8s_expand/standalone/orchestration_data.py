@@ -104,7 +104,7 @@ def build_renewal_data(cluster: ClusterContext, name: str | None = None) -> Rene
             )
         deployed = {name: deployed[name]}
 
-    responses = Minions(cluster.opts).ask(list(deployed), "test.ping", [])
+    responses = Minions(cluster.opts).run_job(list(deployed), "test.ping", [])
     data: RenewalData = {"ca_server": ca_server, "control_plane": [], "others": [], "absent": []}
     for node_name in sorted(deployed):
         if responses.get(node_name) is not True:

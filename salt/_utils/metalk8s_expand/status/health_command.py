@@ -21,6 +21,7 @@ from metalk8s_expand.commands.request import ExpandRequest
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.console.salt_output import hide_logs_from_terminal
+from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.etcd.members import Member
 from metalk8s_expand.expansion.node_conditions import (
@@ -64,7 +65,7 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
     heartbeats = watch_heartbeats(access.kube)
     observed = read_nodes(ctx)
     overview = read_overview(access, ctx.cluster.leases(), list(observed.values()), ctx.clock.now())
-    selected = settings.chosen(names)
+    selected = settings.select_nodes(names)
     selected_names = {node.name for node in selected}
     deployed_names = list_deployed_nodes(observed, names)
     log.debug("Checking %d declared and %d deployed nodes", len(selected), len(deployed_names))
@@ -96,7 +97,10 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
         "nodes": len(settings.nodes),
         "checked": len(selected),
         "warnings": expiry.find_warnings(certificates, settings.certificates, renewal),
-        "untested": [nodes_health.UNTESTED, *_describe_unchecked_nodes(settings, observed, names)],
+        "untested": [
+            nodes_health.UNTESTED_NOTE,
+            *_describe_unchecked_nodes(settings, observed, names),
+        ],
         "overview": overview.as_dict(),
         "certificates": summarize_expiry(certificates),
         "history": list_recent_runs(cache.index_reports(ctx.opts), MAX_HISTORY_ENTRIES),
@@ -108,7 +112,7 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
             # Remove duplicates: an unhealthy etcd member is reported for etcd and for its node.
             problems=list(dict.fromkeys(problems)),
             hint=_build_hint(settings, certificates, selected_names <= observed.keys()),
-            log=verification.LOG,
+            log=verification.LOG_LOCATION,
         )
         with hide_logs_from_terminal(ctx.opts):
             log.error("health: %s", error)
@@ -231,10 +235,15 @@ def _read_renewal_method(ctx: CommandContext) -> expiry.Renewal:
     """Determine how this cluster's certificates are renewed, so that hints can give the command."""
     sourced_version = ctx.cluster.version()
     if sourced_version is None:
-        return expiry.Renewal()
+        return expiry.Renewal(locate_document=locate_document)
     version = sourced_version.items[0]
-    uses_metalk8s = ctx.cluster.is_of_metalk8s(version)
-    return expiry.Renewal(saltenv.format_saltenv(version), uses_metalk8s, get_master_node(ctx.opts))
+    uses_metalk8s = ctx.cluster.uses_metalk8s(version)
+    return expiry.Renewal(
+        saltenv.format_saltenv(version),
+        uses_metalk8s,
+        get_master_node(ctx.opts),
+        locate_document=locate_document,
+    )
 
 
 def _build_hint(settings: Settings, certificates: CertificatesByNode, all_registered: bool) -> str:

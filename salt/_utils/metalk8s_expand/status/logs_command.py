@@ -15,7 +15,7 @@ from metalk8s_expand.cluster import roster
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.request import parse_node_name
-from metalk8s_expand.config.settings import WRONG_ARGUMENTS, Settings
+from metalk8s_expand.config.settings import INVALID_ARGUMENTS_MESSAGE, Settings
 from metalk8s_expand.errors import ExpandError, InvalidField, SettingsError, UnreachableError
 from metalk8s_expand.nodes.observed import infer_spec
 from metalk8s_expand.parsing.suggestions import suggest
@@ -59,7 +59,7 @@ def _ensure_node_exists(ctx: CommandContext, settings: Settings, name: str) -> N
         return
     hint = suggest(name, [*settings.nodes, *sorted(ctx.minions.accepted())])
     problem = InvalidField("node", name, "is not a declared node, a Node or a minion", hint)
-    raise SettingsError(WRONG_ARGUMENTS, problems=[problem])
+    raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[problem])
 
 
 def _build_ssh_target(ctx: CommandContext, settings: Settings, name: str) -> Target:
@@ -113,7 +113,7 @@ def fetch_node_logs(
 
 def _fetch_over_salt(node: str, max_lines: int, minions: Minions) -> list[LogPart]:
     """Request the logs from the node's minion. Raises UnreachableError if it sends none."""
-    responses = minions.ask([node], MINION_FUNCTION, [max_lines, node])
+    responses = minions.run_job([node], MINION_FUNCTION, [max_lines, node])
     if node not in responses:
         raise UnreachableError("the minion has no accepted key, or does not respond")
     parts = sanitize_logs(responses[node], max_lines)
@@ -128,7 +128,7 @@ def _fetch_over_ssh(node: str, max_lines: int, target: Target, timeout_s: float)
     script = Path(read_logs.__file__).read_text(encoding="utf-8")
     request = json.dumps({"lines": max_lines, "node": node, "seconds": SCRIPT_TIMEOUT_S})
     process = run_script(target, script, request, timeout_s + SCRIPT_TIMEOUT_S + SCRIPT_OVERHEAD_S)
-    response = host_facts.answer(process.stdout, read_logs.OUTPUT_MARKER)  # type: ignore[no-untyped-call]
+    response = host_facts.parse_output(process.stdout, read_logs.OUTPUT_MARKER)  # type: ignore[no-untyped-call]
     parts = sanitize_logs((response or {}).get("parts"), max_lines)
     if parts is None:
         raise build_no_output_error(node, "the script", process)

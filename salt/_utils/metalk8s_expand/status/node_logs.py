@@ -16,7 +16,7 @@ from metalk8s_expand.sanitize import sanitize
 REDACTED = "[left out]"
 # Lines are truncated to this many characters before redaction. The patterns scan a line more than
 # once, which is slow for very long lines.
-LONGEST_READ = 8_000
+MAX_SCANNED_LENGTH = 8_000
 # The limit for a returned line, in characters. A single log line can hold an entire document.
 MAX_LINE_LENGTH = 2000
 MAX_STATE_LINES = 20
@@ -131,7 +131,7 @@ class LogsData(TypedDict):
     notes: list[str]
 
 
-def without_secrets(lines: Sequence[str]) -> list[str]:
+def redact_lines(lines: Sequence[str]) -> list[str]:
     """Replace each secret in the lines with ``[left out]``.
 
     A multi-line private key becomes a single line, even if the lines start or end in the middle of
@@ -164,7 +164,7 @@ def without_secrets(lines: Sequence[str]) -> list[str]:
 
 
 def _redact_line(line: str) -> str:
-    line = line[:LONGEST_READ]
+    line = line[:MAX_SCANNED_LENGTH]
     for pattern, replacement in _RULES:
         line = pattern.sub(replacement, line)
     return line
@@ -223,7 +223,7 @@ def _sanitize_lines(lines: Sequence[str]) -> list[str]:
     # Tabs are harmless formatting. Expand them, or they would be escaped as control characters.
     expanded = [line.expandtabs(4) for line in lines]
     sanitized = []
-    for line in without_secrets(expanded):
+    for line in redact_lines(expanded):
         text = sanitize(line.rstrip("\r"))
         if len(text) > MAX_LINE_LENGTH:
             text = f"{text[:MAX_LINE_LENGTH]}…"

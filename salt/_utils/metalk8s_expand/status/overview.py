@@ -130,7 +130,7 @@ def summarize_etcd(members: Sequence[Member] | Unknown) -> EtcdSummary:
             "unknown": members.cause,
         }
     tolerance = quorum.compute_tolerance(members)
-    leader = next((member.name for member in members if member.leads), None)
+    leader = next((member.name for member in members if member.is_leader), None)
     db_sizes = [member.db_size for member in members if member.db_size is not None]
     alarms = {alarm.kind for member in members for alarm in member.alarms}
     return {
@@ -200,7 +200,7 @@ def summarize_lock(lease: Lease | Unknown | None, is_holder_alive: bool) -> Lock
     return {
         "held": True,
         "run": lease.run,
-        "command": lease.doing,
+        "command": lease.command,
         "user": lease.user,
         "host": lease.host,
         "since": lease.acquired,

@@ -6,12 +6,11 @@ import json
 import logging
 from collections.abc import Mapping
 from pathlib import Path
-from typing import cast
 
 from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.config.settings import WRONG_ARGUMENTS
+from metalk8s_expand.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.enums import StrEnum
 from metalk8s_expand.errors import ExpandError, SettingsError
 from metalk8s_expand.parsing import scalars
@@ -45,7 +44,7 @@ def report(
     arguments.validate_flags(content=content)
     report_format = _parse_format(format_name)
     if content and report_format is not ReportFormat.HTML:
-        raise SettingsError(WRONG_ARGUMENTS, problems=["content=True needs format=html"])
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=["content=True needs format=html"])
 
     run_id, data = _read_report(ctx, run)
     if report_format is ReportFormat.HTML:
@@ -53,7 +52,7 @@ def report(
     if report_format is ReportFormat.TRACE:
         trace = build_trace(data)
         # Perfetto needs JSON, even if the operator did not pass --out=json.
-        return json.dumps(trace) if ctx.for_people else trace
+        return json.dumps(trace) if ctx.renders_text else trace
     return ctx.render(render_report, data, exit_code=False)
 
 
@@ -62,7 +61,7 @@ def list_recent_runs(report_paths: Mapping[str, Path], limit: int) -> list[Histo
     entries = []
     for run_id in list(report_paths)[-limit:]:
         stored_report = cache.load_report(report_paths[run_id])
-        entries.append(cast(HistoryEntry, summarize_run(run_id, stored_report)))
+        entries.append(summarize_run(run_id, stored_report))
     return entries
 
 
@@ -71,7 +70,7 @@ def _parse_format(value: object) -> ReportFormat:
     name = scalars.find_word(value or ReportFormat.TEXT.value, names)
     if name is None:
         problem = f"format is {value!r}: use {', '.join(names[:-1])} or {names[-1]}"
-        raise SettingsError(WRONG_ARGUMENTS, problems=[problem])
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[problem])
     return ReportFormat(name)
 
 

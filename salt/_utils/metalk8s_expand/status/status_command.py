@@ -65,7 +65,7 @@ from metalk8s_expand.status.schema import (
 MAX_HISTORY_ENTRIES = 10
 MAX_RUN_IDS = 20
 # The orchestration that deploys a node, relative to a Salt file root.
-DEPLOYMENT = "metalk8s/orchestrate/deploy_node.sls"
+DEPLOY_NODE_SLS_PATH = "metalk8s/orchestrate/deploy_node.sls"
 
 
 class StatusResult(StatusData):
@@ -82,7 +82,9 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
     leases = ctx.cluster.leases()
     if follow:
         try:
-            follow_run(kube, leases, ctx.progress.follow_line, ctx.clock, ctx.progress.show)
+            follow_run(
+                kube, leases, ctx.progress.follow_line, ctx.clock, ctx.progress.start_display
+            )
         finally:
             ctx.progress.close()
 
@@ -240,7 +242,9 @@ def trees(ctx: CommandContext) -> Result:
     pillar_guard = library / "pillar_guard"
     roots_by_saltenv = {}
     for saltenv, roots in (ctx.opts.get("file_roots") or {}).items():
-        deployment_roots = [str(root) for root in roots if (Path(root) / DEPLOYMENT).is_file()]
+        deployment_roots = [
+            str(root) for root in roots if (Path(root) / DEPLOY_NODE_SLS_PATH).is_file()
+        ]
         if deployment_roots:
             roots_by_saltenv[saltenv] = deployment_roots
     return {

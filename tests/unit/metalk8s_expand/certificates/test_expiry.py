@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.certificates import expiry
-from metalk8s_expand.certificates.expiry import DAY_S, Limits
+from metalk8s_expand.certificates.expiry import DAY_S, ExpiryThresholds
 
-LIMITS = Limits(error=7, warning=30)
+LIMITS = ExpiryThresholds(error=7, warning=30)
 ROOT = Path(__file__).resolve().parents[4]
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from metalk8s_expand.certificates import inspection as certificates_inspection
 from metalk8s_expand.certificates import signing_policies
-from metalk8s_expand.certificates.expiry import DAY_S, Limits, find_problems
+from metalk8s_expand.certificates.expiry import DAY_S, ExpiryThresholds, find_problems
 from metalk8s_expand.certificates.inspection import reload_certificates
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.errors import DeployError
@@ -95,7 +95,7 @@ def test_observed_reports_files_and_served_certificates(host: Host) -> None:
     assert 0 < entry["seconds_left"] <= DAY_S
     assert entry["served"]["not_after"] == entry["not_after"]
     assert (entries["ca"]["key"], "served" in entries["ca"]) == ("is missing", False)
-    assert find_problems({"w-1": entries}, Limits(0, 0)) == []
+    assert find_problems({"w-1": entries}, ExpiryThresholds(0, 0)) == []
 
 
 def test_certificate_of_salt_api_is_reported(host: Host) -> None:
@@ -104,7 +104,7 @@ def test_certificate_of_salt_api_is_reported(host: Host) -> None:
     with mock.patch.object(signing_policies, "SALT_API_PATH", path):
         entry = host.inspect()["salt-api"]
         assert entry["path"] == f"{path}.crt"
-        [problem] = find_problems({"boot": {"salt-api": entry}}, Limits(400, 400))
+        [problem] = find_problems({"boot": {"salt-api": entry}}, ExpiryThresholds(400, 400))
         assert "certificate salt-api of boot" in problem
 
 
@@ -213,8 +213,8 @@ class TestMaster:
                 found["(this master)"]["kubeconfig"]["subject"]
                 == "CN=system:node:w-1,O=system:nodes"
             )
-            assert find_problems(found, Limits(0, 0)) == []
-            assert "see docs/security.md" in find_problems(found, Limits(7, 30))[0]
+            assert find_problems(found, ExpiryThresholds(0, 0)) == []
+            assert "see docs/security.md" in find_problems(found, ExpiryThresholds(7, 30))[0]
 
     def test_certificate_reported_by_node_or_missing_is_skipped(self, host: Host) -> None:
         assert (
@@ -245,4 +245,7 @@ class TestMaster:
         entries = certificates_inspection.inspect_master_certificate(
             str(tmp_path / "salt.conf"), None, Clock()
         )
-        assert "it cannot be read: it is not a kubeconfig" in find_problems(entries, Limits())[0]
+        assert (
+            "it cannot be read: it is not a kubeconfig"
+            in find_problems(entries, ExpiryThresholds())[0]
+        )

@@ -16,9 +16,9 @@ from metalk8s_expand.certificates.entries import find_format_error
 from metalk8s_expand.clients.clock import Clock
 from tests.integration.pki import Authority
 
-NO_LIMITS = expiry.Limits(0, 0)
+NO_LIMITS = expiry.ExpiryThresholds(0, 0)
 # The test's certificates are valid for one day.
-TWO_DAYS = expiry.Limits(2, 2)
+TWO_DAYS = expiry.ExpiryThresholds(2, 2)
 
 
 class Host:

@@ -79,13 +79,13 @@ def write_kubeconfig(path: Path, url: str) -> str:
 
 def ask_api(base: Path, port: int) -> None:
     path = write_kubeconfig(base / "kubeconfig", f"https://{CLOSED}:{port}")
-    Kube.from_kubeconfig(path, timeout=1.0).text("/readyz")
+    Kube.from_kubeconfig(path, timeout=1.0).get_text("/readyz")
 
 
 class OpenEtcd(Etcd):
     """A client of etcd that needs no certificate files."""
 
-    def tls(self) -> object:  # type: ignore[override]
+    def get_tls_context(self) -> object:  # type: ignore[override]
         import ssl
 
         return ssl.create_default_context()

@@ -61,7 +61,7 @@ class Site(FakeMinions):
         listed = "".join(f"\n    server {address}:6443 weight=1;" for address in addresses)
         return f"stream {{\n  upstream apiserver {{\n    least_conn;{listed}\n  }}\n  server {{\n listen 127.0.0.1:7443;"
 
-    def ask(
+    def run_job(
         self,
         minions: Iterable[str],
         function: str,
@@ -115,7 +115,7 @@ def site(clock: FakeClock, patches: ExitStack) -> Callable[..., Site]:
         if not uses_metalk8s:
             served.append((saltenv.RENEWAL, own))
         files = mock.Mock(**{"saltenvs.return_value": ["base", own]})
-        files.has.side_effect = lambda *asked: asked in served
+        files.has_sls.side_effect = lambda *asked: asked in served
         patches.enter_context(
             mock.patch.object(metalk8s_proxies.minions, "Minions", return_value=cluster)
         )

@@ -156,7 +156,7 @@ class TestAdmission:
     """A key that was read over SSH is accepted before the minion sends it."""
 
     def admit(self, keys: FakeKeys, public_key: str = PEM) -> bool:
-        return minion_key.admit(keys, "w-1", public_key)  # type: ignore[arg-type]
+        return minion_key.preaccept(keys, "w-1", public_key)  # type: ignore[arg-type]
 
     def test_unknown_key_is_added_as_accepted(self, clock: FakeClock) -> None:
         keys = FakeKeys(clock=clock)

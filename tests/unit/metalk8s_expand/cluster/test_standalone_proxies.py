@@ -68,7 +68,7 @@ def test_ready_nodes_are_updated_in_one_job_and_others_are_marked(minions: FakeM
     assert arguments[0] == saltenv.APISERVER_PROXY
     assert arguments[1]["saltenv"] == OURS
     assert marked(kube) == ["b", "c", "d"]
-    assert result.answers == {"b": NO_ANSWER, "c": None, "d": {"state": {"result": False}}}
+    assert result.job_returns == {"b": NO_ANSWER, "c": None, "d": {"state": {"result": False}}}
 
 
 def tell_of_new(kube: FakeKube) -> ProxyUpdate:

@@ -321,7 +321,7 @@ def test_wait_ends_with_remaining_problems(clock: FakeClock) -> None:
         verification.wait_until_healthy(alone(FakeKube()), WORKER, 30, clock)
     assert error.value.code == "node-unhealthy"
     assert error.value.node == "w-1"
-    assert error.value.log == verification.LOG
+    assert error.value.log == verification.LOG_LOCATION
     assert verification.wait_until_healthy(alone(FakeKube(stored(WORKER))), WORKER, 30, clock) == 0
 
 
@@ -409,7 +409,7 @@ class TestBrokenMember:
         assert healthy == {}
 
     def test_member_with_an_old_disk_is_replaced_by_command(self) -> None:
-        problems = self.find_broken(voter(2, healthy=False, answered_by=9))
+        problems = self.find_broken(voter(2, healthy=False, responder_id=9))
         assert "has the data of another etcd member (9)" in problems["e-1"]
         assert "remove_node e-1, then salt-run metalk8s_expand.expand e-1" in problems["e-1"]
 

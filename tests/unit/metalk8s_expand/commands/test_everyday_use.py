@@ -21,7 +21,7 @@ from metalk8s_expand.preflight import hosts as preflight_hosts
 from metalk8s_expand.preflight.checks.context import ClusterFacts
 from metalk8s_expand.registration.ownership_record import KEY, NAMESPACE
 from metalk8s_expand.remote import host_facts
-from metalk8s_expand.status.status_command import DEPLOYMENT
+from metalk8s_expand.status.status_command import DEPLOY_NODE_SLS_PATH
 from tests import extension
 from tests.fakes import journal
 from tests.fakes.clock import FakeClock
@@ -52,7 +52,7 @@ def make(tmp_path: Path, clock: FakeClock) -> Iterator[Make]:
     files = {
         "pillar/top.sls": {"base": {"lab_master": ["a"]}},
         "pillar/a.sls": {"metalk8s_expand": PILLAR},
-        f"tree/{DEPLOYMENT}": {},
+        f"tree/{DEPLOY_NODE_SLS_PATH}": {},
     }
     for name, content in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -258,7 +258,7 @@ def test_hint_for_busy_node_quotes_digits(make: Make, tmp_path: Path) -> None:
         json.dumps({"metalk8s_expand": {**PILLAR, "nodes": nodes}})
     )
     journal.writer(call.cluster.kube, epoch=0).step_started("0012", "deploy")
-    call.cluster.salt.answers["0012"] = [{"jid": "44", "fun": "state.sls"}]
+    call.cluster.salt.job_returns["0012"] = [{"jid": "44", "fun": "state.sls"}]
     assert "remove_node \"'0012'\"" in call.expand()["nodes"][0]["error"]["hint"]
 
 
@@ -287,7 +287,9 @@ def test_refusal_of_undeclared_name_says_how_to_declare_it(make: Make) -> None:
 
 def test_plan_requests_no_list_of_nodes_twice(make: Make) -> None:
     call = make(drifted("w-1"), infra("other"))
-    with mock.patch.object(call.cluster.kube, "list_all", wraps=call.cluster.kube.listed) as listed:
+    with mock.patch.object(
+        call.cluster.kube, "list_all", wraps=call.cluster.kube.list_all
+    ) as listed:
         call.plan("w-1,w-2")
     asked = [
         str(each.args[1:2]) for each in listed.call_args_list if each.args[0].endswith("nodes")
@@ -306,7 +308,7 @@ def test_long_line_of_hyphens_does_not_delay_logs(make: Make) -> None:
 
     def read_logs(length: int) -> None:
         part = {"part": "minion", "source": "log", "lines": ["-" * length], "problem": ""}
-        call.minions.answers["w-1"] = [part]
+        call.minions.job_returns["w-1"] = [part]
         assert "-----" in str(call.logs("w-1", 5)["parts"])
 
     assert_scales_linearly(read_logs, 200_000)

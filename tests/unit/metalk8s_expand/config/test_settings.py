@@ -171,8 +171,8 @@ def test_skipped_checks_of_cluster_and_node_are_merged() -> None:
     parsed = settings.parse(
         pillar({"preflight": {"skip": ["disk"]}}, preflight={"skip": ["clock"]})
     )
-    assert parsed.skipped("w-1") == {"clock", "disk"}
-    assert parsed.skipped("other") == {"clock"}
+    assert parsed.get_skipped_checks("w-1") == {"clock", "disk"}
+    assert parsed.get_skipped_checks("other") == {"clock"}
 
 
 N = "metalk8s_expand:nodes:w-1"
@@ -338,7 +338,7 @@ def test_mistake_leaves_out_its_own_node_only() -> None:
         profiles={"broken": {"roles": ["nod", "master"]}},
         max_parallel="many",
     )
-    valid, parsed = settings.parse_valid(wrong)
+    valid, parsed = settings.parse_valid_nodes(wrong)
     assert list(valid.nodes) == ["w-1"]
     assert [problem.path for problem in parsed] == problems(wrong)
 
@@ -429,10 +429,10 @@ def test_chosen_returns_nodes_in_declared_order() -> None:
     value = pillar()
     value["nodes"]["w-2"] = {"profile": "worker", "address": "192.0.2.2"}
     parsed = settings.parse(value)
-    assert [node.name for node in parsed.chosen(["w-2", "w-1", "w-2"])] == ["w-1", "w-2"]
-    assert parsed.chosen(None) == list(parsed.nodes.values())
+    assert [node.name for node in parsed.select_nodes(["w-2", "w-1", "w-2"])] == ["w-1", "w-2"]
+    assert parsed.select_nodes(None) == list(parsed.nodes.values())
     with pytest.raises(SettingsError) as caught:
-        parsed.chosen(["w-3", "w-1", "w-4"])
+        parsed.select_nodes(["w-3", "w-1", "w-4"])
     assert [problem.value for problem in caught.value.problems] == ["w-3", "w-4"]  # type: ignore[union-attr]
 
 
@@ -448,7 +448,7 @@ def test_undeclared_node_is_built_from_arguments() -> None:
         {"profile": "worker", "address": "192.0.2.9", "preflight": {"skip": ["disk"]}},
     )
     assert list(wider.nodes) == ["w-1", "w-9"]
-    assert wider.skipped("w-9") == {"disk"}
+    assert wider.get_skipped_checks("w-9") == {"disk"}
 
 
 @pytest.mark.parametrize(

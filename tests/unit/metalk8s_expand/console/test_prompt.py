@@ -74,7 +74,7 @@ def terminal(patches: ExitStack) -> Iterator[type[Operator]]:
 )
 def test_answer_is_the_typed_line(terminal: type[Operator], typed: bytes, answer: str) -> None:
     operator = terminal(typed)
-    assert OperatorTerminal().missing() == ""
+    assert OperatorTerminal().find_prompt_blocker() == ""
     assert OperatorTerminal().ask("the plan", QUESTION) == answer
     assert operator.rest().startswith(f"the plan\n\n{QUESTION}")
 
@@ -119,4 +119,4 @@ def test_stream_that_is_not_a_terminal_is_named(
     closed.close()
     for other in (io.StringIO(), closed, None):
         patches.enter_context(mock.patch.object(sys, stream, other))
-        assert OperatorTerminal().missing() == f"{title} is not a terminal"
+        assert OperatorTerminal().find_prompt_blocker() == f"{title} is not a terminal"

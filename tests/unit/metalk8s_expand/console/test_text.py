@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.console.text import (
-    HEIGHT,
     MAX_ENTRY_LINES,
+    MAX_HEIGHT,
     MIN_WIDTH,
     Block,
     Paragraph,
@@ -74,7 +74,7 @@ def test_document_is_at_most_as_high_as_its_limit(seed: int) -> None:
     heads = [Block(block.title, block.header, block.rows[:1]) for block in blocks]
     # Each block shows its first entry, of at most this many lines, and the number of the others.
     least = len(lay_out(heads, height=None)) + len(blocks) * (MAX_ENTRY_LINES + 2)
-    assert len(lay_out(blocks)) <= max(HEIGHT, least)
+    assert len(lay_out(blocks)) <= max(MAX_HEIGHT, least)
 
 
 @SEEDS

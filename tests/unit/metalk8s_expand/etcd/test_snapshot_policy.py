@@ -21,7 +21,7 @@ def names(*members: Member, local: str = "") -> list[str]:
 
 
 def test_sources_are_local_voter_first_and_leader_last() -> None:
-    members = member("a", leads=True), member("b"), member("c")
+    members = member("a", is_leader=True), member("b"), member("c")
     assert names(*members) == ["b", "c", "a"]
     assert names(*members, local="c") == ["c", "b", "a"]
     assert names(*members, local="a") == ["b", "c", "a"]

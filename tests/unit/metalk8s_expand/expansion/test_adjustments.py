@@ -189,8 +189,8 @@ class TestDaemonSetPods:
         metalk8s.add("cp-1")
         metalk8s.declare("w-1")
         metalk8s.daemon_set_controller_works = metalk8s.restart_helps = False
-        ask = metalk8s.minions.ask
-        metalk8s.minions.ask = lambda names, *more, **options: (
+        ask = metalk8s.minions.run_job
+        metalk8s.minions.run_job = lambda names, *more, **options: (
             {} if names == ["cp-1"] else ask(names, *more, **options)
         )
 

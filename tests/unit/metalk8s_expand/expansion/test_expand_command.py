@@ -13,7 +13,7 @@ import pytest
 import salt.config
 import salt.pillar
 
-from metalk8s_expand.clients.kubernetes.client import NODES
+from metalk8s_expand.clients.kubernetes.client import NODES_PATH
 from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.context import ClusterContext
@@ -99,7 +99,7 @@ class TestExpand:
         answer = kube.request
 
         def counted(method: str, path: str, *more: Any, **options: Any) -> Any:
-            if (method, path) == ("GET", NODES) and not {*(options.get("query") or {})} & {
+            if (method, path) == ("GET", NODES_PATH) and not {*(options.get("query") or {})} & {
                 "labelSelector",
                 "fieldSelector",
             }:
@@ -427,9 +427,9 @@ def test_copy_of_snapshot_without_its_mount_adds_no_member(
     runner.cluster.etcd.put(voter(1, name="boot", client_url="https://127.0.0.1:1"))
     with (
         # The snapshot of this run is on a file system of its own.
-        mock.patch.object(snapshots_backup, "_kept"),
-        mock.patch.object(SnapshotDirectory, "is_beside", return_value=False),
-        mock.patch.object(snapshot_directory, "ROOT", (str(tmp_path),)),
+        mock.patch.object(snapshots_backup, "_verify_existing"),
+        mock.patch.object(SnapshotDirectory, "is_on_same_filesystem", return_value=False),
+        mock.patch.object(snapshot_directory, "ROOT_FILESYSTEM_PATHS", (str(tmp_path),)),
         pytest.raises(ExpandError, match="its mount is missing"),
     ):
         runner.expand("e-1")
@@ -451,8 +451,8 @@ def test_decision_asks_etcd_once_and_the_guard_asks_again(
     listed = mock.Mock(side_effect=lambda: MemberList(0, tuple(etcd.members())))
     with (
         mock.patch.object(FakeCluster, "access", ClusterContext.access),
-        mock.patch.object(Etcd, "_listed", listed),
-        mock.patch.object(Etcd, "_with_status", lambda self, member, listed: member),
+        mock.patch.object(Etcd, "_fetch_member_list", listed),
+        mock.patch.object(Etcd, "_fetch_status", lambda self, member, listed: member),
     ):
         assert runner.plan()["refusal"] is None
         assert listed.call_count == 1

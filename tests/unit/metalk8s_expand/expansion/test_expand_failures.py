@@ -10,7 +10,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.kubernetes.client import NODES
+from metalk8s_expand.clients.kubernetes.client import NODES_PATH
 from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.access import build_access
@@ -110,7 +110,7 @@ class TestErrorAfterTheChanges:
         self, drifted: RunnerCalls, capsys: pytest.CaptureFixture[str]
     ) -> None:
         drifted.cluster.kube.coredns["status"] = {"availableReplicas": 1}
-        drifted.cluster.kube.put(NODES, infra("i-2"))
+        drifted.cluster.kube.put(NODES_PATH, infra("i-2"))
         interrupt_at(drifted, "deployments/coredns")
         report = drifted.expand()
         assert (report["retcode"], [item["ok"] for item in report["nodes"]]) == (10, [True])
@@ -127,7 +127,7 @@ class TestOneOddNode:
         runner = make_runner(drifted("w-1"), drifted("w-2"), node("i-1"))
         journal.writer(runner.cluster.kube, epoch=0).step_started("w-1", "deploy")
         running = [{"jid": str(44 + number), "fun": "state.sls"} for number in range(jobs)]
-        runner.cluster.salt.answers["w-1"] = running
+        runner.cluster.salt.job_returns["w-1"] = running
         return runner
 
     def test_job_that_never_ends_leaves_other_nodes_and_the_removal(
@@ -177,7 +177,7 @@ class TestOneOddNode:
         access = build_access(runner.cluster.kube, nodes)
         with (
             mock.patch.object(FakeCluster, "access", return_value=access),
-            mock.patch.object(Etcd, "tls"),
+            mock.patch.object(Etcd, "get_tls_context"),
         ):
             assert "127.0.0.9:2379 does not answer" in json.dumps(runner.status()["overview"])
 
@@ -207,13 +207,13 @@ def test_killed_orchestration_leaves_its_node_to_the_job_of_the_minion(
     runner = make_runner()
     jobs = jobs_of(runner)
     jobs.returns = {"w-1": DEAD}
-    runner.cluster.salt.answers["w-1"] = [{"jid": "44", "fun": "state.sls"}]
+    runner.cluster.salt.job_returns["w-1"] = [{"jid": "44", "fun": "state.sls"}]
     [found] = runner.expand("w-1")["nodes"]
     assert "a job is still running on its host: job 44" in found["undone"][0]
     assert "w-1" in runner.cluster.kube.nodes_by_name
     with pytest.raises(LockedError, match="job 44"):
         runner.expand("w-1")
-    jobs.returns, runner.cluster.salt.answers = {}, {}
+    jobs.returns, runner.cluster.salt.job_returns = {}, {}
     assert runner.expand("w-1")["ok"]
 
 

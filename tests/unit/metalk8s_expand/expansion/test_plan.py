@@ -80,7 +80,7 @@ def test_waves_keep_the_declared_order() -> None:
         [step.name for step in p.steps] == ALL and all(step.reason for step in p.steps)
         for p in plan.nodes
     )
-    assert not plan.empty
+    assert not plan.is_empty
     assert plan.waves == [
         {"title": "control plane", "at_once": 1, "nodes": ["cp-2", "cp-1"]},
         {"title": "then workers", "at_once": 10, "nodes": ["w-2", "w-1"]},
@@ -183,7 +183,7 @@ def test_plan_of_deployed_nodes_is_empty() -> None:
         {name: ready(n) for name, n in DECLARED.items()},
         conditions=dict.fromkeys(DECLARED, HEALTHY),
     )
-    assert plan.empty
+    assert plan.is_empty
     assert plan.unchanged == tuple(DECLARED)
 
 

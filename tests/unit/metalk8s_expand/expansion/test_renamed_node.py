@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.clients.kubernetes.client import NODES
+from metalk8s_expand.clients.kubernetes.client import NODES_PATH
 from metalk8s_expand.errors import ConflictError
 from tests.fakes.clock import FakeClock
 from tests.fakes.expansion import FakeSite
@@ -48,7 +48,7 @@ def site(tmp_path: Path, clock: FakeClock, patches: ExitStack) -> FakeSite:
     old = node("w-1")
     old["status"]["addresses"] = [{"type": "InternalIP", "address": ADDRESS}]
     old["status"]["nodeInfo"].update(machineID=hosts.FACTS["machine_id"], systemUUID=hosts.UUID)
-    fake_site.kube.put(NODES, old)
+    fake_site.kube.put(NODES_PATH, old)
     return fake_site
 
 

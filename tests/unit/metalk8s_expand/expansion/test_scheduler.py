@@ -12,7 +12,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.kubernetes.client import NODES
+from metalk8s_expand.clients.kubernetes.client import NODES_PATH
 from metalk8s_expand.clients.salt.saltenv import PREPARATION
 from metalk8s_expand.cluster import verification
 from metalk8s_expand.config.settings import Settings
@@ -130,7 +130,7 @@ class Setting:
         self.execute(prepared=[item.name for item in self.nodes])
 
     def steps(self, name: str) -> list[tuple[str, bool]]:
-        return [(step.name, step.ok) for step in self.expansion.report(name).steps]
+        return [(step.name, step.ok) for step in self.expansion.build_node_report(name).steps]
 
 
 @pytest.fixture
@@ -160,7 +160,7 @@ def stop_during_first_job(made: Setting) -> None:
 def test_worker_runs_all_its_steps(setting: Any) -> None:
     scenario = setting(node("w-1"))
     scenario.execute()
-    report = scenario.expansion.report("w-1")
+    report = scenario.expansion.build_node_report("w-1")
     assert (report.ok, report.error, report.skipped) == (True, None, None)
     assert scenario.steps("w-1") == [
         ("register", True), ("deploy: Install", True), ("deploy", True), ("verify", True), ("uncordon", True),
@@ -208,9 +208,9 @@ def test_dead_minion_is_noted_and_stops_no_deployment(setting: Any) -> None:
     }
     scenario.jobs.returns = {"cp-1": {"data": {"m": {"salt_|-Let_|-b_|-state": state}}}}
     scenario.jobs.also_deployed = {"cp-1"}
-    scenario.kube.put(NODES, {"metadata": {"name": "w-9", "labels": {}}, "status": READY})
+    scenario.kube.put(NODES_PATH, {"metadata": {"name": "w-9", "labels": {}}, "status": READY})
     scenario.execute()
-    assert scenario.expansion.report("cp-1").ok
+    assert scenario.expansion.build_node_report("cp-1").ok
     [note] = scenario.expansion.notes
     assert "cp-1: 'Let every API proxy know cp-1' failed on other nodes: on w-9" in note
     assert "until an expand updates them" in note
@@ -241,7 +241,7 @@ def test_ready_of_a_dead_kubelet_does_not_verify_the_node(setting: Any) -> None:
     scenario.kube.dead_kubelets.add("w-1")
     scenario.execute(healthy=["w-1"])
     assert scenario.steps("w-1") == [("verify", False)]
-    error = scenario.expansion.report("w-1").error
+    error = scenario.expansion.build_node_report("w-1").error
     assert "its kubelet has no Lease in kube-node-lease" in error["text"]
 
 
@@ -256,7 +256,7 @@ def test_workers_wait_for_members_that_metalk8s_adds_as_voters(setting: Any) -> 
     assert max(start["w-1"], start["w-2"]) < start["cp-2"] + 10
     assert scenario.steps("cp-1")[0] == ("health", True)
     assert ("health", True) not in scenario.steps("w-1")
-    assert all(scenario.expansion.report(item.name).ok for item in scenario.nodes)
+    assert all(scenario.expansion.build_node_report(item.name).ok for item in scenario.nodes)
 
 
 def test_workers_follow_members_if_one_node_at_a_time_is_allowed(setting: Any) -> None:
@@ -270,8 +270,8 @@ def test_workers_follow_member_that_fails_to_join(setting: Any) -> None:
     scenario = setting(member("cp-1"), member("cp-2"), node("w-1"))
     scenario.jobs.returns = {"cp-1": ["failed"]}
     scenario.execute()
-    assert not scenario.expansion.report("cp-1").ok
-    assert scenario.expansion.report("w-1").ok
+    assert not scenario.expansion.build_node_report("cp-1").ok
+    assert scenario.expansion.build_node_report("w-1").ok
 
 
 def test_nodes_are_registered_just_before_their_deployment(setting: Any) -> None:
@@ -295,7 +295,7 @@ def test_max_parallel_limits_concurrent_workers(setting: Any, limit: int, serial
     workers = [node(f"w-{number}") for number in range(6)]
     scenario = setting(*[member("cp-1")][:serial], *workers, max_parallel=limit)
     scenario.execute()
-    assert scenario.jobs.most == limit
+    assert scenario.jobs.maximum == limit
     assert [name for name in scenario.jobs.names if name.startswith("w")] == [
         item.name for item in workers
     ]
@@ -305,7 +305,7 @@ def test_failed_worker_does_not_stop_other_nodes(setting: Any) -> None:
     scenario = setting(member("cp-1"), node("w-1"), node("w-2"))
     scenario.jobs.returns = {"w-1": FAILURE}
     scenario.execute()
-    report = scenario.expansion.report("w-1")
+    report = scenario.expansion.build_node_report("w-1")
     assert (report.ok, report.error["type"], report.error["job"]) == (False, "DeployError", "job-2")
     assert report.error["problems"] == ["state 'Run': it broke (job 42)"]
     assert report.error["hint"]
@@ -316,8 +316,8 @@ def test_failed_worker_does_not_stop_other_nodes(setting: Any) -> None:
         ("deploy: Run", False),
         ("deploy", False),
     ]
-    assert scenario.expansion.report("w-2").ok
-    assert scenario.expansion.report("cp-1").ok
+    assert scenario.expansion.build_node_report("w-2").ok
+    assert scenario.expansion.build_node_report("cp-1").ok
     # No kubelet ever reported, so nothing else would delete the Node.
     assert "w-1" not in scenario.kube.nodes_by_name
     assert report.undone == ("its Node was deleted: no kubelet has ever reported on it",)
@@ -333,12 +333,12 @@ def test_failed_control_plane_node_skips_later_ones(setting: Any) -> None:
     scenario = setting(member("cp-1"), member("cp-2"), member("cp-3"), node("w-1"))
     scenario.jobs.returns = {"cp-2": FAILURE}
     scenario.execute()
-    assert scenario.expansion.report("cp-1").ok
+    assert scenario.expansion.build_node_report("cp-1").ok
     assert isinstance(scenario.expansion.errors["cp-2"], DeployError)
-    assert "cp-2 failed before it" in scenario.expansion.report("cp-3").skipped
-    assert scenario.expansion.report("cp-3").ok is False
+    assert "cp-2 failed before it" in scenario.expansion.build_node_report("cp-3").skipped
+    assert scenario.expansion.build_node_report("cp-3").ok is False
     assert "cp-3" not in scenario.kube.nodes_by_name
-    assert scenario.expansion.report("w-1").ok
+    assert scenario.expansion.build_node_report("w-1").ok
 
 
 def test_member_does_not_join_unhealthy_cluster(setting: Any) -> None:
@@ -365,7 +365,7 @@ def test_scheduler_waits_for_cluster_to_recover(setting: Any) -> None:
 
     scenario.clock.sleep = recovers
     scenario.execute()
-    assert scenario.expansion.report("cp-1").ok
+    assert scenario.expansion.build_node_report("cp-1").ok
     assert scenario.jobs.started[0][0] > 1050
 
 
@@ -389,7 +389,7 @@ def test_deployment_that_never_returns_times_out(setting: Any) -> None:
     assert error.job == "job-1"
     assert "jobs.lookup_jid job-1" in str(error.hint)
     assert scenario.clock.time - 1000 < 70
-    assert scenario.expansion.report("w-2").ok
+    assert scenario.expansion.build_node_report("w-2").ok
     # Its events are no longer read: on Salt 3008 an open bus ends the command with a warning.
     assert set(scenario.jobs.running) <= set(scenario.jobs.forgotten)
 
@@ -424,7 +424,7 @@ def test_verify_waits_for_unavailable_api(setting: Any) -> None:
 
     scenario.kube.fail = away
     scenario.execute()
-    assert scenario.expansion.report("w-1").ok
+    assert scenario.expansion.build_node_report("w-1").ok
     assert scenario.clock.time > 1060
 
 
@@ -442,18 +442,18 @@ def test_error_of_single_node_does_not_stop_other_nodes(
     scenario = setting(member("cp-1"), member("cp-2"), node("w-1"), node("w-2"))
     scenario.jobs.returns = {"w-1": copy.copy(error), "cp-1": copy.copy(error)}
     scenario.execute()
-    found = scenario.expansion.report("w-1").error
+    found = scenario.expansion.build_node_report("w-1").error
     assert (found["type"], found["retcode"], found["node"]) == (kind, retcode, "w-1")
     assert found["log"]
     assert scenario.steps("w-1") == [("register", True), ("deploy", False)]
-    assert scenario.expansion.report("w-2").ok
+    assert scenario.expansion.build_node_report("w-2").ok
     assert "cp-1" in scenario.expansion.skipped["cp-2"]
 
 
 def test_report_of_skipped_node_has_no_steps(setting: Any) -> None:
     scenario = setting()
     scenario.expansion.skipped = {"w-1": "unreachable"}
-    assert scenario.expansion.report("w-1").as_dict() == {
+    assert scenario.expansion.build_node_report("w-1").as_dict() == {
         "name": "w-1",
         "ok": False,
         "skipped": "unreachable",
@@ -468,7 +468,7 @@ def test_steps_are_reported_in_order_of_execution(setting: Any) -> None:
     scenario = setting(member("cp-1"), node("w-1"))
     scenario.execute()
     for name in ("cp-1", "w-1"):
-        steps = scenario.expansion.report(name).steps
+        steps = scenario.expansion.build_node_report(name).steps
         ends = [step.started + step.elapsed for step in steps if ":" not in step.name]
         assert ends == sorted(ends)
 
@@ -503,7 +503,7 @@ def test_job_without_process_fails_immediately(setting: Any) -> None:
     assert isinstance(error, DeployError)
     assert error.job == "job-1"
     assert error.code == "orchestration-died"
-    assert scenario.expansion.report("w-2").ok
+    assert scenario.expansion.build_node_report("w-2").ok
 
 
 def test_requested_stop_takes_effect_between_two_steps(setting: Any) -> None:
@@ -525,7 +525,7 @@ class TestRollback:
         scenario.jobs.returns = {"w-1": FAILURE}
         scenario.execute()
         assert "w-1" in scenario.kube.nodes_by_name
-        assert scenario.expansion.report("w-1").undone == ()
+        assert scenario.expansion.build_node_report("w-1").undone == ()
 
     def test_node_created_by_an_interrupted_run_is_deleted(self, setting: Any) -> None:
         scenario = setting(node("w-1"))
@@ -555,7 +555,7 @@ class TestRollback:
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.execute()
         assert [item.name for item in scenario.etcd.members()] == ["boot"]
-        assert "its etcd learner" in scenario.expansion.report("cp-1").undone[0]
+        assert "its etcd learner" in scenario.expansion.build_node_report("cp-1").undone[0]
 
     def test_learner_that_responds_in_time_is_kept(self, setting: Any) -> None:
         scenario = setting(member("cp-1"))
@@ -563,8 +563,8 @@ class TestRollback:
         scenario.health = lambda: []
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.execute()
-        assert len(scenario.etcd.listed) == 2
-        assert "is kept" in scenario.expansion.report("cp-1").undone[0]
+        assert len(scenario.etcd.list_all) == 2
+        assert "is kept" in scenario.expansion.build_node_report("cp-1").undone[0]
 
     @pytest.mark.parametrize(
         ("others", "words", "left"),
@@ -586,8 +586,8 @@ class TestRollback:
         scenario.health = lambda: []
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.execute()
-        assert len(scenario.etcd.listed) == left
-        [undone, *_] = scenario.expansion.report("cp-1").undone
+        assert len(scenario.etcd.list_all) == left
+        [undone, *_] = scenario.expansion.build_node_report("cp-1").undone
         assert undone.startswith("its etcd member ")
         assert words in undone
 
@@ -599,8 +599,8 @@ class TestRollback:
         scenario.health = lambda: []
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.execute()
-        assert len(scenario.etcd.listed) == 3
-        assert "no quorum" in scenario.expansion.report("cp-1").undone[0]
+        assert len(scenario.etcd.list_all) == 3
+        assert "no quorum" in scenario.expansion.build_node_report("cp-1").undone[0]
 
     def test_learner_is_kept_while_the_deployment_may_still_run(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), deploy_timeout=30.0)
@@ -608,7 +608,7 @@ class TestRollback:
         scenario.health = lambda: []
         scenario.jobs.returns = {"cp-1": NEVER}
         scenario.execute()
-        assert len(scenario.etcd.listed) == 2
+        assert len(scenario.etcd.list_all) == 2
         assert "cp-1" in scenario.kube.nodes_by_name
         assert not any(entry[0] == "node_finished" for entry in scenario.journal.written), (
             "the next run looks for the job"
@@ -639,13 +639,13 @@ class TestRunningJob:
         scenario.etcd.put(learner(scenario.nodes[0], healthy=False))
         scenario.health = lambda: []
         scenario.jobs.returns = {"cp-1": DEAD}
-        scenario.cluster.salt.answers = {
+        scenario.cluster.salt.job_returns = {
             "cp-1": [{"jid": "44", "fun": "state.sls", "user": "root"}]
         }
         scenario.execute()
-        assert len(scenario.etcd.listed) == 2
+        assert len(scenario.etcd.list_all) == 2
         assert set(scenario.kube.nodes_by_name) == {"cp-1"}
-        [undone] = scenario.expansion.report("cp-1").undone
+        [undone] = scenario.expansion.build_node_report("cp-1").undone
         assert "job 44 (state.sls) on cp-1, started by root" in undone
         assert not any(entry[0] == "node_finished" for entry in scenario.journal.written), (
             "the next run waits for the job"
@@ -660,38 +660,40 @@ class TestRunningJob:
         scenario.jobs.returns = {"cp-1": DEAD}
         scenario.cluster.salt.every = None
         scenario.execute()
-        assert len(scenario.etcd.listed) == 1
+        assert len(scenario.etcd.list_all) == 1
         assert set(scenario.kube.nodes_by_name) == {"cp-1", "w-1"}
-        assert "its minion does not respond" in scenario.expansion.report("cp-1").undone[-1]
+        assert (
+            "its minion does not respond" in scenario.expansion.build_node_report("cp-1").undone[-1]
+        )
         assert ("node_claimed", "cp-1") not in scenario.journal.written
-        assert scenario.expansion.report("w-1").ok
+        assert scenario.expansion.build_node_report("w-1").ok
 
     def test_run_waits_for_a_highstate_that_others_have_started(self, setting: Any) -> None:
         scenario = setting(node("w-1"), node("w-2"))
         scenario.jobs.returns = {"w-1": refused_by("w-1")}
-        scenario.cluster.salt.answers = {"w-1": [HIGHSTATE]}
+        scenario.cluster.salt.job_returns = {"w-1": [HIGHSTATE]}
         sleep = scenario.clock.sleep
 
         def ends(seconds: float) -> None:
             sleep(seconds)
             if scenario.clock.time > 1100:
-                scenario.jobs.returns, scenario.cluster.salt.answers = {}, {}
+                scenario.jobs.returns, scenario.cluster.salt.job_returns = {}, {}
 
         scenario.clock.sleep = ends
         scenario.execute()
-        assert scenario.expansion.report("w-1").ok
+        assert scenario.expansion.build_node_report("w-1").ok
         assert ("deploy: Prepare w-1", False) not in scenario.steps("w-1")
         waits = [line for line in scenario.progress.lines if "waits for" in line[2]]
         assert len(waits) == 1
         assert "(state.highstate) on w-1, started on the node with salt-call" in waits[0][2]
-        assert scenario.expansion.report("w-2").steps[-1].started < 1050
+        assert scenario.expansion.build_node_report("w-2").steps[-1].started < 1050
 
     def test_highstate_that_never_ends_is_named_and_breaks_nothing(self, setting: Any) -> None:
         scenario = setting(node("w-1"), deploy_timeout=60.0)
         scenario.jobs.returns = {"w-1": refused_by("w-1")}
-        scenario.cluster.salt.answers = {"w-1": [HIGHSTATE]}
+        scenario.cluster.salt.job_returns = {"w-1": [HIGHSTATE]}
         scenario.execute()
-        error = scenario.expansion.report("w-1").error
+        error = scenario.expansion.build_node_report("w-1").error
         assert (error["type"], error["retry"]) == ("LockedError", True)
         assert "nothing is broken" in error["message"]
         assert "saltutil.kill_job 20261219000000123456" in error["hint"]
@@ -725,9 +727,9 @@ def test_result_that_is_no_json_ends_no_schedule(setting: Any) -> None:
 
     scenario.kube.fail = odd
     scenario.execute()
-    assert scenario.expansion.report("w-1").error["message"] == "it broke"
-    assert "Expecting value" in scenario.expansion.report("w-1").undone[-1]
-    assert scenario.expansion.report("w-2").ok
+    assert scenario.expansion.build_node_report("w-1").error["message"] == "it broke"
+    assert "Expecting value" in scenario.expansion.build_node_report("w-1").undone[-1]
+    assert scenario.expansion.build_node_report("w-2").ok
 
 
 DEPLOYMENT = "metalk8s.orchestrate.deploy_node"
@@ -743,7 +745,7 @@ class TestPreparation:
     def test_hosts_of_both_kinds_are_prepared_in_parallel(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"), node("w-1"), node("w-2"))
         scenario.prepare_all()
-        assert all(scenario.expansion.report(item.name).ok for item in scenario.nodes)
+        assert all(scenario.expansion.build_node_report(item.name).ok for item in scenario.nodes)
         begins = {name: begin for kind, name, begin, _ in scenario.jobs.ended if kind == "prepare"}
         assert set(begins) == {"cp-1", "cp-2", "w-1", "w-2"}
         assert max(begins.values()) - min(begins.values()) < 1
@@ -767,8 +769,8 @@ class TestPreparation:
         for begin, _ in prepared:
             assert sum(first <= begin < last for first, last in prepared) <= limit
         # A member joins beside them.
-        assert limit <= scenario.jobs.most <= limit + 1
-        assert all(scenario.expansion.report(item.name).ok for item in nodes)
+        assert limit <= scenario.jobs.maximum <= limit + 1
+        assert all(scenario.expansion.build_node_report(item.name).ok for item in nodes)
 
     def test_control_plane_is_prepared_first(self, setting: Any) -> None:
         scenario = setting(node("w-1"), node("w-2"), member("cp-1"), member("cp-2"), max_parallel=1)
@@ -862,7 +864,7 @@ class TestPreparation:
         scenario.clock.sleep = bounded
         object.__setattr__(scenario.expansion.run, "progress", Broken())
         scenario.prepare_all()
-        assert all(scenario.expansion.report(name).ok for name in ("cp-1", "cp-2"))
+        assert all(scenario.expansion.build_node_report(name).ok for name in ("cp-1", "cp-2"))
 
     def test_failed_preparation_is_rolled_back_and_stops_no_member(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"), node("w-1"))
@@ -874,12 +876,12 @@ class TestPreparation:
         assert error.job
         assert scenario.steps("cp-1")[-1] == ("prepare", False)
         assert "cp-1" not in scenario.kube.nodes_by_name
-        assert scenario.expansion.report("cp-1").undone == (
+        assert scenario.expansion.build_node_report("cp-1").undone == (
             "its Node was deleted: no kubelet has ever reported on it",
         )
         assert scenario.jobs.names.count("cp-1") == 0
-        assert scenario.expansion.report("cp-2").ok
-        assert scenario.expansion.report("w-1").ok
+        assert scenario.expansion.build_node_report("cp-2").ok
+        assert scenario.expansion.build_node_report("w-1").ok
         finished = [
             entry for entry in scenario.journal.written if entry[:2] == ("node_finished", "cp-1")
         ]
@@ -898,14 +900,14 @@ class TestPreparation:
         scenario.prepare_all()
         assert set(scenario.kube.nodes_by_name) == {"w-1"}
         for name in ("cp-2", "cp-3"):
-            report = scenario.expansion.report(name)
+            report = scenario.expansion.build_node_report(name)
             assert "cp-1 failed before it" in report.skipped
             assert report.undone == ("its Node was deleted: no kubelet has ever reported on it",)
             assert ("node_claimed", name) in scenario.journal.written
             # Otherwise status shows its preparation, and the next run waits for its minion.
             assert ("node_stopped", name) in scenario.journal.written
         assert [name for name in scenario.jobs.names if name.startswith("cp")] == ["cp-1"]
-        assert scenario.expansion.report("w-1").ok
+        assert scenario.expansion.build_node_report("w-1").ok
 
     def test_failed_join_begins_no_further_preparation_of_a_member(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"), node("w-1"), max_parallel=1)
@@ -924,7 +926,7 @@ class TestPreparation:
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.prepare_all()
         assert "cp-2" in scenario.kube.nodes_by_name
-        assert scenario.expansion.report("cp-2").undone == ()
+        assert scenario.expansion.build_node_report("cp-2").undone == ()
 
     def test_failed_member_after_a_failed_preparation_still_skips(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"), member("cp-3"))
@@ -960,7 +962,7 @@ class TestPreparation:
         assert isinstance(scenario.expansion.errors["cp-1"], DeadlineError)
         assert "cp-1" in scenario.kube.nodes_by_name
         assert not any(entry[:2] == ("node_finished", "cp-1") for entry in scenario.journal.written)
-        assert scenario.expansion.report("cp-2").ok
+        assert scenario.expansion.build_node_report("cp-2").ok
 
     def test_preparation_without_process_fails_immediately(self, setting: Any) -> None:
         scenario = setting(node("w-1"))
@@ -978,8 +980,8 @@ class TestPreparation:
         scenario.jobs.prepared_returns = {"cp-1": copy.copy(error)}
         scenario.prepare_all()
         assert set(scenario.expansion.errors) == {"cp-1"}
-        assert scenario.expansion.report("cp-2").ok
-        assert scenario.expansion.report("w-1").ok
+        assert scenario.expansion.build_node_report("cp-2").ok
+        assert scenario.expansion.build_node_report("w-1").ok
 
     def test_steps_are_published_with_the_job_of_each(self, setting: Any) -> None:
         heard = told_of(setting(node("w-1")))
@@ -993,7 +995,7 @@ class TestRestartedPods:
     def run(self, made: Any, up_after: float, down: Sequence[str] = ()) -> list[str]:
         """Deploy a worker concurrently with a control-plane node; return what has not recovered at the end."""
         master = manifest.build_manifest(node("boot", roles.MASTER))
-        made.kube.put(NODES, {**master, "status": READY})
+        made.kube.put(NODES_PATH, {**master, "status": READY})
         made.kube.put_static_pods("boot", "kube-apiserver", "kube-scheduler")
         ended = {"metadata": {"name": "kube-controller-manager-boot", "namespace": "kube-system"}}
         made.kube.put_pod({**ended, "status": {}}, "boot")
@@ -1075,7 +1077,7 @@ class TestMetalk8sCordon:
         theirs = [{"manager": manager, "fieldsV1": {"f:spec": {"f:unschedulable": {}}}}]
         scenario = self.failed(setting, managedFields=theirs)
         assert scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] is True
-        assert scenario.expansion.report("w-1").state == f"Ready; cordoned by {words}"
+        assert scenario.expansion.build_node_report("w-1").state == f"Ready; cordoned by {words}"
 
     def test_report_of_uncordoned_node_shows_no_cordon(self, setting: Any) -> None:
         scenario = setting(node("w-1"))
@@ -1084,7 +1086,7 @@ class TestMetalk8sCordon:
         scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] = None
         scenario.jobs.returns = {"w-1": FAILURE}
         scenario.execute(unfinished=["w-1"])
-        assert scenario.expansion.report("w-1").state == "Ready; not cordoned"
+        assert scenario.expansion.build_node_report("w-1").state == "Ready; not cordoned"
 
     def test_our_cordon_is_kept_for_next_run(self, setting: Any) -> None:
         """MetalK8s does not change a cordoned Node, so the cordon remains this project's."""
@@ -1100,7 +1102,8 @@ class TestMetalk8sCordon:
         scenario.execute()
         assert scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] is True
         assert (
-            scenario.expansion.report("w-1").state == "Ready; cordoned by us, so it takes no Pods"
+            scenario.expansion.build_node_report("w-1").state
+            == "Ready; cordoned by us, so it takes no Pods"
         )
         scenario.jobs.returns = {}
         scenario.expansion.errors.clear()

@@ -56,7 +56,7 @@ def worker(name: str, *roles: str) -> NodeSpec:
 
 
 def probed(kube: ProbedKube, *workers: NodeSpec) -> dict[str, DeployError]:
-    return smoke_test.probe(
+    return smoke_test.probe_workers(
         kube, workers, "RUN1", image=lambda *_: "busybox", timeout=10, clock=FakeClock()
     )
 

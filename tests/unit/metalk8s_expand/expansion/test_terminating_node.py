@@ -12,7 +12,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.kubernetes.client import NODES
+from metalk8s_expand.clients.kubernetes.client import NODES_PATH
 from metalk8s_expand.cluster import etcd_snapshot, standalone_proxies
 from metalk8s_expand.errors import ConflictError
 from metalk8s_expand.expansion.node_verification import VERIFY_TIMEOUT_S
@@ -47,7 +47,7 @@ def site(tmp_path: Path, clock: FakeClock, patches: ExitStack) -> FakeSite:
         mock.patch.object(preflight_hosts, "run_host_preflight", pass_host_checks)
     )
     fake_site = FakeSite(tmp_path, clock, patches, PILLAR)
-    fake_site.kube.put(NODES, node("i-1"))
+    fake_site.kube.put(NODES_PATH, node("i-1"))
     return fake_site
 
 
@@ -68,7 +68,7 @@ def cordoned_by_us(name: str) -> dict[str, Any]:
 @pytest.fixture(params=[node, drifted, cordoned_by_us, lambda name: node(name, deployed=False)])
 def terminating(request: pytest.FixtureRequest, site: FakeSite) -> dict[str, Any]:
     """Put a terminating Node w-1 into the cluster, and return a copy of it."""
-    site.kube.put(NODES, request.param("w-1"))
+    site.kube.put(NODES_PATH, request.param("w-1"))
     terminate(site, "w-1")
     return copy.deepcopy(site.kube.nodes_by_name["w-1"])
 
@@ -125,7 +125,7 @@ class TestTerminatingBeforeTheCommand:
 class TestOtherCommands:
     @pytest.fixture(autouse=True)
     def terminating_worker(self, site: FakeSite) -> None:
-        site.kube.put(NODES, cordoned_by_us("w-1"))
+        site.kube.put(NODES_PATH, cordoned_by_us("w-1"))
         terminate(site, "w-1")
 
     def test_preflight_has_one_finding_even_if_the_host_is_off(self, site: FakeSite) -> None:
@@ -173,7 +173,7 @@ class TestOtherCommands:
 
         result = standalone_proxies.update(site.cluster, [site.kube.nodes_by_name["w-1"]])
 
-        assert (result.behind, site.kube.writes) == ((), [])
+        assert (result.stale, site.kube.writes) == ((), [])
 
     def test_etcd_node_without_member_does_not_block_workers(self, site: FakeSite) -> None:
         site.declare(WITH_ETCD_NODES)
@@ -247,7 +247,7 @@ class TestTerminatingDuringTheRun:
     def test_while_the_run_waits_for_its_recovery(self, site: FakeSite, clock: FakeClock) -> None:
         not_ready = node("w-1")
         not_ready["status"]["conditions"] = []
-        site.kube.put(NODES, not_ready)
+        site.kube.put(NODES_PATH, not_ready)
         self.after_deployment(site, "w-2", lambda: terminate(site, "w-1"))
         started = clock.monotonic()
 
@@ -267,7 +267,7 @@ class TestTerminatingDuringTheRun:
         assert (results["e-1"]["error"]["cause"], results["e-2"]["ok"]) == (CAUSE, True)
 
     def test_between_reading_and_uncordoning(self, site: FakeSite) -> None:
-        site.kube.put(NODES, site.kube.changed(cordoned_by_us("w-1")))
+        site.kube.put(NODES_PATH, site.kube.changed(cordoned_by_us("w-1")))
         site.kube.meddle = lambda kube: terminate(site, "w-1")
 
         with pytest.raises(ConflictError) as caught:

@@ -57,7 +57,10 @@ def test_half_upgraded_control_plane_stops_the_whole_run(metalk8s):
 )
 def test_node_at_which_an_upgrade_stopped_is_not_drained(metalk8s, applied, kubelet, is_upgrade):
     metalk8s.add("w-1")
-    annotations = {manifest.IN_PROGRESS_ANNOTATION: VERSION, versions.APPLIED: applied}
+    annotations = {
+        manifest.IN_PROGRESS_ANNOTATION: VERSION,
+        versions.APPLIED_VERSION_ANNOTATION: applied,
+    }
     metadata(metalk8s, "w-1")["annotations"].update(annotations)
     metalk8s.node("w-1")["status"]["nodeInfo"]["kubeletVersion"] = kubelet
 

@@ -8,7 +8,7 @@ import pytest
 
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.nodes.heartbeats import LEASES, get_heartbeat, list_heartbeats
+from metalk8s_expand.nodes.heartbeats import LEASES_PATH, get_heartbeat, list_heartbeats
 from tests.fakes.kube import FakeKube
 
 RENEWED = "2026-11-29T02:40:08.250000Z"
@@ -29,7 +29,7 @@ def test_renewals_are_read_by_node() -> None:
 @pytest.mark.parametrize("spec", [{}, None, {"renewTime": None}, {"renewTime": "soon"}])
 def test_lease_without_renewal_is_no_heartbeat(spec: Any) -> None:
     kube = FakeKube()
-    kube.put(LEASES, {"metadata": {"name": "w-1"}, "spec": spec})
+    kube.put(LEASES_PATH, {"metadata": {"name": "w-1"}, "spec": spec})
     assert list_heartbeats(kube) == get_heartbeat(kube, "w-1") == {}
 
 

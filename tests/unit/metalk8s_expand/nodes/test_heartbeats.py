@@ -5,7 +5,7 @@ from __future__ import annotations
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.nodes.heartbeats import (
     LARGE_CLUSTER_NODES,
-    LEASES,
+    LEASES_PATH,
     RENEWAL_TIMEOUT_S,
     find_unresponsive_kubelets,
     watch_heartbeats,
@@ -30,8 +30,8 @@ def cluster(*dead: str) -> FakeKube:
 def test_watch_reports_kubelets_without_a_renewal(clock: FakeClock) -> None:
     kube = cluster("b")
     watch = watch_heartbeats(kube)
-    assert watch.problems("a") == []
-    assert "last at " + OLD in watch.problems("b")[0]
+    assert watch.find_problems("a") == []
+    assert "last at " + OLD in watch.find_problems("b")[0]
     started = clock.now()
     assert list(watch.wait(["a", "b"], clock)) == ["b"]
     assert clock.now() == started + RENEWAL_TIMEOUT_S
@@ -43,17 +43,17 @@ def test_lease_that_appears_is_a_renewal() -> None:
     kube = cluster()
     kube.dead_kubelets.add("b")
     watch = watch_heartbeats(kube)
-    assert "no Lease" in watch.problems("b")[0]
+    assert "no Lease" in watch.find_problems("b")[0]
     kube.put_lease("b", NEW)
-    assert watch.problems("b") == []
+    assert watch.find_problems("b") == []
 
 
 def test_watch_of_one_kubelet_accepts_a_saved_baseline() -> None:
     kube = cluster("a", "b")
-    assert watch_kubelet(kube, "b").problems("b") != []
-    assert watch_kubelet(kube, "b", OLD).problems("b") != []
-    assert watch_kubelet(kube, "b", NEW).problems("b") == []
-    assert watch_kubelet(kube, "b", "").problems("b") == [], "it had no Lease before"
+    assert watch_kubelet(kube, "b").find_problems("b") != []
+    assert watch_kubelet(kube, "b", OLD).find_problems("b") != []
+    assert watch_kubelet(kube, "b", NEW).find_problems("b") == []
+    assert watch_kubelet(kube, "b", "").find_problems("b") == [], "it had no Lease before"
 
 
 def test_silence_of_the_api_is_no_renewal(clock: FakeClock) -> None:
@@ -86,4 +86,4 @@ def test_overdue_kubelet_in_large_cluster_is_polled_without_listing(clock: FakeC
     asked: list[str] = []
     kube.fail = asked.append
     assert list(find_unresponsive_kubelets(kube, [*names, "b"], clock)) == ["b"]
-    assert (asked.count(f"GET {LEASES}"), set(asked[1:])) == (1, {f"GET {LEASES}/b"})
+    assert (asked.count(f"GET {LEASES_PATH}"), set(asked[1:])) == (1, {f"GET {LEASES_PATH}/b"})

@@ -75,7 +75,7 @@ def test_registration_is_cordoned_and_marked_in_one_request() -> None:
     body = manifest.build_registration(node())
     assert body["spec"]["unschedulable"] is True
     assert body["spec"]["taints"] == [{"key": f"{ROLE}infra", "effect": "NoSchedule"}]
-    assert body["metadata"]["annotations"][manifest.OWNED] == "true"
+    assert body["metadata"]["annotations"][manifest.OWNED_ANNOTATION] == "true"
     assert body["metadata"]["annotations"][CORDON_ANNOTATION] == "true"
     assert body["metadata"]["labels"]["node.kubernetes.io/exclude-disruption"] == ""
     assert is_cordoned_by_us(body)
@@ -290,7 +290,7 @@ def test_different_node_of_same_name_is_not_changed(owned: OwnedFields) -> None:
 
 def test_record_without_uid_applies_to_node_created_by_us() -> None:
     observed = with_free("u-2")
-    observed["metadata"]["annotations"][manifest.OWNED] = "true"
+    observed["metadata"]["annotations"][manifest.OWNED_ANNOTATION] = "true"
     assert len(manifest.find_drift(node(), observed, OwnedFields(OURS.labels, OURS.taints))) == 2
 
 

@@ -44,7 +44,7 @@ def test_etcd_urls_of_address(given: str, canonical: str, place: str) -> None:
 @pytest.mark.parametrize("canonical", [row[1] for row in HOSTS])
 def test_probe_formats_endpoints_as_the_checks_do(canonical: str) -> None:
     # The probe is one file that is sent to hosts, so it has its own copy of the rule.
-    assert host_facts.place((canonical, 2379)) == addresses.join_host_port(canonical, 2379)
+    assert host_facts.join_host_port((canonical, 2379)) == addresses.join_host_port(canonical, 2379)
 
 
 @pytest.mark.parametrize(

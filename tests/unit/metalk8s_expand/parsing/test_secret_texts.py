@@ -8,7 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.status.node_logs import LONGEST_READ, REDACTED, REDACTED_KEY, without_secrets
+from metalk8s_expand.status.node_logs import (
+    MAX_SCANNED_LENGTH,
+    REDACTED,
+    REDACTED_KEY,
+    redact_lines,
+)
 from tests.timing import assert_scales_linearly
 
 PEM = ["-----BEGIN RSA PRIVATE KEY-----", "MIIEpAIBAAKCAQEA7" * 3, "cXdlcnR5dWlvcA==", "-----END RSA PRIVATE KEY-----"]  # fmt: skip
@@ -28,7 +33,7 @@ PREFIXES = st.sampled_from(
 
 
 def cleaned(text: str) -> str:
-    return "\n".join(without_secrets(text.split("\n")))
+    return "\n".join(redact_lines(text.split("\n")))
 
 
 @given(PREFIXES, NAMES, SECRETS)
@@ -66,8 +71,8 @@ def test_credentials_are_left_out_without_name(secret: str) -> None:
 
 @given(st.text())
 def test_second_pass_changes_nothing(text: str) -> None:
-    once = without_secrets(text.split("\n"))
-    assert without_secrets(once) == once
+    once = redact_lines(text.split("\n"))
+    assert redact_lines(once) == once
 
 
 @given(
@@ -76,7 +81,7 @@ def test_second_pass_changes_nothing(text: str) -> None:
     )
 )
 def test_no_line_of_key_or_token_stays(lines: list[str]) -> None:
-    text = "\n".join(without_secrets([*PEM[:1], *lines, *PEM[1:]]))
+    text = "\n".join(redact_lines([*PEM[:1], *lines, *PEM[1:]]))
     assert PEM[2] not in text
     assert "PRIVATE KEY-----" not in text
     assert JWT[:20] not in text
@@ -85,15 +90,15 @@ def test_no_line_of_key_or_token_stays(lines: list[str]) -> None:
 @pytest.mark.parametrize("prefix", ["", "    ", "Nov 29 09:00:00 w-1 kubelet[1]: "])
 def test_private_key_becomes_one_line(prefix: str) -> None:
     lines = ["before", *(prefix + line for line in PEM), "after"]
-    assert without_secrets(lines) == ["before", prefix + REDACTED_KEY, "after"]
+    assert redact_lines(lines) == ["before", prefix + REDACTED_KEY, "after"]
 
 
 def test_text_that_begins_within_key_shows_no_rest_of_it() -> None:
-    assert without_secrets([*PEM[1:], "after"]) == [REDACTED_KEY, "after"]
+    assert redact_lines([*PEM[1:], "after"]) == [REDACTED_KEY, "after"]
 
 
 def test_text_that_ends_within_key_shows_no_part_of_it() -> None:
-    assert without_secrets(["before", *PEM[:2]]) == ["before", REDACTED_KEY]
+    assert redact_lines(["before", *PEM[:2]]) == ["before", REDACTED_KEY]
 
 
 def test_key_in_one_line_is_left_out() -> None:
@@ -143,8 +148,8 @@ def test_time_does_not_grow_with_the_square_of_the_length(piece: str) -> None:
     """A program of a host can print any line."""
 
     def redact(length: int) -> None:
-        [redacted] = without_secrets([piece * (length // len(piece))])
-        assert len(redacted) <= 2 * LONGEST_READ
+        [redacted] = redact_lines([piece * (length // len(piece))])
+        assert len(redacted) <= 2 * MAX_SCANNED_LENGTH
 
     def redact_repeatedly(length: int) -> None:
         for _ in range(10):
@@ -152,4 +157,4 @@ def test_time_does_not_grow_with_the_square_of_the_length(piece: str) -> None:
 
     assert_scales_linearly(redact, 200_000)
     # Most rules see only this much of a line, so the long input says nothing about them.
-    assert_scales_linearly(redact_repeatedly, LONGEST_READ)
+    assert_scales_linearly(redact_repeatedly, MAX_SCANNED_LENGTH)

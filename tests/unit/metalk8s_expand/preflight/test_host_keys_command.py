@@ -24,7 +24,7 @@ class Context:
         entry = {**PILLAR["nodes"]["w-1"], "ssh": {"host": "127.0.0.1", **ssh}}
         self.pillar = {**PILLAR, "nodes": {"w-1": entry}}
 
-    def written_declaration(self) -> tuple[settings.Settings, dict[str, Any]]:
+    def read_raw_declaration(self) -> tuple[settings.Settings, dict[str, Any]]:
         return settings.parse(self.pillar), dict(self.pillar["nodes"])
 
     def render(self, text: Any, data: dict[str, Any]) -> dict[str, Any]:

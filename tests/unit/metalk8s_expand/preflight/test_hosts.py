@@ -296,13 +296,13 @@ class FakeMember:
         self.targets: list[tuple[str, int]] = []
         self.window = 0.0
 
-    def ask(
+    def run_job(
         self, minions: Iterable[str], function: str, arguments: Sequence[Any]
     ) -> Mapping[str, Any]:
         targets, self.window = arguments
         self.targets = [(address, port) for address, port in targets]
         reported = (
-            {host_facts.place(target): self._connect(target) for target in self.targets}
+            {host_facts.join_host_port(target): self._connect(target) for target in self.targets}
             if self.response is None
             else self.response
         )
@@ -404,7 +404,7 @@ class TestEtcd:
         clock = ThreadClock()
 
         class Late(FakeMember):
-            def ask(self, *arguments: Any) -> Mapping[str, Any]:
+            def run_job(self, *arguments: Any) -> Mapping[str, Any]:
                 # The job starts only when its window is over, and then tries for a whole window.
                 _, window = arguments[2]
                 clock.ahead = 2 * window

@@ -80,7 +80,7 @@ def test_failure_counts_if_members_tried_while_host_listened(
 
 def test_late_job_counts_from_its_latest_possible_start() -> None:
     class Slow(FakeMinions):
-        def ask(self, *arguments: Any) -> dict[str, Any]:
+        def run_job(self, *arguments: Any) -> dict[str, Any]:
             clock.sleep(20)
             return {}
 
@@ -114,7 +114,7 @@ def test_empty_list_of_members_sends_no_job() -> None:
 
 def test_job_that_hangs_is_abandoned() -> None:
     class Hanging(FakeMinions):
-        def ask(self, *arguments: Any) -> dict[str, Any]:
+        def run_job(self, *arguments: Any) -> dict[str, Any]:
             released.wait(30)
             return {"a": {"192.0.2.1:2379": ""}}
 

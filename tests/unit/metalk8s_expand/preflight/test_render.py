@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.console.text import HEIGHT, WIDTH, render_text
+from metalk8s_expand.console.text import DEFAULT_WIDTH, MAX_HEIGHT, render_text
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.preflight.render import format_unknown_checks, render_preflight
 
@@ -27,7 +27,7 @@ def data(*findings: dict[str, str], **unreachable: UnreachableError) -> dict[str
     }
 
 
-def render(result: dict[str, Any], height: int | None = HEIGHT) -> str:
+def render(result: dict[str, Any], height: int | None = MAX_HEIGHT) -> str:
     return render_text(render_preflight(result), height=height)
 
 
@@ -127,6 +127,6 @@ def test_preflight_with_long_texts_fits_into_terminal(length: int) -> None:
         finding(f"{'n' * 63}", **texts), finding("b", "mac", "unknown", **texts), gone=error
     )
     text = render(result, height=None)
-    assert max(map(len, text.splitlines())) <= WIDTH
+    assert max(map(len, text.splitlines())) <= DEFAULT_WIDTH
     assert all(word in text for words in texts.values() for word in words.split())
-    assert len(render(result).splitlines()) <= HEIGHT
+    assert len(render(result).splitlines()) <= MAX_HEIGHT

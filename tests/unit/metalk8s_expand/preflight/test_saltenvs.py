@@ -48,9 +48,9 @@ def test_command_queries_each_saltenv_only_once() -> None:
     }
     with mock.patch.object(FileServer, "_server", served):
         cluster = ClusterContext({}, mock.Mock())
-        assert (cluster.is_of_metalk8s("134.0"), cluster.is_of_metalk8s("2.0")) == (True, False)
+        assert (cluster.uses_metalk8s("134.0"), cluster.uses_metalk8s("2.0")) == (True, False)
         call_count = served.find_file.call_count
-        assert (cluster.is_of_metalk8s("134.0"), cluster.is_of_metalk8s("2.0")) == (True, False)
+        assert (cluster.uses_metalk8s("134.0"), cluster.uses_metalk8s("2.0")) == (True, False)
     assert served.find_file.call_count == call_count > 0
 
 

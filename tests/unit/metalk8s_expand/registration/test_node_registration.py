@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.clients.kubernetes.client import NODES
+from metalk8s_expand.clients.kubernetes.client import NODES_PATH
 from metalk8s_expand.errors import ConflictError, SettingsError, UnreachableError
 from metalk8s_expand.nodes import manifest, roles
 from metalk8s_expand.nodes.cordon import CORDON_ANNOTATION, is_cordoned_by_us
 from metalk8s_expand.nodes.roles import Taint
 from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.registration import node_registration
-from metalk8s_expand.registration.conflicts import ATTEMPTS
-from metalk8s_expand.registration.ownership_record import SHARED
+from metalk8s_expand.registration.conflicts import MAX_ATTEMPTS
+from metalk8s_expand.registration.ownership_record import LEGACY_CONFIG_MAP
 from metalk8s_expand.registration.ownership_store import MAX_WRITE_ATTEMPTS, delete_record
 from tests.fakes.kube import CONFIG_MAPS, FakeKube
 
@@ -137,9 +137,9 @@ def test_conflicts_are_bounded(action: Callable[[Any], Any]) -> None:
     kube.stored["metadata"]["uid"] = "u-1"
     kube.stored["metadata"]["labels"]["node-role.kubernetes.io/node"] = ""
     kube.meddle = _always
-    with pytest.raises(ConflictError, match=f"{ATTEMPTS} attempts: 409") as error:
+    with pytest.raises(ConflictError, match=f"{MAX_ATTEMPTS} attempts: 409") as error:
         action(kube)
-    assert (kube.reads, error.value.node) == (ATTEMPTS, "w-1")
+    assert (kube.reads, error.value.node) == (MAX_ATTEMPTS, "w-1")
     assert error.value.hint
 
 
@@ -178,7 +178,7 @@ class TestUncordon:
         assert uncordon(kube) is True
         assert "unschedulable" not in kube.stored["spec"]
         assert CORDON_ANNOTATION not in kube.stored["metadata"]["annotations"]
-        assert manifest.EXCLUDE_DISRUPTION not in kube.stored["metadata"]["labels"]
+        assert manifest.EXCLUDE_DISRUPTION_LABEL not in kube.stored["metadata"]["labels"]
         assert manifest.is_created_by_us(kube.stored), "who created it stays known"
         assert uncordon(kube) is False
         assert kube.writes == ["create", "metadata"]
@@ -218,7 +218,7 @@ class TestUncordon:
         del kube.stored["spec"]["unschedulable"]
         assert uncordon(kube) is False
         assert CORDON_ANNOTATION not in kube.stored["metadata"]["annotations"]
-        assert manifest.EXCLUDE_DISRUPTION not in kube.stored["metadata"]["labels"]
+        assert manifest.EXCLUDE_DISRUPTION_LABEL not in kube.stored["metadata"]["labels"]
         assert uncordon(kube) is False
         assert kube.writes == ["create", "metadata"]
 
@@ -383,7 +383,7 @@ class TestOwnership:
         """A kubelet may write any annotation; only the record decides."""
         kube = FakeKube(stored(taints=[*(taint.as_dict() for taint in NODE.taints), GPU.as_dict()]))
         kube.stored["metadata"]["annotations"] |= {
-            manifest.OWNED: "true",
+            manifest.OWNED_ANNOTATION: "true",
             "metalk8s-expand.scality.com/taints": "example.com/gpu",
         }
         assert run(kube) == []
@@ -527,7 +527,7 @@ class TestSharedRecord:
             body = stored()
             body["metadata"] |= {"name": name, "uid": f"u-{name}"}
             body["metadata"]["labels"] = {**body["metadata"]["labels"], ZONE: "a"}
-            kube.put(NODES, body)
+            kube.put(NODES_PATH, body)
         kube.shared_lines = OLD
         return kube
 
@@ -546,7 +546,7 @@ class TestSharedRecord:
         for zone in ("b", "c"):
             requests.clear()
             node_registration.register(kube, free({ZONE: zone}))
-            shared = CONFIG_MAPS.format(SHARED[0]) + f"/{SHARED[1]}"
+            shared = CONFIG_MAPS.format(LEGACY_CONFIG_MAP[0]) + f"/{LEGACY_CONFIG_MAP[1]}"
             assert requests.count(f"GET {shared}") == 1
             assert (kube.lines, kube.shared_lines) == (OLD, {})
 

@@ -58,7 +58,7 @@ class FailedHost:
         }
         argument = json.dumps({"node": "cp-2", "sources": sources, **request})
         process = subprocess.run(
-            [python, *command.OPTIONS, argument],
+            [python, *command.PYTHON_OPTIONS, argument],
             input=SOURCE,
             capture_output=True,
             text=True,
@@ -70,7 +70,7 @@ class FailedHost:
             },
         )
         assert (process.returncode, process.stderr) == (0, "")
-        response = host_facts.answer(process.stdout, read_logs.OUTPUT_MARKER)
+        response = host_facts.parse_output(process.stdout, read_logs.OUTPUT_MARKER)
         return list(response["parts"])
 
     def read_log(self, name: str, **request: Any) -> dict[str, Any]:

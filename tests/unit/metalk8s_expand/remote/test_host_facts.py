@@ -21,7 +21,7 @@ import mock
 import pytest
 from hypothesis import strategies as st
 
-from metalk8s_expand.clients.ssh.command import OPTIONS
+from metalk8s_expand.clients.ssh.command import PYTHON_OPTIONS
 from metalk8s_expand.config.thresholds import Thresholds
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -53,12 +53,12 @@ def run(
     request: dict[str, Any], python: str = sys.executable, timeout: float = GENEROUS_S
 ) -> dict[str, Any]:
     """Run the probe the way the master runs it on a host, and return its facts."""
-    command = [python, *OPTIONS, json.dumps(request)]
+    command = [python, *PYTHON_OPTIONS, json.dumps(request)]
     done = subprocess.run(
         command, input=SOURCE, capture_output=True, text=True, timeout=timeout, check=False
     )
     assert (done.returncode, done.stderr) == (0, "")
-    result = host_facts.answer(done.stdout)
+    result = host_facts.parse_output(done.stdout)
     assert result is not None
     return result
 
@@ -167,7 +167,7 @@ def test_script_leaves_no_files(tmp_path: Path) -> None:
         sys.executable,
         "-X",
         f"pycache_prefix={tmp_path / 'cache'}",
-        *OPTIONS,
+        *PYTHON_OPTIONS,
         json.dumps(request),
     ]
     done = subprocess.run(
@@ -201,7 +201,7 @@ def test_hanging_call_is_abandoned(tmp_path: Path) -> None:
 
 
 def test_failure_of_a_fact_does_not_affect_other_facts(make_host: Any) -> None:
-    result = host_facts.facts(
+    result = host_facts.gather_facts(
         make_host(
             {"/proc/meminfo": "nonsense", "/proc/cgroups": "a b", "/proc/sys/kernel/hostname": "h"}
         ).request
@@ -226,7 +226,7 @@ def test_failure_of_a_fact_does_not_affect_other_facts(make_host: Any) -> None:
     ],
 )
 def test_output_is_found_among_other_output(text: str, expected: Any) -> None:
-    assert host_facts.answer(text) == expected
+    assert host_facts.parse_output(text) == expected
 
 
 def test_the_clock_is_shifted() -> None:
@@ -277,7 +277,10 @@ def test_the_clock_is_shifted() -> None:
 def test_fact_is_read_from_files(
     make_host: Any, fact: str, files: dict[str, str], request_: dict[str, Any], expected: Any
 ) -> None:
-    assert host_facts.call_or_none(host_facts.QUICK[fact], make_host(files, **request_)) == expected
+    assert (
+        host_facts.call_or_none(host_facts.QUICK_FACTS[fact], make_host(files, **request_))
+        == expected
+    )
 
 
 def test_empty_directory_is_not_a_leftover(make_host: Any, tmp_path: Path) -> None:
@@ -358,11 +361,11 @@ def test_listeners_of_requested_ports_with_their_processes(make_host: Any, tmp_p
     (tmp_path / "proc" / "44" / "fd" / "4").symlink_to("/dev/null")
     inodes = [line.split()[9] for line in lines.splitlines()[1:3]]
     assert inodes[1] == "777"
-    assert host_facts.listeners(host) == [
+    assert host_facts.list_listeners(host) == [
         ["0.0.0.0", 22, ""],
         ["127.0.0.1", 7443, "kube-controller-manager"],
     ]
-    assert host_facts.listeners(make_host(files)) == []
+    assert host_facts.list_listeners(make_host(files)) == []
 
 
 @pytest.mark.parametrize("address", [LOCAL, "::1"])
@@ -370,7 +373,7 @@ def test_a_listener_of_this_machine(address: str) -> None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.create_server((address, 0), family=family) as server:
         port = server.getsockname()[1]
-        [result] = host_facts.listeners(host_facts.InspectedHost({"ports": [port]}))
+        [result] = host_facts.list_listeners(host_facts.InspectedHost({"ports": [port]}))
     assert result[:2] == [address, port]
     assert result[2]
 
@@ -954,14 +957,14 @@ TEXTS = st.lists(st.lists(WORDS | st.text(max_size=4), max_size=12).map(" ".join
 def test_facts_of_any_files_match_the_schema(make_host: Any, files: dict[str, str]) -> None:
     """A file may hold anything: the fact is either unknown or valid."""
     host = make_host(dict.fromkeys(FILES, "") | files, **DEFAULT_REQUEST)
-    for name, gather in host_facts.QUICK.items():
+    for name, gather in host_facts.QUICK_FACTS.items():
         result = json.loads(json.dumps(host_facts.call_or_none(gather, host)))
         assert find_schema_error(result, host_facts.FACTS_SCHEMA[name]) == "", name
 
 
 @hypothesis.given(st.text(alphabet='{}[]"\\:,0e-n \n', max_size=60))
 def test_any_output_parses_to_a_dict_or_none(text: str) -> None:
-    assert isinstance(host_facts.answer(f"noise\n{host_facts.MARK}{text}"), dict | None)
+    assert isinstance(host_facts.parse_output(f"noise\n{host_facts.MARK}{text}"), dict | None)
 
 
 def test_reachable_address_has_a_route() -> None:

@@ -207,7 +207,7 @@ def test_hung_log_does_not_delay_the_others(
     released = threading.Event()
     with mock.patch.object(read_logs, "read_static_pod_logs", lambda _: released.wait(HANG_S)):
         with does_not_hang():
-            parts = read_logs.logs(build_request(tmp_path, seconds=2))
+            parts = read_logs.collect_logs(build_request(tmp_path, seconds=2))
         released.set()
         assert [part["part"] for part in parts] == [
             "minion",

@@ -16,7 +16,7 @@ import mock
 import pytest
 from hypothesis import strategies as st
 
-from metalk8s_expand.clients.ssh.command import OPTIONS
+from metalk8s_expand.clients.ssh.command import PYTHON_OPTIONS
 from metalk8s_expand.remote import host_facts, reset_host
 from tests.timing import GENEROUS_S
 
@@ -332,11 +332,11 @@ def by_command_line(blank: HostFiles, programs: str = "/nowhere") -> dict[str, A
     """Reset the directory with the script as SSH sends it. It finds no program of this machine."""
     request = json.dumps({"mode": "retire", "node": "w-1", "root": str(blank.root)})
     process = subprocess.run(
-        [sys.executable, *OPTIONS, request],
+        [sys.executable, *PYTHON_OPTIONS, request],
         input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], programs),
         capture_output=True, text=True, timeout=GENEROUS_S, check=True,
     )  # fmt: skip
-    result: dict[str, Any] = host_facts.answer(process.stdout, reset_host.MARK)
+    result: dict[str, Any] = host_facts.parse_output(process.stdout, reset_host.MARK)
     return result
 
 
@@ -620,11 +620,11 @@ class TestNodeOfMetalk8s:
             (programs / name).chmod(0o755)
         request = json.dumps({"mode": "retire", "node": "w-1", "root": str(rocky.root)})
         process = subprocess.run(
-            [sys.executable, *OPTIONS, request],
+            [sys.executable, *PYTHON_OPTIONS, request],
             input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], str(programs)),
             capture_output=True, text=True, timeout=GENEROUS_S, check=False,
         )  # fmt: skip
-        response = host_facts.answer(process.stdout, reset_host.MARK)
+        response = host_facts.parse_output(process.stdout, reset_host.MARK)
         assert response["failed"] == []
         assert "removed 8 rules of iptables" in response["changes"]
         assert (programs / "iptables-restore.given").read_text() == DELETIONS
@@ -767,14 +767,14 @@ def interpreters() -> list[str]:
 @pytest.mark.parametrize("python", interpreters())
 def test_script_runs_as_sent_over_ssh(python: str, node: HostFiles) -> None:
     request = {"mode": "look", "node": "w-1", "root": str(node.root)}
-    command = [python, *OPTIONS, json.dumps(request)]
+    command = [python, *PYTHON_OPTIONS, json.dumps(request)]
     process = subprocess.run(
         command, input=SOURCE, capture_output=True, text=True, timeout=GENEROUS_S, check=False
     )
     assert (process.returncode, process.stderr) == (0, "")
-    assert host_facts.answer("noise\n" + process.stdout, reset_host.MARK)["names"] == ["w-1"]
-    assert host_facts.answer("noise", reset_host.MARK) is None
-    assert host_facts.answer(reset_host.MARK + "no JSON", reset_host.MARK) is None
+    assert host_facts.parse_output("noise\n" + process.stdout, reset_host.MARK)["names"] == ["w-1"]
+    assert host_facts.parse_output("noise", reset_host.MARK) is None
+    assert host_facts.parse_output(reset_host.MARK + "no JSON", reset_host.MARK) is None
 
 
 def test_directory_of_another_device_is_not_entered(node: HostFiles) -> None:
@@ -821,7 +821,7 @@ def test_real_mounts_are_never_entered(node: HostFiles) -> None:
         input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], "/nowhere"),
         capture_output=True, text=True, timeout=GENEROUS_S, check=False, env=empty,
     )  # fmt: skip
-    result = host_facts.answer(process.stdout, reset_host.MARK)
+    result = host_facts.parse_output(process.stdout, reset_host.MARK)
     assert result is not None, process.stderr
     assert result["refused"] == ""
     assert sorted(item.rpartition(str(node.root))[2] for item in result["left"]) == [

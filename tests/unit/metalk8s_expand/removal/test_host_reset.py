@@ -30,7 +30,7 @@ def cluster(tmp_path: Path) -> ClusterContext:
 def test_inventory_over_ssh(cluster: ClusterContext, sshd: Sshd) -> None:
     with mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()):
         host = host_reset.inspect_host(cluster, SETTINGS, NODE)
-        response = host_reset.run_action(cluster, SETTINGS, NODE, host_reset.LOOK)
+        response = host_reset.run_action(cluster, SETTINGS, NODE, host_reset.INSPECT)
     assert host.report is not None, host.failure
     assert host.report.has_ca_key is False
     assert set(response) == set(host_reset.InspectionResponse.__annotations__)
@@ -66,7 +66,7 @@ def test_script_without_output_reports_its_stderr(cluster: ClusterContext, sshd:
         ),
         pytest.raises(UnreachableError, match="a password is required"),
     ):
-        host_reset.run_action(cluster, SETTINGS, NODE, host_reset.RETIRE, 7)
+        host_reset.run_action(cluster, SETTINGS, NODE, host_reset.RESET, 7)
 
 
 @pytest.mark.parametrize(
@@ -88,5 +88,5 @@ def test_rejection_or_failure_on_the_host_is_an_error(
         mock.patch.object(host_reset, "run_action", return_value=response),
         pytest.raises(error_class, match=cause) as raised,
     ):
-        host_reset.apply_action(cluster, SETTINGS, NODE, host_reset.RETIRE, 7)
+        host_reset.apply_action(cluster, SETTINGS, NODE, host_reset.RESET, 7)
     assert raised.value.code == code

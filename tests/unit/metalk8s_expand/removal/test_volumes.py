@@ -4,7 +4,7 @@ import pytest
 
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.removal.drain.api import PERSISTENT_VOLUMES, VOLUMES
+from metalk8s_expand.removal.drain.api import PERSISTENT_VOLUMES, STORAGE_VOLUMES
 from tests.fakes.pods import CLAIM, pod
 from tests.fakes.removal_cluster import error_of
 
@@ -33,7 +33,7 @@ def add_volume(cluster, *terms, name="pv", phase="Bound", source=CSI):
 
 
 def add_operator_volume(cluster, name, node="w-1"):
-    cluster.kube.put(VOLUMES, {"metadata": {"name": name}, "spec": {"nodeName": node}})
+    cluster.kube.put(STORAGE_VOLUMES, {"metadata": {"name": name}, "spec": {"nodeName": node}})
 
 
 def refusal_codes(cluster, **arguments):
@@ -186,7 +186,7 @@ class TestStorageOperator:
 
         report = cluster.remove("w-1", volumes=True)
         assert report["command"] == "salt-run metalk8s_expand.remove_node w-1 volumes=True"
-        assert (report["retcode"], len(cluster.kube.objects[VOLUMES])) == (0, 3)
+        assert (report["retcode"], len(cluster.kube.objects[STORAGE_VOLUMES])) == (0, 3)
 
     def test_operator_learns_beforehand_how_to_delete_them_afterwards(self, cluster):
         add_operator_volume(cluster, "logs")
@@ -201,7 +201,7 @@ class TestStorageOperator:
         assert warning in cluster.remove("w-1", volumes=True)["notes"]
 
     def test_missing_permission_stops_the_removal(self, cluster):
-        forbid(cluster, f"GET {VOLUMES}")
+        forbid(cluster, f"GET {STORAGE_VOLUMES}")
 
         error = error_of(cluster.remove("w-1"))
 

@@ -175,10 +175,10 @@ class TestAddressOfAnotherNode:
             cluster.power_off("cp-1")
             cluster.hosts[ADDRESSES["cp-1"]] = FakeHost(machine_id="new")
         self.rename(cluster, "cp-1")
-        cluster.etcd.put(replace(cluster.etcd.listed[1], name=member_name))
+        cluster.etcd.put(replace(cluster.etcd.list_all[1], name=member_name))
 
         assert cluster.remove("cp-1", force=is_reinstalled)["retcode"] == 0
-        assert list(cluster.etcd.listed) == [2, 3]
+        assert list(cluster.etcd.list_all) == [2, 3]
 
     def test_quorum_guard_counts_the_member_of_a_renamed_node(self, cluster):
         self.rename(cluster, "cp-1")
@@ -205,13 +205,13 @@ class TestAddressOfAnotherNode:
         command = cluster.remove("cp-1", dry_run=True)["next_command"]
 
         assert cluster.run(command)["retcode"] == 0
-        assert list(cluster.etcd.listed) == [2, 3]
+        assert list(cluster.etcd.list_all) == [2, 3]
 
     def test_member_of_a_successor_stays(self, cluster):
         cluster.stop_kubelet("cp-1")
         cluster.hosts[ADDRESSES["cp-1"]] = FakeHost("new", machine_id="new")
         self.rename(cluster, "cp-1")
-        cluster.etcd.put(replace(cluster.etcd.listed[1], name="new"))
+        cluster.etcd.put(replace(cluster.etcd.list_all[1], name="new"))
 
         assert cluster.remove("cp-1", force=True)["retcode"] == 0
         assert cluster.etcd.changed == []
@@ -263,7 +263,7 @@ def test_host_that_was_not_wiped_after_a_forced_removal_is_a_warning(cluster, ma
 def test_unrelated_machine_that_rejects_the_login_can_be_ignored(cluster, cause):
     cluster.stop_kubelet("w-1")
     cluster.host("w-1").ssh_failure = cause
-    former_hosts.remember(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
+    former_hosts.save_manifest(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
 
     refusal = cluster.remove("w-1", force=True)
     assert refusal["retcode"] == 5
@@ -290,7 +290,7 @@ def test_live_node_is_removed_once_its_address_is_corrected(cluster):
 
 @pytest.mark.parametrize("has_key", [True, False])
 def test_undeclared_node_is_wiped_after_a_rollback(cluster, has_key):
-    former_hosts.remember(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
+    former_hosts.save_manifest(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
     del cluster.pillar["nodes"]["w-1"]
     del cluster.kube.nodes_by_name["w-1"]
     if not has_key:
@@ -304,8 +304,8 @@ def test_unstarted_member_of_an_undeclared_node_is_found_by_its_ssh_address(clus
     del cluster.pillar["nodes"]["cp-1"]
     cluster.kube.nodes_by_name["cp-1"] = {**ready_node("cp-1", "master", "etcd"), "status": {}}
     cluster.etcd.led_by = 2
-    del cluster.etcd.listed[1]
+    del cluster.etcd.list_all[1]
     cluster.etcd.add_learner("https://192.0.2.1:2380")
 
     assert cluster.remove("cp-1")["retcode"] == 0
-    assert list(cluster.etcd.listed) == [2, 3]
+    assert list(cluster.etcd.list_all) == [2, 3]

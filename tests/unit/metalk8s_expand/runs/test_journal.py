@@ -42,9 +42,9 @@ def test_next_run_reads_steps_of_dead_run(kube: FakeKube) -> None:
     run.step_started("w-1", "deploy")
     run.job_started("w-1", "42")
     next_run = writer(kube, 8, "r2")
-    next_run.keep()
+    next_run.save()
     assert read(kube).run == "r2"
-    assert next_run.now.jobs == {"42"}
+    assert next_run.record.jobs == {"42"}
     next_run.reset()
     assert read(kube).nodes == {}
 
@@ -89,9 +89,9 @@ def test_write_succeeds_after_lost_response(kube: FakeKube) -> None:
 
 def test_older_run_that_resumes_writes_nothing(kube: FakeKube) -> None:
     old = writer(kube)
-    old.keep()
+    old.save()
     new = writer(kube, 8, "r2")
-    new.keep()
+    new.save()
     with pytest.raises(LockLostError, match="r2"):
         old.step_started("w-1", "deploy")
     assert read(kube).run == "r2"
@@ -99,7 +99,7 @@ def test_older_run_that_resumes_writes_nothing(kube: FakeKube) -> None:
 
 def test_deleted_journal_is_created_again(kube: FakeKube) -> None:
     run = writer(kube)
-    run.keep()
+    run.save()
     del kube.objects[STORED][journal_record.NAME]
     run.step_started("w-1", "deploy")
     assert set(read(kube).nodes) == {"w-1"}
@@ -109,14 +109,14 @@ def test_damaged_journal_is_replaced(kube: FakeKube) -> None:
     metadata = {"name": journal_record.NAME, "resourceVersion": "0"}
     kube.put(STORED, {"metadata": metadata, "data": {"run": "not ours"}})
     run = writer(kube)
-    run.keep()
+    run.save()
     assert read(kube).run == "r1"
 
 
 def test_batching_still_writes_jobs_and_new_nodes_at_once(kube: FakeKube) -> None:
     run = writer(kube)
-    run.keep()
-    with run.gathered():
+    run.save()
+    with run.batch_writes():
         for number in range(10):
             node = f"w-{number}"
             run.step_started(node, "register")
@@ -129,13 +129,13 @@ def test_batching_still_writes_jobs_and_new_nodes_at_once(kube: FakeKube) -> Non
             for step in ("verify", "uncordon"):
                 run.step_started(node, step)
             run.node_finished(node)
-            run.catch_up()
+            run.flush_if_due()
         assert len(kube.writes) == 1 + 2 * 10
         assert read(kube).finished == 9
         kube.clock.sleep(journal.UPDATE_INTERVAL_S)
-        run.catch_up()
+        run.flush_if_due()
         assert (read(kube).finished, read(kube).created, read(kube).unfinished) == (10, (), {})
-        run.catch_up()
+        run.flush_if_due()
         run.step_started("w-1", "verify")
     assert len(kube.writes) == 1 + 2 * 10 + 2
     assert set(read(kube).nodes) == {"w-1"}
@@ -143,13 +143,13 @@ def test_batching_still_writes_jobs_and_new_nodes_at_once(kube: FakeKube) -> Non
 
 def test_batched_write_does_not_wait_for_api_server(kube: FakeKube) -> None:
     run = writer(kube)
-    run.keep()
-    with run.gathered():
+    run.save()
+    with run.batch_writes():
         run.step_started("w-1", "verify")
         kube.clock.sleep(journal.UPDATE_INTERVAL_S)
         kube.down_until = kube.clock.time + 5
-        run.catch_up()
+        run.flush_if_due()
         assert kube.clock.time < kube.down_until
         kube.clock.sleep(5)
-        run.catch_up()
+        run.flush_if_due()
         assert set(read(kube).nodes) == {"w-1"}

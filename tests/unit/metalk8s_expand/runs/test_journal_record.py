@@ -67,7 +67,7 @@ def test_record_with_arbitrary_value_is_rejected_or_usable(data: st.DataObject) 
     if record is None:
         return
     assert journal_record.parse(journal_record.serialize(record)) == record
-    assert set(record.doing_now) <= set(record.nodes)
+    assert set(record.current_steps) <= set(record.nodes)
     assert all(isinstance(job, str) for job in record.jobs)
     assert record.step_started("w-3", "deploy", 9.0).reset(["w-3"]).get_lines_after(
         0

@@ -47,7 +47,7 @@ class Run:
         self.progress.listener = self.lines.append
 
     def show(self) -> None:
-        self.progress.show(lambda: self.record)
+        self.progress.start_display(lambda: self.record)
 
     def starts(self, node: str, step: str) -> None:
         self.progress(node, step, "started", is_step_boundary=True)
@@ -68,7 +68,7 @@ def read_last_frame(stderr: Terminal) -> list[str]:
 def test_active_nodes_and_finished_nodes(stderr: Terminal) -> None:
     run = Run()
     run.show()
-    run.progress.expect(2)
+    run.progress.set_node_count(2)
     run.starts("w-1", "deploy")
     run.starts("w-2", "deploy")
     run.progress("w-1", "deploy", "job 42")

@@ -75,7 +75,7 @@ def test_candidate_that_waits_gets_lock_and_reports_the_holder(
 
     acquire(leases, who("b"), 10.0, clock=clock, waiting=waiting).check()
     assert [item.partition(" (")[0] for item in heard] == ["expand"]
-    assert clock.time <= 1000.0 + 2 * lock.POLL_S
+    assert clock.time <= 1000.0 + 2 * lock.POLL_INTERVAL_S
 
 
 def test_candidate_waits_no_longer_than_wait_s(leases: FakeLeases, clock: FakeClock) -> None:
@@ -95,7 +95,7 @@ def test_dead_holder_loses_lock_only_after_lease_duration(
         hold(leases, clock, "b", wait_s=60)
     start = clock.time
     new = hold(leases, clock, "c", wait_s=61)
-    assert 60 < clock.time - start <= 60 + 2 * lock.POLL_S, (
+    assert 60 < clock.time - start <= 60 + 2 * lock.POLL_INTERVAL_S, (
         "what another candidate has seen is not ours"
     )
     assert new.epoch == held.epoch + 1
@@ -494,13 +494,13 @@ class Actor:
 
 
 @pytest.mark.parametrize(
-    "fresh", [lock.FRESH_LEASE_S, 1e9], ids=["confirmed", "by the own clock alone"]
+    "fresh", [lock.MAX_LEASE_AGE_S, 1e9], ids=["confirmed", "by the own clock alone"]
 )
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.slow
 def test_random_faults_never_allow_two_holders(seed: int, fresh: float) -> None:
     """Only the holder that the API names passes ``check``, and epochs only grow."""
-    with mock.patch.object(lock, "FRESH_LEASE_S", fresh):
+    with mock.patch.object(lock, "MAX_LEASE_AGE_S", fresh):
         chance, clock, leases = random.Random(seed), FakeClock(), FakeLeases()
         actors = [Actor(number, leases, clock, chance) for number in range(4)]
 

@@ -50,7 +50,7 @@ def test_claims_have_different_identities(monkeypatch: pytest.MonkeyPatch) -> No
     first, second = describe_this_process("r1", "expand"), describe_this_process("r1", "expand")
     assert first.identity != second.identity
     assert first.identity.startswith(f"{first.host}_{os.getpid()}_")
-    assert (first.run, first.doing, first.host) == ("r1", "expand", os.uname().nodename)
+    assert (first.run, first.command, first.host) == ("r1", "expand", os.uname().nodename)
 
 
 def test_claim_names_user(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -116,11 +116,11 @@ def test_written_lease_does_not_change_read_object() -> None:
 
 def test_holder_title_names_run_user_and_host() -> None:
     held = Lease.from_stored(lock_rules.build_acquired(lease(), CLAIM, STAMP, NOW, 60))
-    assert held.title == (
+    assert held.description == (
         f"expand nodes=cp-1 (run 20261122194700 of root on bootstrap, bootstrap_42_ab), since {STAMP}, last renewed {STAMP}"
     )
     assert held.host == "bootstrap"
-    assert lease().title == "? (run ? of ? on ?, other), since t1, last renewed t2"
+    assert lease().description == "? (run ? of ? on ?, other), since t1, last renewed t2"
 
 
 def test_lease_expires_after_duration_without_renewal() -> None:

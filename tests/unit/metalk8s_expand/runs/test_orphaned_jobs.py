@@ -40,7 +40,7 @@ class Site(FakeMinions):
         self.messages: list[str] = []
         self.lock = acquire(FakeLeases(), who("a"), clock=clock)
 
-    def ask(self, minions: Any, function: str, arguments: Any, limit_s: float = 0.0) -> Any:
+    def run_job(self, minions: Any, function: str, arguments: Any, limit_s: float = 0.0) -> Any:
         assert function == "saltutil.running"
         responses = next(self.responses, {name: [] for name in minions})
         return {name: responses[name] for name in minions if name in responses}
@@ -56,7 +56,7 @@ class Site(FakeMinions):
             cluster=SimpleNamespace(opts={}, minions=lambda: self),
             clock=self.clock,
             lock=self.lock,
-            journal=SimpleNamespace(now=before),
+            journal=SimpleNamespace(record=before),
             progress=lambda node, step, text: self.messages.append(text),
             ensure_not_stopped=self.stop,
         )

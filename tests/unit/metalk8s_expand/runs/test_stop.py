@@ -34,21 +34,21 @@ class TestStop:
         with hold(leases, clock) as lock:
             result = request_stop(leases, "asked by me", clock=clock)
             assert (result["run"], result["ended"]) == ("run-of-a", False)
-            assert lock.stop == ""
+            assert lock.stop_requested_by == ""
             clock.sleep(2.0)
             lock.check()
-            assert lock.stop == "asked by me"
+            assert lock.stop_requested_by == "asked by me"
             clock.sleep(30.0)
             lock.tick()
-            assert lock.stop == "asked by me", "the request survives a renewal"
+            assert lock.stop_requested_by == "asked by me", "the request survives a renewal"
         with hold(leases, clock, "b") as lock:
-            assert lock.stop == "", "it was not meant for the next one"
+            assert lock.stop_requested_by == "", "it was not meant for the next one"
 
     def test_takeover_clears_request(self, leases: FakeLeases, clock: FakeClock) -> None:
         hold(leases, clock)
         request_stop(leases, "asked by me", clock=Clock())
         with hold(leases, clock, "b", wait_s=100.0) as lock:
-            assert lock.stop == ""
+            assert lock.stop_requested_by == ""
 
     def test_second_request_writes_nothing(self, leases: FakeLeases, clock: FakeClock) -> None:
         hold(leases, clock)
@@ -95,7 +95,7 @@ class TestFollow:
     def start_run(self, leases: FakeLeases, kube: FakeKube) -> Any:
         lock = acquire(leases, who("a"), clock=kube.clock)
         journal = writer(kube, lock.epoch, "run-of-a")
-        journal.keep()
+        journal.save()
         return lock, journal
 
     def test_follow_without_run_prints_one_line(self, leases: FakeLeases) -> None:
@@ -111,7 +111,7 @@ class TestFollow:
             lock.tick()
             number = next(turn)
             journal.log_line(LogLine(f"line {number}"))
-            journal.close("ended") if number == 80 else journal.keep()
+            journal.close("ended") if number == 80 else journal.save()
 
         kube.clock.sleep = works  # type: ignore[method-assign]
         lines = self.follow(kube, leases)

@@ -100,7 +100,7 @@ class Host:
             assert count == 1
         request = f"import json\nREQUEST = json.loads({json.dumps(self.request)!r})\n"
         done = subprocess.run(
-            [python, *command.OPTIONS, mode],
+            [python, *command.PYTHON_OPTIONS, mode],
             input=request + source,
             capture_output=True,
             text=True,
@@ -109,7 +109,7 @@ class Host:
             env={"PATH": f"{self.bin}:/usr/bin:/bin", "LC_ALL": "C.UTF-8"},
         )
         assert (done.returncode, done.stderr) == (0, "")
-        answer = host_facts.answer(done.stdout, minion_script.RESPONSE_MARKER)
+        answer = host_facts.parse_output(done.stdout, minion_script.RESPONSE_MARKER)
         assert answer is not None
         return dict(answer)
 

@@ -109,9 +109,9 @@ class TestHealth:
 
     def test_unresponsive_minion_is_not_healthy(self, make_runner: MakeRunner) -> None:
         runner = make_runner(*everyone())
-        runner.minions.answers = {"w-2": False}
+        runner.minions.job_returns = {"w-2": False}
         runner.minions.without_key = {"i-1"}
-        runner.minions.answers["i-1"] = None
+        runner.minions.job_returns["i-1"] = None
         error = runner.health(None)["error"]
         assert "the certificates of w-2 are unknown" in error["text"]
         assert "of i-1 are unknown: the master has no accepted key of its minion" in error["text"]
@@ -136,7 +136,7 @@ class TestHealth:
         self, make_runner: MakeRunner, response: Any
     ) -> None:
         runner = make_runner(*everyone())
-        runner.minions.answers["w-1"] = response
+        runner.minions.job_returns["w-1"] = response
         [problem] = runner.health()["error"]["problems"]
         assert problem.startswith("the certificates of w-1 are unknown: its minion")
         assert len(problem) < 5_000
@@ -178,12 +178,14 @@ class TestHealth:
         assert "does not reach the kubelet of w-1 at a..b: it is no IP address" in problem
 
     def test_kubelet_is_reached_although_first_packet_is_lost(self) -> None:
-        assert readiness.KUBELETS_S > 1, "Linux repeats a lost first packet after one second"
+        assert readiness.KUBELET_TIMEOUT_S > 1, "Linux repeats a lost first packet after one second"
         with socket.socket() as kubelet, socket.socket() as other:
             kubelet.bind(("127.0.0.1", 0))
             kubelet.listen(0)
             address = kubelet.getsockname()
-            with mock.patch.multiple(readiness, KUBELET_PORT=address[1], KUBELETS_S=GENEROUS_S):
+            with mock.patch.multiple(
+                readiness, KUBELET_PORT=address[1], KUBELET_TIMEOUT_S=GENEROUS_S
+            ):
                 # The kernel drops the first packet while the queue of the listener is full.
                 other.connect(address)
                 accept = threading.Timer(0.3, kubelet.accept)

@@ -57,7 +57,7 @@ def render_states(overview: Overview) -> list[str]:
 
 
 def test_healthy_cluster_is_one_row_per_component() -> None:
-    members = [voter(n, name=f"cp-{n}", leads=n == 2, db_size=n * MIB) for n in (1, 2, 3)]
+    members = [voter(n, name=f"cp-{n}", is_leader=n == 2, db_size=n * MIB) for n in (1, 2, 3)]
     dns = Dns({"spec": {"replicas": 2}}, [coredns("i-1"), coredns("i-2")])
     addresses = endpoints("192.0.2.1", "192.0.2.2", "192.0.2.3")
     assert render_states(Overview(build_nodes()[:4], members, addresses, dns, None)) == [
@@ -74,7 +74,7 @@ def test_overview_names_what_is_wrong() -> None:
     nodes = build_nodes()
     nodes[3]["metadata"]["labels"][STALE_PROXY_LABEL] = "true"
     members = [
-        voter(1, name="cp-1", leads=True, alarms=(Alarm(1, "NOSPACE"),)),
+        voter(1, name="cp-1", is_leader=True, alarms=(Alarm(1, "NOSPACE"),)),
         voter(2, False, name="cp-2"),
         voter(3, name="cp-3", learner=True),
     ]

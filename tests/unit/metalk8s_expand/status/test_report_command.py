@@ -65,7 +65,7 @@ def test_failure_to_write_html_becomes_a_note(tmp_path: Path) -> None:
 
 
 def test_only_the_newest_html_reports_are_kept(tmp_path: Path) -> None:
-    with mock.patch.object(cache, "KEPT_PAGES", 2):
+    with mock.patch.object(cache, "MAX_STORED_HTML_REPORTS", 2):
         for run in ("3", "1", "2", "4"):
             cache.save_html_report({"cachedir": str(tmp_path)}, run, "page")
         kept = sorted(

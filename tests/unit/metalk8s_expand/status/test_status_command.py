@@ -24,7 +24,7 @@ from metalk8s_expand.runs.journal import JournalWriter
 from metalk8s_expand.runs.journal_record import JournalRecord
 from metalk8s_expand.runs.lock import acquire
 from metalk8s_expand.runs.lock_holder import describe_this_process
-from metalk8s_expand.runs.lock_rules import STOP
+from metalk8s_expand.runs.lock_rules import STOP_ANNOTATION
 from metalk8s_expand.runs.reports.history import render_history
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import voter
@@ -169,7 +169,7 @@ class TestStatus:
     def test_status_shows_certificates_of_deployed_nodes(self, make_runner: MakeRunner) -> None:
         runner = make_runner(node("w-1"), node("w-2", deployed=False), infra("boot"), node("i-1"))
         runner.cluster.kube.nodes_by_name["boot"]["status"] = node("w-1")["status"]
-        runner.minions.answers = {"i-1": False}
+        runner.minions.job_returns = {"i-1": False}
         result = runner.status()
         expiry = {
             "first": "kubelet-client",
@@ -270,7 +270,7 @@ class TestStop:
         runner = make_runner(pillar=WITHOUT_SSH)
         leases = runner.cluster.leases()
         leases.after = lambda: leases.stored["metadata"]["annotations"].update(
-            {STOP: "asked by me"}
+            {STOP_ANNOTATION: "asked by me"}
         )
         with pytest.raises(StoppedError, match="asked by me") as error:
             runner.expand("w-1")

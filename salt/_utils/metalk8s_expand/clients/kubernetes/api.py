@@ -26,7 +26,7 @@ _Api = TypeVar("_Api", bound="KubeApi")
 JsonObject = dict[str, Any]
 
 # The size of the pool: one connection for each thread that may send requests concurrently.
-CONNECTIONS = 16
+MAX_CONNECTIONS = 16
 PAGE_SIZE = 500
 # A paginated list starts over if it takes so long that its continue token expires.
 MAX_LIST_ATTEMPTS = 3
@@ -96,7 +96,7 @@ class KubeApi:
         from kubernetes import client, config
 
         configuration = client.Configuration()
-        configuration.connection_pool_maxsize = CONNECTIONS
+        configuration.connection_pool_maxsize = MAX_CONNECTIONS
         # The official client takes a proxy from the environment, even for a loopback address. The
         # API is inside the cluster, so only the kubeconfig may configure a proxy for it.
         configuration.proxy = None
@@ -146,7 +146,7 @@ class KubeApi:
         if response.status < 400:
             self._allowed.add((method, path))
             return _parse_json(response.data)
-        reason = _reason(response.data)
+        reason = _parse_status_message(response.data)
         if _is_conflict(method, response):
             raise ConflictError(
                 f"{method} {path}: {reason}",
@@ -166,12 +166,12 @@ class KubeApi:
             ),
         )
 
-    def text(self, path: str) -> tuple[int, str]:
+    def get_text(self, path: str) -> tuple[int, str]:
         """Return the status and body of a GET request to a health endpoint."""
         response = self._send("GET", path, None, None, "application/json", self._probe_retries)
         return response.status, response.data.decode("utf-8", "replace")
 
-    def answer(
+    def request_status(
         self,
         method: str,
         path: str,
@@ -186,7 +186,7 @@ class KubeApi:
         response = self._send(
             method, path, body, query, "application/json", self._no_retries, timeout
         )
-        return response.status, _reason(response.data)
+        return response.status, _parse_status_message(response.data)
 
     def get(self, path: str) -> JsonObject | None:
         """Return one object, or None."""
@@ -207,7 +207,7 @@ class KubeApi:
         """
         return self.request("PATCH", path, list(patch), content_type=JSON_PATCH)
 
-    def listed(
+    def list_all(
         self,
         path: str,
         query: Mapping[str, str] | None = None,
@@ -335,7 +335,7 @@ def _parse_json(text: bytes) -> JsonObject:
     return value if isinstance(value, dict) else {"value": value}
 
 
-def _reason(data: bytes) -> str:
+def _parse_status_message(data: bytes) -> str:
     """Return the message of a Status response, followed by any causes that it does not mention.
 
     For a rejected eviction, only the causes name the disruption budget.

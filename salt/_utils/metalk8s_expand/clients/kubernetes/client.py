@@ -19,17 +19,17 @@ from metalk8s_expand.errors import ConflictError, UnreachableError
 Result = TypeVar("Result")
 
 
-NODES = "/api/v1/nodes"
+NODES_PATH = "/api/v1/nodes"
 
 
 class Kube(KubeApi):
     """A Kubernetes client. Methods return None for an object that does not exist."""
 
-    # Node lists by label selector. None outside a ``one_list`` block.
+    # Node lists by label selector. None outside a ``cache_node_lists`` block.
     _listed_nodes: dict[str, list[NodeObject]] | None = None
 
     @contextmanager
-    def one_list(self) -> Iterator[None]:
+    def cache_node_lists(self) -> Iterator[None]:
         """Cache Node lists within this block, which must neither change nor wait for a Node.
 
         Listing is expensive: the API server scans all Nodes even with a selector, and there may
@@ -47,30 +47,32 @@ class Kube(KubeApi):
         cached = {} if self._listed_nodes is None else self._listed_nodes
         if selector not in cached:
             query = {"labelSelector": selector} if selector else None
-            cached[selector] = cast("list[NodeObject]", self.listed(NODES, query, _trim_node))
+            cached[selector] = cast(
+                "list[NodeObject]", self.list_all(NODES_PATH, query, _trim_node)
+            )
         return list(cached[selector])
 
     def cordoned_nodes(self) -> list[NodeObject]:
         """Return the cordoned Nodes, trimmed as in ``node``."""
-        nodes = self.listed(NODES, {"fieldSelector": "spec.unschedulable=true"}, _trim_node)
+        nodes = self.list_all(NODES_PATH, {"fieldSelector": "spec.unschedulable=true"}, _trim_node)
         return cast("list[NodeObject]", nodes)
 
     def node(self, name: str) -> NodeObject | None:
         """Return a Node without its images, and with only the field manager that cordoned it."""
-        node_obj = self.get(f"{NODES}/{name}")
+        node_obj = self.get(f"{NODES_PATH}/{name}")
         if node_obj is not None:
             _trim_node(node_obj)
         return cast("NodeObject | None", node_obj)
 
     def create_node(self, manifest: Mapping[str, Any]) -> NodeObject:
-        return cast(NodeObject, self.create(NODES, manifest))
+        return cast(NodeObject, self.create(NODES_PATH, manifest))
 
     def merge_patch_node(self, name: str, patch: Mapping[str, Any]) -> NodeObject | None:
-        return cast("NodeObject | None", self.merge_patch(f"{NODES}/{name}", patch))
+        return cast("NodeObject | None", self.merge_patch(f"{NODES_PATH}/{name}", patch))
 
     def json_patch_node(self, name: str, patch: Sequence[Mapping[str, Any]]) -> NodeObject | None:
         """Apply a JSON Patch and return the Node; a failed ``test`` raises ConflictError."""
-        return cast("NodeObject | None", self.json_patch(f"{NODES}/{name}", patch))
+        return cast("NodeObject | None", self.json_patch(f"{NODES_PATH}/{name}", patch))
 
     def delete_node(self, name: str, uid: str, version: str = "") -> bool:
         """Delete the Node with this UID and return whether it existed.
@@ -82,15 +84,15 @@ class Kube(KubeApi):
         if version:
             preconditions["resourceVersion"] = version
         body = {"preconditions": preconditions}
-        return self.request("DELETE", f"{NODES}/{name}", body) is not None
+        return self.request("DELETE", f"{NODES_PATH}/{name}", body) is not None
 
     def pods(self, namespace: str, query: Mapping[str, str] | None = None) -> list[PodObject]:
         """Return the Pods of a namespace, without their container and volume specs."""
 
-        pods = self.listed(f"/api/v1/namespaces/{namespace}/pods", query, _trim_pod)
+        pods = self.list_all(f"/api/v1/namespaces/{namespace}/pods", query, _trim_pod)
         return cast("list[PodObject]", pods)
 
-    def pods_of(self, node: str) -> list[PodObject]:
+    def list_system_pods(self, node: str) -> list[PodObject]:
         """Return the kube-system Pods that are bound to a Node."""
         return self.pods("kube-system", {"fieldSelector": f"spec.nodeName={node}"})
 
@@ -99,13 +101,13 @@ class Kube(KubeApi):
 
     def daemon_sets(self, namespace: str) -> list[DaemonSetObject]:
         path = f"/apis/apps/v1/namespaces/{namespace}/daemonsets"
-        return cast("list[DaemonSetObject]", self.listed(path, None, drop_managed_fields))
+        return cast("list[DaemonSetObject]", self.list_all(path, None, drop_managed_fields))
 
     def config_map(self, namespace: str, name: str) -> JsonObject | None:
         return self.get(f"{_build_config_maps_path(namespace)}/{name}")
 
     def config_maps(self, namespace: str) -> list[JsonObject]:
-        return self.listed(_build_config_maps_path(namespace))
+        return self.list_all(_build_config_maps_path(namespace))
 
     def create_config_map(self, namespace: str, manifest: Mapping[str, Any]) -> JsonObject:
         return self.create(_build_config_maps_path(namespace), manifest)
@@ -137,7 +139,7 @@ class Kube(KubeApi):
     def kubernetes_endpoints(self) -> list[JsonObject]:
         """Return the EndpointSlices of the ``kubernetes`` Service."""
         query = {"labelSelector": "kubernetes.io/service-name=kubernetes"}
-        return self.listed("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", query)
+        return self.list_all("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", query)
 
 
 def store_config_map(

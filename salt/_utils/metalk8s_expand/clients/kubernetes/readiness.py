@@ -23,13 +23,13 @@ READYZ_TIMEOUT_S = 5
 KUBELET_PORT = 10250
 # The timeout for one batch of kubelet connections. It leaves room for the kernel to retransmit a
 # lost SYN, which happens after one second.
-KUBELETS_S = 2.5
+KUBELET_TIMEOUT_S = 2.5
 MAX_OPEN_SOCKETS = 500
 
 
 def find_api_problems(kube: Kube) -> list[str]:
     """Return why the API behind this client is not ready, or an empty list."""
-    status, text = kube.text("/readyz")
+    status, text = kube.get_text("/readyz")
     return [] if status == 200 else [f"the API answers /readyz with {status}: {text[:200]}"]
 
 
@@ -82,7 +82,7 @@ def find_unreachable_kubelets(addresses: Mapping[str, str]) -> dict[str, str]:
 def _probe_kubelets(names: Sequence[str], addresses: Mapping[str, str]) -> dict[str, str]:
     """Connect to these kubelets concurrently, and return the failures by node name."""
     failures = dict.fromkeys(names, "no answer")
-    deadline = time.monotonic() + KUBELETS_S
+    deadline = time.monotonic() + KUBELET_TIMEOUT_S
     with selectors.DefaultSelector() as selector:
         for name in names:
             family = socket.AF_INET6 if ":" in addresses[name] else socket.AF_INET

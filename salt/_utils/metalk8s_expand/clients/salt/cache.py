@@ -26,7 +26,7 @@ DEFAULT_MAX_STORED_REPORTS = 200
 # Longer reports are compressed. The steps of a thousand nodes take four megabytes.
 MAX_UNCOMPRESSED_REPORT_LENGTH = 1_000_000
 # An HTML report takes up to two megabytes, and can be regenerated from the JSON report.
-KEPT_PAGES = 50
+MAX_STORED_HTML_REPORTS = 50
 
 
 def locate_directory(opts: Mapping[str, Any]) -> Path:
@@ -77,7 +77,7 @@ def locate_html_report(opts: Mapping[str, Any], run: str) -> Path:
 def save_html_report(opts: Mapping[str, Any], run: str, page: str) -> Path:
     """Store a run's HTML report, prune the oldest HTML reports, and return its path."""
     path = _write(ensure_directory(opts) / locate_html_report(opts, run).name, page)
-    for old in sorted(ensure_directory(opts).glob("report-*.html"))[:-KEPT_PAGES]:
+    for old in sorted(ensure_directory(opts).glob("report-*.html"))[:-MAX_STORED_HTML_REPORTS]:
         if old != path:
             old.unlink(missing_ok=True)
     return path

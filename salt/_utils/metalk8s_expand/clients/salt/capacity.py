@@ -33,11 +33,11 @@ class Limit:
     """A limit on the number of concurrent deployments."""
 
     # The maximum number of deployments.
-    most: int
+    maximum: int
     # Which resource of the master imposes the limit.
     reason: str
     # How the operator can raise it.
-    remedy: str
+    hint: str
 
 
 def find_deployment_limit(opts: Mapping[str, Any], desired: int) -> Limit | None:
@@ -50,8 +50,8 @@ def find_deployment_limit(opts: Mapping[str, Any], desired: int) -> Limit | None
     ]
     if cores := psutil.cpu_count():
         limits.append(_compute_cpu_limit(cores, desired))
-    tightest = min(limits, key=lambda limit: limit.most)
-    return tightest if tightest.most < desired else None
+    tightest = min(limits, key=lambda limit: limit.maximum)
+    return tightest if tightest.maximum < desired else None
 
 
 def _compute_worker_limit(threads: int, desired: int) -> Limit:

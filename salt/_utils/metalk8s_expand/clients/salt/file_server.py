@@ -25,7 +25,7 @@ class FileServer:
         self._opts = opts
         self._has_sls_cache: dict[tuple[str, str], bool] = {}
 
-    def has(self, sls: str, saltenv: str) -> bool:
+    def has_sls(self, sls: str, saltenv: str) -> bool:
         """Return whether a saltenv has this SLS, given by its dotted name."""
         if (sls, saltenv) not in self._has_sls_cache:
             path = sls.replace(".", "/")
@@ -39,7 +39,7 @@ class FileServer:
         with _translate_errors():
             return bool(self._server.find_file(path, saltenv).get("path"))
 
-    def document(self, path: str, saltenv: str) -> Any:
+    def read_yaml(self, path: str, saltenv: str) -> Any:
         """Parse a YAML file. Return None if it is missing; raise UnreachableError if it is
         invalid.
         """
@@ -69,7 +69,7 @@ class FileServer:
         with _translate_errors():
             return Path(self._server.find_file(path, saltenv)["path"]).read_text(encoding="utf-8")
 
-    def sls_text(self, sls: str, saltenv: str) -> str:
+    def read_sls(self, sls: str, saltenv: str) -> str:
         """Return the source of an SLS. Raises UnreachableError if it is missing."""
         path = sls.replace(".", "/")
         name = f"{path}.sls" if self.has_file(f"{path}.sls", saltenv) else f"{path}/init.sls"

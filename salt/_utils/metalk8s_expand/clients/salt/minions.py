@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 # After RESPONSE_TIMEOUT_S, Salt asks the minions that have not returned whether the job is still
 # running. It keeps waiting for those that confirm this within RUNNING_S.
 RESPONSE_TIMEOUT_S = 5
-RUNNING_S = 5
+GATHER_JOB_TIMEOUT_S = 5
 # Salt itself would wait forever for a hanging job, as long as the minion reports it as running.
 JOB_TIMEOUT_S = 60.0
 # Salt's non-blocking iterator does not sleep while it waits for returns.
@@ -63,7 +63,7 @@ class Minions:
         known = set(Keys(self._opts).accepted())
         return known if names is None else known.intersection(names)
 
-    def ask(
+    def run_job(
         self,
         minions: Iterable[str],
         function: str,
@@ -119,7 +119,7 @@ class Minions:
                     arg=list(arguments),
                     timeout=RESPONSE_TIMEOUT_S,
                     tgt_type="list",
-                    gather_job_timeout=RUNNING_S,
+                    gather_job_timeout=GATHER_JOB_TIMEOUT_S,
                 )
                 # An iterator that outlives its client prints a traceback on Salt 3006.
                 with closing(job), suppress(DeadlineError):
@@ -182,6 +182,6 @@ def find_unresponsive_minions(minions: Minions, names: Sequence[str]) -> list[st
     for _ in range(MAX_PING_ATTEMPTS):
         returns: dict[str, Any] = {}
         for start in range(0, len(unresponsive), BATCH_SIZE):
-            returns.update(minions.ask(unresponsive[start : start + BATCH_SIZE], PING, []))
+            returns.update(minions.run_job(unresponsive[start : start + BATCH_SIZE], PING, []))
         unresponsive = [name for name in unresponsive if returns.get(name) is not True]
     return unresponsive

@@ -21,7 +21,7 @@ INVALID_ARGUMENTS = "Passed invalid arguments"
 NO_RESPONSE = "it did not return, or returned False"
 # Salt's comment on a state that it skipped because a requisite failed. Before Salt 3008, nothing
 # else indicates this.
-NOT_RUN = "One or more requisite failed: "
+REQUISITE_FAILED = "One or more requisite failed: "
 # Precedes the names of the minions in the comment of a failed state.
 FAILED_MINIONS_MARKER = "failed on minions: "
 # A warning starts with its file and line number, and is followed by the indented source line.
@@ -248,7 +248,7 @@ def _is_requisite_failure(raw_state: _RawState) -> bool:
         return False
     if raw_state.get("__state_ran__") is False:
         return True
-    return str(raw_state.get("comment", "")).startswith(NOT_RUN)
+    return str(raw_state.get("comment", "")).startswith(REQUISITE_FAILED)
 
 
 def _parse_number(value: object) -> float:

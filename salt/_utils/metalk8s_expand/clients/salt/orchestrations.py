@@ -23,7 +23,7 @@ from metalk8s_expand.sanitize import sanitize
 log = logging.getLogger(__name__)
 
 # The minimum interval between two reads of a job's result from the job cache.
-ASK_S = 0.4
+RESULT_POLL_INTERVAL_S = 0.4
 PROCESS_SCAN_INTERVAL_S = 3.0
 # A job counts as dead once its process has been missing for this long without a result.
 DEAD_JOB_GRACE_S = 15.0
@@ -76,7 +76,7 @@ class Orchestrations:
         self._last_scan = 0.0
         self._events = StateEvents(opts)
 
-    def new(self) -> str:
+    def generate_job_id(self) -> str:
         """Generate a job ID to pass to ``start``."""
         import salt.utils.jid
 
@@ -141,7 +141,10 @@ class Orchestrations:
 
         This reads the job cache, because a return event can be lost.
         """
-        if jid not in self._results and time.monotonic() - self._last_polled.get(jid, 0.0) > ASK_S:
+        if (
+            jid not in self._results
+            and time.monotonic() - self._last_polled.get(jid, 0.0) > RESULT_POLL_INTERVAL_S
+        ):
             self._last_polled[jid] = time.monotonic()
             cached = self._read_job_cache(jid)
             if cached is not None:
@@ -150,7 +153,7 @@ class Orchestrations:
                 self._pipes.pop(jid, None)
         return self._results.get(jid)
 
-    def begun_states(self, jid: str) -> list[str]:
+    def pop_started_states(self, jid: str) -> list[str]:
         """Return the names of the job's states that have started since the last call."""
         return self._events.pop_started(jid)
 
@@ -161,7 +164,7 @@ class Orchestrations:
     def is_running(self, jid: str) -> bool:
         """Return whether the job has not returned yet and its process is alive."""
         return jid not in self._results and any(
-            runner.does(jid) for runner in running_jobs.list_runners(self._opts)
+            runner.runs_job(jid) for runner in running_jobs.list_runners(self._opts)
         )
 
     def is_dead(self, jid: str) -> bool:
@@ -171,7 +174,7 @@ class Orchestrations:
             self._last_scan = now
             running = running_jobs.list_runners(self._opts)
             for job in self._last_polled:
-                if any(runner.does(job) for runner in running):
+                if any(runner.runs_job(job) for runner in running):
                     self._last_seen[job] = now
         if jid in self._pipes and self._pipes[jid].poll():
             # The process may have exited before any scan saw it.

@@ -36,7 +36,7 @@ class Runner:
     # The job ID, or empty if it is unknown.
     job: str = ""
 
-    def does(self, job: str) -> bool:
+    def runs_job(self, job: str) -> bool:
         """Return whether this process runs the job, according to its job file or its title."""
         return self.job == job or any(f"jid={job})" in word for word in self.words)
 

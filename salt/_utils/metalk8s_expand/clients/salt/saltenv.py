@@ -37,7 +37,7 @@ LISTS_FILE = "metalk8s/defaults.yaml"
 # In that file, this role applies to every node.
 EVERY_NODE = "node"
 # In that file, these placeholders stand for the node's own addresses.
-ADDRESS_OF_NODE = ("control_plane_ip", "workload_plane_ip")
+NODE_ADDRESS_PLACEHOLDERS = ("control_plane_ip", "workload_plane_ip")
 
 
 def format_saltenv(version: str) -> str:
@@ -57,7 +57,7 @@ def uses_metalk8s(has: SlsLookup, name: str) -> bool:
 class ListedPort:
     """A TCP port on which only certain processes may listen."""
 
-    # An IP address, one of ``ADDRESS_OF_NODE``, or empty for all addresses.
+    # An IP address, one of ``NODE_ADDRESS_PLACEHOLDERS``, or empty for all addresses.
     address: str
     port: int
     # Regular expressions for the names of the processes that may listen.
@@ -83,7 +83,7 @@ class SaltenvLists:
     # The port of the package repository on the bootstrap node, or 0 if unknown.
     repository_port: int = 0
 
-    def ports_of(self, roles: Sequence[str]) -> tuple[ListedPort, ...]:
+    def get_ports(self, roles: Sequence[str]) -> tuple[ListedPort, ...]:
         """Return the ports that a node with these roles needs."""
         ports: list[ListedPort] = []
         for role in dict.fromkeys((EVERY_NODE, *roles)):

@@ -34,17 +34,17 @@ RETRY_WINDOW_S = 2.0
 # Other phases of a login can be slow, but sshd sends its banner promptly or not at all. We wait for
 # it for half the timeout, up to this limit, so that an unresponsive host at the end of a long list
 # finishes soon after the healthy ones.
-BANNER_S = 10.0
+MAX_BANNER_TIMEOUT_S = 10.0
 MIN_PROBE_TIMEOUT_S = 1.0
 LOGIN_TIME_OUT = "login-time-out"
 # Extra time for the diagnosis when the deadline has already passed.
-DIAGNOSIS_S = 2.0
+DIAGNOSIS_TIMEOUT_S = 2.0
 # The only Python on a minimal RHEL 8.
 PLATFORM_PYTHON = "/usr/libexec/platform-python"
 # Our scripts need Python 3.6.
 PYTHON_VERSION_CHECK = "import sys; sys.exit(sys.version_info < (3, 6))"
 # Python's options: write no bytecode, ignore user and site packages, read the script from stdin.
-OPTIONS = ("-BIS", "-")
+PYTHON_OPTIONS = ("-BIS", "-")
 SUDO_PREFIX = "sudo -n -- "
 
 
@@ -83,9 +83,9 @@ def _run(target: Target, command: str, stdin: str, timeout: float) -> CommandRes
     if _has_completed(result):
         return _to_command_result(result)
 
-    budget.at_least(DIAGNOSIS_S)
+    budget.at_least(DIAGNOSIS_TIMEOUT_S)
     diagnosis = LoginDiagnosis(target, budget)
-    banner_timeout = min(timeout / 2, BANNER_S)
+    banner_timeout = min(timeout / 2, MAX_BANNER_TIMEOUT_S)
     probe_timeout = max(MIN_PROBE_TIMEOUT_S, banner_timeout - result.elapsed)
     failure = None if result.flooded else diagnosis.diagnose_network(probe_timeout)
     banner_is_late = (
@@ -101,11 +101,11 @@ def _run(target: Target, command: str, stdin: str, timeout: float) -> CommandRes
         result = _attempt(target, command, stdin, budget, budget.left)
         if _has_completed(result):
             return _to_command_result(result)
-        budget.at_least(DIAGNOSIS_S)
+        budget.at_least(DIAGNOSIS_TIMEOUT_S)
 
     failure = failure or _diagnose_killed_process(result, timeout)
     if failure is not None and failure.cause == LOGIN_TIME_OUT:
-        budget.at_least(DIAGNOSIS_S)
+        budget.at_least(DIAGNOSIS_TIMEOUT_S)
         failure = diagnosis.diagnose_key_exchange() or failure
     raise build_error(target, failure or diagnosis.diagnose_login(), output=result.stderr)
 
@@ -132,12 +132,12 @@ def _retry_through_proxy(
     if login is None:
         # The first attempt waited RETRY_WINDOW_S for the banner. With less time, this one could
         # miss an sshd that responded then.
-        diagnosis.budget.at_least(RETRY_WINDOW_S + DIAGNOSIS_S)
+        diagnosis.budget.at_least(RETRY_WINDOW_S + DIAGNOSIS_TIMEOUT_S)
         login = proxy.trace_login(diagnosis, "true")
     elif login.authenticated and last.returncode == SSH_ERROR_EXIT_CODE:
         failure = SSHFailure("connection-lost", "the connection was closed after the login")
         raise build_error(target, failure, output=last.stderr)
-    diagnosis.budget.at_least(DIAGNOSIS_S)
+    diagnosis.budget.at_least(DIAGNOSIS_TIMEOUT_S)
     output = login.output if banner_is_late else first.stderr
     raise build_error(target, proxy.diagnose(diagnosis, first, login), output=output)
 
@@ -145,14 +145,19 @@ def _retry_through_proxy(
 def _attempt(
     target: Target, command: str, stdin: str, budget: TimeBudget, connect_timeout: float
 ) -> ProcessResult:
-    arguments = [*target.openssh(connect_timeout=connect_timeout), "--", target.host, command]
+    arguments = [
+        *target.build_ssh_command(connect_timeout=connect_timeout),
+        "--",
+        target.host,
+        command,
+    ]
     result = process.run(arguments, budget, stdin)
     # The command, its input and its output may contain secrets and must not be logged.
     outcome = "killed" if result.returncode is None else f"exit code {result.returncode}"
     log.debug(
         "SSH to %s (%s): %s after %.1f s",
         sanitize(target.name),
-        sanitize(target.place),
+        sanitize(target.description),
         outcome,
         result.elapsed,
     )
@@ -230,4 +235,4 @@ def build_python_launcher(sudo: bool) -> str:
     """
     is_usable = f'python3 -ISc "{PYTHON_VERSION_CHECK}" 2>/dev/null'
     select = f'p=python3; q={PLATFORM_PYTHON}; if [ -x "$q" ]; then {is_usable} || p=$q; fi'
-    return f'{select}; exec {SUDO_PREFIX if sudo else ""}"$p" {" ".join(OPTIONS)} "$@"'
+    return f'{select}; exec {SUDO_PREFIX if sudo else ""}"$p" {" ".join(PYTHON_OPTIONS)} "$@"'

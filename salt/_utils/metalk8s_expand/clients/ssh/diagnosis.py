@@ -48,7 +48,7 @@ def build_error(
 ) -> UnreachableError:
     """Build the error for a diagnosed failure, quoting OpenSSH's ``output``."""
     log.debug("SSH to %s failed: %s", sanitize(target.name), failure.cause)
-    message = f"SSH to {target.place}: {failure.found}"
+    message = f"SSH to {target.description}: {failure.message}"
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     # OpenSSH's warning about a changed key is twenty lines long and says less than our message.
     if lines and failure.cause != "host-key-changed":
@@ -61,14 +61,14 @@ def build_error(
         hint=_format_hint(target, failure),
         log=SSHD_LOG,
         problems=[
-            f"{other.cause}: {other.found}; {_format_hint(target, other)}"
+            f"{other.cause}: {other.message}; {_format_hint(target, other)}"
             for other in other_failures
         ],
     )
 
 
 def _format_hint(target: Target, failure: SSHFailure) -> str:
-    return failure.remedy(target.host, target.port, target.user, target.key_path)
+    return failure.format_hint(target.host, target.port, target.user, target.key_path)
 
 
 @dataclass
@@ -85,7 +85,7 @@ class LoginDiagnosis:
 
         Returns None if it does arrive, or if the host is behind a proxy and cannot be probed.
         """
-        result = run([*self.target.openssh(), "-G", "--", self.target.host], self.budget)
+        result = run([*self.target.build_ssh_command(), "-G", "--", self.target.host], self.budget)
         if result.returncode == SSH_ERROR_EXIT_CODE:
             return SSHFailure("options-refused", "OpenSSH does not accept its options")
         self.config = parse_config(result.stdout)
@@ -110,7 +110,7 @@ class LoginDiagnosis:
         The key exchange sends the first full-size packets, so a hang there suggests an MTU
         problem.
         """
-        openssh = self.target.openssh("LogLevel=DEBUG")
+        openssh = self.target.build_ssh_command("LogLevel=DEBUG")
         result = run([*openssh, "--", self.target.host, "true"], self.budget)
         if (
             result.returncode is None
@@ -155,7 +155,7 @@ class LoginDiagnosis:
     def _retry_login(self) -> SSHFailure:
         """Log in again and run ``true``, to tell a rejected key from a closed connection."""
         local_command = ("PermitLocalCommand=yes", f"LocalCommand=echo {LOGIN_MARKER}")
-        arguments = [*self.target.openssh(*local_command), "--", self.target.host, "true"]
+        arguments = [*self.target.build_ssh_command(*local_command), "--", self.target.host, "true"]
         result = run(arguments, self.budget)
         if result.returncode is None:
             return SSHFailure("login-time-out", "a second login hangs")

@@ -93,9 +93,9 @@ class SSHFailure:
     # A key of ``HINTS``.
     cause: str
     # What was observed, for the error message.
-    found: str
+    message: str
 
-    def remedy(self, host: str, port: int, user: str, key: str) -> str:
+    def format_hint(self, host: str, port: int, user: str, key: str) -> str:
         """Return the hint for this cause, filled in with the connection settings."""
         return HINTS[self.cause].format(
             host=host, port=port, user=user, key=key or "the default key"

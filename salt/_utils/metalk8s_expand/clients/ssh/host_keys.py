@@ -23,7 +23,7 @@ KEYSCAN_TYPES = {"ssh-ed25519": "ed25519", "ssh-rsa": "rsa", "ssh-dss": "dsa"}
 PREFERRED_TYPE = "ssh-ed25519"
 # A key from the pillar is stored under this prefix plus the node's name, a HostKeyAlias that
 # appears in no other known_hosts file.
-DECLARED = "metalk8s-expand."
+DECLARED_ALIAS_PREFIX = "metalk8s-expand."
 KEY_TYPE_PATTERN = re.compile(r"[a-z0-9@.-]{1,64}")
 KEY_PATTERN = re.compile(r"[A-Za-z0-9+/]{16,4096}={0,2}")
 CERT_AUTHORITY_MARKER = "@cert-authority"
@@ -151,8 +151,10 @@ def _describe_unknown_key(config: Mapping[str, str], known: KeysByType, offered:
 
 def _describe_changed_key(config: Mapping[str, str], known: KeysByType, offered: str) -> SSHFailure:
     name = _get_lookup_name(config)
-    if name.startswith(DECLARED):
-        pillar_path = f"metalk8s_expand:nodes:{name.removeprefix(DECLARED)}:ssh:host_key"
+    if name.startswith(DECLARED_ALIAS_PREFIX):
+        pillar_path = (
+            f"metalk8s_expand:nodes:{name.removeprefix(DECLARED_ALIAS_PREFIX)}:ssh:host_key"
+        )
         summary = f"{pillar_path} is not the key of this host"
     else:
         summary = f"the host key of {name} has CHANGED"

@@ -64,7 +64,7 @@ def scan(target: Target, timeout: float) -> Scan:
 
 
 def _scan(target: Target, budget: TimeBudget) -> Scan:
-    result = process.run([*target.openssh(), "-G", "--", target.host], budget)
+    result = process.run([*target.build_ssh_command(), "-G", "--", target.host], budget)
     if result.returncode != 0:
         failure = SSHFailure("options-refused", "OpenSSH cannot evaluate its configuration")
         raise build_error(target, failure, output=result.stderr)
@@ -97,7 +97,9 @@ def _scan_with_ssh(
                 f"UserKnownHostsFile={known_hosts}",
                 f"HostKeyAlgorithms={algorithms}",
             )
-            openssh = target.openssh(*family_options, *options, connect_timeout=budget.left)
+            openssh = target.build_ssh_command(
+                *family_options, *options, connect_timeout=budget.left
+            )
             result = process.run([*openssh, "-N", "--", target.host], budget)
             outputs.append(result.stderr)
             offered = host_keys.parse_keys(known_hosts.read_text(errors="replace"))

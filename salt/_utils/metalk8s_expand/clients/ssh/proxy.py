@@ -58,7 +58,7 @@ def trace_login(diagnosis: LoginDiagnosis, command: str, stdin: str = "") -> Tra
     """Run a command on the target with debug logging, within the host's remaining time."""
     target = diagnosis.target
     budget = diagnosis.budget
-    openssh = target.openssh("LogLevel=DEBUG", connect_timeout=budget.left)
+    openssh = target.build_ssh_command("LogLevel=DEBUG", connect_timeout=budget.left)
     with NamedTemporaryFile(prefix="metalk8s-expand-ssh-") as log:
         arguments = [*openssh, "-E", log.name, "--", target.host, command]
         result = process.run(arguments, budget, stdin)

@@ -49,11 +49,11 @@ class Target:
         )
 
     @property
-    def place(self) -> str:
+    def description(self) -> str:
         """The user, host and port, formatted for messages."""
         return f"{self.user}@{self.host} port {self.port}"
 
-    def openssh(self, *first: str, connect_timeout: float = 10.0) -> list[str]:
+    def build_ssh_command(self, *first: str, connect_timeout: float = 10.0) -> list[str]:
         """Return the ``ssh`` command line up to the host. Options in ``first`` take precedence."""
         options = [
             *first,

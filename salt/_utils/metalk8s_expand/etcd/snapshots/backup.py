@@ -33,7 +33,7 @@ STEP = "snapshot"
 # The time allowed for verifying and copying a snapshot, in addition to the download timeout.
 COPY_TIMEOUT_S = 300.0
 # The pillar path of the snapshot settings.
-SWITCH = "metalk8s_expand:etcd_snapshot"
+PILLAR_PATH = "metalk8s_expand:etcd_snapshot"
 LOG_LOCATION = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes"
 
 # Called with the node name ("" for the whole cluster), the step name and a message.
@@ -115,7 +115,7 @@ def take_snapshot(
     storage.prepare(create=True)
     storage.remove(snapshot_policy.select_partial_files(storage.list_names(), cluster_id))
     name = snapshot_policy.format_snapshot_name(cluster_id, run_id)
-    snapshot = _kept(storage, name)
+    snapshot = _verify_existing(storage, name)
     source_name = ""
     if snapshot is None:
         _ensure_free_space(storage, _require_size(members), snapshot_policy.SPARE_BYTES)
@@ -175,7 +175,10 @@ class _Download:
             "no etcd member delivers a valid snapshot, so no member is added or removed",
             code="snapshot-failed",
             problems=problems,
-            hint=f"fix these problems; to continue without a snapshot, set {SWITCH}:enabled: false",
+            hint=(
+                f"fix these problems; to continue without a snapshot, set {PILLAR_PATH}:enabled:"
+                " false"
+            ),
             log=LOG_LOCATION,
         )
 
@@ -226,7 +229,7 @@ def _require_size(members: Sequence[Member]) -> int:
     return size
 
 
-def _kept(storage: SnapshotDirectory, name: str) -> VerifiedSnapshot | None:
+def _verify_existing(storage: SnapshotDirectory, name: str) -> VerifiedSnapshot | None:
     """Verify an existing snapshot file. Return None if it is missing or invalid."""
     if name not in storage.list_names():
         return None
@@ -249,7 +252,7 @@ def _ensure_free_space(
     storage: SnapshotDirectory, size: int, spare: int, reclaimable: int = 0
 ) -> None:
     """Raise PreflightError unless ``spare`` bytes stay free after ``size`` bytes are written."""
-    available = storage.free() + reclaimable
+    available = storage.get_free_bytes() + reclaimable
     if available >= size + spare:
         return
     message = (
@@ -262,8 +265,8 @@ def _ensure_free_space(
         message,
         code="snapshot-no-space",
         hint=(
-            f"free space there, name another directory in {SWITCH}:{storage.setting}, or keep"
-            f" fewer ({SWITCH}:keep)"
+            f"free space there, name another directory in {PILLAR_PATH}:{storage.setting}, or keep"
+            f" fewer ({PILLAR_PATH}:keep)"
         ),
     )
 
@@ -284,7 +287,7 @@ def _copy_snapshot(
     earlier = snapshot_policy.select_expired(storage.list_names(), cluster_id, keep=1, newest=name)
     destination, warning = _open_copy_directory(storage, settings, earlier)
     destination.remove(snapshot_policy.select_partial_files(destination.list_names(), cluster_id))
-    if _kept(destination, name) != original:
+    if _verify_existing(destination, name) != original:
         progress("", STEP, f"copying the snapshot to {destination.directory}")
         _ensure_free_space(destination, original.size, spare=0)
         chunks = read_chunks(storage.path(name))
@@ -302,12 +305,15 @@ def _open_copy_directory(
     """
     destination = SnapshotDirectory(settings.copy_to or "", "copy_to")
     destination.prepare(create=False)
-    if destination.is_beside(storage):
+    if destination.is_on_same_filesystem(storage):
         raise PreflightError(
             f"{destination.directory} is on the same file system as {settings.directory}, "
             "so a copy there gives no protection",
             code="snapshot-copy-same-filesystem",
-            hint=f"mount another file system there, or set {SWITCH}:copy_to to another directory",
+            hint=(
+                f"mount another file system there, or set {PILLAR_PATH}:copy_to to another"
+                " directory"
+            ),
         )
     is_mount_missing = settings.copy_to_is_mount and destination.is_on_root()
     if not is_mount_missing:
@@ -315,7 +321,8 @@ def _open_copy_directory(
 
     problem = f"{destination.directory} is on the root file system: its mount is missing"
     hint = (
-        f"mount it. If a plain directory is what you want: set {SWITCH}:copy_to_is_mount to false"
+        f"mount it. If a plain directory is what you want: set {PILLAR_PATH}:copy_to_is_mount to"
+        " false"
     )
     # If the previous snapshot was copied here too, the pillar may predate copy_to_is_mount and
     # intend a plain directory, so the run continues. It still warns, because that copy may just as

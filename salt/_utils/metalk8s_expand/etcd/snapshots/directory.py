@@ -25,7 +25,7 @@ T = TypeVar("T")
 _WRITEBACK_BYTES = 8 * 1024 * 1024
 # Paths on the root file system. In a container, "/" is not the host's root, but MetalK8s mounts
 # /etc/salt from the host into the Salt master's container.
-ROOT = ("/", "/etc/salt")
+ROOT_FILESYSTEM_PATHS = ("/", "/etc/salt")
 _ACCESS_HINT = "make this directory accessible:"
 
 
@@ -83,13 +83,13 @@ class SnapshotDirectory:
         with self._translate_errors("be accessed"):
             return sum(self.path(name).stat().st_size for name in names)
 
-    def free(self) -> int:
+    def get_free_bytes(self) -> int:
         """Return the available space on the file system in bytes."""
         with self._translate_errors("report its free space"):
             space = os.statvfs(self.directory)
             return space.f_bavail * space.f_frsize
 
-    def is_beside(self, other: SnapshotDirectory) -> bool:
+    def is_on_same_filesystem(self, other: SnapshotDirectory) -> bool:
         """Return whether both directories are on the same file system."""
         with self._translate_errors("be accessed"):
             return self.directory.stat().st_dev == other.directory.stat().st_dev
@@ -98,7 +98,9 @@ class SnapshotDirectory:
         """Return whether the directory is on the root file system of this host."""
         with self._translate_errors("be accessed"):
             device = self.directory.stat().st_dev
-        root_devices = {path.stat().st_dev for path in map(Path, ROOT) if path.exists()}
+        root_devices = {
+            path.stat().st_dev for path in map(Path, ROOT_FILESYSTEM_PATHS) if path.exists()
+        }
         return device in root_devices
 
     def path(self, name: str) -> Path:

@@ -41,7 +41,7 @@ def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[byt
         endpoint.hostname or "",
         endpoint.port or CLIENT_PORT,
         timeout=compute_socket_timeout(timeout),
-        context=etcd.tls(),
+        context=etcd.get_tls_context(),
     )
     # Not zero, so that an empty response counts as incomplete.
     remaining_bytes = 1

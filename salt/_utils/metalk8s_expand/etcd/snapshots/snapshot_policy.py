@@ -14,7 +14,7 @@ from metalk8s_expand.parsing.reader import Reader
 # MetalK8s mounts /var/cache/salt into its Salt master, so the directory outlives the container. It
 # is not in etcd's data directory, which is deleted with the member, and not in the master's cache,
 # /var/cache/salt/master, which may be cleared.
-DIRECTORY = "/var/cache/salt/metalk8s-expand/snapshots"
+DEFAULT_DIRECTORY = "/var/cache/salt/metalk8s-expand/snapshots"
 ETCD_DATA_DIRECTORY = "/var/lib/etcd"
 PARTIAL_SUFFIX = ".partial"
 MIB = 1024 * 1024
@@ -27,7 +27,7 @@ class SnapshotSettings:
     """The ``etcd_snapshot`` section of the pillar."""
 
     enabled: bool = True
-    directory: str = DIRECTORY
+    directory: str = DEFAULT_DIRECTORY
     # How many snapshots to retain for each cluster.
     keep: int = 5
     # The timeout for the download, shared by the attempts on all members.
@@ -42,7 +42,7 @@ def parse_settings(reader: Reader) -> SnapshotSettings:
     """Parse the ``etcd_snapshot`` section. Validation errors are collected in ``reader``."""
     settings = SnapshotSettings(
         enabled=reader.take("enabled", scalars.boolean, True),
-        directory=reader.take("directory", scalars.absolute_path, DIRECTORY),
+        directory=reader.take("directory", scalars.absolute_path, DEFAULT_DIRECTORY),
         keep=reader.take("keep", scalars.integer(1, 1000), 5),
         timeout_s=reader.take("timeout_s", scalars.integer(10, 86400), 600),
         copy_to=reader.take("copy_to", scalars.absolute_path, None),
@@ -51,7 +51,7 @@ def parse_settings(reader: Reader) -> SnapshotSettings:
     reader.finish()
     for key, path in (("directory", settings.directory), ("copy_to", settings.copy_to)):
         if path and _is_inside(path, ETCD_DATA_DIRECTORY):
-            reader.refuse(
+            reader.reject(
                 key,
                 "is inside etcd's data directory",
                 f"write a path outside {ETCD_DATA_DIRECTORY}",
@@ -61,7 +61,7 @@ def parse_settings(reader: Reader) -> SnapshotSettings:
         or _is_inside(settings.directory, settings.copy_to)
     ):
         hint = "write a directory on another file system, such as an NFS mount"
-        reader.refuse("copy_to", "is inside directory, or contains it", hint)
+        reader.reject("copy_to", "is inside directory, or contains it", hint)
     return settings
 
 
@@ -104,7 +104,7 @@ def rank_sources(members: Sequence[Member], is_local: Callable[[str], bool]) -> 
     The leader comes last because it has the most load. A voter on this host comes first.
     """
     reachable = [voter for voter in quorum.list_healthy_voters(members) if voter.client_url]
-    return sorted(reachable, key=lambda voter: (voter.leads, not is_local(voter.client_url)))
+    return sorted(reachable, key=lambda voter: (voter.is_leader, not is_local(voter.client_url)))
 
 
 def estimate_size(members: Iterable[Member]) -> int | None:

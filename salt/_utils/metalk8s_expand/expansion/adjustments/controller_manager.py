@@ -33,7 +33,7 @@ def restart_all(
         if restart_count is None:
             continue
         before_restart(master)
-        responses = cluster.minions().ask(
+        responses = cluster.minions().run_job(
             [master], "ps.pkill", [CONTROLLER_MANAGER], KILL_TIMEOUT_S
         )
         if not isinstance(responses.get(master), Mapping):

@@ -93,7 +93,7 @@ class DeferredWork:
         run = self.run
         if not names:
             return
-        run.ensure_may_begin("that restarts CoreDNS")
+        run.ensure_step_can_start("that restarts CoreDNS")
         run.progress("", "coredns", "restarting CoreDNS, so that it can use the new infra nodes")
         # Retries reuse the timestamp, so that they do not start a second rollout.
         now = run.clock.now()
@@ -108,7 +108,7 @@ class DeferredWork:
     def forget_deleted_nodes(self) -> None:
         """Drop the work for nodes that were rolled back or removed."""
         journal = self.run.journal
-        for name, kinds in journal.now.deferred.items():
+        for name, kinds in journal.record.deferred.items():
             if self.run.cluster.kube.node(name) is None:
                 for kind in kinds:
                     journal.work_done(kind, [name])
@@ -141,7 +141,7 @@ class DeferredWork:
         node_obj = kube.node(name)
         if node_obj is None:
             return []
-        missing = daemon_sets.find_missing(node_obj, all_daemon_sets, kube.pods_of(name))
+        missing = daemon_sets.find_missing(node_obj, all_daemon_sets, kube.list_system_pods(name))
         return [
             f"DaemonSet {health.NAMESPACE}/{daemon_set} has no Pod on {name}"
             for daemon_set in missing
@@ -157,7 +157,7 @@ class DeferredWork:
             return
 
         def announce(master: str) -> None:
-            run.ensure_may_begin(f"that restarts the controller manager on {master}")
+            run.ensure_step_can_start(f"that restarts the controller manager on {master}")
             run.progress(name, StepName.VERIFY, f"restarting the controller manager on {master}")
             self._note_once(f"restarted the controller managers: {name} had no DaemonSet Pods")
 

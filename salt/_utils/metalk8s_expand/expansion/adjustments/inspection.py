@@ -123,7 +123,7 @@ def _inspect_node(cluster: ClusterContext, node: NodeSpec) -> Inspection:
         "metalk8s": {"nodes": {node.name: {"version": node.version, "roles": list(node.roles)}}},
     }
     try:
-        source = cluster.files.sls_text(saltenv.ORCHESTRATION, environment)
+        source = cluster.files.read_sls(saltenv.ORCHESTRATION, environment)
         if not any(keyword in source for keyword in rules.KEYWORDS):
             return Inspection()
         with open_renderer(cluster.opts, environment, pillar) as renderer:

@@ -203,7 +203,7 @@ class Learner:
             f"the etcd cluster to accept {self._name}",
             ADD_TIMEOUT_S,
             hint=GUARD_HINT,
-            log=etcd_learner.LOG,
+            log=etcd_learner.LOG_LOCATION,
             error=QuorumError,
         )
 
@@ -216,7 +216,7 @@ class InheritedLearners:
 
     def promote_if_ready(self, run: RunContext) -> None:
         """Promote those that have caught up. This is rate-limited and never raises."""
-        for name, peer_url in run.journal.now.learners.items():
+        for name, peer_url in run.journal.record.learners.items():
             try:
                 if name not in self._learners:
                     self._learners[name] = Learner(run, name, peer_url)

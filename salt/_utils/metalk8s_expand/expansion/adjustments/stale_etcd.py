@@ -69,7 +69,7 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
             f"cannot clear the etcd Pod of an earlier deployment, so no member was added: {error}",
             code="stale-etcd-not-cleared",
             hint=f"fix that, or reset the host first: {format_command('remove_node', node.name)}",
-            log=etcd_learner.LOG,
+            log=etcd_learner.LOG_LOCATION,
         )
     if changes:
         run.progress(node.name, "etcd", f"cleared the stale Pod: {sanitize(changes)}")

@@ -20,7 +20,7 @@ from metalk8s_expand.runs.journal_record import parse_timestamp
 
 # The ConfigMap that stores the queue.
 NAMESPACE = "kube-system"
-NAME = "metalk8s-expand-queue"
+CONFIG_MAP_NAME = "metalk8s-expand-queue"
 # After this many attempts, a request is parked until an operator retries it.
 MAX_ATTEMPTS = 5
 # Retries back off for 1, 2, 4 and 8 minutes, because a host may still be booting.
@@ -162,7 +162,7 @@ def serialize_requests(requests: Mapping[str, Request]) -> dict[str, str]:
     size = sum(len(node) + len(entry) for node, entry in entries.items())
     if size > MAX_CONFIG_MAP_BYTES:
         raise SettingsError(
-            f"ConfigMap {NAMESPACE}/{NAME} is full: {len(entries)} requests",
+            f"ConfigMap {NAMESPACE}/{CONFIG_MAP_NAME} is full: {len(entries)} requests",
             code="queue-full",
             hint="fix the failed requests; salt-run metalk8s_expand.status shows their errors",
         )

@@ -11,7 +11,7 @@ from metalk8s_expand.clients.clock import Clock, retry_on_conflict
 from metalk8s_expand.clients.kubernetes.client import Kube, store_config_map
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.expansion.queue.rules import (
-    NAME,
+    CONFIG_MAP_NAME,
     NAMESPACE,
     Request,
     RequestData,
@@ -43,7 +43,7 @@ class SubmissionData(TypedDict):
 
 def read_requests(kube: Kube) -> dict[str, Request]:
     """Return all requests, oldest first."""
-    config_map = kube.config_map(NAMESPACE, NAME) or {}
+    config_map = kube.config_map(NAMESPACE, CONFIG_MAP_NAME) or {}
     return _parse_entries(config_map.get("data"))
 
 
@@ -62,12 +62,14 @@ def change_requests(
     """
 
     def attempt() -> dict[str, Request]:
-        config_map = kube.config_map(NAMESPACE, NAME)
+        config_map = kube.config_map(NAMESPACE, CONFIG_MAP_NAME)
         before = _parse_entries((config_map or {}).get("data"))
         after = dict(update(before))
         if after != before:
             log.debug("writing the queue: %d requests, previously %d", len(after), len(before))
-            store_config_map(kube, NAMESPACE, NAME, serialize_requests(after), config_map)
+            store_config_map(
+                kube, NAMESPACE, CONFIG_MAP_NAME, serialize_requests(after), config_map
+            )
         return after
 
     return retry_on_conflict(attempt, WRITE_TIMEOUT_S, _choose_retry_delay, clock)

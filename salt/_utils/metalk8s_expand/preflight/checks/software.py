@@ -9,7 +9,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping, Sequence
 
-from metalk8s_expand.clients.salt.saltenv import ADDRESS_OF_NODE, SaltenvLists
+from metalk8s_expand.clients.salt.saltenv import NODE_ADDRESS_PLACEHOLDERS, SaltenvLists
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.preflight.checks.context import (
@@ -64,7 +64,7 @@ def list_services_to_query(lists: SaltenvLists | None) -> tuple[str, ...]:
 
 def list_ports_to_query(lists: SaltenvLists | None, node_roles: Sequence[str]) -> tuple[int, ...]:
     """Return the ports for which the probe identifies the listening process."""
-    port_rules = lists.ports_of(node_roles) if lists else ()
+    port_rules = lists.get_ports(node_roles) if lists else ()
     return tuple(dict.fromkeys(rule.port for rule in port_rules))
 
 
@@ -72,7 +72,7 @@ def list_ports_to_query(lists: SaltenvLists | None, node_roles: Sequence[str]) -
 def check_ports(host: CheckContext) -> CheckFailure | None:
     """Check that no other process listens on the ports that the node's roles need."""
     # MetalK8s's rules permit a specific process on each port. All other ports must be free.
-    port_rules = host.saltenv_lists.ports_of(host.node.roles) if host.saltenv_lists else ()
+    port_rules = host.saltenv_lists.get_ports(host.node.roles) if host.saltenv_lists else ()
     required = set(COMMON_PORTS)
     for role in host.node.roles:
         required.update(PORTS_BY_ROLE.get(role, ()))
@@ -82,7 +82,9 @@ def check_ports(host: CheckContext) -> CheckFailure | None:
     if port_rules:
         for address, port, process in require_fact(host.facts.get("listeners"), "listeners"):
             for rule in port_rules:
-                expected = host.node.address if rule.address in ADDRESS_OF_NODE else rule.address
+                expected = (
+                    host.node.address if rule.address in NODE_ADDRESS_PLACEHOLDERS else rule.address
+                )
                 overlaps = not expected or address in (*WILDCARD_ADDRESSES, expected)
                 if port == rule.port and overlaps and not rule.permits(process):
                     in_use.append(f"{port} ({process or 'an unknown process'})")

@@ -22,7 +22,7 @@ PODS = "/api/v1/pods"
 PERSISTENT_VOLUMES = "/api/v1/persistentvolumes"
 ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
 # The custom resource of MetalK8s's storage operator. Each Volume is on a disk of one node.
-VOLUMES = "/apis/storage.metalk8s.scality.com/v1alpha1/volumes"
+STORAGE_VOLUMES = "/apis/storage.metalk8s.scality.com/v1alpha1/volumes"
 # The API server waits up to 30 s for a webhook, and may then allow the eviction without it.
 EVICTION_TIMEOUT_S = 40.0
 MAX_PARALLEL_EVICTIONS = 10
@@ -49,7 +49,7 @@ UNFINISHED = EvictionResult(None, "the drain timed out before its eviction got a
 
 def list_pods(kube: Kube, node: str) -> list[PodObject]:
     """Return the Pods of all namespaces that are bound to a Node."""
-    pods = kube.listed(PODS, {"fieldSelector": f"spec.nodeName={node}"})
+    pods = kube.list_all(PODS, {"fieldSelector": f"spec.nodeName={node}"})
     return cast("list[PodObject]", pods)
 
 
@@ -75,7 +75,7 @@ def evict(kube: Kube, pod: PodObject, dry_run: bool = False) -> EvictionResult:
     }
     path = f"/api/v1/namespaces/{namespace}/pods/{name}/eviction"
     try:
-        status, message = kube.answer("POST", path, body, query, EVICTION_TIMEOUT_S)
+        status, message = kube.request_status("POST", path, body, query, EVICTION_TIMEOUT_S)
     except UnreachableError as error:
         return EvictionResult(None, error.message)
     return EvictionResult(status, message)
@@ -117,7 +117,7 @@ def compute_grace_left_s(pod: PodObject, now: float) -> float:
 def list_attachments(kube: Kube, node: str) -> list[str]:
     """Return the PersistentVolume names of the volumes that are still attached to a Node."""
     volumes = []
-    for attachment in kube.listed(ATTACHMENTS):
+    for attachment in kube.list_all(ATTACHMENTS):
         spec = attachment.get("spec") or {}
         if spec.get("nodeName") == node:
             source = spec.get("source") or {}
@@ -132,7 +132,7 @@ def list_storage_volumes(kube: Kube, node: str) -> list[str]:
     A cluster without the operator has none. Raises UnreachableError if the request fails.
     """
     try:
-        volumes = kube.listed(VOLUMES)
+        volumes = kube.list_all(STORAGE_VOLUMES)
     except UnreachableError as error:
         error.hint = (
             "allow the user of the master's kubeconfig to list"
@@ -150,7 +150,8 @@ def list_storage_volumes(kube: Kube, node: str) -> list[str]:
 def list_persistent_volumes(kube: Kube) -> list[PersistentVolumeObject]:
     """Return all PersistentVolumes. The API cannot select them by node."""
     volumes = explain_forbidden(
-        "list PersistentVolumes", lambda: kube.listed(PERSISTENT_VOLUMES, slim=drop_managed_fields)
+        "list PersistentVolumes",
+        lambda: kube.list_all(PERSISTENT_VOLUMES, slim=drop_managed_fields),
     )
     return cast("list[PersistentVolumeObject]", volumes)
 

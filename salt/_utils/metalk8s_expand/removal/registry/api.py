@@ -19,7 +19,7 @@ def list_archives(kube: Kube, node: str) -> tuple[str, ...] | None:
     so the request stays small in a large cluster.
     """
     try:
-        archives = kube.listed(ARCHIVES)
+        archives = kube.list_all(ARCHIVES)
     except UnreachableError as error:
         # The RBAC role of an earlier release lacks this permission, and removals must keep working.
         if error.cause != FORBIDDEN:

@@ -37,7 +37,7 @@ def describe_member(member: Member) -> MemberData:
         "name": member.name or "(never started)",
         "learner": member.learner,
         "healthy": member.healthy,
-        "leads": member.leads,
+        "leads": member.is_leader,
         "db_size": member.db_size,
     }
 

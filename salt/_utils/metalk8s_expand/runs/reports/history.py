@@ -28,12 +28,8 @@ class HistoryEntry(TypedDict):
     elapsed: float | None
 
 
-def summarize_run(run: str, report: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return the ``HistoryEntry`` for a stored report, which is None if it is unreadable."""
-    return dict(_build_entry(run, report))
-
-
-def _build_entry(run: str, report: Mapping[str, Any] | None) -> HistoryEntry:
+def summarize_run(run: str, report: Mapping[str, Any] | None) -> HistoryEntry:
+    """Summarize a past run. ``report`` is None if its stored report is unreadable."""
     if report is None:
         return HistoryEntry(
             id=run, command=None, ok=None, retcode=None, nodes=None, failed=None, elapsed=None

@@ -214,7 +214,7 @@ def test_cordoned_nodes_are_picked_by_the_api(api: Api, kube: Kube) -> None:
 
 def test_connection_pool_holds_one_connection_per_thread(api: Api, kube: Kube) -> None:
     """Connections beyond the pool's size would be opened again for every request."""
-    assert kube._pool.pool.maxsize == kubernetes_api.CONNECTIONS == 16
+    assert kube._pool.pool.maxsize == kubernetes_api.MAX_CONNECTIONS == 16
 
 
 def test_api_url_may_have_path_prefix(api: Api, tmp_path: Path) -> None:
@@ -344,7 +344,9 @@ def test_unresponsive_server_times_out_before_lock_expires(
     started = clock.monotonic()
     with pytest.raises(UnreachableError, match="does not answer"):
         Kube.from_kubeconfig(silent_api).nodes()
-    assert 0 < clock.monotonic() - started < lock_rules.SAFE_SHARE * lock_rules.DURATION_S
+    assert (
+        0 < clock.monotonic() - started < lock_rules.SAFE_DURATION_FRACTION * lock_rules.DURATION_S
+    )
 
 
 def busy(times: int, status: int, *headers: dict[str, str]) -> Callable[[Request], tuple[Any, ...]]:
@@ -426,7 +428,7 @@ def test_proxy_error_omits_proxy_password(tmp_path: Path) -> None:
     path.write_text(json.dumps(config))
     kube = Kube.from_kubeconfig(str(path), timeout=GENEROUS_S)
     with pytest.raises(UnreachableError) as caught:
-        kube.text("/readyz")
+        kube.get_text("/readyz")
     assert f"contacted through the proxy http://127.0.0.1:{port}," in caught.value.message
     assert "proxy-url" in str(caught.value.hint)
     assert "hunter2" not in str(caught.value)
@@ -434,7 +436,7 @@ def test_proxy_error_omits_proxy_password(tmp_path: Path) -> None:
 
 def test_blocked_eviction_is_not_repeated(api: Api, kube: Kube) -> None:
     api.respond = lambda request: (429, {"message": "the budget web"}, {"Retry-After": "10"})
-    assert kube.answer("POST", "/api/v1/namespaces/ns/pods/p/eviction", {}) == (
+    assert kube.request_status("POST", "/api/v1/namespaces/ns/pods/p/eviction", {}) == (
         429,
         "the budget web",
     )
@@ -443,7 +445,7 @@ def test_blocked_eviction_is_not_repeated(api: Api, kube: Kube) -> None:
 
 def test_health_endpoint_is_not_repeated(api: Api, kube: Kube) -> None:
     api.respond = lambda request: (503, "etcd failed", {"Retry-After": "1"})
-    assert kube.text("/readyz") == (503, "etcd failed")
+    assert kube.get_text("/readyz") == (503, "etcd failed")
     assert len(api.requests) == 1
 
 
@@ -488,7 +490,7 @@ def test_config_maps(api: Api, kube: Kube) -> None:
 
 
 def test_reads_of_other_kinds(api: Api, kube: Kube) -> None:
-    kube.pods_of("w-1")
+    kube.list_system_pods("w-1")
     kube.kubernetes_endpoints()
     assert [(request.path, request.query) for request in api.requests] == [
         (
@@ -505,7 +507,7 @@ def test_reads_of_other_kinds(api: Api, kube: Kube) -> None:
 @pytest.mark.parametrize("status", [200, 500])
 def test_health_is_status_and_text(api: Api, kube: Kube, status: int) -> None:
     api.respond = lambda request: (status, "[-]etcd failed")
-    assert kube.text("/readyz") == (status, "[-]etcd failed")
+    assert kube.get_text("/readyz") == (status, "[-]etcd failed")
 
 
 @mock.patch.object(retries, "BACKOFF_FACTOR_S", 0.01)
@@ -594,7 +596,9 @@ def test_a_kubeconfig_that_cannot_be_used(tmp_path: Path, content: str | None) -
 @pytest.mark.parametrize("status", [201, 404, 409, 429, 500])
 def test_raw_status_and_reason_are_returned(api: Api, kube: Kube, status: int) -> None:
     api.respond = lambda request: (status, {"message": "why"})
-    assert kube.answer("POST", "/api/v1/namespaces/ns/pods/p/eviction", {"kind": "Eviction"}) == (
+    assert kube.request_status(
+        "POST", "/api/v1/namespaces/ns/pods/p/eviction", {"kind": "Eviction"}
+    ) == (
         status,
         "why",
     )

@@ -43,7 +43,7 @@ def test_scarcest_resource_limits_deployments(
     ):
         limit = capacity.find_deployment_limit({"worker_threads": threads}, desired)
 
-    assert (limit.most if limit else None, limit.remedy if limit else "") == (maximum, hint)
+    assert (limit.maximum if limit else None, limit.hint if limit else "") == (maximum, hint)
 
 
 def test_large_cluster_exceeds_open_file_limit(proc: str) -> None:

@@ -41,7 +41,9 @@ def test_directories(tmp_path: Path, path: str) -> None:
         "metalk8s-1.9": [tree(tmp_path / "c", "x.sls")],
     }
     files = FileServer(opts(tmp_path, file_roots=roots))
-    assert [files.has(DEPLOY, name) for name in ("metalk8s-2.0", "metalk8s-1.9", "metalk8s-3")] == [
+    assert [
+        files.has_sls(DEPLOY, name) for name in ("metalk8s-2.0", "metalk8s-1.9", "metalk8s-3")
+    ] == [
         True,
         False,
         False,
@@ -53,15 +55,15 @@ def test_any_environment(tmp_path: Path) -> None:
     """Salt can serve one directory for every saltenv."""
     root = tree(tmp_path / "any" / "metalk8s-2.0", "metalk8s/orchestrate/deploy_node.sls")
     files = FileServer(opts(tmp_path, file_roots={"__env__": [str(Path(root).parent / "__env__")]}))
-    assert files.has(DEPLOY, "metalk8s-2.0")
-    assert not files.has(DEPLOY, "metalk8s-3")
+    assert files.has_sls(DEPLOY, "metalk8s-2.0")
+    assert not files.has_sls(DEPLOY, "metalk8s-3")
 
 
 def test_sls_lookup_is_cached(tmp_path: Path) -> None:
     files = FileServer(opts(tmp_path, file_roots={"metalk8s-2.0": [tree(tmp_path / "a")]}))
-    assert not files.has(DEPLOY, "metalk8s-2.0")
+    assert not files.has_sls(DEPLOY, "metalk8s-2.0")
     tree(tmp_path / "a", "metalk8s/orchestrate/deploy_node.sls")
-    assert not files.has(DEPLOY, "metalk8s-2.0")
+    assert not files.has_sls(DEPLOY, "metalk8s-2.0")
 
 
 def test_a_backend_that_cannot_be_used(tmp_path: Path) -> None:
@@ -76,6 +78,6 @@ def test_a_backend_that_cannot_be_used(tmp_path: Path) -> None:
 
     with mock.patch.object(FileServer, "_server", Broken()):
         with pytest.raises(UnreachableError, match="cannot be read: CalledProcessError"):
-            files.has(DEPLOY, "metalk8s-2.0")
+            files.has_sls(DEPLOY, "metalk8s-2.0")
         with pytest.raises(UnreachableError, match="no such mirror"):
             files.saltenvs()

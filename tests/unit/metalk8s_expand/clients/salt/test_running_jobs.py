@@ -219,8 +219,12 @@ def test_runner_matches_its_job() -> None:
     by_title = Runner(
         ("metalk8s_expand.expand", "ProcessFunc(AsyncClientMixin._proc_function,", "jid=42)"), 2
     )
-    assert [by_file.does("42"), by_title.does("42")] == [True, True]
-    assert [by_file.does("4"), by_title.does("4"), by_title.does("421")] == [False, False, False]
+    assert [by_file.runs_job("42"), by_title.runs_job("42")] == [True, True]
+    assert [by_file.runs_job("4"), by_title.runs_job("4"), by_title.runs_job("421")] == [
+        False,
+        False,
+        False,
+    ]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root makes a namespace of processes")

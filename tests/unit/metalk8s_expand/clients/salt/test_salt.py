@@ -153,7 +153,7 @@ class TestAsk:
         client.__enter__.return_value.cmd_iter_no_block = job
         put(opts, "minions", "a")
         with mock.patch("salt.client.get_local_client", return_value=client):
-            Minions(opts).ask(["a"], "test.ping", [])
+            Minions(opts).run_job(["a"], "test.ping", [])
         assert left == [False]
 
     def test_wait_stops_after_last_return(self, opts: Options) -> None:
@@ -161,7 +161,7 @@ class TestAsk:
         client.more = later = iter([None])
         put(opts, "minions", "a")
         with mock.patch("salt.client.get_local_client", return_value=client):
-            assert Minions(opts).ask(["a"], "test.ping", []) == {"a": True}
+            assert Minions(opts).run_job(["a"], "test.ping", []) == {"a": True}
         assert list(later) == [None]
 
     def test_job_runs_on_accepted_minions_only(self, opts: Options) -> None:
@@ -172,7 +172,7 @@ class TestAsk:
         ):
             put(opts, "minions", "a", "b")
             put(opts, "minions_pre", "c")
-            assert Minions(opts).ask(["c", "b", "a"], "test.it", [[1, 2], 3]) == client.answer
+            assert Minions(opts).run_job(["c", "b", "a"], "test.it", [[1, 2], 3]) == client.answer
             assert client.jobs == [(["b", "a"], "test.it", [[1, 2], 3], "list")]
             assert given == [opts["conf_file"]]
 
@@ -183,7 +183,7 @@ class TestAsk:
         with mock.patch("salt.client.get_local_client", return_value=client):
             put(opts, "minions", "a", "b")
             started = time.monotonic()
-            assert Minions(opts).ask(["a", "b"], "test.it", [], 0.3) == {"a": True}
+            assert Minions(opts).run_job(["a", "b"], "test.it", [], 0.3) == {"a": True}
             assert 0.3 <= time.monotonic() - started < GENEROUS_S
 
     @pytest.mark.parametrize("odd", [{}, {"error": {"name": "x"}}, {"a": {"failed": True}}, "x"])
@@ -192,7 +192,7 @@ class TestAsk:
         client.more = [odd]
         with mock.patch("salt.client.get_local_client", return_value=client):
             put(opts, "minions", "a")
-            assert Minions(opts).ask(["a"], "test.it", []) == {}
+            assert Minions(opts).run_job(["a"], "test.it", []) == {}
 
     def test_ping_reports_unresponsive_master(self, opts: Options) -> None:
         late = salt.exceptions.SaltClientError("Salt request timed out")
@@ -216,7 +216,7 @@ class TestAsk:
         with mock.patch(
             "salt.client.get_local_client", lambda c_path: pytest.fail("there is nobody to ask")
         ):
-            assert Minions(opts).ask(["a"], "test.it", []) == {}
+            assert Minions(opts).run_job(["a"], "test.it", []) == {}
             assert capsys.readouterr().out == ""
 
     def test_missing_master_is_unreachable(self, opts: Options) -> None:
@@ -224,6 +224,6 @@ class TestAsk:
         with mock.patch("salt.client.get_local_client", return_value=client):
             put(opts, "minions", "a")
             with pytest.raises(UnreachableError, match="cannot contact a: not responding") as error:
-                Minions(opts).ask(["a"], "test.it", [])
+                Minions(opts).run_job(["a"], "test.it", [])
             assert error.value.hint
             assert error.value.log

@@ -93,7 +93,9 @@ def test_unresponsive_host_fails_within_timeout(silent_port: int) -> None:
 def test_command_that_hangs_after_login_times_out(sshd: Sshd) -> None:
     with (
         # The diagnosis connects again, and must not mistake a slow sshd for a silent one.
-        mock.patch.multiple(command, DIAGNOSIS_S=GENEROUS_S, MIN_PROBE_TIMEOUT_S=GENEROUS_S),
+        mock.patch.multiple(
+            command, DIAGNOSIS_TIMEOUT_S=GENEROUS_S, MIN_PROBE_TIMEOUT_S=GENEROUS_S
+        ),
         does_not_hang(),
         pytest.raises(UnreachableError, match="did not finish within 2 s"),
     ):

@@ -9,6 +9,6 @@ from metalk8s_expand.clients.ssh.failures import HINTS, SSHFailure
 
 @pytest.mark.parametrize("cause", HINTS)
 def test_hint_has_no_unfilled_placeholder(cause: str) -> None:
-    remedy = SSHFailure(cause, "x").remedy("h", 23, "me", "/k")
+    remedy = SSHFailure(cause, "x").format_hint("h", 23, "me", "/k")
     assert remedy
     assert "{" not in remedy

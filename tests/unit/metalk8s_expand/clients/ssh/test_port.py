@@ -102,4 +102,4 @@ def test_hanging_resolver_times_out() -> None:
         failure = port_probe.probe_port("host.example", 22, "any", 0.2)
     released.set()
     assert failure is not None
-    assert "timed out" in failure.found
+    assert "timed out" in failure.message

@@ -45,7 +45,7 @@ def of_salt_ssh(entry: dict[str, Any]) -> list[str]:
 
 
 def test_the_options_are_those_of_salt_ssh() -> None:
-    ours = options(Target.from_roster("n", ENTRY).openssh(connect_timeout=10))
+    ours = options(Target.from_roster("n", ENTRY).build_ssh_command(connect_timeout=10))
     assert set(of_salt_ssh(ENTRY)) <= set(ours)
     # Salt 3006 does not ask whether the host is still alive.
     assert set(ours) - set(of_salt_ssh(ENTRY)) <= {
@@ -58,6 +58,6 @@ def test_the_options_are_those_of_salt_ssh() -> None:
 
 
 def test_first_options_win_over_all() -> None:
-    assert options(Target("n", "h").openssh("X=y", connect_timeout=0.2))[0] == "X=y"
-    assert "ConnectTimeout=1" in Target("n", "h").openssh(connect_timeout=0.2)
-    assert not any("IdentityFile" in word for word in Target("n", "h").openssh())
+    assert options(Target("n", "h").build_ssh_command("X=y", connect_timeout=0.2))[0] == "X=y"
+    assert "ConnectTimeout=1" in Target("n", "h").build_ssh_command(connect_timeout=0.2)
+    assert not any("IdentityFile" in word for word in Target("n", "h").build_ssh_command())

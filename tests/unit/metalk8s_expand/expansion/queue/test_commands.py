@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.clients.kubernetes.client import NODES
+from metalk8s_expand.clients.kubernetes.client import NODES_PATH
 from metalk8s_expand.errors import (
     LockedError,
     QuorumError,
@@ -95,7 +95,7 @@ class TestRequests:
 
         def kill(request: str) -> None:
             """End the process at its first change of the Node: it writes nothing afterwards."""
-            if request.startswith(f"PATCH {NODES}/"):
+            if request.startswith(f"PATCH {NODES_PATH}/"):
                 kube.fail = lease.fail = dead
                 dead(request)
 
@@ -133,7 +133,9 @@ class TestRequests:
         assert runner.work()["report"] is None, "the pause follows the attempt, not the wait"
 
     def test_node_that_others_add_before_the_lock_is_done(self, make_runner: MakeRunner) -> None:
-        runner = self.changed_at_the_lock(make_runner, lambda kube: kube.put(NODES, node("w-1")))
+        runner = self.changed_at_the_lock(
+            make_runner, lambda kube: kube.put(NODES_PATH, node("w-1"))
+        )
         result = runner.work()
         assert [item["name"] for item in result["report"]["nodes"]] == ["w-2"]
         assert (result["report"]["ok"], result["queue"]) == (True, [])
@@ -144,7 +146,7 @@ class TestRequests:
         other = node("w-1")
         other["metadata"]["labels"] = {"node-role.kubernetes.io/etcd": ""}
         runner = self.changed_at_the_lock(
-            make_runner, lambda kube: kube.put(NODES, copy.deepcopy(other))
+            make_runner, lambda kube: kube.put(NODES_PATH, copy.deepcopy(other))
         )
         result = runner.work()
         assert [item["name"] for item in result["report"]["nodes"]] == ["w-2"]

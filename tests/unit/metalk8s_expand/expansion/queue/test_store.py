@@ -10,7 +10,7 @@ import pytest
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.expansion.queue.rules import NAME, NAMESPACE
+from metalk8s_expand.expansion.queue.rules import CONFIG_MAP_NAME, NAMESPACE
 from metalk8s_expand.expansion.queue.store import WRITE_TIMEOUT_S, read_requests, store_request
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import CONFIG_MAPS, FakeKube, down
@@ -23,7 +23,7 @@ def api() -> Any:
 
 def stored(api: FakeKube) -> dict[str, str]:
     """Return the lines of the queue."""
-    return dict((api.config_map(NAMESPACE, NAME) or {}).get("data") or {})
+    return dict((api.config_map(NAMESPACE, CONFIG_MAP_NAME) or {}).get("data") or {})
 
 
 def test_hundred_equal_requests_are_one_line_and_one_write(api: Any, clock: FakeClock) -> None:

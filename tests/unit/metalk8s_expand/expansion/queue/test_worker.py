@@ -59,7 +59,7 @@ class Site:
         )
 
     def plan(self, declared: Settings, names: Sequence[str]) -> Plan:
-        chosen = declared.chosen(names)
+        chosen = declared.select_nodes(names)
         plans = [
             NodePlan(
                 node,

@@ -113,7 +113,7 @@ def record() -> None:
         probe = [sys.executable, "-I", host_facts.__file__, request]
         command = ["unshare", "--net", "sh", "-ec", f'{setup}; exec "$@"', "sh", *probe]
         output = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=60, check=True)
-        filters = host_facts.answer(output.stdout)["filters"]
+        filters = host_facts.parse_output(output.stdout)["filters"]
         lines.append(f"{json.dumps(name)}: {json.dumps(filters)}")
     RECORDING.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
 

@@ -57,7 +57,7 @@ def test_ports_of_a_node_are_those_of_its_roles_and_of_every_node() -> None:
             "repo": {"port": 8080},
         }
     )
-    assert lists.ports_of((roles.MASTER, roles.INFRA)) == (
+    assert lists.get_ports((roles.MASTER, roles.INFRA)) == (
         ListedPort("", 10250, ("kubelet",)),
         ListedPort("control_plane_ip", 6443, ("kube-apiserver",)),
     )

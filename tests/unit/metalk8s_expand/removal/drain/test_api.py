@@ -23,7 +23,7 @@ class FakeApi:
         self.status, self.reason = status, reason
         self.asked: list[tuple[str, str, Any]] = []
 
-    def answer(self, method, path, body, query, timeout):
+    def request_status(self, method, path, body, query, timeout):
         self.asked.append((method, path, body))
         self.query = query
         return self.status, self.reason
@@ -35,7 +35,7 @@ class FakeApi:
     def get(self, path: str) -> Any:
         return self.objects.get(path)
 
-    def listed(self, path: str, query: Any = None) -> list[dict[str, Any]]:
+    def list_all(self, path: str, query: Any = None) -> list[dict[str, Any]]:
         self.asked.append(("LIST", path, query))
         return list(self.objects.get(path, []))
 

@@ -146,7 +146,7 @@ def test_progress_names_a_blocked_pod_but_not_one_that_is_shutting_down(cluster)
 
     cluster.remove("w-1")
 
-    lines = [line for line in read_journal(cluster.kube).lines if "Pods are left" in line]
+    lines = [line.text for line in read_journal(cluster.kube).lines if "Pods are left" in line.text]
     assert [("ns/strict" in line, "ns/web" in line) for line in lines] == [
         (True, False),
         (False, False),
@@ -190,7 +190,7 @@ def test_timeout_does_not_wait_for_a_slow_webhook(cluster):
             cluster.clock.time += 10
             finished.wait(GENEROUS_S)
 
-    cluster.kube.answer = lambda method, path, *arguments: hang(path)
+    cluster.kube.request_status = lambda method, path, *arguments: hang(path)
     try:
         report = cluster.remove("w-1", drain_timeout_s=5)
     finally:

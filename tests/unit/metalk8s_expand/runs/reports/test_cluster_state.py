@@ -16,7 +16,7 @@ def test_state_has_roles_taints_and_members() -> None:
     ]
     cordoned["spec"] = {"unschedulable": True, "taints": taints}
     state = describe_cluster(
-        [cordoned, node("i-1")], [voter(1, name="boot", leads=True, db_size=5)]
+        [cordoned, node("i-1")], [voter(1, name="boot", is_leader=True, db_size=5)]
     )
     assert state == {
         "nodes": [
