@@ -56,7 +56,7 @@ def acquire(
     Taking over from a dead holder on another host needs a ``wait_s`` longer than the lease
     duration. ``waiting`` is called once for each holder that we wait for, with its description.
     """
-    candidate = _Candidate(leases, claim, duration, clock)
+    candidate = Candidate(leases, claim, duration, clock)
     announced_holder = ""
 
     def try_acquire() -> Lock | Pending:
@@ -82,7 +82,7 @@ def acquire(
 
 
 @dataclass
-class _Candidate:
+class Candidate:
     """A process that is trying to acquire the Lease."""
 
     leases: LeaseClient
