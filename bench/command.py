@@ -1,10 +1,10 @@
-"""Run one runner function in a process of its own: ``python -m bench.command DIRECTORY FUNCTION``.
+"""Run one runner function in its own process: ``python -m bench.command DIRECTORY FUNCTION``.
 
-The API, etcd, the pillar and the file server are real. Salt's minions, the hosts over SSH and the
-orchestrations are not: they answer at once. ``DIRECTORY`` is that of ``bench.fleet``.
+The API server, etcd, the pillar and the file server are real. Minions, SSH and orchestrations are
+fakes that respond at once. ``DIRECTORY`` is the one that ``bench.fleet`` has set up.
 
-The process prints the name of each node that an ``expand`` deploys, and continues after a line on
-its standard input. The last line is JSON with the costs.
+The process prints the name of each node that ``expand`` deploys, and continues when it reads a line
+from standard input. Its last line is JSON with the costs.
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ from tests.fakes.minions import live_minions
 from tests.fakes.orchestrations import SUCCESS
 from tests.fakes.runner import RunnerCalls
 
-# Nodes are deployed by this function alone.
+# The only function that deploys nodes.
 EXPAND = "expand"
-# Stands for an orchestration without a state: Salt's work for each deployment on the master.
+# Not a runner function: an empty orchestration, which is Salt's overhead for each deployment.
 ORCHESTRATE = "orchestrate"
-# Stands for an ``expand`` with one silent minion, up to its checks of hosts.
+# Not a runner function: an ``expand`` with one unresponsive minion, up to its host checks.
 DECIDE = "decide"
 
 
 class MeasuredFleet(MeasuredCluster):
-    """A cluster with the etcd of the measurement."""
+    """A cluster that uses the benchmark's etcd."""
 
     def access(self) -> ClusterAccess:
         """Return the clients, with the certificate that the API server uses for etcd."""
@@ -75,53 +75,58 @@ class ShortPauses(Clock):
 
 
 class Deployments:
-    """Orchestrations that do nothing: the parent process makes the node Ready."""
+    """Fake orchestrations. The parent process makes each node Ready instead."""
 
-    # The time at which the first one started.
-    first: float | None = None
+    # When the first deployment started, on the monotonic clock.
+    first_started: float | None = None
 
     def __init__(self, opts: Mapping[str, Any], declared: int = 0) -> None:
-        self._numbers = itertools.count(1)
+        self._job_ids = itertools.count(1)
 
     def generate_job_id(self) -> str:
-        """Return the ID of the next job."""
-        return str(next(self._numbers))
+        return str(next(self._job_ids))
 
-    def start(self, jid: str, sls: str, saltenv: str, pillar: Mapping[str, Any]) -> None:
-        """Return when the node is Ready."""
+    def start(
+        self,
+        jid: str,
+        sls: str,
+        saltenv: str,
+        pillar: Mapping[str, Any],
+        exclude: Sequence[str] = (),
+    ) -> None:
+        """Ask the parent process to make the node Ready, and wait until it has."""
         if sls == ORCHESTRATION:
-            Deployments.first = Deployments.first or time.monotonic()
+            Deployments.first_started = Deployments.first_started or time.monotonic()
             print(pillar["orchestrate"]["node_name"], flush=True)
             sys.stdin.readline()
 
     def result(self, jid: str) -> Any:
-        """Return the result of a deployment that succeeded."""
         return SUCCESS
 
     def pop_started_states(self, jid: str) -> list[str]:
-        """Return no state."""
         return []
 
     def forget_states(self, jid: str) -> None:
-        """Forget nothing: there are no events."""
+        pass
 
     def is_running(self, jid: str) -> bool:
-        """Return that the job has ended."""
         return False
 
 
 class Observer:
-    """The size of each answer of the API, and the times of each write of the lock."""
+    """Records this process's API responses and lock renewals."""
 
     def __init__(self) -> None:
-        self.answers: list[int] = []
+        # The size of each response, in bytes.
+        self.response_sizes: list[int] = []
+        # When each write of the Lease was sent, and when its response arrived.
         self.renewals: list[tuple[float, float]] = []
 
     @property
     def silence(self) -> float:
-        """The longest time that a run had to live on one confirmation of its lock, in seconds.
+        """The longest time for which the run relied on one renewal of its lock, in seconds.
 
-        It begins before a renewal is sent, and ends with the answer to the next one.
+        It lasts from sending one renewal until the response to the next.
         """
         pairs = itertools.pairwise(self.renewals)
         return max((done - sent for (sent, _), (_, done) in pairs), default=0.0)
@@ -133,9 +138,9 @@ class Observer:
         send = pool.urlopen
 
         def urlopen(*arguments: Any, **options: Any) -> Any:
-            answer = send(*arguments, **options)
-            self.answers.append(len(answer.data))
-            return answer
+            response = send(*arguments, **options)
+            self.response_sizes.append(len(response.data))
+            return response
 
         with ExitStack() as stack:
             stack.enter_context(mock.patch.object(pool, "urlopen", urlopen))
@@ -155,7 +160,7 @@ class Observer:
 
 
 def main(directory: str, function: str) -> None:
-    """Run the function, and print what it has cost."""
+    """Run the function, and print its costs."""
     opts = salt.config.master_config(str(Path(directory) / "salt" / "master"))
     opts["grains"] = {}
     if function == ORCHESTRATE:
@@ -168,48 +173,56 @@ def main(directory: str, function: str) -> None:
         return
     with _without_hosts():
         if function == EXPAND:
-            # Imports are no part of the costs of each node.
+            # Import everything first, so that imports do not count as a cost per node.
             calls.plan()
-        observer, before, began = Observer(), time.process_time(), time.monotonic()
+        observer = Observer()
+        cpu_before = time.process_time()
+        started = time.monotonic()
         with observer.observing():
-            answer = getattr(calls, function)()
-        # Salt prints the answer, as kubectl does.
-        printed = json.dumps(answer)
+            result = getattr(calls, function)()
+        # Salt prints the result, as kubectl does.
+        printed = json.dumps(result)
     costs = {
-        "cpu": time.process_time() - before,
-        "memory": _peak(),
-        "requests": len(observer.answers),
-        "read": sum(observer.answers),
+        "cpu": time.process_time() - cpu_before,
+        "memory": _read_peak_memory(),
+        "requests": len(observer.response_sizes),
+        "read": sum(observer.response_sizes),
         "printed": len(printed),
-        "first": (Deployments.first or began) - began,
-        "report": _newest(opts, "report-*.json*"),
-        "page": _newest(opts, "report-*.html"),
-        "problem": answer.get("refusal") or answer.get("error") or _failure(answer),
+        "first": (Deployments.first_started or started) - started,
+        "report": _measure_newest_file(opts, "report-*.json*"),
+        "page": _measure_newest_file(opts, "report-*.html"),
+        "problem": result.get("refusal") or result.get("error") or _describe_failure(result),
     }
     print(json.dumps(costs), flush=True)
 
 
 def _decide(calls: RunnerCalls) -> dict[str, Any]:
-    """Return how long a run lived on one renewal of its lock, and the nodes that it waited for."""
-    minions, silent = live_minions(), next(iter(read_declared_pillar(calls.opts)["nodes"]))
-    observer, suspects = Observer(), list[str]()
+    """Return the longest gap between lock renewals, and the nodes that the run inspected by SSH."""
+    minions = live_minions()
+    unresponsive = next(iter(read_declared_pillar(calls.opts)["nodes"]))
+    observer = Observer()
+    suspects: list[str] = []
 
-    def ask(names: Sequence[str], *_: object) -> dict[str, bool]:
-        if silent in names:
+    def run_job(names: Sequence[str], *_: object) -> dict[str, bool]:
+        if unresponsive in names:
             time.sleep(RESPONSE_TIMEOUT_S + GATHER_JOB_TIMEOUT_S)
-        return {name: True for name in names if name != silent}
+        return {name: True for name in names if name != unresponsive}
 
-    def absent_files(world: object, declared: object, files: Sequence[str]) -> dict[str, list[str]]:
+    def find_missing_files(
+        cluster: object, declared: object, files: Sequence[str]
+    ) -> dict[str, list[str]]:
         suspects.extend(files)
         return {name: [] for name in files}
 
     with (
         _without_hosts(),
-        mock.patch.object(minions, "run_job", ask),
+        mock.patch.object(minions, "run_job", run_job),
         mock.patch.object(MeasuredFleet, "minions", return_value=minions),
-        mock.patch.object(planner, "find_missing_files", absent_files),
-        mock.patch.object(node_conditions, "find_missing_files", absent_files),
-        mock.patch.object(hosts, "run_host_preflight", side_effect=StoppedError("it has decided")),
+        mock.patch.object(planner, "find_missing_files", find_missing_files),
+        mock.patch.object(node_conditions, "find_missing_files", find_missing_files),
+        mock.patch.object(
+            hosts, "run_host_preflight", side_effect=StoppedError("the plan is complete")
+        ),
         observer.observing(),
         suppress(StoppedError),
     ):
@@ -218,33 +231,33 @@ def _decide(calls: RunnerCalls) -> dict[str, Any]:
 
 
 def _orchestrate(opts: Mapping[str, Any]) -> float:
-    """Return the CPU seconds of an orchestration for a declared node that has no state."""
+    """Return the CPU seconds of an empty orchestration for a declared node."""
     declared = read_declared_pillar(opts)["nodes"]
     name = next(iter(declared))
-    own = PillarOverlay(opts, len(declared)).options(name)
-    client = salt.runner.RunnerClient({**opts, **own})
+    overlay = PillarOverlay(opts, len(declared)).options(name)
+    client = salt.runner.RunnerClient({**opts, **overlay})
     before = time.process_time()
-    answer = client.functions["state.orchestrate"](
+    result = client.functions["state.orchestrate"](
         EMPTY_SLS, saltenv=SALTENV, pillar={"orchestrate": {"node_name": name}}
     )
-    taken = time.process_time() - before
+    cpu_s = time.process_time() - before
     client.destroy()
-    if answer["retcode"]:
-        raise RuntimeError(f"the orchestration failed: {answer}")
-    return taken
+    if result["retcode"]:
+        raise RuntimeError(f"the orchestration failed: {result}")
+    return cpu_s
 
 
-def _newest(opts: Mapping[str, Any], pattern: str) -> float:
-    """Return the size in MB of the newest of these files of the master, or 0."""
+def _measure_newest_file(opts: Mapping[str, Any], pattern: str) -> float:
+    """Return the size in MB of the newest matching file in the cache, or 0."""
     files = sorted(cache.ensure_directory(opts).glob(pattern))
     return files[-1].stat().st_size / 1e6 if files else 0.0
 
 
 @contextmanager
 def _without_hosts() -> Iterator[None]:
-    """Replace what reaches hosts, and what other programs on this machine do."""
+    """Fake everything that contacts hosts or looks at this machine's other processes."""
     with ExitStack() as stack:
-        for place, name, value in (
+        for owner, name, value in (
             (running_jobs, "list_runners", lambda opts: []),
             (
                 hosts,
@@ -253,31 +266,33 @@ def _without_hosts() -> Iterator[None]:
                     {node.name: {"leftovers": []} for node in nodes}
                 ),
             ),
-            (planner, "find_missing_files", _refuse),
-            (node_conditions, "find_missing_files", _refuse),
+            (planner, "find_missing_files", _fail_on_unhealthy_nodes),
+            (node_conditions, "find_missing_files", _fail_on_unhealthy_nodes),
             (operation, "Orchestrations", Deployments),
         ):
-            stack.enter_context(mock.patch.object(place, name, value))
+            stack.enter_context(mock.patch.object(owner, name, value))
         yield
 
 
-def _refuse(world: ClusterContext, declared: object, files: Mapping[str, object]) -> None:
-    raise RuntimeError(f"these Nodes of the measurement are not healthy: {', '.join(files)}")
+def _fail_on_unhealthy_nodes(
+    cluster: ClusterContext, declared: object, files: Mapping[str, object]
+) -> None:
+    raise RuntimeError(f"these Nodes are not healthy: {', '.join(files)}")
 
 
-def _failure(answer: Mapping[str, Any]) -> object:
+def _describe_failure(result: Mapping[str, Any]) -> object:
     """Return the notes of a run that failed, and the first error of its nodes."""
-    if not answer.get("retcode"):
+    if not result.get("retcode"):
         return None
-    errors = [node["error"] for node in answer.get("nodes", ()) if node["error"]]
-    return [*answer.get("notes", ())[-5:], *errors[:1]]
+    errors = [node["error"] for node in result.get("nodes", ()) if node["error"]]
+    return [*result.get("notes", ())[-5:], *errors[:1]]
 
 
-def _peak() -> float:
-    """Return the peak memory in MB; that of ``getrusage`` includes the parent process."""
-    found = re.search(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text())
-    assert found is not None
-    return int(found[1]) / 1024
+def _read_peak_memory() -> float:
+    """Return the peak memory in MB. ``getrusage`` would include that of the parent process."""
+    match = re.search(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text())
+    assert match is not None
+    return int(match[1]) / 1024
 
 
 if __name__ == "__main__":

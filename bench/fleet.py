@@ -37,6 +37,7 @@ def rows(count: int = 0) -> Iterator[Line]:
         large = count
         few = fleet.grow(small - small // FIFTH, small)
         many = fleet.grow(large - large // FIFTH, large)
+        few_orchestration_ms, many_orchestration_ms = fleet.compare_orchestrations(small, large)
         label = f"each of {large // FIFTH} nodes added to {large - large // FIFTH}"
         peer = f"each of {small // FIFTH} added to {small - small // FIFTH}"
         for title, unit, ours, theirs in (
@@ -44,7 +45,7 @@ def rows(count: int = 0) -> Iterator[Line]:
             ("requests", "", many.requests, few.requests),
             ("read from the API", "kB", many.read_kb, few.read_kb),
             ("stored by etcd", "kB", many.stored_kb, few.stored_kb),
-            ("CPU of an empty orchestration", "ms", many.orchestration_ms, few.orchestration_ms),
+            ("CPU of an empty orchestration", "ms", many_orchestration_ms, few_orchestration_ms),
         ):
             yield Row(f"{label}: {title}", ours, peer, theirs, MAX_GROWTH, unit=unit)
         for title, size in (("report", many.report_mb), ("page", many.page_mb)):

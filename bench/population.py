@@ -7,7 +7,6 @@ import os
 import re
 import resource
 import socket
-import statistics
 import subprocess
 import sys
 import threading
@@ -50,7 +49,7 @@ SHORT_LIVED_CERTIFICATES = {"certificates": {"error_days": 0, "warning_days": 0}
 RENEWAL_S = 10
 # The renewals are spread over this many batches.
 RENEWAL_BATCHES = 50
-# One orchestration takes less than a second, and its CPU time varies by half.
+# How many empty orchestrations are measured for each size.
 ORCHESTRATIONS = 5
 # How far a late kubelet lags behind the others.
 LATE_S = 60
@@ -67,7 +66,6 @@ class Growth:
     requests: float
     read_kb: float
     stored_kb: float
-    orchestration_ms: float
     report_mb: float
     page_mb: float
 
@@ -106,17 +104,28 @@ class Fleet:
         _, costs = self.command("expand")
         self._existing += self._nodes[existing:total]
         stored = self._read_stored_bytes()
-        orchestrations = [self.command(ORCHESTRATE)[1]["cpu"] for _ in range(ORCHESTRATIONS)]
         added = total - existing
         return Growth(
             costs["cpu"] * 1000 / added,
             costs["requests"] / added,
             costs["read"] / 1000 / added,
             ((stored - before) / added - kubelet_bytes) / 1000,
-            statistics.median(orchestrations) * 1000,
             costs["report"],
             costs["page"],
         )
+
+    def compare_orchestrations(self, small: int, large: int) -> tuple[float, float]:
+        """Return the CPU milliseconds of an empty orchestration with this many declared nodes.
+
+        One orchestration is so short that the load of the machine can add half to its CPU time. So
+        the two sizes alternate, and the fastest run of each counts: noise only ever adds time.
+        """
+        cpu_s: dict[int, list[float]] = {small: [], large: []}
+        for _ in range(ORCHESTRATIONS):
+            for total in (small, large):
+                self._master.declare({**build_pillar(total, PROFILES), **SHORT_LIVED_CERTIFICATES})
+                cpu_s[total].append(self.command(ORCHESTRATE)[1]["cpu"])
+        return min(cpu_s[small]) * 1000, min(cpu_s[large]) * 1000
 
     def resume(self, existing: int, total: int) -> float:
         """Kill an expansion halfway. Return the seconds until the next one deploys a node."""
