@@ -75,7 +75,7 @@ MINE_CONFIG = """mine_functions:
 # the orchestration registers a voting member instead, as MetalK8s does.
 MASTER_ROLE_PATCHES = (
     ('{"metalk8s_expand_etcd": "Promote the etcd member"}', '{"sls": "metalk8s.roles.etcd"}'),
-    ("set starts_early = has_static_pods", "set starts_early = False"),
+    ("set starts_early = is_joining_control_plane", "set starts_early = False"),
 )
 # Our API server proxy, which the imitation replaces with an SLS at another path.
 API_PROXY_SLS = "node/apiserver_proxy.sls"

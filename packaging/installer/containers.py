@@ -1,4 +1,4 @@
-"""Find, stop and run commands in the containers of the salt-master Pod, through crictl."""
+"""Use crictl to find and stop the salt-master Pod's containers, and to run commands in them."""
 
 import json
 import re
@@ -13,7 +13,7 @@ CRICTL_TIMEOUT_S = 30
 START_TIMEOUT_S = 60
 STOP_GRACE_PERIOD_S = 30
 STOP_TIMEOUT_S = 90
-# How often to check whether a killed command's container is gone.
+# How many times to check whether a killed command's container is gone.
 MAX_EXIT_POLLS = 4
 
 # SIGKILL and SIGTERM, as Python and as a shell report them.

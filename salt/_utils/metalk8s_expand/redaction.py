@@ -13,7 +13,7 @@ _PRIVATE_KEY = re.compile(
     r"|PuTTY-User-Key-File-.*",
     re.DOTALL,
 )
-# The lines of a key without its markers have at least 64 characters, except for the last one.
+# A key pasted without BEGIN and END: base64 lines of 64 or more characters, then a shorter one.
 _BASE64 = "[A-Za-z0-9+/=]"
 _LINE_BREAK = r"(?:\s|\\[rn])+"
 _ENCODED_LINES = re.compile(
@@ -22,11 +22,13 @@ _ENCODED_LINES = re.compile(
 )
 # The encoded type of an SSH public key: ssh-rsa, ssh-ed25519 or ecdsa-sha2.
 _PUBLIC_KEY_STARTS = ("AAAAB3NzaC1", "AAAAC3NzaC1", "AAAAE2VjZHNh")
-# The repr of Salt's ordered mappings has a comma between a key and its value.
+# Matches ``password: value`` and ``token=value``, and also ``'password', value``, which is how
+# Salt's ordered mappings print.
 _NAMED_SECRET = re.compile(
     r"(?i)((?:password|passwd|passphrase|secret|token)(?:['\"]?\s*[:=]|',)\s*)\S.*", re.DOTALL
 )
-_LOGIN = re.compile(r"(?<![\w.-])([\w.-]+:)(?!//)[^\s@]{1,200}(?=@)")
+# Matches ``user:password`` before an at sign.
+_USER_AND_PASSWORD = re.compile(r"(?<![\w.-])([\w.-]+:)(?!//)[^\s@]{1,200}(?=@)")
 
 
 def redact_keys(text: str) -> str:
@@ -42,14 +44,14 @@ def redact_value(text: str) -> str:
     secret's label.
     """
     text = _NAMED_SECRET.sub(rf"\1{REDACTED}", redact_keys(text))
-    return _LOGIN.sub(rf"\1{REDACTED}", text)
+    return _USER_AND_PASSWORD.sub(rf"\1{REDACTED}", text)
 
 
 def _redact_encoded_lines(match: re.Match[str]) -> str:
     text = match[0]
     first_line = text[:64]
     # Hexadecimal digests have one case only, and paths have many slashes.
-    is_mixed_case = first_line not in (first_line.lower(), first_line.upper())
+    is_mixed_case = first_line != first_line.lower() and first_line != first_line.upper()
     is_path = first_line.startswith("/") and first_line.count("/") > 4
     if not is_mixed_case or is_path or text.startswith(_PUBLIC_KEY_STARTS):
         return text

@@ -1,6 +1,6 @@
 {#- The control-plane components. The API server uses the local etcd member; the controller manager and the scheduler use
     the local API proxy. -#}
-{%- from "metalk8s/roles/map.jinja" import copy_of, kubeconfig, static_pod, cluster, has_static_pods, node, pki, prepares with context %}
+{%- from "metalk8s/roles/map.jinja" import copy_of, kubeconfig, static_pod, cluster, is_joining_control_plane, node, pki, in_prepare_phase with context %}
 include:
   - metalk8s.roles.etcd
 {%- set prepared = [
@@ -14,7 +14,7 @@ include:
 {%- else %}
 {%- do prepared.extend([{"file": "Share the key of service account tokens"}, {"file": "Share the encryption configuration"}]) %}
 {%- endif %}
-{%- if prepares %}
+{%- if in_prepare_phase %}
 
 {{ kubeconfig("/etc/kubernetes/controller-manager.conf", "system:kube-controller-manager", "controller-manager") }}
 
@@ -30,9 +30,9 @@ include:
     scheduler start while the learner is still catching up. #}
 {%- set promoted = [{"metalk8s_expand_etcd": "Promote the etcd member"}] %}
 {% for name in ("kube-apiserver", "kube-controller-manager", "kube-scheduler") %}
-{%- set starts_early = has_static_pods and name != "kube-apiserver" %}
+{%- set starts_early = is_joining_control_plane and name != "kube-apiserver" %}
 {{ static_pod(name, "salt://metalk8s/roles/master/files/" ~ name ~ ".yaml.j2",
               {"image": cluster.images[name], "address": node.address, "networks": cluster.networks},
-              prepared=prepared, joined=[{"metalk8s_expand_host": "Run etcd"}] if starts_early else promoted,
+              prepared=prepared, join_requires=[{"metalk8s_expand_host": "Run etcd"}] if starts_early else promoted,
               precedes=promoted if starts_early else []) }}
 {% endfor %}

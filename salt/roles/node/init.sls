@@ -1,7 +1,7 @@
 {#- The states that every node needs: container runtime, certificates, the local API proxy and the kubelet. -#}
-{%- from "metalk8s/roles/map.jinja" import fence, prepares with context %}
+{%- from "metalk8s/roles/map.jinja" import fence, in_prepare_phase with context %}
 include:
-{%- if prepares %}
+{%- if in_prepare_phase %}
   - metalk8s.roles.node.runtime
   - metalk8s.roles.node.certificates
   - metalk8s.roles.node.apiserver_proxy

@@ -1,7 +1,7 @@
-{%- from "metalk8s/roles/map.jinja" import has_static_pods, joins, kubeconfig, cluster, node, pki, prepares with context %}
+{%- from "metalk8s/roles/map.jinja" import is_joining_control_plane, in_join_phase, kubeconfig, cluster, node, pki, in_prepare_phase with context %}
 {%- set configuration = ["/etc/kubernetes/kubelet.yaml", "/etc/systemd/system/kubelet.service",
                          "/etc/kubernetes/kubelet.conf", pki ~ "/kubelet-client.crt", pki ~ "/kubelet-server.crt"] %}
-{%- if prepares %}
+{%- if in_prepare_phase %}
 {{ kubeconfig("/etc/kubernetes/kubelet.conf", "system:node:" ~ node.name, "kubelet-client") }}
 
 Configure the kubelet:
@@ -29,7 +29,7 @@ Create the static Pod directory:
     - mode: '0700'
     - makedirs: True
 {%- endif %}
-{%- if joins %}
+{%- if in_join_phase %}
 
 Remove any stale Pod network:
   metalk8s_expand_host.own_pod_network:
@@ -42,7 +42,7 @@ Run the kubelet:
   service.running:
     - name: kubelet
     - enable: True
-{%- if prepares %}
+{%- if in_prepare_phase %}
     - require:
       - service: Run the container runtime
       - service: Run the API proxy
@@ -61,7 +61,7 @@ Restart the kubelet if its files changed:
         -newermt "$(systemctl show kubelet --property ActiveEnterTimestamp --value)")"
     - require:
       - service: Run the kubelet
-{%- if has_static_pods %}
+{%- if is_joining_control_plane %}
 
 Wait for the Node to be Ready:
   metalk8s_expand_host.ready:

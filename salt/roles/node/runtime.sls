@@ -1,4 +1,4 @@
-{%- from "metalk8s/roles/map.jinja" import artifact, cluster, joins, node with context %}
+{%- from "metalk8s/roles/map.jinja" import artifact, cluster, in_join_phase, node with context %}
 {%- set serves_pods = "ctr plugins list | grep -E 'grpc[^ ]* +cri .*ok *$' >/dev/null" %}
 
 {%- set forwarded = ["net/ipv4/ip_forward", "net/bridge/bridge-nf-call-iptables"] %}
@@ -91,7 +91,7 @@ Import the images:
     - require:
       - service: Run the container runtime
       - metalk8s_expand_host: Restart a container runtime that has come up without its Pod interface
-{%- if joins %}
+{%- if in_join_phase %}
     - require_in:
       - service: Run the kubelet
 {%- endif %}

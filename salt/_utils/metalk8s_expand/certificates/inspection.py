@@ -1,4 +1,4 @@
-"""Inspect the certificates of this host, and make sure that its ports serve those on disk.
+"""Inspect this host's certificates, and restart the kubelet if it still serves an old one.
 
 Renewing a file is not enough: a process keeps using the old certificate until it reloads the file.
 """
@@ -238,6 +238,7 @@ def _build_unreadable_entry(path: str, error: Exception) -> CertificateEntry:
 
 def _find_listening_addresses(ports: Iterable[int]) -> dict[int, list[str]]:
     """Return the addresses at which this host accepts connections, for each of these ports."""
+    # This reuses the script for remote hosts, which has no type annotations.
     host = host_facts.InspectedHost({"ports": list(ports)})  # type: ignore[no-untyped-call]
     addresses: dict[int, list[str]] = {}
     for address, port, _ in host_facts.list_listeners(host):  # type: ignore[no-untyped-call]

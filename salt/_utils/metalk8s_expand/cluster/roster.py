@@ -201,7 +201,7 @@ def build_ssh_targets(nodes: Iterable[NodeSpec], access: RosterAccess) -> list[T
 
 
 def build_entry(name: str, ssh: SshSpec, access: RosterAccess) -> RosterEntry:
-    """Return the roster entry of one host.
+    """Return the roster entry of one host, and write its declared host key to the cache.
 
     A changed host key is always rejected. An unknown one is rejected unless the pillar allows it.
     """

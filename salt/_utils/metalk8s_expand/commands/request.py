@@ -71,8 +71,8 @@ class ExpandRequest:
     def with_saved_plan(self, saved: Mapping[str, Any] | None) -> ExpandRequest:
         """Return a copy in which omitted arguments are taken from a saved plan.
 
-        If no nodes are selected, the request gets the nodes that the plan was made for, not those
-        that its globs would match now.
+        If the caller selects no nodes, use the node names that the plan saved. Its globs are not
+        evaluated again.
         """
         if saved is None:
             return self

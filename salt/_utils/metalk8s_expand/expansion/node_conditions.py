@@ -54,8 +54,11 @@ def read_last_deployments(
         if name not in unfinished_jobs:
             continue
         job = unfinished_jobs[name]
+        # Instead of a job ID, the journal may record that a removal has started.
         result = orchestrations.result(job) if job.isdigit() else None
-        succeeded = None if result is None else not orchestration_result.find_problems(result)
+        succeeded = None
+        if result is not None:
+            succeeded = not orchestration_result.find_problems(result)
         log.debug("node %s: unfinished job %r in the journal, succeeded=%s", name, job, succeeded)
         deployments[name] = LastDeployment(job, succeeded)
     return deployments
@@ -94,8 +97,8 @@ def observe_conditions(
         return {}
     ready = [node.name for node in nodes if not health.find_ready_problems(node_objects[node.name])]
     unresponsive_kubelets = find_unresponsive_kubelets(cluster.kube, ready, clock) if ready else {}
-    # A host without a running kubelet may be blank. Deploying it would install the minion too, so
-    # its minion is not checked.
+    # A host without a running kubelet may have been reinstalled. Deploying it would install the
+    # minion too, so its minion is not checked.
     running = [name for name in ready if name not in unresponsive_kubelets]
     # Pinging the minions is the slowest part, so the other checks run concurrently.
     with ThreadPoolExecutor(1) as executor:
@@ -169,7 +172,7 @@ def _add_host_diagnosis(
 
 
 def list_etcd_members(access: ClusterAccess, nodes: Iterable[NodeSpec]) -> list[Member] | None:
-    """Return all etcd members, or None without a request if none of these nodes runs etcd."""
+    """Return all etcd members. Return None, without querying, if none of these nodes runs etcd."""
     if access.etcd and any(node.is_etcd for node in nodes):
         return access.etcd.members()
     return None

@@ -122,9 +122,11 @@ def _find_active_job(
 
 
 def roll_back(expansion: Expansion, node: NodeSpec, keeps_node: bool = False) -> Task:
-    """Undo the changes that are unsafe to leave, and report what was undone or kept.
+    """Clean up after a node that failed, and record the outcome in ``expansion.rolled_back``.
 
-    Unless ``keeps_node`` is set, the journal stops tracking the Node as created by this run.
+    The node's etcd learner is promoted or removed, and a member that never started is removed.
+    Unless ``keeps_node`` is set, its Node is deleted if this run created it and no kubelet has
+    reported on it.
     """
     run = expansion.run
     notes = expansion.rolled_back.setdefault(node.name, [])

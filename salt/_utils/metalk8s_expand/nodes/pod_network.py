@@ -1,7 +1,7 @@
 """Interpret what MetalK8s's node-problem-detector reports about the Pod network.
 
-It sets a condition on each node that reaches fewer than half of the other nodes' Pods, and a minute
-later the node gets a NoExecute taint. If a large batch cannot reach the existing nodes, the
+It sets a condition on each node that can reach Pods on fewer than half of the other nodes, and a
+minute later the node gets a NoExecute taint. If a large batch cannot reach the existing nodes, the
 existing nodes are the ones in the minority, and their workloads are evicted.
 """
 

@@ -16,9 +16,9 @@ NODE = "node"
 REGISTRY = "registry"
 # These roles exist in every cluster. This project manages their labels and taints.
 CORE = (BOOTSTRAP, MASTER, ETCD, INFRA, NODE)
-# Only some versions of MetalK8s have these. They install nothing on the host beyond the role node:
-# an operator in the cluster acts on the label. A deployed node can therefore gain one, and a label
-# that was set by hand stays.
+# Only some versions of MetalK8s have these roles. They need no software beyond that of the ``node``
+# role: a Kubernetes operator reacts to their label. So they can be added to a deployed node, and a
+# label that was set by hand is preserved.
 OPTIONAL = (REGISTRY,)
 KNOWN = (*CORE, *OPTIONAL)
 # MetalK8s assigns these itself. With such a label, a node would install a second CA, for example.
@@ -94,6 +94,7 @@ PROFILES: Mapping[str, Profile] = {
         Profile("control-plane", (MASTER, ETCD), build_taints((MASTER, ETCD))),
         Profile("infra", (INFRA,), build_taints((INFRA,))),
         Profile("worker", (NODE,)),
+        # With infra, "worker" means untainted. MetalK8s does not add the node role then.
         Profile("worker-infra", (INFRA,)),
         Profile("control-plane-infra", (MASTER, ETCD, INFRA), build_taints((INFRA,))),
         Profile("control-plane-worker", (MASTER, ETCD, NODE)),

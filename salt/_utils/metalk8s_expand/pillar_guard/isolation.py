@@ -179,7 +179,10 @@ def _drop_reserved_keys(content: dict[str, Any]) -> None:
 
 @contextmanager
 def suppress_quoted_source() -> Iterator[None]:
-    """Drop Salt's own log records about files that this thread fails to render."""
+    """Suppress Salt's logs of render errors in this thread.
+
+    They quote the source of the pillar file, which may contain secrets.
+    """
     thread = threading.get_ident()
 
     def should_log(record: logging.LogRecord) -> bool:

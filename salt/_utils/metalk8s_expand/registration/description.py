@@ -65,7 +65,7 @@ class DeclarationData(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class Description:
-    """A declaration generated from existing Nodes, and what it could not cover."""
+    """Pillar data generated from existing Nodes, and whatever the pillar cannot express."""
 
     pillar: DeclarationData
     # Why each omitted Node cannot be declared, by node name.

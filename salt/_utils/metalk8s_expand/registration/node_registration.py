@@ -119,9 +119,9 @@ def _find_patch_blocker(node: NodeSpec, node_obj: NodeObject, changes: Changes) 
 def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | None = None) -> bool:
     """Uncordon a Node if registration cordoned it, and return whether it did.
 
-    If another client has already uncordoned the Node, this still removes what registration set
-    along with the cordon: its annotation and the exclude-disruption label. Raises ConflictError if
-    the Node is terminating; ``declared`` makes that error's hint more specific.
+    Our cordon annotation and the exclude-disruption label are removed even if another client has
+    already uncordoned the Node. Raises ConflictError if the Node is terminating; ``declared`` makes
+    that error's hint more specific.
     """
 
     def attempt() -> bool:

@@ -36,7 +36,7 @@ def discover_and_plan(
 ) -> tuple[NodeInventory, RemovalPlan]:
     """Return the node's inventory and the plan to remove it.
 
-    A missing quorum is checked a few times, so that a brief etcd election does not block the plan.
+    A failed quorum check is retried, so that a leader election does not block the removal.
     """
     inventory = discovery.discover_node(cluster, settings, name, clock)
     attempts = 0

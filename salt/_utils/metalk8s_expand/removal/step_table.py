@@ -2,6 +2,9 @@
 
 Each component is removed before the ones it depends on. The Node is deleted last: while it exists,
 the removal is known to be unfinished, and no StatefulSet starts a second copy of a Pod.
+
+The cluster can change while a removal runs, so a step may do the work of another: ``reset_host``
+drains the Node again if it was uncordoned, and deletes the minion key before it wipes the host.
 """
 
 from __future__ import annotations

@@ -48,8 +48,12 @@ class RunContext:
 
     def ensure_step_can_start(self, step: str) -> None:
         """Raise LockLostError if the lock is lost, or StoppedError if a stop was requested."""
+        self.ensure_can_continue(f"the step {step}")
+
+    def ensure_can_continue(self, next_action: str) -> None:
+        """Do the checks of ``ensure_step_can_start`` before an action that is not a step."""
         self.lock.check()
-        self.ensure_not_stopped(f"before the step {step}")
+        self.ensure_not_stopped(f"before {next_action}")
 
     def ensure_not_stopped(self, when: str = "between two steps") -> None:
         """Renew the lock if that is due, and raise StoppedError if a stop was requested."""

@@ -72,7 +72,7 @@ class NodeData(TypedDict, total=False):
     etcd_members: list[NodeAddressData]
     # The CA certificates in PEM format.
     authorities: dict[str, str]
-    # The content of SHARED_SECRETS. Only for API server nodes that do not hold the originals.
+    # The content of SHARED_SECRETS. Only for master nodes other than the bootstrap node.
     secrets: dict[str, str]
     master_public_key: str
     # Why the API could not be queried. If set, ``api_servers`` and ``etcd_members`` are absent.
@@ -90,9 +90,9 @@ class NodePillar(TypedDict, total=False):
 def compile_pillar(
     opts: Mapping[str, Any], minion: str, master_id: str | None, kubeconfig: str
 ) -> NodePillar:
-    """Return the external pillar of a minion. The pillar plugin documents the arguments.
+    """Return the external pillar of a minion. See ``_pillar/metalk8s_expand.py`` for the arguments.
 
-    The cluster description is read from the master's pillar, because a minion can override its own.
+    ``metalk8s:cluster`` is read from the master's pillar, because a minion can override its own.
     An error in the declaration of one node does not affect the pillars of the others.
     """
     master = master_id or get_configured_id(opts)
@@ -116,7 +116,7 @@ def compile_pillar(
                 f"its roles are unknown: {api_error}, and the declaration has errors",
                 code="node-roles-unknown",
                 node=minion,
-                hint="salt-run metalk8s_expand.status shows them",
+                hint="to list the errors: salt-run metalk8s_expand.status",
             )
 
     pillar = build_node_pillar(minion, cluster, hosts, map(get_name, registered))
@@ -206,7 +206,7 @@ def _list_nodes(minion: str, kubeconfig: str) -> tuple[list[NodeObject], str | N
 
 
 def _select_by_role(hosts: Iterable[PillarHost], role: str) -> list[PillarHost]:
-    """Return the hosts that have this role and a trusted address, sorted by name."""
+    """Return the hosts that have this role and an address, sorted by name."""
     selected = [host for host in hosts if role in host.roles and host.address]
     return sorted(selected, key=lambda host: host.name)
 

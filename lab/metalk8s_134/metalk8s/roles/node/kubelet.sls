@@ -1,5 +1,5 @@
 {#- The kubelet listens only on the control-plane address, and reaches the API through a static Pod that it runs itself. -#}
-{%- from "metalk8s/roles/map.jinja" import has_static_pods, kubeconfig, cluster, node, pki with context %}
+{%- from "metalk8s/roles/map.jinja" import is_joining_control_plane, kubeconfig, cluster, node, pki with context %}
 {%- set settings = dict(cluster.get("kubelet", {}), address=node.address) %}
 {{ kubeconfig("/etc/kubernetes/kubelet.conf", "system:node:" ~ node.name, "kubelet-client") }}
 
@@ -33,7 +33,7 @@ Run the kubelet:
       - file: Configure the kubelet
       - file: Install the kubelet's unit
       - file: Write /etc/kubernetes/kubelet.conf
-{%- if has_static_pods %}
+{%- if is_joining_control_plane %}
 
 Wait for the Node to be Ready:
   metalk8s_expand_host.ready:

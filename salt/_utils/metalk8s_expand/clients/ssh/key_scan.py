@@ -82,7 +82,10 @@ def _scan(target: Target, budget: TimeBudget) -> Scan:
 def _scan_with_ssh(
     target: Target, config: Mapping[str, str], budget: TimeBudget
 ) -> tuple[list[HostKey], str]:
-    """Return the host's keys, or else the output of the first connection."""
+    """Collect a host's keys by running ``ssh`` once for each type of key.
+
+    Returns the keys and, if there are none, the error output of the first attempt.
+    """
     options = list(SCAN_OPTIONS)
     # OpenSSH does not save a key that this command returns. Before 8.5, it rejects the option.
     if "knownhostscommand" in config:

@@ -6,7 +6,7 @@ by slots, because each needs several megabytes of memory and a lot of CPU time:
 * There are ``max_parallel`` regular slots. A host holds one only while its process is running.
 * If a host sends no SSH banner within two seconds, its process exits. The thread then watches the
   port with a plain socket (``probe_port``), and requests a slot again once the banner arrives.
-* A process that runs longer than a normal login (the home directory, PAM or the command is_hanging)
+* A process that runs longer than a normal login (the home directory, PAM or the command hangs)
   moves to one of ``max_parallel`` overflow slots. If those are full, it keeps its regular slot.
 
 An unresponsive host therefore holds a slot for two seconds, whatever its timeout, and there are

@@ -85,7 +85,7 @@ def select_expired(names: Iterable[str], cluster_id: int, keep: int, newest: str
 
 
 def select_partial_files(names: Iterable[str], cluster_id: int) -> list[str]:
-    """Return the partial files that killed runs of this cluster left behind.
+    """Return this cluster's incomplete snapshot files, left behind by interrupted runs.
 
     Only one run writes snapshots at a time, so no other process is writing these files.
     """

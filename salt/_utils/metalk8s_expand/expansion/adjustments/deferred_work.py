@@ -1,7 +1,8 @@
-"""Do the work that replaces the states which the run excludes from MetalK8s's deployment.
+"""Check DaemonSet Pods and restart CoreDNS after MetalK8s has deployed nodes.
 
-The journal records that work before the deployment starts, so that a later run can finish it if
-this one is interrupted.
+A run skips the disruptive states of MetalK8s's ``deploy_node``, and this module does their work
+afterwards. The journal records that work before the deployment starts, so that a later run can
+finish it if this one is interrupted.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ API_TIMEOUT_S = 20.0
 def find_deferred_work(kube: Kube, record: JournalRecord | None) -> dict[str, list[str]]:
     """Return the deferred work in the journal that can be done now: node names by kind of work.
 
-    As in MetalK8s's own states, a node's work only comes after its deployment has uncordoned it. A
-    leftover learner is always all_daemon_sets.
+    As in MetalK8s's own states, a node's work is due only once the node is deployed and
+    uncordoned. The cleanup of a leftover learner is always due.
     """
     if record is None:
         return {}
@@ -73,8 +74,8 @@ class DeferredWork:
         """Wait until the node has the Pods of the DaemonSets in kube-system.
 
         MetalK8s kills the controller managers because Kubernetes 1.11 did not create these Pods.
-        If they are missing, the controller managers are restarted after all, once per run. Raises
-        DeployError if that does not help.
+        If they are missing, the controller managers are restarted as a fallback, once per run.
+        Raises DeployError if that does not help.
         """
         try:
             yield from self._wait_for_pods(name, DeadlineError)
@@ -93,7 +94,7 @@ class DeferredWork:
         run = self.run
         if not names:
             return
-        run.ensure_step_can_start("that restarts CoreDNS")
+        run.ensure_can_continue("restarting CoreDNS")
         run.progress("", "coredns", "restarting CoreDNS, so that it can use the new infra nodes")
         # Retries reuse the timestamp, so that they do not start a second rollout.
         now = run.clock.now()
@@ -157,7 +158,7 @@ class DeferredWork:
             return
 
         def announce(master: str) -> None:
-            run.ensure_step_can_start(f"that restarts the controller manager on {master}")
+            run.ensure_can_continue(f"restarting the controller manager on {master}")
             run.progress(name, StepName.VERIFY, f"restarting the controller manager on {master}")
             self._note_once(f"restarted the controller managers: {name} had no DaemonSet Pods")
 

@@ -51,7 +51,7 @@ class WorkerResult(TypedDict):
 
 @dataclass
 class QueueWorker:
-    """A single pass over the queue."""
+    """Adds the nodes of the queued requests that are due. Use one instance for each pass."""
 
     kube: Kube
     leases: LeaseClient
