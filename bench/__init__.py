@@ -1,4 +1,15 @@
-"""Benchmarks. Most compare this project with a "peer": another tool that does the same work."""
+"""Benchmarks of this extension. Run them with ``make bench``.
+
+Most of them compare the extension with a baseline: another way to do the same work, such as
+kubectl, Ansible or kubeadm. They fail if the ratio between the two exceeds a limit.
+
+* ``api``: registration, planning and the roster, against a real API server;
+* ``ssh`` and ``preflight``: checks of hundreds of simulated hosts, through a real sshd;
+* ``fleet``: the cost of commands on 5,000 simulated nodes, with a real API server;
+* ``expansion``: complete expansions on lab hosts, which run real Salt and Kubernetes.
+
+The other modules support these. docs/measurements.md has the results.
+"""
 
 import sys
 from pathlib import Path

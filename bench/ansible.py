@@ -1,4 +1,4 @@
-"""Install Ansible into a separate virtual environment in the lab's cache."""
+"""Install Ansible, which some benchmarks use as a baseline, in its own virtual environment."""
 
 from __future__ import annotations
 

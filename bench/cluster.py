@@ -1,4 +1,4 @@
-"""Run an API server and its etcd on loopback for a benchmark."""
+"""Run a real kube-apiserver and a single etcd member on loopback, without any kubelets."""
 
 from __future__ import annotations
 
@@ -18,18 +18,21 @@ from tests.integration.programs import find
 
 @dataclass(frozen=True)
 class Cluster:
-    """A running API server."""
+    """A running API server, with a client for it and a directory for the benchmark's files."""
 
     server: ApiServer
     # This project's client, with administrator rights.
     kube: Kube
-    # A temporary directory.
+    # A temporary directory, which is deleted when the API server stops.
     root: Path
 
 
 @contextmanager
-def running() -> Iterator[Cluster]:
-    """Run both daemons for the duration of the block, configured as the Salt roles would."""
+def run_api_server() -> Iterator[Cluster]:
+    """Start etcd and an API server, yield them, and stop them when the block exits.
+
+    Both are configured as this project's Salt roles would configure them.
+    """
     with tempfile.TemporaryDirectory(prefix="metalk8s-expand-bench-") as directory:
         root = Path(directory)
         host = Host(_build_site(root / "etcd-pki"), root / "host", 1).power_on()
@@ -45,8 +48,9 @@ def running() -> Iterator[Cluster]:
 
 
 def _build_site(pki: Path) -> Site:
+    """Choose a free loopback network for etcd, and create its CA and certificates in ``pki``."""
     network = loopback_network((*PORTS, 6443), 1)
-    authority = Authority(pki / "ca.crt", "etcd-ca")
-    authority.sign(pki / "server", "etcd", sans=["127.0.0.1", f"{network}.1"])
-    authority.sign(pki / "client", "healthcheck-client")
+    ca = Authority(pki / "ca.crt", "etcd-ca")
+    ca.sign(pki / "server", "etcd", sans=["127.0.0.1", f"{network}.1"])
+    ca.sign(pki / "client", "healthcheck-client")
     return Site(find(), pki, network)

@@ -1,10 +1,12 @@
-"""Run one runner function in its own process: ``python -m bench.command DIRECTORY FUNCTION``.
+"""Measure one runner function in a child process: ``python -m bench.command DIRECTORY FUNCTION``.
 
-The API server, etcd, the pillar and the file server are real. Minions, SSH and orchestrations are
-fakes that respond at once. ``DIRECTORY`` is the one that ``bench.fleet`` has set up.
+The API server, etcd, the pillar and Salt's file server are real. Minions, SSH and orchestrations
+are fakes that respond immediately. ``DIRECTORY`` holds the Salt master's configuration and the
+certificates. The parent process is ``bench.simulated_nodes``.
 
-The process prints the name of each node that ``expand`` deploys, and continues when it reads a line
-from standard input. Its last line is JSON with the costs.
+Instead of deploying a node, this process prints the node's name and waits for a line on standard
+input, which the parent sends once it has marked the Node as Ready. The last line of output is a
+``CommandCosts`` object in JSON.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 from unittest import mock
 
 import salt.config
@@ -25,7 +27,7 @@ import salt.runner
 import urllib3
 
 from bench.master import EMPTY_SLS, SALTENV
-from bench.planning import MeasuredCluster
+from bench.planning import FakeMinionsContext
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
 from metalk8s_expand.clients.salt import cache, running_jobs
@@ -47,17 +49,44 @@ from tests.fakes.runner import RunnerCalls
 
 # The only function that deploys nodes.
 EXPAND = "expand"
-# Not a runner function: an empty orchestration, which is Salt's overhead for each deployment.
+# A special scenario: an empty orchestration, which shows Salt's overhead for each deployment.
 ORCHESTRATE = "orchestrate"
-# Not a runner function: an ``expand`` with one unresponsive minion, up to its host checks.
-DECIDE = "decide"
+# A special scenario: the planning phase of ``expand``, with one unresponsive minion.
+SLOW_PLANNING = "slow-planning"
 
 
-class MeasuredFleet(MeasuredCluster):
-    """A cluster that uses the benchmark's etcd."""
+class CommandCosts(TypedDict, total=False):
+    """The measurements that this process prints. The special scenarios set only some keys."""
+
+    # CPU time of the function, excluding the startup of the process.
+    cpu_s: float
+    # Peak resident memory of the process.
+    memory_mb: float
+    # The number of HTTP requests.
+    requests: int
+    # The total size of the HTTP responses.
+    response_bytes: int
+    # The size of the function's result as JSON.
+    output_bytes: int
+    # The time from the start of the function until its first deployment, or 0 without one.
+    first_deployment_s: float
+    # The size of the stored JSON report.
+    json_report_mb: float
+    # The size of the stored HTML report.
+    html_report_mb: float
+    # Why the function failed, or None if it succeeded.
+    problem: object
+    # The longest gap between two renewals of the cluster lock.
+    max_renewal_gap_s: float
+    # The nodes that the planner would have inspected over SSH.
+    inspected_nodes: list[str]
+
+
+class BenchmarkContext(FakeMinionsContext):
+    """A cluster context with fake minions and a real connection to the benchmark's etcd."""
 
     def access(self) -> ClusterAccess:
-        """Return the clients, with the certificate that the API server uses for etcd."""
+        """Return the cluster's clients. The etcd client uses the API server's certificate."""
         pki = Path(self.opts["root_dir"]).parent / "pki"
         client = pki / "apiserver-etcd-client"
         credentials = Credentials(f"{pki}/etcd/ca.crt", f"{client}.crt", f"{client}.key")
@@ -66,16 +95,16 @@ class MeasuredFleet(MeasuredCluster):
         )
 
 
-class ShortPauses(Clock):
-    """A clock for an expansion without deployments, whose scheduler has nothing to wait for."""
+class ShortSleepClock(Clock):
+    """A clock that shortens sleeps, since fake deployments leave nothing to wait for."""
 
     def sleep(self, seconds: float) -> None:
-        """Sleep for a tenth of the time."""
+        """Sleep for a tenth of the requested time."""
         super().sleep(seconds / 10)
 
 
-class Deployments:
-    """Fake orchestrations. The parent process makes each node Ready instead."""
+class FakeOrchestrations:
+    """A fake of ``Orchestrations``: it runs no states, and has the parent mark Nodes as Ready."""
 
     # When the first deployment started, on the monotonic clock.
     first_started: float | None = None
@@ -96,7 +125,7 @@ class Deployments:
     ) -> None:
         """Ask the parent process to make the node Ready, and wait until it has."""
         if sls == ORCHESTRATION:
-            Deployments.first_started = Deployments.first_started or time.monotonic()
+            FakeOrchestrations.first_started = FakeOrchestrations.first_started or time.monotonic()
             print(pillar["orchestrate"]["node_name"], flush=True)
             sys.stdin.readline()
 
@@ -113,8 +142,8 @@ class Deployments:
         return False
 
 
-class Observer:
-    """Records this process's API responses and lock renewals."""
+class ApiCallRecorder:
+    """Records the size of this process's HTTP responses, and when it renews the cluster lock."""
 
     def __init__(self) -> None:
         # The size of each response, in bytes.
@@ -123,17 +152,17 @@ class Observer:
         self.renewals: list[tuple[float, float]] = []
 
     @property
-    def silence(self) -> float:
-        """The longest time for which the run relied on one renewal of its lock, in seconds.
+    def max_renewal_gap_s(self) -> float:
+        """The longest gap between two renewals of the cluster lock, in seconds.
 
-        It lasts from sending one renewal until the response to the next.
+        A gap lasts from sending one Lease write until receiving the response to the next.
         """
         pairs = itertools.pairwise(self.renewals)
         return max((done - sent for (sent, _), (_, done) in pairs), default=0.0)
 
     @contextmanager
-    def observing(self) -> Iterator[None]:
-        """Observe the clients of this process."""
+    def record_api_calls(self) -> Iterator[None]:
+        """Patch urllib3 and LeaseClient to record response sizes and the times of Lease writes."""
         pool = urllib3.HTTPConnectionPool
         send = pool.urlopen
 
@@ -145,11 +174,13 @@ class Observer:
         with ExitStack() as stack:
             stack.enter_context(mock.patch.object(pool, "urlopen", urlopen))
             for name in ("create", "update"):
-                write = self._timed(getattr(LeaseClient, name))
+                write = self._record_timing(getattr(LeaseClient, name))
                 stack.enter_context(mock.patch.object(LeaseClient, name, write))
             yield
 
-    def _timed(self, write: Callable[..., Any]) -> Callable[..., Any]:
+    def _record_timing(self, write: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a LeaseClient method so that the start and end of each call are recorded."""
+
         def timed(*arguments: Any) -> Any:
             sent = time.monotonic()
             stored = write(*arguments)
@@ -160,48 +191,53 @@ class Observer:
 
 
 def main(directory: str, function: str) -> None:
-    """Run the function, and print its costs."""
+    """Run a runner function or one of the two special scenarios, and print its costs as JSON."""
     opts = salt.config.master_config(str(Path(directory) / "salt" / "master"))
     opts["grains"] = {}
     if function == ORCHESTRATE:
-        print(json.dumps({"cpu": _orchestrate(opts)}), flush=True)
+        print(json.dumps({"cpu_s": _measure_empty_orchestration(opts)}), flush=True)
         return
-    clock = ShortPauses() if function == EXPAND else Clock()
-    calls = RunnerCalls.on(opts, clock, MeasuredFleet.from_opts)
-    if function == DECIDE:
-        print(json.dumps(_decide(calls)), flush=True)
+    clock = ShortSleepClock() if function == EXPAND else Clock()
+    calls = RunnerCalls.on(opts, clock, BenchmarkContext.from_opts)
+    if function == SLOW_PLANNING:
+        print(json.dumps(_measure_slow_planning(calls)), flush=True)
         return
-    with _without_hosts():
+    with _fake_hosts():
         if function == EXPAND:
             # Import everything first, so that imports do not count as a cost per node.
             calls.plan()
-        observer = Observer()
+        recorder = ApiCallRecorder()
         cpu_before = time.process_time()
         started = time.monotonic()
-        with observer.observing():
+        with recorder.record_api_calls():
             result = getattr(calls, function)()
-        # Salt prints the result, as kubectl does.
-        printed = json.dumps(result)
-    costs = {
-        "cpu": time.process_time() - cpu_before,
-        "memory": _read_peak_memory(),
-        "requests": len(observer.response_sizes),
-        "read": sum(observer.response_sizes),
-        "printed": len(printed),
-        "first": (Deployments.first_started or started) - started,
-        "report": _measure_newest_file(opts, "report-*.json*"),
-        "page": _measure_newest_file(opts, "report-*.html"),
+        # Count the serialization of the result, because kubectl's CPU time includes it too.
+        output = json.dumps(result)
+    costs: CommandCosts = {
+        "cpu_s": time.process_time() - cpu_before,
+        "memory_mb": _read_peak_memory(),
+        "requests": len(recorder.response_sizes),
+        "response_bytes": sum(recorder.response_sizes),
+        "output_bytes": len(output),
+        "first_deployment_s": (FakeOrchestrations.first_started or started) - started,
+        "json_report_mb": _measure_newest_file(opts, "report-*.json*"),
+        "html_report_mb": _measure_newest_file(opts, "report-*.html"),
         "problem": result.get("refusal") or result.get("error") or _describe_failure(result),
     }
     print(json.dumps(costs), flush=True)
 
 
-def _decide(calls: RunnerCalls) -> dict[str, Any]:
-    """Return the longest gap between lock renewals, and the nodes that the run inspected by SSH."""
+def _measure_slow_planning(calls: RunnerCalls) -> CommandCosts:
+    """Run the planning phase of ``expand`` while one fake minion does not respond.
+
+    That minion delays each Salt job by the full response timeout. The run is stopped when it
+    reaches the host preflight checks. Return the longest gap between lock renewals, and the nodes
+    that the planner considered unhealthy and would have inspected over SSH.
+    """
     minions = live_minions()
     unresponsive = next(iter(read_declared_pillar(calls.opts)["nodes"]))
-    observer = Observer()
-    suspects: list[str] = []
+    recorder = ApiCallRecorder()
+    inspected_nodes: list[str] = []
 
     def run_job(names: Sequence[str], *_: object) -> dict[str, bool]:
         if unresponsive in names:
@@ -211,27 +247,27 @@ def _decide(calls: RunnerCalls) -> dict[str, Any]:
     def find_missing_files(
         cluster: object, declared: object, files: Sequence[str]
     ) -> dict[str, list[str]]:
-        suspects.extend(files)
+        inspected_nodes.extend(files)
         return {name: [] for name in files}
 
     with (
-        _without_hosts(),
+        _fake_hosts(),
         mock.patch.object(minions, "run_job", run_job),
-        mock.patch.object(MeasuredFleet, "minions", return_value=minions),
+        mock.patch.object(BenchmarkContext, "minions", return_value=minions),
         mock.patch.object(planner, "find_missing_files", find_missing_files),
         mock.patch.object(node_conditions, "find_missing_files", find_missing_files),
         mock.patch.object(
             hosts, "run_host_preflight", side_effect=StoppedError("the plan is complete")
         ),
-        observer.observing(),
+        recorder.record_api_calls(),
         suppress(StoppedError),
     ):
         calls.expand()
-    return {"silence": observer.silence, "suspects": suspects}
+    return {"max_renewal_gap_s": recorder.max_renewal_gap_s, "inspected_nodes": inspected_nodes}
 
 
-def _orchestrate(opts: Mapping[str, Any]) -> float:
-    """Return the CPU seconds of an empty orchestration for a declared node."""
+def _measure_empty_orchestration(opts: Mapping[str, Any]) -> float:
+    """Run a real Salt orchestration that does nothing for one node. Return its CPU seconds."""
     declared = read_declared_pillar(opts)["nodes"]
     name = next(iter(declared))
     overlay = PillarOverlay(opts, len(declared)).options(name)
@@ -248,14 +284,14 @@ def _orchestrate(opts: Mapping[str, Any]) -> float:
 
 
 def _measure_newest_file(opts: Mapping[str, Any], pattern: str) -> float:
-    """Return the size in MB of the newest matching file in the cache, or 0."""
+    """Return the size in MB of the newest cache file that matches ``pattern``, or 0 if none."""
     files = sorted(cache.ensure_directory(opts).glob(pattern))
     return files[-1].stat().st_size / 1e6 if files else 0.0
 
 
 @contextmanager
-def _without_hosts() -> Iterator[None]:
-    """Fake everything that contacts hosts or looks at this machine's other processes."""
+def _fake_hosts() -> Iterator[None]:
+    """Replace with fakes the functions that contact hosts or list this machine's runner jobs."""
     with ExitStack() as stack:
         for owner, name, value in (
             (running_jobs, "list_runners", lambda opts: []),
@@ -268,7 +304,7 @@ def _without_hosts() -> Iterator[None]:
             ),
             (planner, "find_missing_files", _fail_on_unhealthy_nodes),
             (node_conditions, "find_missing_files", _fail_on_unhealthy_nodes),
-            (operation, "Orchestrations", Deployments),
+            (operation, "Orchestrations", FakeOrchestrations),
         ):
             stack.enter_context(mock.patch.object(owner, name, value))
         yield
@@ -277,11 +313,12 @@ def _without_hosts() -> Iterator[None]:
 def _fail_on_unhealthy_nodes(
     cluster: ClusterContext, declared: object, files: Mapping[str, object]
 ) -> None:
+    """Stand in for the SSH inspection of unhealthy nodes, which the benchmark must not reach."""
     raise RuntimeError(f"these Nodes are not healthy: {', '.join(files)}")
 
 
 def _describe_failure(result: Mapping[str, Any]) -> object:
-    """Return the notes of a run that failed, and the first error of its nodes."""
+    """Return a failed run's last notes and its first node error, or None if it succeeded."""
     if not result.get("retcode"):
         return None
     errors = [node["error"] for node in result.get("nodes", ()) if node["error"]]

@@ -1,8 +1,11 @@
-"""Measure what a cluster of thousands of Nodes costs: CPU seconds, requests and bytes.
+"""Measure the CPU time, memory and API traffic of commands on a cluster of thousands of nodes.
 
-Unlike wall time, these hardly depend on machine load. The API server and etcd are real and
-listen on loopback. ``NODES`` is the number of Nodes: NODES=200 makes a short run, but its per-node
-rows are not meaningful, because a run's journal still grows during its first hundred steps.
+Unlike wall-clock time, these hardly depend on machine load. The API server and etcd are real and
+listen on loopback. Hosts, kubelets, minions and deployments are simulated.
+
+The environment variable ``NODES`` sets the cluster size. NODES=200 gives a short run, but its
+per-node results are not meaningful, because a run's journal (the ConfigMap that records its
+progress) keeps growing during the first hundred steps.
 """
 
 from __future__ import annotations
@@ -11,88 +14,122 @@ import os
 import statistics
 from collections.abc import Iterator
 
-from bench.cluster import running
-from bench.population import Fleet, populated
-from bench.rows import Figure, Line, Row
+from bench.cluster import run_api_server
+from bench.rows import ComparisonRow, MeasurementRow, Row
+from bench.simulated_nodes import SimulatedNodes, simulate_nodes
 from metalk8s_expand.runs.lock_rules import DURATION_S, SAFE_DURATION_FRACTION
 
-NODES = 5000
+DEFAULT_NODE_COUNT = 5000
 ROUNDS = 3
-MAX_MB = 300
-MAX_GROWTH = 1.3
+MAX_MEMORY_MB = 300
+# The cost per added node in the large cluster, divided by that in the small one.
+MAX_COST_RATIO = 1.3
 MAX_REPORT_MB = 2
-MAX_RESUMED_S = 30
-# The smaller cluster has a tenth of the Nodes. An expansion adds a fifth of each.
-TENTH = 10
-FIFTH = 5
+MAX_RESUME_S = 30
+# The small cluster has a tenth of the large one's nodes.
+SMALL_CLUSTER_DIVISOR = 10
+# In both clusters, the measured expansion adds the last fifth of the nodes.
+ADDED_NODES_DIVISOR = 5
 # The number of nodes in the expansion that is killed.
 KILLED_RUN_NODES = 10
 
 
-def rows(count: int = 0) -> Iterator[Line]:
-    """Measure expansions of a small and a large cluster, then commands on the large one."""
-    count = count or int(os.environ.get("NODES") or NODES)
-    with running() as cluster, populated(cluster, count + KILLED_RUN_NODES) as fleet:
-        small = count // TENTH
+def run_benchmarks(count: int = 0) -> Iterator[Row]:
+    """Compare the cost per added node in a small and a large cluster, then measure other commands.
+
+    ``count`` is the size of the large cluster. It defaults to the environment variable ``NODES``.
+    """
+    count = count or int(os.environ.get("NODES") or DEFAULT_NODE_COUNT)
+    with (
+        run_api_server() as cluster,
+        simulate_nodes(cluster, count + KILLED_RUN_NODES) as simulator,
+    ):
+        small = count // SMALL_CLUSTER_DIVISOR
         large = count
-        few = fleet.grow(small - small // FIFTH, small)
-        many = fleet.grow(large - large // FIFTH, large)
-        few_orchestration_ms, many_orchestration_ms = fleet.compare_orchestrations(small, large)
-        label = f"each of {large // FIFTH} nodes added to {large - large // FIFTH}"
-        peer = f"each of {small // FIFTH} added to {small - small // FIFTH}"
-        for title, unit, ours, theirs in (
-            ("CPU", "ms", many.cpu_ms, few.cpu_ms),
-            ("requests", "", many.requests, few.requests),
-            ("read from the API", "kB", many.read_kb, few.read_kb),
-            ("stored by etcd", "kB", many.stored_kb, few.stored_kb),
-            ("CPU of an empty orchestration", "ms", many_orchestration_ms, few_orchestration_ms),
+        small_added = small // ADDED_NODES_DIVISOR
+        large_added = large // ADDED_NODES_DIVISOR
+        small_cost = simulator.measure_expansion(small - small_added, small)
+        large_cost = simulator.measure_expansion(large - large_added, large)
+        small_orchestration_ms, large_orchestration_ms = simulator.compare_orchestrations(
+            small, large
+        )
+        label = f"per node, adding {large_added} to {large - large_added}"
+        baseline_title = f"per node, adding {small_added} to {small - small_added}"
+        for title, unit, ours, baseline in (
+            ("CPU", "ms", large_cost.cpu_ms, small_cost.cpu_ms),
+            ("requests", "", large_cost.requests, small_cost.requests),
+            ("read from the API", "kB", large_cost.read_kb, small_cost.read_kb),
+            ("stored by etcd", "kB", large_cost.stored_kb, small_cost.stored_kb),
+            ("CPU of an empty orchestration", "ms", large_orchestration_ms, small_orchestration_ms),
         ):
-            yield Row(f"{label}: {title}", ours, peer, theirs, MAX_GROWTH, unit=unit)
-        for title, size in (("report", many.report_mb), ("page", many.page_mb)):
-            yield Row(
-                f"{title} of {large // FIFTH} added nodes",
+            yield ComparisonRow(
+                f"{label}: {title}", ours, baseline_title, baseline, MAX_COST_RATIO, unit=unit
+            )
+        for title, size in (
+            ("JSON report", large_cost.json_report_mb),
+            ("HTML report", large_cost.html_report_mb),
+        ):
+            yield ComparisonRow(
+                f"{title} of {large_added} added nodes",
                 size,
                 "allowed",
                 MAX_REPORT_MB,
                 1,
                 unit="MB",
             )
-        resume_s = fleet.resume(count, count + KILLED_RUN_NODES)
-        yield Row("killed and resumed: until the next node", resume_s, "allowed", MAX_RESUMED_S, 1)
-        fleet.run_pods()
-        yield from _measure_commands(fleet, count)
-        yield from _measure_idle_expansion(fleet, count)
+        resume_s = simulator.measure_resume(count, count + KILLED_RUN_NODES)
+        yield ComparisonRow(
+            "time until a killed and restarted run deploys a node",
+            resume_s,
+            "allowed",
+            MAX_RESUME_S,
+            1,
+        )
+        simulator.create_pods()
+        yield from _measure_commands(simulator, count)
+        yield from _measure_idle_expansion(simulator, count)
 
 
-def _measure_commands(fleet: Fleet, count: int) -> Iterator[Line]:
-    """Compare the read-only commands with kubectl, alternating between them."""
+def _measure_commands(simulator: SimulatedNodes, count: int) -> Iterator[Row]:
+    """Measure the CPU seconds and peak memory (MB) of ``plan``, ``status`` and ``health``.
+
+    The baseline for CPU time is ``kubectl get nodes``, which runs once in every round.
+    """
     names = ("plan", "status", "health")
-    peer: list[float] = []
+    baseline: list[float] = []
     ours: dict[str, list[float]] = {name: [] for name in names}
     memory = dict.fromkeys(names, 0.0)
     for _ in range(ROUNDS):
-        peer.append(fleet.kubectl("get", "nodes", "-o", "json"))
+        baseline.append(simulator.measure_kubectl("get", "nodes", "-o", "json"))
         for name in names:
-            cpu, costs = fleet.command(name)
+            cpu, costs = simulator.measure_command(name)
             ours[name].append(cpu)
-            memory[name] = max(memory[name], costs["memory"])
-    kubectl = statistics.median(peer)
+            memory[name] = max(memory[name], costs["memory_mb"])
+    kubectl_cpu_s = statistics.median(baseline)
     for name in names:
         cpu_s = statistics.median(ours[name])
-        yield Row(f"{name} of {count} Nodes: CPU", cpu_s, "kubectl get nodes -o json", kubectl, 1)
+        yield ComparisonRow(
+            f"{name} of {count} Nodes: CPU", cpu_s, "kubectl get nodes -o json", kubectl_cpu_s, 1
+        )
     for name in names:
-        yield Row(f"{name} of {count} Nodes: memory", memory[name], "allowed", MAX_MB, 1, unit="MB")
+        yield ComparisonRow(
+            f"{name} of {count} Nodes: memory", memory[name], "allowed", MAX_MEMORY_MB, 1, unit="MB"
+        )
 
 
-def _measure_idle_expansion(fleet: Fleet, count: int) -> Iterator[Line]:
-    """Measure an expansion that has nothing to deploy."""
-    _, costs = fleet.command("expand")
-    yield Figure(f"expand of {count} deployed Nodes: CPU", costs["cpu"])
-    yield Figure(f"expand of {count} deployed Nodes: memory", costs["memory"], "MB")
-    yield Row(
-        "a silent minion, a late kubelet: longest time without renewal",
-        fleet.silence(),
-        "the run has lost the lock",
+def _measure_idle_expansion(simulator: SimulatedNodes, count: int) -> Iterator[Row]:
+    """Measure ``expand`` on a cluster whose nodes are all deployed already.
+
+    Yield its CPU seconds and peak memory, and then the longest gap between lock renewals when
+    unhealthy nodes slow down its planning.
+    """
+    _, costs = simulator.measure_command("expand")
+    yield MeasurementRow(f"expand of {count} deployed Nodes: CPU", costs["cpu_s"])
+    yield MeasurementRow(f"expand of {count} deployed Nodes: memory", costs["memory_mb"], "MB")
+    yield ComparisonRow(
+        "longest gap between lock renewals, with two unhealthy nodes",
+        simulator.measure_renewal_gap(),
+        "the gap at which a run loses the lock",
         DURATION_S * SAFE_DURATION_FRACTION,
         0.5,
     )

@@ -1,4 +1,4 @@
-"""Write a Salt master's configuration for salt-run, with the extension as sync lays it out."""
+"""Set up a Salt master's files in a directory, so that ``salt-run`` can call the extension."""
 
 from __future__ import annotations
 
@@ -14,18 +14,22 @@ from bench.nodes import VERSION
 from metalk8s_expand.clients.salt import saltenv
 
 ROOT = Path(__file__).resolve().parents[1]
-KINDS = ("modules", "output", "pillar", "roster", "runners", "states", "utils")
-ID = "bench_master"
+MODULE_TYPES = ("modules", "output", "pillar", "roster", "runners", "states", "utils")
+MASTER_ID = "bench_master"
 SALTENV = saltenv.format_saltenv(VERSION)
 EMPTY_SLS = "metalk8s.empty"
 
 
-class Master:
-    """A Salt master's configuration in the directory ``base``. No daemon runs."""
+class SaltMasterFiles:
+    """The configuration, pillar and file roots of a Salt master, in the directory ``base``.
+
+    The extension's modules are copied to where ``saltutil.sync_all`` would put them. No salt-master
+    daemon runs, so there are no minions.
+    """
 
     def __init__(self, base: Path, kubeconfig: Path) -> None:
         self.base = base
-        for kind in KINDS:
+        for kind in MODULE_TYPES:
             shutil.copytree(
                 ROOT / "salt" / f"_{kind}",
                 base / "ext" / kind,
@@ -37,9 +41,9 @@ class Master:
         # A master creates this directory when it starts.
         (base / "cache" / "proc").mkdir(parents=True)
         (base / "pillar").mkdir()
-        (base / "pillar" / "top.sls").write_text(f"base:\n  {ID}: [declared]\n")
+        (base / "pillar" / "top.sls").write_text(f"base:\n  {MASTER_ID}: [declared]\n")
         self.config = {
-            "id": ID,
+            "id": MASTER_ID,
             "root_dir": str(base),
             "cachedir": str(base / "cache"),
             "extension_modules": str(base / "ext"),
@@ -51,14 +55,15 @@ class Master:
         }
         (base / "master").write_text(json.dumps(self.config))
 
-    def declare(self, pillar: Mapping[str, Any]) -> None:
-        """Write the pillar."""
+    def write_pillar(self, pillar: Mapping[str, Any]) -> None:
+        """Replace the master's ``metalk8s_expand`` pillar, which declares the nodes."""
         (self.base / "pillar" / "declared.sls").write_text(json.dumps({"metalk8s_expand": pillar}))
 
     def run(self, *arguments: str, code: int = 0) -> Any:
-        """Call a runner function, check its exit code, and return its result.
+        """Run ``salt-run`` with these arguments, and return its parsed JSON output.
 
-        Raise ``RuntimeError`` if the result is a string, which means the function is unknown.
+        Raise ``RuntimeError`` if the exit code is not ``code``, or if the output is a string, which
+        is how Salt reports an unknown function.
         """
         program = str(Path(sys.executable).with_name("salt-run"))
         command = [program, "-c", str(self.base), "--out=json", *arguments]

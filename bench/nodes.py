@@ -1,4 +1,7 @@
-"""Build node declarations, and requests that create Node objects of a realistic size."""
+"""Build the pillar data and the API requests for simulated nodes.
+
+The requests create the Nodes, Leases and Pods that real kubelets would, at a realistic size.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import ipaddress
 import json
 from typing import Any
 
-from bench.bare import Request
+from bench.raw_http import Request
 from metalk8s_expand.clients.kubernetes.api import MERGE_PATCH
 from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
 from metalk8s_expand.nodes import manifest
@@ -15,27 +18,31 @@ from metalk8s_expand.nodes.heartbeats import LEASES_PATH
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.registration import ownership_record
 
-NODES = "/api/v1/nodes"
+NODES_PATH = "/api/v1/nodes"
 PROFILES = ("control-plane", "infra", "worker", "worker-infra")
-IMAGES = 25
+# How many container images each Node lists in its status.
+IMAGE_COUNT = 25
 VERSION = "132.0.1"
 # Loopback addresses cannot be declared, so the nodes use the unrouted range that is reserved for
 # benchmarks. Connections go to a loopback address instead, which is both the node's SSH host and
 # the first address that its Node reports. No other test uses 127.251.0.0/16.
 FIRST_DECLARED_ADDRESS = ipaddress.ip_address("198.18.0.1")
 FIRST_LOOPBACK_ADDRESS = ipaddress.ip_address("127.251.0.1")
+# The nodes' SSH port. Nothing listens on it, so a connection fails at once.
 CLOSED_PORT = 1
-PODS = "/api/v1/namespaces/kube-system/pods"
-RECORDS = f"/api/v1/namespaces/{ownership_record.NAMESPACE}/configmaps"
-SHARED_RECORD = "/api/v1/namespaces/{}/configmaps/{}".format(*ownership_record.LEGACY_CONFIG_MAP)
-# The first day of 2025.
+PODS_PATH = "/api/v1/namespaces/kube-system/pods"
+OWNERSHIP_RECORDS_PATH = f"/api/v1/namespaces/{ownership_record.NAMESPACE}/configmaps"
+LEGACY_RECORD_PATH = "/api/v1/namespaces/{}/configmaps/{}".format(
+    *ownership_record.LEGACY_CONFIG_MAP
+)
+# The initial renewTime of every node Lease: 2025-01-01, in seconds since the epoch.
 FIRST_RENEWAL = 1_735_689_600
 
 
 def build_pillar(count: int, profiles: tuple[str, ...] = PROFILES, **node: Any) -> dict[str, Any]:
-    """Return the declaration of ``count`` nodes; the profiles alternate.
+    """Return a ``metalk8s_expand`` pillar that declares ``count`` nodes.
 
-    ``node`` holds additional fields of each node.
+    The nodes get the ``profiles`` in rotation. Keyword arguments are added to each node's entry.
     """
     nodes = {
         f"node-{number:05}": {
@@ -50,26 +57,44 @@ def build_pillar(count: int, profiles: tuple[str, ...] = PROFILES, **node: Any) 
 
 
 def build_lookups(node: NodeSpec) -> list[Request]:
-    """Return the requests that read the legacy ownership record, the node's own, and its Node."""
-    paths = (SHARED_RECORD, f"{RECORDS}/{node.name}", f"{NODES}/{node.name}")
+    """Return the GET requests that registration sends before it changes a node.
+
+    They read the legacy ownership ConfigMap that all nodes share, the node's ownership ConfigMap,
+    and the Node. An ownership ConfigMap lists the labels and taints that the extension manages.
+    """
+    paths = (
+        LEGACY_RECORD_PATH,
+        f"{OWNERSHIP_RECORDS_PATH}/{node.name}",
+        f"{NODES_PATH}/{node.name}",
+    )
     return [Request("GET", path) for path in paths]
 
 
 def build_registration_requests(node: NodeSpec) -> list[Request]:
-    """Return all requests that registering a new node makes.
+    """Return the API requests that the extension sends to register a new node, in order.
 
-    Custom labels are recorded before and after the Node is created.
+    If the node has custom labels, its ownership ConfigMap is written both before and after the Node
+    is created.
     """
-    shared, record, _ = build_lookups(node)
-    creation = Request("POST", NODES, json.dumps(manifest.build_registration(node)).encode())
+    read_legacy_record, read_record, _ = build_lookups(node)
+    creation = Request("POST", NODES_PATH, json.dumps(manifest.build_registration(node)).encode())
     if not node.labels:
-        return [*build_lookups(node), shared, creation, shared]
+        return [*build_lookups(node), read_legacy_record, creation, read_legacy_record]
     line = ownership_record.serialize(manifest.OwnedFields(frozenset(node.labels)))
     data = {ownership_record.KEY: line}
     body = json.dumps({"metadata": {"name": node.name}, "data": data}).encode()
-    before = Request("POST", RECORDS, body)
-    after = Request("PUT", f"{RECORDS}/{node.name}", body)
-    return [*build_lookups(node), shared, record, before, creation, shared, record, after]
+    create_record = Request("POST", OWNERSHIP_RECORDS_PATH, body)
+    update_record = Request("PUT", f"{OWNERSHIP_RECORDS_PATH}/{node.name}", body)
+    return [
+        *build_lookups(node),
+        read_legacy_record,
+        read_record,
+        create_record,
+        creation,
+        read_legacy_record,
+        read_record,
+        update_record,
+    ]
 
 
 def build_node_creation(node: NodeSpec) -> Request:
@@ -86,12 +111,12 @@ def build_node_creation(node: NodeSpec) -> Request:
         "node.alpha.kubernetes.io/ttl": "0",
         "volumes.kubernetes.io/controller-managed-attach-detach": "true",
     }
-    return Request("POST", NODES, json.dumps(body).encode())
+    return Request("POST", NODES_PATH, json.dumps(body).encode())
 
 
 def build_status_report(node: NodeSpec) -> Request:
     """Return the request with which the node's kubelet first reports its status."""
-    path = f"{NODES}/{node.name}/status?fieldManager=kubelet"
+    path = f"{NODES_PATH}/{node.name}/status?fieldManager=kubelet"
     return Request(
         "PATCH",
         path,
@@ -101,7 +126,7 @@ def build_status_report(node: NodeSpec) -> Request:
 
 
 def build_lease_creation(node: NodeSpec) -> Request:
-    """Return the request with which the node's kubelet first renews its Lease."""
+    """Return the request with which the node's kubelet creates its heartbeat Lease."""
     body = {
         "metadata": {"name": node.name},
         "spec": {
@@ -114,18 +139,18 @@ def build_lease_creation(node: NodeSpec) -> Request:
 
 
 def build_lease_renewal(name: str, seconds: int) -> Request:
-    """Return the request that renews the Lease of a node this long after its first renewal."""
+    """Return a request that sets a node Lease's renewTime to ``seconds`` after its creation."""
     body = {"spec": {"renewTime": format_micro_time(FIRST_RENEWAL + seconds)}}
     return Request("PATCH", f"{LEASES_PATH}/{name}", json.dumps(body).encode(), MERGE_PATCH)
 
 
 def list_components(node: NodeSpec) -> tuple[str, ...]:
-    """Return MetalK8s's agents, which each node has, and the static Pods of the node's roles."""
+    """Return the components that run as Pods on a node: MetalK8s's agents and static Pods."""
     return (*METALK8S_AGENTS, *list_static_pod_components(node))
 
 
 def build_pod_creations(node: NodeSpec) -> list[Request]:
-    """Return the requests that create the Pods of the node's components."""
+    """Return the requests that create the node's MetalK8s agent Pods and static Pods."""
     return [
         _build_pod_request(f"{component}-{node.name}", component, node)
         for component in list_components(node)
@@ -133,10 +158,10 @@ def build_pod_creations(node: NodeSpec) -> list[Request]:
 
 
 def build_pod_status_reports(node: NodeSpec) -> list[Request]:
-    """Return the requests with which the node's kubelet reports these Pods as Ready."""
+    """Return the requests that mark the node's agent Pods and static Pods as Ready."""
     ready = {"type": "Ready", "status": "True", "lastTransitionTime": "2025-01-01T00:00:00Z"}
     status = {"status": {"phase": "Running", "conditions": [ready]}}
-    paths = [f"{PODS}/{component}-{node.name}/status" for component in list_components(node)]
+    paths = [f"{PODS_PATH}/{component}-{node.name}/status" for component in list_components(node)]
     return [Request("PATCH", path, json.dumps(status).encode(), MERGE_PATCH) for path in paths]
 
 
@@ -158,10 +183,11 @@ def _build_pod_request(name: str, component: str, node: NodeSpec) -> Request:
         "metadata": metadata,
         "spec": {"nodeName": node.name, "hostNetwork": True, "containers": [container]},
     }
-    return Request("POST", PODS, json.dumps(body).encode())
+    return Request("POST", PODS_PATH, json.dumps(body).encode())
 
 
 def _build_status(node: NodeSpec) -> dict[str, Any]:
+    """Return the status of a healthy Node, with the fields that a real kubelet reports."""
     resources = {
         "cpu": "32",
         "ephemeral-storage": "1919758376Ki",
@@ -196,7 +222,7 @@ def _build_status(node: NodeSpec) -> dict[str, Any]:
             _build_condition("Ready", "True", "KubeletReady", "kubelet is posting ready status"),
         ],
         "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},
-        "images": [_build_image(number) for number in range(IMAGES)],
+        "images": [_build_image(number) for number in range(IMAGE_COUNT)],
         "nodeInfo": {
             "architecture": "amd64",
             "bootID": "f7bcb7e6-9f2a-4d5e-8a5e-0e2f6d3c1b7a",

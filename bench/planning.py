@@ -1,7 +1,8 @@
-"""Compute plans in a separate, warm process: ``python -m bench.planning KUBECONFIG PILLAR``.
+"""Time expansion plans in a child process: ``python -m bench.planning KUBECONFIG PILLAR_JSON``.
 
-A separate process makes its peak memory a measure of planning alone. For each line on standard
-input, it computes a plan and prints a line of JSON.
+The process does nothing else, so its peak memory is that of planning. The API server is real and
+the minions are fakes. For each line on standard input, it computes a plan and prints one line of
+JSON: the elapsed seconds, the peak memory in MB, and how many nodes would change or not.
 """
 
 from __future__ import annotations
@@ -22,18 +23,18 @@ from metalk8s_expand.expansion import planner
 from tests.fakes.minions import FakeMinions, live_minions
 
 
-class MeasuredCluster(ClusterContext):
-    """A cluster whose minions respond instantly, so that only API work is measured."""
+class FakeMinionsContext(ClusterContext):
+    """A cluster context whose fake minions respond instantly, so only API work is measured."""
 
     def minions(self) -> FakeMinions:  # type: ignore[override]
-        """Return minions that need no master."""
+        """Return a fake Salt client for which every minion responds."""
         return live_minions()
 
 
 def main(kubeconfig: str, pillar: str) -> None:
     """Compute plans until standard input ends."""
     opts = salt.config.master_config(None)
-    cluster = MeasuredCluster(opts, Kube.from_kubeconfig(kubeconfig))
+    cluster = FakeMinionsContext(opts, Kube.from_kubeconfig(kubeconfig))
     # The first request imports the API client, which must not count.
     cluster.kube.get_text("/readyz")
     text = Path(pillar).read_bytes()
@@ -46,8 +47,8 @@ def main(kubeconfig: str, pillar: str) -> None:
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
         result = {
             "seconds": seconds,
-            "peak": peak,
-            "due": len(plan.nodes),
+            "peak_memory_mb": peak,
+            "to_change": len(plan.nodes),
             "unchanged": len(plan_data["unchanged"]),
         }
         print(json.dumps(result), flush=True)

@@ -1,14 +1,15 @@
-"""Compare the preflight checks with check_ssh on the same hosts.
+"""Time the preflight's collection of host facts, compared with ``check_ssh`` on the same hosts.
 
-The difference is the cost of collecting all facts, rather than only checking for Python.
+The difference is the cost of collecting all facts, rather than only checking for Python. SSH is
+real, but one local sshd simulates all hosts.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from bench.rows import Row, time_alternately
-from bench.sshd import Hosts, running
+from bench.rows import ComparisonRow, time_alternately
+from bench.sshd import SimulatedHosts, simulate_hosts
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.config.check_names import CheckName
@@ -25,17 +26,23 @@ ROUNDS = 3
 DEADLINE_S = 60.0
 
 
-def rows() -> Iterator[Row]:
-    """Measure workers only, because the disk test for etcd hosts is deliberately slow."""
-    with running() as hosts:
+def run_benchmarks() -> Iterator[ComparisonRow]:
+    """Yield the median seconds that the preflight and ``check_ssh`` take for all hosts.
+
+    All hosts are workers, because the disk test for etcd hosts is deliberately slow.
+    """
+    with simulate_hosts() as hosts:
         targets = hosts.targets(HOST_COUNT)
-        ours, peer = time_alternately(
+        ours, baseline = time_alternately(
             ROUNDS, lambda: _run_preflight(hosts, targets), lambda: _check_ssh(targets)
         )
-        yield Row(f"preflight of {HOST_COUNT} hosts", ours, "check_ssh of the same hosts", peer, 2)
+        yield ComparisonRow(
+            f"preflight of {HOST_COUNT} hosts", ours, "check_ssh of the same hosts", baseline, 2
+        )
 
 
-def _run_preflight(hosts: Hosts, targets: Sequence[Target]) -> None:
+def _run_preflight(hosts: SimulatedHosts, targets: Sequence[Target]) -> None:
+    """Collect the facts of all targets. Raise ``RuntimeError`` if any is unreachable."""
     worker = PROFILES["worker"]
     nodes = [
         NodeSpec(

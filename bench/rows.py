@@ -1,4 +1,4 @@
-"""Benchmark results, their limits, and helpers for timing code."""
+"""The rows of the benchmarks' result table, and helpers for timing code."""
 
 from __future__ import annotations
 
@@ -9,40 +9,49 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Row:
-    """A measurement of this project and of a peer, in the same unit."""
+class ComparisonRow:
+    """A result that compares this extension with a baseline, and has a limit on their ratio.
 
-    # The title of the row.
-    what: str
+    The baseline is usually another tool that does the same work. It can also be a fixed budget.
+    """
+
+    # What was measured.
+    title: str
+    # The extension's value, in ``unit``.
     ours: float
-    peer_title: str
-    peer: float
-    # The maximum of ours / peer or, with ``faster``, the minimum of peer / ours.
+    # What it is compared with.
+    baseline_title: str
+    # The baseline's value, in ``unit``.
+    baseline: float
+    # The highest acceptable ratio, or the lowest if ``is_speedup`` is set.
     limit: float
-    faster: bool = False
+    # Whether the ratio is baseline / ours (higher is better) instead of ours / baseline.
+    is_speedup: bool = False
     unit: str = "s"
     # A stricter target for the same ratio. Missing it is reported, but is not a failure.
     aim: float | None = None
 
     @property
     def ratio(self) -> float:
-        return self.peer / self.ours if self.faster else self.ours / self.peer
+        return self.baseline / self.ours if self.is_speedup else self.ours / self.baseline
 
     @property
     def ok(self) -> bool:
         return self._meets(self.limit)
 
     def __str__(self) -> str:
-        relation = ">=" if self.faster else "<="
+        relation = ">=" if self.is_speedup else "<="
         outcome = "ok" if self.ok else "MISSED"
         return (
-            f"{self.what:<62} {self.ours:>8.3f} {self.unit:<2} {self.peer:>8.3f} {self.unit:<2}"
-            f" {self.ratio:>7.2f} {relation} {self.limit:<5g} {outcome:<6}  peer: {self.peer_title}"
+            f"{self.title:<62} {self.ours:>8.3f} {self.unit:<2}"
+            f" {self.baseline:>8.3f} {self.unit:<2}"
+            f" {self.ratio:>7.2f} {relation} {self.limit:<5g} {outcome:<6}"
+            f"  baseline: {self.baseline_title}"
             f"{self._format_aim(relation)}"
         )
 
     def _meets(self, limit: float) -> bool:
-        return self.ratio >= limit if self.faster else self.ratio <= limit
+        return self.ratio >= limit if self.is_speedup else self.ratio <= limit
 
     def _format_aim(self, relation: str) -> str:
         if self.aim is None:
@@ -52,26 +61,27 @@ class Row:
 
 
 @dataclass(frozen=True)
-class Figure:
-    """A measurement with neither a peer nor a limit."""
+class MeasurementRow:
+    """A result that is only informative: it has no baseline and no limit, so it cannot fail."""
 
-    what: str
+    title: str
     value: float
     unit: str = "s"
     ok: bool = True
 
     def __str__(self) -> str:
-        return f"{self.what:<62} {self.value:>8.3f} {self.unit}"
+        return f"{self.title:<62} {self.value:>8.3f} {self.unit}"
 
 
 @dataclass(frozen=True)
-class Bounded:
-    """A measurement without a peer, which must not exceed ``limit``."""
+class LimitRow:
+    """A result with an absolute limit: it fails if ``value`` exceeds ``limit``."""
 
-    what: str
+    title: str
     value: float
     limit: float
     unit: str = "s"
+    # A stricter target. Missing it is reported, but is not a failure.
     aim: float | None = None
 
     @property
@@ -81,7 +91,7 @@ class Bounded:
     def __str__(self) -> str:
         outcome = "ok" if self.ok else "MISSED"
         text = (
-            f"{self.what:<62} {self.value:>8.3f} {self.unit:<22} <= {self.limit:<5g} {outcome:<6}"
+            f"{self.title:<62} {self.value:>8.3f} {self.unit:<22} <= {self.limit:<5g} {outcome:<6}"
         )
         if self.aim is None:
             return text.rstrip()
@@ -89,11 +99,11 @@ class Bounded:
         return f"{text}  aim <= {self.aim:g} {aim_outcome}"
 
 
-Line = Row | Figure | Bounded
+Row = ComparisonRow | MeasurementRow | LimitRow
 
 
 def time_call(work: Callable[[], object]) -> float:
-    """Return how many seconds a call of ``work`` takes."""
+    """Call ``work`` once, and return the elapsed wall-clock seconds."""
     started = time.perf_counter()
     work()
     return time.perf_counter() - started
@@ -106,22 +116,16 @@ def time_alternately(rounds: int, *functions: Callable[[], object]) -> list[floa
     affects all of them equally.
     """
     durations: list[list[float]] = [[] for _ in functions]
-    for turn in range(rounds):
+    for round_number in range(rounds):
         order = list(range(len(functions)))
-        if turn % 2:
+        if round_number % 2:
             order.reverse()
         for number in order:
             durations[number].append(time_call(functions[number]))
     return [statistics.median(samples) for samples in durations]
 
 
-def median(work: Callable[[], object], times: int) -> float:
-    """Call ``work`` repeatedly and return its median duration in seconds."""
-    return time_alternately(times, work)[0]
-
-
-def format_table(lines: Iterable[Line]) -> str:
+def format_table(lines: Iterable[Row]) -> str:
     """Format the results as a table that shows each ratio and whether it is within its limit."""
-    return "\n".join(
-        [f"{'what':<62} {'ours':>11} {'peer':>11} {'ratio':>7} {'limit':>8}", *map(str, lines)]
-    )
+    header = f"{'benchmark':<62} {'ours':>11} {'baseline':>11} {'ratio':>7} {'limit':>8}"
+    return "\n".join([header, *map(str, lines)])

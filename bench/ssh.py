@@ -1,6 +1,7 @@
-"""Measure check_ssh against other SSH tools.
+"""Time ``check_ssh`` on hundreds of hosts, compared with xargs and ssh, Ansible, and salt-ssh.
 
-The hosts, the SSH options and the remote command are the same.
+SSH is real, but one local sshd simulates all hosts. All tools use the same hosts and SSH options.
+xargs and Ansible also run the same remote command as ``check_ssh``; salt-ssh runs ``test.ping``.
 """
 
 from __future__ import annotations
@@ -15,14 +16,14 @@ from pathlib import Path
 import yaml
 
 from bench import ansible
-from bench.rows import Row, time_alternately, time_call
-from bench.sshd import Hosts, running
+from bench.rows import ComparisonRow, time_alternately, time_call
+from bench.sshd import SimulatedHosts, simulate_hosts
 from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.preflight.ssh import ReachableHost, build_script, check_ssh
 
 HOST_COUNT = 500
-SILENT_HOST_COUNT = 50
+UNRESPONSIVE_HOST_COUNT = 50
 # The number of hosts in the comparison with salt-ssh.
 SALT_SSH_HOST_COUNT = 100
 PARALLELISM = 32
@@ -31,47 +32,56 @@ DEADLINE_S = 60.0
 ROUNDS = 2
 
 
-def rows() -> Iterator[Row]:
-    """Yield the rows; check_ssh and its peers take turns, so that the load affects both equally."""
+def run_benchmarks() -> Iterator[ComparisonRow]:
+    """Yield the seconds that ``check_ssh`` takes, compared with each baseline.
+
+    The tools run alternately, so that machine load affects them equally. The last row checks that
+    unresponsive hosts do not delay the result much beyond the timeout for a single host.
+    """
     program = ansible.ensure_program("ansible")
-    with running() as hosts:
+    with simulate_hosts() as hosts:
         targets = hosts.targets(HOST_COUNT)
-        ours, xargs, ansible_s = time_alternately(
+        ours, xargs_s, ansible_s = time_alternately(
             ROUNDS,
             lambda: _check_reachable_hosts(targets),
             lambda: _run_xargs(targets),
             lambda: _run_ansible_raw(program, hosts, targets),
         )
         label = f"check_ssh of {HOST_COUNT} hosts"
-        yield Row(label, ours, f"xargs -P{PARALLELISM} ssh, same command", xargs, 1.15)
-        yield Row(
+        yield ComparisonRow(label, ours, f"xargs -P{PARALLELISM} ssh, same command", xargs_s, 1.15)
+        yield ComparisonRow(
             label,
             ours,
             f"{ansible.PACKAGE} -m raw -f {PARALLELISM}, same command",
             ansible_s,
             1.7,
-            faster=True,
+            is_speedup=True,
         )
-        few = targets[:SALT_SSH_HOST_COUNT]
-        _run_salt_ssh(hosts, few[:1])
-        ours_on_few, salt = time_alternately(
-            1, lambda: _check_reachable_hosts(few), lambda: _run_salt_ssh(hosts, few)
+        salt_ssh_targets = targets[:SALT_SSH_HOST_COUNT]
+        # Deploy the thin archive before the timing starts.
+        _run_salt_ssh(hosts, salt_ssh_targets[:1])
+        check_ssh_s, salt_ssh_s = time_alternately(
+            1,
+            lambda: _check_reachable_hosts(salt_ssh_targets),
+            lambda: _run_salt_ssh(hosts, salt_ssh_targets),
         )
-        yield Row(
+        yield ComparisonRow(
             f"check_ssh of {SALT_SSH_HOST_COUNT} hosts",
-            ours_on_few,
-            "salt-ssh test.ping, thin deployed before",
-            salt,
+            check_ssh_s,
+            "salt-ssh test.ping, with its thin archive already deployed",
+            salt_ssh_s,
             10,
-            faster=True,
+            is_speedup=True,
         )
         seconds = time_call(
-            lambda: _check_with_silent_hosts(hosts.targets(HOST_COUNT, SILENT_HOST_COUNT))
+            lambda: _check_with_unresponsive_hosts(
+                hosts.targets(HOST_COUNT, UNRESPONSIVE_HOST_COUNT)
+            )
         )
-        yield Row(
-            f"check_ssh of {HOST_COUNT} hosts, {SILENT_HOST_COUNT} of them silent",
+        yield ComparisonRow(
+            f"check_ssh of {HOST_COUNT} hosts, {UNRESPONSIVE_HOST_COUNT} of them unresponsive",
             seconds,
-            "the deadline of a host",
+            "the timeout for one host",
             DEADLINE_S,
             1.2,
         )
@@ -84,24 +94,30 @@ def _check_reachable_hosts(targets: Sequence[Target]) -> None:
         raise RuntimeError(f"{len(failures)} hosts failed the check: {failures[0]}")
 
 
-def _check_with_silent_hosts(targets: Sequence[Target]) -> None:
+def _check_with_unresponsive_hosts(targets: Sequence[Target]) -> None:
+    """Run ``check_ssh``, and verify that the expected number of hosts time out."""
     results = check_ssh(targets, DEADLINE_S, PARALLELISM).values()
-    silent = [
+    timed_out = [
         result
         for result in results
         if isinstance(result, UnreachableError) and result.cause == "banner-time-out"
     ]
     reachable = [result for result in results if isinstance(result, ReachableHost)]
-    if (len(reachable), len(silent)) != (HOST_COUNT - SILENT_HOST_COUNT, SILENT_HOST_COUNT):
-        raise RuntimeError(f"{len(reachable)} hosts are reachable and {len(silent)} silent")
+    if (len(reachable), len(timed_out)) != (
+        HOST_COUNT - UNRESPONSIVE_HOST_COUNT,
+        UNRESPONSIVE_HOST_COUNT,
+    ):
+        raise RuntimeError(f"{len(reachable)} hosts are reachable and {len(timed_out)} timed out")
 
 
 def _build_remote_command() -> str:
+    """Return the shell command that ``check_ssh`` runs on each host."""
     return shlex.join(["/bin/sh", "-c", build_script(False, "0123456789abcdef")])
 
 
 def _run_xargs(targets: Sequence[Target]) -> None:
-    # setsid gives every ssh its own session, as check_ssh does: a kernel may share CPUs by session.
+    # setsid gives every ssh its own session, as check_ssh does: the kernel may schedule by session.
+    """Run the command of ``check_ssh`` on all targets, with parallel ssh processes."""
     arguments = [
         "setsid",
         *targets[0].build_ssh_command(connect_timeout=DEADLINE_S),
@@ -114,7 +130,8 @@ def _run_xargs(targets: Sequence[Target]) -> None:
     _ensure_all_responded("xargs", output.count("end ["), targets)
 
 
-def _run_ansible_raw(program: Path, hosts: Hosts, targets: Sequence[Target]) -> None:
+def _run_ansible_raw(program: Path, hosts: SimulatedHosts, targets: Sequence[Target]) -> None:
+    """Run the command of ``check_ssh`` on all targets, with Ansible's raw module."""
     inventory = hosts.base / "inventory"
     options = shlex.join(part for option in targets[0].options for part in ("-o", option))
     common = (
@@ -145,12 +162,12 @@ def _run_ansible_raw(program: Path, hosts: Hosts, targets: Sequence[Target]) -> 
         "-a",
         _build_remote_command(),
     ]
-    shared = hosts.base / "shared"
-    home = {"HOME": str(hosts.base / "home"), "ANSIBLE_SSH_CONTROL_PATH_DIR": str(shared)}
+    control_sockets = hosts.base / "shared"
+    home = {"HOME": str(hosts.base / "home"), "ANSIBLE_SSH_CONTROL_PATH_DIR": str(control_sockets)}
     output = _run([str(program), *arguments], "", {**os.environ, **home, "LC_ALL": "C.UTF-8"})
     _ensure_all_responded("ansible", output.count("end ["), targets)
     # Ansible leaves its connections open for a minute, and the next run would reuse them.
-    for path in shared.glob("*"):
+    for path in control_sockets.glob("*"):
         subprocess.run(
             ["ssh", "-O", "exit", "-o", f"ControlPath={path}", "none"],
             capture_output=True,
@@ -159,8 +176,11 @@ def _run_ansible_raw(program: Path, hosts: Hosts, targets: Sequence[Target]) -> 
         )
 
 
-def _run_salt_ssh(hosts: Hosts, targets: Sequence[Target]) -> None:
-    """Run salt-ssh with its own roster file and directory; all hosts share one thin directory."""
+def _run_salt_ssh(hosts: SimulatedHosts, targets: Sequence[Target]) -> None:
+    """Run ``salt-ssh test.ping`` on all targets, with a temporary roster and configuration.
+
+    All hosts share one directory for Salt's thin archive, so only the first call deploys it.
+    """
     root = hosts.base / "salt"
     root.mkdir(exist_ok=True)
     entries = {

@@ -1,7 +1,7 @@
-"""Simulate hundreds of hosts on one machine.
+"""Simulate hundreds of SSH hosts on one machine.
 
-One sshd serves all hosts, each with its own address. Silent hosts accept connections and send
-nothing.
+One real sshd serves all hosts, each at its own loopback address. An unresponsive host is simulated
+by another port, which accepts TCP connections but never sends an SSH banner.
 """
 
 from __future__ import annotations
@@ -22,8 +22,11 @@ SSHD = "/usr/sbin/sshd"
 NETWORK = "127.77"
 
 
-class Hosts:
-    """The simulated hosts. They share their keys and a home directory without a profile."""
+class SimulatedHosts:
+    """The configuration and keys of the sshd that simulates the hosts.
+
+    All hosts share one host key, one client key, and a home directory without a shell profile.
+    """
 
     def __init__(self, base: Path) -> None:
         self.base = base
@@ -40,12 +43,15 @@ class Hosts:
             f" {base}/client.pub\nPermitRootLogin yes\nMaxStartups 1000\nLogLevel ERROR\nPrintMotd"
             f" no\nSubsystem sftp internal-sftp\nSetEnv HOME={base}/home\n"
         )
-        self._silent = socket.create_server(("0.0.0.0", 0), backlog=1024)
+        self._unresponsive_listener = socket.create_server(("0.0.0.0", 0), backlog=1024)
 
-    def targets(self, count: int, silent: int = 0) -> list[Target]:
-        """Return ``count`` roster targets; ``silent`` of them, evenly spread, are silent."""
-        silent_numbers = [number * count // silent for number in range(silent)]
-        ports = {number: int(self._silent.getsockname()[1]) for number in silent_numbers}
+    def targets(self, count: int, unresponsive: int = 0) -> list[Target]:
+        """Return ``count`` SSH targets. ``unresponsive`` of them, evenly spread, never respond."""
+        unresponsive_numbers = [number * count // unresponsive for number in range(unresponsive)]
+        ports = {
+            number: int(self._unresponsive_listener.getsockname()[1])
+            for number in unresponsive_numbers
+        }
         return [self._target(number, ports.get(number, self.port)) for number in range(count)]
 
     def start(self) -> subprocess.Popen[bytes]:
@@ -69,8 +75,8 @@ class Hosts:
                 time.sleep(0.05)
 
     def close(self) -> None:
-        """Close the socket of the silent hosts, which resets their connections."""
-        self._silent.close()
+        """Close the listener of the unresponsive hosts, which resets their connections."""
+        self._unresponsive_listener.close()
 
     def _target(self, number: int, port: int) -> Target:
         address = f"{NETWORK}.{number // 250}.{number % 250 + 1}"
@@ -81,10 +87,10 @@ class Hosts:
 
 
 @contextmanager
-def running() -> Iterator[Hosts]:
-    """Run the hosts for the duration of the block."""
+def simulate_hosts() -> Iterator[SimulatedHosts]:
+    """Start the sshd, yield the hosts that it simulates, and stop it when the block exits."""
     with tempfile.TemporaryDirectory(prefix="metalk8s-expand-bench-") as directory:
-        hosts = Hosts(Path(directory))
+        hosts = SimulatedHosts(Path(directory))
         process = hosts.start()
         try:
             yield hosts

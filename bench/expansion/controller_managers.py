@@ -1,7 +1,7 @@
-"""Observe the kube-controller-manager processes of the lab's hosts during a run.
+"""Count the restarts and the downtime of kube-controller-manager on the lab's hosts during a run.
 
-The processes are read from ``/proc`` of this machine. Pod statuses would lag behind them, and
-reading those would load the API server that is being measured.
+The hosts' processes are visible in this machine's ``/proc``, which is polled once per second. Pod
+statuses would lag behind, and reading them would add load to the API server being measured.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ PROCESS_NAME = b"(kube-controller)"
 
 @dataclass(frozen=True)
 class Sample:
-    """The controller managers that were running at one time."""
+    """The kube-controller-manager processes that were running at one point in time."""
 
+    # Seconds on the monotonic clock.
     time: float
     # The host of each process, by process ID.
     hosts: Mapping[int, str]
@@ -34,12 +35,12 @@ class Sample:
 
 @dataclass
 class Observation:
-    """The samples of one run, oldest first."""
+    """The kube-controller-manager processes seen during one run, as samples in time order."""
 
     samples: list[Sample] = field(default_factory=list)
 
     def count_restarts(self) -> int:
-        """Count the processes that exited on hosts that had one when the run started.
+        """Count controller manager exits on the hosts that ran one when the run started.
 
         An exit counts even if the kubelet has not started the replacement yet.
         """
@@ -47,7 +48,7 @@ class Observation:
         return sum(host in existing_hosts for host in self._list_exits())
 
     def count_restarts_on_new_hosts(self) -> int:
-        """Count the processes that exited on hosts that the run added."""
+        """Count controller manager exits on the hosts that the run added."""
         return len(self._list_exits()) - self.count_restarts()
 
     def sum_downtime(self) -> float:
@@ -82,10 +83,11 @@ def find_processes(hosts: Sequence[str], proc: str = "/proc") -> dict[int, str]:
 
 @contextmanager
 def observe(find: Callable[[], Mapping[int, str]]) -> Iterator[Observation]:
-    """Sample ``find`` while the block runs; the result is complete after the block.
+    """Poll the running controller managers in a background thread while the block runs.
 
-    Raise ``RuntimeError`` if no controller manager is running at the start, because the run would
-    then report no restarts whatever happens.
+    ``find`` returns their hosts by process ID. The yielded observation is complete once the block
+    exits. Raise ``RuntimeError`` if none is running at the start, because the run would then report
+    no restarts whatever happens.
     """
     observation = Observation()
     stop = threading.Event()
@@ -111,7 +113,7 @@ def observe(find: Callable[[], Mapping[int, str]]) -> Iterator[Observation]:
 
 
 def _read(path: str) -> bytes:
-    """Return a file of a process, or nothing if the process has exited."""
+    """Return the contents of a file in ``/proc``, or empty bytes if its process has exited."""
     try:
         with open(path, "rb", buffering=0) as file:
             return file.read()

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Fill etcd until its database has at least BYTES bytes.
+# Write random values to etcd until its database has at least BYTES bytes, then print its size in bytes.
 # Usage: fill.sh BYTES etcdctl [OPTION ...]
 set -euo pipefail
 

@@ -1,5 +1,7 @@
 #!/bin/bash
-# Generate a node's keys and print an archive of their certificate signing requests: keys.sh NAME ADDRESS ROLES.
+# Generate a node's private keys, and write a tar archive of their certificate signing requests to stdout.
+# Runs on the new host. sign.sh signs the requests.
+# Usage: keys.sh NAME ADDRESS ROLES
 set -euo pipefail
 name=$1 address=$2 roles=$3
 umask 077
@@ -9,7 +11,8 @@ node="DNS:$name,IP:$address"
 local="$node,DNS:localhost,IP:127.0.0.1"
 cluster="DNS:kubernetes,DNS:kubernetes.default,DNS:kubernetes.default.svc,DNS:kubernetes.default.svc.cluster.local,IP:10.96.0.1"
 
-request() { # PATH SUBJECT USAGE [NAMES]
+# Create PATH.key and PATH.csr.
+request() { # PATH SUBJECT EXTENDED_KEY_USAGE [SUBJECT_ALT_NAMES]
     openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -batch -keyout "$1.key" -out "$1.csr" -subj "$2" \
         -addext basicConstraints=critical,CA:FALSE -addext keyUsage=critical,digitalSignature,keyEncipherment \
         -addext "extendedKeyUsage=$3" ${4:+-addext "subjectAltName=$4"} 2>/dev/null

@@ -1,5 +1,6 @@
 #!/bin/bash
-# Create the first node of kubeadm's cluster: kubeadm-init.sh NAME ADDRESS VERSION.
+# Create a one-node cluster with kubeadm init, for the kubeadm baseline.
+# Usage: kubeadm-init.sh NAME ADDRESS KUBERNETES_VERSION
 set -euo pipefail
 cat >/root/bench/init.yaml <<END
 apiVersion: kubeadm.k8s.io/v1beta4
@@ -23,7 +24,7 @@ failSwapOn: false
 END
 systemctl enable --quiet kubelet
 kubeadm init --config=/root/bench/init.yaml --skip-phases=addon/coredns
-# The benchmark's write client reads its certificate and key from these files.
+# The client that measures API downtime reads its certificate and key from these files.
 cd /etc/kubernetes
 for kind in certificate key; do
     sed -n "s/ *client-$kind-data: //p" admin.conf | base64 -d >"pki/admin.${kind/certificate/crt}"

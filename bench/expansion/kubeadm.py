@@ -1,7 +1,7 @@
-"""Join hosts with kubeadm, in a cluster that kubeadm created on the same hosts.
+"""Baseline: add nodes with ``kubeadm join``, to a cluster that kubeadm created on the lab's hosts.
 
-A host is prepared when it has everything but its membership: containerd, images, kubelet, kubeadm,
-and for a control-plane node the CA keys.
+Only the join is timed. The hosts are prepared beforehand with containerd, the images, the kubelet
+and kubeadm, and the control-plane host also with the CA keys.
 """
 
 from __future__ import annotations
@@ -9,22 +9,30 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from bench.expansion.cluster import DIRECTORY, HERE, IMAGES, install, read, unpack, verify
+from bench.expansion.cluster import (
+    HERE,
+    IMAGES,
+    SCRIPT_DIRECTORY,
+    install_executable,
+    read_archive,
+    unpack_archive,
+    verify,
+)
 from bench.expansion.lab import (
-    ADDRESS,
     BOOTSTRAP,
+    BOOTSTRAP_ADDRESS,
     NODES_BY_NAME,
     ROOT,
     Run,
-    lab,
     measure_run,
-    on,
+    run_lab,
+    run_on,
     succeeds,
     wait_until,
 )
 
 SNAPSHOT = "kubeadm"
-JOINED = ("cp-1", "worker-1")
+JOINING_HOSTS = ("cp-1", "worker-1")
 SHARED_PKI_FILES = (
     "ca.crt",
     "ca.key",
@@ -38,68 +46,77 @@ TIMEOUT_S = 600
 API_PORT = 6443
 
 
-def make() -> None:
-    """Rebuild the bootstrap node as a kubeadm cluster, and prepare two more hosts.
+def create_cluster() -> None:
+    """Rebuild the bootstrap node as a kubeadm cluster, and prepare two more hosts to join it.
 
-    The result is saved as a lab snapshot. The lab must be at its fresh snapshot.
+    The lab must be in the state that ``cluster.create_lab`` leaves. The result is saved as a second
+    lab snapshot.
     """
     program, version = _build_kubeadm()
-    kit = read(BOOTSTRAP, "-C", DIRECTORY, "master.tar", "SHA256SUMS", "host.sh")
-    lab("reset", BOOTSTRAP)
+    config_archive = read_archive(
+        BOOTSTRAP, "-C", SCRIPT_DIRECTORY, "master.tar", "SHA256SUMS", "host.sh"
+    )
+    run_lab("reset", BOOTSTRAP)
     serve = "exec systemd-run --quiet python3 -m http.server 8080 --directory /srv/artifacts"
-    on(BOOTSTRAP, "sh", "-c", serve)
-    for name in (BOOTSTRAP, *JOINED):
-        address = NODES_BY_NAME[name].address if name in NODES_BY_NAME else ADDRESS
-        unpack(name, kit, DIRECTORY)
-        on(name, "tar", "-C", "/", "-xf", f"{DIRECTORY}/master.tar")
-        install(name, program.read_bytes(), "/usr/local/bin/kubeadm")
+    run_on(BOOTSTRAP, "sh", "-c", serve)
+    for name in (BOOTSTRAP, *JOINING_HOSTS):
+        address = NODES_BY_NAME[name].address if name in NODES_BY_NAME else BOOTSTRAP_ADDRESS
+        unpack_archive(name, config_archive, SCRIPT_DIRECTORY)
+        run_on(name, "tar", "-C", "/", "-xf", f"{SCRIPT_DIRECTORY}/master.tar")
+        install_executable(name, program.read_bytes(), "/usr/local/bin/kubeadm")
         for script in ("kubeadm.sh", "kubeadm-init.sh"):
-            install(name, (HERE / script).read_bytes(), f"{DIRECTORY}/{script}")
+            install_executable(name, (HERE / script).read_bytes(), f"{SCRIPT_DIRECTORY}/{script}")
         command = (
             "bash",
-            f"{DIRECTORY}/kubeadm.sh",
+            f"{SCRIPT_DIRECTORY}/kubeadm.sh",
             name,
             address,
-            ADDRESS,
+            BOOTSTRAP_ADDRESS,
             *IMAGES["master,etcd"],
         )
-        on(name, *command, timeout=TIMEOUT_S)
-    init = ("bash", f"{DIRECTORY}/kubeadm-init.sh", BOOTSTRAP, ADDRESS, version)
-    on(BOOTSTRAP, *init, timeout=TIMEOUT_S)
-    keys = read(BOOTSTRAP, "-C", "/etc/kubernetes/pki", *SHARED_PKI_FILES, *SHARED_ETCD_PKI_FILES)
-    unpack("cp-1", keys, "/etc/kubernetes/pki")
-    lab("snapshot", SNAPSHOT)
+        run_on(name, *command, timeout=TIMEOUT_S)
+    init = ("bash", f"{SCRIPT_DIRECTORY}/kubeadm-init.sh", BOOTSTRAP, BOOTSTRAP_ADDRESS, version)
+    run_on(BOOTSTRAP, *init, timeout=TIMEOUT_S)
+    keys = read_archive(
+        BOOTSTRAP, "-C", "/etc/kubernetes/pki", *SHARED_PKI_FILES, *SHARED_ETCD_PKI_FILES
+    )
+    unpack_archive("cp-1", keys, "/etc/kubernetes/pki")
+    run_lab("snapshot", SNAPSHOT)
 
 
 def restore() -> None:
-    """Restore the one-node cluster and the prepared hosts."""
-    lab("rollback", SNAPSHOT, "--start", BOOTSTRAP, *JOINED)
+    """Roll the lab back to the one-node kubeadm cluster, and wait until its hosts are ready."""
+    run_lab("rollback", SNAPSHOT, "--start", BOOTSTRAP, *JOINING_HOSTS)
     wait_until("the API", lambda: succeeds(BOOTSTRAP, "kubectl", "get", "--raw", "/readyz"))
     wait = ("kubectl", "wait", "--for=condition=Ready", "node", BOOTSTRAP, "--timeout=60s")
     wait_until("the first node", lambda: succeeds(BOOTSTRAP, *wait))
-    for name in JOINED:
+    for name in JOINING_HOSTS:
         wait_until(f"containerd of {name}", lambda name=name: succeeds(name, "ctr", "version"))  # type: ignore[misc]
 
 
 def join(name: str) -> Run:
-    """Join a prepared host and wait until the Node is Ready and its member votes."""
+    """Measure ``kubeadm join`` on a prepared host, until the node is Ready and verified.
+
+    For a control-plane node, a client also writes to the Kubernetes API throughout, to measure
+    downtime.
+    """
     create = ("kubeadm", "token", "create", "--print-join-command")
-    command = [*on(BOOTSTRAP, *create).split(), "--ignore-preflight-errors=all"]
+    command = [*run_on(BOOTSTRAP, *create).split(), "--ignore-preflight-errors=all"]
     port = 0
     if "master" in NODES_BY_NAME[name].roles:
         address = NODES_BY_NAME[name].address
         command += ["--control-plane", f"--apiserver-advertise-address={address}"]
         port = API_PORT
     with measure_run(BOOTSTRAP, name, port=port) as run:
-        on(name, *command, timeout=TIMEOUT_S)
+        run_on(name, *command, timeout=TIMEOUT_S)
         wait = ("kubectl", "wait", "--for=condition=Ready", f"node/{name}", "--timeout=120s")
-        on(BOOTSTRAP, *wait, timeout=150)
+        run_on(BOOTSTRAP, *wait, timeout=150)
         verify([name])
     return run
 
 
 def _build_kubeadm() -> tuple[Path, str]:
-    """Return kubeadm and its version, which is that of the lab's other programs."""
+    """Build kubeadm at the lab's Kubernetes version. Return its path and that version."""
     sys.path.insert(0, str(ROOT / "lab"))
     from metalk8s_lab import settings
     from metalk8s_lab.builders import binaries

@@ -1,13 +1,15 @@
 #!/bin/bash
-# Make a host ready for kubeadm: kubeadm.sh NAME ADDRESS BOOTSTRAP IMAGE...; host.sh has the same arguments.
+# Install containerd, the images and the kubelet on a host, so that kubeadm can initialize or join it.
+# Usage: kubeadm.sh NAME ADDRESS BOOTSTRAP_ADDRESS IMAGE...
 set -euo pipefail
-# The kit has the files of the other cluster. host.sh fills in names in three of them; kubeadm's own come after it.
+# Discard the Kubernetes configuration from pack-config.sh, which belongs to the Salt-deployed cluster.
+# host.sh edits three of those files, so leave empty placeholders until it has run.
 rm -rf /etc/kubernetes
 mkdir -p /etc/kubernetes
 : >/etc/kubernetes/kubelet.conf
 : >/etc/kubernetes/kubelet.yaml
 : >/etc/systemd/system/kubelet.service
-# The peer has a single API endpoint.
+# The kubeadm cluster has a single API endpoint, so host.sh must not start the API proxy.
 sed -i 's/ apiserver-proxy$//' /root/bench/host.sh
 bash /root/bench/host.sh "$@"
 rm /etc/kubernetes/kubelet.conf /etc/kubernetes/kubelet.yaml

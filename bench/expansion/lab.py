@@ -1,4 +1,4 @@
-"""Run commands in the benchmark's own lab, and read the CPU time of its hosts."""
+"""Run commands on the hosts of the benchmark's dedicated lab, and measure their CPU time."""
 
 from __future__ import annotations
 
@@ -26,15 +26,16 @@ WAIT_TIMEOUT_S = 300
 
 @dataclass(frozen=True)
 class Node:
-    """A blank host and the roles that it gets."""
+    """An unprovisioned lab host, and the roles with which it joins the cluster."""
 
     name: str
     address: str
+    # Comma-separated, such as "master,etcd".
     roles: str
 
     @property
     def argument(self) -> str:
-        """Return the node as the scripts of the peers expect it."""
+        """The node as a command-line argument of ssh-script.sh: ``NAME=ADDRESS=ROLES``."""
         return f"{self.name}={self.address}={self.roles}"
 
 
@@ -51,32 +52,36 @@ METALK8S_NODES = (
     Node("worker-3", "10.200.0.16", "node"),
 )
 NODES_BY_NAME = {node.name: node for node in METALK8S_NODES}
-ADDRESS = "10.200.0.10"
+BOOTSTRAP_ADDRESS = "10.200.0.10"
 
 
 @dataclass
 class Run:
-    """One measured run: wall seconds, CPU seconds by host, and the longest gap between writes."""
+    """The elapsed time, CPU time and API downtime of one run of a scenario."""
 
+    # Elapsed wall-clock time.
     seconds: float = 0.0
-    cpu: dict[str, float] = field(default_factory=dict)
-    gap: float = 0.0
+    # CPU seconds by host name. Empty if they were not measured.
+    cpu_by_host: dict[str, float] = field(default_factory=dict)
+    # The longest gap between successful Kubernetes API writes, or 0 if no client was writing.
+    write_gap_s: float = 0.0
 
     @property
     def cpu_total(self) -> float:
-        return sum(self.cpu.values())
+        return sum(self.cpu_by_host.values())
 
 
-def lab(*arguments: str, timeout: float = 900, tree: str = "own") -> None:
-    """Run ``./lab/lab``; raise ``CalledProcessError`` if it fails.
+def run_lab(*arguments: str, timeout: float = 900, tree: str = "own") -> None:
+    """Run ``./lab/lab`` with these arguments. Raise ``CalledProcessError`` if it fails.
 
-    ``tree`` selects the deployment that the master serves after ``up``.
+    ``tree`` selects the Salt states that ``up`` installs: "own" for this project's standalone
+    deployment, or "134" for the imitation of MetalK8s 134.
     """
     environment = {**ENVIRONMENT, "LAB_TREE": tree}
     subprocess.run([LAB, *arguments], env=environment, timeout=timeout, check=True)
 
 
-def on(host: str, *command: str, data: str | None = None, timeout: float = 120) -> str:
+def run_on(host: str, *command: str, data: str | None = None, timeout: float = 120) -> str:
     """Run a command on a host and return its output.
 
     Raise ``RuntimeError`` with the end of its output if it fails.
@@ -98,19 +103,21 @@ def on(host: str, *command: str, data: str | None = None, timeout: float = 120) 
     return process.stdout
 
 
-def wait_until(what: str, is_met: Callable[[], bool], timeout: float = WAIT_TIMEOUT_S) -> None:
-    """Wait until the condition holds; raise ``RuntimeError`` after ``timeout`` seconds."""
+def wait_until(
+    description: str, is_met: Callable[[], bool], timeout: float = WAIT_TIMEOUT_S
+) -> None:
+    """Poll ``is_met`` every second. Raise ``RuntimeError`` if it is still false at the timeout."""
     deadline = time.monotonic() + timeout
     while not is_met():
         if time.monotonic() > deadline:
-            raise RuntimeError(f"waited {timeout:.0f} s for {what}")
+            raise RuntimeError(f"waited {timeout:.0f} s for {description}")
         time.sleep(1)
 
 
 def succeeds(host: str, *command: str) -> bool:
     """Return whether a command succeeds on a host within two minutes."""
     try:
-        on(host, *command)
+        run_on(host, *command)
     except (RuntimeError, subprocess.TimeoutExpired):
         return False
     return True
@@ -118,22 +125,24 @@ def succeeds(host: str, *command: str) -> bool:
 
 @contextmanager
 def measure_run(*hosts: str, port: int = 0) -> Iterator[Run]:
-    """Measure the block. The result is complete once the block exits.
+    """Measure the block's elapsed seconds, and the CPU seconds that ``hosts`` use meanwhile.
 
-    With ``port`` a client on the bootstrap node writes continuously through that port.
+    If ``port`` is set, a client on the bootstrap node continuously writes to the Kubernetes API on
+    that port, and the longest gap between successful writes is recorded. The yielded ``Run`` is
+    filled in when the block exits.
     """
     run = Run()
     client = writing(port, ENVIRONMENT) if port else nullcontext(Written())
     with client as written:
-        before = {host: cpu_seconds(host) for host in hosts}
+        before = {host: read_cpu_seconds(host) for host in hosts}
         started = time.perf_counter()
         yield run
         run.seconds = time.perf_counter() - started
-        run.cpu = {host: cpu_seconds(host) - before[host] for host in hosts}
-    run.gap = written.longest_pause
+        run.cpu_by_host = {host: read_cpu_seconds(host) - before[host] for host in hosts}
+    run.write_gap_s = written.longest_pause
 
 
-def cpu_seconds(host: str) -> float:
+def read_cpu_seconds(host: str) -> float:
     """Return the CPU seconds of all processes of a running host since its start."""
     lab_status = subprocess.run(
         [LAB, "status", "--json"],

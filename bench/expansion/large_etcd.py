@@ -1,4 +1,4 @@
-"""Measure a snapshot and the addition of a member with an etcd database of 1.5 GB."""
+"""Time a snapshot, and the addition of a member, on a real etcd with a 1.5 GB database."""
 
 from __future__ import annotations
 
@@ -8,7 +8,15 @@ import time
 
 from bench.expansion import cluster, salt
 from bench.expansion.cluster import ETCD_CREDENTIALS, ETCDCTL, HERE
-from bench.expansion.lab import ADDRESS, BOOTSTRAP, ENVIRONMENT, LAB, Run, measure_run, on
+from bench.expansion.lab import (
+    BOOTSTRAP,
+    BOOTSTRAP_ADDRESS,
+    ENVIRONMENT,
+    LAB,
+    Run,
+    measure_run,
+    run_on,
+)
 from tests.lab.hosts import EXEC
 
 # This fits etcd's default quota of 2 GiB, so the members keep the flags that MetalK8s gives them.
@@ -20,40 +28,45 @@ TIMEOUT_S = 900
 
 
 def prepare() -> None:
-    """Provide a bootstrap node with a large database; reuse it if no node has been added to it."""
+    """Roll the lab back to a single bootstrap node, and fill its etcd with 1.5 GB of random data.
+
+    Do nothing if the lab is already in that state.
+    """
     if _is_prepared():
         return
     cluster.restore()
     started = time.perf_counter()
     script = (HERE / "fill.sh").read_text()
     command = ("bash", "-c", script, "fill", str(DATABASE_BYTES), *ETCDCTL)
-    size = int(on(BOOTSTRAP, *command, timeout=TIMEOUT_S))
+    size = int(run_on(BOOTSTRAP, *command, timeout=TIMEOUT_S))
     _flush_disk()
     elapsed = time.perf_counter() - started
     print(f"   filled etcd to {size / 1e9:.2f} GB in {elapsed:.0f} s", flush=True)
 
 
 def take_snapshot() -> Run:
-    """Measure this project's snapshot, including its verification, in the master's container."""
+    """Time the extension saving and verifying a snapshot, in the Salt master's container."""
     script = (HERE / "take_snapshot.py").read_text()
     python = ("env", f"PYTHONPATH={LIBRARY}", "/opt/salt/bin/python3", "-B", "-c", script)
     return _measure_snapshot(
-        *EXEC, *python, f"https://{ADDRESS}:2379", SNAPSHOTS, *ETCD_CREDENTIALS
+        *EXEC, *python, f"https://{BOOTSTRAP_ADDRESS}:2379", SNAPSHOTS, *ETCD_CREDENTIALS
     )
 
 
 def take_snapshot_with_etcdctl() -> Run:
-    """Measure ``etcdctl snapshot save`` to the same directory."""
+    """Time the baseline, ``etcdctl snapshot save``, writing to the same file system."""
     return _measure_snapshot(*ETCDCTL, "snapshot", "save", f"{SNAPSHOTS}/etcdctl.db")
 
 
 def add_member() -> tuple[Run, float]:
-    """Add a second etcd member; return the run and the longest gap between etcd writes.
+    """Add a control-plane node, and with it a second etcd member, while two clients write.
 
-    The gap in the returned run is measured for writes through the API proxy and the API server.
+    Return the run's measurements and the longest gap, in seconds, between direct writes to etcd.
+    The run's own ``write_gap_s`` is that of the other client, which writes through the API proxy
+    and the API server.
     """
     script = (HERE / "write_etcd.py").read_text()
-    command = ("python3", "-c", script, ADDRESS, "2379", *ETCD_CREDENTIALS)
+    command = ("python3", "-c", script, BOOTSTRAP_ADDRESS, "2379", *ETCD_CREDENTIALS)
     with subprocess.Popen(
         [LAB, "exec", BOOTSTRAP, "--", *command],
         env=ENVIRONMENT,
@@ -62,7 +75,7 @@ def add_member() -> tuple[Run, float]:
         text=True,
     ) as writer:
         try:
-            run, _ = salt.expand("cp-1", writes=True)
+            run, _ = salt.expand("cp-1", measure_downtime=True)
         finally:
             output, _ = writer.communicate(timeout=60)
     if writer.returncode:
@@ -77,9 +90,12 @@ def add_member() -> tuple[Run, float]:
 
 
 def _is_prepared() -> bool:
+    """Return whether the bootstrap node is the only Node, and its etcd is already filled."""
     try:
-        nodes = on(BOOTSTRAP, "kubectl", "get", "nodes", "--output=name").split()
-        [endpoint] = json.loads(on(BOOTSTRAP, *ETCDCTL, "endpoint", "status", "--write-out=json"))
+        nodes = run_on(BOOTSTRAP, "kubectl", "get", "nodes", "--output=name").split()
+        [endpoint] = json.loads(
+            run_on(BOOTSTRAP, *ETCDCTL, "endpoint", "status", "--write-out=json")
+        )
     except (RuntimeError, subprocess.TimeoutExpired):
         return False
     return nodes == [f"node/{BOOTSTRAP}"] and endpoint["Status"]["dbSize"] >= DATABASE_BYTES
@@ -87,11 +103,12 @@ def _is_prepared() -> bool:
 
 def _measure_snapshot(*command: str) -> Run:
     # An interrupted run may have left a snapshot, which would be reused instead of taken.
+    """Time a snapshot command on the bootstrap node, check the file's size, and delete it."""
     _delete_snapshots()
-    on(BOOTSTRAP, "mkdir", "--mode=0700", SNAPSHOTS)
+    run_on(BOOTSTRAP, "mkdir", "--mode=0700", SNAPSHOTS)
     with measure_run(BOOTSTRAP) as run:
-        on(BOOTSTRAP, *command, timeout=TIMEOUT_S)
-    size = int(on(BOOTSTRAP, "find", SNAPSHOTS, "-type", "f", "-printf", "%s"))
+        run_on(BOOTSTRAP, *command, timeout=TIMEOUT_S)
+    size = int(run_on(BOOTSTRAP, "find", SNAPSHOTS, "-type", "f", "-printf", "%s"))
     _delete_snapshots()
     if size < DATABASE_BYTES:
         raise RuntimeError(f"the snapshot has only {size} bytes")
@@ -99,10 +116,10 @@ def _measure_snapshot(*command: str) -> Run:
 
 
 def _delete_snapshots() -> None:
-    on(BOOTSTRAP, "rm", "-rf", SNAPSHOTS)
+    run_on(BOOTSTRAP, "rm", "-rf", SNAPSHOTS)
     _flush_disk()
 
 
 def _flush_disk() -> None:
     """Keep pending disk writes out of the next measurement."""
-    on(BOOTSTRAP, "sync", "--file-system", "/var/lib/etcd", timeout=TIMEOUT_S)
+    run_on(BOOTSTRAP, "sync", "--file-system", "/var/lib/etcd", timeout=TIMEOUT_S)

@@ -1,4 +1,8 @@
-"""Run each scenario from the same lab snapshot, in alternating order, and compare the medians."""
+"""Define the expansion scenarios and their limits, run them, and build the result rows.
+
+Scenarios start from a lab snapshot. Their order is reversed in every other round, so that changes
+in machine load affect all of them equally.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +14,17 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
-from bench.expansion import cluster, controller_managers, floor, kubeadm, large_etcd, playbook, salt
-from bench.expansion.lab import BOOTSTRAP, METALK8S_NODES, Run, lab
-from bench.rows import Bounded, Figure, Line, Row
+from bench.expansion import (
+    cluster,
+    controller_managers,
+    kubeadm,
+    large_etcd,
+    playbook,
+    salt,
+    ssh_script,
+)
+from bench.expansion.lab import BOOTSTRAP, METALK8S_NODES, Run, run_lab
+from bench.rows import ComparisonRow, LimitRow, MeasurementRow, Row
 
 T = TypeVar("T")
 ROUNDS = 3
@@ -20,54 +32,63 @@ ROUNDS = 3
 EARLIER_CPU_S = 197
 MAX_CPU_S = 110
 AIM_CPU_S = 80
-# The title of the expansion that MetalK8s's guide describes.
-GUIDE_EXPANSION = "the page's expansion, four blank hosts"
+# The row title for the expansion in MetalK8s's guide: two control-plane nodes and two workers.
+FOUR_NODE_TITLE = "adding four unprovisioned hosts"
 
 
 def _get_seconds(run: Run) -> float:
     return run.seconds
 
 
-def _get_gap(run: Run) -> float:
-    return run.gap
+def _get_write_gap(run: Run) -> float:
+    return run.write_gap_s
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """The definition of a ``Row`` that compares two scenarios."""
+    """Defines a result row that compares the medians of one of our scenarios and a baseline."""
 
-    what: str
+    # The title of the row.
+    title: str
     # The key of our scenario in ``Results.runs``.
     ours: str
-    # The key of the peer's scenario.
-    peer: str
-    peer_title: str
+    # The key of the baseline's scenario.
+    baseline: str
+    # How the row describes the baseline.
+    baseline_title: str
+    # The highest acceptable ratio, or the lowest if ``is_speedup`` is set.
     limit: float
+    # A stricter target. Missing it is reported, but is not a failure.
     aim: float
-    faster: bool = False
+    # Whether the ratio is baseline / ours instead of ours / baseline.
+    is_speedup: bool = False
     # Extracts the value to compare from a run.
     value: Callable[[Run], float] = _get_seconds
 
 
 @dataclass(frozen=True)
-class Bound:
-    """The definition of a row that has an absolute limit instead of a peer.
+class AbsoluteLimit:
+    """Defines a result row with an absolute limit, such as the number of restarts that is allowed.
 
-    The worst round counts, because a disturbance of the cluster is not noise.
+    The limit applies to the worst round rather than the median, because a disruption of the cluster
+    is not measurement noise.
     """
 
-    what: str
-    # The key in ``Results.values``.
+    # The title of the row.
     title: str
+    # The key in ``Results.values``.
+    key: str
+    # The highest acceptable value, in ``unit``.
     limit: float
+    # A stricter target. Missing it is reported, but is not a failure.
     aim: float
     unit: str = "s"
 
 
-# The limits against deploy_node by hand (four hosts), the floor and salt-run test.arg catch
+# The limits against deploy_node by hand (four hosts), the SSH script and salt-run test.arg catch
 # regressions: they are just above the worst ratios measured on two cores, 0.83, 2.2 and 1.9.
 COMPARISONS = (
-    Comparison(GUIDE_EXPANSION, "expand", "hand", "deploy_node by hand, four times", 0.85, 0.45),
+    Comparison(FOUR_NODE_TITLE, "expand", "hand", "deploy_node by hand, four times", 0.85, 0.45),
     Comparison(
         "MetalK8s's deployment: two control-plane nodes, four workers",
         "expand on MetalK8s",
@@ -85,9 +106,9 @@ COMPARISONS = (
         1,
     ),
     Comparison(
-        GUIDE_EXPANSION, "expand", "floor", "the floor: a script over parallel ssh", 2.3, 1.2
+        FOUR_NODE_TITLE, "expand", "ssh script", "a shell script over parallel SSH", 2.3, 1.2
     ),
-    Comparison(GUIDE_EXPANSION, "expand", "playbook", "an Ansible playbook", 1, 2, faster=True),
+    Comparison(FOUR_NODE_TITLE, "expand", "playbook", "an Ansible playbook", 1, 2, is_speedup=True),
     Comparison(
         "prepared host to verified control-plane member",
         "prepared member",
@@ -97,7 +118,7 @@ COMPARISONS = (
         0.35,
     ),
     Comparison(
-        "one worker, blank to verified",
+        "unprovisioned host to verified worker",
         "worker",
         "kubeadm worker",
         "kubeadm join of an installed worker",
@@ -107,55 +128,60 @@ COMPARISONS = (
     Comparison(
         "a second expand, nothing to do",
         "expand again",
-        "bare runner",
+        "test.arg",
         "salt-run test.arg",
         2,
         1.5,
     ),
     Comparison(
         "longest gap between acknowledged writes during expand",
-        "expand beside writes",
+        "expand during writes",
         "kubeadm member",
         "during kubeadm join --control-plane",
         1,
         0.5,
-        value=_get_gap,
+        value=_get_write_gap,
     ),
     Comparison(
         "the same, expand of one control-plane node",
-        "member beside writes",
+        "member during writes",
         "kubeadm member",
         "during kubeadm join --control-plane",
         1,
         0.5,
-        value=_get_gap,
+        value=_get_write_gap,
     ),
 )
-BOUNDS = (
-    Bound("controller manager restarts while adding four workers", "restarts", 0, 0, unit=""),
-    Bound("time without a running controller manager in that run", "downtime", 0, 0),
-    Bound("longest gap between etcd writes, one member to two, 1.5 GB", "etcd gap", 3, 1),
+ABSOLUTE_LIMITS = (
+    AbsoluteLimit(
+        "controller manager restarts while adding four workers", "restarts", 0, 0, unit=""
+    ),
+    AbsoluteLimit("time without a running controller manager in that run", "downtime", 0, 0),
+    AbsoluteLimit("longest gap between etcd writes, one member to two, 1.5 GB", "etcd gap", 3, 1),
 )
 
 
 @dataclass
 class Results:
-    """The runs of each scenario, by title, in the order of the rounds."""
+    """The measurements collected so far, with one list entry for each round."""
 
+    # The runs of each scenario, by its title.
     runs: dict[str, list[Run]] = field(default_factory=dict)
-    # The value of each round, by the title of its entry in ``BOUNDS``.
+    # The values of each metric that has an absolute limit, by ``AbsoluteLimit.key``.
     values: dict[str, list[float]] = field(default_factory=dict)
 
     def add(self, title: str, run: Run) -> None:
-        """Add one run and print it."""
+        """Record and print one round's measurements of the scenario ``title``."""
         self.runs.setdefault(title, []).append(run)
-        hosts = ", ".join(f"{host} {seconds:.1f}" for host, seconds in run.cpu.items())
-        cpu = f", {run.cpu_total:.1f} CPU s ({hosts})" if run.cpu else ""
-        gap = f", longest gap between writes {run.gap:.2f} s" if run.gap else ""
-        print(f"-- {title}: {run.seconds:.1f} s{cpu}{gap}", flush=True)
+        hosts = ", ".join(f"{host} {seconds:.1f}" for host, seconds in run.cpu_by_host.items())
+        cpu_by_host = f", {run.cpu_total:.1f} CPU s ({hosts})" if run.cpu_by_host else ""
+        write_gap_s = (
+            f", longest gap between writes {run.write_gap_s:.2f} s" if run.write_gap_s else ""
+        )
+        print(f"-- {title}: {run.seconds:.1f} s{cpu_by_host}{write_gap_s}", flush=True)
 
     def add_value(self, title: str, value: float) -> None:
-        """Add the value of one round and print it."""
+        """Record and print one round's value of a metric that has an absolute limit."""
         self.values.setdefault(title, []).append(value)
         print(f"-- {title}: {value:.3g}", flush=True)
 
@@ -171,8 +197,8 @@ class Results:
         return statistics.median(value(run) for run in self.runs[title])
 
 
-def rows() -> Iterator[Line]:
-    """Yield each row as soon as its scenarios have finished their last round.
+def run_benchmarks() -> Iterator[Row]:
+    """Run the scenarios selected by ``WORKS``, and yield each row after its last round.
 
     The lab is created at the start and destroyed at the end. ``KEEP_LAB=1`` keeps it, and
     ``LAB_AS_IT_IS=1`` reuses a lab that was kept.
@@ -182,16 +208,19 @@ def rows() -> Iterator[Line]:
     if unknown := sorted(set(requested) - {*WORKS, *WORKS_ON_METALK8S}):
         raise ValueError(f"WORKS has unknown names: {', '.join(unknown)}")
     results = Results()
-    reported: list[Line] = []
+    reported: list[Row] = []
     try:
-        for make, scenarios in ((cluster.make, WORKS), (cluster.make_metalk8s, WORKS_ON_METALK8S)):
+        for create_lab, scenarios in (
+            (cluster.create_lab, WORKS),
+            (cluster.create_metalk8s_lab, WORKS_ON_METALK8S),
+        ):
             names = [name for name in requested if name in scenarios]
             if names and not os.environ.get("LAB_AS_IT_IS"):
-                make()
+                create_lab()
                 if "kubeadm" in names:
-                    kubeadm.make()
-            for turn in range(rounds):
-                for name in order_for_round(names, turn):
+                    kubeadm.create_cluster()
+            for round_number in range(rounds):
+                for name in order_for_round(names, round_number):
                     scenarios[name](results)
                     lines = build_rows(results.select_complete(rounds))
                     new_lines = [line for line in lines if line not in reported]
@@ -199,30 +228,32 @@ def rows() -> Iterator[Line]:
                     yield from new_lines
     finally:
         if not os.environ.get("KEEP_LAB"):
-            lab("destroy")
+            run_lab("destroy")
 
 
-def order_for_round(scenarios: Sequence[T], turn: int) -> Sequence[T]:
+def order_for_round(scenarios: Sequence[T], round_number: int) -> Sequence[T]:
     """Return the scenarios in the order for this round. Every other round is reversed."""
-    return scenarios[::-1] if turn % 2 else scenarios
+    return scenarios[::-1] if round_number % 2 else scenarios
 
 
 def _expand(results: Results) -> None:
+    """Time an ``expand`` of four nodes, then a second one that has nothing to do."""
     cluster.restore()
     run, _ = salt.expand()
     results.add("expand", run)
-    again, bare = salt.time_runner_functions("metalk8s_expand.expand", "test.arg")
+    again, salt_startup = salt.time_runner_functions("metalk8s_expand.expand", "test.arg")
     results.add("expand again", again)
-    results.add("bare runner", bare)
+    results.add("test.arg", salt_startup)
 
 
 def _expand_during_writes(results: Results) -> None:
+    """Measure API downtime while adding four nodes, and while adding one control-plane node."""
     cluster.restore()
-    run, _ = salt.expand(writes=True)
-    results.add("expand beside writes", run)
+    run, _ = salt.expand(measure_downtime=True)
+    results.add("expand during writes", run)
     cluster.restore()
-    run, _ = salt.expand("cp-1", writes=True)
-    results.add("member beside writes", run)
+    run, _ = salt.expand("cp-1", measure_downtime=True)
+    results.add("member during writes", run)
 
 
 def _deploy_by_hand(results: Results) -> None:
@@ -230,9 +261,9 @@ def _deploy_by_hand(results: Results) -> None:
     results.add("hand", salt.deploy_by_hand())
 
 
-def _run_floor_script(results: Results) -> None:
+def _run_ssh_script(results: Results) -> None:
     cluster.restore()
-    results.add("floor", floor.expand())
+    results.add("ssh script", ssh_script.expand())
 
 
 def _run_playbook(results: Results) -> None:
@@ -241,12 +272,13 @@ def _run_playbook(results: Results) -> None:
 
 
 def _add_single_nodes(results: Results) -> None:
+    """Time an ``expand`` of one worker, then of one control-plane node."""
     cluster.restore()
     run, _ = salt.expand("worker-1")
     results.add("worker", run)
     run, report = salt.expand("cp-1")
     results.add("member", run)
-    results.add("prepared member", Run(seconds_after_preparation(report, "cp-1")))
+    results.add("prepared member", Run(compute_seconds_after_preparation(report, "cp-1")))
 
 
 def _join_with_kubeadm(results: Results) -> None:
@@ -263,6 +295,7 @@ def _expand_on_metalk8s(results: Results) -> None:
 
 
 def _add_workers_on_metalk8s(results: Results) -> None:
+    """Count controller manager restarts and downtime while ``expand`` adds four workers."""
     cluster.restore()
     workers = [node for node in METALK8S_NODES if not node.name.startswith("cp-")]
     with _observe_controller_managers() as observation:
@@ -274,7 +307,7 @@ def _add_workers_on_metalk8s(results: Results) -> None:
 
 def _deploy_by_hand_on_metalk8s(results: Results) -> None:
     cluster.restore()
-    # Both sides of the comparison pay for the observation.
+    # Watch the processes here too, so that both sides of the comparison have the same overhead.
     with _observe_controller_managers():
         run = salt.deploy_by_hand(METALK8S_NODES)
     results.add("hand on MetalK8s", run)
@@ -282,6 +315,7 @@ def _deploy_by_hand_on_metalk8s(results: Results) -> None:
 
 @contextmanager
 def _observe_controller_managers() -> Iterator[controller_managers.Observation]:
+    """Watch the controller managers during the block, then print their restarts and downtime."""
     hosts = [BOOTSTRAP, *(node.name for node in METALK8S_NODES)]
     find = partial(controller_managers.find_processes, hosts)
     with controller_managers.observe(find) as observation:
@@ -295,13 +329,14 @@ def _observe_controller_managers() -> Iterator[controller_managers.Observation]:
 
 
 def _take_large_snapshots(results: Results) -> None:
+    """Time a 1.5 GB snapshot by the extension and by etcdctl, alternating which goes first."""
     large_etcd.prepare()
     scenarios = (
         ("snapshot", large_etcd.take_snapshot),
         ("etcdctl snapshot", large_etcd.take_snapshot_with_etcdctl),
     )
-    turn = len(results.runs.get("snapshot", ()))
-    for title, take in order_for_round(scenarios, turn):
+    round_number = len(results.runs.get("snapshot", ()))
+    for title, take in order_for_round(scenarios, round_number):
         results.add(title, take())
 
 
@@ -312,16 +347,17 @@ def _add_member_to_large_etcd(results: Results) -> None:
     results.add_value("etcd gap", etcd_gap)
 
 
+# The scenarios by their names in the environment variable WORKS.
 WORKS: Mapping[str, Callable[[Results], None]] = {
     "expand": _expand,
     "writes": _expand_during_writes,
     "hand": _deploy_by_hand,
-    "floor": _run_floor_script,
+    "floor": _run_ssh_script,
     "playbook": _run_playbook,
     "single": _add_single_nodes,
     "kubeadm": _join_with_kubeadm,
 }
-# These have a lab of their own, whose master serves the imitation of MetalK8s's deployment.
+# These scenarios need a different lab, which imitates MetalK8s's Salt states.
 WORKS_ON_METALK8S: Mapping[str, Callable[[Results], None]] = {
     "metalk8s": _expand_on_metalk8s,
     "metalk8s-hand": _deploy_by_hand_on_metalk8s,
@@ -332,11 +368,12 @@ WORKS_ON_METALK8S: Mapping[str, Callable[[Results], None]] = {
 }
 
 
-def seconds_after_preparation(report: Mapping[str, Any], name: str) -> float:
-    """Return the seconds from the end of a node's step ``prepare`` to the end of the run.
+def compute_seconds_after_preparation(report: Mapping[str, Any], name: str) -> float:
+    """Return the seconds from the end of a node's ``prepare`` step to the end of the reported run.
 
-    A report without that step counts from the start of the deployment, which then prepares the
-    host itself.
+    This is the part of an expansion that compares with ``kubeadm join`` on an installed host. If
+    the node has no such step, count from the start of its ``deploy`` step, which then includes the
+    installation.
     """
     [node] = [node for node in report["nodes"] if node["name"] == name]
     ends = []
@@ -351,39 +388,41 @@ def seconds_after_preparation(report: Mapping[str, Any], name: str) -> float:
     return float(report["started"] + report["elapsed"] - begin)
 
 
-def build_rows(results: Results) -> Iterator[Line]:
-    """Yield the rows of all scenarios that were measured."""
+def build_rows(results: Results) -> Iterator[Row]:
+    """Yield every result row for which ``results`` has the measurements."""
     for comparison in COMPARISONS:
-        if {comparison.ours, comparison.peer} <= set(results.runs):
-            yield Row(
-                comparison.what,
+        if {comparison.ours, comparison.baseline} <= set(results.runs):
+            yield ComparisonRow(
+                comparison.title,
                 results.median(comparison.ours, comparison.value),
-                comparison.peer_title,
-                results.median(comparison.peer, comparison.value),
+                comparison.baseline_title,
+                results.median(comparison.baseline, comparison.value),
                 comparison.limit,
-                comparison.faster,
+                comparison.is_speedup,
                 aim=comparison.aim,
             )
-    for bound in BOUNDS:
-        if values := results.values.get(bound.title):
-            yield Bounded(bound.what, max(values), bound.limit, bound.unit, bound.aim)
+    for metric in ABSOLUTE_LIMITS:
+        if values := results.values.get(metric.key):
+            yield LimitRow(metric.title, max(values), metric.limit, metric.unit, metric.aim)
     yield from _build_cpu_rows(results)
 
 
-def _build_cpu_rows(results: Results) -> Iterator[Line]:
-    """Yield the CPU seconds of each scenario, and those of the whole expansion by host."""
+def _build_cpu_rows(results: Results) -> Iterator[Row]:
+    """Yield each scenario's median CPU seconds, and for ``expand`` also those of each host."""
     if expansions := results.runs.get("expand"):
-        yield Row(
-            f"{GUIDE_EXPANSION}: CPU",
+        yield ComparisonRow(
+            f"{FOUR_NODE_TITLE}: CPU",
             results.median("expand", lambda run: run.cpu_total),
             f"allowed; {EARLIER_CPU_S} when the limit was set",
             MAX_CPU_S,
             1,
             aim=AIM_CPU_S / MAX_CPU_S,
         )
-        for host in expansions[0].cpu:
-            used = statistics.median(run.cpu[host] for run in expansions)
-            yield Figure(f"CPU of expand on {host}", used)
+        for host in expansions[0].cpu_by_host:
+            used = statistics.median(run.cpu_by_host[host] for run in expansions)
+            yield MeasurementRow(f"CPU of expand on {host}", used)
     for title, runs in results.runs.items():
-        if runs[0].cpu:
-            yield Figure(f"CPU of {title}", results.median(title, lambda run: run.cpu_total))
+        if runs[0].cpu_by_host:
+            yield MeasurementRow(
+                f"CPU of {title}", results.median(title, lambda run: run.cpu_total)
+            )

@@ -1,6 +1,6 @@
-"""Perform the four-node expansion with an Ansible playbook.
+"""Baseline: add four nodes with an Ansible playbook, without Salt or safety checks.
 
-Ansible runs on this machine, in the network of the lab.
+Ansible runs on this machine, in the lab's network namespace.
 """
 
 from __future__ import annotations
@@ -16,8 +16,17 @@ from typing import Any
 import yaml
 
 from bench import ansible
-from bench.expansion.cluster import DIRECTORY, HERE, IMAGES, read, verify
-from bench.expansion.lab import ADDRESS, BOOTSTRAP, NAME, NODES, SSH_KEY, Node, Run, measure_run
+from bench.expansion.cluster import HERE, IMAGES, SCRIPT_DIRECTORY, read_archive, verify
+from bench.expansion.lab import (
+    BOOTSTRAP,
+    BOOTSTRAP_ADDRESS,
+    NAME,
+    NODES,
+    SSH_KEY,
+    Node,
+    Run,
+    measure_run,
+)
 from bench.expansion.salt import HOSTS
 
 TIMEOUT_S = 900
@@ -27,15 +36,19 @@ CONTROLLER = "controller"
 
 
 def expand() -> Run:
-    """Run the playbook for all four nodes; the CPU time includes Ansible's own."""
+    """Run the playbook and return its measurements. The CPU time includes that of Ansible."""
     program = ansible.ensure_program("ansible-playbook")
     with tempfile.TemporaryDirectory(prefix="metalk8s-expand-bench-") as directory:
         base = Path(directory)
-        kit = base / "kit.tar"
-        kit.write_bytes(read(BOOTSTRAP, "-C", DIRECTORY, "node.tar", "master.tar", "SHA256SUMS"))
-        subprocess.run(["tar", "-C", directory, "-xf", str(kit)], check=True)
-        sums = checksums((base / "SHA256SUMS").read_text())
-        (base / "inventory.yaml").write_text(yaml.safe_dump(inventory(NODES, directory, sums)))
+        config_archive = base / "config.tar"
+        config_archive.write_bytes(
+            read_archive(BOOTSTRAP, "-C", SCRIPT_DIRECTORY, "node.tar", "master.tar", "SHA256SUMS")
+        )
+        subprocess.run(["tar", "-C", directory, "-xf", str(config_archive)], check=True)
+        sums = parse_checksums((base / "SHA256SUMS").read_text())
+        (base / "inventory.yaml").write_text(
+            yaml.safe_dump(build_inventory(NODES, directory, sums))
+        )
         command = [
             *("nsenter", f"--net=/run/netns/{NAME}", str(program), f"--forks={FORKS}"),
             *("--inventory", str(base / "inventory.yaml"), str(HERE / "playbook.yaml")),
@@ -44,14 +57,20 @@ def expand() -> Run:
             before = _read_children_cpu_seconds()
             _run(command, base)
             controller = _read_children_cpu_seconds() - before
-        run.cpu[CONTROLLER] = controller
+        run.cpu_by_host[CONTROLLER] = controller
     verify([node.name for node in NODES])
     return run
 
 
-def inventory(nodes: Sequence[Node], kit: str, sums: Mapping[str, str]) -> dict[str, Any]:
-    """Return the inventory with the groups and variables that the playbook uses."""
-    hosts: dict[str, Any] = {BOOTSTRAP: {"ansible_host": ADDRESS}}
+def build_inventory(
+    nodes: Sequence[Node], config_dir: str, sums: Mapping[str, str]
+) -> dict[str, Any]:
+    """Return the Ansible inventory with the groups and variables that playbook.yaml uses.
+
+    ``config_dir`` holds the archives from pack-config.sh. ``sums`` has the SHA-256 of each file
+    that the nodes download.
+    """
+    hosts: dict[str, Any] = {BOOTSTRAP: {"ansible_host": BOOTSTRAP_ADDRESS}}
     for node in nodes:
         hosts[node.name] = {
             "ansible_host": node.address,
@@ -62,8 +81,8 @@ def inventory(nodes: Sequence[Node], kit: str, sums: Mapping[str, str]) -> dict[
     shared = {
         "ansible_user": "root",
         "ansible_ssh_private_key_file": str(SSH_KEY),
-        "bootstrap_address": ADDRESS,
-        "kit": kit,
+        "bootstrap_address": BOOTSTRAP_ADDRESS,
+        "config_dir": config_dir,
         "sums": dict(sums),
     }
     groups = {
@@ -75,8 +94,8 @@ def inventory(nodes: Sequence[Node], kit: str, sums: Mapping[str, str]) -> dict[
     return {"all": {"hosts": hosts, "vars": shared, "children": children}}
 
 
-def checksums(text: str) -> dict[str, str]:
-    """Return the SHA-256 of each file in the output of ``sha256sum``."""
+def parse_checksums(text: str) -> dict[str, str]:
+    """Parse the output of ``sha256sum`` into a mapping from file name to digest."""
     pairs = (line.split(maxsplit=1) for line in text.splitlines())
     return {name: digest for digest, name in pairs}
 

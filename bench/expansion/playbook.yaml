@@ -1,5 +1,11 @@
-# The four-node expansion from blank hosts, with built-in modules. The inventory has the groups bootstrap, nodes and
-# control_plane, and for each node: address, roles, images. Variables: bootstrap_address, kit (a directory), sums.
+# Add unprovisioned lab hosts to the cluster, using only Ansible's built-in modules. This is a baseline for `expand`.
+#
+# playbook.py generates the inventory:
+# - the groups bootstrap, nodes (all new hosts) and control_plane;
+# - for each new host: address, roles and images;
+# - bootstrap_address: the host that serves the programs and images;
+# - config_dir: the local directory with the archives from pack-config.sh;
+# - sums: the SHA-256 of each file to download, by path.
 - name: Register the Nodes
   hosts: bootstrap
   gather_facts: false
@@ -30,13 +36,13 @@
   # Each host continues as soon as it can.
   strategy: free
   tasks:
-    - name: Copy the files of the node
+    - name: Copy the node's configuration files
       ansible.builtin.unarchive:
-        src: "{{ kit }}/{{ 'master' if 'master' in roles else 'node' }}.tar"
+        src: "{{ config_dir }}/{{ 'master' if 'master' in roles else 'node' }}.tar"
         dest: /
         owner: root
         group: root
-    - name: Fill in the name and the address
+    - name: Substitute the node's name and address
       ansible.builtin.shell: |
         shopt -s nullglob
         sed -i 's/\b{{ bootstrap_address }}\b/{{ address }}/g; s/\bbootstrap\b/{{ inventory_hostname }}/g' \
@@ -46,12 +52,12 @@
         install -d /var/cache/bench/images
       args:
         executable: /bin/bash
-    - name: Copy the script for keys
+    - name: Copy the key generation script
       ansible.builtin.copy:
         src: keys.sh
         dest: /var/cache/bench/keys.sh
         mode: "0755"
-    - name: Make keys and requests
+    - name: Generate keys and certificate signing requests
       ansible.builtin.shell: /var/cache/bench/keys.sh {{ inventory_hostname }} {{ address }} {{ roles | join(',') }} | base64
       register: requests
     - name: Sign the requests
@@ -64,16 +70,16 @@
       ansible.builtin.shell: base64 -d | tar -C /etc/kubernetes/pki -xf -
       args:
         stdin: "{{ certificates.stdout }}"
-    - name: Fetch the archive
+    - name: Download the node's programs
       ansible.builtin.get_url:
         url: http://{{ bootstrap_address }}:8080/node.tar
         dest: /var/cache/bench/node.tar
         checksum: sha256:{{ sums['node.tar'] }}
-    - name: Unpack the archive
+    - name: Unpack the node's programs
       ansible.builtin.command: >-
         tar --extract --file /var/cache/bench/node.tar --directory / --no-same-owner --preserve-permissions
         --keep-directory-symlink
-    - name: Apply the settings of the kernel
+    - name: Apply the kernel settings
       ansible.builtin.shell: >-
         ldconfig; modprobe --all overlay br_netfilter 2>/dev/null; sysctl --quiet --load /etc/sysctl.d/90-metalk8s.conf
     - name: Start container runtime and API proxy
@@ -143,8 +149,8 @@
       ansible.builtin.uri:
         url: https://{{ address }}:6443/readyz
         ca_path: /etc/kubernetes/pki/ca.crt
-      register: answered
-      until: answered is succeeded
+      register: readyz
+      until: readyz is succeeded
       retries: 120
       delay: 1
 

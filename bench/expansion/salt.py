@@ -1,4 +1,4 @@
-"""Expand through this project's public interface: ``expand``, and ``deploy_node`` by hand."""
+"""Time the two ways to add lab nodes with Salt: ``expand``, and ``deploy_node`` run manually."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from typing import Any
 
 from bench import rows
 from bench.expansion.cluster import verify
-from bench.expansion.lab import BOOTSTRAP, NODES, Node, Run, measure_run, on
+from bench.expansion.lab import BOOTSTRAP, NODES, Node, Run, measure_run, run_on
 
 TIMEOUT_S = 3600
+# How many times a short runner function is called to get its median time.
 CALLS = 7
 # Clients of MetalK8s use the local proxy in front of all API servers.
 PROXY_PORT = 7443
@@ -26,16 +27,18 @@ WAIT_FOR_CONTROLLER_MANAGERS = (
 
 
 def expand(
-    *names: str, writes: bool = False, nodes: Sequence[Node] = NODES
+    *names: str, measure_downtime: bool = False, nodes: Sequence[Node] = NODES
 ) -> tuple[Run, dict[str, Any]]:
-    """Expand to all ``nodes``, or to the named ones; return the measurement and the report.
+    """Add nodes with ``salt-run metalk8s_expand.expand``. Return the measurements and its report.
 
-    With ``writes``, a client writes during the run. Its CPU time, and the cost of its requests,
-    are included.
+    ``names`` selects the nodes to add (default: all). CPU time is measured on the bootstrap node
+    and on ``nodes``. If ``measure_downtime`` is set, a client writes to the Kubernetes API
+    throughout, to find the longest gap between writes. The measured CPU time then includes that
+    load.
     """
     selection = [f"nodes={','.join(names)}"] if names else []
-    with measure_run(*_list_hosts(nodes), port=PROXY_PORT if writes else 0) as run:
-        text = on(
+    with measure_run(*_list_hosts(nodes), port=PROXY_PORT if measure_downtime else 0) as run:
+        text = run_on(
             BOOTSTRAP,
             *_build_runner_command("metalk8s_expand.expand", *selection),
             timeout=TIMEOUT_S,
@@ -49,25 +52,26 @@ def expand(
 
 
 def time_runner_functions(*functions: str) -> list[Run]:
-    """Call each runner function repeatedly, without arguments, and return the median durations.
+    """Return the median elapsed time of ``salt-run FUNCTION`` for each of the functions.
 
-    A single call of a second or two varies by a quarter.
+    Each is called several times, because a call of one or two seconds varies by a quarter.
     """
     calls = [
-        partial(on, BOOTSTRAP, *_build_runner_command(function), timeout=TIMEOUT_S)
+        partial(run_on, BOOTSTRAP, *_build_runner_command(function), timeout=TIMEOUT_S)
         for function in functions
     ]
     return [Run(seconds) for seconds in rows.time_alternately(CALLS, *calls)]
 
 
 def deploy_by_hand(nodes: Sequence[Node] = NODES) -> Run:
-    """Deploy the nodes by hand, one after another, until their controller managers are up.
+    """Measure the manual procedure: run the ``deploy_node`` orchestration for one node at a time.
 
-    The Nodes are registered before the measurement.
+    The Nodes are registered before the timing starts. It stops when the controller managers are
+    Ready again.
     """
     for node in nodes:
-        manifest = on(BOOTSTRAP, "salt-run", "metalk8s_expand.manifest", node.name)
-        on(BOOTSTRAP, "kubectl", "apply", "--filename=-", data=manifest)
+        manifest = run_on(BOOTSTRAP, "salt-run", "metalk8s_expand.manifest", node.name)
+        run_on(BOOTSTRAP, "kubectl", "apply", "--filename=-", data=manifest)
     with measure_run(*_list_hosts(nodes)) as run:
         for node in nodes:
             pillar = json.dumps({"orchestrate": {"node_name": node.name}})
@@ -77,8 +81,8 @@ def deploy_by_hand(nodes: Sequence[Node] = NODES) -> Run:
                 f"saltenv={SALTENV}",
                 f"pillar={pillar}",
             )
-            on(BOOTSTRAP, *command, timeout=TIMEOUT_S)
-        on(BOOTSTRAP, *WAIT_FOR_CONTROLLER_MANAGERS, timeout=TIMEOUT_S)
+            run_on(BOOTSTRAP, *command, timeout=TIMEOUT_S)
+        run_on(BOOTSTRAP, *WAIT_FOR_CONTROLLER_MANAGERS, timeout=TIMEOUT_S)
     verify([node.name for node in nodes])
     return run
 

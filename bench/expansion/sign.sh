@@ -1,5 +1,6 @@
 #!/bin/bash
-# On the bootstrap node: sign the requests of an archive on stdin and print an archive of the certificates.
+# Sign the certificate signing requests from keys.sh with the cluster's CAs. Runs on the bootstrap node.
+# Usage: sign.sh <REQUESTS.tar >CERTIFICATES.tar
 set -euo pipefail
 pki=/etc/kubernetes/pki
 scratch=$(mktemp -d)
@@ -8,11 +9,11 @@ cd "$scratch"
 tar -xf -
 find . -name '*.csr' | while read -r csr; do
     case "$csr" in
-        ./etcd/* | ./apiserver-etcd-client.csr) authority=etcd/ca ;;
-        ./front-proxy-client.csr) authority=front-proxy-ca ;;
-        *) authority=ca ;;
+        ./etcd/* | ./apiserver-etcd-client.csr) ca=etcd/ca ;;
+        ./front-proxy-client.csr) ca=front-proxy-ca ;;
+        *) ca=ca ;;
     esac
-    openssl x509 -req -in "$csr" -out "${csr%.csr}.crt" -CA "$pki/$authority.crt" -CAkey "$pki/$authority.key" -days 365 \
+    openssl x509 -req -in "$csr" -out "${csr%.csr}.crt" -CA "$pki/$ca.crt" -CAkey "$pki/$ca.key" -days 365 \
         -copy_extensions copyall 2>/dev/null
 done
 find . -name '*.crt' -print0 | tar --null --files-from=- -cf -

@@ -1,7 +1,8 @@
 """Take and verify an etcd snapshot as ``expand`` does, and print its report as JSON.
 
-This script runs in the Salt master's container: ``python3 take_snapshot.py URL DIRECTORY CA CERT
-KEY``, with the library on ``PYTHONPATH``.
+This script runs in the Salt master's container, with the extension's library on ``PYTHONPATH``:
+
+    python3 take_snapshot.py URL DIRECTORY CA CERT KEY
 """
 
 from __future__ import annotations

@@ -18,11 +18,14 @@ from itertools import pairwise
 INTERVAL_S = 0.05
 REQUEST_TIMEOUT_S = 5
 MAX_DURATION_S = 3600
-REQUEST = json.dumps({"key": base64.b64encode(b"/bench/writer").decode(), "value": "MQ=="})
+# etcd's JSON gateway expects keys and values in base64.
+KEY = base64.b64encode(b"/bench/writer").decode()
+VALUE = base64.b64encode(b"1").decode()
+REQUEST = json.dumps({"key": KEY, "value": VALUE})
 
 
 def put(connection: http.client.HTTPConnection) -> bool:
-    """Return whether etcd acknowledged a write."""
+    """Write one key to etcd, and return whether etcd acknowledged the write."""
     try:
         connection.request("POST", "/v3/kv/put", REQUEST)
         response = connection.getresponse()
@@ -34,14 +37,16 @@ def put(connection: http.client.HTTPConnection) -> bool:
     return response.status == 200
 
 
-def summarize(started: float, writes: Sequence[float], finished: float) -> dict[str, float]:
-    """Return the number of writes, the longest gap, and the seconds from the start to that gap.
+def summarize(started: float, write_times: Sequence[float], finished: float) -> dict[str, float]:
+    """Return the number of writes, the longest gap between two, and when that gap began.
 
-    The start and the end count as boundaries, so writes that never resume are a gap too.
+    The arguments are monotonic timestamps. ``gap`` is in seconds, and ``gap_at`` in seconds after
+    ``started``. The start and the end count as boundaries, so writes that never resume are a gap
+    too.
     """
-    gaps = pairwise([started, *writes, finished])
+    gaps = pairwise([started, *write_times, finished])
     gap_start, gap_end = max(gaps, key=lambda gap: gap[1] - gap[0])
-    return {"writes": len(writes), "gap": gap_end - gap_start, "gap_at": gap_start - started}
+    return {"writes": len(write_times), "gap": gap_end - gap_start, "gap_at": gap_start - started}
 
 
 def main(host: str, port: str, ca: str, cert: str, key: str) -> None:
@@ -51,13 +56,13 @@ def main(host: str, port: str, ca: str, cert: str, key: str) -> None:
         host, int(port), timeout=REQUEST_TIMEOUT_S, context=context
     )
     started = time.monotonic()
-    writes = []
+    write_times = []
     while not select.select([sys.stdin], [], [], INTERVAL_S)[0]:
         if time.monotonic() - started > MAX_DURATION_S:
             sys.exit(f"the writer was not stopped within {MAX_DURATION_S} s")
         if put(connection):
-            writes.append(time.monotonic())
-    print(json.dumps(summarize(started, writes, time.monotonic())))
+            write_times.append(time.monotonic())
+    print(json.dumps(summarize(started, write_times, time.monotonic())))
 
 
 if __name__ == "__main__":

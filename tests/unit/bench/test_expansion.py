@@ -1,4 +1,4 @@
-"""Test the pure parts of the measurements of whole expansions."""
+"""Test the calculations of the expansion benchmark that need no lab."""
 
 from __future__ import annotations
 
@@ -11,15 +11,20 @@ import yaml
 
 from bench.expansion import cluster, measure, playbook, write_etcd
 from bench.expansion.lab import NODES, Run, read_cgroup_cpu_seconds
-from bench.expansion.measure import Results, build_rows, order_for_round, seconds_after_preparation
-from bench.rows import Bounded, Row
+from bench.expansion.measure import (
+    Results,
+    build_rows,
+    compute_seconds_after_preparation,
+    order_for_round,
+)
+from bench.rows import ComparisonRow, LimitRow
 
 V1 = "9:name=systemd:/payload\n2:cpu,cpuacct:/above/second-cp-1/system.slice\n0::/payload\n"
 V2 = "0::/above/second-cp-1/init.scope\n"
 
 
-def report(*steps: tuple[str, float, float]) -> dict[str, Any]:
-    """Return the report of a run of 90 seconds, with steps as name, start and duration."""
+def make_report(*steps: tuple[str, float, float]) -> dict[str, Any]:
+    """Return the report of a 90-second run. Each step is (name, start offset, duration)."""
     listed = [
         {"name": name, "started": 1000 + start, "elapsed": elapsed}
         for name, start, elapsed in steps
@@ -28,14 +33,14 @@ def report(*steps: tuple[str, float, float]) -> dict[str, Any]:
     return {"started": 1000.0, "elapsed": 90.0, "nodes": nodes}
 
 
-def test_cpu_of_host_is_read_in_hierarchy_that_counts_it(tmp_path: Path) -> None:
+def test_cpu_of_host_is_read_from_cgroup_v1(tmp_path: Path) -> None:
     group = tmp_path / "cpu,cpuacct" / "above" / "second-cp-1"
     group.mkdir(parents=True)
     (group / "cpuacct.usage").write_text("2500000000\n")
     assert read_cgroup_cpu_seconds(tmp_path, V1, "second-cp-1") == 2.5
 
 
-def test_cpu_of_host_is_read_in_unified_hierarchy(tmp_path: Path) -> None:
+def test_cpu_of_host_is_read_from_cgroup_v2(tmp_path: Path) -> None:
     group = tmp_path / "above" / "second-cp-1"
     group.mkdir(parents=True)
     (group / "cpu.stat").write_text("usage_usec 1500000\nuser_usec 1\n")
@@ -48,23 +53,23 @@ def test_cpu_of_unknown_group_is_an_error(tmp_path: Path) -> None:
 
 
 def test_member_counts_from_end_of_preparation() -> None:
-    steps = report(
+    steps = make_report(
         ("preflight", 0, 2), ("prepare", 2, 20), ("prepare: Install", 3, 5), ("deploy", 30, 40)
     )
-    assert seconds_after_preparation(steps, "cp-1") == 68
+    assert compute_seconds_after_preparation(steps, "cp-1") == 68
 
 
 def test_member_without_preparation_counts_from_its_deployment() -> None:
-    steps = report(("preflight", 0, 2), ("deploy: Install", 6, 5), ("deploy", 5, 40))
-    assert seconds_after_preparation(steps, "cp-1") == 85
+    steps = make_report(("preflight", 0, 2), ("deploy: Install", 6, 5), ("deploy", 5, 40))
+    assert compute_seconds_after_preparation(steps, "cp-1") == 85
 
 
-def test_members_must_be_these_voters() -> None:
+def test_etcd_must_have_exactly_the_expected_voters() -> None:
     voter = {"name": "bootstrap"}
-    assert cluster.member_problems([voter, {"name": "cp-1"}], ["cp-1", "bootstrap"]) == []
-    assert cluster.member_problems([voter], ["cp-1", "bootstrap"])
+    assert cluster.find_member_problems([voter, {"name": "cp-1"}], ["cp-1", "bootstrap"]) == []
+    assert cluster.find_member_problems([voter], ["cp-1", "bootstrap"])
     learner = {"name": "cp-1", "isLearner": True}
-    [problem] = cluster.member_problems([voter, learner], ["bootstrap", "cp-1"])
+    [problem] = cluster.find_member_problems([voter, learner], ["bootstrap", "cp-1"])
     assert problem == "etcd has the voters bootstrap among 2 members"
 
 
@@ -77,7 +82,7 @@ def test_node_without_conditions_is_not_ready() -> None:
 
 
 def test_scenarios_of_every_other_round_are_reversed() -> None:
-    assert [list(order_for_round("abc", turn)) for turn in range(2)] == [
+    assert [list(order_for_round("abc", round_number)) for round_number in range(2)] == [
         ["a", "b", "c"],
         ["c", "b", "a"],
     ]
@@ -87,28 +92,33 @@ def test_medians_of_measured_scenarios_are_compared() -> None:
     results = Results()
     for seconds in (90.0, 30.0, 40.0):
         results.add("expand", Run(seconds, {"bootstrap": 50.0, "cp-1": 10.0}, 1.0))
-        results.add("floor", Run(seconds / 2))
+        results.add("ssh script", Run(seconds / 2))
     lines = list(build_rows(results))
-    [beside, cpu] = [line for line in lines if isinstance(line, Row)]
-    assert (beside.ours, beside.peer, beside.limit, beside.aim) == (40.0, 20.0, 2.3, 1.2)
-    assert (cpu.ours, cpu.peer, cpu.ok) == (60.0, 110, True)
+    [time_row, cpu] = [line for line in lines if isinstance(line, ComparisonRow)]
+    assert (time_row.ours, time_row.baseline, time_row.limit, time_row.aim) == (
+        40.0,
+        20.0,
+        2.3,
+        1.2,
+    )
+    assert (cpu.ours, cpu.baseline, cpu.ok) == (60.0, 110, True)
 
 
 def test_comparisons_have_the_expected_limits() -> None:
     limits = {
-        (comparison.ours, comparison.peer): (comparison.limit, comparison.aim)
+        (comparison.ours, comparison.baseline): (comparison.limit, comparison.aim)
         for comparison in measure.COMPARISONS
     }
     assert limits[("expand", "hand")] == (0.85, 0.45)
     assert limits[("expand on MetalK8s", "hand on MetalK8s")] == (0.4, 0.3)
     assert limits[("snapshot", "etcdctl snapshot")] == (1.5, 1)
-    assert limits[("expand", "floor")] == (2.3, 1.2)
+    assert limits[("expand", "ssh script")] == (2.3, 1.2)
     assert limits[("expand", "playbook")] == (1, 2)
     assert limits[("prepared member", "kubeadm member")] == (0.6, 0.35)
     assert limits[("worker", "kubeadm worker")] == (8, 5)
-    assert limits[("expand again", "bare runner")] == (2, 1.5)
-    assert limits[("expand beside writes", "kubeadm member")] == (1, 0.5)
-    assert limits[("member beside writes", "kubeadm member")] == (1, 0.5)
+    assert limits[("expand again", "test.arg")] == (2, 1.5)
+    assert limits[("expand during writes", "kubeadm member")] == (1, 0.5)
+    assert limits[("member during writes", "kubeadm member")] == (1, 0.5)
 
 
 @pytest.mark.parametrize(
@@ -123,7 +133,7 @@ def test_disturbance_in_one_round_misses_the_limit(title: str, limit: float) -> 
     results.add_value(title, limit + 0.5)
 
     [line] = build_rows(results)
-    assert isinstance(line, Bounded)
+    assert isinstance(line, LimitRow)
     assert (line.value, line.ok) == (limit + 0.5, False)
     assert "MISSED" in str(line)
 
@@ -141,8 +151,8 @@ def test_row_is_reported_once_right_after_its_last_round(monkeypatch: pytest.Mon
     monkeypatch.setenv("LAB_AS_IT_IS", "1")
     monkeypatch.setenv("KEEP_LAB", "1")
     with mock.patch.object(measure, "WORKS_ON_METALK8S", scenarios):
-        for line in measure.rows():
-            assert isinstance(line, Bounded)
+        for line in measure.run_benchmarks():
+            assert isinstance(line, LimitRow)
             events.append(line.value)
 
     assert events == ["other", "value", "value", 3, "other"]
@@ -162,9 +172,11 @@ def test_longest_gap_between_etcd_writes(writes: list[float], gap: float, gap_at
 
 
 def test_inventory_defines_what_the_playbook_uses() -> None:
-    sums = playbook.checksums("aa  node.tar\nbb  images/etcd.tar\n")
+    sums = playbook.parse_checksums("aa  node.tar\nbb  images/etcd.tar\n")
     assert sums == {"node.tar": "aa", "images/etcd.tar": "bb"}
-    inventory = yaml.safe_load(yaml.safe_dump(playbook.inventory(NODES, "/kit", sums)))["all"]
+    inventory = yaml.safe_load(yaml.safe_dump(playbook.build_inventory(NODES, "/config", sums)))[
+        "all"
+    ]
     assert set(inventory["children"]["control_plane"]["hosts"]) == {"cp-1", "cp-2"}
     assert "coredns" in inventory["hosts"]["infra-1"]["images"]
     plays = yaml.safe_load((cluster.HERE / "playbook.yaml").read_text())

@@ -1,4 +1,4 @@
-"""Test the large-cluster benchmark with a fake fleet."""
+"""Test the limits of the large-cluster benchmark, using fixed measurements."""
 
 from __future__ import annotations
 
@@ -6,69 +6,77 @@ import ipaddress
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
 
 import mock
 
 from bench import fleet
-from bench.command import Observer
+from bench.command import ApiCallRecorder, CommandCosts
 from bench.nodes import build_pillar, build_status_report
-from bench.population import Growth
-from bench.rows import Row
+from bench.rows import ComparisonRow
+from bench.simulated_nodes import ExpansionCost
 from metalk8s_expand.config import settings
 from metalk8s_expand.nodes.node_addresses import get_internal_ip, list_internal_ips
 
 
-class FakeFleet:
-    """A fleet whose commands cost the same as kubectl, and whose growth costs ``times`` as much."""
+class FakeSimulatedNodes:
+    """Fixed measurements in place of ``SimulatedNodes``.
 
-    def __init__(self, times: float) -> None:
-        self.times = times
-        self.grown: list[tuple[int, int]] = []
+    Commands cost the same as kubectl. Each added node costs ``cost_ratio`` times as much in the
+    large cluster as in the small one.
+    """
 
-    def grow(self, existing: int, total: int) -> Growth:
-        self.grown.append((existing, total))
-        factor = self.times if len(self.grown) > 1 else 1.0
-        return Growth(factor, factor, factor, factor, factor, report_mb=2.0, page_mb=2.0)
+    def __init__(self, cost_ratio: float) -> None:
+        self.cost_ratio = cost_ratio
+        self.expansions: list[tuple[int, int]] = []
 
-    def resume(self, existing: int, total: int) -> float:
+    def measure_expansion(self, existing: int, total: int) -> ExpansionCost:
+        self.expansions.append((existing, total))
+        factor = self.cost_ratio if len(self.expansions) > 1 else 1.0
+        return ExpansionCost(factor, factor, factor, factor, json_report_mb=2.0, html_report_mb=2.0)
+
+    def compare_orchestrations(self, small: int, large: int) -> tuple[float, float]:
+        return 1.0, self.cost_ratio
+
+    def measure_resume(self, existing: int, total: int) -> float:
         return 30.0
 
-    def silence(self) -> float:
+    def measure_renewal_gap(self) -> float:
         return 27.0
 
-    def run_pods(self) -> None:
+    def create_pods(self) -> None:
         pass
 
-    def kubectl(self, *arguments: str) -> float:
+    def measure_kubectl(self, *arguments: str) -> float:
         return 2.0
 
-    def command(self, function: str) -> tuple[float, dict[str, Any]]:
-        return 2.0, {"memory": 300.0, "cpu": 1.0}
+    def measure_command(self, function: str) -> tuple[float, CommandCosts]:
+        return 2.0, {"memory_mb": 300.0, "cpu_s": 1.0}
 
 
-def measure_rows(patches: ExitStack, fake_fleet: FakeFleet) -> dict[str, Row]:
-    """Return the rows of this fleet with 5,000 Nodes, by title."""
+def measure_rows(patches: ExitStack, simulator: FakeSimulatedNodes) -> dict[str, ComparisonRow]:
+    """Run the benchmark for 5,000 nodes on the fake, and return its comparisons by title."""
 
     @contextmanager
-    def provide_fleet(*_: object) -> Iterator[FakeFleet]:
-        yield fake_fleet
+    def provide_simulator(*_: object) -> Iterator[FakeSimulatedNodes]:
+        yield simulator
 
-    patches.enter_context(mock.patch.object(fleet, "running", provide_fleet))
-    patches.enter_context(mock.patch.object(fleet, "populated", provide_fleet))
-    return {line.what: line for line in fleet.rows(5000) if isinstance(line, Row)}
+    patches.enter_context(mock.patch.object(fleet, "run_api_server", provide_simulator))
+    patches.enter_context(mock.patch.object(fleet, "simulate_nodes", provide_simulator))
+    return {
+        line.title: line for line in fleet.run_benchmarks(5000) if isinstance(line, ComparisonRow)
+    }
 
 
 def test_rows_have_the_expected_limits(patches: ExitStack) -> None:
-    fake_fleet = FakeFleet(1.3)
-    rows = measure_rows(patches, fake_fleet)
-    assert fake_fleet.grown == [(400, 500), (4000, 5000)]
+    simulator = FakeSimulatedNodes(1.3)
+    rows = measure_rows(patches, simulator)
+    assert simulator.expansions == [(400, 500), (4000, 5000)]
     assert [row.limit for row in rows.values()] == [1.3] * 5 + [1] * 9 + [0.5]
     assert all(row.ok for row in rows.values())
 
 
 def test_growing_cost_of_each_node_misses_the_limit(patches: ExitStack) -> None:
-    rows = measure_rows(patches, FakeFleet(1.4))
+    rows = measure_rows(patches, FakeSimulatedNodes(1.4))
     assert sum(not row.ok for row in rows.values()) == 5
 
 
@@ -80,8 +88,8 @@ def test_every_connection_to_node_stays_on_loopback() -> None:
         assert node.address in list_internal_ips(request)
 
 
-def test_silence_lasts_from_confirmation_to_next_response() -> None:
-    observer = Observer()
-    assert observer.silence == 0
-    observer.renewals += [(1.0, 1.5), (13.0, 14.0), (20.0, 20.1)]
-    assert observer.silence == 13.0
+def test_renewal_gap_lasts_from_one_request_to_the_next_response() -> None:
+    recorder = ApiCallRecorder()
+    assert recorder.max_renewal_gap_s == 0
+    recorder.renewals += [(1.0, 1.5), (13.0, 14.0), (20.0, 20.1)]
+    assert recorder.max_renewal_gap_s == 13.0

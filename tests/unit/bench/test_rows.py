@@ -10,11 +10,11 @@ import pytest
 
 from bench import __main__ as program
 from bench import rows
-from bench.rows import Figure, Line, Row
+from bench.rows import ComparisonRow, MeasurementRow, Row
 
 
 @pytest.mark.parametrize(
-    ("ours", "peer", "limit", "faster", "ratio", "ok"),
+    ("ours", "baseline", "limit", "is_speedup", "ratio", "ok"),
     [
         (3.0, 2.0, 1.5, False, 1.5, True),
         (3.1, 2.0, 1.5, False, 1.55, False),
@@ -25,16 +25,16 @@ from bench.rows import Figure, Line, Row
     ],
 )
 def test_row_reports_whether_its_ratio_is_within_the_limit(
-    ours: float, peer: float, limit: float, faster: bool, ratio: float, ok: bool
+    ours: float, baseline: float, limit: float, is_speedup: bool, ratio: float, ok: bool
 ) -> None:
-    row = Row("it", ours, "the peer", peer, limit, faster)
+    row = ComparisonRow("it", ours, "the baseline", baseline, limit, is_speedup)
     assert row.ratio == pytest.approx(ratio)
     assert row.ok is ok
     assert ("MISSED" not in str(row)) is ok
 
 
 @pytest.mark.parametrize(
-    ("ours", "faster", "suffix"),
+    ("ours", "is_speedup", "suffix"),
     [
         (1.0, False, "; aim <= 0.5 reached"),
         (1.5, False, "; aim <= 0.5 not reached"),
@@ -42,9 +42,11 @@ def test_row_reports_whether_its_ratio_is_within_the_limit(
     ],
 )
 def test_missed_aim_is_reported_and_is_not_a_failure(
-    ours: float, faster: bool, suffix: str
+    ours: float, is_speedup: bool, suffix: str
 ) -> None:
-    row = Row("it", ours, "the peer", 2, 0.5 if faster else 1, faster, aim=0.5)
+    row = ComparisonRow(
+        "it", ours, "the baseline", 2, 0.5 if is_speedup else 1, is_speedup, aim=0.5
+    )
     assert str(row).endswith(suffix)
     assert row.ok
 
@@ -57,25 +59,27 @@ def test_functions_alternate_and_reverse_every_other_round() -> None:
 
 def test_table_contains_all_lines() -> None:
     head, *lines = rows.format_table(
-        [Row("it", 1, "the peer", 2, 3), Figure("that", 4, "MB")]
+        [ComparisonRow("it", 1, "the baseline", 2, 3), MeasurementRow("that", 4, "MB")]
     ).splitlines()
-    assert [line.split()[0] for line in (head, *lines)] == ["what", "it", "that"]
+    assert [line.split()[0] for line in (head, *lines)] == ["benchmark", "it", "that"]
 
 
 @pytest.mark.parametrize(
     ("lines", "code"),
     [
-        ([Row("it", 1, "the peer", 2, 3), Figure("that", 4)], 0),
-        ([Row("it", 9, "the peer", 2, 3), Figure("that", 4)], 1),
+        ([ComparisonRow("it", 1, "the baseline", 2, 3), MeasurementRow("that", 4)], 0),
+        ([ComparisonRow("it", 9, "the baseline", 2, 3), MeasurementRow("that", 4)], 1),
         ([], 1),
     ],
 )
-def test_exit_code_is_one_for_missed_limit_or_no_rows(lines: list[Line], code: int) -> None:
-    def measured() -> Iterator[Line]:
+def test_exit_code_is_one_for_missed_limit_or_no_rows(lines: list[Row], code: int) -> None:
+    def measured() -> Iterator[Row]:
         yield from lines
 
     with mock.patch.object(
-        program.importlib, "import_module", lambda name: types.SimpleNamespace(rows=measured)
+        program.importlib,
+        "import_module",
+        lambda name: types.SimpleNamespace(run_benchmarks=measured),
     ):
         assert program.main(["api"]) == code
 
@@ -87,4 +91,4 @@ def test_unknown_part_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_part_on_real_hosts_runs_only_on_request() -> None:
-    assert not {*program.ON_REQUEST} & {*program.PARTS}
+    assert not {*program.OPTIONAL_PARTS} & {*program.PARTS}

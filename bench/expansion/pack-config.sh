@@ -1,5 +1,7 @@
 #!/bin/bash
-# Pack the files that configure a node, from the bootstrap node: kit.sh DIRECTORY. All peers use the same files.
+# Pack the bootstrap node's configuration files into node.tar (for workers) and master.tar (for control-plane nodes).
+# The baselines that do not use Salt configure new hosts from these archives. Runs on the bootstrap node.
+# Usage: pack-config.sh OUTPUT_DIRECTORY
 set -euo pipefail
 out=$1
 mkdir -p "$out"
@@ -13,7 +15,7 @@ master=(
     etc/kubernetes/manifests/{etcd,kube-apiserver,kube-controller-manager,kube-scheduler}.yaml
     etc/kubernetes/pki/{sa.key,front-proxy-ca.crt,etcd/ca.crt}
 )
-# The kubelet starts each file of ``manifests``, so the Pods are in another directory until they may start.
+# The kubelet starts every static Pod in manifests/ at once, so keep them in ready-pods/ until the node joins etcd.
 tar -C / --transform 's,kubernetes/manifests,kubernetes/ready-pods,' -cf "$out/master.tar" "${node[@]}" "${master[@]}"
 tar -C / -cf "$out/node.tar" "${node[@]}"
 cp /srv/artifacts/SHA256SUMS "$out/"

@@ -1,6 +1,7 @@
-"""The peer with the least overhead: raw HTTP requests with the standard library.
+"""A minimal Kubernetes API client that uses only ``http.client``.
 
-Request bodies are built before the measurement starts.
+It is the baseline for the extension's client: request bodies are serialized before the timing
+starts, and responses are not parsed. The benchmarks also use it to create objects in bulk.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ CONNECTIONS = 16
 
 
 class Request(NamedTuple):
-    """A request that is ready to send."""
+    """An HTTP request to the API server, with its body already serialized."""
 
     method: str
     path: str
@@ -26,8 +27,8 @@ class Request(NamedTuple):
     content_type: str = "application/json"
 
 
-class Bare:
-    """Persistent connections to an API server with an administrator's certificate."""
+class RawHttpClient:
+    """A pool of persistent HTTPS connections to an API server, authenticated as cluster admin."""
 
     def __init__(self, server: ApiServer) -> None:
         pki = server.root / "pki"
@@ -60,7 +61,7 @@ class Bare:
         with ThreadPoolExecutor(len(self._connections)) as pool:
             list(pool.map(_send_all, self._connections, batches))
 
-    def send_in_turn(self, requests: Sequence[Request]) -> None:
+    def send_sequentially(self, requests: Sequence[Request]) -> None:
         """Send all requests, one after another on one connection."""
         _send_all(self._connections[0], requests)
 
