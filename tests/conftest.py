@@ -1,4 +1,4 @@
-"""Makes the library importable from where this run takes it: the tree, as Salt's sync does, or what pip has installed."""
+"""Shared test setup. Makes the library importable, from the source tree or the installed wheel."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from saltfactories.plugins.event_listener import EventListener
 from tests import extension
 
 sys.path.insert(0, str(extension.LIBRARY))
-# The lab's hosts start beside the tests: how long one example takes says nothing. The same examples
-# each time let a change fail for its own faults alone; ``make properties`` draws new ones.
+# There is no deadline, because lab hosts may be starting while the tests run. The examples are the
+# same on every run, so a change fails only for its own bugs; ``make properties`` draws new ones.
 USUAL = hypothesis.settings(
     deadline=None,
     derandomize=True,
@@ -37,14 +37,14 @@ def pytest_report_header() -> str:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_sessionstart(session: pytest.Session) -> Iterator[None]:
-    """Let the log server of pytest-salt-factories listen on loopback alone."""
+    """Bind the log server of pytest-salt-factories to loopback only."""
     session.config.pluginmanager.get_plugin("saltfactories-log-server").log_host = "127.0.0.1"
     yield
 
 
 @pytest.fixture(scope="session")
 def event_listener() -> Iterator[EventListener]:
-    """Receive the events of started masters, on loopback alone."""
+    """Receive the events of running masters, on loopback only."""
     listener = EventListener()
     listener.host = "127.0.0.1"
     with listener:
@@ -68,14 +68,14 @@ def root() -> Path:
 
 @pytest.fixture
 def patches() -> Iterator[ExitStack]:
-    """Return a stack for the patches of helper functions, which end with the test."""
+    """Return an ExitStack for the patches of helper functions, which are undone after the test."""
     with ExitStack() as stack:
         yield stack
 
 
 @pytest.fixture(autouse=True, scope="session")
 def _one_extension() -> Iterator[None]:
-    """Check that every import of the extension comes from the place that the header names."""
+    """Check that the extension is only imported from the path shown in the report header."""
     import metalk8s_expand.errors
 
     assert (
@@ -87,7 +87,7 @@ def _one_extension() -> Iterator[None]:
 
 @pytest.fixture(autouse=True, scope="session")
 def _no_early_log() -> None:
-    """Salt keeps early messages to print them at exit, when pytest has closed its streams."""
+    """Drop Salt's buffered early logs. It prints them at exit, after pytest closed its streams."""
     import salt._logging
 
     salt._logging.shutdown_temp_handler()

@@ -1,11 +1,11 @@
-"""The commands and outputs of the manual, so that what is tested is what an operator types and sees.
+"""Parse the commands and outputs in the manual, so that tests run exactly what operators type.
 
-A mark above a block of commands says how the block is tested. It is a comment of the page, and holds
-for all blocks until the next mark:
+A marker above a block of commands says how the block is tested. It is an HTML comment, and applies
+to all blocks up to the next marker:
 
 ``<!-- run: SITUATION -->``
-    ``tests/lab`` types the block in one of ``SITUATIONS``. Each command must end with exit code 0; with
-    ``, exit code N`` the last one must end with N.
+    ``tests/lab`` runs the block in one of ``SITUATIONS``. Each command must exit with code 0; with
+    ``, exit code N`` the last one must exit with N.
 ``<!-- tested: tests/lab/test_x.py -->``
     These tests, separated by commas, run the commands with other names and values.
 ``<!-- not tested: REASON -->``
@@ -41,7 +41,7 @@ _OPTION = re.compile(r" ([a-z_]+)=")
 
 @dataclass(frozen=True)
 class Command:
-    """A command in one line, and the host in its prompt; without a host it is empty."""
+    """A single-line command. ``where`` is the host in its prompt, or empty if there is none."""
 
     where: str
     text: str
@@ -49,7 +49,7 @@ class Command:
 
 @dataclass(frozen=True)
 class Mark:
-    """What a mark says; without a mark all is empty."""
+    """A parsed marker. All fields are empty for a block that has no marker."""
 
     situation: str = ""
     code: int = 0
@@ -58,7 +58,7 @@ class Mark:
 
     @classmethod
     def parse(cls, kind: str, text: str) -> Mark:
-        """Return the mark of this kind with the text behind its colon."""
+        """Parse a marker from its kind and the text after the colon."""
         if kind == "tested":
             return cls(tests=tuple(re.split(r",\s*", text)))
         if kind == "not tested":
@@ -69,7 +69,7 @@ class Mark:
 
 @dataclass(frozen=True)
 class Block:
-    """A block of commands: its page and line, its lines, its mark, and the output that is shown."""
+    """A block of commands, with its location in the manual, its marker and its sample output."""
 
     page: str
     line: int
@@ -87,13 +87,13 @@ class Block:
 
     @property
     def commands(self) -> list[Command]:
-        """Return the commands in one line each."""
-        typed = (_PROMPT.fullmatch(line) for line in self._joined())
-        return [Command(found[1] or "", found[2]) for found in typed if found]
+        """Return the commands, with continuation lines joined."""
+        matches = (_PROMPT.fullmatch(line) for line in self._joined())
+        return [Command(match[1] or "", match[2]) for match in matches if match]
 
     @property
     def printed(self) -> list[str]:
-        """Return the lines that are no command."""
+        """Return the lines that are not commands."""
         return [line for line in self._joined() if not _PROMPT.fullmatch(line)]
 
     def _joined(self) -> list[str]:
@@ -115,33 +115,35 @@ def blocks(top: Path = DOCS) -> Iterator[Block]:
 
 
 def steps(page: str) -> dict[int, list[Command]]:
-    """Return the commands below each numbered title of a page."""
+    """Return the commands under each numbered heading of a page."""
     lines = (DOCS / page).read_text(encoding="utf-8").splitlines()
-    titles = {
-        number: int(title[1])
+    headings = {
+        number: int(heading[1])
         for number, line in enumerate(lines)
-        if (title := _TITLE.fullmatch(line))
+        if (heading := _TITLE.fullmatch(line))
     }
-    found: dict[int, list[Command]] = {step: [] for step in titles.values()}
+    commands_by_step: dict[int, list[Command]] = {step: [] for step in headings.values()}
     for block in _blocks(page, lines):
-        above = [step for number, step in titles.items() if number < block.line]
+        above = [step for number, step in headings.items() if number < block.line]
         if above:
-            found[above[-1]] += block.commands
-    return found
+            commands_by_step[above[-1]] += block.commands
+    return commands_by_step
 
 
 def _blocks(page: str, lines: list[str]) -> Iterator[Block]:
-    mark, made, number = Mark(), [], 0
+    mark, page_blocks, number = Mark(), [], 0
     while number < len(lines):
-        if marked := _MARK.fullmatch(lines[number]):
-            mark = Mark.parse(marked[1], marked[2])
+        if marker := _MARK.fullmatch(lines[number]):
+            mark = Mark.parse(marker[1], marker[2])
         elif fence := _FENCE.fullmatch(lines[number]):
-            end = next(at for at in range(number + 1, len(lines)) if lines[at].strip() == "```")
+            end = next(
+                index for index in range(number + 1, len(lines)) if lines[index].strip() == "```"
+            )
             inner = tuple(line.strip() for line in lines[number + 1 : end] if line.strip())
             if fence[1] == "console":
-                made.append(Block(page, number + 1, inner, mark))
-            elif lines[number - 1].strip() == "<!-- shown -->" and made:
-                made[-1].shown.extend(inner)
+                page_blocks.append(Block(page, number + 1, inner, mark))
+            elif lines[number - 1].strip() == "<!-- shown -->" and page_blocks:
+                page_blocks[-1].shown.extend(inner)
             number = end
         number += 1
-    yield from made
+    yield from page_blocks

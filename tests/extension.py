@@ -1,6 +1,7 @@
-"""How the tests get the extension: synced from the tree, or with ``INSTALLED=1`` from a wheel that pip has installed.
+"""Locate the extension under test: the source tree or, with ``INSTALLED=1``, an installed wheel.
 
-Decided once, before anything of it is imported, for this process and for all that tests start.
+The choice is made once, before the extension is imported. It applies to this process and to every
+process that a test starts.
 """
 
 from __future__ import annotations
@@ -22,19 +23,23 @@ _NEVER_SERVED = shutil.ignore_patterns("__pycache__", "*.egg-info", ".mypy_cache
 
 
 def wheel(base: Path) -> Path:
-    """Build the wheel into ``base``, from a copy: the tree keeps no build directory, and stale files of one never get in."""
+    """Build the wheel in ``base``.
+
+    The build uses a copy of the source, so it leaves no build directory in the tree and cannot pick
+    up stale files from one.
+    """
     source = base / "source"
     shutil.copytree(ROOT / "salt", source / "salt", ignore=_NEVER_SERVED)
     for name in ("setup.cfg", "pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source / name)
     _run("build", "--wheel", "--no-isolation", "--outdir", str(base), str(source))
     shutil.rmtree(source)
-    [made] = base.glob("*.whl")
-    return made
+    [wheel_path] = base.glob("*.whl")
+    return wheel_path
 
 
 def install(base: Path) -> Path:
-    """Build the wheel and let pip install it below ``base``; the directory that has to be on Python's path."""
+    """Build the wheel, install it under ``base``, and return the directory for ``sys.path``."""
     site = base / "site-packages"
     _run(
         "pip",
@@ -50,22 +55,22 @@ def install(base: Path) -> Path:
 
 
 def _run(*module: str) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", *module], capture_output=True, text=True, timeout=300, check=False
     )
-    if done.returncode:
+    if result.returncode:
         raise RuntimeError(
-            f"{' '.join(module)} ended with {done.returncode}\n{done.stdout}{done.stderr}"
+            f"{' '.join(module)} ended with {result.returncode}\n{result.stdout}{result.stderr}"
         )
 
 
 def _library() -> Path:
     if not INSTALLED:
         return ROOT / "salt" / "_utils"
-    given = Path(os.environ["INSTALLED"])
-    if given.is_absolute():
-        # The process that started this one set it.
-        return given
+    install_path = Path(os.environ["INSTALLED"])
+    if install_path.is_absolute():
+        # The parent process has already installed the wheel there.
+        return install_path
     base = Path(tempfile.mkdtemp(prefix="metalk8s-expand-"))
     atexit.register(shutil.rmtree, base, ignore_errors=True)
     site = install(base)
@@ -74,7 +79,7 @@ def _library() -> Path:
     return site
 
 
-# What is on Python's path in this run, and the package in it.
+# The directory that this run adds to ``sys.path``, and the package inside it.
 LIBRARY = _library()
 PACKAGE = LIBRARY / "metalk8s_expand"
 
@@ -95,7 +100,7 @@ def load(kind: str, name: str) -> Any:
 
 
 def served(tree: str) -> Path:
-    """Return the path of an SLS tree, which a master's file_roots name."""
+    """Return the path of an SLS tree, for a master's ``file_roots``."""
     if not INSTALLED:
         return ROOT / "salt" / tree
     return PACKAGE / "srv" / ("beside" if tree == "metalk8s_expand" else "salt/metalk8s") / tree
@@ -114,12 +119,12 @@ _OPTIONS = {
 
 
 def tree_options(*kinds: str) -> dict[str, list[str]]:
-    """Return the options by which Salt finds these kinds of plugins in the tree, by default all."""
+    """Return the Salt options that load these kinds of plugins (default: all) from the tree."""
     return {_OPTIONS[kind]: [str(ROOT / "salt" / f"_{kind}")] for kind in kinds or _OPTIONS}
 
 
 def options() -> dict[str, list[str]]:
-    """Return the options by which Salt finds the extension: none if it is installed."""
+    """Return the Salt options that load the extension. None are needed if it is installed."""
     return {} if INSTALLED else tree_options()
 
 

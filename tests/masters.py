@@ -1,6 +1,6 @@
-"""Masters and minions of pytest-salt-factories that have the extension.
+"""Configure pytest-salt-factories masters and minions that have the extension.
 
-Their command lines and loaders need no daemon; ``started()`` starts it.
+Their command lines and loaders work without a daemon. Call ``started()`` to start one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from tests import extension
 
 # Orchestrations take long on a busy machine.
 LIMIT_S = 300
-# Linux has no socket with a longer path, and a command then waits as without the bus.
+# Linux's limit for the path of a Unix socket. With a longer path, there is no bus and commands
+# wait.
 LONGEST_SOCKET = 107
 
 
@@ -33,35 +34,36 @@ def master(
     plugins: Mapping[str, Any] | None = None,
     **options: Any,
 ) -> SaltMaster:
-    """Configure a master below ``base``.
+    """Configure a master under ``base``.
 
-    ``plugins`` are the options by which it finds the extension, by default those of this run.
+    ``plugins`` holds the Salt options that load the extension. The default is that of this test
+    run.
     """
-    made = factories.salt_master_daemon(
+    salt_master = factories.salt_master_daemon(
         "lab_master",
         defaults={"root_dir": str(base)},
         overrides=_options("pytest-master", plugins, options),
     )
-    for bus in silent_bus(Path(made.config["sock_dir"])):
-        made.before_start(bus.close)
-    return made
+    for bus in silent_bus(Path(salt_master.config["sock_dir"])):
+        salt_master.before_start(bus.close)
+    return salt_master
 
 
 def silent_bus(directory: Path) -> list[socket.socket]:
-    """Listen where the event bus of a master that does not run would be, and take no event.
+    """Listen on the event bus sockets of a master that is not running, and ignore all events.
 
-    Without it, each command tries for seconds to send its events.
+    Without this, each command spends seconds trying to send its events.
     """
     directory.mkdir(parents=True, exist_ok=True)
     buses = []
     for name in ("pub", "pull"):
-        place = directory / f"master_event_{name}.ipc"
-        if len(str(place)) > LONGEST_SOCKET:
+        socket_path = directory / f"master_event_{name}.ipc"
+        if len(str(socket_path)) > LONGEST_SOCKET:
             continue
-        place.unlink(missing_ok=True)
+        socket_path.unlink(missing_ok=True)
         bus = socket.socket(socket.AF_UNIX)
-        bus.bind(str(place))
-        # No connection is ever accepted, so all of them wait here.
+        bus.bind(str(socket_path))
+        # Connections are never accepted, so the backlog must hold all of them.
         bus.listen(4096)
         buses.append(bus)
     return buses
@@ -96,14 +98,15 @@ def _options(
 
 def opts(configured: SaltMaster) -> dict[str, Any]:
     """Return the options of a master as its own processes read them."""
-    found: dict[str, Any] = salt.config.master_config(configured.config_file)
-    return found
+    config: dict[str, Any] = salt.config.master_config(configured.config_file)
+    return config
 
 
 def loaders(configured: SaltMinion) -> Loaders:
     """Return the loaders of a minion, in this process.
 
-    They begin with a sync of plugins, for which there is no file and no daemon that waits for it.
+    They normally sync plugins first. That is mocked, because there are no files to sync and no
+    daemon waits for the result.
     """
     with (
         mock.patch.object(salt.utils.extmods, "sync", return_value=([], False)),

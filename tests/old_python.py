@@ -1,4 +1,4 @@
-"""Find the oldest Python that a host may have: 3.6, as the platform-python of Rocky 8 is."""
+"""Find Python 3.6, the oldest that a host may have: it is the platform-python of Rocky 8."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from pathlib import Path
 
 def python_3_6() -> Path | None:
     """Return a Python 3.6 of this machine, on PATH or installed by pyenv, or None."""
-    own = shutil.which("python3.6")
+    on_path = shutil.which("python3.6")
     pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv")
-    found = [*pyenv.glob("versions/3.6.*/bin/python3.6"), *([Path(own)] if own else [])]
-    return found[0].resolve() if found else None
+    candidates = [
+        *pyenv.glob("versions/3.6.*/bin/python3.6"),
+        *([Path(on_path)] if on_path else []),
+    ]
+    return candidates[0].resolve() if candidates else None

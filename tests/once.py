@@ -1,4 +1,4 @@
-"""What is made once for all tests of a run, also when several processes run them."""
+"""Build something once per test run, even when the tests run in several processes."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ import pytest
 
 
 def once(factory: pytest.TempPathFactory, name: str, make: Callable[[Path], object]) -> Path:
-    """Return the directory that ``make`` has filled. The first process that needs it calls ``make``."""
+    """Return a directory that ``make`` has filled. Only the first process calls ``make``."""
     base = factory.getbasetemp()
-    # Each worker of pytest-xdist has a directory of its own in the common one.
+    # Each pytest-xdist worker has its own directory inside a shared one.
     shared = base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
-    place, done = shared / name, shared / f"{name}.done"
+    directory, marker = shared / name, shared / f"{name}.done"
     with (shared / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not done.exists():
-            place.mkdir()
-            make(place)
-            done.touch()
-    return place
+        if not marker.exists():
+            directory.mkdir()
+            make(directory)
+            marker.touch()
+    return directory

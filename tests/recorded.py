@@ -1,11 +1,11 @@
-"""Compare an output that a page shows with the output of another run."""
+"""Compare sample output in the manual with the output of a new run."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
 
-# What differs between two runs that do the same, and the word that stands for it.
+# Patterns for what varies between equivalent runs, and the placeholder for each.
 _DIFFERS = (
     (r"\b\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?Z?", "TIME"),
     (r"\b\d{20}\b", "JOB"),
@@ -14,20 +14,20 @@ _DIFFERS = (
     (r"\b([a-z0-9-]+)_\d+_[0-9a-f]{8}\b", r"\1_PROCESS"),
     (r"(?<![\w.])\d+\.\d+(?=(?:ms|µs|s)?(?![\w.]))", "NUMBER"),
     (r"(?<= )(?:\d+[dhms])+(?= |$)", "AGE"),
-    # The step of a removal for the leader of etcd alone, and what a host holds.
+    # The removal step that only applies to the etcd leader, and the counts of what is on a host.
     (r"\bleadership .*?(?=api_server )", ""),
     (r"\b\d+(?= (?:services|paths|containers)\b)", "COUNT"),
     (r"\bleader [a-z0-9-]+", "leader NODE"),
-    # Members of etcd answer in any order, and of certificates that end at one time any comes first.
+    # etcd members respond in any order, and certificates with the same expiry sort in any order.
     (r"\bhttps://[0-9.]+(?=:2379 is healthy)", "https://MEMBER"),
     (r"(?:[a-z0-9-]+ ){2}(?=TIME NUMBER\b)", "NODE CERTIFICATE "),
 )
 
 
 def words(text: str) -> list[str]:
-    """Return the words of an output that are the same in each run.
+    """Split an output into words, replacing whatever varies between runs with placeholders.
 
-    The width of a column and the end of a line follow from the words that differ.
+    Whitespace is ignored, because column widths and line breaks depend on the varying parts.
     """
     line = " ".join(text.split())
     for pattern, word in _DIFFERS:
@@ -36,18 +36,22 @@ def words(text: str) -> list[str]:
 
 
 def problems(shown: Sequence[str], printed: str) -> list[str]:
-    """Compare the lines that a page shows with what the command prints now.
+    """Compare sample output from the manual with what the command prints now.
 
     A line ``…`` stands for any number of lines.
     """
-    now, place = words(printed), 0
+    actual, position = words(printed), 0
     for part in "\n".join(shown).split("…"):
-        wanted = words(part)
-        found = [at for at in range(place, len(now) + 1) if now[at : at + len(wanted)] == wanted]
-        if not found:
+        expected = words(part)
+        matches = [
+            index
+            for index in range(position, len(actual) + 1)
+            if actual[index : index + len(expected)] == expected
+        ]
+        if not matches:
             return [
-                f"the page shows:        {' '.join(wanted)}",
-                f"the command prints:    {' '.join(now)}",
+                f"the page shows:        {' '.join(expected)}",
+                f"the command prints:    {' '.join(actual)}",
             ]
-        place = found[0] + len(wanted)
+        position = matches[0] + len(expected)
     return []

@@ -1,7 +1,7 @@
-"""Command lines of processes beside a Salt master, and the runner function that each of them runs.
+"""Sample command lines on a Salt master, and the runner function that each of them runs.
 
-The installer and the library each recognize running work by these. The installer cannot import the
-library: it runs on a host that does not have it.
+The installer and the library both use command lines to detect running jobs. The installer cannot
+import the library, because it runs on a host that does not have it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ PYTHON = "/opt/saltstack/salt/bin/python3.10"
 MASTER = f"{PYTHON} /usr/bin/salt-master MainProcess ProcessManager MWorkerQueue MWorker-3"
 ORCHESTRATION = "state.orchestrate"
 
-# Arguments end with a zero byte. A process that has set its title has the title alone.
+# Arguments end with a NUL byte. A process that has set its title shows only the title.
 RUNNERS = {
     "/usr/bin/salt-run\0state.orchestrate\0a\0": ORCHESTRATION,
     f"{PYTHON}\0/usr/bin/salt-run\0--log-level=quiet\0state.orchestrate\0a\0": ORCHESTRATION,

@@ -1,4 +1,4 @@
-"""axe-core, the accessibility checker, from the npm registry: one version, checked by its hash."""
+"""Download axe-core, the accessibility checker, from npm. Its version and hash are pinned."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ def script() -> str:
              f"--pack-destination={folder}"],
             cwd=folder, check=True, timeout=120, capture_output=True,
         )  # fmt: skip
-    hashed = base64.b64encode(hashlib.sha512(archive.read_bytes()).digest()).decode()
-    if f"sha512-{hashed}" != INTEGRITY:
+    digest = base64.b64encode(hashlib.sha512(archive.read_bytes()).digest()).decode()
+    if f"sha512-{digest}" != INTEGRITY:
         raise RuntimeError(
             f"{archive} is not {PACKAGE} {VERSION}: delete it and run the test again"
         )
-    with tarfile.open(archive) as packed:
-        member = packed.extractfile("package/axe.min.js")
+    with tarfile.open(archive) as tar:
+        member = tar.extractfile("package/axe.min.js")
         assert member is not None
         return member.read().decode()

@@ -1,4 +1,4 @@
-"""A headless Chromium, driven by its DevTools protocol: load a page, emulate a screen, evaluate."""
+"""Drive a headless Chromium through the DevTools protocol."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LISTENING = re.compile(r"DevTools listening on (ws://\S+)")
 
 
 class Tab:
-    """One tab. ``messages`` are errors and warnings of the console, and failed loads."""
+    """A browser tab. ``messages`` collects console errors, warnings and failed loads."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, socket: Any) -> None:
         self._loop, self._socket = loop, socket
@@ -33,7 +33,7 @@ class Tab:
         self._loaded = False
 
     def call(self, method: str, **parameters: Any) -> dict[str, Any]:
-        """Call a method of the protocol and return its result."""
+        """Call a DevTools method and return its result."""
         waiting = asyncio.wait_for(self._call(method, parameters), ANSWER_S)
         return self._loop.run_until_complete(waiting)
 
@@ -59,28 +59,28 @@ class Tab:
         self._loop.run_until_complete(waiting)
 
     def evaluate(self, expression: str) -> Any:
-        """Return the value of an expression, of its promise if it is one."""
-        answer = self.call(
+        """Evaluate a JavaScript expression and return its value, awaiting it if it is a promise."""
+        response = self.call(
             "Runtime.evaluate", expression=expression, awaitPromise=True, returnByValue=True
         )
-        if "exceptionDetails" in answer:
-            raise RuntimeError(json.dumps(answer["exceptionDetails"])[:2000])
-        return answer["result"].get("value")
+        if "exceptionDetails" in response:
+            raise RuntimeError(json.dumps(response["exceptionDetails"])[:2000])
+        return response["result"].get("value")
 
     def screenshot(self, target: Path, highest: int = 12000) -> None:
-        """Write a picture of the whole page, or of its first ``highest`` pixels."""
+        """Save a screenshot of the whole page, cropped to a height of ``highest`` pixels."""
         size = self.call("Page.getLayoutMetrics")["cssContentSize"]
         clip = {
             "x": 0, "y": 0, "scale": 1,
             "width": size["width"], "height": min(size["height"], highest),
         }  # fmt: skip
-        answer = self.call("Page.captureScreenshot", clip=clip, captureBeyondViewport=True)
-        target.write_bytes(base64.b64decode(answer["data"]))
+        response = self.call("Page.captureScreenshot", clip=clip, captureBeyondViewport=True)
+        target.write_bytes(base64.b64decode(response["data"]))
 
     def pdf(self, target: Path) -> None:
         """Print the page as PDF with its own page size."""
-        answer = self.call("Page.printToPDF", preferCSSPageSize=True, printBackground=True)
-        target.write_bytes(base64.b64decode(answer["data"]))
+        response = self.call("Page.printToPDF", preferCSSPageSize=True, printBackground=True)
+        target.write_bytes(base64.b64decode(response["data"]))
 
     async def _call(self, method: str, parameters: dict[str, Any]) -> dict[str, Any]:
         self._number += 1
@@ -121,7 +121,7 @@ def program() -> str | None:
 
 @contextmanager
 def browser() -> Iterator[Tab]:
-    """Start Chromium with an empty profile, and end it with the block."""
+    """Start Chromium with an empty profile, and stop it when the block exits."""
     loop = asyncio.new_event_loop()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
         command = [
@@ -144,7 +144,7 @@ def browser() -> Iterator[Tab]:
 
 
 def _address(process: subprocess.Popen[str]) -> str:
-    """Return the address of the protocol, which Chromium prints when it listens."""
+    """Return the DevTools URL, which Chromium prints once it is listening."""
     assert process.stderr is not None
     lines = []
     for line in process.stderr:

@@ -1,6 +1,6 @@
-"""The page of a run in Chromium: a clean console, no request, no accessibility problem, no overflow.
+"""Test the HTML report in Chromium: console errors, network requests, accessibility, overflow.
 
-``PICTURES=DIRECTORY`` keeps a picture of each page there, and the printed page as PDF.
+Set ``PICTURES=DIRECTORY`` to save a screenshot of each report, and its printed version as a PDF.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ DESKTOP, PHONE, A4 = 1200, 390, 700
 OPEN = "document.querySelectorAll('details').forEach(part => { part.open = true })"
 CHECK = """axe.run(document, {resultTypes: ['violations']}).then(result => result.violations.map(
     item => [item.id, item.help, item.nodes.slice(0, 3).map(node => node.html.slice(0, 200))]))"""
-# The widest element outside of tables, which the reader scrolls by themselves.
+# How far the page overflows horizontally. Tables do not count, because they scroll on their own.
 OVERFLOW = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
 
 
 def hostile() -> dict[str, Any]:
-    """Return a report whose names and texts are HTML."""
+    """Return a report with HTML markup injected into its names and messages."""
     stored = json.dumps(run_reports.failed())
     for name in ("worker-1", "cp-2", "SIGTERM", "/snapshots/etcd-1.db"):
         stored = stored.replace(name, "<script>document.title = 1</script><img src=x onerror=x()>")
@@ -63,17 +63,17 @@ def checker() -> str:
 
 @pytest.fixture(scope="module")
 def pages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """Return the page of each report."""
+    """Render each report as HTML, and return the paths by name."""
     folder = tmp_path_factory.mktemp("pages")
     paths = {}
-    for name, made in REPORTS.items():
+    for name, build_report in REPORTS.items():
         paths[name] = folder / f"{name}.html"
-        paths[name].write_text(render_html(made()), encoding="utf-8")
+        paths[name].write_text(render_html(build_report()), encoding="utf-8")
     return paths
 
 
 def keep(tab: Tab, name: str) -> None:
-    """Keep a picture of the page if the caller wants pictures."""
+    """Save a screenshot if ``PICTURES`` is set."""
     folder = os.environ.get("PICTURES")
     if folder:
         Path(folder).mkdir(parents=True, exist_ok=True)
@@ -85,7 +85,7 @@ def keep(tab: Tab, name: str) -> None:
     ids=["desktop light", "desktop dark", "phone light", "phone dark"],
 )  # fmt: skip
 @pytest.mark.parametrize("name", REPORTS)
-def test_page_has_no_error_and_no_accessibility_problem(
+def test_report_has_no_errors_or_accessibility_violations(
     tab: Tab, pages: dict[str, Path], checker: str, name: str, width: int, dark: bool
 ) -> None:
     tab.messages.clear()
@@ -95,7 +95,7 @@ def test_page_has_no_error_and_no_accessibility_problem(
     assert tab.messages == []
     assert tab.requested == [pages[name].as_uri()]
     assert tab.evaluate(OVERFLOW) <= 0
-    # The tables of a fleet have thousands of cells of one kind, which the checker reads one by one.
+    # A fleet's tables have thousands of similar cells, which axe would check one by one.
     if name != "fleet":
         tab.evaluate(OPEN)
         assert tab.evaluate(OVERFLOW) <= 0
@@ -103,21 +103,21 @@ def test_page_has_no_error_and_no_accessibility_problem(
     assert tab.evaluate(CHECK) == []
 
 
-def test_page_of_a_fleet_is_ready_soon(tab: Tab, pages: dict[str, Path]) -> None:
+def test_report_of_a_large_fleet_loads_quickly(tab: Tab, pages: dict[str, Path]) -> None:
     tab.show(pages["fleet"], DESKTOP)
-    spent = tab.evaluate("performance.getEntriesByType('navigation')[0].domComplete")
-    # Milliseconds, on a machine that has other work as well.
-    assert spent < 15_000
+    load_time_ms = tab.evaluate("performance.getEntriesByType('navigation')[0].domComplete")
+    # The limit is generous because the machine may be busy.
+    assert load_time_ms < 15_000
 
 
-def test_names_of_hosts_run_nothing(tab: Tab, pages: dict[str, Path]) -> None:
+def test_markup_in_host_names_is_not_executed(tab: Tab, pages: dict[str, Path]) -> None:
     tab.show(pages["hostile"], DESKTOP)
     assert tab.evaluate("document.querySelectorAll('script, img').length") == 0
     assert "Expansion" in tab.evaluate("document.title")
     assert "<script>document.title = 1</script>" in tab.evaluate("document.body.innerText")
 
 
-def test_keyboard_reaches_every_part(tab: Tab, pages: dict[str, Path]) -> None:
+def test_keyboard_reaches_every_section(tab: Tab, pages: dict[str, Path]) -> None:
     tab.show(pages["failed"], DESKTOP)
     order = []
     for _ in range(12):
@@ -131,10 +131,12 @@ def test_keyboard_reaches_every_part(tab: Tab, pages: dict[str, Path]) -> None:
 
 
 @pytest.mark.parametrize("name", ["failed", "fleet"])
-def test_printed_page_fits_a4(tab: Tab, pages: dict[str, Path], tmp_path: Path, name: str) -> None:
+def test_printed_report_fits_a4(
+    tab: Tab, pages: dict[str, Path], tmp_path: Path, name: str
+) -> None:
     tab.show(pages[name], A4, dark=True, media="print")
     assert tab.evaluate(OVERFLOW) <= 0
-    # Ink on white also where the reader has a dark screen.
+    # The printed report has a white background even in dark mode.
     assert tab.evaluate("getComputedStyle(document.body).backgroundColor") == "rgb(255, 255, 255)"
     folder = Path(os.environ.get("PICTURES") or tmp_path)
     tab.pdf(folder / f"{name}.pdf")

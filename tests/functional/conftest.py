@@ -1,4 +1,4 @@
-"""Fixture of the installed extension."""
+"""Provide the extension as an installed wheel."""
 
 from __future__ import annotations
 

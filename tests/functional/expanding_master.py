@@ -17,7 +17,7 @@ from tests.unit.metalk8s_expand.conftest import free_port
 
 
 class FakeClusterRun(SaltRun):
-    """``salt-run`` in a process that has installed the fake cluster."""
+    """``salt-run``, in a process that is patched to use the fake cluster."""
 
     def cmdline(self, *args: Any, **kwargs: Any) -> list[str]:
         _, *words = super().cmdline(*args, **kwargs)
@@ -25,7 +25,7 @@ class FakeClusterRun(SaltRun):
 
 
 class ExpandingMaster:
-    """A master with the documented SLS, those of an operator, and its Nodes in a file."""
+    """A master that serves the documented SLS and custom ones, and stores its Nodes in a file."""
 
     def __init__(
         self, factories: FactoriesManager, base: Path, *nodes: dict[str, Any], **sls: str
@@ -38,34 +38,38 @@ class ExpandingMaster:
         }.items():
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text)
-        beside = extension.served("metalk8s_expand").parent
+        extension_root = extension.served("metalk8s_expand").parent
         self._master: SaltMaster = masters.master(
             factories,
             base,
             file_roots={
-                "base": [str(beside), str(base / "own")],
+                "base": [str(extension_root), str(base / "own")],
                 "metalk8s-2.0": [str(base / "served")],
             },
             pillar_roots={"base": [str(base / "pillar")]},
             metalk8s_expand={"kubeconfig": str(self._nodes)},
         )
-        closed = {"host": "127.0.0.1", "port": free_port()}
-        far = {"far-1": {"profile": "infra", "address": "192.0.2.9", "ssh": closed}}
-        declared = {"metalk8s_expand": {**PILLAR, "nodes": {**PILLAR["nodes"], **far}}}
+        closed_port = {"host": "127.0.0.1", "port": free_port()}
+        unreachable_nodes = {
+            "far-1": {"profile": "infra", "address": "192.0.2.9", "ssh": closed_port}
+        }
+        declared = {
+            "metalk8s_expand": {**PILLAR, "nodes": {**PILLAR["nodes"], **unreachable_nodes}}
+        }
         top = {"base": {"lab_master": ["declared"]}}
         for name, content in (("top", top), ("declared", declared)):
             (base / "pillar" / f"{name}.sls").write_text(json.dumps(content))
 
     def salt_run(self, **environment: str) -> SaltRun:
-        """Return the command line, whose environment has these variables."""
-        found = extension.environment(extension.LIBRARY, extension.ROOT)
+        """Return a ``salt-run`` command with these additional environment variables."""
+        base_environment = extension.environment(extension.LIBRARY, extension.ROOT)
         return self._master.salt_run_cli(
             factory_class=FakeClusterRun,
             timeout=masters.LIMIT_S,
-            environ={**found, **environment},
+            environ={**base_environment, **environment},
         )
 
     def label(self, name: str) -> str | None:
-        """Return the version of the Node."""
-        nodes = {item["metadata"]["name"]: item for item in json.loads(self._nodes.read_text())}
+        """Return the version label of a Node."""
+        nodes = {node["metadata"]["name"]: node for node in json.loads(self._nodes.read_text())}
         return nodes[name]["metadata"]["labels"].get("metalk8s.scality.com/version")

@@ -1,6 +1,7 @@
-"""A fake cluster in a file, for the real runner in a real ``salt-run``, which this file also is.
+"""Run the real ``salt-run`` and the real runner against a fake cluster stored in a file.
 
-It replaces the API, etcd and the minions.
+The fake replaces the Kubernetes API, etcd and the minions. Run this module in place of
+``salt-run``.
 """
 
 from __future__ import annotations
@@ -35,10 +36,10 @@ class FileKube(FakeKube):
         self.coredns = COREDNS
 
     def request(self, method: str, *arguments: Any, **options: Any) -> dict[str, Any] | None:
-        found = super().request(method, *arguments, **options)
+        response = super().request(method, *arguments, **options)
         if method != "GET":
             self.path.write_text(json.dumps(list(self.nodes_by_name.values())))
-        return found
+        return response
 
 
 def install() -> None:
@@ -48,10 +49,10 @@ def install() -> None:
         return FakeCluster(opts, FileKube(Path(opts["metalk8s_expand"]["kubeconfig"])))
 
     ClusterContext.from_opts = from_opts  # type: ignore[assignment,method-assign]
-    context_on = CommandContext.from_opts
+    real_from_opts = CommandContext.from_opts
 
     def with_fake_minions(opts: Mapping[str, Any]) -> CommandContext:
-        return replace(context_on(opts), minions=minions())  # type: ignore[arg-type]
+        return replace(real_from_opts(opts), minions=minions())  # type: ignore[arg-type]
 
     CommandContext.from_opts = with_fake_minions  # type: ignore[assignment,method-assign]
     certificates_inspection.inspect_master_certificate = lambda kubeconfig, context, clock: {}  # type: ignore[assignment]
@@ -60,7 +61,7 @@ def install() -> None:
 if __name__ == "__main__":
     from salt.scripts import salt_run
 
-    # The runner asks an operator only if this program has called it.
+    # The runner only prompts for confirmation when it is called by salt-run.
     sys.argv[0] = "salt-run"
     install()
     salt_run()

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-# By kind and file: the virtual name, if it differs. Salt merges modules with the same virtual name.
+# The virtual name of each plugin, by kind and file, or "" if it is the file name. Salt merges
+# modules that have the same virtual name.
 NAMES: dict[str, dict[str, str]] = {
     "auth": {"kubernetes_rbac": ""},
     "beacons": {"certificate_ttl": "", "metalk8s_kubeconfig_info": ""},
@@ -38,7 +39,7 @@ NAMES: dict[str, dict[str, str]] = {
     "tops": {"kubernetes_node": ""},
     "utils": {"kubernetes_utils": "", "metalk8s_kubernetes": "", "metalk8s_utils": "", "pillar_utils": "", "volume_utils": ""},
 }  # fmt: skip
-# The SLS of MetalK8s below the two trees in which the extension has SLS too.
+# MetalK8s's SLS in the two trees where the extension also has SLS.
 SLS = {
     "metalk8s.orchestrate": (
         "apiserver",
@@ -104,8 +105,9 @@ def node_cordoned(name):
 def node_uncordoned(name):
     return {"name": name, "result": True, "changes": {"new": "schedulable"}, "comment": "Node uncordoned"}
 """,
-    # The order and the inputs of the original, shortened: a declared version, roles from the
-    # pillar, states, functions, a runner and a nested orchestration, between cordon and uncordon.
+    # A shortened version of the original, with the same order and inputs: a declared version, roles
+    # from the pillar, and states, functions, a runner and a nested orchestration between the cordon
+    # and the uncordon.
     "metalk8s/orchestrate/deploy_node.sls": """
 {%- set node = pillar.orchestrate.node_name %}
 {%- set version = pillar.metalk8s.nodes[node].version %}

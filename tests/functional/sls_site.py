@@ -62,7 +62,7 @@ def deployment(cluster: Any, name: str, described: Any) -> dict[str, Any]:
 
 
 def renewal(cluster: Any, name: str | None = None) -> dict[str, Any]:
-    """Return whose certificates are renewed: of one node, or of a cluster of 32."""
+    """Return fake renewal targets: a single node, or a cluster of 32."""
     if name is not None:
         return {"ca_server": "bootstrap", "control_plane": [], "others": [name], "absent": []}
     others = [f"w-{number:02}" for number in range(30)]
@@ -114,7 +114,7 @@ Chunk = dict[str, Any]
 
 
 class Site:
-    """A directory with the served trees, the pillar, and the file of the newest epoch."""
+    """A directory with the file roots, the pillar and the fencing epoch file."""
 
     def __init__(
         self,
@@ -162,7 +162,7 @@ class Site:
             "pillar_roots": {"base": [str(self.base / "pillar")]},
             "ext_pillar": [{"metalk8s_expand": api}],
             "features": {"x509_v2": True},
-            # An option of the master, which the rendering of an orchestration uses.
+            # A master option that is used when an orchestration is rendered.
             "worker_threads": 13,
         }
 
@@ -179,7 +179,7 @@ def documented(
     cluster: Mapping[str, Any] = CLUSTER,
     declaration: Mapping[str, Any] | None = None,
 ) -> Iterator[Site]:
-    """Lay out a site; the declaration is by default the documented one."""
+    """Create a site. By default, it uses the declaration from the documentation."""
     site = Site(factories, base, cluster, declaration)
     read = secret_files.read_existing
     with (

@@ -1,6 +1,6 @@
-"""Test Salt's result for each outcome of a runner, with and without the boundary.
+"""Test how Salt reports each outcome of a runner, with and without ``runner_boundary``.
 
-The rows say what Salt makes of each.
+``ROWS`` lists the expected results.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ def expand_error(): raise QuorumError("q", node="n")
 def missing_argument(name): return {}
 """
 
-# The exit code of salt-run (a set if Salt versions differ), the result of the state in an
-# orchestration
+# For each runner function: the exit code of salt-run (several if Salt versions differ), and the
+# result of the state that calls it in an orchestration.
 ROWS: dict[str, tuple[set[int], bool]] = {
     "raw_ok": ({0}, True),
     "raw_raises": ({0, 1}, False),
@@ -112,9 +112,9 @@ def test_orchestration_state_has_result_of_outcome(orchestrated: dict[str, Any],
 
 
 def test_error_is_one_json_document(runs: dict[str, ProcessResult]) -> None:
-    found = runs["expand_error"].data
-    assert found["error"]["node"] == "n"
-    assert found["error"]["type"] == "QuorumError"
+    document = runs["expand_error"].data
+    assert document["error"]["node"] == "n"
+    assert document["error"]["type"] == "QuorumError"
 
 
 @pytest.mark.parametrize("output", ["json", "nested"])
@@ -123,23 +123,23 @@ def test_error_is_printed_once_and_logged_to_file(
 ) -> None:
     log = tmp_path / "log"
     levels = ("--log-level=warning", "--log-file-level=warning", f"--log-file={log}")
-    found = salt_run("outcomes.expand_error", *levels, f"--out={output}")
-    assert (found.returncode, found.stderr) == (6, "")
-    assert "node n: q" in found.stdout
+    result = salt_run("outcomes.expand_error", *levels, f"--out={output}")
+    assert (result.returncode, result.stderr) == (6, "")
+    assert "node n: q" in result.stdout
     assert "expand_error: node n: q" in log.read_text()
     assert "unclosed" not in log.read_text()
 
 
-def test_defect_shows_its_traceback(salt_run: Run) -> None:
-    found = salt_run("outcomes.raises", "--log-level=warning")
-    assert "Traceback" in found.stderr
-    assert "unclosed" not in found.stderr
+def test_unexpected_exception_shows_its_traceback(salt_run: Run) -> None:
+    result = salt_run("outcomes.raises", "--log-level=warning")
+    assert "Traceback" in result.stderr
+    assert "unclosed" not in result.stderr
 
 
 def test_unknown_argument_is_named(salt_run: Run) -> None:
-    found = salt_run("outcomes.missing_argument", "n", "profile=worker", "nome=x")
-    assert found.returncode == 2, found.stdout + found.stderr
-    problems = found.data["error"]["problems"]
+    result = salt_run("outcomes.missing_argument", "n", "profile=worker", "nome=x")
+    assert result.returncode == 2, result.stdout + result.stderr
+    problems = result.data["error"]["problems"]
     assert [(problem["path"], problem["remedy"]) for problem in problems] == [
         ("profile", "known: name"), ("nome", "did you mean name? known: name"),
     ]  # fmt: skip

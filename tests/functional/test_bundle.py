@@ -272,7 +272,7 @@ def test_upgrade_of_first_release_keeps_what_an_operator_wrote(
     assert host.path(CONFIGURATION).read_bytes() == before
     assert not host.path(PILLAR).exists()
 
-    # A Salt in another container is not the master's.
+    # A salt-run in another container does not belong to this master.
     other = host.start(
         "unshare", "--pid", "--fork", "--kill-child", "bash", "-c", "exec -a salt-run sleep 600"
     )

@@ -1,4 +1,4 @@
-"""A real ``salt-run`` asks the operator on a terminal, while its result goes to a pipe."""
+"""A real ``salt-run`` prompts for confirmation on the terminal while its output is piped."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.timing import GENEROUS_S
 COMMAND = ("metalk8s_expand.expand", "nodes=w-1", "confirm=True")
 
 
-# Makes standard input the terminal of the process, so that Ctrl-C there is a signal.
+# Makes stdin the controlling terminal of the process, so that Ctrl-C sends a signal.
 ON_TERMINAL = (
     "import fcntl, os, sys, termios; os.setsid(); fcntl.ioctl(0, termios.TIOCSCTTY, 0);"
     " os.execv(sys.argv[1], sys.argv[1:])"
@@ -32,7 +32,7 @@ ON_TERMINAL = (
 
 
 class Asked:
-    """The result of a command whose question is answered by these bytes."""
+    """Run the command on a terminal, type ``answer`` at its prompt, and record the result."""
 
     def __init__(self, master: ExpandingMaster, answer: bytes, **environment: str) -> None:
         self.leader, follower = pty.openpty()
@@ -52,13 +52,13 @@ class Asked:
         self.result: dict[str, Any] = json.loads(stdout)
 
     def _operate(self, answer: bytes) -> None:
-        asked = False
-        # Linux reports the end of a terminal as an input/output error.
+        has_answered = False
+        # Linux reports a closed terminal as an I/O error.
         with suppress(OSError):
-            while part := os.read(self.leader, 4096):
-                self.shown += part.decode()
-                if not asked and CONFIRMATION_PROMPT in self.shown:
-                    asked = True
+            while chunk := os.read(self.leader, 4096):
+                self.shown += chunk.decode()
+                if not has_answered and CONFIRMATION_PROMPT in self.shown:
+                    has_answered = True
                     os.write(self.leader, answer)
 
 
@@ -68,14 +68,14 @@ def master(salt_factories: FactoriesManager, tmp_path: Path) -> ExpandingMaster:
 
 
 def test_yes_runs_the_shown_plan(master: ExpandingMaster) -> None:
-    asked = Asked(master, b"yes\n")
-    assert (asked.code, asked.result["ok"], master.label("w-1")) == (0, True, "2.0")
-    assert "\033[1mPlan:" in asked.shown, "the operator sees colors"
-    assert "\033[33m~ change\033[0m" in asked.shown
-    assert asked.result["command"] == "salt-run metalk8s_expand.add_node w-1"
+    session = Asked(master, b"yes\n")
+    assert (session.code, session.result["ok"], master.label("w-1")) == (0, True, "2.0")
+    assert "\033[1mPlan:" in session.shown, "the operator sees colors"
+    assert "\033[33m~ change\033[0m" in session.shown
+    assert session.result["command"] == "salt-run metalk8s_expand.add_node w-1"
 
 
-def test_question_without_colors_says_the_same(master: ExpandingMaster) -> None:
+def test_prompt_without_colors_shows_the_plan(master: ExpandingMaster) -> None:
     question = Asked(master, b"no\n", NO_COLOR="1").shown.partition(CONFIRMATION_PROMPT)[0]
     assert "Plan: 0 to add, 1 worker to change, 0 unchanged" in question
     assert "\033[" not in question
@@ -83,18 +83,18 @@ def test_question_without_colors_says_the_same(master: ExpandingMaster) -> None:
 
 @pytest.mark.parametrize("answer", [b"no\n", b"\x03", b"\x04"], ids=["no", "Ctrl-C", "Ctrl-D"])
 def test_answer_that_is_not_yes_changes_nothing(master: ExpandingMaster, answer: bytes) -> None:
-    asked = Asked(master, answer)
-    assert (asked.code, asked.result["error"]["type"]) == (10, "StoppedError")
+    session = Asked(master, answer)
+    assert (session.code, session.result["error"]["type"]) == (10, "StoppedError")
     assert master.label("w-1") is None
 
 
-def test_command_in_a_pipe_is_refused(master: ExpandingMaster) -> None:
+def test_confirmation_without_a_terminal_is_rejected(master: ExpandingMaster) -> None:
     command = master.salt_run()
-    done = subprocess.run(
+    result = subprocess.run(
         command.cmdline(*COMMAND), input="yes\n", text=True,
         capture_output=True, timeout=masters.LIMIT_S, check=False, env=command.environ,
     )  # fmt: skip
-    error = json.loads(done.stdout)["error"]
-    assert (done.returncode, error["type"]) == (2, "SettingsError")
+    error = json.loads(result.stdout)["error"]
+    assert (result.returncode, error["type"]) == (2, "SettingsError")
     assert "plan=DIGEST" in error["hint"]
     assert master.label("w-1") is None

@@ -78,17 +78,17 @@ def current(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         shutil.copytree(ROOT / "salt" / f"_{kind}", base / "ext" / kind, ignore=ignored)
     environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
     command = [sys.executable, "-c", PROGRAM, str(base)]
-    done = subprocess.run(
+    result = subprocess.run(
         command, capture_output=True, text=True, timeout=120, env=environment, cwd=base, check=False
     )
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
     schema = json.loads((ROOT / "pillar" / "metalk8s_expand.schema.json").read_text())
     sls = [
         f"{tree}/{path.relative_to(extension.served(tree))}"
         for tree in SERVED
         for path in extension.served(tree).rglob("*.sls")
     ]
-    interface = json.loads(done.stdout.splitlines()[-1])
+    interface = json.loads(result.stdout.splitlines()[-1])
     interface["pillar"] = sorted(set(list_keys(schema, schema["$defs"])))
     interface["sls"] = sorted(sls)
     interface["values"] = {
@@ -136,11 +136,13 @@ def test_functions_keep_names_and_arguments(
     """A caller may give arguments by position, so new ones come last."""
     broken = []
     for name, arguments in released["functions"].items():
-        now = current["functions"].get(name)
-        given = [item for item in arguments if not item.startswith("**")]
-        if now is None or now[: len(given)] != given:
-            broken.append(f"{name}({', '.join(arguments)}) is now {now}")
-        elif len(given) < len(arguments) and not any(item.startswith("**") for item in now):
+        current_arguments = current["functions"].get(name)
+        positional = [argument for argument in arguments if not argument.startswith("**")]
+        if current_arguments is None or current_arguments[: len(positional)] != positional:
+            broken.append(f"{name}({', '.join(arguments)}) is now {current_arguments}")
+        elif len(positional) < len(arguments) and not any(
+            argument.startswith("**") for argument in current_arguments
+        ):
             broken.append(f"{name} no longer accepts other keywords")
     assert broken == []
 

@@ -29,7 +29,7 @@ def results(found: MultiStateResult) -> list[bool | None]:
     return [found[FENCE].result, found["Change the host"].result]
 
 
-def test_fence_refuses_older_job_and_admits_manual_job(
+def test_fence_rejects_older_job_and_admits_manual_job(
     salt_factories: FactoriesManager, tmp_path: Path
 ) -> None:
     epoch = tmp_path / "expand-epoch"
@@ -46,10 +46,10 @@ def test_fence_refuses_older_job_and_admits_manual_job(
     assert results(first) == [True, True]
     assert first[FENCE].changes == {"epoch": {"old": None, "new": 7}}
 
-    refused = apply("change", pillar=older)
-    assert results(refused) == [False, False]
-    assert "this job has the epoch 6" in refused[FENCE].full_return["comment"]
-    comment = refused["Change the host"].full_return["comment"]
+    rejected = apply("change", pillar=older)
+    assert results(rejected) == [False, False]
+    assert "this job has the epoch 6" in rejected[FENCE].full_return["comment"]
+    comment = rejected["Change the host"].full_return["comment"]
     assert comment.startswith(orchestration_result.REQUISITE_FAILED)
 
     assert results(apply("change")) == [True, True]

@@ -18,16 +18,16 @@ from tests.unit.release.conftest import copy
 
 
 def install_from_git(base: Path) -> Path:
-    """Let pip install the files of this tree as a commit of a bare repository, and return the directory."""
-    made = copy(base / "tree")
-    made.commit()
-    cloned = made.run("git", "clone", "--quiet", "--bare", ".", str(base / "bare.git"))
+    """Commit this tree to a bare repository, install it with pip, and return the directory."""
+    repository = copy(base / "tree")
+    repository.commit()
+    cloned = repository.run("git", "clone", "--quiet", "--bare", ".", str(base / "bare.git"))
     assert cloned.returncode == 0, cloned.stderr
     site = base / "site-packages"
-    # The tools of the environment build it, so that the test needs no network.
+    # Build with the tools that are already installed, so that the test needs no network.
     options = ("--quiet", "--no-deps", "--no-index", "--no-build-isolation", "--target", str(site))
     source = f"git+file://{base}/bare.git"
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "pip", "install", *options, source],
         check=False,
         capture_output=True,
@@ -35,7 +35,7 @@ def install_from_git(base: Path) -> Path:
         timeout=300,
         cwd=base,
     )
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
     return site
 
 
@@ -58,13 +58,13 @@ def master(
     return masters.master(salt_factories, tmp_path_factory.mktemp("master"), {})
 
 
-def test_salt_run_answers(installed: Path, master: SaltMaster) -> None:
-    """A master that has nothing but its directories answers what it lacks."""
+def test_salt_run_finds_the_runner(installed: Path, master: SaltMaster) -> None:
+    """An unconfigured master loads the runner, which reports the missing pillar key."""
     environment = extension.environment(installed)
     command = master.salt_run_cli(timeout=masters.LIMIT_S, environ=environment)
-    done = command.run("metalk8s_expand.plan")
-    assert "has no key metalk8s_expand" in done.data["error"]["message"]
-    assert done.returncode == 2
+    result = command.run("metalk8s_expand.plan")
+    assert "has no key metalk8s_expand" in result.data["error"]["message"]
+    assert result.returncode == 2
     library = Path(command.run("metalk8s_expand.trees").data["library"])
     assert library.is_relative_to(installed)
 
@@ -73,5 +73,5 @@ def test_salt_ssh_finds_both_rosters(installed: Path, master: SaltMaster) -> Non
     environment = extension.environment(installed)
     command = master.salt_ssh_cli(timeout=masters.LIMIT_S, environ=environment)
     for name in ("metalk8s_expand", "kubernetes"):
-        done = command.run(f"--roster={name}", "test.ping", minion_tgt="worker-1")
-        assert "kubeconfig" in done.stdout + done.stderr, done
+        result = command.run(f"--roster={name}", "test.ping", minion_tgt="worker-1")
+        assert "kubeconfig" in result.stdout + result.stderr, result

@@ -1,6 +1,6 @@
-"""Load every plugin with Salt, installed and synced.
+"""Load every plugin with Salt, both installed and synced.
 
-The plugins refuse to load with both installations, and report the reason.
+If the extension is both installed and synced, the plugins do not load, and report why.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Installation:
         self, factories: FactoriesManager, base: Path, synced: bool, site: Path | None
     ) -> None:
         self.base = base
-        # The run itself may have installed the extension on PYTHONPATH.
+        # This test run may itself have put an installed extension on PYTHONPATH.
         self.environment = extension.environment(*([site] if site else []))
         roots = {"base": [str(extension.ROOT / "salt")] if synced else []}
         self.master = masters.master(factories, base / "master", {}, file_roots=roots)
@@ -70,13 +70,13 @@ class Installation:
             assert self.call("saltutil.sync_all")["states"]
 
     def run(self, *words: str) -> Any:
-        """Return the answer of ``salt-run``."""
+        """Run ``salt-run`` and return its result, or its raw output if that is not JSON."""
         command = self.master.salt_run_cli(timeout=masters.LIMIT_S, environ=self.environment)
-        done = command.run(*words)
-        return done.data or done.stdout + done.stderr
+        result = command.run(*words)
+        return result.data or result.stdout + result.stderr
 
     def call(self, *words: str) -> Any:
-        """Return the answer of ``salt-call``."""
+        """Run ``salt-call`` and return its result."""
         command = self.minion.salt_call_cli(timeout=masters.LIMIT_S, environ=self.environment)
         return command.run("--local", *words).data
 
@@ -97,8 +97,8 @@ def installed(
 
 @pytest.fixture(scope="module", params=["synced", "installed"])
 def mode(request: pytest.FixtureRequest) -> Installation:
-    found: Installation = request.getfixturevalue(request.param)
-    return found
+    installation: Installation = request.getfixturevalue(request.param)
+    return installation
 
 
 def test_modules_and_states_load(mode: Installation) -> None:
@@ -112,8 +112,8 @@ def test_modules_and_states_load(mode: Installation) -> None:
 
 
 def test_runner_has_all_documented_functions(mode: Installation) -> None:
-    found = mode.run("doc.runner")
-    ours = {name: text for name, text in found.items() if name.startswith("metalk8s_expand.")}
+    docs = mode.run("doc.runner")
+    ours = {name: text for name, text in docs.items() if name.startswith("metalk8s_expand.")}
     assert set(ours) >= {f"metalk8s_expand.{name}" for name in PUBLIC}
     assert [name for name, text in ours.items() if "CLI Example" not in text] == []
 
@@ -134,20 +134,20 @@ def test_library_and_trees_are_those_of_the_installation(
     assert (metalk8s / "orchestrate" / "deploy_node.sls").is_file()
     assert (metalk8s / "roles" / "minion.sls").is_file()
     assert (metalk8s / "reactor" / "metalk8s_expand_add.sls").is_file()
-    # The tree beside MetalK8s's own serves no name of MetalK8s.
+    # The tree that is served next to MetalK8s's own contains none of MetalK8s's names.
     beside = Path(trees["packaged_beside"])
     assert [path.name for path in beside.iterdir() if path.suffix != ".py"] == ["metalk8s_expand"]
     assert (beside / "metalk8s_expand" / "expand.sls").is_file()
 
 
 @pytest.mark.full
-def test_double_installation_is_refused_with_reason(
+def test_double_installation_is_rejected_with_reason(
     salt_factories: FactoriesManager, tmp_path: Path, wheel: Path
 ) -> None:
     both = Installation(salt_factories, tmp_path, True, wheel)
-    answer = " ".join(both.run("metalk8s_expand.plan").split())
-    assert "is installed twice" in answer
-    assert "pip uninstall metalk8s-expand" in answer
+    output = " ".join(both.run("metalk8s_expand.plan").split())
+    assert "is installed twice" in output
+    assert "pip uninstall metalk8s-expand" in output
     assert both.call("sys.list_functions", "metalk8s_expand*") == []
     assert both.call("sys.list_state_functions", "metalk8s_expand*") == []
 
@@ -178,21 +178,21 @@ sys.exit(salt_run())
         ("3004", "new-python", "Salt 3004"),
     ],
 )
-def test_old_master_prints_reason_in_one_sentence(
+def test_old_master_prints_reason_once(
     synced: Installation, salt: str, python: str, found: str
 ) -> None:
-    """No release of Salt that old runs on this Python: this one gives its version as theirs."""
+    """Such old Salt releases do not run on this Python, so the test fakes their version."""
     arguments = [salt, python, "-c", synced.master.config_dir, "metalk8s_expand.status"]
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", OLD_MASTER, *arguments],
         capture_output=True, text=True, timeout=120, check=False, env=synced.environment,
     )  # fmt: skip
-    printed = " ".join((done.stdout + done.stderr).split())
-    sentence = (
+    printed = " ".join((result.stdout + result.stderr).split())
+    message = (
         "metalk8s_expand needs Salt 3006 and Python 3.10 or newer, and this master has"
         f" {found}: use it on MetalK8s 134 or newer"
     )
-    assert printed.count(sentence) == 1, printed
+    assert printed.count(message) == 1, printed
     assert "Traceback" not in printed
 
 
@@ -252,12 +252,12 @@ def applied(minion: Loaders) -> dict[bool, MultiStateResult]:
 def test_state_reports_result_and_changes(
     applied: dict[bool, MultiStateResult], name: str, test: bool
 ) -> None:
-    found = applied[test][f"row {name}"]
-    assert found.result is ROWS[name][test]
-    assert found.changes == ROWS[name][2]
+    state = applied[test][f"row {name}"]
+    assert state.result is ROWS[name][test]
+    assert state.changes == ROWS[name][2]
 
 
-def test_failure_of_state_names_next_action(applied: dict[bool, MultiStateResult]) -> None:
+def test_failed_state_includes_the_hint(applied: dict[bool, MultiStateResult]) -> None:
     comment = applied[False]["row fails"].full_return["comment"]
     assert comment == "node w-1: no quorum\n  do next: wait"
 

@@ -1,9 +1,12 @@
-"""Compile the pillars of an operator's own MetalK8s, and render its deployment beside this project.
+"""Test the extension together with an operator's own copy of MetalK8s.
 
-METALK8S_ARCHIVE names the directory of a mounted archive: ``/srv/scality/metalk8s-VERSION`` on the
-bootstrap node, or a copy of its ``salt`` and ``pillar``. Salt's master is real, with MetalK8s's own
-configuration, and the API is a fake that knows a bootstrap node and a new one. Archives before 134
-are for Salt 3002: their modules import salt.ext.six, so their pillars do not compile here.
+The tests compile the pillars of MetalK8s and render its deployment. METALK8S_ARCHIVE is the
+directory of a mounted archive: ``/srv/scality/metalk8s-VERSION`` on the bootstrap node, or a copy
+of its ``salt`` and ``pillar``.
+
+The Salt master is real and uses MetalK8s's own configuration. The API is a fake with a bootstrap
+node and a new node. Archives before 134 target Salt 3002: their modules import salt.ext.six, so
+their pillars do not compile here.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ ARCHIVE = os.environ.get("METALK8S_ARCHIVE", "")
 DEPLOYMENT = "metalk8s.orchestrate.deploy_node"
 KUBECONFIG = "/etc/salt/master-kubeconfig.conf"
 OURS = "/etc/salt/metalk8s-expand"
-# The first is the minion of the host.
+# BOOTSTRAP is the minion that runs on the simulated host.
 BOOTSTRAP, NEW = "boot", "cp-1"
 ADDRESS = "192.0.2.10"
 # The SLS of MetalK8s choose packages by these grains.
@@ -41,7 +44,7 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for namespaces"),
 ]
 
-# Serves the objects of its argument, by API version and kind.
+# A fake API server. Its argument holds the objects to serve, by API version and kind.
 API = """
 import http.server, json, sys
 objects = json.loads(sys.argv[1])
@@ -92,13 +95,13 @@ http.server.ThreadingHTTPServer(("127.0.0.1", 7443), Api).serve_forever()
 def version() -> str:
     """Return the version that the archive's top file is for."""
     text = (Path(ARCHIVE) / "pillar" / "top.sls").read_text()
-    found = re.search(r'set version = "([^"]+)"', text)
-    assert found, f"{ARCHIVE}/pillar/top.sls names no version: is it the directory of an archive?"
-    return found[1]
+    match = re.search(r'set version = "([^"]+)"', text)
+    assert match, f"{ARCHIVE}/pillar/top.sls names no version: is it the directory of an archive?"
+    return match[1]
 
 
 def objects() -> dict[str, dict[str, list[dict[str, Any]]]]:
-    """Return what the external pillars of MetalK8s ask the API for."""
+    """Return the API objects that MetalK8s's external pillars read."""
 
     def node(name: str, *roles: str) -> dict[str, Any]:
         labels = {f"node-role.kubernetes.io/{role}": "" for role in roles}
@@ -118,7 +121,7 @@ def objects() -> dict[str, dict[str, list[dict[str, Any]]]]:
         ]
         return {"metadata": {"name": name, "namespace": "kube-system"}, "subsets": subsets}
 
-    space = {
+    namespace = {
         "metadata": {
             "name": "kube-system",
             "annotations": {"metalk8s.scality.com/cluster-version": version()},
@@ -128,7 +131,7 @@ def objects() -> dict[str, dict[str, list[dict[str, Any]]]]:
     return {
         "v1": {
             "Node": [node(BOOTSTRAP, "bootstrap", "infra", *roles), node(NEW, *roles)],
-            "Namespace": [space],
+            "Namespace": [namespace],
             "Endpoints": [service("salt-master"), service("repositories")],
             "ConfigMap": [],
         },
@@ -188,15 +191,15 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstrapHost]:
     saltenv = f"metalk8s-{version()}"
     with bootstrap_host.started(empty) as started:
         for name in ("salt", "pillar"):
-            place = started.path(f"/srv/scality/{saltenv}/{name}")
-            shutil.rmtree(place, ignore_errors=True)
-            shutil.copytree(Path(ARCHIVE) / name, place)
+            destination = started.path(f"/srv/scality/{saltenv}/{name}")
+            shutil.rmtree(destination, ignore_errors=True)
+            shutil.copytree(Path(ARCHIVE) / name, destination)
         for source in (ROOT / "salt").glob("_*"):
             shutil.copytree(source, started.path(f"{OURS}/salt/{source.name}"))
-        added = {"file_roots": {saltenv: [f"{OURS}/salt"]}}
+        extension_config = {"file_roots": {saltenv: [f"{OURS}/salt"]}}
         for path, content in {
             "/etc/salt/master.d/99-metalk8s.conf": configuration(),
-            "/etc/salt/master.d/zz-metalk8s-expand.conf": added,
+            "/etc/salt/master.d/zz-metalk8s-expand.conf": extension_config,
             "/etc/metalk8s/bootstrap.yaml": bootstrap_file(),
             KUBECONFIG: kubeconfig(),
         }.items():
@@ -219,12 +222,12 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstrapHost]:
 
 
 def call(host: BootstrapHost, function: str, *arguments: str) -> Any:
-    """Return the answer of a runner function."""
-    done = host.salt_run("--out=json", function, *arguments)
-    # Salt prints other lines first if no minion answers.
-    start = re.search(r"^[\[{]", done.stdout, re.MULTILINE)
-    assert start, done.stdout + done.stderr
-    return json.loads(done.stdout[start.start() :])
+    """Call a runner function and return its result."""
+    result = host.salt_run("--out=json", function, *arguments)
+    # Salt prints other lines before the JSON if no minion responds.
+    start = re.search(r"^[\[{]", result.stdout, re.MULTILINE)
+    assert start, result.stdout + result.stderr
+    return json.loads(result.stdout[start.start() :])
 
 
 @pytest.mark.parametrize("minion", [BOOTSTRAP, NEW])
@@ -236,7 +239,7 @@ def test_pillar_of_node_compiles(host: BootstrapHost, minion: str) -> None:
     assert pillar["networks"]["control_plane"]["cidr"] == ["192.0.2.0/24"]
 
 
-def test_deployment_renders_beside_the_extension(host: BootstrapHost) -> None:
+def test_deployment_renders_with_the_extension_loaded(host: BootstrapHost) -> None:
     pillar = json.dumps({"orchestrate": {"node_name": NEW}})
     arguments = (DEPLOYMENT, f"saltenv=metalk8s-{version()}", f"pillar={pillar}")
     [states] = call(host, "state.orchestrate_show_sls", *arguments).values()

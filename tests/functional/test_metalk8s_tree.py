@@ -114,9 +114,9 @@ print(json.dumps(found, default=str))
 
 
 def run(program: str, base: Path, path: Path, timeout: int = 300, **given: Any) -> Any:
-    """Run a program with a fresh Salt in this directory and return its answer.
+    """Run a program with a fresh Salt configuration in ``base``, and return its JSON output.
 
-    ``path`` is on PYTHONPATH. It may contain the extension.
+    ``path`` is put on PYTHONPATH. It may contain the extension.
     """
     for name in ("cache/proc", "pki", "pillar"):
         (base / name).mkdir(parents=True, exist_ok=True)
@@ -125,7 +125,7 @@ def run(program: str, base: Path, path: Path, timeout: int = 300, **given: Any) 
     with ExitStack() as buses:
         for bus in masters.silent_bus(base / "sock"):
             buses.enter_context(bus)
-        done = subprocess.run(
+        result = subprocess.run(
             command,
             capture_output=True,
             text=True,
@@ -134,8 +134,8 @@ def run(program: str, base: Path, path: Path, timeout: int = 300, **given: Any) 
             cwd=base,
             check=False,
         )
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout.splitlines()[-1])
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout.splitlines()[-1])
 
 
 @pytest.fixture(scope="module")
@@ -171,14 +171,14 @@ def load(theirs: Path, ours: Path, tmp_path: Path) -> Any:
 
 
 def our_names(kind: str) -> set[str]:
-    found = set()
+    names = set()
     for path in (ROOT / "salt" / f"_{kind}").glob("*"):
         if path.stem.startswith("__"):
             continue
-        found.add(path.stem)
+        names.add(path.stem)
         if path.is_file():
-            found |= set(re.findall(r'^__virtualname__ = "(\w+)"', path.read_text(), re.MULTILINE))
-    return found
+            names |= set(re.findall(r'^__virtualname__ = "(\w+)"', path.read_text(), re.MULTILINE))
+    return names
 
 
 def their_names(kind: str) -> set[str]:
@@ -192,25 +192,25 @@ def test_drop_in_roster_is_only_plugin_that_both_trees_have() -> None:
 
 
 def everything(found: Any) -> None:
-    """Every MetalK8s module comes from MetalK8s, and the extension is loaded next to them."""
+    """Assert that all MetalK8s modules come from MetalK8s, and that the extension is loaded too."""
     for kind in ("modules", "runners", "states"):
-        wanted = {virtual or file for file, virtual in metalk8s_tree.NAMES[kind].items()}
-        assert {name for name, whose in found[kind].items() if whose == "theirs"} >= wanted
+        expected = {virtual or file for file, virtual in metalk8s_tree.NAMES[kind].items()}
+        assert {name for name, owner in found[kind].items() if owner == "theirs"} >= expected
     assert found["runners"]["metalk8s_expand"] == "ours"
     assert found["roster"]["metalk8s_expand"] == "ours"
     assert found["states"]["metalk8s_expand_node"] == "ours"
 
 
 def test_synced_extension_shadows_nothing(load: Any, theirs: Path, ours: Path) -> None:
-    found = load(THEIRS, metalk8s_2v0=[theirs, ours])
-    everything(found)
-    assert found["kubernetes"] == "theirs"
+    owners = load(THEIRS, metalk8s_2v0=[theirs, ours])
+    everything(owners)
+    assert owners["kubernetes"] == "theirs"
 
 
 def test_installed_extension_shadows_nothing(load: Any, theirs: Path, wheel: Path) -> None:
-    found = load(THEIRS, site=wheel, metalk8s_2v0=[theirs])
-    everything(found)
-    assert found["kubernetes"] == "theirs"
+    owners = load(THEIRS, site=wheel, metalk8s_2v0=[theirs])
+    everything(owners)
+    assert owners["kubernetes"] == "theirs"
 
 
 @pytest.mark.full
@@ -221,9 +221,9 @@ def test_drop_in_before_metalk8s_overrides_roster(load: Any, theirs: Path, ours:
     """
     assert load(THEIRS, metalk8s_2v0=[ours, theirs])["kubernetes"] == "ours"
     (ours / "_roster" / "kubernetes_nodes.py").unlink()
-    found = load(THEIRS, metalk8s_2v0=[ours, theirs])
-    everything(found)
-    assert found["kubernetes"] == "theirs"
+    owners = load(THEIRS, metalk8s_2v0=[ours, theirs])
+    everything(owners)
+    assert owners["kubernetes"] == "theirs"
 
 
 @pytest.mark.full
@@ -234,15 +234,15 @@ def test_sync_of_other_saltenv_removes_plugins_missing_in_it(
 
     Therefore every synced saltenv has both directories, and base is never synced.
     """
-    found = load(THEIRS, NEXT, metalk8s_2v0=[theirs, ours], metalk8s_2v1=[theirs])
-    assert "metalk8s_expand" not in found["runners"]
-    found = load(THEIRS, "base", metalk8s_2v0=[theirs, ours], base=[ours])
-    assert found["runners"] == {"metalk8s_expand": "ours"}
+    owners = load(THEIRS, NEXT, metalk8s_2v0=[theirs, ours], metalk8s_2v1=[theirs])
+    assert "metalk8s_expand" not in owners["runners"]
+    owners = load(THEIRS, "base", metalk8s_2v0=[theirs, ours], base=[ours])
+    assert owners["runners"] == {"metalk8s_expand": "ours"}
     everything(load(THEIRS, NEXT, metalk8s_2v0=[theirs, ours], metalk8s_2v1=[theirs, ours]))
 
 
 def test_configuration_files_join_roots_of_saltenv(tmp_path: Path) -> None:
-    """Therefore the configuration file of the extension names its own directory alone."""
+    """This is why the extension's configuration file only needs to list its own directory."""
     (tmp_path / "master.d").mkdir()
     (tmp_path / "master").write_text("id: boot\n")
     (tmp_path / "master.d" / "99-metalk8s-roots.conf").write_text(
@@ -251,11 +251,11 @@ def test_configuration_files_join_roots_of_saltenv(tmp_path: Path) -> None:
     (tmp_path / "master.d" / "zz-metalk8s-expand.conf").write_text(
         json.dumps({"file_roots": {THEIRS: ["/ours"]}})
     )
-    found = salt.config.master_config(str(tmp_path / "master"))["file_roots"]
-    assert (found[THEIRS], found[NEXT]) == (["/theirs", "/ours"], ["/next"])
+    file_roots = salt.config.master_config(str(tmp_path / "master"))["file_roots"]
+    assert (file_roots[THEIRS], file_roots[NEXT]) == (["/theirs", "/ours"], ["/next"])
 
 
-def test_declaration_is_found_beside_metalk8s_pillar(
+def test_declaration_is_found_next_to_metalk8s_pillar(
     salt_factories: FactoriesManager, tmp_path: Path
 ) -> None:
     """The MetalK8s pillar is in its own saltenv.
@@ -271,7 +271,7 @@ def test_declaration_is_found_beside_metalk8s_pillar(
         },
         "ours": {"base": {"boot_master": ["metalk8s_expand"]}},
     }
-    texts = {
+    sls_files = {
         "theirs/repositories": {"repo": {"local_mode": False}},
         "theirs/master": {"certificates": {}},
         "ours/metalk8s_expand": {"metalk8s_expand": {"nodes": {"w-1": {"profile": "worker"}}}},
@@ -279,8 +279,8 @@ def test_declaration_is_found_beside_metalk8s_pillar(
     for name, top in tops.items():
         (tmp_path / name).mkdir()
         (tmp_path / name / "top.sls").write_text(json.dumps(top))
-    for name, text in texts.items():
-        (tmp_path / f"{name}.sls").write_text(json.dumps(text))
+    for name, content in sls_files.items():
+        (tmp_path / f"{name}.sls").write_text(json.dumps(content))
     roots = {THEIRS: [str(tmp_path / "theirs")], "base": [str(tmp_path / "ours")]}
     master = masters.master(
         salt_factories,
@@ -306,7 +306,7 @@ REPLIES = {
     "w-function saltutil.sync_all": {"ret": "'saltutil.sync_all' is not available.", "retcode": 254, "jid": "5"},
     "boot ps.pkill": {"ret": "The minion function caused an exception", "failed": True, "retcode": 0},
 }  # fmt: skip
-# By node: the text that the report must contain, or an empty text for success.
+# The text that the report must contain for each node, or "" if its deployment succeeds.
 VERDICTS = {
     "w-good": "",
     "e-good": "",
@@ -379,12 +379,12 @@ class TestChain:
             in problem
         )
 
-    def test_unusable_saltenv_is_refused_before_start(self, chained: Any) -> None:
+    def test_unusable_saltenv_is_rejected_before_start(self, chained: Any) -> None:
         served = "these saltenvs provide it: metalk8s-2.0"
-        found = chained["environments"]
-        assert list(found) == ["w-2", "w-3"]
-        assert found["w-2"].startswith(
+        blockers = chained["environments"]
+        assert list(blockers) == ["w-2", "w-3"]
+        assert blockers["w-2"].startswith(
             "the saltenv metalk8s-9, needed to deploy w-2, does not exist"
         )
-        assert "needed to deploy w-3, has no metalk8s.orchestrate.deploy_node" in found["w-3"]
-        assert all(reason.endswith(served) for reason in found.values())
+        assert "needed to deploy w-3, has no metalk8s.orchestrate.deploy_node" in blockers["w-3"]
+        assert all(reason.endswith(served) for reason in blockers.values())

@@ -68,12 +68,12 @@ def test_null_on_the_command_line_is_rejected(
 ) -> None:
     function, *arguments = words.split()
 
-    done = master.salt_run_cli(timeout=masters.LIMIT_S).run(
+    result = master.salt_run_cli(timeout=masters.LIMIT_S).run(
         f"metalk8s_expand.{function}", *arguments
     )
 
-    assert done.returncode == 2
-    assert set(list_paths(done.data)) == rejected
+    assert result.returncode == 2
+    assert set(list_paths(result.data)) == rejected
 
 
 def test_none_of_a_program_selects_the_default(call: Call) -> None:
@@ -84,11 +84,11 @@ def test_none_of_a_program_selects_the_default(call: Call) -> None:
 
 
 def test_none_that_another_runner_passes_on_selects_the_default(master: SaltMaster) -> None:
-    done = master.salt_run_cli(timeout=masters.LIMIT_S).run(
+    result = master.salt_run_cli(timeout=masters.LIMIT_S).run(
         "salt.cmd", "saltutil.runner", "metalk8s_expand.check_ssh", "nodes=w-9", "profiles=null"
     )
 
-    assert list_paths(done.data) == ["metalk8s_expand:nodes"]
+    assert list_paths(result.data) == ["metalk8s_expand:nodes"]
 
 
 def generate_keys() -> dict[str, str]:
@@ -231,7 +231,7 @@ def test_profile_in_capitals_gives_the_same_manifest(call: Call, tmp_path: Path)
     assert call("check_ssh", profiles="Infra") == call("check_ssh", profiles="infra")
 
 
-def test_words_of_every_closed_set_may_have_any_case() -> None:
+def test_enumerated_values_are_case_insensitive() -> None:
     def parse(spell: Callable[[str], str]) -> settings.Settings:
         taints = [spell("infra"), {"key": "Gpu", "effect": spell("NoExecute")}]
         return settings.parse({

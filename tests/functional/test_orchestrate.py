@@ -40,11 +40,11 @@ class Outcome:
     """The result of ``salt-run state.orchestrate``: the exit code and the states in their order."""
 
     def __init__(self, master: ExpandingMaster, sls: str, asked: Any, test: bool) -> None:
-        given = {} if asked is None else {"pillar": {"metalk8s_expand_run": asked}}
-        done = master.salt_run().run("state.orchestrate", sls, test=test, **given)
-        self.code, self.stderr = done.returncode, done.stderr
-        assert done.data, done
-        [states] = done.data["data"].values()
+        pillar_argument = {} if asked is None else {"pillar": {"metalk8s_expand_run": asked}}
+        result = master.salt_run().run("state.orchestrate", sls, test=test, **pillar_argument)
+        self.code, self.stderr = result.returncode, result.stderr
+        assert result.data, result
+        [states] = result.data["data"].values()
         self.ran = sorted(states.values(), key=lambda state: int(state["__run_num__"]))
 
 
@@ -104,7 +104,7 @@ class TestOurs:
         assert version == "2.0"
 
     @pytest.mark.parametrize("title", ["refused", pytest.param("foreseen", marks=pytest.mark.full)])
-    def test_refused_run_fails_with_reasons(self, outcomes: Any, title: str) -> None:
+    def test_rejected_run_fails_with_reasons(self, outcomes: Any, title: str) -> None:
         results, version = outcomes(title)
         [state] = results.ran
         assert (results.code, state["result"], state["changes"]) == (1, False, {})

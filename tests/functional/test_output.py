@@ -47,9 +47,11 @@ class Master:
         plugins = extension.tree_options(*kinds) if kinds else {}
         plugins["runner_dirs"] = [*plugins.get("runner_dirs", []), str(base / "own")]
         self._master = masters.master(factories, base, plugins)
-        found = extension.environment(*([site] if site else []))
+        base_environment = extension.environment(*([site] if site else []))
         self.environment = {
-            name: value for name, value in found.items() if name not in ("NO_COLOR", "COLUMNS")
+            name: value
+            for name, value in base_environment.items()
+            if name not in ("NO_COLOR", "COLUMNS")
         }
 
     def run(self, *arguments: str) -> ProcessResult:
@@ -64,17 +66,17 @@ class Master:
             env={**self.environment, "TERM": "xterm", **environment},
         )  # fmt: skip
         os.close(follower)
-        shown = b""
+        output = b""
         try:
-            while part := os.read(leader, 4096):
-                shown += part
+            while chunk := os.read(leader, 4096):
+                output += chunk
         except OSError:
-            # Linux reports the end of a terminal as an input/output error.
+            # Linux reports a closed terminal as an I/O error.
             pass
         finally:
             os.close(leader)
         process.wait(60)
-        return shown.decode().replace("\r\n", "\n")
+        return output.decode().replace("\r\n", "\n")
 
     def _salt_run(self) -> SaltRun:
         command = self._master.salt_run_cli(timeout=masters.LIMIT_S, environ=self.environment)
@@ -103,15 +105,15 @@ def printed(done: ProcessResult) -> str:
 
 
 def test_pipe_gets_text_without_colors(master: Master) -> None:
-    done = master.run("shown.failed")
-    assert (done.returncode, printed(done)) == (8, TEXT)
+    result = master.run("shown.failed")
+    assert (result.returncode, printed(result)) == (8, TEXT)
 
 
 def test_terminal_gets_colors(master: Master) -> None:
     assert master.on_terminal("shown.failed").rstrip("\n") == COLORED
 
 
-def test_terminal_without_colors_gets_words(master: Master) -> None:
+def test_terminal_without_colors_gets_plain_text(master: Master) -> None:
     assert master.on_terminal("shown.failed", NO_COLOR="1").rstrip("\n") == TEXT
     assert master.on_terminal("--no-color", "shown.failed").rstrip("\n") == TEXT
 
@@ -120,10 +122,10 @@ def test_colors_can_be_forced_into_pipe(master: Master) -> None:
     assert printed(master.run("--force-color", "shown.failed")) == COLORED
 
 
-def test_error_of_fleet_is_there_once(master: Master) -> None:
-    done = master.run("shown.refused")
-    assert done.returncode == 4
-    assert printed(done).splitlines() == [
+def test_error_shared_by_many_nodes_is_printed_once(master: Master) -> None:
+    result = master.run("shown.refused")
+    assert result.returncode == 4
+    assert printed(result).splitlines() == [
         "Error: no host answers",
         "- w-[000-299] (300 nodes), such as w-000: no answer from 192.0.2.0",
         "  do next: start them",
@@ -132,9 +134,9 @@ def test_error_of_fleet_is_there_once(master: Master) -> None:
 
 
 def test_json_has_every_detail(master: Master) -> None:
-    found: Any = json.loads(printed(master.run("--out=json", "shown.refused")))
-    assert set(found) == {"retcode", "error"}
-    assert len(found["error"]["problems"]) == 300
+    document: Any = json.loads(printed(master.run("--out=json", "shown.refused")))
+    assert set(document) == {"retcode", "error"}
+    assert len(document["error"]["problems"]) == 300
 
 
 def test_named_outputter_is_used(master: Master) -> None:
@@ -142,12 +144,12 @@ def test_named_outputter_is_used(master: Master) -> None:
     assert "retcode:" in printed(master.run("--out=nested", "shown.refused"))
 
 
-def test_missing_outputter_leaves_text_to_salt(
+def test_missing_outputter_falls_back_to_salt(
     salt_factories: FactoriesManager, tmp_path: Path
 ) -> None:
-    done = Master(salt_factories, tmp_path, *KINDS).run("shown.failed")
-    assert done.returncode == 8
-    lines = printed(done).splitlines()
+    result = Master(salt_factories, tmp_path, *KINDS).run("shown.failed")
+    assert result.returncode == 8
+    lines = printed(result).splitlines()
     assert lines[:2] == ["retcode:", "    8"]
     assert " ".join(" ".join(lines[3:]).split()) == " ".join(TEXT.split())
     assert max(map(len, lines)) <= 80

@@ -56,13 +56,13 @@ def test_declaration_is_read_by_runner(opts: Any) -> None:
     "minion", ["cp-1", "worker-1", "bootstrap", "bootstrap_master2", "master", "x"]
 )
 def test_declaration_is_hidden_from_minions(opts: Any, minion: str) -> None:
-    found = salt.pillar.Pillar(
+    pillar = salt.pillar.Pillar(
         {**opts, "pillar": {}}, {"id": minion}, minion, "base"
     ).compile_pillar()
-    assert found == {}
+    assert pillar == {}
 
 
-def test_duplicate_node_name_is_refused(opts: Any, tmp_path: Path) -> None:
+def test_duplicate_node_name_is_rejected(opts: Any, tmp_path: Path) -> None:
     node = "    w-1: {profile: worker, address: 192.0.2.%d, version: '1'}\n"
     (tmp_path / "metalk8s_expand.sls").unlink()
     (tmp_path / "metalk8s_expand.sls").write_text(
@@ -94,7 +94,7 @@ def observed(name: str, address: str, *node_roles: str, uid: str = "") -> dict[s
 
 
 class TestPillarsOfMinions:
-    """The external pillar on a master without MetalK8s, with the real files and Salt's own merge."""
+    """Test the external pillar without MetalK8s, using real files and Salt's own merging."""
 
     CLUSTER: ClassVar[dict[str, Any]] = {
         "bootstrap": {
@@ -113,7 +113,7 @@ class TestPillarsOfMinions:
 
     @pytest.fixture
     def ask(self, opts: Any, tmp_path: Path, patches: ExitStack) -> Iterator[Callable[..., Any]]:
-        """Return a function that compiles the pillar of a minion, with an API of these Nodes."""
+        """Return a function that compiles a minion's pillar, given the Nodes in the API."""
         kubeconfig = tmp_path / "kubeconfig"
         kubeconfig.touch()
         plugin = {"master_id": "bootstrap_master", "kubeconfig": str(kubeconfig)}
@@ -154,24 +154,24 @@ class TestPillarsOfMinions:
         bootstrap = {**self.CLUSTER["bootstrap"], "name": "w-1"}
         for name in ("w-1", "12", 12):
             claim = {**self.CLUSTER, "bootstrap": {**bootstrap, "name": name}}
-            found = ask(str(name), override={"metalk8s": {"cluster": claim}})
-            assert found["metalk8s"]["node"]["roles"] == ["node"]
-            assert "secrets" not in found["metalk8s"]
-            assert "x509_signing_policies" not in found
+            pillar = ask(str(name), override={"metalk8s": {"cluster": claim}})
+            assert pillar["metalk8s"]["node"]["roles"] == ["node"]
+            assert "secrets" not in pillar["metalk8s"]
+            assert "x509_signing_policies" not in pillar
         assert set(ask("cp-1")["metalk8s"]["secrets"]) == {"sa_key", "encryption"}
 
     def test_certificates_survive_a_clock_that_is_set_back(self, ask: Callable[..., Any]) -> None:
         policies = ask("boot")["x509_signing_policies"].values()
-        [begin] = {policy["not_before"] for policy in policies}
-        parsed = datetime.strptime(begin, x509.TIME_FMT).replace(tzinfo=timezone.utc)
+        [not_before] = {policy["not_before"] for policy in policies}
+        parsed = datetime.strptime(not_before, x509.TIME_FMT).replace(tzinfo=timezone.utc)
         assert 1 <= (datetime.now(timezone.utc) - parsed) / timedelta(days=1) < 2.1
 
-    def test_name_of_digits_is_not_that_of_another_node(self, ask: Callable[..., Any]) -> None:
+    def test_numeric_name_is_not_confused_with_another_node(self, ask: Callable[..., Any]) -> None:
         """YAML has read the bootstrap node's name 0012 as the number 12."""
         cluster = {**self.CLUSTER, "bootstrap": {**self.CLUSTER["bootstrap"], "name": 12}}
-        found = ask("12", cluster=cluster)
-        assert found["metalk8s"]["node"]["roles"] == ["node"]
-        assert "secrets" not in found["metalk8s"]
+        pillar = ask("12", cluster=cluster)
+        assert pillar["metalk8s"]["node"]["roles"] == ["node"]
+        assert "secrets" not in pillar["metalk8s"]
 
     @pytest.mark.parametrize(
         "change",
@@ -183,14 +183,14 @@ class TestPillarsOfMinions:
         ],
         ids=["typo", "no address", "address of w-1", "no name"],
     )
-    def test_mistake_in_one_entry_leaves_the_pillars_of_others(
+    def test_mistake_in_one_entry_does_not_break_other_pillars(
         self, ask: Callable[..., Any], change: Any
     ) -> None:
         declared = {**self.DECLARED, "nodes": {**self.DECLARED["nodes"], **change}}
         worker = observed("w-1", "192.0.2.3", "node")
-        found = ask("cp-1", worker, declared=declared)
-        assert "_errors" not in found
-        assert found["metalk8s"]["node"]["address"] == "192.0.2.2"
+        pillar = ask("cp-1", worker, declared=declared)
+        assert "_errors" not in pillar
+        assert pillar["metalk8s"]["node"]["address"] == "192.0.2.2"
         assert self.policies(ask("boot", worker, declared=declared)) == {
             "boot",
             "cp-1",
@@ -199,16 +199,18 @@ class TestPillarsOfMinions:
         }
 
     @pytest.mark.parametrize("text", ["metalk8s_expand: {", "metalk8s_expand:\n  nodes:\n", ""])
-    def test_unreadable_declaration_leaves_the_registered_nodes(
+    def test_registered_nodes_keep_their_pillar_if_declaration_is_unreadable(
         self, ask: Callable[..., Any], text: str
     ) -> None:
         nodes = [observed("cp-1", "192.0.2.2", "master", "etcd"), observed("w-1", "192.0.2.3")]
-        found = ask("cp-1", *nodes, declared=text)
-        assert "_errors" not in found
-        assert found["metalk8s"]["node"]["roles"] == ["master", "etcd"]
+        pillar = ask("cp-1", *nodes, declared=text)
+        assert "_errors" not in pillar
+        assert pillar["metalk8s"]["node"]["roles"] == ["master", "etcd"]
         assert self.policies(ask("boot", *nodes, declared=text)) == {"boot", "cp-1", "w-1"}
 
-    def test_claimant_of_an_address_loses(self, ask: Callable[..., Any]) -> None:
+    def test_node_that_claims_a_used_address_gets_no_signing_policy(
+        self, ask: Callable[..., Any]
+    ) -> None:
         victim = observed("w-8", "192.0.2.8", "node", uid="8")
         thief = observed("w-9", "192.0.2.9", "node", uid="9")
         declared = {**self.DECLARED, "nodes": None}
@@ -219,14 +221,14 @@ class TestPillarsOfMinions:
         }
         claim = observed("w-9", "192.0.2.8", "node", uid="9")
         for _ in range(2):
-            found = ask("boot", claim, victim, declared=declared)
-            assert self.policies(found) == {"boot", "w-8"}
+            pillar = ask("boot", claim, victim, declared=declared)
+            assert self.policies(pillar) == {"boot", "w-8"}
         # The address of a node that is gone is free.
         assert self.policies(ask("boot", claim, declared=declared)) == {"boot", "w-9"}
 
 
 class TestFilesAsPeopleSaveThem:
-    """A file means the same as the clean one, or the error names file, line and cause."""
+    """An encoding quirk is either harmless, or reported with its file, line and cause."""
 
     TEXT = "metalk8s_expand:\n  nodes:\n    w-1:\n      profile: worker\n      address: 192.0.2.1\n"
 
@@ -245,11 +247,11 @@ class TestFilesAsPeopleSaveThem:
         ],
         ids=["byte-order mark", "Windows", "both", "no-break space in a comment"],
     )
-    def test_harmless_difference_means_the_same(
+    def test_harmless_encoding_difference_is_accepted(
         self, opts: Any, tmp_path: Path, data: bytes
     ) -> None:
-        found = self.read(opts, tmp_path, data)
-        assert found == {"nodes": {"w-1": {"profile": "worker", "address": "192.0.2.1"}}}
+        declaration = self.read(opts, tmp_path, data)
+        assert declaration == {"nodes": {"w-1": {"profile": "worker", "address": "192.0.2.1"}}}
 
     @pytest.mark.parametrize(
         ("data", "cause"),
@@ -271,7 +273,7 @@ class TestFilesAsPeopleSaveThem:
         assert f"{tmp_path}/metalk8s_expand.sls" in str(error.value)
         assert cause in str(error.value)
 
-    def test_node_in_two_files_is_refused(self, opts: Any, tmp_path: Path) -> None:
+    def test_node_in_two_files_is_rejected(self, opts: Any, tmp_path: Path) -> None:
         top = "base:\n  'bootstrap_master': [metalk8s_expand, second]\n"
         (tmp_path / "top.sls").write_text(top)
         (tmp_path / "second.sls").write_text(self.TEXT.replace("2.1", "2.9"))
@@ -285,13 +287,13 @@ class TestFilesAsPeopleSaveThem:
         )
         assert read_declared_pillar(opts)["nodes"]["w-1"]["labels"] == {"rack": "a"}
 
-    def test_grains_of_master_serve_another_file(self, opts: Any, tmp_path: Path) -> None:
+    def test_other_pillar_files_can_use_grains_of_master(self, opts: Any, tmp_path: Path) -> None:
         (tmp_path / "top.sls").write_text(
             "base: {'*': [common], bootstrap_master: [metalk8s_expand]}"
         )
         (tmp_path / "common.sls").write_text(
             "kernel: {{ grains['kernel'] }}\nid: {{ grains.id }}\nnone: {{ grains.get('x', 1) }}\n"
         )
-        found = read_master_pillar(opts)
-        assert (found["kernel"], found["id"]) == (platform.system(), "bootstrap_master")
-        assert found["none"] == 1
+        pillar = read_master_pillar(opts)
+        assert (pillar["kernel"], pillar["id"]) == (platform.system(), "bootstrap_master")
+        assert pillar["none"] == 1

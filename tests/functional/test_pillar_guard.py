@@ -84,7 +84,7 @@ def site(salt_factories: FactoriesManager, tmp_path: Path) -> Site:
     return site
 
 
-def test_valid_declaration_is_in_the_pillar_of_the_master_alone(site: Site) -> None:
+def test_valid_declaration_is_only_in_the_pillar_of_the_master(site: Site) -> None:
     library = sys.modules["metalk8s_expand"]
 
     assert site.compile() == {**METALK8S, "metalk8s_expand": DECLARED}
@@ -179,10 +179,10 @@ def test_declaration_may_use_jinja_includes_and_aliases(site: Site) -> None:
 
 
 def test_earlier_top_file_of_the_operator_gets_the_guarded_declaration(site: Site) -> None:
-    own = site.directory.parent / "own"
-    own.mkdir()
-    (own / TOP).write_text(TOP_TEXT)
-    roots = {"base": [str(own), *site.opts["pillar_roots"]["base"]]}
+    operator_root = site.directory.parent / "own"
+    operator_root.mkdir()
+    (operator_root / TOP).write_text(TOP_TEXT)
+    roots = {"base": [str(operator_root), *site.opts["pillar_roots"]["base"]]}
     assert site.compile(pillar_roots=roots)["metalk8s_expand"] == DECLARED
 
     site.write({DECLARATION: VALID + NODE})

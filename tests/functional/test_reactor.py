@@ -1,6 +1,6 @@
-"""Test the reaction in Salt's own reactor, and the events of the extension on a real bus.
+"""Test the reactor SLS in Salt's own reactor, and the extension's events on a real bus.
 
-The value of an event stays a value, or the reaction refuses it.
+Event data is either passed on as plain data or rejected. It is never evaluated.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.timing import GENEROUS_S, does_not_hang
 SLS = extension.served("reactor") / "metalk8s_expand_add.sls"
 SERVED = "salt://metalk8s/reactor/metalk8s_expand_add.sls"
 TAG = "metalk8s/expand/add"
-# The runner that the reaction calls; it records its arguments.
+# A stand-in for the runner that the reactor calls. It records its arguments.
 RUNNER = """
 import json
 def request(*args, **kwargs):
@@ -52,7 +52,7 @@ def master(
 ) -> SaltMaster:
     """Configure a master with the documented reactor configuration.
 
-    Its tree serves the reaction under the documented name.
+    It serves the reactor SLS under the documented name.
     """
     # The path of a socket must be short.
     base = tmp_path_factory.mktemp("m")
@@ -88,16 +88,17 @@ def chunks(reactor: Any, data: Any) -> list[dict[str, Any]]:
 
 
 def asked(reactor: Any, data: Any) -> list[Any]:
-    """Return the arguments of the runner."""
-    found = chunks(reactor, data)
+    """Return the arguments of each runner call that the event would trigger."""
+    reactions = chunks(reactor, data)
     assert all(
-        (chunk["state"], chunk["fun"]) == ("runner", "metalk8s_expand.request") for chunk in found
+        (chunk["state"], chunk["fun"]) == ("runner", "metalk8s_expand.request")
+        for chunk in reactions
     )
     assert all(
         set(chunk) <= {"state", "fun", "name", "args", "order", "__id__", "__sls__", "__env__"}
-        for chunk in found
+        for chunk in reactions
     )
-    return [chunk["args"] for chunk in found]
+    return [chunk["args"] for chunk in reactions]
 
 
 def by_minion(node: Any) -> dict[str, Any]:
@@ -124,8 +125,8 @@ def test_node_name_is_passed_to_runner(reactor: Any, shape: Callable[[Any], Any]
 
 
 def test_reaction_is_served_from_named_saltenv(reactor: Any) -> None:
-    found = reactor.reactions(TAG, on_master("w-1"), [f"{SERVED}?saltenv=metalk8s-2.0"])
-    assert [chunk["args"] for chunk in found] == [[{"node": "w-1"}]]
+    reactions = reactor.reactions(TAG, on_master("w-1"), [f"{SERVED}?saltenv=metalk8s-2.0"])
+    assert [chunk["args"] for chunk in reactions] == [[{"node": "w-1"}]]
 
 
 def test_event_data_besides_node_is_ignored(reactor: Any) -> None:
@@ -148,7 +149,7 @@ def test_event_data_besides_node_is_ignored(reactor: Any) -> None:
     assert asked(reactor, {**data, "node": "other"}) == [[{"node": "w-1"}]]
 
 
-# The reaction passes these short texts unchanged; the runner refuses them.
+# The reactor passes these short strings on unchanged, and the runner rejects them.
 HOSTILE = [
     "{{ 7 * 7 }}", "{% for x in range(9) %}{% endfor %}", "{{ salt['cmd.run']('id') }}", "#!jinja", "#!py",
     "a: b", "- a", "&a *a", "!!python/object/apply:os.system [id]", "{}", "[]", "null", "true", "012", "1e9", "---", "a\nb: c",
@@ -173,7 +174,7 @@ WRONG = [
 @pytest.mark.parametrize(
     "value", WRONG, ids=lambda value: f"{type(value).__name__} {str(value)[:9]}"
 )
-def test_wrong_types_and_lengths_are_refused_and_logged(
+def test_wrong_types_and_lengths_are_rejected_and_logged(
     reactor: Any, shape: Callable[[Any], Any], value: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.ERROR):
@@ -185,7 +186,7 @@ def test_wrong_types_and_lengths_are_refused_and_logged(
 @pytest.mark.parametrize(
     "data", [{}, {"data": None}, {"data": "w-1"}, {"data": ["node"]}, None, "text", [], 7], ids=repr
 )
-def test_events_of_other_shapes_are_refused(reactor: Any, data: Any) -> None:
+def test_events_of_other_shapes_are_rejected(reactor: Any, data: Any) -> None:
     assert chunks(reactor, data) == []
 
 
@@ -207,8 +208,8 @@ def test_only_short_text_of_random_event_reaches_runner(
 ) -> None:
     sent = payload.get("data", payload)
     node = sent.get("node") if isinstance(sent, dict) else None
-    wanted = [[{"node": node}]] if isinstance(node, str) and 0 < len(node) <= 63 else []
-    assert asked(reactor, payload) == wanted
+    expected = [[{"node": node}]] if isinstance(node, str) and 0 < len(node) <= 63 else []
+    assert asked(reactor, payload) == expected
 
 
 def test_runner_gets_unchanged_value(running: dict[str, Any], called: Path) -> None:
@@ -221,10 +222,10 @@ def test_runner_gets_unchanged_value(running: dict[str, Any], called: Path) -> N
         return called.read_text().splitlines() if called.exists() else []
 
     with salt.utils.event.get_master_event(running, running["sock_dir"], listen=False) as bus:
-        # The master's reactor begins to listen some time after the master.
+        # The reactor starts listening some time after the master has started.
         while first not in found() and time.monotonic() < deadline:
             assert bus.fire_event(by_minion("first"), TAG)
-            # On a busy machine, the reactions to more events would delay those to the others.
+            # Send few of these: on a busy machine, handling them would delay the real events.
             time.sleep(2)
         for text in sent:
             assert bus.fire_event(by_minion(text), TAG)
@@ -243,17 +244,19 @@ def test_step_event_is_received_on_bus(running: dict[str, Any]) -> None:
             "20260101000000", "w-1", "deploy", events.DONE, 12.3456, "20260101000001"
         )
         assert EventBus(running).fire(tag, payload) is True
-        heard = listener.get_event(
+        event = listener.get_event(
             wait=GENEROUS_S, tag="metalk8s_expand/20260101000000/w-1", full=True
         )
-    assert heard is not None
-    assert heard["tag"] == "metalk8s_expand/20260101000000/w-1/deploy"
-    assert {key: heard["data"][key] for key in payload} == payload
+    assert event is not None
+    assert event["tag"] == "metalk8s_expand/20260101000000/w-1/deploy"
+    assert {key: event["data"][key] for key in payload} == payload
 
 
 def test_missing_bus_causes_no_error_and_no_long_delay(master: SaltMaster, tmp_path: Path) -> None:
-    nowhere = EventBus({**masters.opts(master), "sock_dir": str(tmp_path)})
+    missing_bus = EventBus({**masters.opts(master), "sock_dir": str(tmp_path)})
     connect = mock.Mock(wraps=salt.utils.event.get_master_event)
     with mock.patch.object(salt.utils.event, "get_master_event", connect), does_not_hang():
-        assert [nowhere.fire("metalk8s_expand/1/started", {}) for _ in range(20)] == [False] * 20
+        assert [missing_bus.fire("metalk8s_expand/1/started", {}) for _ in range(20)] == [
+            False
+        ] * 20
     assert connect.call_count == 1, "only the first event waits for the bus"

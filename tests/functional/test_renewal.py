@@ -31,7 +31,7 @@ OF_SALT_API = {
 class Node:
     """The minion of the bootstrap node, with ports that no other process uses.
 
-    It has a copy of the extension, whose paths are those of the test.
+    It runs a copy of the extension whose paths point into the test's directory.
     """
 
     def __init__(self, factories: FactoriesManager, site: Site) -> None:
@@ -40,11 +40,11 @@ class Node:
         roles = site.base / "srv" / "metalk8s" / "roles"
         roles.unlink()
         shutil.copytree(extension.served("roles"), roles)
-        own = site.base / "extension"
+        extension_copy = site.base / "extension"
         kinds = ("modules", "pillar", "states", "utils")
         for kind in kinds:
-            shutil.copytree(extension.ROOT / "salt" / f"_{kind}", own / f"_{kind}")
-        library = own / "_utils" / "metalk8s_expand"
+            shutil.copytree(extension.ROOT / "salt" / f"_{kind}", extension_copy / f"_{kind}")
+        library = extension_copy / "_utils" / "metalk8s_expand"
         for path in (
             roles / "map.jinja",
             roles / "ca" / "init.sls",
@@ -53,20 +53,20 @@ class Node:
             path.write_text(path.read_text().replace(signing_policies.PKI, str(self.pki)))
         epoch = library / "standalone" / "fence.py"
         epoch.write_text(epoch.read_text().replace(fence.PATH, str(site.epoch)))
-        # The salt-api of this machine, and its files, are not the test's.
+        # Keep the test away from this machine's salt-api and its files.
         api = roles / "bootstrap" / "salt_api.sls"
         text = api.read_text().replace("/etc/salt/pki/api", str(site.base / "api"))
         assert text.count("ctr --namespace k8s.io") == 2
         api.write_text(text.replace("ctr --namespace k8s.io", "true"))
-        steps = library / "certificates" / "inspection.py"
-        steps.write_text(
-            steps.read_text().replace(
+        inspection = library / "certificates" / "inspection.py"
+        inspection.write_text(
+            inspection.read_text().replace(
                 "ports: Mapping[str, int] = signing_policies.PORTS", "ports: Mapping[str, int] = {}"
             )
         )
-        assert "= signing_policies.PORTS" not in steps.read_text()
+        assert "= signing_policies.PORTS" not in inspection.read_text()
         plugins = {
-            option: [str(own / Path(path).name) for path in paths]
+            option: [str(extension_copy / Path(path).name) for path in paths]
             for option, paths in extension.tree_options(*kinds).items()
         }
         self._minion = masters.minion(
@@ -105,7 +105,7 @@ def changed(states: list[Chunk]) -> set[str]:
 
 
 def signed(states: list[Chunk]) -> dict[str, str]:
-    """Return the reason of each signed certificate. Only salt-api's may change as well."""
+    """Return why each certificate was signed. Only salt-api's states may also have changed."""
     assert changed(states) - OF_SALT_API == {STATE}
     [changes] = [state["changes"] for state in states if state["__id__"] == STATE]
     return dict(changes)

@@ -1,4 +1,4 @@
-"""Let salt-ssh load the rosters under their documented names."""
+"""salt-ssh loads the rosters under their documented names."""
 
 from __future__ import annotations
 
@@ -18,6 +18,6 @@ def test_unusable_kubeconfig_is_reported(
     master = masters.master(salt_factories, tmp_path, metalk8s_expand=settings)
     (tmp_path / "roster").touch()
     ssh = master.salt_ssh_cli(roster_file=str(tmp_path / "roster"), timeout=masters.LIMIT_S)
-    done = ssh.run(f"--roster={name}", "test.ping", minion_tgt="worker-1")
-    assert done.returncode != 0
-    assert "kubeconfig" in done.stdout + done.stderr, done
+    result = ssh.run(f"--roster={name}", "test.ping", minion_tgt="worker-1")
+    assert result.returncode != 0
+    assert "kubeconfig" in result.stdout + result.stderr, result

@@ -1,6 +1,6 @@
 """Render the SLS with Salt for the documented declaration.
 
-Every requisite exists, and every fence is in its place.
+The tests check that every requisite exists and that every fence is in the right position.
 """
 
 from __future__ import annotations
@@ -80,8 +80,8 @@ DEPLOYMENTS: list[dict[str, Any]] = [
 def site(
     salt_factories: FactoriesManager, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:
-    with documented(salt_factories, tmp_path_factory.mktemp("site")) as made:
-        yield made
+    with documented(salt_factories, tmp_path_factory.mktemp("site")) as documented_site:
+        yield documented_site
 
 
 @pytest.fixture(scope="module")
@@ -107,8 +107,8 @@ def low(site: Site) -> Low:
 
 def requisites(chunk: Chunk) -> Iterator[tuple[str, str]]:
     for kind in ("require", "watch", "onchanges", "require_in", "watch_in"):
-        for item in chunk.get(kind, ()):
-            yield from item.items()
+        for requisite in chunk.get(kind, ()):
+            yield from requisite.items()
 
 
 def fences(chunks: list[Chunk]) -> list[Chunk]:
@@ -124,20 +124,25 @@ def named(chunks: list[Chunk], identity: str) -> Chunk:
 @pytest.mark.parametrize("where", [*ROLES, *RENEWALS, *UNFENCED])
 def test_every_requisite_exists(low: Low, where: str, pillar: dict[str, Any]) -> None:
     chunks = low(*{**ROLES, **RENEWALS, **UNFENCED}[where], pillar)
-    there = {
+    existing = {
         (chunk["state"], name) for chunk in chunks for name in (chunk["__id__"], chunk["name"])
     }
-    assert [item for chunk in chunks for item in requisites(chunk) if item not in there] == []
+    assert [
+        requisite
+        for chunk in chunks
+        for requisite in requisites(chunk)
+        if requisite not in existing
+    ] == []
 
 
 @pytest.mark.parametrize("where", [*ROLES, *RENEWALS])
 def test_fence_is_first_state_and_aborts_job(low: Low, where: str) -> None:
     first = low(*{**ROLES, **RENEWALS}[where], RUN)[0]
-    what = "renew its certificates" if where in RENEWALS else "change this host"
+    action = "renew its certificates" if where in RENEWALS else "change this host"
     assert (first["state"], first["fun"], first["__id__"]) == (
         "metalk8s_expand_fence",
         "admitted",
-        f"Check the fencing epoch to {what}",
+        f"Check the fencing epoch to {action}",
     )
     assert first["failhard"] is True
     assert not list(requisites(first))
@@ -149,13 +154,13 @@ def test_fence_and_etcd_states_get_epoch(
     low: Low, where: str, pillar: dict[str, Any], epoch: int | None
 ) -> None:
     chunks = low(*ROLES[where], pillar)
-    asking = [
+    fenced_states = [
         chunk
         for chunk in chunks
         if chunk["state"] in ("metalk8s_expand_fence", "metalk8s_expand_etcd")
     ]
-    assert {chunk.get("epoch") for chunk in asking} == {epoch}
-    assert all("epoch" in chunk for chunk in asking)
+    assert {chunk.get("epoch") for chunk in fenced_states} == {epoch}
+    assert all("epoch" in chunk for chunk in fenced_states)
 
 
 @pytest.mark.parametrize("where", ["a control-plane node", "the bootstrap node"])
@@ -191,7 +196,7 @@ def test_fence_is_repeated_right_before_each_static_pod(low: Low, where: str) ->
     } <= set(needed)
 
 
-def test_api_server_alone_waits_for_promotion(low: Low) -> None:
+def test_only_api_server_waits_for_promotion(low: Low) -> None:
     chunks = low(*ROLES["a control-plane node"], RUN)
     promotion, etcd = (
         ("metalk8s_expand_etcd", "Promote the etcd member"),
@@ -232,28 +237,30 @@ def test_states_hold_and_show_no_secret(low: Low, where: str) -> None:
             assert "contents" not in chunk
 
 
-def test_file_that_the_node_of_the_ca_has_lost_is_named(site: Site) -> None:
+def test_file_missing_on_the_ca_node_is_named(site: Site) -> None:
     lost = ["pki/ca.crt", "pki/encryption.conf", "pki/front-proxy-ca.crt", "pki/sa.key"]
-    texts = {path: path.read_text() for path in (site.kubernetes / name for name in lost)}
+    contents = {path: path.read_text() for path in (site.kubernetes / name for name in lost)}
     try:
-        for path in texts:
+        for path in contents:
             path.write_text("")
         show = site.minion("cp-2").modules.state.show_low_sls
         chunks = show("metalk8s.roles.node,metalk8s.roles.master", pillar=RUN)
     finally:
-        for path, text in texts.items():
+        for path, text in contents.items():
             path.write_text(text)
-    stopped = [
+    failures = [
         (named(chunks, state)["name"], chunk["comment"])
         for chunk in chunks
         if chunk["fun"] == "fail_without_changes"
         for _, state in requisites(chunk)
     ]
     # The message names the path that the master reads, which differs for one of the files.
-    assert {said.split(" of bootstrap is missing")[0] for _, said in stopped} == {
+    assert {message.split(" of bootstrap is missing")[0] for _, message in failures} == {
         f"/etc/kubernetes/{name}" for name in lost
     }
-    assert all(said.endswith(f"{path} of another control-plane node") for path, said in stopped)
+    assert all(
+        message.endswith(f"{path} of another control-plane node") for path, message in failures
+    )
 
 
 def test_encryption_key_is_generated_on_host(low: Low, tmp_path: Path) -> None:
@@ -277,17 +284,24 @@ def test_encryption_key_is_generated_on_host(low: Low, tmp_path: Path) -> None:
 
 
 def test_epoch_is_merged_into_pillar_of_minion(low: Low) -> None:
-    own, given = (low("cp-1", "pillar", pillar)[0]["pillar"] for pillar in (HAND, RUN))
-    assert own["metalk8s"]["node"]["address"] == "10.200.0.11"
-    assert given == {**own, **RUN}
+    plain_pillar, merged_pillar = (
+        low("cp-1", "pillar", pillar)[0]["pillar"] for pillar in (HAND, RUN)
+    )
+    assert plain_pillar["metalk8s"]["node"]["address"] == "10.200.0.11"
+    assert merged_pillar == {**plain_pillar, **RUN}
 
 
 class TestDeployNode:
     @pytest.mark.parametrize("pillar", DEPLOYMENTS, ids=json.dumps)
     def test_every_requisite_exists(self, low: Low, pillar: dict[str, Any]) -> None:
         chunks = low("bootstrap", DEPLOY_NODE, pillar)
-        there = {(chunk["state"], chunk["__id__"]) for chunk in chunks}
-        assert [item for chunk in chunks for item in requisites(chunk) if item not in there] == []
+        existing = {(chunk["state"], chunk["__id__"]) for chunk in chunks}
+        assert [
+            requisite
+            for chunk in chunks
+            for requisite in requisites(chunk)
+            if requisite not in existing
+        ] == []
 
     @pytest.mark.parametrize(
         ("name", "roles", "proxies"),
@@ -308,10 +322,10 @@ class TestDeployNode:
         ]
         assert bool(proxy_states) == proxies
 
-    def test_jobs_of_node_get_epoch_and_phase_alone(self, low: Low) -> None:
+    def test_jobs_of_node_get_only_epoch_and_phase(self, low: Low) -> None:
         chunks = low("bootstrap", DEPLOY_NODE, {"orchestrate": {"node_name": "cp-1", "epoch": 6}})
-        given = {chunk["__id__"]: chunk["pillar"] for chunk in chunks if chunk.get("pillar")}
-        assert given == {"Prepare cp-1": PREPARING, "Join cp-1 to the cluster": JOINING}
+        job_pillars = {chunk["__id__"]: chunk["pillar"] for chunk in chunks if chunk.get("pillar")}
+        assert job_pillars == {"Prepare cp-1": PREPARING, "Join cp-1 to the cluster": JOINING}
 
     def test_manual_jobs_have_no_epoch(self, low: Low) -> None:
         job_pillars = [
@@ -322,10 +336,10 @@ class TestDeployNode:
         assert job_pillars == [{"phase": "prepare"}, {"phase": "join"}]
 
     def test_host_that_the_run_has_prepared_is_not_prepared_again(self, low: Low) -> None:
-        whole = [chunk["__id__"] for chunk in low("bootstrap", DEPLOY_NODE, BY_HAND)]
-        left = [chunk["__id__"] for chunk in low("bootstrap", DEPLOY_NODE, PREPARED)]
+        all_states = [chunk["__id__"] for chunk in low("bootstrap", DEPLOY_NODE, BY_HAND)]
+        remaining_states = [chunk["__id__"] for chunk in low("bootstrap", DEPLOY_NODE, PREPARED)]
         preparation = [chunk["__id__"] for chunk in low("bootstrap", PREPARE_NODE, BY_HAND)]
-        assert whole == preparation + left
+        assert all_states == preparation + remaining_states
         assert preparation == [
             "Refresh the signing policies for cp-1",
             "Run the minion of cp-1",
@@ -339,10 +353,15 @@ class TestPhases:
     @pytest.mark.parametrize("where", PHASES)
     def test_every_requisite_exists(self, low: Low, where: str) -> None:
         chunks = low(*PHASES[where])
-        there = {
+        existing = {
             (chunk["state"], name) for chunk in chunks for name in (chunk["__id__"], chunk["name"])
         }
-        assert [item for chunk in chunks for item in requisites(chunk) if item not in there] == []
+        assert [
+            requisite
+            for chunk in chunks
+            for requisite in requisites(chunk)
+            if requisite not in existing
+        ] == []
 
     @pytest.mark.parametrize("where", PHASES)
     def test_fence_comes_first(self, low: Low, where: str) -> None:
@@ -430,8 +449,13 @@ class TestCertificates:
     @pytest.mark.parametrize("pillar", [HAND, ONE, RUN], ids=["all", "one", "by a run"])
     def test_every_requisite_of_renewal_exists(self, low: Low, pillar: dict[str, Any]) -> None:
         chunks = low("bootstrap", RENEW, pillar)
-        there = {(chunk["state"], chunk["__id__"]) for chunk in chunks}
-        assert [item for chunk in chunks for item in requisites(chunk) if item not in there] == []
+        existing = {(chunk["state"], chunk["__id__"]) for chunk in chunks}
+        assert [
+            requisite
+            for chunk in chunks
+            for requisite in requisites(chunk)
+            if requisite not in existing
+        ] == []
         assert {json.dumps(chunk["pillar"]) for chunk in chunks if chunk.get("pillar")} == (
             {json.dumps(RUN)} if pillar == RUN else set()
         )
@@ -478,23 +502,23 @@ def without_api(site: Site) -> dict[str, list[Any]]:
         "clusters": [{"name": "x", "cluster": {"server": "http://127.0.0.1:1"}}],
         "users": [{"name": "x", "user": {}}], "contexts": [{"name": "x", "context": {"cluster": "x", "user": "x"}}],
     }  # fmt: skip
-    wanted = {
+    sls_by_minion = {
         "bootstrap": ["pillar"],
         "cp-1": ["pillar", "metalk8s.roles.certificates", "metalk8s.roles.etcd"],
     }
-    place = site.base / "absent"
-    place.write_text(json.dumps(kubeconfig))
-    # The loaders of a minion keep the pillar with which they began.
+    kubeconfig_path = site.base / "absent"
+    kubeconfig_path.write_text(json.dumps(kubeconfig))
+    # A minion's loaders cache the pillar that they were created with.
     site.minion.cache_clear()
     try:
         # Each rendering queries the API. Skip the delay between retries.
         with mock.patch.object(urllib3.Retry, "sleep"):
             return {
-                name: [site.minion(name).modules.state.show_low_sls(sls) for sls in found]
-                for name, found in wanted.items()
+                name: [site.minion(name).modules.state.show_low_sls(sls) for sls in sls_names]
+                for name, sls_names in sls_by_minion.items()
             }
     finally:
-        place.unlink()
+        kubeconfig_path.unlink()
         site.minion.cache_clear()
 
 
@@ -537,14 +561,16 @@ def applied(site: Site) -> dict[str, MultiStateResult]:
 
 
 class TestApplied:
-    """The real macros around harmless states."""
+    """Apply the real fence macros around harmless states."""
 
-    def test_refusing_fence_prevents_all_states(self, applied: dict[str, MultiStateResult]) -> None:
-        [refused] = applied["older"]
-        assert refused.result is False
+    def test_rejecting_fence_prevents_all_states(
+        self, applied: dict[str, MultiStateResult]
+    ) -> None:
+        [fence_state] = applied["older"]
+        assert fence_state.result is False
         assert (
             "this job has the epoch 6, but a job with the epoch 7 has already run on this host"
-            in refused["comment"]
+            in fence_state["comment"]
         )
 
     @pytest.mark.parametrize("job", ["same", "by hand"])
@@ -569,7 +595,7 @@ class TestApplied:
 
 
 def test_ca_is_created_once_and_renewed_only_on_request(site: Site) -> None:
-    """The role states of the CA in a directory of the test. Their certificates expire in 30 days."""
+    """Apply the CA role in a temporary directory, with certificates that expire in 30 days."""
     pki, source = site.base / "pki", extension.served("roles") / "ca" / "init.sls"
     text = source.read_text().replace("/etc/kubernetes/pki", str(pki))
     (site.base / "srv" / "own_ca.sls").write_text(

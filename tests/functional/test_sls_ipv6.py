@@ -1,6 +1,6 @@
-"""Render the role states and their templates for a cluster of either family.
+"""Render the role states and their templates for an IPv4 and an IPv6 cluster.
 
-Every address is a string of YAML, and a port follows brackets.
+Every address must be a YAML string, and an IPv6 address needs brackets before a port.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SALT = Path(__file__).resolve().parents[2] / "salt"
 
 @dataclass(frozen=True)
 class Family:
-    """The addresses of a cluster, and how they look with a port."""
+    """The addresses of a cluster. ``shown`` formats an address for use in front of a port."""
 
     bootstrap: str
     node: str
@@ -57,14 +57,14 @@ class Rendered:
     def __init__(self, family: Family, site: Site) -> None:
         self.family = family
         self.chunks: dict[str, list[Chunk]] = {}
-        for minion, every in ROLES.items():
-            for sls in every:
+        for minion, sls_names in ROLES.items():
+            for sls in sls_names:
                 chunks = site.minion(minion).modules.state.show_low_sls(sls)
                 assert all(isinstance(chunk, dict) for chunk in chunks), (sls, chunks)
                 self.chunks.setdefault(minion, []).extend(chunks)
 
     def chunk(self, minion: str, identity: str) -> Chunk:
-        return next(item for item in self.chunks[minion] if item["__id__"] == identity)
+        return next(chunk for chunk in self.chunks[minion] if chunk["__id__"] == identity)
 
     def text(self, minion: str, identity: str) -> str:
         """Return what ``file.managed`` writes."""
@@ -137,15 +137,15 @@ def test_artifact_store_listens_where_hosts_download(rendered: Rendered) -> None
     unit = rendered.text("bootstrap", "Install the artifact store's unit")
     assert f"--bind {rendered.family.bootstrap} --directory /srv/artifacts 8080\n" in unit
     source = rendered.chunk("cp-1", "Fetch salt-minion.tar")["source"]
-    place = rendered.family.shown.format(rendered.family.bootstrap)
-    assert source == f"http://{place}:8080/salt-minion.tar"
+    url_host = rendered.family.shown.format(rendered.family.bootstrap)
+    assert source == f"http://{url_host}:8080/salt-minion.tar"
 
 
 def test_host_forwards_packets_of_the_pod_network(rendered: Rendered) -> None:
     contents = rendered.chunk("cp-1", "Forward packets")["contents"].splitlines()
-    both = ["net.ipv4.ip_forward = 1", "net.bridge.bridge-nf-call-iptables = 1"]
-    sixth = ["net.ipv6.conf.all.forwarding = 1", "net.bridge.bridge-nf-call-ip6tables = 1"]
-    assert contents == both + (sixth if ":" in rendered.family.node else [])
+    common_settings = ["net.ipv4.ip_forward = 1", "net.bridge.bridge-nf-call-iptables = 1"]
+    ipv6_settings = ["net.ipv6.conf.all.forwarding = 1", "net.bridge.bridge-nf-call-ip6tables = 1"]
+    assert contents == common_settings + (ipv6_settings if ":" in rendered.family.node else [])
     check = rendered.chunk("cp-1", "Apply the kernel's settings")["done"]
     assert check.count("/proc/sys/") == len(contents)
     assert check.endswith(f'= "{" ".join(["1"] * len(contents))}"')
@@ -157,22 +157,22 @@ def test_pod_network_and_dns_are_of_the_family(rendered: Rendered) -> None:
         list(yaml.safe_load_all(rendered.text("bootstrap", f"Write the add-on {name}")))
         for name in ("flannel", "kube-proxy", "coredns")
     )
-    [settings] = [item for item in flannel if item["kind"] == "ConfigMap"]
+    [settings] = [resource for resource in flannel if resource["kind"] == "ConfigMap"]
     network = json.loads(settings["data"]["net-conf.json"])
     if ":" in networks["pod"]:
         assert (network["EnableIPv4"], network["EnableIPv6"]) == (False, True)
     assert network["IPv6Network" if ":" in networks["pod"] else "Network"] == networks["pod"]
-    [settings] = [item for item in proxy if item["kind"] == "ConfigMap"]
+    [settings] = [resource for resource in proxy if resource["kind"] == "ConfigMap"]
     assert yaml.safe_load(settings["data"]["config.yaml"])["clusterCIDR"] == networks["pod"]
-    [service] = [item for item in dns if item["kind"] == "Service"]
+    [service] = [resource for resource in dns if resource["kind"] == "Service"]
     assert service["spec"]["clusterIP"] == networks["dns"]
 
 
 def test_flannel_finds_its_interface_by_the_address_of_the_host(rendered: Rendered) -> None:
-    """The back end host-gw refuses an IPv6 address of ``--iface``."""
+    """The host-gw backend rejects an IPv6 address in ``--iface``."""
     objects = yaml.safe_load_all(rendered.text("bootstrap", "Write the add-on flannel"))
-    [pods] = [item for item in objects if item["kind"] == "DaemonSet"]
-    command = pods["spec"]["template"]["spec"]["containers"][0]["command"]
+    [daemon_set] = [resource for resource in objects if resource["kind"] == "DaemonSet"]
+    command = daemon_set["spec"]["template"]["spec"]["containers"][0]["command"]
     is_ipv6 = ":" in rendered.family.networks["pod"]
     assert command[1:] == [
         "--ip-masq",

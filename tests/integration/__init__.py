@@ -1,1 +1,4 @@
-"""The library against real daemons on loopback: etcd as its static Pod would start it, and a kube-apiserver."""
+"""Test the library against a real etcd and kube-apiserver on loopback.
+
+etcd is started the way its static Pod would start it.
+"""

@@ -29,7 +29,7 @@ TEMPLATE = (
     / "files"
     / "kube-apiserver.yaml.j2"
 )
-# Advertised to the cluster but never used: the API refuses a loopback address here.
+# Advertised to the cluster but never used: the API server rejects a loopback address here.
 ADVERTISED = {"IPv4": "192.0.2.10", "IPv6": "2001:db8::10"}
 SERVICES = {"IPv4": "10.96.0.0/12", "IPv6": "fd00:96::/112"}
 
@@ -47,7 +47,7 @@ class ApiServer:
         self._argv = [self.programs["kube-apiserver"], *self._flags(host.address)]
         self.start()
         self.admin = self.certified("admin")
-        # The Salt master has no right until a test grants one.
+        # The Salt master has no permissions until a test grants them.
         self.master = self.certified("metalk8s-expand")
 
     def certified(self, name: str) -> Path:
@@ -58,7 +58,7 @@ class ApiServer:
         )
 
     def audit(self) -> list[dict[str, Any]]:
-        """Return the answered requests of the audited user so far."""
+        """Return the audit events for the completed requests of the audited user."""
         lines = (self.root / "audit.log").read_text().splitlines()
         return [json.loads(line) for line in lines]
 
@@ -126,17 +126,17 @@ class ApiServer:
         write_rsa_key(pki / "sa.key")
         (pki / "etcd").mkdir()
         shutil.copy(host.site.pki / "ca.crt", pki / "etcd" / "ca.crt")
-        for end in ("crt", "key"):
-            shutil.copy(host.site.pki / f"client.{end}", pki / f"apiserver-etcd-client.{end}")
+        for suffix in ("crt", "key"):
+            shutil.copy(host.site.pki / f"client.{suffix}", pki / f"apiserver-etcd-client.{suffix}")
         secret = base64.b64encode(b"0" * 32).decode()
         provider = {"secretbox": {"keys": [{"name": "key", "secret": secret}]}}
         resources = [{"resources": ["secrets"], "providers": [provider, {"identity": {}}]}]
-        kind = {
+        encryption_config = {
             "apiVersion": "apiserver.config.k8s.io/v1",
             "kind": "EncryptionConfiguration",
             "resources": resources,
         }
-        (self.root / "encryption.conf").write_text(yaml.safe_dump(kind))
+        (self.root / "encryption.conf").write_text(yaml.safe_dump(encryption_config))
 
     def _flags(self, address: str) -> list[str]:
         context: dict[str, Any] = {
@@ -147,23 +147,23 @@ class ApiServer:
         text = jinja2.Template(TEMPLATE.read_text()).render(context)
         command = yaml.safe_load(text)["spec"]["containers"][0]["command"]
         assert command[0] == "kube-apiserver"
-        here = {
+        replacements = {
             "/etc/kubernetes": str(self.root),
             "https://127.0.0.1:2379": format_client_url(address),
         }
         flags = [*command[1:], f"--bind-address={address}"]
-        for old, new in here.items():
+        for old, new in replacements.items():
             flags = [flag.replace(old, new) for flag in flags]
         return [*flags, *self._audit_flags()] if self._audited else flags
 
     def _audit_flags(self) -> list[str]:
         rules = [{"level": "Metadata", "users": [self._audited]}, {"level": "None"}]
-        kind = {
+        audit_policy = {
             "apiVersion": "audit.k8s.io/v1",
             "kind": "Policy",
             "omitStages": ["RequestReceived"],
             "rules": rules,
         }
         policy = self.root / "audit.yaml"
-        policy.write_text(yaml.safe_dump(kind))
+        policy.write_text(yaml.safe_dump(audit_policy))
         return [f"--audit-policy-file={policy}", f"--audit-log-path={self.root / 'audit.log'}"]

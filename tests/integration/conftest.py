@@ -42,27 +42,27 @@ Hosts = Callable[[int], list[Host]]
 
 @pytest.fixture
 def hosts(site: Site, tmp_path: Path) -> Iterator[Hosts]:
-    """Return a function that makes ``count`` empty hosts that are powered on."""
-    made: list[Host] = []
+    """Return a function that creates and powers on ``count`` empty hosts."""
+    created_hosts: list[Host] = []
 
     def make(count: int) -> list[Host]:
-        made.extend(
+        created_hosts.extend(
             Host(site, tmp_path / f"host-{number}", number).power_on()
             for number in range(1, count + 1)
         )
-        return made
+        return created_hosts
 
     yield make
-    for host in made:
+    for host in created_hosts:
         host.power_off()
 
 
 @pytest.fixture
 def single(hosts: Hosts) -> list[Host]:
     """Return three hosts; the first one runs a cluster of one member."""
-    made = hosts(3)
-    made[0].deploy([], new_cluster=True)
-    return made
+    three_hosts = hosts(3)
+    three_hosts[0].deploy([], new_cluster=True)
+    return three_hosts
 
 
 @pytest.fixture(scope="module")
@@ -82,7 +82,7 @@ def server(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api
 
 
 class Growth:
-    """The deployment of three members: the changes of each host, and a copy of all files."""
+    """The result of deploying three members: each host's changes, and a copy of their files."""
 
     def __init__(self, changes: list[dict[str, object]], copy: Path) -> None:
         self.changes = changes
@@ -91,15 +91,15 @@ class Growth:
 
 @pytest.fixture(scope="session")
 def growth(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Growth:
-    """Deploy three hosts one after another with the steps alone."""
+    """Deploy three hosts one after another, by calling the library without Salt."""
     root = tmp_path_factory.mktemp("growth")
-    made = [Host(site, root / f"host-{number}", number).power_on() for number in (1, 2, 3)]
+    members = [Host(site, root / f"host-{number}", number).power_on() for number in (1, 2, 3)]
     try:
-        changes = [made[0].deploy([], new_cluster=True)]
-        changes += [host.deploy(made) for host in made[1:]]
-        eventually("three healthy voters", is_up(made[0], made))
+        changes = [members[0].deploy([], new_cluster=True)]
+        changes += [host.deploy(members) for host in members[1:]]
+        eventually("three healthy voters", is_up(members[0], members))
     finally:
-        for host in made:
+        for host in members:
             host.power_off()
     return Growth(changes, root)
 
@@ -111,6 +111,6 @@ def trio(growth: Growth, hosts: Hosts, tmp_path: Path) -> list[Host]:
         subprocess.run(["cp", "-a", "--sparse=always", source, tmp_path], check=True, timeout=60)
     for config in tmp_path.glob("*/etcd.yaml"):
         config.write_text(config.read_text().replace(str(growth.copy), str(tmp_path)))
-    made = hosts(4)
-    eventually("three healthy voters", is_up(made[0], made[:3]))
-    return made
+    four_hosts = hosts(4)
+    eventually("three healthy voters", is_up(four_hosts[0], four_hosts[:3]))
+    return four_hosts

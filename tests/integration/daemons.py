@@ -1,4 +1,4 @@
-"""Daemons that end with their test, and free loopback addresses."""
+"""Run daemons that stop with their test, and find free loopback addresses."""
 
 from __future__ import annotations
 
@@ -48,10 +48,10 @@ class Daemon:
 
 
 def loopback_network(ports: Sequence[int], hosts: int) -> str:
-    """Return the first three numbers of a loopback network with ``hosts`` addresses.
+    """Return the first three octets of a loopback network with ``hosts`` addresses.
 
-    These ports are free on each address. Programs keep their well-known ports, and two runs of the
-    tests do not conflict.
+    The given ports are free on each address. This lets programs use their well-known ports without
+    conflicts between concurrent test runs.
     """
     for _ in range(50):
         prefix = f"127.{random.randint(1, 250)}.{random.randint(1, 250)}"

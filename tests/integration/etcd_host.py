@@ -67,8 +67,8 @@ class Host:
         """Return the desired member as the state module does, with the paths of this host."""
         peer, client = etcd_members.format_peer_url(self.address), format_client_url(self.address)
         certificates = {
-            f"{key}-file": str(self.site.pki / f"server.{end}")
-            for key, end in (("cert", "crt"), ("key", "key"))
+            f"{key}-file": str(self.site.pki / f"server.{suffix}")
+            for key, suffix in (("cert", "crt"), ("key", "key"))
         }
         security = {
             **certificates,
@@ -94,7 +94,7 @@ class Host:
         )
 
     def etcd(self, others: Sequence[Host], own: bool, kind: type[Etcd] = Etcd) -> Etcd:
-        """Return a client as the state module does; with ``own``, the own member comes last."""
+        """Return a client as the state module does. ``own`` appends this host's member."""
         hosts = [*(host for host in others if host is not self), *([self] if own else [])]
         urls = [format_client_url(host.address) for host in hosts]
         return kind(urls, self.site.credentials(), timeout=3.0)
@@ -172,7 +172,7 @@ class Host:
         if daemon is not None:
             daemon.crash()
 
-    # The view of an observer.
+    # Inspecting the cluster.
 
     def members(self) -> list[Member]:
         """Return all members as the member of this host lists them."""
@@ -194,19 +194,19 @@ class Host:
 
     def put(self, key: str, value: str) -> None:
         """Write a key; return after etcd acknowledged it."""
-        done = self.ctl("put", key, value)
-        assert done.returncode == 0, done.stderr
+        result = self.ctl("put", key, value)
+        assert result.returncode == 0, result.stderr
 
     def get(self, key: str) -> str:
         """Read a key linearizably; repeat the read while there is no leader."""
-        answers: list[subprocess.CompletedProcess[str]] = []
+        results: list[subprocess.CompletedProcess[str]] = []
 
         def ask() -> bool:
-            answers.append(self.ctl("get", key, "--print-value-only"))
-            return answers[-1].returncode == 0
+            results.append(self.ctl("get", key, "--print-value-only"))
+            return results[-1].returncode == 0
 
         eventually(f"{self.name} answers a read", ask)
-        return answers[-1].stdout.strip()
+        return results[-1].stdout.strip()
 
     def revision(self) -> int:
         """Return the revision of the store, which every write increases."""
@@ -231,7 +231,7 @@ def voters(host: Host) -> list[str]:
 
 def is_up(host: Host, expected: Sequence[Host]) -> Callable[[], bool]:
     """Return a probe: whether the host's member lists exactly these healthy voters."""
-    names = sorted(item.name for item in expected)
+    names = sorted(member.name for member in expected)
 
     def probe() -> bool:
         try:

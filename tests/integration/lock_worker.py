@@ -1,6 +1,6 @@
 """Processes that acquire the lock for ``test_lock.py``. The argument is one JSON object.
 
-``crowd``: several processes acquire the lock at the same moment; each prints its result at the end.
+``crowd``: several processes try to acquire the lock at once; each prints its result when it exits.
 ``run``: a process that holds the lock and executes the commands from standard input. Between two
 commands it renews the lock, as the expansion's loop does.
 """
@@ -39,18 +39,18 @@ def append(path: str, line: str) -> None:
 def attempt(act: Callable[[], Options]) -> None:
     """Print the result of the call, or its error."""
     try:
-        answer = act()
+        result = act()
     except ExpandError as error:
-        answer = error.as_dict()
+        result = error.as_dict()
     # Many processes share the pipe, so each line is one write.
-    os.write(sys.stdout.fileno(), json.dumps({"pid": os.getpid(), **answer}).encode() + b"\n")
+    os.write(sys.stdout.fileno(), json.dumps({"pid": os.getpid(), **result}).encode() + b"\n")
 
 
-# The crowd
+# Mode "crowd"
 
 
 def crowd(options: Options) -> int:
-    """Fork the processes, start them at the same moment and wait for all of them."""
+    """Fork the processes, start them all at once, and wait for them to exit."""
     import kubernetes.config  # noqa: F401 - imported once, before the forks
 
     ready, go = os.pipe(), os.pipe()
@@ -75,10 +75,10 @@ def member(options: Options, ready: int, go: tuple[int, int]) -> None:
 
 
 def turn(options: Options, kube: Kube) -> Options:
-    """Acquire the lock, hold it until the expected number of refusals is logged, release it."""
+    """Acquire the lock, and hold it until the expected number of rejections is logged."""
     path, pid = options["log"], os.getpid()
     try:
-        held = acquire(
+        lock = acquire(
             LeaseClient(kube),
             describe_this_process("crowd", f"turn of {pid}"),
             options["wait_s"],
@@ -88,38 +88,38 @@ def turn(options: Options, kube: Kube) -> Options:
     except ExpandError:
         append(path, f"told {pid}")
         raise
-    with held:
-        held.check()
-        append(path, f"enter {pid} {held.epoch}")
+    with lock:
+        lock.check()
+        append(path, f"enter {pid} {lock.epoch}")
         deadline = time.monotonic() + options["hold_at_most_s"]
         while (
             Path(path).read_text().count("told") < options["told"] and time.monotonic() < deadline
         ):
-            held.tick()
+            lock.tick()
             time.sleep(0.02)
         time.sleep(0.02)
-        append(path, f"leave {pid} {held.epoch}")
-    return {"epoch": held.epoch}
+        append(path, f"leave {pid} {lock.epoch}")
+    return {"epoch": lock.epoch}
 
 
-# The process that executes commands
+# Mode "run"
 
 
 def run(options: Options) -> int:
     """Hold the lock, and renew it until the next command arrives."""
     kube = Kube.from_kubeconfig(options["kubeconfig"])
-    wanted = describe_this_process("run-1", "a worker")
-    # The lock cannot check a process of another host, so such a claim names none.
-    wanted = replace(wanted, process="") if options.get("elsewhere") else wanted
-    held = acquire(LeaseClient(kube), wanted, clock=Clock(), duration=options["duration"])
-    attempt(lambda: {"epoch": held.epoch})
+    holder = describe_this_process("run-1", "a worker")
+    # The lock cannot check a process on another host, so this holder has no process ID.
+    holder = replace(holder, process="") if options.get("elsewhere") else holder
+    lock = acquire(LeaseClient(kube), holder, clock=Clock(), duration=options["duration"])
+    attempt(lambda: {"epoch": lock.epoch})
     commands: dict[str, Callable[[], Options]] = {
-        "change": lambda: change(held, options),
-        "freeze and change": lambda: change(held, options, freeze=True),
-        "release": lambda: held.release() or {},
+        "change": lambda: change(lock, options),
+        "freeze and change": lambda: change(lock, options, freeze=True),
+        "release": lambda: lock.release() or {},
     }
     while True:
-        held.tick()
+        lock.tick()
         if not select.select([sys.stdin], [], [], 0.1)[0]:
             continue
         command = sys.stdin.readline().strip()

@@ -61,15 +61,15 @@ class Master:
 
     def orchestrate(self, sls: str, *words: str) -> tuple[int, list[dict[str, Any]]]:
         """Run ``salt-run state.orchestrate``; return its exit code and the states in order."""
-        code, found = self.run("state.orchestrate", sls, *words)
-        [states] = found["data"].values()
+        code, document = self.run("state.orchestrate", sls, *words)
+        [states] = document["data"].values()
         return code, sorted(states.values(), key=lambda state: int(state["__run_num__"]))
 
     def run(self, *words: str) -> tuple[int, dict[str, Any]]:
         """Run ``salt-run`` with these words; return its exit code and its JSON document."""
-        done = self._master.salt_run_cli(timeout=masters.LIMIT_S).run(*words)
-        assert done.data, done
-        return done.returncode, dict(done.data)
+        result = self._master.salt_run_cli(timeout=masters.LIMIT_S).run(*words)
+        assert result.data, result
+        return result.returncode, dict(result.data)
 
     @property
     def commands(self) -> RunnerCalls:

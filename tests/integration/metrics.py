@@ -1,4 +1,4 @@
-"""Requests from the metrics of an API server."""
+"""Count API requests, using the metrics of the API server."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ def requests(kube: Kube, *resources: str) -> Requests:
 
     The API server counts from its start; dry runs are left out.
     """
-    found: Requests = Counter()
+    counts: Requests = Counter()
     for sample in _SAMPLE.finditer(kube.get_text("/metrics")[1]):
         labels = dict(_LABEL.findall(sample["labels"]))
         if labels["resource"] in resources and not labels["dry_run"]:
-            found[labels["verb"], labels["resource"]] += int(float(sample["value"]))
-    return found
+            counts[labels["verb"], labels["resource"]] += int(float(sample["value"]))
+    return counts
 
 
 def writes(found: Requests) -> Requests:

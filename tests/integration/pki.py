@@ -45,7 +45,7 @@ class Authority:
         builder = _builder(_name(name, organization), self._name, key).add_extension(
             usage, critical=False
         )
-        names = [_general_name(item) for item in sans]
+        names = [_general_name(san) for san in sans]
         if names:
             builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -1,7 +1,7 @@
-"""A real sshd with accounts for every condition of a host, apart from the machine's own sshd.
+"""Run a real sshd, separate from the machine's own, with an account for each kind of failure.
 
-Accounts, sudoers and resolv.conf are bind-mounted in separate mount namespaces, so the machine does
-not see them.
+Accounts, sudoers and resolv.conf are bind-mounted in separate mount namespaces, so the rest of the
+machine does not see them.
 """
 
 from __future__ import annotations
@@ -150,14 +150,14 @@ def keygen(path: Path, kind: str = "ed25519", passphrase: str = "") -> Path:
 
 def free_port() -> int:
     """Return a port that is free on all IPv4 and IPv6 addresses."""
-    with socket.socket(socket.AF_INET6) as found:
-        found.bind(("::", 0))
-        port: int = found.getsockname()[1]
+    with socket.socket(socket.AF_INET6) as probe:
+        probe.bind(("::", 0))
+        port: int = probe.getsockname()[1]
         return port
 
 
 def wait_for_port(port: int, process: subprocess.Popen[bytes], log: Path) -> None:
-    """Wait until sshd listens; fail with the log if it ends or never listens."""
+    """Wait until sshd listens. Fail with its log if it exits or never listens."""
     deadline = time.monotonic() + GENEROUS_S
     while True:
         try:
@@ -173,7 +173,7 @@ def in_namespace(setup: Iterable[str], code: str, timeout: float = GENEROUS_S) -
     """Run Python code in new mount and network namespaces with loopback only; return its output."""
     library = Path(__file__).resolve().parents[2] / "salt" / "_utils"
     lines = ["set -e", "ip link set lo up", *setup, f"exec {shlex.quote(sys.executable)} -"]
-    done = subprocess.run(
+    result = subprocess.run(
         ["unshare", "--mount", "--net", "sh", "-c", "; ".join(lines)],
         input=f"import sys; sys.path.insert(0, {str(library)!r})\n{code}",
         capture_output=True,
@@ -181,8 +181,8 @@ def in_namespace(setup: Iterable[str], code: str, timeout: float = GENEROUS_S) -
         timeout=timeout,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
 def _config(base: Path, port: int, host_key: Path) -> str:

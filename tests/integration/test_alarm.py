@@ -1,4 +1,4 @@
-"""An alarm of real members: it is reported once, refuses every change, and its remedy works."""
+"""A real etcd alarm is reported once, blocks every change, and is cleared by the suggested fix."""
 
 from __future__ import annotations
 
@@ -24,25 +24,27 @@ def fill(host: Host, members: list[Host]) -> None:
     host.power_on()
     eventually("three healthy voters", is_up(host, members))
     for number in range(2 * QUOTA // len(VALUE)):
-        done = host.ctl("put", f"key-{number}", VALUE)
-        if "database space exceeded" in done.stderr:
+        result = host.ctl("put", f"key-{number}", VALUE)
+        if "database space exceeded" in result.stderr:
             return
-        assert done.returncode == 0, done.stderr
+        assert result.returncode == 0, result.stderr
     raise AssertionError("the quota was never reached")
 
 
 @pytest.mark.full
-def test_alarm_of_a_full_store_is_reported_once_and_its_remedy_works(trio: list[Host]) -> None:
+def test_nospace_alarm_is_reported_once_and_the_suggested_fix_works(trio: list[Host]) -> None:
     a, b, c = trio[:3]
     fill(c, trio[:3])
-    [own] = [member.id for member in c.members() if member.name == c.name]
+    [full_member_id] = [member.id for member in c.members() if member.name == c.name]
     eventually(
         "every member reports the alarm",
-        lambda: all(member.alarms == (Alarm(own, "NOSPACE"),) for member in a.members()),
+        lambda: all(member.alarms == (Alarm(full_member_id, "NOSPACE"),) for member in a.members()),
     )
     assert voters(a) == sorted(host.name for host in (a, b, c))
     [problem] = quorum.find_health_problems(a.members())
-    assert problem.startswith(f"etcd has the alarm NOSPACE of member {c.name} ({own:x}): ")
+    assert problem.startswith(
+        f"etcd has the alarm NOSPACE of member {c.name} ({full_member_id:x}): "
+    )
 
     with pytest.raises(QuorumError) as refused:
         trio[3].add(trio[:3], timeout=1.0)
@@ -55,7 +57,7 @@ def test_alarm_of_a_full_store_is_reported_once_and_its_remedy_works(trio: list[
         (endpoints, "defrag"),
         ("alarm", "disarm"),
     ):
-        done = c.ctl(*command)
-        assert done.returncode == 0, done.stderr
+        result = c.ctl(*command)
+        assert result.returncode == 0, result.stderr
     assert quorum.find_health_problems(a.members()) == []
     c.put("key", "value")

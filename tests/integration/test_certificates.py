@@ -43,9 +43,9 @@ class Renewal:
 
 @pytest.fixture
 def renew(tmp_path: Path) -> Iterator[Renewal]:
-    made = Renewal(tmp_path)
-    yield made
-    made.undo()
+    renewal = Renewal(tmp_path)
+    yield renewal
+    renewal.undo()
 
 
 def address_of(server: ApiServer) -> str:
@@ -81,15 +81,15 @@ def test_api_server_serves_renewed_certificate_after_file_change(
 
 def test_node_reports_served_certificates(server: ApiServer, site: Site) -> None:
     """Use the directory and ports of a node; the probe connects to the peer port at its address."""
-    place = server.root / "pki"
-    found = certificates_inspection.inspect_certificates(
+    pki = server.root / "pki"
+    certificates = certificates_inspection.inspect_certificates(
         {"etcd-peer": str(site.pki / "server")},
         address_of(server),
-        str(place),
+        str(pki),
         ports={"etcd-peer": 2380},
         clock=Clock(),
     )
-    assert found["etcd-peer"]["served"]["serial"] == found["etcd-peer"]["serial"]
+    assert certificates["etcd-peer"]["served"]["serial"] == certificates["etcd-peer"]["serial"]
     assert {
         "ca",
         "etcd/ca",
@@ -97,5 +97,5 @@ def test_node_reports_served_certificates(server: ApiServer, site: Site) -> None
         "apiserver",
         "apiserver-etcd-client",
         "admin",
-    } <= set(found)
-    assert found["apiserver"]["key"] == "fits"
+    } <= set(certificates)
+    assert certificates["apiserver"]["key"] == "fits"

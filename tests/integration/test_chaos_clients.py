@@ -36,9 +36,11 @@ def copied(place: Path, authority: Path, client: Path) -> None:
 
 def members(what: str, keys: Path, *words: str) -> str:
     argv = [sys.executable, "-m", "tests.chaos.etcd_state", what, f"--keys={keys}", *words]
-    done = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    result = subprocess.run(
+        argv, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False
+    )
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
 def beside(module: str, *words: str) -> subprocess.Popen[str]:
@@ -66,18 +68,18 @@ def test_collect_returns_history_of_each_member(trio: list[Host], keys: Path) ->
     trio = trio[:3]
     for number in range(6):
         trio[0].put(f"/registry/configmaps/chaos/key-{number % 2}", f"v{number}")
-    places = [f"{host.name}={host.address}" for host in trio]
+    endpoints = [f"{host.name}={host.address}" for host in trio]
     names = [host.name for host in trio]
-    gathered = json.loads(members("collect", keys, "--start=1", *places))
-    assert invariants.etcd_problems(gathered, names) == []
-    assert [len(item["events"]) for item in gathered["members"]] == [6, 6, 6]
-    assert linearizability.problems([], invariants.member_histories(gathered)) == []
-    third = gathered["members"][0]["events"][2]["revision"]
-    assert trio[0].ctl("compact", str(third)).returncode == 0
-    gathered = json.loads(members("collect", keys, "--start=1", *places))
-    assert invariants.etcd_problems(gathered, names) == []
-    assert [(item["floor"], len(item["events"])) for item in gathered["members"]] == [
-        (third, 3)
+    collected = json.loads(members("collect", keys, "--start=1", *endpoints))
+    assert invariants.etcd_problems(collected, names) == []
+    assert [len(member["events"]) for member in collected["members"]] == [6, 6, 6]
+    assert linearizability.problems([], invariants.member_histories(collected)) == []
+    third_revision = collected["members"][0]["events"][2]["revision"]
+    assert trio[0].ctl("compact", str(third_revision)).returncode == 0
+    collected = json.loads(members("collect", keys, "--start=1", *endpoints))
+    assert invariants.etcd_problems(collected, names) == []
+    assert [(member["floor"], len(member["events"])) for member in collected["members"]] == [
+        (third_revision, 3)
     ] * 3
 
 
@@ -90,17 +92,17 @@ def test_workload_and_watch_detect_lost_write(
     The check reports a loss if one event is removed from the history.
     """
     copied(keys / "kubernetes", server.root / "pki/ca.crt", server.root / "pki/admin")
-    place = f"one={urlsplit(server.url).hostname}"
-    start = int(members("revision", keys, place))
+    endpoint = f"one={urlsplit(server.url).hostname}"
+    start = int(members("revision", keys, endpoint))
     watch = beside(
         "etcd_state",
         "watch",
         f"--keys={keys}",
         f"--log={tmp_path / 'seen'}",
         f"--start={start}",
-        place,
+        endpoint,
     )
-    write = beside("workload", f"--keys={keys}", f"--log={tmp_path / 'operations'}", place)
+    workload = beside("workload", f"--keys={keys}", f"--log={tmp_path / 'operations'}", endpoint)
 
     def has_enough_writes() -> bool:
         # The last line may be incomplete.
@@ -109,20 +111,24 @@ def test_workload_and_watch_detect_lost_write(
         return len(linearizability.acknowledged(so_far)) > 20
 
     eventually("more than 20 writes are acknowledged", has_enough_writes)
-    write.communicate(timeout=GENEROUS_S)
-    gathered = json.loads(members("collect", keys, f"--start={start}", place))
-    held = invariants.member_histories(gathered)
+    workload.communicate(timeout=GENEROUS_S)
+    collected = json.loads(members("collect", keys, f"--start={start}", endpoint))
+    histories = invariants.member_histories(collected)
     eventually(
         "the watch has seen every event",
-        lambda: (tmp_path / "seen").read_text().count("\n") >= len(held[0].events),
+        lambda: (tmp_path / "seen").read_text().count("\n") >= len(histories[0].events),
     )
     watch.communicate(timeout=GENEROUS_S)
-    operations = [linearizability.operation(item) for item in lines(tmp_path / "operations")]
-    seen = [(item["member"], linearizability.event(item)) for item in lines(tmp_path / "seen")]
-    assert linearizability.problems(operations, held, seen) == []
-    assert {event for _, event in seen} == set(held[0].events)
-    assert gathered["problems"] == []
-    held = [
-        linearizability.MemberHistory(held[0].name, held[0].floor, held[0].end, held[0].events[:-1])
+    operations = [linearizability.operation(record) for record in lines(tmp_path / "operations")]
+    seen = [
+        (record["member"], linearizability.event(record)) for record in lines(tmp_path / "seen")
     ]
-    assert any("LOST" in line for line in linearizability.problems(operations, held, seen))
+    assert linearizability.problems(operations, histories, seen) == []
+    assert {event for _, event in seen} == set(histories[0].events)
+    assert collected["problems"] == []
+    histories = [
+        linearizability.MemberHistory(
+            histories[0].name, histories[0].floor, histories[0].end, histories[0].events[:-1]
+        )
+    ]
+    assert any("LOST" in line for line in linearizability.problems(operations, histories, seen))

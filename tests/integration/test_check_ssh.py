@@ -1,4 +1,4 @@
-"""Real causes for a host that is unusable over SSH: each is reported with its remedy."""
+"""Reproduce real SSH failures, and check that each is reported with its cause and a hint."""
 
 from __future__ import annotations
 
@@ -35,23 +35,23 @@ def server() -> Iterator[Server]:
 
 
 def refused(target: Target, timeout: float = TIMEOUT) -> UnreachableError:
-    found = check_ssh([target], timeout)[target.name]
-    assert isinstance(found, UnreachableError), found
-    assert found.node == target.name
-    assert found.cause in HINTS
-    assert found.hint
-    assert "{" not in found.hint
-    assert f"SSH to {target.description}" in found.message
-    assert found.as_dict()["cause"] == found.cause
-    return found
+    error = check_ssh([target], timeout)[target.name]
+    assert isinstance(error, UnreachableError), error
+    assert error.node == target.name
+    assert error.cause in HINTS
+    assert error.hint
+    assert "{" not in error.hint
+    assert f"SSH to {target.description}" in error.message
+    assert error.as_dict()["cause"] == error.cause
+    return error
 
 
 def test_healthy_host_passes(server: Server) -> None:
-    found = check_ssh([server.target()], TIMEOUT)["w-1"]
-    assert isinstance(found, ReachableHost), found
-    assert 0 < found.elapsed < TIMEOUT
-    assert found.python >= (3, 10)
-    assert found.interpreter == f"{server.base}/bin/python3"
+    host = check_ssh([server.target()], TIMEOUT)["w-1"]
+    assert isinstance(host, ReachableHost), host
+    assert 0 < host.elapsed < TIMEOUT
+    assert host.python >= (3, 10)
+    assert host.interpreter == f"{server.base}/bin/python3"
 
 
 @pytest.mark.parametrize("user", ["mk-bash", "mk-good"])
@@ -114,8 +114,8 @@ def test_unusable_login_is_reported(
 def test_all_problems_are_reported_together(server: Server) -> None:
     error = refused(server.target("mk-all-wrong", sudo=True))
     assert error.cause == "python-too-old"
-    told = [str(problem).partition(":")[0] for problem in error.problems]
-    assert told == [
+    other_causes = [str(problem).partition(":")[0] for problem in error.problems]
+    assert other_causes == [
         "no-sudo" if "sudo is not installed" in str(error) else "sudo-needs-password",
         "shell-noise",
     ]
@@ -126,18 +126,18 @@ def test_all_problems_are_reported_together(server: Server) -> None:
     ("user", "cause"), [("mk-stuck", "login-time-out"), ("mk-stuck-python", "command-time-out")]
 )
 def test_hanging_login_is_reported_after_timeout(server: Server, user: str, cause: str) -> None:
-    # Both accounts end by themselves after a minute, which would give another cause.
+    # Both sessions exit on their own after a minute, which would be reported as another cause.
     assert refused(server.target(user), timeout=5.0).cause == cause
 
 
 def test_refused_key_is_reported_with_fingerprint(server: Server, tmp_path: Path) -> None:
-    stranger = keygen(tmp_path / "stranger")
-    error = refused(server.target(key_path=str(stranger)))
+    unknown_key = keygen(tmp_path / "stranger")
+    error = refused(server.target(key_path=str(unknown_key)))
     assert error.cause == "key-refused-or-user-unknown"
-    shown = subprocess.run(
-        ["ssh-keygen", "-lf", stranger], capture_output=True, text=True, check=True
+    fingerprint = subprocess.run(
+        ["ssh-keygen", "-lf", unknown_key], capture_output=True, text=True, check=True
     ).stdout.split()[1]
-    assert shown in error.message
+    assert fingerprint in error.message
     assert "Permission denied" in error.message
 
 
@@ -167,14 +167,14 @@ def test_unusable_key_file_is_reported(server: Server, tmp_path: Path) -> None:
 
 def test_missing_key_file_is_not_replaced_by_default_key(server: Server, tmp_path: Path) -> None:
     arguments = server.target(key_path=str(tmp_path / "none")).build_ssh_command()
-    done = subprocess.run(
+    result = subprocess.run(
         [*arguments, "-G", "127.0.0.1"],
         capture_output=True,
         text=True,
         check=True,
         timeout=GENEROUS_S,
     )
-    identities = [line for line in done.stdout.splitlines() if line.startswith("identityfile ")]
+    identities = [line for line in result.stdout.splitlines() if line.startswith("identityfile ")]
     assert identities == [f"identityfile {tmp_path}/none"]
 
 
@@ -187,10 +187,10 @@ def test_unknown_host_key_is_reported_with_fingerprint(server: Server, tmp_path:
     error = refused(server.target(options=trusting(tmp_path / "none")))
     assert error.cause == "host-key-unknown"
     assert f"{tmp_path}/none (missing)" in error.message
-    shown = subprocess.run(
+    fingerprint = subprocess.run(
         ["ssh-keygen", "-lf", server.host_key], capture_output=True, text=True, check=True
     ).stdout.split()[1]
-    assert shown in error.message
+    assert fingerprint in error.message
     assert "Host key verification failed" in error.message
 
 
@@ -248,12 +248,12 @@ def test_accept_new_stores_host_key_on_first_contact(server: Server, tmp_path: P
         "GlobalKnownHostsFile=/dev/null",
     )
     assert isinstance(check_ssh([server.target(options=options)], TIMEOUT)["w-1"], ReachableHost)
-    kept = subprocess.run(
+    lookup = subprocess.run(
         ["ssh-keygen", "-F", f"[127.0.0.1]:{server.port}", "-f", known],
         capture_output=True,
         check=True,
     )
-    assert server.known(server.host_key).split()[2].encode() in kept.stdout
+    assert server.known(server.host_key).split()[2].encode() in lookup.stdout
     error = refused(server.target("mk-denied", options=options))
     assert error.cause == "key-refused-or-user-unknown"
 
@@ -266,10 +266,12 @@ def test_unknown_openssh_option_is_reported(server: Server) -> None:
 
 def test_host_behind_jump_host_passes(server: Server) -> None:
     jump = [*server.target().build_ssh_command(), "-W", "%h:%p", "127.0.0.1"]
-    through = (*trusting(server.known_hosts), f"ProxyCommand={' '.join(jump)}")
-    assert isinstance(check_ssh([server.target(options=through)], TIMEOUT)["w-1"], ReachableHost)
-    broken = (*trusting(server.known_hosts), "ProxyCommand=/bin/false")
-    error = refused(server.target(options=broken))
+    proxy_options = (*trusting(server.known_hosts), f"ProxyCommand={' '.join(jump)}")
+    assert isinstance(
+        check_ssh([server.target(options=proxy_options)], TIMEOUT)["w-1"], ReachableHost
+    )
+    broken_options = (*trusting(server.known_hosts), "ProxyCommand=/bin/false")
+    error = refused(server.target(options=broken_options))
     assert error.cause == "ssh-failed"
     assert "ProxyCommand /bin/false" in error.message
     assert "remove it from the master's ssh configuration" in str(error.hint)
@@ -291,7 +293,7 @@ def test_unresolvable_name_is_reported(server: Server) -> None:
 
 
 def test_missing_route_and_name_service_are_reported(tmp_path: Path) -> None:
-    """In a network namespace without routes, the only name server answers no query."""
+    """The network namespace has no routes, and its only name server never responds."""
     (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\n")
     setup = [f"mount --bind {tmp_path}/resolv.conf /etc/resolv.conf"]
     code = """
@@ -307,13 +309,13 @@ hosts = [Target("v4", "192.0.2.1"), Target("v6", "2001:db8::1"), Target("name", 
 found = check_ssh(hosts, 1.0)
 print(json.dumps({name: error.as_dict() for name, error in found.items()}))
 """
-    found = json.loads(in_namespace(setup, code))
-    assert {name: error["cause"] for name, error in found.items()} == {
+    errors = json.loads(in_namespace(setup, code))
+    assert {name: error["cause"] for name, error in errors.items()} == {
         "v4": "no-route",
         "v6": "no-route",
         "name": "name-does-not-resolve",
     }
-    assert "timed out after" in found["name"]["message"]
+    assert "timed out after" in errors["name"]["message"]
 
 
 Serve = Callable[[socket.socket], None]
@@ -371,7 +373,7 @@ def patient_diagnosis() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("patient_diagnosis")
-def test_silent_server_is_reported_after_timeout(
+def test_unresponsive_server_is_reported_after_timeout(
     server: Server, listener: Callable[[Serve], int]
 ) -> None:
     started = time.monotonic()
@@ -428,29 +430,29 @@ def test_host_with_late_banner_passes(server: Server, listener: Callable[[Serve]
 
 
 @pytest.mark.full
-def test_silent_hosts_do_not_delay_other_hosts(
+def test_unresponsive_hosts_do_not_delay_other_hosts(
     server: Server, listener: Callable[[Serve], int]
 ) -> None:
-    """Check hosts with four connections at a time; silent and hanging hosts come first."""
+    """Check four hosts at a time, with the unresponsive and hanging ones first in line."""
     with mock.patch.object(command, "RETRY_WINDOW_S", 1.0):
         port = listener(lambda connection: None)
-        silent = [server.target(name=f"silent-{number}", port=port) for number in range(12)]
+        unresponsive = [server.target(name=f"silent-{number}", port=port) for number in range(12)]
         stuck = [server.target("mk-stuck", name=f"stuck-{number}") for number in range(3)]
         good = [server.target(name=f"good-{number}") for number in range(10)]
         run_program = process.run_program
-        exit_codes_of_silent = []
+        unresponsive_exit_codes = []
 
         def record(arguments: list[str], *more: Any) -> process.ProcessResult:
             result = run_program(arguments, *more)
             if f"Port={port}" in " ".join(arguments) and "-G" not in arguments:
-                exit_codes_of_silent.append(result.returncode)
+                unresponsive_exit_codes.append(result.returncode)
             return result
 
         with mock.patch.object(process, "run_program", record):
-            found = check_ssh([*silent, *stuck, *good], 10.0, max_parallel=4)
-        assert list(found) == [target.name for target in (*silent, *stuck, *good)]
-        assert {found[target.name].cause for target in silent} == {"banner-time-out"}
-        assert {found[target.name].cause for target in stuck} == {"login-time-out"}
-        assert all(isinstance(found[target.name], ReachableHost) for target in good)
-        # Each ssh gave up by itself. One that held its slot until the deadline would have None.
-        assert exit_codes_of_silent == [255] * len(silent)
+            results = check_ssh([*unresponsive, *stuck, *good], 10.0, max_parallel=4)
+        assert list(results) == [target.name for target in (*unresponsive, *stuck, *good)]
+        assert {results[target.name].cause for target in unresponsive} == {"banner-time-out"}
+        assert {results[target.name].cause for target in stuck} == {"login-time-out"}
+        assert all(isinstance(results[target.name], ReachableHost) for target in good)
+        # Each ssh timed out on its own. One that held its slot until the deadline would have None.
+        assert unresponsive_exit_codes == [255] * len(unresponsive)

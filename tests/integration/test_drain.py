@@ -53,7 +53,7 @@ def cluster(kube, tmp_path, patches):
 
 
 def create_pod(kube, name, owner="ReplicaSet", grace_s=0, finalizers=()):
-    """Create a running Pod on w-1. Without a grace period, no kubelet has to confirm its end."""
+    """Create a running Pod on w-1. Without a grace period, deleting it needs no kubelet."""
     reference = {
         "apiVersion": "apps/v1",
         "kind": owner,
@@ -86,7 +86,9 @@ def allow_disruptions(kube, name, allowed):
 
 
 def causes(result):
-    return {item["pod"].partition("/")[2]: item["cause"] for item in result["blocked_pods"]}
+    return {
+        blocked["pod"].partition("/")[2]: blocked["cause"] for blocked in result["blocked_pods"]
+    }
 
 
 def pod_names(kube):
@@ -98,8 +100,8 @@ def run_kubectl_commands(server, text, verb):
     commands = re.findall(rf"kubectl ((?:--namespace \S+ )?(?:{verb}) [^;]*)", text)
     assert commands, text
     for command in commands:
-        done = server.kubectl(*shlex.split(command))
-        assert done.returncode == 0, done.stderr
+        result = server.kubectl(*shlex.split(command))
+        assert result.returncode == 0, result.stderr
 
 
 def test_dry_run_changes_no_pod_and_no_budget(cluster, kube):

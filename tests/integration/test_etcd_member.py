@@ -1,6 +1,6 @@
-"""Test standalone/etcd_member with real members: addition, repair and refusal.
+"""Test standalone/etcd_member with real members: additions, repairs and rejected changes.
 
-The members start as the kubelet would start them.
+The members are started the way the kubelet would start them.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ ABSENT_PEER = "https://127.255.255.1:2380"
 
 
 class Killed(BaseException):
-    """The process ends here: no error handler catches this exception."""
+    """Simulates a killed process: no error handler catches this exception."""
 
 
 def snapshot(host: Host) -> tuple[object, ...]:
-    """Return the state of the host that a refused run must not change."""
+    """Return the state of the host that a rejected run must not change."""
     config = host.files.config.read_text() if host.files.has_config() else None
-    left = (
+    data_files = (
         sorted(str(path.relative_to(host.root)) for path in host.files.data.glob("*"))
         if host.files.data.exists()
         else []
     )
-    return config, left, host.manifest.exists()
+    return config, data_files, host.manifest.exists()
 
 
 def identities(host: Host) -> list[tuple[int, str, bool]]:
@@ -77,7 +77,7 @@ def test_second_deployment_changes_nothing(trio: list[Host]) -> None:
 def test_two_concurrent_additions_both_succeed(single: list[Host]) -> None:
     with ThreadPoolExecutor(2) as pool:
         changes = list(pool.map(lambda host: host.deploy(single), single[1:]))
-    assert all("added" in item for item in changes)
+    assert all("added" in host_changes for host_changes in changes)
     assert voters(single[0]) == [host.name for host in single]
 
 
@@ -112,7 +112,7 @@ def test_wiped_member_does_not_vote_and_is_repaired_by_steps(trio: list[Host]) -
     assert all(code != 0 for code in b.exits)
     assert "cannot fetch cluster info from peer urls" in b.log()
     assert not b.files.has_data()
-    # The plan asks for the log: etcd makes the directory above it before it gives up.
+    # The plan checks for the WAL directory, because etcd creates its parent before it exits.
     log = Path(ETCD_WAL_DIRECTORY).relative_to("/var/lib/etcd")
     assert not (b.files.data / log).exists()
     assert (b.files.data / log.parent).exists()
@@ -135,7 +135,7 @@ def test_wiped_member_does_not_vote_and_is_repaired_by_steps(trio: list[Host]) -
 
 @pytest.mark.full
 def test_acknowledged_write_is_lost_without_seal(trio: list[Host]) -> None:
-    """The control of the test above: with the usual initial configuration, etcd loses the write."""
+    """Control for the test above: with the usual initial configuration, etcd loses the write."""
     cluster = ",".join(f"{host.name}=https://{host.address}:2380" for host in trio[:3])
     _, b, c = lose_disk_after_a_write(trio)
     b.files.write_config({**b.files.read_config(), "initial-cluster": cluster})
@@ -155,7 +155,7 @@ def test_member_that_loses_disk_while_running_is_repaired(trio: list[Host]) -> N
 
 
 def retried(run: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    """Repeat a command as its error message asks; return the changes of all runs."""
+    """Retry a command, as its error message suggests, and return the changes of all runs."""
     changes: dict[str, Any] = {}
     for _ in range(3):
         try:
@@ -181,7 +181,7 @@ def test_removed_member_is_added_with_old_data_set_aside(trio: list[Host]) -> No
 
 
 @pytest.mark.full
-def test_old_disk_of_replaced_member_is_no_data(trio: list[Host]) -> None:
+def test_old_disk_of_replaced_member_is_rejected(trio: list[Host]) -> None:
     """The disk was not mounted, its member was replaced, and now the disk is back."""
     a, b, _ = trio[:3]
     old_id = member_id(b, seen_by=a)
@@ -206,7 +206,7 @@ def test_old_disk_of_replaced_member_is_no_data(trio: list[Host]) -> None:
 
 @pytest.mark.full
 def test_member_that_was_rolled_back_panics_until_it_is_replaced(trio: list[Host]) -> None:
-    """A VM is rolled back to a snapshot. The plan knows the case by the exit code."""
+    """A VM is rolled back to a snapshot. The plan recognizes this by etcd's exit code."""
     a, b, _ = sorted(trio[:3], key=lambda host: not host.leads())
     b.power_off()
     shutil.copytree(b.files.data, b.root / "old")
@@ -222,7 +222,7 @@ def test_member_that_was_rolled_back_panics_until_it_is_replaced(trio: list[Host
     eventually("the kubelet has tried twice", lambda: len(b.exits) >= 2)
     assert set(b.exits) == {PANIC_EXIT_CODE}
     b.power_off()
-    # What remove_node does: the member leaves under the guard, and its host is wiped.
+    # Do what remove_node does: remove the member once that is safe, and wipe its host.
     remove = ("member", "remove", f"{member_id(b, seen_by=a):x}")
     eventually("etcd allows it", lambda: a.ctl(*remove).returncode == 0)
     b.wipe()
@@ -297,11 +297,11 @@ def test_run_killed_before_start_is_resumed(single: list[Host]) -> None:
 
 
 @pytest.mark.full
-def test_lost_replies_are_requested_again(single: list[Host]) -> None:
+def test_requests_with_lost_responses_are_retried(single: list[Host]) -> None:
     lost: list[str] = []
 
     class Lossy(Etcd):
-        """A client that executes each change and loses the first answer to it."""
+        """A client that executes each change but loses the first response to it."""
 
         def add_learner(self, peer_url: str) -> int:
             return lose(super().add_learner(peer_url), "add")
@@ -321,11 +321,11 @@ def test_lost_replies_are_requested_again(single: list[Host]) -> None:
     assert voters(a) == [a.name, b.name]
 
 
-# Refusals
+# Rejected changes
 
 
 @pytest.mark.full
-def test_addition_beside_foreign_learner_is_refused(single: list[Host]) -> None:
+def test_addition_is_rejected_while_an_external_learner_exists(single: list[Host]) -> None:
     a, b, _ = single
     a.etcd([], own=True).add_learner(ABSENT_PEER)
     before = identities(a), snapshot(b)
@@ -334,7 +334,7 @@ def test_addition_beside_foreign_learner_is_refused(single: list[Host]) -> None:
     assert (identities(a), snapshot(b)) == before
 
 
-def test_addition_with_two_of_three_members_down_is_refused(trio: list[Host]) -> None:
+def test_addition_with_two_of_three_members_down_is_rejected(trio: list[Host]) -> None:
     a, b, c, d = trio
     b.power_off()
     c.power_off()
@@ -345,7 +345,7 @@ def test_addition_with_two_of_three_members_down_is_refused(trio: list[Host]) ->
 
 
 @pytest.mark.full
-def test_repair_with_two_of_three_members_down_is_refused(trio: list[Host]) -> None:
+def test_repair_with_two_of_three_members_down_is_rejected(trio: list[Host]) -> None:
     a, b, c = trio[:3]
     b.power_off()
     c.power_off()
@@ -358,12 +358,12 @@ def test_repair_with_two_of_three_members_down_is_refused(trio: list[Host]) -> N
 
 def add_foreign_learner(seen_by: Host) -> None:
     """Add a member as another process would, without starting it."""
-    words = ("member", "add", "foreign", "--learner", f"--peer-urls={ABSENT_PEER}")
-    eventually("etcd accepts a learner", lambda: seen_by.ctl(*words).returncode == 0)
+    arguments = ("member", "add", "foreign", "--learner", f"--peer-urls={ABSENT_PEER}")
+    eventually("etcd accepts a learner", lambda: seen_by.ctl(*arguments).returncode == 0)
 
 
 @pytest.mark.full
-def test_repair_beside_foreign_learner_is_refused(trio: list[Host]) -> None:
+def test_repair_is_rejected_while_an_external_learner_exists(trio: list[Host]) -> None:
     a, b, _ = trio[:3]
     add_foreign_learner(a)
     b.power_off()
@@ -377,7 +377,7 @@ def test_repair_beside_foreign_learner_is_refused(trio: list[Host]) -> None:
 
 
 @pytest.mark.full
-def test_refused_addition_keeps_data_of_removed_member(trio: list[Host]) -> None:
+def test_rejected_addition_keeps_data_of_removed_member(trio: list[Host]) -> None:
     a, b, _ = trio[:3]
     b.power_off()
     eventually(
@@ -415,7 +415,7 @@ def test_run_with_older_epoch_does_not_promote(single: list[Host]) -> None:
 
 
 @pytest.mark.full
-def test_second_cluster_is_refused_while_only_member_is_down(single: list[Host]) -> None:
+def test_second_cluster_is_rejected_while_only_member_is_down(single: list[Host]) -> None:
     a, b, _ = single
     a.power_off()
     with pytest.raises(UnreachableError, match="no etcd member answers"):
@@ -425,7 +425,7 @@ def test_second_cluster_is_refused_while_only_member_is_down(single: list[Host])
     assert snapshot(b) == (None, [], False)
 
 
-def test_new_cluster_on_old_data_is_refused(hosts: Hosts) -> None:
+def test_new_cluster_on_old_data_is_rejected(hosts: Hosts) -> None:
     (a,) = hosts(1)
     a.deploy([], new_cluster=True)
     a.power_off()

@@ -98,7 +98,7 @@ def test_unknown_jump_host_is_not_trusted(jump: JumpHost, tmp_path: Path) -> Non
     assert (result["hosts"], result["retcode"]) == ({}, 4)
 
 
-def test_host_that_hangs_is_given_up(jump: JumpHost, silent_port: int) -> None:
+def test_host_that_hangs_times_out(jump: JumpHost, silent_port: int) -> None:
     route(jump, jump.option)
 
     assert fetch(silent_port, timeout=2)["retcode"] == 4

@@ -1,7 +1,6 @@
-"""Test a control plane at an IPv6 address with a real etcd and a real API server on ``::1``.
+"""Test a control plane at an IPv6 address, with a real etcd and API server on ``::1``.
 
-Loopback has one IPv6 address, so the further etcd members have IPv4 addresses: a cluster of both
-families.
+Loopback has only one IPv6 address, so the other etcd members use IPv4, in a mixed cluster.
 """
 
 from __future__ import annotations
@@ -63,7 +62,7 @@ def etcd_node(address: str) -> dict[str, Any]:
     return {"metadata": {"name": "host-1", "labels": labels}, "status": status}
 
 
-def test_api_server_answers_at_ipv6_address(server: ApiServer) -> None:
+def test_api_server_responds_at_ipv6_address(server: ApiServer) -> None:
     kube = Kube.from_kubeconfig(str(server.admin))
     assert kube.url == "https://[::1]:6443"
     assert find_api_problems(kube) == []
@@ -89,7 +88,7 @@ def test_registered_node_is_found_at_the_canonical_address(server: ApiServer) ->
 
 
 @pytest.mark.parametrize("reported", ["::1", "0:0:0:0:0:0:0:1"])
-def test_etcd_client_asks_the_address_that_the_node_reports(first: Host, reported: str) -> None:
+def test_etcd_client_uses_the_address_that_the_node_reports(first: Host, reported: str) -> None:
     access = build_access(
         Kube("https://[::1]:6443", None, {}, 1.0), [etcd_node(reported)], first.site.credentials()
     )
@@ -123,7 +122,7 @@ def test_members_of_both_families_form_one_cluster(first: Host, site: Site, tmp_
         # The cluster of the first host must remain usable after the second is off.
         member = find_by_peer_url(first.members(), etcd_members.format_peer_url(second.address))
         assert member is not None
-        # etcd refuses a removal until its members have been connected for some seconds.
+        # etcd rejects a removal until its members have been connected for a few seconds.
         etcd, wait = first.etcd([], own=True), Wait("the removal", 30.0)
         retry_until(wait, lambda: etcd.remove(member.id), Clock())
         eventually("one healthy voter", is_up(first, [first]))

@@ -51,12 +51,14 @@ class SkippingClock(FakeClock):
 @pytest.fixture
 def kube(server: ApiServer) -> Iterator[Kube]:
     """Return an administrator's client; the Lease does not exist before the test."""
-    found = Kube.from_kubeconfig(str(server.admin))
+    client = Kube.from_kubeconfig(str(server.admin))
     path = f"/apis/coordination.k8s.io/v1/namespaces/{LEASE_NAMESPACE}/leases/{LEASE_NAME}"
-    eventually("the namespace is there", lambda: found.get(f"/api/v1/namespaces/{LEASE_NAMESPACE}"))
-    found.request("DELETE", path)
-    yield found
-    found.request("DELETE", path)
+    eventually(
+        "the namespace is there", lambda: client.get(f"/api/v1/namespaces/{LEASE_NAMESPACE}")
+    )
+    client.request("DELETE", path)
+    yield client
+    client.request("DELETE", path)
 
 
 @pytest.fixture
@@ -70,7 +72,7 @@ def log(tmp_path: Path) -> Path:
 def start(
     server: ApiServer, log: Path, mode: str, duration: int = DURATION_S, **options: Any
 ) -> subprocess.Popen[bytes]:
-    given = {
+    worker_options = {
         "kubeconfig": str(server.admin),
         "mode": mode,
         "log": str(log),
@@ -78,10 +80,10 @@ def start(
         "hold_at_most_s": GENEROUS_S,
         **options,
     }
-    given["epoch_file"] = str(log.parent / "etc" / "expand-epoch")
+    worker_options["epoch_file"] = str(log.parent / "etc" / "expand-epoch")
     environment = {**os.environ, "PYTHONPATH": str(ROOT / "salt" / "_utils")}
     return subprocess.Popen(
-        [sys.executable, str(WORKER), json.dumps(given)],
+        [sys.executable, str(WORKER), json.dumps(worker_options)],
         env=environment,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -155,19 +157,21 @@ def gather(process: subprocess.Popen[bytes]) -> list[dict[str, Any]]:
 def test_twenty_concurrent_processes_yield_single_holder(
     server: ApiServer, kube: Kube, log: Path
 ) -> None:
-    answers = gather(start(server, log, "crowd", count=CROWD, wait_s=0, told=CROWD - 1))
-    told = [answer for answer in answers if "retcode" in answer]
-    [holder] = [answer for answer in answers if "epoch" in answer]
-    assert [answer["retcode"] for answer in told] == [LockedError.retcode] * (CROWD - 1)
-    assert all(f"turn of {holder['pid']} (run crowd of " in answer["message"] for answer in told)
-    assert all(f" on {os.uname().nodename}, " in answer["message"] for answer in told)
+    results = gather(start(server, log, "crowd", count=CROWD, wait_s=0, told=CROWD - 1))
+    rejections = [result for result in results if "retcode" in result]
+    [holder] = [result for result in results if "epoch" in result]
+    assert [result["retcode"] for result in rejections] == [LockedError.retcode] * (CROWD - 1)
+    assert all(
+        f"turn of {holder['pid']} (run crowd of " in result["message"] for result in rejections
+    )
+    assert all(f" on {os.uname().nodename}, " in result["message"] for result in rejections)
 
 
 @pytest.mark.full
 def test_twenty_waiting_processes_hold_lock_one_after_another(
     server: ApiServer, kube: Kube, log: Path
 ) -> None:
-    answers = gather(start(server, log, "crowd", count=CROWD, wait_s=GENEROUS_S, told=0))
+    results = gather(start(server, log, "crowd", count=CROWD, wait_s=GENEROUS_S, told=0))
     lines = [line.split() for line in log.read_text().splitlines()]
     assert [line[0] for line in lines] == ["enter", "leave"] * CROWD
     assert [line[1:] for line in lines[::2]] == [line[1:] for line in lines[1::2]], (
@@ -175,7 +179,7 @@ def test_twenty_waiting_processes_hold_lock_one_after_another(
     )
     epochs = [int(line[2]) for line in lines[::2]]
     assert epochs == list(range(epochs[0], epochs[0] + CROWD))
-    assert sorted(answer["epoch"] for answer in answers) == epochs
+    assert sorted(result["epoch"] for result in results) == epochs
 
 
 def test_lock_of_live_holder_is_not_taken_over(worker: Worker, kube: Kube) -> None:
@@ -206,16 +210,16 @@ def test_lock_of_holder_killed_on_this_host_is_taken_over_immediately(
     server: ApiServer, kube: Kube, log: Path
 ) -> None:
     process = start(server, log, "run", 600)
-    found = Worker(process)
+    holder = Worker(process)
     with pytest.raises(LockedError):
         take(kube)
-    found.signal(signal.SIGSTOP)
+    holder.signal(signal.SIGSTOP)
     with pytest.raises(LockedError):
         take(kube)
-    found.signal(signal.SIGKILL)
+    holder.signal(signal.SIGKILL)
     process.wait(GENEROUS_S)
-    with take(kube) as held:
-        assert held.epoch == found.epoch + 1
+    with take(kube) as new_lock:
+        assert new_lock.epoch == holder.epoch + 1
 
 
 @pytest.fixture
@@ -236,13 +240,13 @@ def test_lock_of_holder_killed_on_other_host_is_taken_over_after_expiry(
     worker.signal(signal.SIGKILL)
     worker.process.wait(GENEROUS_S)
     clock = SkippingClock()
-    killed = clock.monotonic()
+    killed_at = clock.monotonic()
     with pytest.raises(LockedError):
         take(kube)
-    with take(kube, 2 * DURATION_S, clock) as held:
-        assert DURATION_S < clock.monotonic() - killed < DURATION_S + 2 * lock.POLL_INTERVAL_S
-        assert held.epoch == worker.epoch + 1
-        held.check()
+    with take(kube, 2 * DURATION_S, clock) as new_lock:
+        assert DURATION_S < clock.monotonic() - killed_at < DURATION_S + 2 * lock.POLL_INTERVAL_S
+        assert new_lock.epoch == worker.epoch + 1
+        new_lock.check()
 
 
 def test_frozen_holder_detects_lost_lock_before_next_change(
@@ -252,63 +256,63 @@ def test_frozen_holder_detects_lost_lock_before_next_change(
     assert worker.answer()["changed"]
     worker.signal(signal.SIGSTOP)
     eventually("the worker is stopped", worker.is_stopped)
-    with take_after_expiry(kube) as held:
-        assert held.epoch == worker.epoch + 1
+    with take_after_expiry(kube) as new_lock:
+        assert new_lock.epoch == worker.epoch + 1
         before = log.read_text()
         # The holder trusts its last renewal for this long.
         time.sleep(lock.MAX_LEASE_AGE_S)
         worker.signal(signal.SIGCONT)
         worker.tell("change")
-        answer = worker.answer()
-        assert (answer["type"], answer["retcode"]) == ("LockLostError", 9)
-        assert "this run has lost the lock, so it stops before its next change" in answer["message"]
+        error = worker.answer()
+        assert (error["type"], error["retcode"]) == ("LockLostError", 9)
+        assert "this run has lost the lock, so it stops before its next change" in error["message"]
         assert log.read_text() == before
-        held.check()
+        new_lock.check()
 
 
-def test_process_frozen_between_check_and_change_is_refused_by_host(
+def test_process_frozen_between_check_and_change_is_rejected_by_host(
     worker: Worker, kube: Kube, log: Path
 ) -> None:
     """The Lease alone would admit the change."""
     worker.tell("freeze and change")
     eventually("the worker is stopped", worker.is_stopped)
-    with take_after_expiry(kube) as held:
+    with take_after_expiry(kube) as new_lock:
         path = log.parent / "etc" / "expand-epoch"
-        fence.check_fencing_epoch(str(path), held.epoch)
+        fence.check_fencing_epoch(str(path), new_lock.epoch)
         worker.signal(signal.SIGCONT)
-        answer = worker.answer()
-        assert (answer["type"], answer["retcode"]) == ("LockLostError", 9)
+        error = worker.answer()
+        assert (error["type"], error["retcode"]) == ("LockLostError", 9)
         assert (
-            f"the epoch {worker.epoch}, but a job with the epoch {held.epoch} has already run"
-            in answer["message"]
+            f"the epoch {worker.epoch}, but a job with the epoch {new_lock.epoch} has already run"
+            in error["message"]
         )
         assert log.read_text() == ""
-        assert path.read_text() == f"{held.epoch}\n"
+        assert path.read_text() == f"{new_lock.epoch}\n"
 
 
 @pytest.mark.full
 def test_holder_tolerates_frozen_api_until_lease_expires(server: ApiServer, kube: Kube) -> None:
     clock = SkippingClock()
-    impatient = Kube.from_kubeconfig(str(server.admin), timeout=2)
-    with take(impatient, wait_s=DURATION_S, clock=clock) as held:
+    short_timeout_client = Kube.from_kubeconfig(str(server.admin), timeout=2)
+    with take(short_timeout_client, wait_s=DURATION_S, clock=clock) as held_lock:
         with Frozen(server):
             clock.sleep(0.4 * DURATION_S)
-            held.tick()
-            held.check()
+            held_lock.tick()
+            held_lock.check()
         # Only renewals keep the lock for another whole duration.
         for _ in range(12):
             clock.sleep(DURATION_S / 12)
-            held.tick()
-            held.check()
+            held_lock.tick()
+            held_lock.check()
         with Frozen(server), mock.patch.object(LeaseClient, "update") as update:
             clock.sleep(DURATION_S)
             with pytest.raises(LockedError, match="it was not renewed for"):
-                held.check()
+                held_lock.check()
         update.assert_not_called()
 
 
 class Frozen:
-    """A stopped API server, which neither answers nor closes its connections."""
+    """Suspend the API server, so that it neither responds nor closes its connections."""
 
     def __init__(self, server: ApiServer) -> None:
         self._pid = server._daemon._process.pid
@@ -320,25 +324,27 @@ class Frozen:
         os.kill(self._pid, signal.SIGCONT)
 
 
-def test_lease_shown_by_kubectl_keeps_foreign_annotation(server: ApiServer, kube: Kube) -> None:
+def test_lease_is_readable_with_kubectl_and_keeps_external_annotations(
+    server: ApiServer, kube: Kube
+) -> None:
     lease = ["--namespace", LEASE_NAMESPACE, "lease", LEASE_NAME]
-    with take(kube) as held:
-        shown = server.kubectl("get", *lease, "--output=json")
-        found = json.loads(shown.stdout)
-        notes = {
-            key.partition("/")[2]: value for key, value in found["metadata"]["annotations"].items()
+    with take(kube) as held_lock:
+        result = server.kubectl("get", *lease, "--output=json")
+        stored = json.loads(result.stdout)
+        annotations = {
+            key.partition("/")[2]: value for key, value in stored["metadata"]["annotations"].items()
         }
-        assert (notes["run"], notes["doing"], notes["host"]) == (
+        assert (annotations["run"], annotations["doing"], annotations["host"]) == (
             "run-2",
             "the test",
             os.uname().nodename,
         )
-        assert found["spec"]["holderIdentity"] in server.kubectl("get", *lease).stdout
-        assert held.epoch == found["spec"]["leaseTransitions"]
-        noted = server.kubectl("annotate", *lease, "example.com/note=kept")
-        assert noted.returncode == 0, noted.stderr
+        assert stored["spec"]["holderIdentity"] in server.kubectl("get", *lease).stdout
+        assert held_lock.epoch == stored["spec"]["leaseTransitions"]
+        annotated = server.kubectl("annotate", *lease, "example.com/note=kept")
+        assert annotated.returncode == 0, annotated.stderr
         time.sleep(lock.MAX_LEASE_AGE_S)
-        held.check()
+        held_lock.check()
     after = json.loads(server.kubectl("get", *lease, "--output=json").stdout)
     assert "holderIdentity" not in after["spec"]
     # The next run has a greater ID than the last one.
@@ -349,21 +355,21 @@ def test_lease_shown_by_kubectl_keeps_foreign_annotation(server: ApiServer, kube
 def test_deleted_lease_is_lost_and_next_holder_gets_higher_epoch(
     server: ApiServer, kube: Kube
 ) -> None:
-    with take(kube) as held:
+    with take(kube) as first:
         time.sleep(lock.MAX_LEASE_AGE_S)
         deleted = server.kubectl("delete", "--namespace", LEASE_NAMESPACE, "lease", LEASE_NAME)
         assert deleted.returncode == 0, deleted.stderr
         with pytest.raises(LockedError, match="another client deleted the Lease"):
-            held.check()
+            first.check()
         assert LeaseClient(kube).get() is None, "it is not made again behind the operator's back"
         with take(kube) as second:
-            assert second.epoch > held.epoch
-            held.release()
+            assert second.epoch > first.epoch
+            first.release()
             second.check()
 
 
-def test_lock_works_with_documented_rights_alone(server: ApiServer, kube: Kube) -> None:
-    """Acquire and renew the lock with the documented role alone."""
+def test_lock_needs_only_the_documented_permissions(server: ApiServer, kube: Kube) -> None:
+    """Acquire and renew the lock with nothing but the documented role."""
     kube.create(
         f"/api/v1/namespaces/{LEASE_NAMESPACE}/serviceaccounts", {"metadata": {"name": "lock"}}
     )
@@ -384,10 +390,10 @@ def test_lock_works_with_documented_rights_alone(server: ApiServer, kube: Kube) 
         f"/api/v1/namespaces/{LEASE_NAMESPACE}/serviceaccounts/lock/token",
         {"spec": {"expirationSeconds": 600}},
     )
-    narrow = Kube.from_kubeconfig(
+    restricted_client = Kube.from_kubeconfig(
         str(server.kubeconfig("lock", {"token": token["status"]["token"]}))
     )
-    with take(narrow) as held:
+    with take(restricted_client) as held_lock:
         time.sleep(lock.MAX_LEASE_AGE_S)
-        held.check()
-    take(narrow).release()
+        held_lock.check()
+    take(restricted_client).release()

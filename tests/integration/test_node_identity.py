@@ -56,7 +56,7 @@ def kube(master: Master) -> Iterator[Kube]:
     client.request("DELETE", f"{NODES_PATH}/old")
 
 
-def test_terminating_node_is_left_alone_until_the_advice_is_followed(
+def test_terminating_node_is_left_alone_until_the_hint_is_followed(
     master: Master, kube: Kube, server: ApiServer, programs: dict[str, Path]
 ) -> None:
     kube.merge_patch_node("old", {"metadata": {"finalizers": [FINALIZER]}})
@@ -65,10 +65,10 @@ def test_terminating_node_is_left_alone_until_the_advice_is_followed(
     declare(master, "old", labels={"example.com/new": "label"})
     runner = master.commands
 
-    refusal = runner.plan()["workers"][0]["refused"]
-    assert FINALIZER in refusal
+    blocker = runner.plan()["workers"][0]["refused"]
+    assert FINALIZER in blocker
     assert runner.status(certificates=False)["nodes"]["old"]["state"] == "terminating"
-    assert refusal in runner.health()["error"]["problems"]
+    assert blocker in runner.health()["error"]["problems"]
     assert FINALIZER in runner.declare()["undescribed"]["old"]
     assert FINALIZER in runner.preflight()["findings"][0]["found"]
     for test in (True, False):
@@ -80,7 +80,7 @@ def test_terminating_node_is_left_alone_until_the_advice_is_followed(
         node_registration.uncordon(kube, "old")
     assert kube.node("old") == before
 
-    [command] = re.findall(r"kubectl (patch [^;]+)", refusal)
+    [command] = re.findall(r"kubectl (patch [^;]+)", blocker)
     kubectl = [str(programs["kubectl"]), f"--kubeconfig={server.admin}"]
     subprocess.run([*kubectl, *shlex.split(command)], check=True, timeout=GENEROUS_S)
 
@@ -88,7 +88,7 @@ def test_terminating_node_is_left_alone_until_the_advice_is_followed(
     assert runner.plan()["workers"][0]["refused"] is None
 
 
-def test_renamed_node_is_refused_until_the_old_node_is_gone(master: Master, kube: Kube) -> None:
+def test_renamed_node_is_rejected_until_the_old_node_is_gone(master: Master, kube: Kube) -> None:
     declare(master, "new")
     installed = {"minion_id": "old", "leftovers": ["/etc/kubernetes/kubelet.conf"]}
     facts = hosts.facts({"addresses": [ADDRESS], "hostname": "old", **installed})

@@ -32,10 +32,12 @@ from tests.timing import does_not_hang
 @pytest.fixture
 def master(salt_factories: FactoriesManager, server: ApiServer, tmp_path: Path) -> Iterator[Master]:
     """Return a master; no declared Node exists before or after the test."""
-    made = Master(salt_factories, server, tmp_path)
-    yield made
+    configured_master = Master(salt_factories, server, tmp_path)
+    yield configured_master
     for name in DECLARED["nodes"]:
-        ClusterContext.from_opts(made.opts).kube.request("DELETE", f"/api/v1/nodes/{name}")
+        ClusterContext.from_opts(configured_master.opts).kube.request(
+            "DELETE", f"/api/v1/nodes/{name}"
+        )
 
 
 def everything(master: Master) -> dict[str, str]:
@@ -46,17 +48,17 @@ def everything(master: Master) -> dict[str, str]:
         "/api/v1/namespaces/kube-system/configmaps",
         "/apis/coordination.k8s.io/v1/leases",
     )
-    found = [(path, item["metadata"]) for path in paths for item in kube.list_all(path)]
+    objects = [(path, resource["metadata"]) for path in paths for resource in kube.list_all(path)]
     return {
         f"{path}/{meta['name']}": meta["resourceVersion"]
-        for path, meta in found
+        for path, meta in objects
         # The API server renews its own Leases periodically.
         if not meta["name"].startswith("apiserver-")
     }
 
 
 def changes(plan: dict[str, Any], name: str) -> dict[str, tuple[Any, Any]]:
-    nodes = {item["node"]: item for item in plan["control_plane"] + plan["workers"]}
+    nodes = {entry["node"]: entry for entry in plan["control_plane"] + plan["workers"]}
     return {
         change["path"]: (change["found"], change["wanted"]) for change in nodes[name]["changes"]
     }
@@ -65,11 +67,11 @@ def changes(plan: dict[str, Any], name: str) -> dict[str, tuple[Any, Any]]:
 def test_plan_changes_nothing(master: Master) -> None:
     master.commands.register("plan-gpu")
     before = everything(master)
-    found = master.commands.plan(None)
+    plan = master.commands.plan(None)
     master.registered("plan-w", test=True)
     master.registered("plan-gpu", test=True)
     assert everything(master) == before
-    assert [wave["nodes"] for wave in found["waves"]] == [["plan-cp"], ["plan-gpu", "plan-w"]]
+    assert [wave["nodes"] for wave in plan["waves"]] == [["plan-cp"], ["plan-gpu", "plan-w"]]
 
 
 def test_states_show_the_same_difference(master: Master) -> None:
@@ -79,23 +81,23 @@ def test_states_show_the_same_difference(master: Master) -> None:
         "plan-gpu", {"metadata": {"labels": {manifest.VERSION_LABEL: "1.0", "example.com/g": "2"}}}
     )
     planned = changes(master.commands.plan(None), "plan-gpu")
-    shown = master.registered("plan-gpu", test=True)
-    assert shown["result"] is None
+    preview = master.registered("plan-gpu", test=True)
+    assert preview["result"] is None
     assert {
-        path: (change["old"], change["new"]) for path, change in shown["changes"].items()
+        path: (change["old"], change["new"]) for path, change in preview["changes"].items()
     } == planned
     assert planned == {
         f"metadata.labels[{manifest.VERSION_LABEL}]": ("1.0", "2.0.0"),
         "metadata.labels[example.com/g]": ("2", "1"),
     }
-    assert master.registered("plan-gpu", test=False)["changes"] == shown["changes"]
+    assert master.registered("plan-gpu", test=False)["changes"] == preview["changes"]
     assert master.registered("plan-gpu", test=False)["changes"] == {}
 
 
 def test_orchestration_makes_changes_shown_by_dry_run(master: Master) -> None:
-    """Run the states of the extension by salt-run.
+    """Run the extension's states through salt-run.
 
-    The cluster itself refuses more, because no Node has the etcd role.
+    A full expansion is rejected, because no Node of this cluster has the etcd role.
     """
     shutil.copytree(ROOT / "salt" / "metalk8s_expand", master.base / "sls" / "metalk8s_expand")
     registered = {
@@ -104,26 +106,30 @@ def test_orchestration_makes_changes_shown_by_dry_run(master: Master) -> None:
     }
     (master.base / "sls" / "nodes.sls").write_text(json.dumps(registered))
     before = everything(master)
-    code, shown = master.orchestrate("nodes", "test=True")
-    assert (code, [state["result"] for state in shown], everything(master)) == (
+    code, preview = master.orchestrate("nodes", "test=True")
+    assert (code, [state["result"] for state in preview], everything(master)) == (
         0,
         [None, None],
         before,
     )
-    code, done = master.orchestrate("nodes")
-    assert (code, [state["result"] for state in done]) == (0, [True, True])
-    assert [state["changes"] for state in done] == [state["changes"] for state in shown] != [{}, {}]
+    code, applied = master.orchestrate("nodes")
+    assert (code, [state["result"] for state in applied]) == (0, [True, True])
+    assert (
+        [state["changes"] for state in applied]
+        == [state["changes"] for state in preview]
+        != [{}, {}]
+    )
     after = everything(master)
-    for words in ((), ("test=True",)):
-        code, again = master.orchestrate("nodes", *words)
+    for arguments in ((), ("test=True",)):
+        code, again = master.orchestrate("nodes", *arguments)
         assert (code, [(state["result"], state["changes"]) for state in again]) == (
             0,
             [(True, {}), (True, {})],
         )
-    for words in ((), ("test=True",)):
-        code, [refused] = master.orchestrate("metalk8s_expand.expand", *words)
-        assert (code, refused["result"], refused["changes"]) == (1, False, {})
-        assert "no Node has the etcd role" in refused["comment"], refused
+    for arguments in ((), ("test=True",)):
+        code, [failed_state] = master.orchestrate("metalk8s_expand.expand", *arguments)
+        assert (code, failed_state["result"], failed_state["changes"]) == (1, False, {})
+        assert "no Node has the etcd role" in failed_state["comment"], failed_state
     assert {key: after[key] for key in after if "nodes" in key} == {
         key: value for key, value in everything(master).items() if "nodes" in key
     }
@@ -148,17 +154,17 @@ def test_label_and_taint_dropped_from_declaration_are_removed(master: Master) ->
         "spec.taints[example.com/gpu:NoSchedule]": ("a", None),
     }
     master.commands.register("plan-gpu")
-    found = kube.node("plan-gpu")
-    assert found is not None
-    assert found["metadata"]["labels"]["example.com/theirs"] == "x"
-    assert "example.com/g" not in found["metadata"]["labels"]
+    node = kube.node("plan-gpu")
+    assert node is not None
+    assert node["metadata"]["labels"]["example.com/theirs"] == "x"
+    assert "example.com/g" not in node["metadata"]["labels"]
     assert [
-        taint for taint in found["spec"].get("taints", []) if taint["key"] == "example.com/gpu"
+        taint for taint in node["spec"].get("taints", []) if taint["key"] == "example.com/gpu"
     ] == []
     assert master.commands.register("plan-gpu")["changes"] == []
 
 
-def test_plan_of_changed_cluster_is_refused(master: Master) -> None:
+def test_plan_of_changed_cluster_is_rejected(master: Master) -> None:
     member = Member(1, "boot", ("https://192.0.2.9:2380",), healthy=True, cluster_id=1)
     # The etcd of the API server belongs to no Node.
     etcd: Any = FakeEtcd(member)
@@ -175,16 +181,18 @@ def test_plan_of_changed_cluster_is_refused(master: Master) -> None:
 
 
 @pytest.mark.full
-def test_api_that_never_answers_is_unreachable(
+def test_api_that_never_responds_is_unreachable(
     salt_factories: FactoriesManager, server: ApiServer, tmp_path: Path
 ) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
         config = yaml.safe_load(server.admin.read_text())
-        config["clusters"][0]["cluster"]["server"] = f"https://127.0.0.1:{silent.getsockname()[1]}"
+        config["clusters"][0]["cluster"]["server"] = (
+            f"https://127.0.0.1:{listener.getsockname()[1]}"
+        )
         (tmp_path / "silent.conf").write_text(json.dumps(config))
         master = Master(salt_factories, server, tmp_path, tmp_path / "silent.conf")
         # A unit test with a fake clock checks that the request ends before a lock would expire.
         with does_not_hang():
-            code, found = master.run("metalk8s_expand.expand")
+            code, document = master.run("metalk8s_expand.expand")
     assert code == UnreachableError.retcode
-    assert "does not answer" in json.dumps(found)
+    assert "does not answer" in json.dumps(document)

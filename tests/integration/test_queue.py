@@ -1,4 +1,4 @@
-"""Requests of events in a real API: no request of concurrent writers is lost."""
+"""Test the request queue with a real API server: concurrent writers lose no requests."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ PATH = f"/api/v1/namespaces/{NAMESPACE}/configmaps/{CONFIG_MAP_NAME}"
 @pytest.fixture
 def kube(server: ApiServer) -> Iterator[Kube]:
     """Return an administrator's client; the queue does not exist before the test."""
-    found = Kube.from_kubeconfig(str(server.admin))
-    eventually("the namespace is there", lambda: found.get(f"/api/v1/namespaces/{NAMESPACE}"))
-    found.request("DELETE", PATH)
-    yield found
-    found.request("DELETE", PATH)
+    client = Kube.from_kubeconfig(str(server.admin))
+    eventually("the namespace is there", lambda: client.get(f"/api/v1/namespaces/{NAMESPACE}"))
+    client.request("DELETE", PATH)
+    yield client
+    client.request("DELETE", PATH)
 
 
 def at_once(server: ApiServer, names: list[str]) -> list[bool]:
-    """Request all nodes at the same moment, each over its own connection."""
-    moment = Barrier(len(names))
+    """Request all nodes at once, each over its own connection."""
+    barrier = Barrier(len(names))
 
     def ask(name: str) -> bool:
         kube = Kube.from_kubeconfig(str(server.admin))
-        moment.wait(60)
+        barrier.wait(60)
         return store_request(kube, name, clock=Clock())
 
     with ThreadPoolExecutor(len(names)) as pool:
@@ -68,10 +68,10 @@ def test_request_added_during_removals_is_kept(server: ApiServer, kube: Kube) ->
 
     with ThreadPoolExecutor(CROWD) as pool:
         removals = [pool.submit(remove, name) for name in old]
-        asked = at_once(server, [f"new-{number}" for number in range(CROWD // 2)])
+        stored = at_once(server, [f"new-{number}" for number in range(CROWD // 2)])
         for removal in removals:
             removal.result(60)
-    assert asked == [True] * (CROWD // 2)
+    assert stored == [True] * (CROWD // 2)
     assert set(read_requests(kube)) == {f"new-{number}" for number in range(CROWD // 2)}
 
 

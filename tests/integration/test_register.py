@@ -145,15 +145,17 @@ def test_bearer_token_is_accepted(server: ApiServer, kube: Kube) -> None:
         {"metadata": {"name": "view-nodes"}, "rules": rules},
     )
     kube.request("POST", "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding)
-    asked = {"spec": {"expirationSeconds": 600}}
-    answer = (
+    token_request = {"spec": {"expirationSeconds": 600}}
+    response = (
         kube.request(
-            "POST", "/api/v1/namespaces/kube-system/serviceaccounts/salt-master/token", asked
+            "POST",
+            "/api/v1/namespaces/kube-system/serviceaccounts/salt-master/token",
+            token_request,
         )
         or {}
     )
     client = Kube.from_kubeconfig(
-        str(server.kubeconfig("token", {"token": answer["status"]["token"]}))
+        str(server.kubeconfig("token", {"token": response["status"]["token"]}))
     )
     assert client.node("absent") is None
     with pytest.raises(UnreachableError, match=r"returned status 403: .*salt-master"):
@@ -177,8 +179,8 @@ def test_unknown_certificate_authority_is_reported(server: ApiServer, site: Site
 
 
 def test_endpoints_of_api_are_read(kube: Kube) -> None:
-    (found,) = kube.kubernetes_endpoints()
-    assert found["endpoints"][0]["addresses"] == ["192.0.2.10"]
+    (endpoint_slice,) = kube.kubernetes_endpoints()
+    assert endpoint_slice["endpoints"][0]["addresses"] == ["192.0.2.10"]
 
 
 @pytest.fixture(scope="module")
@@ -199,13 +201,13 @@ def many(kube: Kube) -> list[str]:
 
 
 def test_every_page_is_read(kube: Kube, many: list[str]) -> None:
-    assert sorted(item["metadata"]["name"] for item in kube.nodes("tests/many=yes")) == many
-    assert {item["metadata"]["name"] for item in kube.nodes()} >= set(many)
+    assert sorted(node["metadata"]["name"] for node in kube.nodes("tests/many=yes")) == many
+    assert {node["metadata"]["name"] for node in kube.nodes()} >= set(many)
 
 
 def test_list_of_compacted_revision_restarts(kube: Kube, member: Host, many: list[str]) -> None:
     """Simulate a page request so late that etcd no longer has the revision of the list."""
-    asked: list[str] = []
+    continue_tokens: list[str] = []
 
     class Late(Kube):
         def __init__(self) -> None:
@@ -215,8 +217,8 @@ def test_list_of_compacted_revision_restarts(kube: Kube, member: Host, many: lis
             self, method: str, path: str, *arguments: Any, **options: Any
         ) -> dict[str, Any] | None:
             query = options["query"]
-            asked.append(query["continue"])
-            if len(asked) == 2:
+            continue_tokens.append(query["continue"])
+            if len(continue_tokens) == 2:
                 options["query"] = {**query, "continue": token}
             return super().request(method, path, *arguments, **options)
 
@@ -226,8 +228,8 @@ def test_list_of_compacted_revision_restarts(kube: Kube, member: Host, many: lis
     assert compacted.returncode == 0, compacted.stderr
     with pytest.raises(UnreachableError, match="returned status 410"):
         kube.request("GET", "/api/v1/nodes", query={"limit": "500", "continue": token})
-    assert [item["metadata"]["name"] for item in Late().nodes("tests/many=yes")] == many
-    assert asked[0] == asked[2] == ""
+    assert [node["metadata"]["name"] for node in Late().nodes("tests/many=yes")] == many
+    assert continue_tokens[0] == continue_tokens[2] == ""
 
 
 # Registration
@@ -255,9 +257,9 @@ def test_second_registration_writes_nothing(kube: Kube, node: NodeSpec) -> None:
     node_registration.register(kube, node)
     before = metrics.requests(kube, "nodes", "configmaps")
     assert node_registration.register(kube, node) == []
-    asked = metrics.requests(kube, "nodes", "configmaps") - before
-    assert metrics.writes(asked) == {}
-    assert (asked["GET", "nodes"], asked["LIST", "nodes"]) == (1, 0)
+    new_requests = metrics.requests(kube, "nodes", "configmaps") - before
+    assert metrics.writes(new_requests) == {}
+    assert (new_requests["GET", "nodes"], new_requests["LIST", "nodes"]) == (1, 0)
 
 
 def test_registration_under_test_writes_nothing(kube: Kube, node: NodeSpec) -> None:
@@ -446,15 +448,15 @@ class Writers:
 
     def taint(self) -> None:
         taints = found(self.kube, self.node)["spec"].get("taints")
-        there = NOT_READY in (taints or [])
-        if there == bool(self.written["taint"] % 2):
+        is_tainted = NOT_READY in (taints or [])
+        if is_tainted == bool(self.written["taint"] % 2):
             self.lost.append(f"taint {self.written['taint']}")
-        wanted = [taint for taint in taints or [] if taint != NOT_READY] + (
-            [] if there else [NOT_READY]
+        new_taints = [taint for taint in taints or [] if taint != NOT_READY] + (
+            [] if is_tainted else [NOT_READY]
         )
         test = {"op": "test", "path": "/spec/taints", "value": taints}
         self.kube.json_patch_node(
-            self.node.name, [test, {"op": "add", "path": "/spec/taints", "value": wanted}]
+            self.node.name, [test, {"op": "add", "path": "/spec/taints", "value": new_taints}]
         )
         self.written["taint"] += 1
 
@@ -529,29 +531,29 @@ def test_ownership_record_follows_declared_labels(kube: Kube, node: NodeSpec) ->
         assert found(kube, node)["metadata"]["labels"].get(ZONE) == labels.get(ZONE)
 
 
-def test_record_of_first_release_is_moved(kube: Kube, node: NodeSpec) -> None:
-    """Many processes move it at the same time, and each drops a label."""
+def test_record_of_first_release_is_migrated(kube: Kube, node: NodeSpec) -> None:
+    """Several threads migrate the record at the same time, and each drops a label."""
     namespace, name = ownership_record.LEGACY_CONFIG_MAP
     nodes = [
         NodeSpec(f"moved-{number}", "1", (roles.NODE,), (), {}, SshSpec("192.0.2.1"))
         for number in range(12)
     ]
-    lines = {"gone": '{"labels":["a"],"taints":[],"uid":"u"}'}
+    records = {"gone": '{"labels":["a"],"taints":[],"uid":"u"}'}
     for each in nodes:
         body = manifest.build_registration(dataclasses.replace(each, labels={ZONE: "a"}))
         uid = kube.create_node(body)["metadata"]["uid"]
-        lines[each.name] = json.dumps({"labels": [ZONE], "taints": [], "uid": uid})
-    kube.create_config_map(namespace, {"metadata": {"name": name}, "data": lines})
+        records[each.name] = json.dumps({"labels": [ZONE], "taints": [], "uid": uid})
+    kube.create_config_map(namespace, {"metadata": {"name": name}, "data": records})
     with ThreadPoolExecutor(8) as pool:
         changes = list(pool.map(lambda each: node_registration.register(kube, each), nodes))
     assert [len(change) for change in changes] == [1] * len(nodes)
     assert not any(ZONE in found(kube, each)["metadata"]["labels"] for each in nodes)
     assert not any(line(kube, each) for each in nodes)
-    assert line(kube, dataclasses.replace(node, name="gone")) == lines["gone"]
+    assert line(kube, dataclasses.replace(node, name="gone")) == records["gone"]
     assert "data" not in (kube.config_map(namespace, name) or {})
 
 
-def test_foreign_label_with_declared_value_stays_foreign(kube: Kube, node: NodeSpec) -> None:
+def test_external_label_with_declared_value_is_not_adopted(kube: Kube, node: NodeSpec) -> None:
     kube.create_node({"metadata": {"name": node.name, "labels": {ZONE: "a"}}})
     node_registration.register(kube, declaring(node, {ZONE: "a"}))
     assert node_registration.register(kube, node) == []
@@ -602,8 +604,8 @@ def test_own_cordon_is_reverted(kube: Kube, node: NodeSpec) -> None:
 def test_cordon_of_operator_is_kept(server: ApiServer, kube: Kube, node: NodeSpec) -> None:
     node_registration.register(kube, node)
     node_registration.uncordon(kube, node.name)
-    done = server.kubectl("cordon", node.name)
-    assert done.returncode == 0, done.stderr
+    result = server.kubectl("cordon", node.name)
+    assert result.returncode == 0, result.stderr
     before = version(kube, node)
     assert not node_registration.uncordon(kube, node.name)
     assert node_registration.register(kube, node) == []
@@ -613,15 +615,15 @@ def test_cordon_of_operator_is_kept(server: ApiServer, kube: Kube, node: NodeSpe
 def test_cordon_of_operator_is_kept_although_mark_is_left(
     server: ApiServer, kube: Kube, node: NodeSpec
 ) -> None:
-    """The operator ended an interrupted run, uncordoned the Node by hand and cordons it later."""
+    """After an interrupted run, the operator uncordons the Node by hand and later cordons it."""
     node_registration.register(kube, node)
     for verb in ("uncordon", "cordon"):
-        done = server.kubectl(verb, node.name)
-        assert done.returncode == 0, done.stderr
+        result = server.kubectl(verb, node.name)
+        assert result.returncode == 0, result.stderr
     stored = found(kube, node)
     assert has_our_cordon_mark(stored)
     assert not is_cordoned_by_us(stored)
-    [listed] = [item for item in kube.nodes() if item["metadata"]["name"] == node.name]
+    [listed] = [each for each in kube.nodes() if each["metadata"]["name"] == node.name]
     assert not is_cordoned_by_us(listed)
     assert not node_registration.uncordon(kube, node.name)
     stored = found(kube, node)
@@ -646,8 +648,8 @@ def test_reports_say_who_cordoned_a_node_and_when(
     node_registration.uncordon(kube, node.name)
     cordon_as_metalk8s(server, node.name)
     stored = found(kube, node)
-    words = r"MetalK8s's deployment at \d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ"
-    assert re.fullmatch(words, describe_external_cordon(stored))
+    pattern = r"MetalK8s's deployment at \d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ"
+    assert re.fullmatch(pattern, describe_external_cordon(stored))
     assert is_cordoned_by_deployment(stored)
     for verb in ("uncordon", "cordon"):
         server.kubectl(verb, node.name)
@@ -723,16 +725,16 @@ def test_kubectl_accepts_every_profile(server: ApiServer, kube: Kube, tmp_path: 
         (tmp_path / f"{node.name}.yaml").write_text(
             yaml.safe_dump(manifest.build_manifest(node), sort_keys=False)
         )
-    done = server.kubectl("apply", "--dry-run=server", "--validate=strict", "-f", str(tmp_path))
-    assert done.returncode == 0, done.stderr
-    assert sorted(done.stdout.splitlines()) == sorted(
+    result = server.kubectl("apply", "--dry-run=server", "--validate=strict", "-f", str(tmp_path))
+    assert result.returncode == 0, result.stderr
+    assert sorted(result.stdout.splitlines()) == sorted(
         f"node/{node.name} created (server dry run)" for node in nodes
     )
     assert all(kube.node(node.name) is None for node in nodes)
 
 
 def test_kubectl_accepts_golden_files(server: ApiServer, kube: Kube) -> None:
-    done = server.kubectl("apply", "--dry-run=server", "--validate=strict", "-f", str(GOLDEN))
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines() == ["node/n-1 created (server dry run)"] * len(roles.PROFILES)
+    result = server.kubectl("apply", "--dry-run=server", "--validate=strict", "-f", str(GOLDEN))
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.splitlines() == ["node/n-1 created (server dry run)"] * len(roles.PROFILES)
     assert kube.node("n-1") is None

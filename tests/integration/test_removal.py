@@ -1,4 +1,4 @@
-"""Test the removal of an etcd member with a real etcd: leadership, the guard and a whole run."""
+"""Test removing an etcd member with a real etcd: leadership, the quorum guard and a whole run."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_leader_transfers_leadership_before_removal(trio: list[Host]) -> None:
     assert third.get("before") == "kept"
 
 
-def test_dead_member_is_removed_and_second_removal_is_refused(trio: list[Host]) -> None:
+def test_dead_member_is_removed_and_second_removal_is_rejected(trio: list[Host]) -> None:
     leader, second, third = by_leadership(trio)
     third.power_off()
     etcd = leader.etcd([second], own=True)
@@ -213,8 +213,10 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                 outcome = remove(RemovalOptions())
                 [report] = outcome["nodes"]
                 assert report["ok"], report["error"]
-                done = [step["name"] for step in report["steps"] if step["name"] != "leadership"]
-                assert done == [
+                step_names = [
+                    step["name"] for step in report["steps"] if step["name"] != "leadership"
+                ]
+                assert step_names == [
                     "guard",
                     "cordon",
                     "drain",

@@ -1,7 +1,7 @@
-"""The documented role of the Salt master suffices and has no unused or administrator's right.
+"""The documented RBAC role is sufficient, and grants no unused or administrative permissions.
 
-The test measures the needed rights: the API server records every request that the library makes as
-that user.
+The API server audits every request that the library makes as the master's user, and the tests
+compare those requests with the role.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ READY = {
 
 @dataclass(frozen=True)
 class Right:
-    """One verb on one resource; an empty namespace is the whole cluster, an empty name is any."""
+    """Permission for one verb on one resource. An empty namespace or name matches any."""
 
     verb: str
     what: str
@@ -73,22 +73,22 @@ class Right:
     name: str = ""
 
     def covers(self, event: dict[str, Any]) -> bool:
-        """Return whether a request needs this right."""
-        asked = event.get("objectRef")
-        if asked is None:
+        """Return whether this permission covers the request of an audit event."""
+        object_ref = event.get("objectRef")
+        if object_ref is None:
             return (self.verb, self.what) == (event["verb"], event["requestURI"].split("?")[0])
-        what = "/".join(filter(None, (asked["resource"], asked.get("subresource"))))
-        group = asked.get("apiGroup")
-        found = (event["verb"], f"{what}.{group}" if group else what)
+        resource = "/".join(filter(None, (object_ref["resource"], object_ref.get("subresource"))))
+        group = object_ref.get("apiGroup")
+        requested = (event["verb"], f"{resource}.{group}" if group else resource)
         return (
-            found == (self.verb, self.what)
-            and self.namespace in ("", asked.get("namespace"))
-            and self.name in ("", asked.get("name"))
+            requested == (self.verb, self.what)
+            and self.namespace in ("", object_ref.get("namespace"))
+            and self.name in ("", object_ref.get("name"))
         )
 
 
 def given() -> list[Right]:
-    """Return each right of the manifest."""
+    """Return each permission that the RBAC manifest grants."""
     documents = list(yaml.safe_load_all(jinja2.Template(TEMPLATE.read_text()).render()))
     return [
         right
@@ -103,9 +103,10 @@ def _rights(rule: dict[str, Any], namespace: str) -> Iterator[Right]:
         yield from (Right(verb, url) for url in rule.get("nonResourceURLs", ()))
         for resource in rule.get("resources", ()):
             for group in rule["apiGroups"]:
-                what = f"{resource}.{group}" if group else resource
+                qualified_resource = f"{resource}.{group}" if group else resource
                 yield from (
-                    Right(verb, what, namespace, name) for name in rule.get("resourceNames", [""])
+                    Right(verb, qualified_resource, namespace, name)
+                    for name in rule.get("resourceNames", [""])
                 )
 
 
@@ -136,8 +137,8 @@ def install(server: ApiServer) -> None:
         )
     manifest = server.root / "rights.yaml"
     manifest.write_text(jinja2.Template(TEMPLATE.read_text()).render())
-    done = server.kubectl("apply", f"--filename={manifest}")
-    assert done.returncode == 0, done.stderr
+    result = server.kubectl("apply", f"--filename={manifest}")
+    assert result.returncode == 0, result.stderr
     for namespace in (PROBE, "kube-system", "default"):
         kube.create(
             f"/api/v1/namespaces/{namespace}/serviceaccounts", {"metadata": {"name": "default"}}
@@ -163,7 +164,7 @@ def events(
     kube: Kube,
     tmp_path_factory: pytest.TempPathFactory,
 ) -> list[dict[str, Any]]:
-    """Return the requests of the library for all its functions that need no host."""
+    """Exercise every function of the library that needs no host, and return the audit events."""
     master = Master(salt_factories, server, tmp_path_factory.mktemp("master"), server.master)
     bootstrap = dict.fromkeys(
         map(roles.format_label_key, (roles.BOOTSTRAP, roles.MASTER, roles.ETCD)), ""
@@ -211,44 +212,45 @@ def register_and_plan(master: Master) -> None:
 
 
 def look(master: Master) -> None:
-    """Make the requests before, during and after a run.
+    """Make the read requests that happen before, during and after a run.
 
-    They serve the cluster checks, cluster facts, verification, status, roster and orchestration.
+    They come from the cluster checks, cluster facts, verification, status, roster and
+    orchestration.
     """
-    world = ClusterContext.from_opts(master.opts)
-    declared = world.settings()
+    cluster = ClusterContext.from_opts(master.opts)
+    declared = cluster.settings()
     nodes = list(declared.nodes.values())
-    assert cluster_checks.check_cluster(world, declared, nodes) is not None, "no etcd answers"
-    cluster_facts.collect_cluster_facts(world, declared)
-    access = world.access()
+    assert cluster_checks.check_cluster(cluster, declared, nodes) is not None, "no etcd answers"
+    cluster_facts.collect_cluster_facts(cluster, declared)
+    access = cluster.access()
     for node in nodes:
         with contextlib.suppress(DeployError):
             verification.wait_until_healthy(access, node, 0, Clock())
     assert verification.find_addon_problems(access)
     for node_list in metalk8s_references.NODE_LISTS:
-        assert node_list.find_stale_entries(world.kube, declared) == []
+        assert node_list.find_stale_entries(cluster.kube, declared) == []
     master.commands.status()
     assert master.commands.health(None)["retcode"] == DeployError.retcode
     assert set(roster.resolve_entries(master.opts, "plan-*")) == set(DECLARED["nodes"])
     with contextlib.suppress(Exception):
         roster.resolve_entries(master.opts, "boot", "list")
-    assert orchestration_data.build_deployment_data(world, "plan-w", {})["ca_server"] == "boot"
+    assert orchestration_data.build_deployment_data(cluster, "plan-w", {})["ca_server"] == "boot"
 
 
 def hold(master: Master) -> None:
     """Hold the lock and write the journal as two successive runs; request each run to stop."""
     clock = Clock()
-    world = ClusterContext.from_opts(master.opts)
+    cluster = ClusterContext.from_opts(master.opts)
     for run in ("1", "2"):
-        with acquire(world.leases(), describe_this_process(run, "test"), clock=Clock()) as held:
-            new = JournalRecord(run, "test", "here", held.epoch, clock.now())
-            written = journal.JournalWriter(world.kube, new, clock)
-            written.step_started("plan-w", "register")
-            assert request_stop(world.leases(), "somebody", clock=Clock())["run"] == run
+        with acquire(cluster.leases(), describe_this_process(run, "test"), clock=Clock()) as lock:
+            record = JournalRecord(run, "test", "here", lock.epoch, clock.now())
+            writer = journal.JournalWriter(cluster.kube, record, clock)
+            writer.step_started("plan-w", "register")
+            assert request_stop(cluster.leases(), "somebody", clock=Clock())["run"] == run
             clock.sleep(MAX_LEASE_AGE_S)
-            held.check()
-            written.close("ended")
-    assert read_journal(world.kube) is not None
+            lock.check()
+            writer.close("ended")
+    assert read_journal(cluster.kube) is not None
 
 
 def ask_for_nodes(master: Master) -> None:
@@ -264,10 +266,10 @@ def ask_for_nodes(master: Master) -> None:
 def take_back(master: Master) -> None:
     """Delete a Node that no host has claimed, and its record."""
     kube = ClusterContext.from_opts(master.opts).kube
-    found = kube.node("plan-gpu")
-    assert found is not None
+    node = kube.node("plan-gpu")
+    assert node is not None
     assert kube.delete_node(
-        "plan-gpu", found["metadata"]["uid"], found["metadata"]["resourceVersion"]
+        "plan-gpu", node["metadata"]["uid"], node["metadata"]["resourceVersion"]
     )
     delete_record(kube, "plan-gpu")
 
@@ -282,13 +284,13 @@ def empty(admin: Kube, kube: Kube) -> None:
     }
     admin.create("/api/v1/persistentvolumes", {"metadata": {"name": "disk"}, "spec": disk})
     claims = "/api/v1/namespaces/default/persistentvolumeclaims"
-    wanted = {
+    claim_spec = {
         "accessModes": ["ReadWriteOnce"],
         "resources": {"requests": {"storage": "1Gi"}},
         "volumeName": "disk",
     }
     admin.create(
-        claims, {"metadata": {"name": "claim"}, "spec": {**wanted, "storageClassName": ""}}
+        claims, {"metadata": {"name": "claim"}, "spec": {**claim_spec, "storageClassName": ""}}
     )
     spec = {
         "nodeName": "leaving",
@@ -298,9 +300,9 @@ def empty(admin: Kube, kube: Kube) -> None:
     admin.create("/api/v1/namespaces/default/pods", {"metadata": {"name": "web"}, "spec": spec})
     get_bound_volumes(kube, [("default", "claim")])
     list_persistent_volumes(kube)
-    found = kube.node("leaving")
-    assert found is not None
-    uid = found["metadata"]["uid"]
+    node = kube.node("leaving")
+    assert node is not None
+    uid = node["metadata"]["uid"]
     drain_api.cordon(kube, "leaving", uid, {})
     [pod] = list_pods(kube, "leaving")
     assert drain_api.evict(kube, pod).accepted
@@ -312,7 +314,7 @@ def empty(admin: Kube, kube: Kube) -> None:
 
 
 def seen(server: ApiServer, kube: Kube) -> list[dict[str, Any]]:
-    """Return all requests so far; wait for the log, which the server writes after the answer."""
+    """Return all audit events so far. Wait for the log, which is written after each response."""
     kube.get_text("/metrics")
     eventually(
         "the last event is written",
@@ -323,23 +325,23 @@ def seen(server: ApiServer, kube: Kube) -> list[dict[str, Any]]:
 
 def test_role_suffices(events: list[dict[str, Any]]) -> None:
     assert len(events) > 50
-    refused = [
+    denied = [
         (event["verb"], event["requestURI"])
         for event in events
         if event["responseStatus"]["code"] in (401, 403)
     ]
-    assert refused == []
+    assert denied == []
 
 
 def test_every_request_is_covered_by_role(events: list[dict[str, Any]]) -> None:
-    """No request is open to every user or answered 404 before its authorization."""
+    """Catch requests that succeed for any user, or that return 404 before authorization."""
     rights = given()
     assert [
         event["requestURI"] for event in events if not any(right.covers(event) for right in rights)
     ] == []
 
 
-def test_role_has_no_unused_right(events: list[dict[str, Any]]) -> None:
+def test_role_has_no_unused_permission(events: list[dict[str, Any]]) -> None:
     assert [right for right in given() if not any(right.covers(event) for event in events)] == []
 
 
@@ -390,27 +392,29 @@ DENIED = [
 
 
 @pytest.mark.parametrize("right", DENIED, ids=repr)
-def test_role_lacks_rights_of_administrator(kube: Kube, right: Right) -> None:
+def test_role_lacks_administrative_permissions(kube: Kube, right: Right) -> None:
     assert not allowed(kube, right)
 
 
 def allowed(kube: Kube, right: Right) -> bool:
-    """Ask the API server whether the master has a right."""
-    what, _, group = right.what.partition(".")
-    resource, _, subresource = what.partition("/")
+    """Ask the API server whether the master has a permission."""
+    resource_path, _, group = right.what.partition(".")
+    resource, _, subresource = resource_path.partition("/")
     attributes = {
         "verb": right.verb,
         "namespace": right.namespace,
         "name": right.name,
         "group": group,
     }
-    asked: dict[str, Any] = {
+    review: dict[str, Any] = {
         "resourceAttributes": {**attributes, "resource": resource, "subresource": subresource}
     }
     if right.what.startswith("/"):
-        asked = {"nonResourceAttributes": {"verb": right.verb, "path": right.what}}
-    answer = kube.create("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", {"spec": asked})
-    return bool(answer["status"]["allowed"])
+        review = {"nonResourceAttributes": {"verb": right.verb, "path": right.what}}
+    response = kube.create(
+        "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", {"spec": review}
+    )
+    return bool(response["status"]["allowed"])
 
 
 def pod(**spec: Any) -> dict[str, Any]:
@@ -441,17 +445,17 @@ PRIVILEGED = pod(containers=[{"name": "c", "image": "c", "securityContext": {"pr
         "a host's network",
     ],
 )
-def test_role_is_refused_host_access_and_secrets(
+def test_role_is_denied_host_access_and_secrets(
     kube: Kube, path: str, body: dict[str, Any] | None, words: str
 ) -> None:
     with pytest.raises(UnreachableError, match=rf"returned status 403: .*{words}"):
         kube.request("GET" if body is None else "POST", path, body)
 
 
-def test_master_without_role_gets_missing_right(server: ApiServer) -> None:
+def test_master_without_role_is_told_to_check_permissions(server: ApiServer) -> None:
     nobody = Kube.from_kubeconfig(str(server.kubeconfig("nobody", {})))
     with pytest.raises(
         UnreachableError, match=r"returned status 403: .*nodes is forbidden"
-    ) as told:
+    ) as error:
         nobody.nodes()
-    assert "permissions of the kubeconfig" in str(told.value.hint)
+    assert "permissions of the kubeconfig" in str(error.value.hint)

@@ -105,13 +105,13 @@ class Writer:
 
     @contextmanager
     def writing(self) -> Iterator[Writer]:
-        end = threading.Event()
-        thread = threading.Thread(target=self._write, args=(end,), daemon=True)
+        stop = threading.Event()
+        thread = threading.Thread(target=self._write, args=(stop,), daemon=True)
         thread.start()
         try:
             yield self
         finally:
-            end.set()
+            stop.set()
             thread.join(GENEROUS_S)
 
     def _write(self, end: threading.Event) -> None:
@@ -123,20 +123,20 @@ class Writer:
 def restore(host: Host, path: str) -> None:
     """Run the documented command with the names of this host."""
     commands = (command.text for command in steps("etcd.md")[3])
-    lines = next(text for text in commands if text.startswith("etcdutl snapshot restore"))
-    known = {
+    command_line = next(text for text in commands if text.startswith("etcdutl snapshot restore"))
+    replacements = {
         "$snapshot": path,
         "$name": host.name,
         "$address": host.address,
         "$token": "restored",
         "/var/lib/etcd/restored": str(host.files.data / "restored"),
     }
-    for word, value in known.items():
-        assert word in lines, word
-        lines = lines.replace(word, value)
-    words = [word.strip('"') for word in lines.split()]
-    done = etcdutl(host, *words[1:])
-    assert done.returncode == 0, done.stderr
+    for token, value in replacements.items():
+        assert token in command_line, token
+        command_line = command_line.replace(token, value)
+    argv = [token.strip('"') for token in command_line.split()]
+    result = etcdutl(host, *argv[1:])
+    assert result.returncode == 0, result.stderr
     shutil.move(host.files.data / "restored" / "member", host.files.data / "member")
 
 
@@ -151,19 +151,19 @@ def test_snapshot_during_writes_has_all_earlier_acknowledged_writes(
     with Writer(a).writing() as writer:
         eventually("some writes", lambda: writer.acknowledged >= 5)
         before, acknowledged = a.revision(), writer.acknowledged
-        taken = take(client(a, b, c), settings, RUN)
+        snapshot = take(client(a, b, c), settings, RUN)
         eventually("more writes", lambda: writer.acknowledged >= acknowledged + 5)
-    assert before <= taken.revision < a.revision()
-    path = Path(taken.path)
+    assert before <= snapshot.revision < a.revision()
+    path = Path(snapshot.path)
     assert path.parent == Path(settings.directory)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
     assert os.listdir(path.parent) == [path.name]
-    assert taken.bytes == path.stat().st_size
+    assert snapshot.bytes == path.stat().st_size
     leader = next(host for host in (a, b, c) if host.leads())
-    assert taken.member in {host.name for host in (a, b, c)} - {leader.name}
-    status = json.loads(etcdutl(a, "snapshot", "status", taken.path, "-w", "json").stdout)
-    assert taken.revision == status["revision"]
+    assert snapshot.member in {host.name for host in (a, b, c)} - {leader.name}
+    status = json.loads(etcdutl(a, "snapshot", "status", snapshot.path, "-w", "json").stdout)
+    assert snapshot.revision == status["revision"]
 
 
 def test_snapshot_of_empty_and_small_store_has_current_revision(
@@ -172,8 +172,8 @@ def test_snapshot_of_empty_and_small_store_has_current_revision(
     a = single[0]
     assert take(client(a), settings, "1").revision == a.revision()
     a.put("one", "1")
-    taken = take(client(a), settings, "2")
-    assert (taken.member, taken.revision) == (a.name, a.revision())
+    snapshot = take(client(a), settings, "2")
+    assert (snapshot.member, snapshot.revision) == (a.name, a.revision())
     assert a.ctl("del", "one").returncode == 0
     assert take(client(a), settings, "3").revision == a.revision()
 
@@ -188,9 +188,9 @@ def test_large_snapshot_needs_no_gateway(single: list[Host], settings: SnapshotS
         mock.patch.object(snapshots_directory, "_WRITEBACK_BYTES", 128 * 1024),
         mock.patch.object(gateway_download, "download", side_effect=AssertionError),
     ):
-        taken = take(client(single[0]), settings, RUN)
-    assert taken.bytes > 2_000_000
-    assert taken.revision == single[0].revision()
+        snapshot = take(client(single[0]), settings, RUN)
+    assert snapshot.bytes > 2_000_000
+    assert snapshot.revision == single[0].revision()
     assert set(threading.enumerate()) <= threads
 
 
@@ -198,9 +198,9 @@ def test_rejected_grpc_call_falls_back_to_the_gateway(
     single: list[Host], settings: SnapshotSettings
 ) -> None:
     with mock.patch.object(grpc_download, "METHOD", "/etcdserverpb.Maintenance/Unknown"):
-        taken = take(client(single[0]), settings, RUN)
-    assert taken.revision == single[0].revision()
-    assert etcdutl(single[0], "snapshot", "status", taken.path).returncode == 0
+        snapshot = take(client(single[0]), settings, RUN)
+    assert snapshot.revision == single[0].revision()
+    assert etcdutl(single[0], "snapshot", "status", snapshot.path).returncode == 0
 
 
 def test_gateway_gets_no_time_beyond_the_timeout(
@@ -237,46 +237,46 @@ def test_second_call_of_run_returns_existing_snapshot(
     assert third.revision > first.revision, "one that is not sound is taken anew"
 
 
-def test_newest_snapshots_and_foreign_files_are_kept(single: list[Host], tmp_path: Path) -> None:
+def test_newest_snapshots_and_unrelated_files_are_kept(single: list[Host], tmp_path: Path) -> None:
     a = single[0]
     settings = SnapshotSettings(directory=str(tmp_path / "s"), keep=2)
     (tmp_path / "s").mkdir(mode=0o700)
-    foreign = ["etcd.db", "etcd-0000000000000001-20261101000000.db", "notes"]
-    for name in foreign:
+    unrelated = ["etcd.db", "etcd-0000000000000001-20261101000000.db", "notes"]
+    for name in unrelated:
         (tmp_path / "s" / name).write_text("not ours")
-    killed = snapshot_policy.format_partial_name(
+    partial_name = snapshot_policy.format_partial_name(
         snapshot_policy.format_snapshot_name(a.members()[0].cluster_id or 0, "1")
     )
-    (tmp_path / "s" / killed).write_text("of a killed run")
+    (tmp_path / "s" / partial_name).write_text("of a killed run")
     paths = [Path(take(client(a), settings, f"2026112302000{number}").path) for number in range(4)]
-    assert sorted(os.listdir(tmp_path / "s")) == sorted([*foreign, paths[2].name, paths[3].name])
+    assert sorted(os.listdir(tmp_path / "s")) == sorted([*unrelated, paths[2].name, paths[3].name])
 
 
 def test_snapshot_copy_is_verified_at_target(
     single: list[Host], settings: SnapshotSettings, elsewhere: Path
 ) -> None:
     a = single[0]
-    copied = SnapshotSettings(directory=settings.directory, copy_to=str(elsewhere))
-    taken = take(client(a), copied, RUN)
-    assert taken.copied_to == str(elsewhere / Path(taken.path).name)
-    assert verify_snapshot(Path(taken.copied_to)).sha256 == taken.sha256
-    assert stat.S_IMODE(os.stat(taken.copied_to).st_mode) == 0o600
-    spoil(Path(taken.copied_to), 5000)
-    assert take(client(a), copied, RUN).copied_to == taken.copied_to
-    assert verify_snapshot(Path(taken.copied_to)).sha256 == taken.sha256, (
+    copy_settings = SnapshotSettings(directory=settings.directory, copy_to=str(elsewhere))
+    snapshot = take(client(a), copy_settings, RUN)
+    assert snapshot.copied_to == str(elsewhere / Path(snapshot.path).name)
+    assert verify_snapshot(Path(snapshot.copied_to)).sha256 == snapshot.sha256
+    assert stat.S_IMODE(os.stat(snapshot.copied_to).st_mode) == 0o600
+    spoil(Path(snapshot.copied_to), 5000)
+    assert take(client(a), copy_settings, RUN).copied_to == snapshot.copied_to
+    assert verify_snapshot(Path(snapshot.copied_to)).sha256 == snapshot.sha256, (
         "a spoilt copy is made again"
     )
 
 
-def test_missing_mount_for_copy_is_refused(
+def test_missing_mount_for_copy_is_rejected(
     single: list[Host], settings: SnapshotSettings, tmp_path: Path
 ) -> None:
     (tmp_path / "mount").mkdir()
-    for path, words in (
+    for path, message in (
         (tmp_path / "mount", "same file system"),
         (tmp_path / "absent", "No such file"),
     ):
-        with pytest.raises(PreflightError, match=words):
+        with pytest.raises(PreflightError, match=message):
             take(
                 client(single[0]),
                 SnapshotSettings(directory=settings.directory, copy_to=str(path)),
@@ -285,31 +285,31 @@ def test_missing_mount_for_copy_is_refused(
     assert not (tmp_path / "absent").exists()
 
 
-def test_plain_directory_for_copy_is_used_on_purpose_only(
+def test_copy_to_unmounted_directory_requires_opt_in(
     single: list[Host], elsewhere: Path, tmp_path: Path
 ) -> None:
-    """The root file system has the mount point, and the directory of snapshots is on another."""
+    """The mount point is on the root file system, and the snapshot directory is on another."""
     with mock.patch.object(snapshots_directory, "ROOT_FILESYSTEM_PATHS", (str(tmp_path),)):
         (tmp_path / "mount").mkdir()
-        chosen = SnapshotSettings(directory=str(elsewhere / "s"), copy_to=str(tmp_path / "mount"))
+        settings = SnapshotSettings(directory=str(elsewhere / "s"), copy_to=str(tmp_path / "mount"))
         with pytest.raises(
             PreflightError, match=r"its mount is missing[^!]*copy_to_is_mount to false"
         ):
-            take(client(single[0]), chosen, "1")
+            take(client(single[0]), settings, "1")
         assert os.listdir(tmp_path / "mount") == []
-        first = take(client(single[0]), replace(chosen, copy_to_is_mount=False), "2")
+        first = take(client(single[0]), replace(settings, copy_to_is_mount=False), "2")
         assert first.copied_to
         assert not hasattr(first, "warning")
         # An earlier release has copied there without the setting.
-        third = take(client(single[0]), chosen, "3")
+        third = take(client(single[0]), settings, "3")
         assert Path(third.copied_to).is_file()
         assert "its mount is missing" in third.warning
         Path(first.copied_to).with_name(f"{Path(first.path).stem[:-1]}3.db").unlink()
         with pytest.raises(PreflightError, match="its mount is missing"):
-            take(client(single[0]), chosen, "4")
+            take(client(single[0]), settings, "4")
 
 
-def test_snapshot_without_free_space_is_refused(
+def test_snapshot_without_free_space_is_rejected(
     single: list[Host], settings: SnapshotSettings
 ) -> None:
     with mock.patch.object(snapshot_policy, "SPARE_BYTES", 1 << 60):
@@ -318,7 +318,7 @@ def test_snapshot_without_free_space_is_refused(
         assert os.listdir(settings.directory) == []
 
 
-def test_world_writable_directory_is_refused(single: list[Host], tmp_path: Path) -> None:
+def test_world_writable_directory_is_rejected(single: list[Host], tmp_path: Path) -> None:
     (tmp_path / "open").mkdir()
     (tmp_path / "open").chmod(0o777)
     with pytest.raises(PreflightError, match="is writable by other users"):
@@ -342,14 +342,14 @@ def test_altered_and_missing_bytes_are_detected(
 ) -> None:
     fill(single[0], 200)
     path = Path(take(client(single[0]), settings, RUN).path)
-    sound = path.read_bytes()
-    for place in (0, 20, 4096 + 20, 10_000, len(sound) // 2, len(sound) - 33, len(sound) - 1):
-        spoil(path, place)
+    intact = path.read_bytes()
+    for offset in (0, 20, 4096 + 20, 10_000, len(intact) // 2, len(intact) - 33, len(intact) - 1):
+        spoil(path, offset)
         with pytest.raises(ConflictError, match="is not a valid snapshot"):
             verify_snapshot(path)
-        path.write_bytes(sound)
-    for length in (0, 31, 32, 512 + 32, len(sound) - 1, len(sound) - 32, len(sound) - 4096):
-        path.write_bytes(sound[:length])
+        path.write_bytes(intact)
+    for length in (0, 31, 32, 512 + 32, len(intact) - 1, len(intact) - 32, len(intact) - 4096):
+        path.write_bytes(intact[:length])
         with pytest.raises(ConflictError, match="is not a valid snapshot"):
             verify_snapshot(path)
 
@@ -362,11 +362,11 @@ def damage(download: Download, kind: str) -> Download:
     """Return a download that delivers a damaged stream without reporting an error."""
 
     def download_damaged(*arguments: Any) -> Iterator[bytes]:
-        pieces = list(download(*arguments))
+        chunks = list(download(*arguments))
         if kind == "altered":
-            pieces[0] = pieces[0][:6000] + bytes([pieces[0][6000] ^ 1]) + pieces[0][6001:]
-        kept = {"without its hash": pieces[:-1], "cut off": pieces[:1]}
-        yield from kept.get(kind, pieces)
+            chunks[0] = chunks[0][:6000] + bytes([chunks[0][6000] ^ 1]) + chunks[0][6001:]
+        truncated = {"without its hash": chunks[:-1], "cut off": chunks[:1]}
+        yield from truncated.get(kind, chunks)
 
     return download_damaged
 
@@ -376,10 +376,10 @@ def test_damaged_grpc_stream_is_replaced_through_the_gateway(
     kind: str, single: list[Host], settings: SnapshotSettings
 ) -> None:
     with mock.patch.object(grpc_download, "download", damage(grpc_download.download, kind)):
-        taken = take(client(single[0]), settings, RUN)
-    assert taken.revision == single[0].revision()
-    assert verify_snapshot(Path(taken.path)).sha256 == taken.sha256
-    assert os.listdir(settings.directory) == [Path(taken.path).name]
+        snapshot = take(client(single[0]), settings, RUN)
+    assert snapshot.revision == single[0].revision()
+    assert verify_snapshot(Path(snapshot.path)).sha256 == snapshot.sha256
+    assert os.listdir(settings.directory) == [Path(snapshot.path).name]
 
 
 @pytest.mark.parametrize("kind", DAMAGES)
@@ -401,22 +401,22 @@ def test_damaged_stream_leaves_no_file(
 def test_snapshot_is_taken_from_next_voter_after_failure(
     trio: list[Host], settings: SnapshotSettings
 ) -> None:
-    plain, asked = grpc_download.download, []
+    real_download, requested_urls = grpc_download.download, []
 
     def fail_on_first_member(etcd: Etcd, url: str, *words: Any) -> Iterator[bytes]:
-        asked.append(url)
-        if url == asked[0]:
+        requested_urls.append(url)
+        if url == requested_urls[0]:
             yield b"half of it"
             raise UnreachableError("it breaks off")
-        yield from plain(etcd, url, *words)
+        yield from real_download(etcd, url, *words)
 
     with (
         mock.patch.object(grpc_download, "download", fail_on_first_member),
         mock.patch.object(gateway_download, "download", fail_on_first_member),
     ):
-        taken = take(client(*trio[:3]), settings, RUN)
-        assert len(set(asked)) == 2
-        assert os.listdir(settings.directory) == [Path(taken.path).name]
+        snapshot = take(client(*trio[:3]), settings, RUN)
+        assert len(set(requested_urls)) == 2
+        assert os.listdir(settings.directory) == [Path(snapshot.path).name]
 
 
 def test_snapshot_skips_voter_that_is_down_and_fails_without_majority(
@@ -439,15 +439,15 @@ def test_cluster_is_restored_on_empty_disks(trio: list[Host], settings: Snapshot
     a, b, c = members = trio[:3]
     fill(a, 500)
     a.put("before", "snapshot")
-    taken = take(client(*members), settings, RUN)
+    snapshot = take(client(*members), settings, RUN)
     a.put("after", "snapshot")
-    lost, old_cluster = a.revision(), a.members()[0].cluster_id
+    lost_revision, old_cluster = a.revision(), a.members()[0].cluster_id
     for host in members:
         host.manifest.unlink()
         host.power_off()
         host.wipe()
         host.files.data.mkdir(mode=0o700)
-    restore(a, taken.path)
+    restore(a, snapshot.path)
     for host in members:
         host.power_on()
     a.write_manifest()
@@ -458,8 +458,8 @@ def test_cluster_is_restored_on_empty_disks(trio: list[Host], settings: Snapshot
     assert a.get("before") == "snapshot"
     assert a.get("after") == ""
     assert a.ctl("get", "--prefix", "key-", "--keys-only").stdout.count("key-") == 500
-    assert a.revision() > lost, "no client sees the time go back"
-    watch = a.ctl("watch", "before", f"--rev={lost}")
+    assert a.revision() > lost_revision, "no client sees the time go back"
+    watch = a.ctl("watch", "before", f"--rev={lost_revision}")
     assert "compacted" in watch.stdout + watch.stderr, (
         "one that has seen what is lost is told to list again"
     )
@@ -484,29 +484,36 @@ def test_watch_from_lost_revision_must_list_again(
     try:
         ask(server, "create", "configmap", "before")
         ask(server, "create", "secret", "generic", "before", "--from-literal=a=b")
-        taken = take(client(a), settings, RUN)
+        snapshot = take(client(a), settings, RUN)
         for number in range(50):
             ask(server, "create", "configmap", f"after-{number}")
-        seen = json.loads(ask(server, "get", "--raw", configmaps))["metadata"]["resourceVersion"]
+        lost_version = json.loads(ask(server, "get", "--raw", configmaps))["metadata"][
+            "resourceVersion"
+        ]
         server.stop()
         a.manifest.unlink()
         a.power_off()
         a.wipe()
         a.files.data.mkdir(mode=0o700)
-        restore(a, taken.path)
+        restore(a, snapshot.path)
         a.power_on()
         a.write_manifest()
         eventually("the restored member leads", is_up(a, [a]))
         server.start()
         server.wait()
         listed = json.loads(ask(server, "get", "--raw", configmaps))
-        assert "before" in [item["metadata"]["name"] for item in listed["items"]]
+        assert "before" in [config_map["metadata"]["name"] for config_map in listed["items"]]
         assert not [
-            item for item in listed["items"] if item["metadata"]["name"].startswith("after")
+            config_map
+            for config_map in listed["items"]
+            if config_map["metadata"]["name"].startswith("after")
         ]
-        assert int(listed["metadata"]["resourceVersion"]) > int(seen)
+        assert int(listed["metadata"]["resourceVersion"]) > int(lost_version)
         watched = ask(
-            server, "get", "--raw", f"{configmaps}?watch=1&resourceVersion={seen}&timeoutSeconds=5"
+            server,
+            "get",
+            "--raw",
+            f"{configmaps}?watch=1&resourceVersion={lost_version}&timeoutSeconds=5",
         )
         assert '"code":410' in watched
         assert ask(server, "get", "secret", "before", "--output=jsonpath={.data.a}") == "Yg=="
@@ -517,13 +524,13 @@ def test_watch_from_lost_revision_must_list_again(
 
 def ask(server: ApiServer, *words: str) -> str:
     """Return the output of kubectl."""
-    done = server.kubectl(*words)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    result = server.kubectl(*words)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
 def hash_of(host: Host, revision: int) -> int:
     """Return the hash of the store up to a revision, from the member of this host."""
     eventually("it has that revision", lambda: host.revision() >= revision)
-    found = json.loads(host.ctl("endpoint", "hashkv", f"--rev={revision}", "-w", "json").stdout)
-    return int(found[0]["HashKV"]["hash"])
+    statuses = json.loads(host.ctl("endpoint", "hashkv", f"--rev={revision}", "-w", "json").stdout)
+    return int(statuses[0]["HashKV"]["hash"])

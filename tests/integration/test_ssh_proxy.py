@@ -1,6 +1,7 @@
-"""Logins through ProxyJump and ProxyCommand, with a real ssh and a real sshd.
+"""Test logins through ProxyJump and ProxyCommand, with a real ssh and a real sshd.
 
-A removal takes ``ssh-failed`` as no sign of life, so it must mean that sshd was not reached.
+A removal treats ``ssh-failed`` as a sign that the host is down, so that cause must mean that sshd
+was not reached.
 """
 
 from __future__ import annotations

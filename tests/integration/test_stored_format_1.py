@@ -1,7 +1,7 @@
-"""What the first release has stored opens in this one: lock, journal, queue, reports, plans and the
-labels that registrations have set.
+"""Load the data that the first release stored.
 
-``tests/contract/211ce0a/stored`` has the data of a cluster of the lab on which a run was killed.
+It covers the lock, journal, queue, reports, plans and the labels that registrations set.
+``tests/contract/211ce0a/stored`` comes from a lab cluster on which a run was killed.
 """
 
 from __future__ import annotations
@@ -28,23 +28,25 @@ RUN = "20261219003103"
 def master(
     salt_factories: FactoriesManager, server: ApiServer, tmp_path_factory: pytest.TempPathFactory
 ) -> Master:
-    """Return a master whose API and cache have what the first release has stored."""
-    made = Master(salt_factories, server, tmp_path_factory.mktemp("stored"))
+    """Return a master whose API server and cache hold the data of the first release."""
+    master = Master(salt_factories, server, tmp_path_factory.mktemp("stored"))
     nodes = {"cp-1": "control-plane", "cp-2": "control-plane", "infra-1": "infra"}
     declared = {
         name: {"profile": profile, "address": f"192.0.2.{number}"}
         for number, (name, profile) in enumerate(nodes.items(), 11)
     }
-    made.declare({"defaults": {"version": "2.0.0"}, "nodes": declared})
+    master.declare({"defaults": {"version": "2.0.0"}, "nodes": declared})
     kube = Kube.from_kubeconfig(str(server.admin))
     eventually("kube-system is there", lambda: kube.get("/api/v1/namespaces/kube-system"))
-    for item in json.loads((STORED / "objects.json").read_text()):
-        kube.create(f"{API[item['kind']]}/namespaces/kube-system/{item['kind'].lower()}s", item)
-    cache = made.base / "cache" / "metalk8s_expand"
+    for resource in json.loads((STORED / "objects.json").read_text()):
+        kube.create(
+            f"{API[resource['kind']]}/namespaces/kube-system/{resource['kind'].lower()}s", resource
+        )
+    cache = master.base / "cache" / "metalk8s_expand"
     cache.mkdir(parents=True)
     for path in (*STORED.glob("report-*.json"), *STORED.glob("plan-*.json")):
         shutil.copy(path, cache)
-    return made
+    return master
 
 
 def test_status_shows_interrupted_run_requests_and_past_runs(master: Master) -> None:
@@ -62,8 +64,8 @@ def test_report_is_read_in_every_format(master: Master) -> None:
         True,
         ["infra-1"],
     )
-    _, page = master.run("metalk8s_expand.report", "format=html")
-    assert "infra-1" in Path(page["page"]).read_text()
+    _, html_report = master.run("metalk8s_expand.report", "format=html")
+    assert "infra-1" in Path(html_report["page"]).read_text()
     _, trace = master.run("metalk8s_expand.report", "format=trace")
     assert trace["traceEvents"]
 
@@ -81,9 +83,9 @@ def test_label_that_first_release_has_set_is_removed(server: ApiServer, master: 
     kube.create_node(
         {"metadata": {"name": "infra-1", "labels": labels, "annotations": annotations}}
     )
-    code, done = master.run("metalk8s_expand.register", "infra-1")
-    assert code == 0, done
-    assert {"path": "metadata.labels[example.com/rack]", "found": "7", "wanted": None} in done[
+    code, result = master.run("metalk8s_expand.register", "infra-1")
+    assert code == 0, result
+    assert {"path": "metadata.labels[example.com/rack]", "found": "7", "wanted": None} in result[
         "changes"
     ]
     shared = kube.config_map("kube-system", "metalk8s-expand-owned")

@@ -1,4 +1,4 @@
-"""Puts the guard of connections into this process and into each Python that a unit test starts."""
+"""Install the network guard in this process and in every Python that a unit test starts."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.fixture(autouse=True, scope="session")
 def _short_collections() -> None:
-    """Let no collection of garbage walk through thousands of tests and Salt's modules again."""
+    """Keep the garbage collector from rescanning thousands of tests and Salt's modules."""
     gc.freeze()
 
 
 @pytest.fixture(autouse=True)
 def _usual_umask() -> None:
-    """Salt changes the umask of the process, and modes of files must not depend on the test before."""
+    """Reset the umask, which Salt changes, so that file modes do not depend on earlier tests."""
     os.umask(0o022)

@@ -1,4 +1,4 @@
-"""A reader of the book types commands into shells; here they are shells of this machine."""
+"""Test the helpers that run the manual's commands in the lab, using local shells instead."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from tests.lab.book import Done, Reader, Shell
 
 @pytest.fixture
 def shell() -> Iterator[Shell]:
-    made = Shell([])
-    yield made
-    made.close()
+    local_shell = Shell([])
+    yield local_shell
+    local_shell.close()
 
 
 @pytest.fixture
@@ -41,12 +41,12 @@ def test_shell_returns_exit_code_and_both_streams_of_each_command(shell: Shell) 
     assert shell.type("cat; true # comment") == Done(0, "", "")
 
 
-def test_command_that_does_not_end_is_an_error(shell: Shell) -> None:
+def test_command_that_times_out_is_an_error(shell: Shell) -> None:
     with pytest.raises(AssertionError, match=r"sleep 1: 0\.1 s"):
         shell.type("sleep 1", timeout=0.1)
 
 
-def test_command_that_ends_the_shell_is_an_error(shell: Shell) -> None:
+def test_command_that_exits_the_shell_is_an_error(shell: Shell) -> None:
     with pytest.raises(AssertionError, match="exit 3 ended the shell: last"):
         shell.type("echo last; exit 3")
 

@@ -1,6 +1,6 @@
-"""Unit tests and what they start send nothing to other machines.
+"""Unit tests and their subprocesses send nothing to other machines.
 
-Servers of these tests take the part of the other machine: no test here connects to one.
+Local servers play the part of the other machine, so no test here connects to a real one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Place = tuple[str, int]
 
 @contextmanager
 def refused(place: Place) -> Iterator[None]:
-    """Let loopback count as another machine, and expect the refusal."""
+    """Treat loopback as another machine, and expect the guard to block the access."""
     with (
         mock.patch.object(sitecustomize, "is_local", return_value=False),
         pytest.raises(
@@ -66,7 +66,7 @@ def in_a_loop(one: socket.socket, place: Place) -> None:
         in_a_loop,
     ],
 )
-def test_refusal_comes_before_the_connection(connect: Callable[..., object]) -> None:
+def test_guard_raises_before_connecting(connect: Callable[..., object]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         place = server.getsockname()
         server.setblocking(False)
@@ -88,7 +88,7 @@ def test_refusal_comes_before_the_connection(connect: Callable[..., object]) -> 
         pytest.param(lambda one, data, place: one.sendmsg([data], [], 0, place), id="sendmsg"),
     ],
 )
-def test_refusal_comes_before_the_packet(send: Callable[..., object]) -> None:
+def test_guard_raises_before_sending_a_packet(send: Callable[..., object]) -> None:
     with (
         socket.socket(type=socket.SOCK_DGRAM) as server,
         socket.socket(type=socket.SOCK_DGRAM) as one,
@@ -105,12 +105,12 @@ def test_refusal_comes_before_the_packet(send: Callable[..., object]) -> None:
 def test_processes_of_tests_are_guarded() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         host, port = server.getsockname()
-        done = python(
+        result = python(
             "import socket, sys; sys.modules['sitecustomize'].is_local = lambda host: False;"
             f" socket.create_connection({(host, port)})"
         )
-    assert done.returncode == 1
-    assert f"LeavesLoopbackError: a test sends to {host} port {port}" in done.stderr
+    assert result.returncode == 1
+    assert f"LeavesLoopbackError: a test sends to {host} port {port}" in result.stderr
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.8.7", "::1", "::ffff:127.0.0.1", "localhost"])
@@ -135,6 +135,6 @@ for _ in range(8):
 
 
 def test_threads_set_their_tracers_at_the_same_time() -> None:
-    """Coverage does so. A pool waits forever for the work of a thread that has died of it."""
-    done = python(TRACERS)
-    assert (done.returncode, done.stderr) == (0, "")
+    """Coverage does this. If it killed a thread, a pool would wait forever for its work."""
+    result = python(TRACERS)
+    assert (result.returncode, result.stderr) == (0, "")

@@ -1,4 +1,4 @@
-"""What import-linter cannot see: the plugin directories, the tree that Salt serves, the probe that stands alone."""
+"""Check what import-linter cannot: plugins, the tree that Salt serves, and standalone scripts."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ LOGIC = {
 
 
 def imports(path: Path) -> Iterator[str]:
-    for found in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-        if isinstance(found, ast.Import):
-            yield from (name.name for name in found.names)
-        elif isinstance(found, ast.ImportFrom) and found.level == 0:
-            yield found.module or ""
+    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        if isinstance(node, ast.Import):
+            yield from (name.name for name in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.level == 0:
+            yield node.module or ""
 
 
 @pytest.mark.parametrize("library", ["salt", "packaging"])
@@ -65,8 +65,8 @@ def test_plugins_hold_no_logic(path: Path) -> None:
 
 
 def imported_by(program: str) -> set[str]:
-    """Return the names of all modules that a new process has after this program."""
-    done = subprocess.run(
+    """Run a program in a new process, and return the names of all modules that it imported."""
+    result = subprocess.run(
         [sys.executable, "-c", f"{program}; import sys; print(*sys.modules)"],
         env={"PYTHONPATH": str(LIBRARY.parent)},
         capture_output=True,
@@ -74,21 +74,21 @@ def imported_by(program: str) -> set[str]:
         timeout=60,
         check=True,
     )
-    return set(done.stdout.split())
+    return set(result.stdout.split())
 
 
 def test_start_of_a_command_imports_nothing_slow() -> None:
     """Each ``salt-run`` would pay for it; they are imported where they are used."""
-    found = imported_by("import metalk8s_expand.expansion.commands")
-    assert {"kubernetes", "statistics", "urllib3", "yaml"}.isdisjoint(found)
+    modules = imported_by("import metalk8s_expand.expansion.commands")
+    assert {"kubernetes", "statistics", "urllib3", "yaml"}.isdisjoint(modules)
 
 
 def test_module_of_minions_imports_no_deployment() -> None:
     """Each process that a minion starts for a job loads it."""
     path = SALT / "_modules" / "metalk8s_expand_host.py"
-    found = imported_by(f"import runpy; runpy.run_path({str(path)!r})")
-    assert "metalk8s_expand.preflight.facts_request" in found
-    assert {"http.client", "metalk8s_expand.remote.reset_host"}.isdisjoint(found)
+    modules = imported_by(f"import runpy; runpy.run_path({str(path)!r})")
+    assert "metalk8s_expand.preflight.facts_request" in modules
+    assert {"http.client", "metalk8s_expand.remote.reset_host"}.isdisjoint(modules)
 
 
 @pytest.mark.parametrize("kind", ["modules", "pillar", "roster", "runners", "states"])
@@ -99,11 +99,11 @@ def test_plugin_directories_are_packages(kind: str) -> None:
 @pytest.mark.parametrize(
     "probe", [path for path in PROBES if path.exists()], ids=lambda path: path.name
 )
-def test_the_probe_stands_alone(probe: Path) -> None:
-    foreign = {
+def test_probe_imports_only_the_standard_library(probe: Path) -> None:
+    third_party = {
         name for name in imports(probe) if name.partition(".")[0] not in sys.stdlib_module_names
     }
-    assert foreign == set()
+    assert third_party == set()
 
 
 @pytest.mark.parametrize("probe", PROBES, ids=lambda path: path.name)

@@ -1,4 +1,4 @@
-"""The manual agrees with the code, its links lead somewhere, and its commands are tested."""
+"""The manual agrees with the code, its links are valid, and its commands are tested."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def test_generated_files_are_up_to_date() -> None:
 
 
 def anchors(page: Path) -> set[str]:
-    """Return the anchors that a repository's viewer gives to the titles of a page."""
+    """Return the anchors that a Markdown viewer generates for the headings of a page."""
     titles = re.findall(r"^#+ (.+)$", page.read_text(encoding="utf-8"), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-def test_links_lead_to_pages_and_titles() -> None:
+def test_links_point_to_existing_pages_and_headings() -> None:
     broken = []
     for page in [*ROOT.glob("*.md"), *DOCS.glob("*.md")]:
         # Jinja's ``salt["name"](argument)`` in a code block looks like a link.
@@ -43,7 +43,7 @@ def test_links_lead_to_pages_and_titles() -> None:
     assert broken == []
 
 
-def test_readme_leads_to_every_page() -> None:
+def test_readme_links_to_every_page() -> None:
     text = README.read_text(encoding="utf-8")
     assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in text] == []
 
@@ -70,16 +70,20 @@ def test_tests_of_blocks_exist_and_name_functions_and_arguments() -> None:
 
 
 def test_restore_has_its_steps_in_order() -> None:
-    found = steps("etcd.md")
-    assert {number: len(commands) for number, commands in found.items()} == {
+    commands_by_step = steps("etcd.md")
+    assert {number: len(commands) for number, commands in commands_by_step.items()} == {
         1: 4, 2: 2, 3: 14, 4: 7, 5: 5, 6: 3,
     }  # fmt: skip
-    assert {command.where for command in found[1] + found[2]} == {"node"}
-    [restore] = [item.text for item in found[3] if item.text.startswith("etcdutl snapshot restore")]
+    assert {command.where for command in commands_by_step[1] + commands_by_step[2]} == {"node"}
+    [restore] = [
+        step_command.text
+        for step_command in commands_by_step[3]
+        if step_command.text.startswith("etcdutl snapshot restore")
+    ]
     assert restore.endswith("--bump-revision 1000000000 --mark-compacted")
 
 
-def test_mark_holds_until_next_mark(tmp_path: Path) -> None:
+def test_marker_applies_until_next_marker(tmp_path: Path) -> None:
     (tmp_path / "a.md").write_text(
         "```console\n# one\n```\n\n<!-- tested: tests/x.py, tests/y.py -->\n```console\n"
         "# salt-run metalk8s_expand.plan wait_s=1\nroot@worker-1 $ three \\\n    -x\n```\n"

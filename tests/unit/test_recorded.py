@@ -1,4 +1,4 @@
-"""A recorded output equals that of another run that did the same, and no other."""
+"""Outputs of equivalent runs compare as equal, and outputs with other results do not."""
 
 from __future__ import annotations
 

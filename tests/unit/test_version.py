@@ -1,4 +1,4 @@
-"""The version is stated in one place; what shows it to a reader agrees with that."""
+"""The version is defined in one place, and the documentation agrees with it."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ def texts(*paths: str) -> dict[str, str]:
     return {name: (ROOT / name).read_text(encoding="utf-8") for name in listed.stdout.splitlines()}
 
 
-def test_version_is_stated_in_library_alone() -> None:
-    places = texts("*.cfg", "*.toml", "packaging", "docs/*.py", "salt/_utils")
-    assert [name for name, text in places.items() if STATEMENT.search(text)] == [HOME]
+def test_version_is_defined_only_in_the_library() -> None:
+    sources = texts("*.cfg", "*.toml", "packaging", "docs/*.py", "salt/_utils")
+    assert [name for name, text in sources.items() if STATEMENT.search(text)] == [HOME]
 
 
-def test_pages_show_archive_of_this_version() -> None:
-    shown = {
-        f"{name}: {found}"
+def test_docs_show_archive_of_this_version() -> None:
+    outdated = {
+        f"{name}: {version}"
         for name, text in texts("*.md", "docs").items()
-        for found in SHOWN.findall(text)
-        if found != VERSION
+        for version in SHOWN.findall(text)
+        if version != VERSION
     }
-    assert shown == set(), "docs/release.md has the command that changes them"
+    assert outdated == set(), "docs/release.md has the command that changes them"
 
 
 def test_changelog_starts_with_this_version_or_unreleased() -> None:

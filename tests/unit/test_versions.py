@@ -1,4 +1,4 @@
-"""The versions of Salt are pinned in several files; here they agree with each other and with the documentation."""
+"""The Salt versions pinned in several files agree with each other and with the documentation."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def newest(series: str) -> str:
 
 
 @pytest.mark.parametrize("series", SERIES)
-def test_requirements_file_pins_salt_version_of_page(series: str) -> None:
+def test_requirements_file_pins_the_documented_salt_version(series: str) -> None:
     assert newest(series).startswith(f"{series}.")
     assert f"| {newest(series)}" in (ROOT / "docs" / "develop.md").read_text()
 
@@ -48,5 +48,5 @@ def test_pinned_series_match_supported_series() -> None:
 
 
 @pytest.mark.parametrize("tool", ["pytest", "hypothesis", "kubernetes"])
-def test_all_are_tested_by_the_same_tools(tool: str) -> None:
+def test_all_salt_versions_are_tested_with_the_same_tools(tool: str) -> None:
     assert len({pins(ROOT / "tests" / name)[tool] for name in SERIES.values()}) == 1

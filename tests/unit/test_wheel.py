@@ -1,4 +1,4 @@
-"""The wheel has the files of the tree, complete metadata, and entry points that lead to its objects."""
+"""The wheel has the files of the source tree, complete metadata and working entry points."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.once import once
 
 ROOT = Path(__file__).resolve().parents[2]
 PLUGINS = ("modules", "output", "pillar", "roster", "runners", "states")
-# Run outside of the tree: each entry point with the file of the object that it leads to.
+# Runs outside the source tree. Prints each entry point and the file that it resolves to.
 ENTRY_POINTS = """
 import importlib.metadata, json, sys
 sys.path.insert(0, sys.argv[1])
@@ -34,8 +34,8 @@ print(json.dumps([
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    [made] = once(tmp_path_factory, "wheel", extension.wheel).glob("*.whl")
-    return made
+    [wheel_path] = once(tmp_path_factory, "wheel", extension.wheel).glob("*.whl")
+    return wheel_path
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +55,7 @@ def fields(metadata: str) -> Message:
 
 
 def test_wheel_has_exactly_the_files_of_the_tree(files: list[str]) -> None:
-    """A wheel of discovered packages could write into Salt's own package."""
+    """With automatic package discovery, the wheel could write into Salt's own package."""
     served = {
         "_utils/metalk8s_expand": "",
         "metalk8s_expand": "srv/beside/metalk8s_expand/",
@@ -64,15 +64,15 @@ def test_wheel_has_exactly_the_files_of_the_tree(files: list[str]) -> None:
         "roles": "srv/salt/metalk8s/roles/",
         **{f"_{kind}": f"{kind}/" for kind in PLUGINS},
     }
-    wanted = set()
+    expected = set()
     for source, target in served.items():
         for path in (ROOT / "salt" / source).rglob("*"):
             if path.is_file() and "__pycache__" not in path.parts:
                 name = path.relative_to(ROOT / "salt" / source)
-                wanted.add(f"metalk8s_expand/{target}{name}")
-    found = {name for name in files if ".dist-info/" not in name}
-    # Python needs a package mark in the directories of SLS, and Salt none.
-    assert {name for name in found ^ wanted if not name.endswith("/__init__.py")} == set()
+                expected.add(f"metalk8s_expand/{target}{name}")
+    actual = {name for name in files if ".dist-info/" not in name}
+    # Packaging needs an __init__.py in the SLS directories, but Salt does not.
+    assert {name for name in actual ^ expected if not name.endswith("/__init__.py")} == set()
 
 
 def test_metadata_has_name_version_and_keywords(fields: Message) -> None:
@@ -100,9 +100,9 @@ def test_metadata_links_are_labelled_as_those_of_metalk8s(fields: Message) -> No
 
 def test_metadata_names_dependencies(fields: Message) -> None:
     needed = {
-        found.name
-        for found in map(Requirement, fields.get_all("Requires-Dist", []))
-        if found.marker is None
+        requirement.name
+        for requirement in map(Requirement, fields.get_all("Requires-Dist", []))
+        if requirement.marker is None
     }
     assert needed == {"salt", "pyyaml", "kubernetes"}
 
@@ -116,20 +116,20 @@ def test_tests_extra_has_the_test_libraries_and_plugins(fields: Message) -> None
     assert extra >= {"mock", "pytest", "pytest-cov", "pytest-salt-factories", "pytest-xdist"}
 
 
-def test_metadata_claims_pythons_that_page_names(fields: Message) -> None:
+def test_metadata_lists_the_documented_python_versions(fields: Message) -> None:
     prefix = "Programming Language :: Python :: 3."
     claimed = {
-        found.removeprefix(prefix)
-        for found in fields.get_all("Classifier", [])
-        if found.startswith(prefix)
+        classifier.removeprefix(prefix)
+        for classifier in fields.get_all("Classifier", [])
+        if classifier.startswith(prefix)
     }
     page = (ROOT / "docs/develop.md").read_text(encoding="utf-8")
     [tested] = re.findall(r"Python (.*) are tested", page)
     assert claimed == set(re.findall(r"\b3\.(\d+)", tested))
 
 
-def test_entry_points_lead_to_objects_of_wheel(wheel: Path, tmp_path: Path) -> None:
-    ran = subprocess.run(
+def test_entry_points_resolve_inside_the_wheel(wheel: Path, tmp_path: Path) -> None:
+    result = subprocess.run(
         [sys.executable, "-I", "-c", ENTRY_POINTS, str(wheel)],
         check=False,
         capture_output=True,
@@ -137,6 +137,6 @@ def test_entry_points_lead_to_objects_of_wheel(wheel: Path, tmp_path: Path) -> N
         timeout=120,
         cwd=tmp_path,
     )
-    assert ran.returncode == 0, ran.stderr
+    assert result.returncode == 0, result.stderr
     file = f"{wheel}/metalk8s_expand/loader.py"
-    assert json.loads(ran.stdout) == [["salt.loader", "metalk8s_expand", True, file]]
+    assert json.loads(result.stdout) == [["salt.loader", "metalk8s_expand", True, file]]
