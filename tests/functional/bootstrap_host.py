@@ -36,7 +36,7 @@ external_auth: {sharedsecret: {admin: ['@runner', '@jobs']}}
 """
 # The container of salt-api has a read-only /etc/salt and /var/run/salt, and no other mount.
 API_CONTAINER = """
-for path in /var/cache/salt /etc/metalk8s /srv/scality; do mount -t tmpfs none $path; result
+for path in /var/cache/salt /etc/metalk8s /srv/scality; do mount -t tmpfs none $path; done
 mount --bind -o ro /etc/salt /etc/salt
 exec salt-api
 """

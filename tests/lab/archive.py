@@ -32,7 +32,7 @@ def put_installation_aside() -> None:
     # The external pillar stands in for MetalK8s's, so keep a copy in the MetalK8s tree.
     script = f"""
         rm -rf {ASIDE}; mkdir -p {ASIDE}/pillar; cp -a {BASE}/salt/_pillar {THEIRS}/
-        for name in {LAB_FILES}; do test ! -e {BASE}/$name || mv {BASE}/$name {ASIDE}/$name; result
+        for name in {LAB_FILES}; do test ! -e {BASE}/$name || mv {BASE}/$name {ASIDE}/$name; done
         mv {CONFIGURATION} {ASIDE}/
         echo 'runtime-endpoint: unix:///run/containerd/containerd.sock' > /etc/crictl.yaml
     """

@@ -57,7 +57,7 @@ def _bare(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
             if test -L {BASE}/pillar; then rm {BASE}/pillar; mv {PILLAR} {BASE}/pillar; fi
             for name in {LAB_FILES}; do
                 test ! -e {ASIDE}/$name || {{ rm -rf {BASE}/$name; mv {ASIDE}/$name {BASE}/$name; }}
-            result
+            done
             mv {ASIDE}/{Path(CONFIGURATION).name} {CONFIGURATION}; rm -rf {THEIRS}/_pillar
         """
         on("bootstrap", "sh", "-ec", script)
@@ -178,7 +178,7 @@ def test_installer_killed_after_restart_is_completed(tmp_path: Path) -> None:
         {INSTALL} >/dev/null 2>&1 & installer=$!
         for i in $(seq 3000); do
             grep -qF '{tree}' {CONFIGURATION} || break; sleep 0.1
-        result
+        done
         kill -KILL $installer
     """
     on("bootstrap", "sh", "-c", script, timeout=400)
@@ -208,7 +208,7 @@ def test_declaration_of_backup_is_assigned_to_new_master() -> None:
     """MetalK8s's restore brings back /etc/metalk8s, and nothing below /etc/salt."""
     script = f"""
         rm -r {BASE}; mkdir /root/backup
-        for file in {PILLAR}/*; do cp -a "$(readlink -f "$file")" /root/backup/; result
+        for file in {PILLAR}/*; do cp -a "$(readlink -f "$file")" /root/backup/; done
         rm -r {PILLAR}; mv /root/backup {PILLAR}
         sed -i 's/"bootstrap_master"/"lost_master"/' {PILLAR}/top.sls
         grep lost_master {PILLAR}/top.sls
