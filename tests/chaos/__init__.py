@@ -1,4 +1,4 @@
-"""Inject faults at every moment of an expansion on real nodes, and prove that no write was lost.
+"""Inject faults throughout an expansion on real nodes, and verify that no write is lost.
 
 This is a tool for developers only.
 """

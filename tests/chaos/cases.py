@@ -1,4 +1,7 @@
-"""Define all runs: every boundary with every fault, and random runs from a seed. Pure functions."""
+"""Define the chaos cases: each fault at each step boundary, and random cases from a seed.
+
+All functions are pure.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,8 @@ from typing import Any
 from tests.chaos import trigger as moments
 from tests.chaos.trigger import Trigger
 
-# The control-plane nodes of each base in the order in which they joined. A run adds the next one
-# and a worker.
+# A base is the cluster that a run starts from. These are the control-plane nodes of each base, in
+# the order in which they joined. A run adds the next one and a worker.
 BASES: Mapping[int, tuple[str, ...]] = {
     1: ("bootstrap",),
     2: ("bootstrap", "cp-1"),
@@ -47,7 +50,7 @@ FULL_DISK, BLANK_DISK, LEADER_FROZEN, RUNNER_FROZEN = (
     "runner-frozen",
 )
 REPLY_LOST, API_KILLED, TWO_AT_ONCE = "promote-reply-lost", "api-killed", "two-at-once"
-# The seed selects the kind in this order: consecutive seeds, one for each kind, have all kinds.
+# The seed indexes this tuple, so that a long enough range of consecutive seeds covers every fault.
 RANDOM = (
     MEMBER_CRASHED,
     ONE_WAY,
@@ -71,7 +74,10 @@ USUAL_S = 60.0
 
 @dataclass(frozen=True)
 class Case:
-    """A run: the base, the fault, the moment, the host and the duration in seconds (``hold``)."""
+    """One fault to inject: its kind, base cluster, trigger, target host and duration.
+
+    ``hold`` is the duration in seconds.
+    """
 
     name: str
     kind: str
@@ -101,7 +107,7 @@ class Case:
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        """The hosts that the run starts: the start of unused hosts would cost time."""
+        """The hosts that the run starts. Starting unused hosts would waste time."""
         return (BASES[1][0], *self.declared)
 
     @property
@@ -120,15 +126,15 @@ class Case:
 
 
 def pillar(nodes: tuple[str, ...]) -> dict[str, Any]:
-    """Return the declaration of these nodes."""
+    """Return the pillar that declares these nodes."""
     profiles = {name: "worker" if name == WORKER else "control-plane" for name in nodes}
     return {
         "metalk8s_expand": {
             "defaults": {"version": "134.0.0"},
-            # A fault can cause a deployment that never ends.
+            # A fault can make a deployment hang forever.
             "deploy_timeout": 600,
             "networks": {"pod_cidr": "10.233.0.0/16", "service_cidr": "10.96.0.0/12"},
-            # All hosts write to one disk of the machine, and a small disk is one of the faults.
+            # All hosts share one physical disk, and one of the faults is a small disk.
             "preflight": {
                 "thresholds": {
                     "fsync_warning_ms": 1000,
@@ -146,12 +152,12 @@ def pillar(nodes: tuple[str, ...]) -> dict[str, Any]:
 
 
 def boundaries(node: str) -> dict[str, Trigger]:
-    """Return every boundary between two steps of a control-plane node by its name, in time order.
+    """Return a trigger for each step boundary of a control-plane node, in chronological order.
 
-    The runner prints its own steps. The jobs on the master's event bus show the steps of the
-    deployment, and the member lists show the steps of the etcd role.
+    The runner's progress output shows its own steps. Jobs on the master's event bus show the steps
+    of the deployment, and etcd's member list shows the steps of the etcd role.
     """
-    on, by = moments.published, moments.returned
+    published, returned = moments.published, moments.returned
     runner = {
         "looking": moments.progress(node, "check_ssh, preflight", "asking"),
         "snapshot": Trigger(moments.RUNNER, r"\] cluster +.*: saving a snapshot of etcd "),
@@ -162,53 +168,54 @@ def boundaries(node: str) -> dict[str, Trigger]:
     preparation = {
         "key-accepted": moments.authenticated(node),
         "minion-started": moments.started(node),
-        "ca-told": on("saltutil.refresh_pillar", "bootstrap"),
-        "role-prepared": on("state.sls", node, "metalk8s.roles.prepared"),
-        "role-prepared-done": by("state.sls", node, "metalk8s.roles.prepared"),
+        "ca-told": published("saltutil.refresh_pillar", "bootstrap"),
+        "role-prepared": published("state.sls", node, "metalk8s.roles.prepared"),
+        "role-prepared-done": returned("state.sls", node, "metalk8s.roles.prepared"),
         "prepared": moments.progress(node, "prepare", "done"),
     }
     deployment = {
         "health": moments.progress(node, "health", "started"),
         "deploy": moments.progress(node, "deploy", "job"),
-        "role-etcd": on("state.sls", node, "metalk8s.roles.etcd"),
+        "role-etcd": published("state.sls", node, "metalk8s.roles.etcd"),
         "learner-added": moments.member(node, "learner"),
         "learner-started": moments.member(node, "started"),
         "promoted": moments.member(node, "voter"),
-        "role-etcd-done": by("state.sls", node, "metalk8s.roles.etcd"),
-        # Every other Ready node is asked this. A proxy that lists the server gets no further job.
-        "proxies": on("metalk8s_expand_host.apiserver_proxy", "bootstrap"),
-        "proxies-done": by("metalk8s_expand_host.apiserver_proxy", "bootstrap"),
+        "role-etcd-done": returned("state.sls", node, "metalk8s.roles.etcd"),
+        # The runner queries every other Ready node. A proxy that already lists the new API server
+        # gets no further job.
+        "proxies": published("metalk8s_expand_host.apiserver_proxy", "bootstrap"),
+        "proxies-done": returned("metalk8s_expand_host.apiserver_proxy", "bootstrap"),
     }
-    end = {
+    completion = {
         "deployed": moments.progress(node, "deploy", "done"),
         "verify": moments.progress(node, "verify", "started"),
         "verified": moments.progress(node, "verify", "done"),
         "uncordoned": moments.progress(node, "uncordon", "done"),
     }
-    return {**runner, **preparation, **deployment, **end}
+    return {**runner, **preparation, **deployment, **completion}
 
 
 def boundaries_of_metalk8s(node: str) -> dict[str, Trigger]:
-    """Return the boundaries within MetalK8s's deployment, and the one after it, in time order.
+    """Return the boundaries within and right after MetalK8s's deployment, in chronological order.
 
-    It has no preparation. The runner adds the learner first, and promotes it while the deployment
-    waits for the member; then the highstate follows.
+    That deployment has no preparation step. The runner adds the learner first, and promotes it
+    while the deployment waits for the member. The highstate follows.
     """
-    own = boundaries(node)
-    early = (
+    standalone = boundaries(node)
+    before_highstate = (
         *("learner-added", "deploy", "key-accepted", "ca-told"),
         *("role-etcd", "role-etcd-done", "learner-started", "promoted"),
     )
     return {
-        **{name: own[name] for name in early},
+        **{name: standalone[name] for name in before_highstate},
         "highstate": moments.published("state.highstate", node),
-        "verify": own["verify"],
+        "verify": standalone["verify"],
     }
 
 
-# By the lab's LAB_TREE.
+# Keyed by the value of LAB_TREE.
 BOUNDARIES = {"own": boundaries, "134": boundaries_of_metalk8s}
-# The runner's own lines at which an orchestration runs.
+# The runner's steps during which an orchestration is running.
 ORCHESTRATED = ("prepare", "deploy")
 
 
@@ -219,13 +226,13 @@ def enumerated(tree: str = "own") -> list[Case]:
     """
     node = NEWCOMER[ENUMERATED_BASE]
     cases = []
-    for name, moment in BOUNDARIES[tree](node).items():
+    for name, trigger in BOUNDARIES[tree](node).items():
         for kind in AT_BOUNDARIES:
-            if kind == RUN_KILLED and moment.source == moments.RUNNER and name not in ORCHESTRATED:
+            if kind == RUN_KILLED and trigger.source == moments.RUNNER and name not in ORCHESTRATED:
                 continue
             target = node if kind == NEWCOMER_CRASHED else ""
             cases.append(
-                Case(f"{name}+{kind}", kind, ENUMERATED_BASE, moment, target, worker=False)
+                Case(f"{name}+{kind}", kind, ENUMERATED_BASE, trigger, target, worker=False)
             )
     return cases
 
@@ -238,43 +245,43 @@ SHORT = (
 
 
 def short(tree: str = "own") -> list[Case]:
-    """Return a few of the boundaries."""
+    """Return the few boundary cases that ``--short`` selects."""
     return [case for case in enumerated(tree) if case.name in SHORT]
 
 
 def drawn(first: int, count: int) -> list[Case]:
-    """Return the runs of ``count`` consecutive seeds from ``first``."""
+    """Return the cases for ``count`` consecutive seeds, starting at ``first``."""
     return [random_case(seed) for seed in range(first, first + count)]
 
 
 def random_case(seed: int) -> Case:
-    """Return the run of a seed; it depends on the seed alone."""
-    dice = random.Random(seed)
+    """Return the random case for a seed. The same seed always gives the same case."""
+    rng = random.Random(seed)
     kind = RANDOM[seed % len(RANDOM)]
-    base = dice.choice(_bases(kind))
+    base = rng.choice(_bases(kind))
     node = NEWCOMER[base]
-    moment = moments.after(round(dice.uniform(1.0, USUAL_S), 1))
+    trigger = moments.after(round(rng.uniform(1.0, USUAL_S), 1))
     target, hold, options = "", 0.0, dict[str, Any]()
     existing = BASES[base][1:] or BASES[base]
     if kind in (MEMBER_CRASHED, API_KILLED):
-        target, hold = dice.choice(existing), round(dice.uniform(2, 15), 1)
+        target, hold = rng.choice(existing), round(rng.uniform(2, 15), 1)
     elif kind == BOOTSTRAP_CRASHED:
-        target, hold = "bootstrap", round(dice.uniform(2, 10), 1)
+        target, hold = "bootstrap", round(rng.uniform(2, 10), 1)
     elif kind in (ONE_WAY, PEERS_ONLY):
-        target, hold = dice.choice(BASES[base] + (node,)), round(dice.uniform(5, 40), 1)
-        other = dice.choice([name for name in (*BASES[base], node) if name != target])
+        target, hold = rng.choice(BASES[base] + (node,)), round(rng.uniform(5, 40), 1)
+        other = rng.choice([name for name in (*BASES[base], node) if name != target])
         options = {"other": other}
     elif kind in (FULL_DISK, BLANK_DISK):
-        target, hold = node, round(dice.uniform(5, 30), 1)
-        moment = _around_the_join(dice, node, kind)
+        target, hold = node, round(rng.uniform(5, 30), 1)
+        trigger = _around_the_join(rng, node, kind)
     elif kind == LEADER_FROZEN:
-        hold = round(dice.uniform(3, 25), 1)
+        hold = round(rng.uniform(3, 25), 1)
     elif kind == REPLY_LOST:
-        target, hold, moment = node, round(dice.uniform(6, 12), 1), moments.member(node, "voter")
+        target, hold, trigger = node, round(rng.uniform(6, 12), 1), moments.member(node, "voter")
     elif kind == TWO_AT_ONCE:
-        moment = moments.after(round(dice.uniform(0.0, 20.0), 1))
-        options = {"wait_s": dice.choice((0, 300))}
-    return Case(f"seed-{seed}", kind, base, moment, target, hold, seed, options)
+        trigger = moments.after(round(rng.uniform(0.0, 20.0), 1))
+        options = {"wait_s": rng.choice((0, 300))}
+    return Case(f"seed-{seed}", kind, base, trigger, target, hold, seed, options)
 
 
 def _bases(kind: str) -> tuple[int, ...]:
@@ -284,19 +291,21 @@ def _bases(kind: str) -> tuple[int, ...]:
 
 
 def _around_the_join(dice: random.Random, node: str, kind: str) -> Trigger:
-    """Return a moment around the join of the newcomer's member.
+    """Return a trigger near the time at which the new etcd member joins.
 
-    A full disk has an effect from just before etcd starts, a wiped disk only after etcd wrote to
-    it.
+    A full disk matters from just before etcd starts. A wiped disk matters only after etcd has
+    written to it.
     """
     states = ("learner", "started", "voter") if kind == FULL_DISK else ("started", "voter")
-    moment = moments.member(node, dice.choice(states))
-    return Trigger(moment.source, moment.pattern, round(dice.uniform(0, 2), 2))
+    trigger = moments.member(node, dice.choice(states))
+    return Trigger(trigger.source, trigger.pattern, round(dice.uniform(0, 2), 2))
 
 
 def named(names: list[str], tree: str = "own") -> Iterator[Case]:
-    """Yield the runs of these names; raise ``KeyError`` with an unknown name."""
-    known = {case.name: case for case in enumerated(tree)}
+    """Yield the cases with these names. Raise ``KeyError`` for an unknown name."""
+    cases_by_name = {case.name: case for case in enumerated(tree)}
     for name in names:
         number = name.removeprefix("seed-")
-        yield random_case(int(number)) if number != name and number.isdigit() else known[name]
+        yield (
+            random_case(int(number)) if number != name and number.isdigit() else cases_by_name[name]
+        )

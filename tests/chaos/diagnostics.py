@@ -57,9 +57,9 @@ def keep(directory: Path, result: Mapping[str, Any]) -> None:
 
 def _save(path: Path, host: str, command: str) -> None:
     with suppress(Exception), path.open("wb") as file:
-        words = lab_hosts.argv(host, ["sh", "-c", command])
+        argv = lab_hosts.argv(host, ["sh", "-c", command])
         subprocess.run(
-            words,
+            argv,
             stdin=subprocess.DEVNULL,
             stdout=file,
             stderr=subprocess.STDOUT,

@@ -1,9 +1,9 @@
 """Read the data and the state of each etcd member: ``python -m tests.chaos.etcd_state``.
 
-The command runs in the lab's network. ``watch`` runs until standard input ends. It writes every
-event of each member to the file, before the API server compacts it. It prints the changes of
-members to standard output: ``NAME learner`` (added), ``NAME started`` (still a learner), ``NAME
-voter``, ``NAME gone``. ``collect`` prints all input of the judgement once at the end.
+The command runs in the lab's network. ``watch`` runs until standard input is closed. It logs every
+event of each member to a file, before the API server compacts it. It also prints membership changes
+to standard output: ``NAME learner`` (added), ``NAME started`` (still a learner), ``NAME voter``,
+``NAME gone``. ``collect`` runs once at the end and prints the data that the invariant checks need.
 """
 
 from __future__ import annotations
@@ -43,15 +43,15 @@ def _encoded(text: str) -> str:
 
 
 def events(answer: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the events of a line of a watch."""
-    found = []
-    for item in answer.get("result", {}).get("events") or ():
-        kv = item["kv"]
+    """Return the events in one watch response."""
+    parsed_events = []
+    for event in answer.get("result", {}).get("events") or ():
+        kv = event["kv"]
         key = base64.b64decode(kv["key"]).decode().rpartition("/")[2]
-        found.append(
+        parsed_events.append(
             {"revision": int(kv["mod_revision"]), "key": key, "version": int(kv.get("version", 0))}
         )
-    return found
+    return parsed_events
 
 
 def compacted(answer: Mapping[str, Any]) -> int | None:
@@ -69,33 +69,36 @@ def states(listed: Mapping[str, Any]) -> dict[str, str]:
 
     A member that has not started has no name: its peer URL is the key.
     """
-    found = {}
-    for item in listed.get("members") or ():
-        learner, name = bool(item.get("isLearner")), str(item.get("name", ""))
-        place = str((item.get("peerURLs") or [""])[0])
+    state_by_member = {}
+    for member in listed.get("members") or ():
+        is_learner, name = bool(member.get("isLearner")), str(member.get("name", ""))
+        peer_url = str((member.get("peerURLs") or [""])[0])
         state = "voter"
-        if learner:
+        if is_learner:
             state = "started" if name else "learner"
-        found[name or place] = state
-    return found
+        state_by_member[name or peer_url] = state
+    return state_by_member
 
 
 def changes(
     before: Mapping[str, str], now: Mapping[str, str], names: Mapping[str, str]
 ) -> Iterator[str]:
-    """Yield a line for each change of a member; ``names`` is keyed by address.
+    """Yield a line for each membership change. ``names`` maps addresses to member names.
 
-    Yield a line also for a step that passed between two polls.
+    A state that a member passed through between two polls also gets a line.
     """
     before, now = (
-        {_name(key, names): state for key, state in each.items()} for each in (before, now)
+        {_name(key, names): state for key, state in member_states.items()}
+        for member_states in (before, now)
     )
     order = ["learner", "started", "voter"]
     for name, state in now.items():
-        passed = order.index(before[name]) + 1 if name in before and before[name] in order else 0
+        next_index = (
+            order.index(before[name]) + 1 if name in before and before[name] in order else 0
+        )
         if before.get(name) != state:
             yield from (
-                f"{name} {step}" for step in order[passed : order.index(state) + 1] or [state]
+                f"{name} {step}" for step in order[next_index : order.index(state) + 1] or [state]
             )
     yield from (f"{name} gone" for name in before if name not in now)
 
@@ -106,38 +109,42 @@ def _name(key: str, names: Mapping[str, str]) -> str:
 
 def follow(name: str, client: Client, start: int, write: Any) -> None:
     """Record the events of a member forever; resume a lost connection after the last event."""
-    position = start
+    next_revision = start
     while True:
         try:
-            for answer in client.lines("/v3/watch", watch_request(position)):
-                floor = compacted(answer)
-                if floor is not None:
-                    position = max(position, floor + 1)
+            for response in client.lines("/v3/watch", watch_request(next_revision)):
+                compact_revision = compacted(response)
+                if compact_revision is not None:
+                    next_revision = max(next_revision, compact_revision + 1)
                     break
-                for event in events(answer):
+                for event in events(response):
                     write({"member": name, **event})
-                    position = event["revision"] + 1
+                    next_revision = event["revision"] + 1
         except https.ERRORS:
             pass
         time.sleep(0.3)
 
 
 def poll(clients: Mapping[str, Client], names: Mapping[str, str]) -> None:
-    """Print the changes of members forever, from the first member that answers."""
-    known: dict[str, str] | None = None
+    """Print membership changes forever, as reported by the first member that responds."""
+    previous_states: dict[str, str] | None = None
     while True:
         for client in clients.values():
             try:
-                status, answer = client.call(
+                status, response = client.call(
                     "POST", "/v3/cluster/member/list", {"linearizable": False}
                 )
             except https.ERRORS:
                 continue
-            if status == 200 and answer.get("members"):
-                now = states(answer)
-                for line in changes(known or {}, now, names) if known is not None else ():
+            if status == 200 and response.get("members"):
+                current_states = states(response)
+                for line in (
+                    changes(previous_states or {}, current_states, names)
+                    if previous_states is not None
+                    else ()
+                ):
                     print(line, flush=True)
-                known = now
+                previous_states = current_states
                 break
         else:
             time.sleep(0.3)
@@ -146,22 +153,22 @@ def poll(clients: Mapping[str, Client], names: Mapping[str, str]) -> None:
 
 def collect(name: str, client: Client, start: int, target: int) -> dict[str, Any]:
     """Return the whole history of a member from ``start`` to ``target``, read from this member."""
-    found: list[dict[str, Any]] = []
+    history: list[dict[str, Any]] = []
     floor, end = start - 1, 0
     deadline, reason = time.monotonic() + COLLECT_S, "nothing was heard"
     while time.monotonic() < deadline:
         try:
-            for answer in client.lines(
-                "/v3/watch", watch_request(floor + 1 if not found else end + 1)
+            for response in client.lines(
+                "/v3/watch", watch_request(floor + 1 if not history else end + 1)
             ):
-                lower = compacted(answer)
-                if lower is not None:
-                    floor, found = lower, []
+                compact_revision = compacted(response)
+                if compact_revision is not None:
+                    floor, history = compact_revision, []
                     break
-                found += events(answer)
-                end = max([end, *(item["revision"] for item in found)])
+                history += events(response)
+                end = max([end, *(event["revision"] for event in history)])
                 if end >= target:
-                    return {"name": name, "floor": floor, "end": end, "events": found}
+                    return {"name": name, "floor": floor, "end": end, "events": history}
         except https.ERRORS as error:
             reason = str(error)
         time.sleep(0.5)
@@ -169,84 +176,89 @@ def collect(name: str, client: Client, start: int, target: int) -> dict[str, Any
         "name": name,
         "floor": floor,
         "end": end,
-        "events": found,
+        "events": history,
         "problem": f"it did not get to {target}: {reason}",
     }
 
 
 def newest(client: Client) -> int:
-    """Return the revision of the newest change of the keys, by a read with quorum."""
-    answer = _asked(client, "/v3/kv/range", {**_range(), "keys_only": True})
-    return max((int(item["mod_revision"]) for item in answer.get("kvs") or ()), default=0)
+    """Return the revision of the latest change to the workload's keys, using a quorum read."""
+    response = _asked(client, "/v3/kv/range", {**_range(), "keys_only": True})
+    return max((int(kv["mod_revision"]) for kv in response.get("kvs") or ()), default=0)
 
 
 def current(client: Client) -> int:
-    """Return the current revision of the member itself."""
-    answer = _asked(client, "/v3/kv/range", {**_range(), "serializable": True, "count_only": True})
-    return int(answer["header"]["revision"])
+    """Return the member's local revision, without a quorum read."""
+    response = _asked(
+        client, "/v3/kv/range", {**_range(), "serializable": True, "count_only": True}
+    )
+    return int(response["header"]["revision"])
 
 
 def hashes(clients: Mapping[str, Client]) -> dict[str, Any]:
-    """Return the hash of all data at the same revision by member.
+    """Return each member's hash of its data, all at the same revision.
 
     Retry while the members have different compacted revisions.
     """
-    found: dict[str, Any] = {}
+    result: dict[str, Any] = {}
     for _ in range(HASH_ATTEMPTS):
         try:
             revision = min(current(client) for client in clients.values())
-            found = {
+            result = {
                 "revision": revision,
                 "members": {name: _hash(client, revision) for name, client in clients.items()},
             }
         except https.ERRORS as error:
-            found = {"problem": str(error)}
+            result = {"problem": str(error)}
         else:
-            if len({item["compact_revision"] for item in found["members"].values()}) == 1:
-                return found
+            if (
+                len({member_hash["compact_revision"] for member_hash in result["members"].values()})
+                == 1
+            ):
+                return result
         time.sleep(1)
-    return found
+    return result
 
 
 def _hash(client: Client, revision: int) -> dict[str, str]:
-    answer = _asked(client, "/v3/maintenance/hashkv", {"revision": str(revision)})
+    response = _asked(client, "/v3/maintenance/hashkv", {"revision": str(revision)})
     return {
-        "hash": str(answer.get("hash")),
-        "compact_revision": str(answer.get("compact_revision", "0")),
+        "hash": str(response.get("hash")),
+        "compact_revision": str(response.get("compact_revision", "0")),
     }
 
 
 def _asked(client: Client, path: str, body: Mapping[str, Any]) -> dict[str, Any]:
-    status, answer = client.call("POST", path, body)
+    status, response = client.call("POST", path, body)
     if status != 200:
-        raise ValueError(f"{path}: {status}: {answer.get('message') or answer}")
-    return answer
+        raise ValueError(f"{path}: {status}: {response.get('message') or response}")
+    return response
 
 
 def gathered(clients: Mapping[str, Client], start: int) -> dict[str, Any]:
-    """Return the input of the judgement; a member that does not answer is a problem in it."""
-    found: dict[str, Any] = {"members": [], "clusters": {}, "lists": {}, "problems": []}
+    """Collect the data for the invariant checks. List unresponsive members as problems."""
+    etcd_data: dict[str, Any] = {"members": [], "clusters": {}, "lists": {}, "problems": []}
     target = 0
     for name, client in clients.items():
         try:
             target = max(target, newest(client))
         except https.ERRORS as error:
-            found["problems"].append(f"{name} does not answer by quorum: {error}")
+            etcd_data["problems"].append(f"{name} does not answer by quorum: {error}")
     for name, client in clients.items():
         history = collect(name, client, start, target)
-        found["members"].append(history)
+        etcd_data["members"].append(history)
         if "problem" in history:
-            found["problems"].append(f"{name}: {history.pop('problem')}")
+            etcd_data["problems"].append(f"{name}: {history.pop('problem')}")
         try:
-            found["clusters"][name] = _asked(client, "/v3/maintenance/status", {})["header"][
+            etcd_data["clusters"][name] = _asked(client, "/v3/maintenance/status", {})["header"][
                 "cluster_id"
             ]
-            found["lists"][name] = states(
+            etcd_data["lists"][name] = states(
                 _asked(client, "/v3/cluster/member/list", {"linearizable": False})
             )
         except https.ERRORS as error:
-            found["problems"].append(f"{name}: {error}")
-    return {**found, "hashes": hashes(clients)}
+            etcd_data["problems"].append(f"{name}: {error}")
+    return {**etcd_data, "hashes": hashes(clients)}
 
 
 def main() -> int:
@@ -257,7 +269,7 @@ def main() -> int:
     parser.add_argument("--start", type=int, default=1)
     parser.add_argument("member", nargs="+", metavar="NAME=ADDRESS")
     arguments = parser.parse_args()
-    addresses = dict(item.split("=") for item in arguments.member)
+    addresses = dict(pair.split("=") for pair in arguments.member)
     tls = https.context(arguments.keys, "etcd")
 
     def clients(timeout: float) -> dict[str, Client]:
@@ -267,8 +279,8 @@ def main() -> int:
         print(current(next(iter(clients(5).values()))))
     elif arguments.what == "members":
         [client] = clients(5).values()
-        listed = _asked(client, "/v3/cluster/member/list", {"linearizable": False})
-        print(json.dumps(states(listed)))
+        member_list = _asked(client, "/v3/cluster/member/list", {"linearizable": False})
+        print(json.dumps(states(member_list)))
     elif arguments.what == "collect":
         print(json.dumps(gathered(clients(10), arguments.start)))
     else:

@@ -1,4 +1,4 @@
-"""Record the output of all sources of a run with the time of each line; triggers wait for lines."""
+"""Record the timestamped output of every source in a run, so that triggers can wait for a line."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.chaos.trigger import CLOCK, Trigger
 
 @dataclass(frozen=True)
 class Line:
-    """A line of a source; ``moment`` is a time of the monotonic clock."""
+    """One line of output. ``moment`` is its arrival time on the monotonic clock."""
 
     moment: float
     source: str
@@ -21,7 +21,7 @@ class Line:
 
 
 class Board:
-    """The lines of all sources in the order of their arrival; safe for several threads."""
+    """A thread-safe log of the lines of all sources, in order of arrival."""
 
     def __init__(self, log: Path | None = None) -> None:
         self.lines: list[Line] = []
@@ -45,10 +45,10 @@ class Board:
         timeout: float,
         ended: Callable[[], bool] = lambda: False,
     ) -> bool:
-        """Wait for the trigger in lines from ``since`` on; return whether it came.
+        """Wait for a line, logged at ``since`` or later, that fires the trigger.
 
-        Stop after ``timeout`` seconds from now, or when ``ended`` returns true. A trigger of the
-        clock always comes: if the run ends first, it comes at the end.
+        Return whether it fired. Give up after ``timeout`` seconds, or when ``ended`` returns true.
+        A clock trigger always fires: if the run finishes first, it fires then.
         """
         if trigger.source == CLOCK:
             _sleep_until(since + trigger.delay, ended)
@@ -62,20 +62,21 @@ class Board:
     def _find(
         self, trigger: Trigger, since: float, deadline: float, ended: Callable[[], bool]
     ) -> Line | None:
-        place = 0
+        next_index = 0
         while True:
-            # Check the end before the lines and without the lock: the last lines may just arrive.
-            over = ended() or time.monotonic() > deadline
+            # Check for the end before reading the lines, and without the lock: the last lines may
+            # still be arriving.
+            is_over = ended() or time.monotonic() > deadline
             with self._changed:
-                for line in self.lines[place:]:
+                for line in self.lines[next_index:]:
                     if line.moment >= since and trigger.matches(line.source, line.text):
                         return line
-                if over:
+                if is_over:
                     return None
-                place = len(self.lines)
+                next_index = len(self.lines)
                 self._changed.wait(0.2)
 
 
 def _sleep_until(moment: float, ended: Callable[[], bool]) -> None:
-    while (left := moment - time.monotonic()) > 0 and not ended():
-        time.sleep(min(left, 0.1))
+    while (remaining_s := moment - time.monotonic()) > 0 and not ended():
+        time.sleep(min(remaining_s, 0.1))

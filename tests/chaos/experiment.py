@@ -1,9 +1,9 @@
-"""Run an experiment and judge it.
+"""Run an experiment and evaluate the outcome.
 
 The steps are: restore the snapshot of the base, start the workload, expand, inject the fault,
-recover as an operator would, and check the invariants. In a run of several cases each fault follows
-the one before in the same expansion. If a fault ended the expansion, the next one gets the next
-fault.
+recover as an operator would, and check the invariants. A run with several cases injects their
+faults one after another into the same expansion. If a fault terminates that expansion, the next
+fault goes into a new one.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ ATTEMPTS = 3
 BETWEEN_S = 15.0
 LOOK_S = 90.0
 DEPLOYMENT_FAILED = 8
-# The exit codes other than 0 that the last expand may have, by the kind of the fault: none today.
+# The nonzero exit codes allowed for the last expand, by kind of fault. Currently there are none.
 REFUSALS: dict[str, frozenset[int]] = {}
 
 
 def make(cases: Sequence[Case], place: Place) -> list[dict[str, Any]]:
-    """Make the cases one after another in one run and return their results.
+    """Run the cases one after another in a single run, and return their results.
 
-    A case whose moment did not come has no result, unless no case had one: then the first case is
-    ``missed``. An error of the harness is a problem of the run, too. The first result holds the
+    A case whose trigger never fired has no result. If no trigger fired at all, the first case is
+    reported as ``missed``. An error in the harness also fails the run. The first result holds the
     data of the whole run.
     """
     first = cases[0]
@@ -58,8 +58,8 @@ def make(cases: Sequence[Case], place: Place) -> list[dict[str, Any]]:
     result: dict[str, Any] = {}
     try:
         with _credentials(place):
-            found = _run(cases, scene, place, result)
-        problems = [*scene.problems, *found]
+            violations = _run(cases, scene, place, result)
+        problems = [*scene.problems, *violations]
     except Exception as error:
         problems = [*scene.problems, f"{type(error).__name__}: {error}"]
         scene.came = scene.came or [first]
@@ -77,7 +77,7 @@ def make(cases: Sequence[Case], place: Place) -> list[dict[str, Any]]:
         kind: sum(line.startswith(f"{kind.upper()}:") for line in problems)
         for kind in ("lost", "split")
     }
-    told = scene.came or [first]
+    reported_cases = scene.came or [first]
     results = [
         {
             "name": case.name,
@@ -86,11 +86,11 @@ def make(cases: Sequence[Case], place: Place) -> list[dict[str, Any]]:
             "case": case.as_dict(),
             "outcome": outcome,
         }
-        for case in told
+        for case in reported_cases
     ]
     results[0] |= result
-    for item in results[1:]:
-        item["within"] = told[0].name
+    for later_result in results[1:]:
+        later_result["within"] = reported_cases[0].name
     if outcome == GOOD:
         shutil.rmtree(evidence)
     else:
@@ -100,16 +100,16 @@ def make(cases: Sequence[Case], place: Place) -> list[dict[str, Any]]:
 
 
 def _run(cases: Sequence[Case], scene: Scene, place: Place, result: dict[str, Any]) -> list[str]:
-    """Make the faults and return the violated invariants."""
+    """Inject the faults and return the violated invariants."""
     case = scene.case
     faults.mend()
     lab_snapshots.begin(case.base, case.hosts)
     lab_hosts.declare(pillar(case.declared))
     _copy_keys(place)
-    start = int(_in_network(place, "revision", case.members[:1]))
+    start_revision = int(_in_network(place, "revision", case.members[:1]))
     scene.note("begun")
     try:
-        with _clients(scene, place, start):
+        with _clients(scene, place, start_revision):
             waiting = deque(cases)
             while waiting:
                 _expanded(scene, waiting)
@@ -122,13 +122,13 @@ def _run(cases: Sequence[Case], scene: Scene, place: Place, result: dict[str, An
         faults.mend()
         result["attempts"] = [runner.outcome() for runner in scene.runners]
         result["manual"] = int(not result["attempts"] or result["attempts"][-1]["code"] != 0)
-    return _judged(scene, place, start, result)
+    return _judged(scene, place, start_revision, result)
 
 
 def _expanded(scene: Scene, waiting: deque[Case]) -> None:
-    """Run an expansion with the faults of the waiting cases until it ends.
+    """Run one expansion to its end, injecting the faults of the waiting cases.
 
-    Remove each case whose moment came from ``waiting``, and the first case in any event.
+    Remove each case whose trigger fired from ``waiting``. The first case is always removed.
     """
     with ExitStack() as stack:
         if any(case.trigger.source == EVENT for case in waiting):
@@ -172,9 +172,9 @@ def _ended(scene: Scene) -> None:
 
 
 def _settled(scene: Scene) -> None:
-    """Wait, as an operator does before a retry, until the hosts, the master and the API are up.
+    """Wait until the hosts, the master and the API are up, as an operator would before a retry.
 
-    The function starts hosts that are down, records them as a problem, and fixes nothing else.
+    Start any host that is down and record it as a problem. Fix nothing else.
     """
     for name in scene.case.hosts:
         if not lab_hosts.is_up(name):
@@ -214,27 +214,27 @@ def _finished(scene: Scene) -> None:
 
 @contextmanager
 def _clients(scene: Scene, place: Place, start: int) -> Iterator[None]:
-    """Run writers and watchers of all present and future members; end them with the context."""
+    """Run writers and watchers for all current and future members during the ``with`` block."""
     voters = _places(scene.case.voters)
     running: list[Process] = []
     try:
-        words = ["--keys", str(place.keys)]
-        watch = [
+        key_options = ["--keys", str(place.keys)]
+        watch_arguments = [
             "watch",
-            *words,
+            *key_options,
             "--log",
             str(scene.evidence / "seen.jsonl"),
             "--start",
             str(start),
             *voters,
         ]
-        running.append(beside(scene.board, "member", "etcd_state", *watch))
+        running.append(beside(scene.board, "member", "etcd_state", *watch_arguments))
         running.append(
             beside(
                 scene.board,
                 "writer",
                 "workload",
-                *words,
+                *key_options,
                 "--log",
                 str(scene.evidence / "operations.jsonl"),
                 *voters,
@@ -250,20 +250,22 @@ def _clients(scene: Scene, place: Place, start: int) -> Iterator[None]:
 def _judged(scene: Scene, place: Place, start: int, result: dict[str, Any]) -> list[str]:
     case = scene.case
     operations = [
-        linearizability.operation(item) for item in _lines(scene.evidence / "operations.jsonl")
+        linearizability.operation(record) for record in _lines(scene.evidence / "operations.jsonl")
     ]
-    seen = [
-        (item["member"], linearizability.event(item))
-        for item in _lines(scene.evidence / "seen.jsonl")
+    watched_events = [
+        (record["member"], linearizability.event(record))
+        for record in _lines(scene.evidence / "seen.jsonl")
     ]
-    text = _in_network(place, "collect", case.voters, "--start", str(start))
-    (scene.evidence / "members.json").write_text(text)
-    gathered = json.loads(text)
+    output = _in_network(place, "collect", case.voters, "--start", str(start))
+    (scene.evidence / "members.json").write_text(output)
+    etcd_data = json.loads(output)
     result |= _figures(operations)
     return [
         *invariants.attempt_problems(result["attempts"], REFUSALS.get(case.kind, frozenset())),
-        *linearizability.problems(operations, invariants.member_histories(gathered), seen),
-        *invariants.etcd_problems(gathered, case.voters),
+        *linearizability.problems(
+            operations, invariants.member_histories(etcd_data), watched_events
+        ),
+        *invariants.etcd_problems(etcd_data, case.voters),
         *_looked(case),
         *([] if result["writes"] else ["no write was ever acknowledged"]),
     ]
@@ -279,8 +281,8 @@ def _figures(operations: list[Operation]) -> dict[str, Any]:
 
 def _looked(case: Case) -> list[str]:
     """Return the problems of the cluster; give the kubelets up to 90 seconds to report Ready."""
-    look, deadline = invariants.Look(case.declared), time.monotonic() + LOOK_S
-    while (problems := look.problems()) and time.monotonic() < deadline:
+    checker, deadline = invariants.Look(case.declared), time.monotonic() + LOOK_S
+    while (problems := checker.problems()) and time.monotonic() < deadline:
         time.sleep(3)
     return problems
 
@@ -291,7 +293,7 @@ def _places(names: tuple[str, ...]) -> list[str]:
 
 def _in_network(place: Place, what: str, names: tuple[str, ...], *more: str) -> str:
     """Return the output of ``tests.chaos.etcd_state``; raise ``ChaosError`` if it fails."""
-    words = [
+    argv = [
         sys.executable,
         "-m",
         "tests.chaos.etcd_state",
@@ -301,17 +303,19 @@ def _in_network(place: Place, what: str, names: tuple[str, ...], *more: str) -> 
         *more,
         *_places(names),
     ]
-    done = subprocess.run(
-        lab_hosts.inside(words),
+    process = subprocess.run(
+        lab_hosts.inside(argv),
         capture_output=True,
         text=True,
         timeout=600,
         check=False,
         cwd=lab_hosts.REPOSITORY,
     )
-    if done.returncode:
-        raise ChaosError(f"members {what}: exit code {done.returncode}\n{done.stderr[-3000:]}")
-    return done.stdout
+    if process.returncode:
+        raise ChaosError(
+            f"members {what}: exit code {process.returncode}\n{process.stderr[-3000:]}"
+        )
+    return process.stdout
 
 
 def _lines(path: Path) -> Iterator[dict[str, Any]]:

@@ -1,8 +1,8 @@
-"""Make and heal each fault.
+"""Inject and revert each fault.
 
-A fault is a generator: the code before its ``yield`` makes the fault, and the code after it heals
-the fault, also after an error. No part of a fault outlives the run. The faults in ``PREPARED`` need
-a preparation before the expansion begins.
+A fault is a generator: the code before its ``yield`` injects the fault, and the code after it
+reverts the fault, even after an error. No part of a fault outlives the run. The faults in
+``PREPARED`` need setup before the expansion starts.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.chaos.trigger import RUNNER, member
 
 DISK_SIZE = "1G"
 ETCD_DIRECTORY = "/var/lib/etcd"
-# Longer than the duration of a lease, and than an expansion that waits for the lease needs.
+# Longer than the Lease duration, and long enough for an expansion that first waits for the Lease.
 TAKE_OVER_S = 600.0
 
 
@@ -40,13 +40,13 @@ class Scene:
     runners: list[Runner] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
-    # The cases whose fault was made.
+    # The cases whose fault was injected.
     came: list[Case] = field(default_factory=list)
     since: float = field(default_factory=time.monotonic)
 
     @property
     def main(self) -> Runner:
-        """The expansion that gets the fault."""
+        """The expansion that the fault is injected into."""
         return [runner for runner in self.runners if runner.source == RUNNER][-1]
 
     def expand(self, *arguments: str, source: str = "") -> Runner:
@@ -135,7 +135,7 @@ def disk_full(scene: Scene) -> Iterator[None]:
     """Fill the small file system of etcd's data to the last block."""
     target = scene.case.target
     filler = f"{ETCD_DIRECTORY}/chaos-filler"
-    # Allocate nearly all free space four times without a write, then write the rest by blocks.
+    # Allocate nearly all free space four times without writing, then fill the rest block by block.
     script = (
         f"for i in 1 2 3 4; do free=$(df --output=avail -B1 {ETCD_DIRECTORY} | tail -1); "
         f'fallocate -l "$((free - free / 64))" {filler}.$i; done 2>/dev/null; '
@@ -162,10 +162,10 @@ def small_disk(scene: Scene) -> Iterator[None]:
     # No reserved blocks (-m 0): etcd runs as root and could use them.
     _run("mkfs.ext4", "-q", "-F", "-m", "0", str(image))
     device = _run("losetup", "--find", "--show", str(image)).strip()
-    kind = Path(device).stat().st_rdev
-    number = f"{os.major(kind)} {os.minor(kind)}"
+    device_id = Path(device).stat().st_rdev
+    major_minor = f"{os.major(device_id)} {os.minor(device_id)}"
     script = (
-        f"set -e; rm -f /dev/chaos-etcd; mknod -m 600 /dev/chaos-etcd b {number}; mkdir -p"
+        f"set -e; rm -f /dev/chaos-etcd; mknod -m 600 /dev/chaos-etcd b {major_minor}; mkdir -p"
         f" {ETCD_DIRECTORY}; mount -t ext4 /dev/chaos-etcd {ETCD_DIRECTORY}; rmdir"
         f" {ETCD_DIRECTORY}/lost+found; chmod 700 {ETCD_DIRECTORY}"
     )
@@ -180,12 +180,12 @@ def small_disk(scene: Scene) -> Iterator[None]:
 
 
 def _run(*command: str) -> str:
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    if done.returncode:
+    process = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    if process.returncode:
         raise lab_hosts.ChaosError(
-            f"{' '.join(command)}: exit code {done.returncode}\n{done.stdout}{done.stderr}"
+            f"{' '.join(command)}: exit code {process.returncode}\n{process.stdout}{process.stderr}"
         )
-    return done.stdout
+    return process.stdout
 
 
 def cut(scene: Scene, rules: list[str]) -> Iterator[None]:
@@ -222,10 +222,10 @@ def reply_lost(scene: Scene) -> Iterator[None]:
     """
     rules = network_faults.table(network_faults.no_replies(ADDRESSES[scene.case.target]))
     link = network_faults.interface(scene.case.target)
-    held = lab_hosts.outside(
+    drop_output = lab_hosts.outside(
         f"nft -f - && {{ {network_faults.drop_held(link)} 2>&1 && echo dropped; true; }}", rules
     )
-    scene.note(f"what was held up: {held.strip()}")
+    scene.note(f"what was held up: {drop_output.strip()}")
     try:
         _hold(scene)
         yield
@@ -235,25 +235,25 @@ def reply_lost(scene: Scene) -> Iterator[None]:
 
 @contextmanager
 def slow_replies(scene: Scene) -> Iterator[None]:
-    """Delay etcd's replies to the newcomer.
+    """Delay etcd's replies to the new node.
 
-    The delay begins when its member has been added, so that the steps before are not slow.
+    The delay starts once its member has been added, so that the earlier steps run at full speed.
     """
     link = network_faults.interface(scene.case.target)
-    before = scene.board
+    board = scene.board
 
     def when_started() -> None:
         since = time.monotonic()
-        if before.wait(member(scene.case.target, "learner"), since, 600, over.is_set):
+        if board.wait(member(scene.case.target, "learner"), since, 600, finished.is_set):
             lab_hosts.outside(network_faults.slow_replies(link), check=False)
 
-    over = threading.Event()
+    finished = threading.Event()
     thread = threading.Thread(target=when_started, daemon=True)
     thread.start()
     try:
         yield
     finally:
-        over.set()
+        finished.set()
         thread.join(10)
         lab_hosts.outside(network_faults.drop_held(link), check=False)
 
@@ -274,7 +274,7 @@ def leader_frozen(scene: Scene) -> Iterator[None]:
 def etcd_leader(members: tuple[str, ...]) -> str:
     """Return the member that reports itself as leader; raise ``ChaosError`` if none does."""
     ca, cert, key = https.CREDENTIALS["etcd"]
-    words = [
+    curl = [
         "curl",
         "--silent",
         "--show-error",
@@ -287,30 +287,30 @@ def etcd_leader(members: tuple[str, ...]) -> str:
         "--key",
         key,
     ]
-    answers = {}
+    responses = {}
     for name in members:
-        done = lab_hosts.on(
+        process = lab_hosts.on(
             name,
-            *words,
+            *curl,
             "--data",
             "{}",
             "https://127.0.0.1:2379/v3/maintenance/status",
             check=False,
         )
         try:
-            found = json.loads(done.stdout)
-            if found["header"]["member_id"] == found["leader"]:
+            status = json.loads(process.stdout)
+            if status["header"]["member_id"] == status["leader"]:
                 return name
         except (ValueError, KeyError):
             pass
-        answers[name] = done.stdout.strip() or done.stderr.strip()
-    raise lab_hosts.ChaosError(f"nobody of {', '.join(members)} says that it leads: {answers}")
+        responses[name] = process.stdout.strip() or process.stderr.strip()
+    raise lab_hosts.ChaosError(f"nobody of {', '.join(members)} says that it leads: {responses}")
 
 
 def api_killed(scene: Scene) -> Iterator[None]:
     """Kill an API server.
 
-    Its kubelet must start it again without help of the harness.
+    Its kubelet must restart it without help from the harness.
     """
     script = 'p=$(pgrep -x kube-apiserver) && kill -9 $p; echo "killed: ${p:-none was running}"'
     scene.note(
@@ -321,9 +321,10 @@ def api_killed(scene: Scene) -> Iterator[None]:
 
 
 def runner_frozen(scene: Scene) -> Iterator[None]:
-    """Stop the runner for longer than its lease.
+    """Suspend the runner for longer than its Lease lasts.
 
-    A second expansion acquires the lock. The first runner wakes after that and must not continue.
+    A second expansion acquires the lock. The first runner then resumes and must not continue its
+    work.
     """
     scene.main.signal("STOP")
     try:
@@ -337,7 +338,7 @@ def runner_frozen(scene: Scene) -> Iterator[None]:
 
 
 def two_at_once(scene: Scene) -> Iterator[None]:
-    """Start a second expansion, which is refused or waits."""
+    """Start a second expansion, which is either rejected or waits for the lock."""
     wait = scene.case.options["wait_s"]
     second = scene.expand(*([f"wait_s={wait}"] if wait else []))
     yield

@@ -31,9 +31,9 @@ ERRORS = (OSError, http.client.HTTPException, ValueError)
 def context(keys: Path, of: str) -> ssl.SSLContext:
     """Return the TLS context from the directory that holds a copy of ``CREDENTIALS``."""
     ca, cert, key = (str(keys / of / name) for name in FILES)
-    made = ssl.create_default_context(cafile=ca)
-    made.load_cert_chain(cert, key)
-    return made
+    tls_context = ssl.create_default_context(cafile=ca)
+    tls_context.load_cert_chain(cert, key)
+    return tls_context
 
 
 class NotSentError(OSError):
@@ -50,19 +50,19 @@ class Client:
         self._connection: http.client.HTTPSConnection | None = None
 
     def call(self, method: str, path: str, body: Any = None) -> tuple[int, dict[str, Any]]:
-        """Send a request; return the status and the JSON answer."""
+        """Send a request. Return the status and the parsed JSON body."""
         try:
-            answer = self._send(method, path, body)
-            return answer.status, json.loads(answer.read() or b"{}")
+            response = self._send(method, path, body)
+            return response.status, json.loads(response.read() or b"{}")
         except ERRORS:
             self.close()
             raise
 
     def lines(self, path: str, body: Any) -> Iterator[dict[str, Any]]:
-        """Yield the lines of a streamed answer until it ends or is silent for the timeout."""
+        """Yield the lines of a streamed response until it ends or a read times out."""
         try:
-            answer = self._send("POST", path, body)
-            while line := answer.readline():
+            response = self._send("POST", path, body)
+            while line := response.readline():
                 yield json.loads(line)
         finally:
             self.close()
@@ -80,13 +80,13 @@ class Client:
 
     def _connected(self) -> http.client.HTTPSConnection:
         if self._connection is None:
-            made = http.client.HTTPSConnection(
+            connection = http.client.HTTPSConnection(
                 *self._place, timeout=self._timeout, context=self._tls
             )
             try:
-                made.connect()
+                connection.connect()
             except OSError as error:
-                made.close()
+                connection.close()
                 raise NotSentError(str(error)) from error
-            self._connection = made
+            self._connection = connection
         return self._connection

@@ -1,4 +1,4 @@
-"""Check the invariants of a run in the cluster, and return the violations as sentences.
+"""Check the cluster's invariants after a run, and return a message for each violation.
 
 The ``…_problems`` functions are pure.
 """
@@ -22,31 +22,31 @@ LEFT_OVER = (
 
 
 def member_histories(gathered: Found) -> list[MemberHistory]:
-    """Convert the output of ``tests.chaos.etcd_state collect`` for the judgement."""
+    """Convert the output of ``tests.chaos.etcd_state collect`` for the linearizability checks."""
     return [
         MemberHistory(
-            item["name"],
-            item["floor"],
-            item["end"],
-            tuple(linearizability.event(event) for event in item["events"]),
+            member["name"],
+            member["floor"],
+            member["end"],
+            tuple(linearizability.event(event) for event in member["events"]),
         )
-        for item in gathered["members"]
+        for member in gathered["members"]
     ]
 
 
 def etcd_problems(gathered: Found, voters: Sequence[str]) -> list[str]:
     """Check that there is one cluster with exactly the declared voters and the same data on all."""
-    found = list(gathered["problems"])
+    problems = list(gathered["problems"])
     clusters = gathered["clusters"]
     if len(set(clusters.values())) > 1:
-        found.append(f"SPLIT: members are of several clusters: {clusters}")
-    wanted = dict.fromkeys(voters, "voter")
-    found += [
-        f"{name} lists the members {listed}, not {wanted}"
-        for name, listed in gathered["lists"].items()
-        if listed != wanted
+        problems.append(f"SPLIT: members are of several clusters: {clusters}")
+    expected = dict.fromkeys(voters, "voter")
+    problems += [
+        f"{name} lists the members {members}, not {expected}"
+        for name, members in gathered["lists"].items()
+        if members != expected
     ]
-    return found + hash_problems(gathered["hashes"])
+    return problems + hash_problems(gathered["hashes"])
 
 
 def hash_problems(hashes: Found) -> list[str]:
@@ -57,27 +57,27 @@ def hash_problems(hashes: Found) -> list[str]:
     if "members" not in hashes:
         return [f"the hashes are not known: {hashes.get('problem', 'nothing was asked')}"]
     by_member = hashes["members"]
-    if len({item["compact_revision"] for item in by_member.values()}) > 1:
+    if len({member_hash["compact_revision"] for member_hash in by_member.values()}) > 1:
         return [
             f"members stay compacted differently, so their hashes cannot be compared: {by_member}"
         ]
-    if len({item["hash"] for item in by_member.values()}) > 1:
+    if len({member_hash["hash"] for member_hash in by_member.values()}) > 1:
         return [f"SPLIT: the hashes differ at revision {hashes['revision']}: {by_member}"]
     return []
 
 
 def node_problems(nodes: Found, declared: Sequence[str]) -> list[str]:
     """Check that exactly the declared Nodes exist, and that each is Ready and not cordoned."""
-    found = {item["metadata"]["name"]: item for item in nodes["items"]}
-    wanted = {"bootstrap", *declared}
-    problems = [f"Node {name} is not there" for name in sorted(wanted - set(found))]
-    problems += [f"Node {name} was not declared" for name in sorted(set(found) - wanted)]
-    for name, item in sorted(found.items()):
-        if item["spec"].get("unschedulable"):
+    nodes_by_name = {node["metadata"]["name"]: node for node in nodes["items"]}
+    expected = {"bootstrap", *declared}
+    problems = [f"Node {name} is not there" for name in sorted(expected - set(nodes_by_name))]
+    problems += [f"Node {name} was not declared" for name in sorted(set(nodes_by_name) - expected)]
+    for name, node in sorted(nodes_by_name.items()):
+        if node["spec"].get("unschedulable"):
             problems.append(f"Node {name} is left cordoned")
         if not any(
-            one["type"] == "Ready" and one["status"] == "True"
-            for one in item["status"].get("conditions", ())
+            condition["type"] == "Ready" and condition["status"] == "True"
+            for condition in node["status"].get("conditions", ())
         ):
             problems.append(f"Node {name} is not Ready")
     return problems
@@ -85,11 +85,11 @@ def node_problems(nodes: Found, declared: Sequence[str]) -> list[str]:
 
 def key_problems(keys: Found, declared: Sequence[str]) -> list[str]:
     """Check that exactly the keys of the declared nodes are accepted, and no key is pending."""
-    wanted = sorted({"bootstrap", *declared})
+    expected = sorted({"bootstrap", *declared})
     problems = (
         []
-        if sorted(keys.get("minions", ())) == wanted
-        else [f"accepted minions are {keys.get('minions')}, not {wanted}"]
+        if sorted(keys.get("minions", ())) == expected
+        else [f"accepted minions are {keys.get('minions')}, not {expected}"]
     )
     for kind in ("minions_pre", "minions_rejected", "minions_denied"):
         if keys.get(kind):
@@ -111,8 +111,8 @@ def job_problems(processes: str, active: Found) -> list[str]:
         if line.strip()
     ]
     return problems + [
-        f"the job {jid} still runs: {item.get('Function')} on {item.get('Running')}"
-        for jid, item in active.items()
+        f"the job {jid} still runs: {job.get('Function')} on {job.get('Running')}"
+        for jid, job in active.items()
     ]
 
 
@@ -122,15 +122,15 @@ def attempt_problems(attempts: Sequence[Found], allowed: frozenset[int]) -> list
     The last one must succeed, or end with an exit code in ``allowed``.
     """
     problems = []
-    for item in attempts:
+    for attempt in attempts:
         if (
-            not item["killed"]
-            and item["code"] != 0
-            and not (item["reason"] and item["code"] in range(2, 10))
+            not attempt["killed"]
+            and attempt["code"] != 0
+            and not (attempt["reason"] and attempt["code"] in range(2, 10))
         ):
             problems.append(
-                f"expand {item['number']} ended with {item['code']} and states no reason:"
-                f" {item['reason']!r}"
+                f"expand {attempt['number']} ended with {attempt['code']} and states no reason:"
+                f" {attempt['reason']!r}"
             )
     last = attempts[-1]
     if last["code"] != 0 and last["code"] not in allowed:
@@ -143,21 +143,23 @@ def attempt_problems(attempts: Sequence[Found], allowed: frozenset[int]) -> list
 def reason(out: str, err: str) -> str:
     """Return the reason that an expansion states for its failure; empty if it states none."""
     try:
-        found = json.loads(out)
+        report = json.loads(out)
     except ValueError:
         return ""
-    if not isinstance(found, dict):
+    if not isinstance(report, dict):
         return ""
-    if error := found.get("error"):
+    if error := report.get("error"):
         return str(error.get("text") if isinstance(error, dict) else error)
-    nodes = [
-        node["error"].get("text", "") for node in found.get("nodes") or () if node.get("error")
+    node_errors = [
+        node["error"].get("text", "") for node in report.get("nodes") or () if node.get("error")
     ]
-    return "\n".join([*nodes, *([] if found.get("ok") else map(str, found.get("notes") or ()))])
+    return "\n".join(
+        [*node_errors, *([] if report.get("ok") else map(str, report.get("notes") or ()))]
+    )
 
 
 class Look:
-    """The queries to the cluster; a failed query is a problem and does not hide another problem."""
+    """Run the cluster checks. A failed query counts as a problem and hides no other problem."""
 
     def __init__(self, declared: Sequence[str]) -> None:
         from tests.chaos import lab_hosts
@@ -166,14 +168,14 @@ class Look:
         self._declared = declared
 
     def problems(self) -> list[str]:
-        questions: tuple[Callable[[], list[str]], ...] = (
+        checks: tuple[Callable[[], list[str]], ...] = (
             self._nodes,
             self._keys,
             self._lease,
             self._jobs,
             self._health,
         )
-        return [line for question in questions for line in self._asked(question)]
+        return [line for check in checks for line in self._asked(check)]
 
     def _asked(self, question: Callable[[], list[str]]) -> list[str]:
         try:
@@ -185,8 +187,8 @@ class Look:
         return node_problems(self._hosts.get("nodes"), self._declared)
 
     def _keys(self) -> list[str]:
-        done = self._hosts.on("bootstrap", "salt-key", "--out=json", "--list=all", timeout=60)
-        return key_problems(json.loads(done.stdout), self._declared)
+        process = self._hosts.on("bootstrap", "salt-key", "--out=json", "--list=all", timeout=60)
+        return key_problems(json.loads(process.stdout), self._declared)
 
     def _lease(self) -> list[str]:
         text = self._hosts.kubectl(
@@ -202,11 +204,11 @@ class Look:
 
     def _jobs(self) -> list[str]:
         processes = self._hosts.shell("bootstrap", LEFT_OVER)
-        done = self._hosts.on("bootstrap", "salt-run", "--out=json", "jobs.active", timeout=120)
-        return job_problems(processes, json.loads(done.stdout or "{}"))
+        process = self._hosts.on("bootstrap", "salt-run", "--out=json", "jobs.active", timeout=120)
+        return job_problems(processes, json.loads(process.stdout or "{}"))
 
     def _health(self) -> list[str]:
-        done = self._hosts.on(
+        process = self._hosts.on(
             "bootstrap",
             "salt-run",
             "--out=json",
@@ -216,6 +218,6 @@ class Look:
         )
         return (
             []
-            if done.returncode == 0
-            else [f"health ends with {done.returncode}: {done.stdout[-2000:]}"]
+            if process.returncode == 0
+            else [f"health ends with {process.returncode}: {process.stdout[-2000:]}"]
         )

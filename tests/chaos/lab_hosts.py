@@ -32,20 +32,22 @@ Done = subprocess.CompletedProcess[str]
 
 
 class ChaosError(Exception):
-    """A step of the harness failed; the message contains what it found."""
+    """A step of the harness failed. The message gives the details."""
 
 
 def lab(*words: str, timeout: float = 900) -> None:
     """Run ``./lab/lab``; raise ``ChaosError`` with its output if it fails."""
     command = [str(REPOSITORY / "lab" / "lab"), *words]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
+        process = subprocess.run(
+            command, capture_output=True, text=True, timeout=timeout, check=False
+        )
     except subprocess.TimeoutExpired as error:
         raise ChaosError(f"lab {' '.join(words)}: not done after {timeout:.0f} s") from error
-    if done.returncode:
+    if process.returncode:
         raise ChaosError(
             f"lab {' '.join(words)}: exit code"
-            f" {done.returncode}\n{(done.stdout + done.stderr)[-3000:]}"
+            f" {process.returncode}\n{(process.stdout + process.stderr)[-3000:]}"
         )
 
 
@@ -100,7 +102,7 @@ def inside(command: Sequence[str]) -> list[str]:
 
 def outside(script: str, stdin: str | None = None, check: bool = True) -> str:
     """Run a script of this machine in the lab's network, outside of all hosts."""
-    done = subprocess.run(
+    process = subprocess.run(
         inside(["sh", "-c", script]),
         input=stdin,
         capture_output=True,
@@ -108,11 +110,11 @@ def outside(script: str, stdin: str | None = None, check: bool = True) -> str:
         timeout=30,
         check=False,
     )
-    if check and done.returncode:
+    if check and process.returncode:
         raise ChaosError(
-            f"{script}: exit code {done.returncode}\n{done.stdout}{done.stderr}{stdin or ''}"
+            f"{script}: exit code {process.returncode}\n{process.stdout}{process.stderr}{stdin or ''}"
         )
-    return done.stdout
+    return process.stdout
 
 
 def is_up(host: str) -> bool:
@@ -140,23 +142,23 @@ def declare(pillar: Any) -> None:
 
 
 def until(what: str, problem: Callable[[], str], timeout: float, pause: float = 1.0) -> None:
-    """Wait until ``problem`` returns nothing; raise ``ChaosError`` with it after ``timeout``."""
-    deadline, last = time.monotonic() + timeout, ""
+    """Poll until ``problem`` returns nothing. Raise ``ChaosError`` with its text on timeout."""
+    deadline, last_problem = time.monotonic() + timeout, ""
     while True:
         try:
-            last = problem()
+            last_problem = problem()
         except (ChaosError, ValueError, KeyError) as error:
-            last = str(error)
-        if not last:
+            last_problem = str(error)
+        if not last_problem:
             return
         if time.monotonic() > deadline:
-            raise ChaosError(f"waited {timeout:.0f} s for {what}: {last}")
+            raise ChaosError(f"waited {timeout:.0f} s for {what}: {last_problem}")
         time.sleep(pause)
 
 
 def api_problem(host: str, address: str) -> str:
     """Return why the API server of a node does not work, seen from the node; empty if it works."""
-    done = on(
+    process = on(
         host,
         "curl",
         "--silent",
@@ -169,20 +171,20 @@ def api_problem(host: str, address: str) -> str:
     )
     return (
         ""
-        if done.stdout.strip() == "ok"
-        else f"{host}: {done.stdout[-300:] or done.stderr[-300:] or 'no answer'}"
+        if process.stdout.strip() == "ok"
+        else f"{host}: {process.stdout[-300:] or process.stderr[-300:] or 'no answer'}"
     )
 
 
 def master_problem() -> str:
     """Return why the Salt master does not work; empty if it works."""
-    done = on(BOOTSTRAP, "salt-master-container", "wait", timeout=120, check=False)
-    return "" if done.returncode == 0 else done.stderr.strip()
+    process = on(BOOTSTRAP, "salt-master-container", "wait", timeout=120, check=False)
+    return "" if process.returncode == 0 else process.stderr.strip()
 
 
 def minions_problem(names: Sequence[str]) -> str:
-    """Return which of these minions do not answer the master; empty if all do."""
-    words = [
+    """Return a message naming the minions that do not respond; empty if all do."""
+    command = [
         "salt",
         "--out=json",
         "--static",
@@ -191,19 +193,23 @@ def minions_problem(names: Sequence[str]) -> str:
         ",".join(names),
         "test.ping",
     ]
-    done = on(BOOTSTRAP, *words, timeout=90, check=False)
-    found = json.loads(done.stdout or "{}")
-    missing = [name for name in names if found.get(name) is not True]
+    process = on(BOOTSTRAP, *command, timeout=90, check=False)
+    responses = json.loads(process.stdout or "{}")
+    missing = [name for name in names if responses.get(name) is not True]
     return f"minions do not answer: {', '.join(missing)}" if missing else ""
 
 
 def nodes_problem(names: Sequence[str]) -> str:
-    """Return which of these Nodes are not Ready; empty if all are."""
-    found = {item["metadata"]["name"]: item for item in get("nodes")["items"]}
-    missing = [name for name in names if name not in found or not is_ready(found[name])]
-    return f"not Ready: {', '.join(missing)}" if missing else ""
+    """Return a message naming the Nodes that are not Ready; empty if all are."""
+    nodes_by_name = {node["metadata"]["name"]: node for node in get("nodes")["items"]}
+    not_ready = [
+        name for name in names if name not in nodes_by_name or not is_ready(nodes_by_name[name])
+    ]
+    return f"not Ready: {', '.join(not_ready)}" if not_ready else ""
 
 
 def is_ready(item: Any) -> bool:
     conditions = item["status"].get("conditions", ())
-    return any(one["type"] == "Ready" and one["status"] == "True" for one in conditions)
+    return any(
+        condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions
+    )

@@ -1,6 +1,6 @@
-"""Manage the bases of the runs: snapshots of a lab with one, two and three members.
+"""Manage the bases that runs start from: lab snapshots with one, two and three etcd members.
 
-The harness makes them once for each state of the code.
+The harness builds them once for each version of the code.
 """
 
 from __future__ import annotations
@@ -21,46 +21,46 @@ def snapshot(base: int) -> str:
 
 
 def ensure(place: Place, wanted: set[int]) -> None:
-    """Make all bases up to the largest one in ``wanted``; keep the existing bases of this code."""
+    """Build the bases up to the largest in ``wanted``, reusing those built from this code."""
     code = fingerprint(MADE_OF)
-    known = _known(place, code)
-    if wanted <= known:
+    existing = _known(place, code)
+    if wanted <= existing:
         return
-    if not known:
+    if not existing:
         print("making a new lab", flush=True)
         lab_hosts.lab("destroy")
         lab_hosts.lab("up", "--nodes", str(HOSTS), timeout=BUILD_S)
     else:
-        lab_hosts.lab("rollback", snapshot(max(known)))
-        ready(max(known))
-    for base in range(max(known, default=0) + 1, max(wanted) + 1):
+        lab_hosts.lab("rollback", snapshot(max(existing)))
+        ready(max(existing))
+    for base in range(max(existing, default=0) + 1, max(wanted) + 1):
         _make(base)
-        known.add(base)
+        existing.add(base)
         place.root.mkdir(parents=True, exist_ok=True)
         place.bases.write_text(
-            json.dumps({"code": code, "lab": lab_hosts.LAB, "bases": sorted(known)})
+            json.dumps({"code": code, "lab": lab_hosts.LAB, "bases": sorted(existing)})
         )
 
 
 def _known(place: Place, code: str) -> set[int]:
     try:
-        found = json.loads(place.bases.read_text())
+        record = json.loads(place.bases.read_text())
     except (FileNotFoundError, ValueError):
         return set()
-    if found.get("code") != code or found.get("lab") != lab_hosts.LAB:
+    if record.get("code") != code or record.get("lab") != lab_hosts.LAB:
         return set()
-    kept = lab_hosts.snapshots()
-    there = {base for base in found["bases"] if snapshot(base) in kept}
-    # Each base was made from the one before, so a gap makes all of them unusable.
-    return there if there == set(range(1, len(there) + 1)) else set()
+    snapshot_names = lab_hosts.snapshots()
+    available = {base for base in record["bases"] if snapshot(base) in snapshot_names}
+    # Each base is built from the previous one, so a gap makes all of them unusable.
+    return available if available == set(range(1, len(available) + 1)) else set()
 
 
 def _make(base: int) -> None:
-    """Add the last node of the base to the previous base, and make a snapshot."""
+    """Add one control-plane node to the previous base, and take a snapshot."""
     print(f"making the base with {base} members", flush=True)
     if base > 1:
         lab_hosts.declare(pillar(BASES[base][1:]))
-        done = lab_hosts.on(
+        process = lab_hosts.on(
             lab_hosts.BOOTSTRAP,
             "salt-run",
             "--out=json",
@@ -68,10 +68,10 @@ def _make(base: int) -> None:
             timeout=900,
             check=False,
         )
-        if done.returncode:
+        if process.returncode:
             raise ChaosError(
                 f"the base with {base} members: expand ended with"
-                f" {done.returncode}\n{done.stdout[-3000:]}{done.stderr[-2000:]}"
+                f" {process.returncode}\n{process.stdout[-3000:]}{process.stderr[-2000:]}"
             )
     ready(base)
     lab_hosts.lab("snapshot", snapshot(base))

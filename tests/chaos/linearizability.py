@@ -1,9 +1,9 @@
-"""Compare the answers to clients with the data of etcd members. Pure functions.
+"""Compare the responses that clients received with the data on the etcd members.
 
-The comparison finds lost acknowledged writes and stale reads. A revision of etcd is unique and
-grows, and the API returns it as resourceVersion. Therefore the acknowledged revisions order all
-writes, and each compare-and-swap names the revision that it replaces. The comparison with etcd
-needs no values, which may be encrypted.
+The comparison finds lost acknowledged writes and stale reads. etcd revisions are unique and
+increasing, and the API returns them as resourceVersion. The acknowledged revisions therefore order
+all writes, and each compare-and-swap names the revision that it replaces. The comparison with etcd
+needs no values, which may be encrypted. All functions are pure.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from itertools import islice, pairwise
 from typing import Any
 
 WRITE, READ = "write", "read"
-# Acknowledged; certainly not done; unknown (no answer, or an answer that leaves it open).
+# Acknowledged; certainly not applied; unknown (no response, or an inconclusive one).
 OK, FAILED, UNKNOWN = "ok", "failed", "unknown"
 MOST = 10
 
 
 @dataclass(frozen=True)
 class Operation:
-    """A request of a client and its result.
+    """A client's request and its result.
 
-    The times are of one monotonic clock. ``expected`` is the revision to be replaced.
+    All times come from the same monotonic clock. ``expected`` is the revision to be replaced.
     """
 
     client: str
@@ -74,45 +74,43 @@ def problems(
     members: Sequence[MemberHistory],
     seen: Iterable[tuple[str, Event]] = (),
 ) -> list[str]:
-    """Return all violations as sentences; ``seen`` holds the events of watches by member name."""
-    noted = list(seen)
-    found = (
+    """Return a message for each violation. ``seen`` holds (member name, watched event) pairs."""
+    watched_events = list(seen)
+    reports = (
         unnamed(operations),
         duplicates(operations),
         disorder(operations),
         stale_reads(operations),
         values(operations),
-        lost(operations, members, {event for _, event in noted}),
+        lost(operations, members, {event for _, event in watched_events}),
         lineage(operations, members),
         disagreement(members),
-        forgotten(members, noted),
+        forgotten(members, watched_events),
     )
-    return [line for kind in found for line in _some(kind)]
+    return [line for report in reports for line in _some(report)]
 
 
 def acknowledged(operations: Iterable[Operation], kind: str = WRITE) -> list[Operation]:
     """Return the acknowledged operations that have a revision."""
     return [
-        one
-        for one in operations
-        if one.kind == kind and one.outcome == OK and one.revision is not None
+        op for op in operations if op.kind == kind and op.outcome == OK and op.revision is not None
     ]
 
 
 def unnamed(operations: Iterable[Operation]) -> Iterator[str]:
     """Report acknowledgements without a revision: they cannot be checked."""
-    for one in operations:
-        if one.outcome == OK and one.revision is None:
-            yield f"the {one.title} was acknowledged without a revision"
+    for op in operations:
+        if op.outcome == OK and op.revision is None:
+            yield f"the {op.title} was acknowledged without a revision"
 
 
 def duplicates(operations: Iterable[Operation]) -> Iterator[str]:
     """Report two acknowledged writes with the same revision."""
-    first: dict[int, Operation] = {}
-    for one in acknowledged(operations):
-        other = first.setdefault(one.revision or 0, one)
-        if other is not one:
-            yield f"two writes were acknowledged with one revision: {other.title}, {one.title}"
+    first_by_revision: dict[int, Operation] = {}
+    for op in acknowledged(operations):
+        other = first_by_revision.setdefault(op.revision or 0, op)
+        if other is not op:
+            yield f"two writes were acknowledged with one revision: {other.title}, {op.title}"
 
 
 def disorder(operations: Iterable[Operation]) -> Iterator[str]:
@@ -127,11 +125,11 @@ def disorder(operations: Iterable[Operation]) -> Iterator[str]:
 def stale_reads(operations: Iterable[Operation]) -> Iterator[str]:
     """Report a read that is older than a write or a read that returned before it began."""
     by_key: defaultdict[str, list[Operation]] = defaultdict(list)
-    for one in (*acknowledged(operations), *acknowledged(operations, READ)):
-        by_key[one.key].append(one)
-    for known in by_key.values():
-        reads = [one for one in known if one.kind == READ]
-        for early, late in _overtaken(known, reads, strictly=False):
+    for op in (*acknowledged(operations), *acknowledged(operations, READ)):
+        by_key[op.key].append(op)
+    for key_operations in by_key.values():
+        reads = [op for op in key_operations if op.kind == READ]
+        for early, late in _overtaken(key_operations, reads, strictly=False):
             yield (
                 f"the {late.title} is older than the {early.title}, which had returned before it"
                 " began"
@@ -145,62 +143,61 @@ def _overtaken(
 
     With ``strictly`` an equal revision counts too.
     """
-    returned = [(one.returned, number, one) for number, one in enumerate(earlier)]
+    returned = [(op.returned, number, op) for number, op in enumerate(earlier)]
     heapq.heapify(returned)
     newest: Operation | None = None
-    for one in sorted(later, key=lambda item: item.invoked):
-        while returned and returned[0][0] < one.invoked:
+    for op in sorted(later, key=lambda item: item.invoked):
+        while returned and returned[0][0] < op.invoked:
             other = heapq.heappop(returned)[2]
             newest = (
                 other
                 if newest is None or (other.revision or 0) > (newest.revision or 0)
                 else newest
             )
-        if newest is not None and newest is not one:
-            gap = (one.revision or 0) - (newest.revision or 0)
+        if newest is not None and newest is not op:
+            gap = (op.revision or 0) - (newest.revision or 0)
             if gap < 0 or (strictly and gap == 0):
-                yield newest, one
+                yield newest, op
 
 
 def values(operations: Sequence[Operation]) -> Iterator[str]:
-    """Report different values of the same revision, and reads of a refused value."""
-    first: dict[tuple[str, int], Operation] = {}
-    refused = {
-        one.value: one
-        for one in operations
-        if one.kind == WRITE and one.outcome == FAILED and one.value
+    """Report a revision with two different values, and reads that return a rejected value."""
+    first_by_revision: dict[tuple[str, int], Operation] = {}
+    rejected_writes = {
+        op.value: op for op in operations if op.kind == WRITE and op.outcome == FAILED and op.value
     }
-    for one in (*acknowledged(operations), *acknowledged(operations, READ)):
-        other = first.setdefault((one.key, one.revision or 0), one)
-        if other.value != one.value:
+    for op in (*acknowledged(operations), *acknowledged(operations, READ)):
+        other = first_by_revision.setdefault((op.key, op.revision or 0), op)
+        if other.value != op.value:
             yield (
-                f"one revision has two values: {other.title} {other.value!r}, {one.title}"
-                f" {one.value!r}"
+                f"one revision has two values: {other.title} {other.value!r}, {op.title}"
+                f" {op.value!r}"
             )
-        if one.kind == READ and one.value in refused:
-            yield f"the {one.title} found the value of a write that was refused: {one.value!r}"
+        if op.kind == READ and op.value in rejected_writes:
+            yield f"the {op.title} found the value of a write that was refused: {op.value!r}"
 
 
 def lost(
     operations: Sequence[Operation], members: Iterable[MemberHistory], seen: set[Event]
 ) -> Iterator[str]:
-    """Report an acknowledged operation whose revision a member does not hold.
+    """Report an acknowledged operation whose revision is missing on a member.
 
-    For a compacted revision, report it if no member ever showed the event.
+    If the revision has been compacted, report it only if no member's watch ever delivered the
+    event.
     """
-    shown = {(event.key, event.revision) for event in seen}
+    watched = {(event.key, event.revision) for event in seen}
     for member in members:
-        held = {(event.key, event.revision) for event in member.events}
-        for one in (*acknowledged(operations), *acknowledged(operations, READ)):
-            place = (one.key, one.revision or 0)
-            if place not in (held if place[1] > member.floor else shown):
-                what = (
+        stored = {(event.key, event.revision) for event in member.events}
+        for op in (*acknowledged(operations), *acknowledged(operations, READ)):
+            key_revision = (op.key, op.revision or 0)
+            if key_revision not in (stored if key_revision[1] > member.floor else watched):
+                prefix = (
                     "LOST: the acknowledged"
-                    if one.kind == WRITE
+                    if op.kind == WRITE
                     else "what was read is not there: the"
                 )
                 yield (
-                    f"{what} {one.title} is not in the history of {member.name}"
+                    f"{prefix} {op.title} is not in the history of {member.name}"
                     f" ({member.floor}–{member.end}]"
                 )
 
@@ -208,7 +205,7 @@ def lost(
 def lineage(operations: Sequence[Operation], members: Iterable[MemberHistory]) -> Iterator[str]:
     """Report a write that replaced another revision than it named, and gaps in a key's versions."""
     expected = {
-        (one.key, one.revision): one for one in acknowledged(operations) if one.expected is not None
+        (op.key, op.revision): op for op in acknowledged(operations) if op.expected is not None
     }
     for member in members:
         for earlier, later in _changes(member):
@@ -241,8 +238,8 @@ def disagreement(members: Sequence[MemberHistory]) -> Iterator[str]:
     for other in others:
         floor, end = max(first.floor, other.floor), min(first.end, other.end)
         ours, theirs = (
-            {event for event in one.events if floor < event.revision <= end}
-            for one in (first, other)
+            {event for event in member.events if floor < event.revision <= end}
+            for member in (first, other)
         )
         for event in sorted(ours ^ theirs):
             has, lacks = (first, other) if event in ours else (other, first)
@@ -250,12 +247,12 @@ def disagreement(members: Sequence[MemberHistory]) -> Iterator[str]:
 
 
 def forgotten(members: Iterable[MemberHistory], seen: Iterable[tuple[str, Event]]) -> Iterator[str]:
-    """Report events that a member showed during the run and that a member lacks at the end."""
-    shown = sorted({(event, name) for name, event in seen})
+    """Report events that a watch delivered during the run but that a member lacks at the end."""
+    watched = sorted({(event, name) for name, event in seen})
     for member in members:
-        held = set(member.events)
-        for event, name in shown:
-            if event.revision > member.floor and event not in held:
+        stored = set(member.events)
+        for event, name in watched:
+            if event.revision > member.floor and event not in stored:
                 yield (
                     f"LOST: {event} was shown by {name} and is not in the history of {member.name}"
                 )
@@ -263,16 +260,16 @@ def forgotten(members: Iterable[MemberHistory], seen: Iterable[tuple[str, Event]
 
 def longest_pause(operations: Iterable[Operation]) -> float:
     """Return the longest time in seconds between two acknowledged writes of any clients."""
-    moments = sorted(one.returned for one in acknowledged(operations))
-    return max((later - earlier for earlier, later in pairwise(moments)), default=0.0)
+    timestamps = sorted(op.returned for op in acknowledged(operations))
+    return max((later - earlier for earlier, later in pairwise(timestamps)), default=0.0)
 
 
 def counts(operations: Iterable[Operation]) -> dict[str, int]:
     """Return the number of operations of each kind and outcome."""
-    found: defaultdict[str, int] = defaultdict(int)
-    for one in operations:
-        found[f"{one.kind} {one.outcome}"] += 1
-    return dict(sorted(found.items()))
+    totals: defaultdict[str, int] = defaultdict(int)
+    for op in operations:
+        totals[f"{op.kind} {op.outcome}"] += 1
+    return dict(sorted(totals.items()))
 
 
 def operation(item: Mapping[str, Any]) -> Operation:
@@ -286,6 +283,6 @@ def event(item: Mapping[str, Any]) -> Event:
 
 
 def _some(lines: Iterator[str]) -> list[str]:
-    found = list(islice(lines, MOST))
-    more = sum(1 for _ in lines)
-    return [*found, f"… and {more} more of that kind"] if more else found
+    first_lines = list(islice(lines, MOST))
+    omitted = sum(1 for _ in lines)
+    return [*first_lines, f"… and {omitted} more of that kind"] if omitted else first_lines

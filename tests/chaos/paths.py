@@ -1,6 +1,6 @@
-"""Define the paths of results, evidence and bases.
+"""Define where results, failure diagnostics and the record of the bases are stored.
 
-They are outside of the source tree: below the lab's cache, or in $CHAOS_DIR.
+They are outside the source tree: below the lab's cache, or in $CHAOS_DIR.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-# A base depends on the code in MADE_OF. A result is valid for the same code and the same modules
-# that judge it. It does not depend on the other modules: a new fault leaves the existing faults
-# as they are, and a result contains its case for comparison.
+# A base depends on the code in MADE_OF. A result stays valid while that code and the modules that
+# evaluate it are unchanged. It does not depend on the other modules: a new fault leaves the
+# existing faults as they are, and a result contains its case for comparison.
 MADE_OF = ("salt", "lab")
 JUDGES = ("invariants", "linearizability", "etcd_state", "workload")
 PROVEN = (*MADE_OF, *(f"tests/chaos/{name}.py" for name in JUDGES))
@@ -22,7 +22,7 @@ PROVEN = (*MADE_OF, *(f"tests/chaos/{name}.py" for name in JUDGES))
 
 @dataclass(frozen=True)
 class Place:
-    """The directory of the harness."""
+    """The harness's working directory."""
 
     root: Path
 
@@ -32,7 +32,7 @@ class Place:
 
     @property
     def bases(self) -> Path:
-        """The file with the digest of the code that made the base snapshots."""
+        """The file that records the digest of the code from which the bases were built."""
         return self.root / "bases.json"
 
     @property
@@ -41,7 +41,7 @@ class Place:
         return self.root / "keys"
 
     def evidence(self, name: str) -> Path:
-        """Return the directory of a run's evidence."""
+        """Return the directory for a run's logs and diagnostics."""
         return self.root / "runs" / name
 
 
@@ -52,28 +52,30 @@ def from_environment() -> Place:
 
 
 def tree() -> str:
-    """Return whose deployment the master of the lab serves."""
+    """Return which deployment the lab's master serves: ``own`` (standalone) or ``134``."""
     return os.environ.get("LAB_TREE") or "own"
 
 
 def fingerprint(parts: tuple[str, ...], repository: Path = REPOSITORY) -> str:
-    """Return a digest of 12 hexadecimal digits of files and directories, committed or not.
+    """Return a 12-digit hexadecimal digest of files and directories, committed or not.
 
-    The caches of tools are not part of it. The lab's tree is: bases and results of one deployment
-    say nothing of the other.
+    Tool caches are excluded. LAB_TREE is included, because the bases and results of one deployment
+    do not apply to the other.
     """
     digest = hashlib.sha256(tree().encode())
     for part in parts:
         top = repository / part
-        for path in sorted(item for item in (top, *top.rglob("*")) if item.is_file()):
+        for path in sorted(
+            candidate for candidate in (top, *top.rglob("*")) if candidate.is_file()
+        ):
             name = path.relative_to(repository)
-            if not any(word.startswith((".", "__pycache__")) for word in name.parts):
+            if not any(component.startswith((".", "__pycache__")) for component in name.parts):
                 digest.update(f"{name}\0".encode() + path.read_bytes() + b"\0")
     return digest.hexdigest()[:12]
 
 
 def commit(repository: Path = REPOSITORY) -> str:
     """Return the commit, with the mark ``-dirty`` if the tree has uncommitted changes."""
-    words = ["git", "-C", str(repository), "describe", "--always", "--dirty", "--abbrev=12"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=30, check=False)
-    return done.stdout.strip() or "unknown"
+    command = ["git", "-C", str(repository), "describe", "--always", "--dirty", "--abbrev=12"]
+    process = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    return process.stdout.strip() or "unknown"

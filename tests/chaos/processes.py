@@ -1,6 +1,6 @@
-"""Run the processes of a run: the expansions, the event bus, writers and watchers.
+"""Manage the processes of a run: expansions, the event listener, writers and watchers.
 
-Each process ends with the harness.
+Each process exits with the harness.
 """
 
 from __future__ import annotations
@@ -101,7 +101,10 @@ def _read(pipe: Any, heard: Callable[[str], None]) -> None:
 
 
 class Runner:
-    """An ``expand`` as an operator starts it on the master; its lines get the source ``source``."""
+    """An ``expand`` command, started on the master as an operator would start it.
+
+    Its progress lines go to the event log, labeled with ``source``.
+    """
 
     def __init__(
         self, board: Board, evidence: Path, number: int, source: str, *arguments: str
@@ -114,10 +117,10 @@ class Runner:
         self._err: list[str] = []
         self._board = board
         self._evidence = evidence
-        words = ["salt-run", "--out=json", "metalk8s_expand.expand", *arguments]
-        begin = [*SESSION, "sh", "-c", START, "sh", self.mark, *words]
+        command = ["salt-run", "--out=json", "metalk8s_expand.expand", *arguments]
+        wrapped_command = [*SESSION, "sh", "-c", START, "sh", self.mark, *command]
         self.process = Process(
-            lab_hosts.argv(lab_hosts.BOOTSTRAP, begin), self._out.append, self._told
+            lab_hosts.argv(lab_hosts.BOOTSTRAP, wrapped_command), self._out.append, self._told
         )
 
     def _told(self, line: str) -> None:
@@ -127,12 +130,12 @@ class Runner:
     def signal(self, name: str) -> None:
         """Send a signal to the runner's process group in the host; do nothing if it has ended."""
         script = 'g=$(cat "/run/chaos/$1") && kill -s "$2" -- "-$g"'
-        done = lab_hosts.on(
+        process = lab_hosts.on(
             lab_hosts.BOOTSTRAP, "sh", "-c", script, "sh", self.mark, name, check=False
         )
         self._board.add(
             "harness",
-            f"SIG{name} to runner {self.number}: exit code {done.returncode} {done.stderr.strip()}",
+            f"SIG{name} to runner {self.number}: exit code {process.returncode} {process.stderr.strip()}",
         )
 
     def kill(self, jobs: bool = False) -> None:
@@ -199,9 +202,12 @@ class Events:
             self._board.add(EVENT, line)
 
     def _unheard(self) -> str:
-        """Send an event. Soon after a restart of the master, ``salt-run`` may hang with it."""
-        words = ["salt-run", "--out=quiet", "event.send", "chaos/ready"]
-        lab_hosts.on(lab_hosts.BOOTSTRAP, *words, timeout=30, check=False)
+        """Send a test event, and return a message unless the listener receives it.
+
+        Soon after a restart of the master, ``salt-run`` may hang while sending it.
+        """
+        command = ["salt-run", "--out=quiet", "event.send", "chaos/ready"]
+        lab_hosts.on(lab_hosts.BOOTSTRAP, *command, timeout=30, check=False)
         return "" if self._heard.wait(1.0) else "it is not heard"
 
     def close(self) -> None:
@@ -217,10 +223,10 @@ def beside(board: Board, source: str, module: str, *arguments: str) -> Process:
     Raise ``ChaosError`` if it is not ready within 150 seconds.
     """
     ready = threading.Event()
-    said: list[str] = []
+    output_lines: list[str] = []
 
     def heard(line: str) -> None:
-        said.append(line)
+        output_lines.append(line)
         if line == "ready":
             ready.set()
         else:
@@ -229,12 +235,12 @@ def beside(board: Board, source: str, module: str, *arguments: str) -> Process:
     process = Process(
         lab_hosts.inside([sys.executable, "-m", f"tests.chaos.{module}", *arguments]),
         heard,
-        said.append,
+        output_lines.append,
         stdin=True,
     )
     deadline = time.monotonic() + 150
     while not ready.wait(0.2):
         if process.ended() or time.monotonic() > deadline:
             process.kill()
-            raise lab_hosts.ChaosError(f"{module} did not begin: {' / '.join(said[-5:])}")
+            raise lab_hosts.ChaosError(f"{module} did not begin: {' / '.join(output_lines[-5:])}")
     return process

@@ -14,7 +14,7 @@ Result = Mapping[str, Any]
 
 
 class Results:
-    """The file of all results; the last line of a run is the valid one."""
+    """The results file. If a case has several lines, the last one counts."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -23,32 +23,34 @@ class Results:
         """Append a result; a truncated line before it (after a kill) does not corrupt it."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
         text = json.dumps(result, default=str) + "\n"
-        cut = (
+        is_truncated = (
             self.path.exists()
             and self.path.stat().st_size
             and not self.path.read_bytes().endswith(b"\n")
         )
         with self.path.open("a", encoding="utf-8") as file:
-            file.write(f"\n{text}" if cut else text)
+            file.write(f"\n{text}" if is_truncated else text)
 
     def of(self, code: str) -> dict[str, Result]:
         """Return the last result of each run of this code by the run's name."""
-        return {str(item["name"]): item for item in self._read() if item.get("code") == code}
+        return {
+            str(result["name"]): result for result in self._read() if result.get("code") == code
+        }
 
     def _read(self) -> Iterable[Result]:
         if not self.path.exists():
             return
         for line in self.path.read_text(encoding="utf-8").splitlines():
             try:
-                item = json.loads(line)
+                result = json.loads(line)
             except ValueError:
                 continue
-            if isinstance(item, dict) and "name" in item:
-                yield item
+            if isinstance(result, dict) and "name" in result:
+                yield result
 
 
 def made(cases: Sequence[Case], known: Mapping[str, Result]) -> dict[str, Result]:
-    """Return the results of these cases, without those of different cases with the same name."""
+    """Return the results of these cases, ignoring results of a different case of the same name."""
     return {
         case.name: known[case.name]
         for case in cases
@@ -65,20 +67,25 @@ def remaining(cases: Sequence[Case], known: Mapping[str, Result]) -> list[Case]:
 def chains(
     cases: Sequence[Case], known: Mapping[str, Result], length: Callable[[str], int]
 ) -> list[list[Case]]:
-    """Group the cases into rows: a row is one run with the same fault at distant boundaries.
+    """Group the cases into chains. A chain is one run with the same fault at distant boundaries.
 
-    ``length`` returns the maximum length of a row of a kind. A random case has a run of its own,
-    and so does a case that has failed: that shows which case of a row failed.
+    ``length`` returns the maximum chain length for a kind of fault. A random case runs alone. So
+    does a case that has failed, to show which case of its chain caused the failure.
     """
-    bad = {name for name, result in made(cases, known).items() if result["outcome"] != GOOD}
-    alone: list[list[Case]] = []
-    alike: dict[str, list[Case]] = {}
+    failed_names = {
+        name for name, result in made(cases, known).items() if result["outcome"] != GOOD
+    }
+    single_runs: list[list[Case]] = []
+    cases_by_kind: dict[str, list[Case]] = {}
     for case in cases:
-        if case.seed is not None or case.name in bad:
-            alone.append([case])
+        if case.seed is not None or case.name in failed_names:
+            single_runs.append([case])
         else:
-            alike.setdefault(case.kind, []).append(case)
-    return [*(row for kind, group in alike.items() for row in _spread(group, length(kind))), *alone]
+            cases_by_kind.setdefault(case.kind, []).append(case)
+    return [
+        *(chain for kind, group in cases_by_kind.items() for chain in _spread(group, length(kind))),
+        *single_runs,
+    ]
 
 
 def _spread(cases: Sequence[Case], length: int) -> list[list[Case]]:
@@ -93,33 +100,33 @@ def _plain(case: Case) -> Any:
 
 def summary(cases: Sequence[Case], known: Mapping[str, Result]) -> str:
     """Return the table of all selected runs with its totals."""
-    there = made(cases, known)
-    rows = [_row(case, there.get(case.name)) for case in cases]
-    done = list(there.values())
-    bad = [item for item in done if item["outcome"] != GOOD]
-    longest = max((float(item.get("pause", 0)) for item in done), default=0.0)
+    results_by_name = made(cases, known)
+    rows = [_row(case, results_by_name.get(case.name)) for case in cases]
+    results = list(results_by_name.values())
+    failed = [result for result in results if result["outcome"] != GOOD]
+    longest_pause = max((float(result.get("pause", 0)) for result in results), default=0.0)
     lines = [
         *rows,
         "",
         (
-            f"{len(cases)} runs: {len(done) - len(bad)} good, {len(bad)} not,"
-            f" {len(cases) - len(done)} not made"
+            f"{len(cases)} runs: {len(results) - len(failed)} good, {len(failed)} not,"
+            f" {len(cases) - len(results)} not made"
         ),
         (
-            f"lost writes: {_total(done, 'lost')}; split clusters: {_total(done, 'split')}; manual"
-            f" steps: {_total(done, 'manual')}"
+            f"lost writes: {_total(results, 'lost')}; split clusters: {_total(results, 'split')}; manual"
+            f" steps: {_total(results, 'manual')}"
         ),
-        f"longest pause between two acknowledged writes: {longest:.1f} s",
-        f"acknowledged writes: {_total(done, 'writes')}",
+        f"longest pause between two acknowledged writes: {longest_pause:.1f} s",
+        f"acknowledged writes: {_total(results, 'writes')}",
     ]
-    seeds = [str(item["seed"]) for item in bad if item.get("seed") is not None]
+    seeds = [str(result["seed"]) for result in failed if result.get("seed") is not None]
     if seeds:
         lines.append(f"seeds that failed: {', '.join(seeds)}")
     return "\n".join(lines)
 
 
 def all_good(cases: Sequence[Case], known: Mapping[str, Result]) -> bool:
-    """Return whether every run was made and passed; False without cases."""
+    """Return whether every case has run and passed. Return False if there are no cases."""
     return bool(cases) and not remaining(cases, known)
 
 
@@ -132,16 +139,18 @@ def _row(case: Case, result: Result | None) -> str:
             f" {result['within']}"
         )
     pause, took = float(result.get("pause", 0)), float(result.get("took", 0))
-    codes = ",".join(str(item.get("code")) for item in result.get("attempts", ()))
+    codes = ",".join(str(attempt.get("code")) for attempt in result.get("attempts", ()))
     text = (
         f"{case.name:<34} {case.kind:<18} {result['outcome']:<7} {took:>6.0f} s  pause"
         f" {pause:>5.1f} s  exit codes {codes}"
     )
-    first = next(iter(result.get("problems", ())), "")
+    first_problem = next(iter(result.get("problems", ())), "")
     return text + (
-        f"\n    {first.splitlines()[0]}\n    {result.get('evidence', '')}" if first else ""
+        f"\n    {first_problem.splitlines()[0]}\n    {result.get('evidence', '')}"
+        if first_problem
+        else ""
     )
 
 
 def _total(items: Iterable[Result], key: str) -> int:
-    return sum(int(item.get(key, 0)) for item in items)
+    return sum(int(result.get(key, 0)) for result in items)

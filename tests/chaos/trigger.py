@@ -1,8 +1,8 @@
-"""Define the moment of a fault: a line in the event log, or seconds after the start.
+"""Define when a fault is injected: at a line in the event log, or some seconds after the start.
 
-The functions are pure. The event log holds lines with a source: the runner's progress, the master's
-events, the states of etcd members. Therefore a boundary between two steps is a text pattern, and a
-new boundary needs no new code.
+The functions are pure. Each line in the event log has a source: the runner's progress, the master's
+events, or the states of etcd members. A boundary between two steps is therefore a text pattern, and
+a new boundary needs no new code.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ RUNNER, EVENT, MEMBER, CLOCK = "runner", "event", "member", "clock"
 
 @dataclass(frozen=True)
 class Trigger:
-    """The moment ``delay`` seconds after a line of a source matches; the clock has no pattern."""
+    """Fires ``delay`` seconds after a line of ``source`` matches. ``CLOCK`` needs no pattern."""
 
     source: str
     pattern: str = ""
@@ -76,7 +76,7 @@ def after(seconds: float) -> Trigger:
 
 
 def event_line(text: str) -> str | None:
-    """Convert a line of ``salt-run state.event`` (tag, tabulator, JSON) to the form for triggers.
+    """Convert a line of ``salt-run state.event`` (tag, tab, JSON) to the form that triggers match.
 
     Return None for an event that no trigger uses.
     """

@@ -34,7 +34,7 @@ PREPARE_S = 120.0
 def outcome(status: int) -> str:
     """Return the outcome of a write from the HTTP status.
 
-    After an error of the server the outcome is unknown: etcd may have done the write.
+    After a server error the outcome is unknown: etcd may have applied the write.
     """
     if status in (200, 201):
         return OK
@@ -55,7 +55,7 @@ class Log:
 
 
 class Worker:
-    """A client of a server."""
+    """A client that keeps reading, and optionally writing, through one API server."""
 
     def __init__(self, name: str, server: str, client: Client, log: Log, writes: bool) -> None:
         self._name, self._server, self._client, self._log = name, server, client, log
@@ -65,10 +65,10 @@ class Worker:
     def run(self, stop: threading.Event) -> None:
         while not stop.is_set():
             key = random.choice(KEYS)
-            found = self.read(key)
-            if found is not None and self._writes:
-                found = self.write(key, found)
-            stop.wait(PAUSE_S * random.uniform(0.5, 1.5) if found else REST_S)
+            config_map = self.read(key)
+            if config_map is not None and self._writes:
+                config_map = self.write(key, config_map)
+            stop.wait(PAUSE_S * random.uniform(0.5, 1.5) if config_map else REST_S)
 
     def read(self, key: str) -> dict[str, Any] | None:
         return self._timed(READ, key, "GET", f"{COLLECTION}/{key}", None)
@@ -80,18 +80,18 @@ class Worker:
         return self._timed(WRITE, key, "PUT", f"{COLLECTION}/{key}", body)
 
     def create(self, key: str) -> bool:
-        """Create a key; return whether it exists then."""
-        # Each attempt needs its own value: etcd may have done the first of two attempts.
+        """Create a key. Return whether it exists afterwards."""
+        # Each attempt needs its own value: etcd may have applied the first of two attempts.
         self._count += 1
-        answer = self._timed(
+        response = self._timed(
             WRITE, key, "POST", COLLECTION, configmap(key, f"{self._name}-{self._count}")
         )
-        return answer is not None or self.read(key) is not None
+        return response is not None or self.read(key) is not None
 
     def _timed(
         self, kind: str, key: str, method: str, path: str, body: dict[str, Any] | None
     ) -> dict[str, Any] | None:
-        item: dict[str, Any] = {
+        record: dict[str, Any] = {
             "client": self._name,
             "server": self._server,
             "kind": kind,
@@ -99,25 +99,25 @@ class Worker:
         }
         if body is not None:
             expected = body["metadata"].get("resourceVersion")
-            item |= {
+            record |= {
                 "value": body["data"]["value"],
                 "expected": int(expected) if expected else None,
             }
-        item["invoked"] = time.monotonic()
-        answer: dict[str, Any] = {}
+        record["invoked"] = time.monotonic()
+        response: dict[str, Any] = {}
         try:
-            status, answer = self._client.call(method, path, body)
-            item["outcome"] = outcome(status)
+            status, response = self._client.call(method, path, body)
+            record["outcome"] = outcome(status)
         except NotSentError:
-            item["outcome"] = FAILED
+            record["outcome"] = FAILED
         except https.ERRORS:
-            item["outcome"] = UNKNOWN
-        item["returned"] = time.monotonic()
-        if item["outcome"] == OK:
-            item["revision"] = int(answer["metadata"]["resourceVersion"])
-            item.setdefault("value", answer.get("data", {}).get("value"))
-        self._log(item)
-        return answer if item["outcome"] == OK else None
+            record["outcome"] = UNKNOWN
+        record["returned"] = time.monotonic()
+        if record["outcome"] == OK:
+            record["revision"] = int(response["metadata"]["resourceVersion"])
+            record.setdefault("value", response.get("data", {}).get("value"))
+        self._log(record)
+        return response if record["outcome"] == OK else None
 
 
 def configmap(key: str, value: str, version: str | None = None) -> dict[str, Any]:
@@ -137,12 +137,12 @@ def prepare(client: Client, worker: Worker) -> None:
     deadline, reason = time.monotonic() + PREPARE_S, ""
     while time.monotonic() < deadline:
         try:
-            status, answer = client.call(
+            status, response = client.call(
                 "POST", "/api/v1/namespaces", {"metadata": {"name": NAMESPACE}}
             )
             if status in (201, 409) and all(worker.create(key) for key in KEYS):
                 return
-            reason = f"{status}: {answer.get('message')}"
+            reason = f"{status}: {response.get('message')}"
         except https.ERRORS as error:
             reason = str(error)
         time.sleep(0.5)
@@ -156,14 +156,14 @@ def main() -> int:
     parser.add_argument("server", nargs="+", metavar="NAME=ADDRESS")
     arguments = parser.parse_args()
     tls = https.context(arguments.keys, "kubernetes")
-    servers = dict(item.split("=") for item in arguments.server)
+    servers = dict(pair.split("=") for pair in arguments.server)
     stop = threading.Event()
     with arguments.log.open("a", encoding="utf-8") as file:
         log = Log(file)
-        first, address = next(iter(servers.items()))
+        first_server, address = next(iter(servers.items()))
         prepare(
             Client(address, PORT, tls),
-            Worker("first", first, Client(address, PORT, tls), log, True),
+            Worker("first", first_server, Client(address, PORT, tls), log, True),
         )
         threads = []
         for name, address in servers.items():

@@ -1,4 +1,4 @@
-"""Install the archive that ``make bundle`` builds on the lab's bootstrap node, as an operator does."""
+"""Install the archive from ``make bundle`` on the lab's bootstrap node, as an operator would."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Type the blocks of the pages into shells of the lab's hosts, literally.
+"""Run the manual's command blocks verbatim in shells on the lab's hosts.
 
-All blocks of a page that have the same host in their prompt are typed into one shell, so that a
-variable and a function of one block are there in the next. The shell's directory is empty and is
+All blocks of a page whose prompts name the same host run in one shell, so that variables and
+functions carry over from one block to the next. The shell starts in an empty directory, which is
 deleted at the end.
 """
 
@@ -24,13 +24,13 @@ from tests.documented import Block, Command, blocks
 from tests.lab.hosts import ENVIRONMENT, LAB, REPOSITORY
 from tests.recorded import problems
 
-# The hosts that the prompts of the pages name. An empty prompt is that of the bootstrap node.
+# The lab host for each prompt in the manual. An empty prompt means the bootstrap node.
 PLACES = {"": "bootstrap", "master": "bootstrap", "bootstrap": "bootstrap", "host": "worker-1"}
 # The blocks of the other pages are marked ``full``.
 FIRST_PAGE = "add-nodes.md"
 PATIENCE_S = 300
 _END = "END-OF-THE-COMMAND"
-# A block of such calls does the same each time, so it runs once in each situation.
+# A block of such calls always has the same effect, so it runs only once per situation.
 _PLAIN_CALL = re.compile(r"salt-run [^>|$;&]+")
 
 
@@ -60,12 +60,12 @@ class Shell:
     def type(self, command: str, timeout: float = PATIENCE_S) -> Done:
         """Run a command and return its result. The shell keeps what the command has defined."""
         assert self._process.stdin is not None
-        begin = self._errors.seek(0, os.SEEK_END)
+        stderr_offset = self._errors.seek(0, os.SEEK_END)
         script = f"{{ {command}\n}} </dev/null\nprintf '\\n{_END} %s\\n' $?\n"
         self._process.stdin.write(script.encode())
         self._process.stdin.flush()
         stdout, code = self._until_end(command, timeout)
-        self._errors.seek(begin)
+        self._errors.seek(stderr_offset)
         return Done(code, stdout, self._errors.read().decode(errors="replace"))
 
     def close(self) -> None:
@@ -80,15 +80,15 @@ class Shell:
     def _until_end(self, command: str, timeout: float) -> tuple[str, int]:
         assert self._process.stdout is not None
         deadline = time.monotonic() + timeout
-        printed = b""
+        output = b""
         with selectors.DefaultSelector() as selector:
             selector.register(self._process.stdout, selectors.EVENT_READ)
-            while not (end := re.search(rb"\n" + _END.encode() + rb" (\d+)\n$", printed)):
+            while not (end := re.search(rb"\n" + _END.encode() + rb" (\d+)\n$", output)):
                 assert selector.select(deadline - time.monotonic()), f"{command}: {timeout} s"
-                read = os.read(self._process.stdout.fileno(), 65536)
-                assert read, f"{command} ended the shell: {printed.decode(errors='replace')}"
-                printed += read
-        return printed[: end.start()].decode(errors="replace"), int(end[1])
+                chunk = os.read(self._process.stdout.fileno(), 65536)
+                assert chunk, f"{command} ended the shell: {output.decode(errors='replace')}"
+                output += chunk
+        return output[: end.start()].decode(errors="replace"), int(end[1])
 
 
 class Reader:
@@ -103,37 +103,39 @@ class Reader:
         """Type the commands of a block; compare the exit codes and the outputs."""
         assert block.commands
         for number, command in enumerate(block.commands, 1):
-            wanted = block.mark.code if number == len(block.commands) else 0
-            done = self._type(block, command)
-            assert done.code == wanted, (
-                f"{block}: {command.text} ended with {done.code}\n{done.stdout}\n{done.stderr}"
+            expected_code = block.mark.code if number == len(block.commands) else 0
+            result = self._type(block, command)
+            assert result.code == expected_code, (
+                f"{block}: {command.text} ended with {result.code}\n{result.stdout}\n{result.stderr}"
             )
-        differing = problems(block.shown, done.stdout)
-        assert not differing, "\n".join([f"{block}:", *differing])
+        differences = problems(block.shown, result.stdout)
+        assert not differences, "\n".join([f"{block}:", *differences])
 
     def _type(self, block: Block, command: Command) -> Done:
-        """Return the result of the command, or that of the same call in the same situation."""
-        call = (block.mark.situation, command.text)
-        is_plain = all(_PLAIN_CALL.fullmatch(item.text) for item in block.commands)
-        if call not in self._done or not is_plain:
-            self._done[call] = self._shell(block, command.where).type(command.text)
-        return self._done[call]
+        """Run the command, or reuse the result of the same plain call in the same situation."""
+        cache_key = (block.mark.situation, command.text)
+        is_plain = all(
+            _PLAIN_CALL.fullmatch(block_command.text) for block_command in block.commands
+        )
+        if cache_key not in self._done or not is_plain:
+            self._done[cache_key] = self._shell(block, command.where).type(command.text)
+        return self._done[cache_key]
 
     def _shell(self, block: Block, where: str) -> Shell:
-        place = PLACES.get(where, where)
-        key = (block.page, place)
+        host = PLACES.get(where, where)
+        key = (block.page, host)
         if key not in self._shells:
-            shell = self._shells[key] = Shell([LAB, "exec", place, "--"])
+            shell = self._shells[key] = Shell([LAB, "exec", host, "--"])
             self._stack.callback(shell.close)
-            made = shell.type('made=$(mktemp -d) && cd "$made" && echo "$made"')
-            assert made.code == 0, made
-            self._stack.callback(shell.type, f"cd / && rm -rf {made.stdout.strip()}")
+            mktemp_result = shell.type('made=$(mktemp -d) && cd "$made" && echo "$made"')
+            assert mktemp_result.code == 0, mktemp_result
+            self._stack.callback(shell.type, f"cd / && rm -rf {mktemp_result.stdout.strip()}")
         return self._shells[key]
 
 
 def cases(situation: str) -> Any:
     """Return the blocks of a situation as parameters; the ID is the page and the first command."""
-    found = [
+    parameters = [
         pytest.param(
             block,
             marks=() if block.page == FIRST_PAGE else pytest.mark.full,
@@ -142,10 +144,10 @@ def cases(situation: str) -> Any:
         for block in blocks()
         if block.mark.situation == situation
     ]
-    return pytest.mark.parametrize("block", found)
+    return pytest.mark.parametrize("block", parameters)
 
 
 def reader() -> Iterator[Reader]:
-    """Yield a reader, and end its shells."""
+    """Yield a reader, and close its shells afterwards."""
     with ExitStack() as shells:
         yield Reader(shells)

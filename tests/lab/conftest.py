@@ -32,14 +32,14 @@ LAST = "test_certificates.py"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the files of this directory by rank, then by name; one follows the file that it needs.
+    """Order this directory's files by rank, then by name, each after the file that it depends on.
 
     Tests of other directories keep their positions.
     """
-    places = [place for place, item in enumerate(items) if item.path.parent == HERE]
-    ordered = sorted((items[place] for place in places), key=_place)
-    for place, item in zip(places, ordered, strict=True):
-        items[place] = item
+    positions = [position for position, item in enumerate(items) if item.path.parent == HERE]
+    ordered = sorted((items[position] for position in positions), key=_place)
+    for position, item in zip(positions, ordered, strict=True):
+        items[position] = item
 
 
 def _place(item: pytest.Item) -> tuple[int, str, bool]:

@@ -43,9 +43,9 @@ READ_ONLY_CALLS = (
 def record_results(directory: Path) -> None:
     """Record the result and the exit code of each read-only call."""
     results = []
-    for call in READ_ONLY_CALLS:
-        exit_code, result, _ = runner(*call)
-        results.append({"call": call, "exit_code": exit_code, "result": result})
+    for arguments in READ_ONLY_CALLS:
+        exit_code, result, _ = runner(*arguments)
+        results.append({"call": arguments, "exit_code": exit_code, "result": result})
     _write_json(directory / "results.json", results)
 
 

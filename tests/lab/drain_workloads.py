@@ -92,7 +92,7 @@ def drainable():
 
 
 def blocking():
-    """Return workloads with which it does not."""
+    """Return workloads that block kubectl drain."""
     return [
         workload("strict"),
         budget("strict", "strict", 1),
@@ -131,10 +131,10 @@ def running(objects):
     kubectl("uncordon", NODE)
     mirror = api_object("v1", "Pod", "mirror", pod_template("mirror", nodeSelector=None)["spec"])
     on(NODE, "tee", STATIC_POD, stdin=json.dumps(mirror))
-    items = {"apiVersion": "v1", "kind": "List", "items": objects}
-    kubectl("create", "--filename=-", stdin=json.dumps(items))
-    with_pods = ("Deployment", "DaemonSet", "Job", "Pod")
-    expected = {item["metadata"]["name"] for item in objects if item["kind"] in with_pods}
+    object_list = {"apiVersion": "v1", "kind": "List", "items": objects}
+    kubectl("create", "--filename=-", stdin=json.dumps(object_list))
+    kinds_with_pods = ("Deployment", "DaemonSet", "Job", "Pod")
+    expected = {obj["metadata"]["name"] for obj in objects if obj["kind"] in kinds_with_pods}
 
     def is_settled(pod):
         name = pod["metadata"]["labels"][LABEL]
@@ -147,8 +147,8 @@ def running(objects):
     def budgets_are_current():
         budgets = get("poddisruptionbudgets", f"--selector={LABEL}")["items"]
         # The controller updates only one of the budgets that overlap, and the eviction reads none.
-        single = [item for item in budgets if not item["metadata"]["name"].startswith("overlap")]
-        return all(item["status"]["currentHealthy"] for item in single)
+        single = [obj for obj in budgets if not obj["metadata"]["name"].startswith("overlap")]
+        return all(obj["status"]["currentHealthy"] for obj in single)
 
     def remaining():
         return {original[uid] for pod in list_pods() if (uid := pod["metadata"]["uid"]) in original}

@@ -48,8 +48,8 @@ exec /usr/bin/python3 -BIS -c 'import sys; sys.version_info = (3, 8, 20); exec(c
 class Fault:
     """A fault and the check that must report it.
 
-    ``words`` appear in the finding. The checks run on ``nodes``; ``on`` are the nodes among them
-    whose findings are expected.
+    ``words`` must appear in the finding. The checks run on ``nodes``. ``on`` lists those of them
+    that should have a finding, and defaults to all.
     """
 
     check: str
@@ -138,7 +138,7 @@ def mounted(host: str, target: str, options: str) -> Make:
 
 
 def service(host: str, source: str) -> Make:
-    """Run a Python program, and wait for its message to systemd that it is ready."""
+    """Run a Python program as a systemd service, and wait until it reports readiness."""
     start = "systemd-run --quiet --collect --unit=fault --service-type=notify --property=NotifyAccess=all python3 -c"
     return shell(host, f"{start} '{source}'", "systemctl stop fault")
 
@@ -246,7 +246,7 @@ def merged(old: Any, new: Any) -> Any:
 
 
 def minion_key(directory: str, minion: str) -> Make:
-    """Store another minion's key under this name at the master."""
+    """Store another minion's key under this name on the master."""
     location = f"{MASTER_KEYS}/{directory}/{minion}"
     return shell("bootstrap", f"cp {MASTER_KEYS}/minions/bootstrap {location}", f"rm {location}")
 

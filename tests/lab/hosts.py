@@ -1,4 +1,4 @@
-"""Access to the lab for the tests, through its command line alone."""
+"""Helpers that control the lab, using only its command line."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ETCDCTL = (
     "etcdctl --endpoints=https://127.0.0.1:2379 --cacert=/etc/kubernetes/pki/etcd/ca.crt "
     "--cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt --key=/etc/kubernetes/pki/etcd/healthcheck-client.key"
 )
-# The command of the documentation that enters the Salt master's container.
+# The documented command for entering the Salt master's container.
 EXEC = (
     "kubectl",
     "exec",
@@ -52,7 +52,7 @@ def on(
     host: str, *command: str, stdin: str | None = None, timeout: float = 300, check: bool = True
 ) -> Done:
     """Run a command in a host and capture what it prints."""
-    done = subprocess.run(
+    process = subprocess.run(
         [LAB, "exec", host, "--", *command],
         env=ENVIRONMENT,
         input=stdin,
@@ -61,11 +61,11 @@ def on(
         timeout=timeout,
         check=False,
     )
-    if check and done.returncode:
+    if check and process.returncode:
         raise AssertionError(
-            f"{host}: {' '.join(command)} ended with {done.returncode}\n{done.stdout}\n{done.stderr}"
+            f"{host}: {' '.join(command)} ended with {process.returncode}\n{process.stdout}\n{process.stderr}"
         )
-    return done
+    return process
 
 
 def inside(*command: str, check: bool = True) -> Done:
@@ -85,7 +85,7 @@ def get(*words: str) -> Any:
 
 def runner(function: str, *arguments: str, timeout: float = 900) -> tuple[int, Any, Done]:
     """Call a runner function; return its exit code, its JSON document and the process result."""
-    done = on(
+    process = on(
         "bootstrap",
         "salt-run",
         "--out=json",
@@ -94,18 +94,18 @@ def runner(function: str, *arguments: str, timeout: float = 900) -> tuple[int, A
         timeout=timeout,
         check=False,
     )
-    if done.returncode:
+    if process.returncode:
         # pytest shortens a result in an assertion message, but shows the log of a failed test.
-        stdout = done.stdout[:MAX_LOGGED_CHARACTERS]
-        stderr = done.stderr[-MAX_LOGGED_CHARACTERS:]
-        log.warning("%s exited with %d:\n%s\n%s", function, done.returncode, stdout, stderr)
-    return done.returncode, json.loads(done.stdout), done
+        stdout = process.stdout[:MAX_LOGGED_CHARACTERS]
+        stderr = process.stderr[-MAX_LOGGED_CHARACTERS:]
+        log.warning("%s exited with %d:\n%s\n%s", function, process.returncode, stdout, stderr)
+    return process.returncode, json.loads(process.stdout), process
 
 
 def running() -> dict[str, Any] | None:
     """Return the active or interrupted run that ``status`` reports."""
-    found: dict[str, Any] | None = runner("status", "certificates=False")[1]["now"]
-    return found
+    current_run: dict[str, Any] | None = runner("status", "certificates=False")[1]["now"]
+    return current_run
 
 
 def kill_master() -> None:
@@ -125,7 +125,7 @@ def until(what: str, holds: Callable[[], Any], timeout: float = 300, pause: floa
 
 
 def restart_master(*minions: str) -> None:
-    """Restart the Salt master and wait until these minions answer it again."""
+    """Restart the Salt master and wait until these minions respond again."""
     on("bootstrap", "salt-master-container", "restart", timeout=300)
     on("bootstrap", "salt-master-container", "wait", timeout=300)
     ping = ("salt", "--timeout=5", "--list", ",".join(minions), "test.ping")
@@ -133,19 +133,19 @@ def restart_master(*minions: str) -> None:
 
 
 def others(warnings: Sequence[str]) -> list[str]:
-    """Return the warnings but the one about an option that MetalK8s sets."""
-    return [text for text in warnings if not text.startswith("no_host_keys is set")]
+    """Return all warnings except the one about ``no_host_keys``, which MetalK8s sets."""
+    return [warning for warning in warnings if not warning.startswith("no_host_keys is set")]
 
 
 def names(items: Sequence[Any] | dict[str, Any]) -> list[str]:
     """Return the sorted names of Kubernetes objects."""
-    found = items["items"] if isinstance(items, dict) else items
-    return sorted(item["metadata"]["name"] for item in found)
+    objects = items["items"] if isinstance(items, dict) else items
+    return sorted(obj["metadata"]["name"] for obj in objects)
 
 
 def is_true(item: dict[str, Any], condition: str) -> bool:
     """Return whether a condition of a Node or Pod is True."""
     return any(
-        one["type"] == condition and one["status"] == "True"
-        for one in item["status"].get("conditions", ())
+        entry["type"] == condition and entry["status"] == "True"
+        for entry in item["status"].get("conditions", ())
     )

@@ -30,8 +30,8 @@ def imitation_lab(nodes):
 
 def members():
     """Return the members of etcd."""
-    listed = on("bootstrap", *ETCDCTL.split(), "member", "list", "--write-out=json").stdout
-    return json.loads(listed)["members"]
+    output = on("bootstrap", *ETCDCTL.split(), "member", "list", "--write-out=json").stdout
+    return json.loads(output)["members"]
 
 
 def count_dns_rollouts():
@@ -40,6 +40,6 @@ def count_dns_rollouts():
 
 def run_successfully(function, *arguments):
     """Call a runner function, require exit code 0, and return its result."""
-    code, result, done = runner(function, *arguments, timeout=1800)
-    assert code == 0, json.dumps(result, indent=1)[-5000:] + done.stderr[-3000:]
+    code, result, process = runner(function, *arguments, timeout=1800)
+    assert code == 0, json.dumps(result, indent=1)[-5000:] + process.stderr[-3000:]
     return result

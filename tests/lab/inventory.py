@@ -81,10 +81,10 @@ def without_times(inventories: Mapping[str, Inventory]) -> dict[str, Inventory]:
     """
     return {
         host: {
-            **found,
-            "files": {path: {"what": entry["what"]} for path, entry in found["files"].items()},
+            **inventory,
+            "files": {path: {"what": entry["what"]} for path, entry in inventory["files"].items()},
         }
-        for host, found in inventories.items()
+        for host, inventory in inventories.items()
     }
 
 
@@ -106,10 +106,12 @@ def _of_host(host: str, before: Inventory, after: Inventory) -> Iterator[str]:
 def _quiet(host: str, mode: str) -> Inventory:
     deadline = time.monotonic() + PATIENCE_S
     while True:
-        found: Inventory = json.loads(on(host, "python3", "-", mode, stdin=SCRIPT).stdout)
+        inventory: Inventory = json.loads(on(host, "python3", "-", mode, stdin=SCRIPT).stdout)
         sessions = [
-            words for words in found["processes"] if " sshd" in words and "[listener]" not in words
+            command_line
+            for command_line in inventory["processes"]
+            if " sshd" in command_line and "[listener]" not in command_line
         ]
         if not sessions or time.monotonic() > deadline:
-            return found
+            return inventory
         time.sleep(0.2)

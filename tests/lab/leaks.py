@@ -86,8 +86,9 @@ print(json.dumps({"found": sorted(found), "kept": kept, "seen": seen}))
 class Found:
     """The result of a search.
 
-    ``leaks`` are places with the file that the secret belongs in. ``pillars`` are the pillar caches
-    that are meant to hold secrets.
+    Each entry of ``leaks`` names where a secret was found and the file that it belongs in.
+    ``pillars`` are the pillar caches, which are meant to hold secrets. ``seen`` counts the sources
+    searched on each host.
     """
 
     leaks: list[str] = field(default_factory=list)
@@ -98,18 +99,19 @@ class Found:
 def secrets(hosts: Sequence[str]) -> dict[str, list[str]]:
     """Return pieces of every secret, by host and path."""
     paths = {host: on(host, "sh", "-c", SECRET).stdout.split() for host in hosts}
-    found = {
+    fragments = {
         f"{host}:{path}": pieces(on(host, "cat", path).stdout)
         for host in hosts
         for path in paths[host]
     }
-    return {label: lines for label, lines in found.items() if lines}
+    return {label: lines for label, lines in fragments.items() if lines}
 
 
 def pieces(text: str) -> list[str]:
-    """Return the lines of a private key that hold nothing of its public key.
+    """Return the fragments of a secret file to search for.
 
-    Return the key of an encryption configuration.
+    For a private key, these are the lines that contain no part of its public key. For an encryption
+    configuration, they are its keys.
     """
     stripped = [line.strip() for line in text.splitlines()]
     if "PRIVATE KEY" not in text:
@@ -126,17 +128,21 @@ def pieces(text: str) -> list[str]:
 def search(hosts: Sequence[str], wanted: dict[str, list[str]]) -> Found:
     """Return every place on these hosts that holds one of these secrets."""
     result = Found()
-    question = json.dumps({"secrets": wanted, "places": PLACES, "pillars": PILLARS})
+    request = json.dumps({"secrets": wanted, "places": PLACES, "pillars": PILLARS})
     for host in hosts:
         on(host, "tee", PROGRAM, stdin=SEARCH)
-        answer: dict[str, Any] = json.loads(
-            on(host, "python3", PROGRAM, stdin=question, timeout=600).stdout
+        response: dict[str, Any] = json.loads(
+            on(host, "python3", PROGRAM, stdin=request, timeout=600).stdout
         )
         result.leaks += [
-            f"{host}: {where} holds what belongs in {label}" for where, label in answer["found"]
+            f"{host}: {location} holds what belongs in {label}"
+            for location, label in response["found"]
         ]
         result.pillars.update(
-            {f"{host}:{where}": tuple(kept) for where, kept in answer["kept"].items()}
+            {
+                f"{host}:{location}": tuple(cache_details)
+                for location, cache_details in response["kept"].items()
+            }
         )
-        result.seen[host] = answer["seen"]
+        result.seen[host] = response["seen"]
     return result

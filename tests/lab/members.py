@@ -11,9 +11,9 @@ MEMBERS = ["bootstrap", "cp-1", "cp-2"]
 
 def voters() -> list[str]:
     """Return the voters that the member on bootstrap lists."""
-    words = [*ETCDCTL.split(), "member", "list", "--write-out=json"]
-    listed = json.loads(kubectl("--namespace=kube-system", "exec", "etcd-bootstrap", "--", *words))[
-        "members"
-    ]
-    assert not any(member.get("isLearner") for member in listed)
-    return sorted(str(member["name"]) for member in listed)
+    command = [*ETCDCTL.split(), "member", "list", "--write-out=json"]
+    members = json.loads(
+        kubectl("--namespace=kube-system", "exec", "etcd-bootstrap", "--", *command)
+    )["members"]
+    assert not any(member.get("isLearner") for member in members)
+    return sorted(str(member["name"]) for member in members)

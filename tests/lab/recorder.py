@@ -10,8 +10,8 @@ from tests.lab.hosts import on
 UNIT = "event-recorder"
 SCRIPT = "/root/recorder.py"
 EVENTS = "/root/events.jsonl"
-# A master of MetalK8s has no such file: all its configuration is in master.d beside it.
-# After a restart of the master, the recorder connects again.
+# MetalK8s has no /etc/salt/master: all its configuration is in /etc/salt/master.d. The recorder
+# reconnects after a restart of the master.
 PROGRAM = f"""
 import json, os
 import salt.config, salt.utils.event

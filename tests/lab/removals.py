@@ -1,4 +1,4 @@
-"""Checks that the tests of removals share."""
+"""Assertions shared by the removal tests."""
 
 from __future__ import annotations
 
@@ -10,16 +10,21 @@ from tests.lab.hosts import on, runner
 
 def succeeded(function: str, *arguments: str) -> dict[str, Any]:
     """Call a runner function that must succeed, and return its report."""
-    code, report, done = runner(function, *arguments)
-    assert code == 0, json.dumps(report, indent=1)[-5000:] + done.stderr[-3000:]
-    took = {step["name"]: step["elapsed"] for node in report["nodes"] for step in node["steps"]}
-    print(f"\n{function} {' '.join(arguments)} took {report['elapsed']:.1f} s: " + json.dumps(took))
+    code, report, process = runner(function, *arguments)
+    assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
+    step_durations = {
+        step["name"]: step["elapsed"] for node in report["nodes"] for step in node["steps"]
+    }
+    print(
+        f"\n{function} {' '.join(arguments)} took {report['elapsed']:.1f} s: "
+        + json.dumps(step_durations)
+    )
     return dict(report)
 
 
 def is_blank(host: str) -> None:
     """Check that the host has no process or file of the cluster, except the epoch file."""
-    left = on(
+    leftovers = on(
         host, "sh", "-c",
         "ls -d /etc/kubernetes /etc/salt/minion /etc/salt/pki/minion /var/lib/cni /etc/systemd/system/kubelet.service; "
         "ls -A /var/lib/etcd /var/lib/kubelet /var/lib/containerd | grep -v :; "
@@ -28,5 +33,5 @@ def is_blank(host: str) -> None:
         "grep -E ' /var/lib/kubelet/| /run/containerd/' /proc/self/mounts",
         check=False,
     ).stdout  # fmt: skip
-    assert left.strip() == "", left
+    assert leftovers.strip() == "", leftovers
     assert on(host, "cat", "/etc/metalk8s/expand-epoch").stdout.strip().isdigit()

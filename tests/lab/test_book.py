@@ -47,32 +47,32 @@ def declaration_stays(block: Block, declared: str) -> Iterator[None]:
 
 @pytest.fixture(scope="class")
 def broken() -> Iterator[None]:
-    """Let worker-1 have no room for the file that a deployment writes first."""
+    """Leave no room on worker-1 for the first file that a deployment writes."""
     with faults.mounted("worker-1", "/etc/sysctl.d", "nr_inodes=1")():
         yield
 
 
 @pytest.fixture(scope="class")
 def active() -> Iterator[None]:
-    """Let another run hold the lock, which deploys two nodes again, one after the other."""
-    words = ("expand", "infra-1,worker-1", "redeploy=True", "max_parallel=1")
+    """Hold the lock with another run, which redeploys two nodes one after the other."""
+    arguments = ("expand", "infra-1,worker-1", "redeploy=True", "max_parallel=1")
     with ThreadPoolExecutor(1) as pool:
-        run = pool.submit(runner, *words)
+        run = pool.submit(runner, *arguments)
         until("the run to hold the lock", lambda: "bootstrap_" in kubectl(*LEASE, "--output=yaml"))
         yield
-        code, report, done = run.result()
-    assert code == 0, f"{report}\n{done.stderr}"
+        code, report, process = run.result()
+    assert code == 0, f"{report}\n{process.stderr}"
 
 
 def nodes() -> dict[str, Any]:
-    """Return what the API holds of each Node that an operator or this project decides."""
+    """Return the labels, taints and cordon of each Node: what operators and this project set."""
     return {
-        item["metadata"]["name"]: (
-            item["metadata"]["labels"],
-            item["spec"].get("taints"),
-            item["spec"].get("unschedulable"),
+        node["metadata"]["name"]: (
+            node["metadata"]["labels"],
+            node["spec"].get("taints"),
+            node["spec"].get("unschedulable"),
         )
-        for item in get("nodes")["items"]
+        for node in get("nodes")["items"]
     }
 
 

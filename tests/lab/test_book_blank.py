@@ -1,4 +1,4 @@
-"""Type the blocks of the book that are marked ``run: on blank hosts``.
+"""Run the blocks of the manual that are marked ``run: on blank hosts``.
 
 The tests need a bootstrap node and the declared hosts, which no test has deployed yet. They change
 nothing.

@@ -82,16 +82,16 @@ def test_bare_master_has_no_runner() -> None:
 
 def test_check_changes_nothing() -> None:
     before = container()
-    out = install("--check")
-    assert f"would write {CONFIGURATION}" in out
+    output = install("--check")
+    assert f"would write {CONFIGURATION}" in output
     assert container() == before
     assert on("bootstrap", "test", "-e", CONFIGURATION, check=False).returncode != 0
 
 
 def test_install_ends_with_status_of_declared_nodes() -> None:
-    out = install()
-    assert "restarting the Salt master" in out
-    status = out.partition("$ salt-run metalk8s_expand.status\n")[2]
+    output = install()
+    assert "restarting the Salt master" in output
+    status = output.partition("$ salt-run metalk8s_expand.status\n")[2]
     # The declaration was there before, and the top file of ./install assigns it to the master.
     assert "bootstrap" in status
     assert "worker-1" in status
@@ -104,9 +104,9 @@ def test_install_ends_with_status_of_declared_nodes() -> None:
 
 def test_second_install_changes_nothing() -> None:
     before = container()
-    out = install()
-    assert "nothing to do" in out
-    assert "restarting" not in out
+    output = install()
+    assert "nothing to do" in output
+    assert "restarting" not in output
     assert container() == before
 
 
@@ -193,8 +193,8 @@ def test_installer_killed_after_restart_is_completed(tmp_path: Path) -> None:
 
 
 def test_uninstall_leaves_declaration_and_nothing_else() -> None:
-    out = install("--uninstall")
-    assert "metalk8s-expand is uninstalled" in out
+    output = install("--uninstall")
+    assert "metalk8s-expand is uninstalled" in output
     assert on("bootstrap", "ls", BASE).stdout.split() == ["pillar"]
     assert on("bootstrap", "ls", PILLAR).stdout.split() == ["metalk8s_expand.sls", "top.sls"]
     result = inside("salt-run", "metalk8s_expand.status", check=False)

@@ -34,7 +34,7 @@ Told = dict[str, dict[str, dict[str, Any]]]
 
 
 class Story:
-    """State that one test leaves to the next."""
+    """State that is passed from one test to the next."""
 
     first: Told
     containers: dict[str, str]
@@ -47,9 +47,9 @@ def story() -> Iterator[Story]:
     At the end, restore the description of the cluster and renew all short-lived certificates.
     """
     before = on("bootstrap", "cat", CLUSTER).stdout
-    made = Story()
-    made.containers = containers()
-    yield made
+    shared_state = Story()
+    shared_state.containers = containers()
+    yield shared_state
     on("bootstrap", "tee", CLUSTER, stdin=before)
     renew()
 
@@ -57,23 +57,25 @@ def story() -> Iterator[Story]:
 def describe(**changes: Any) -> None:
     """Set keys of ``metalk8s:cluster``; None removes one."""
     data = json.loads(on("bootstrap", "cat", CLUSTER).stdout)
-    found = {**data["metalk8s"]["cluster"], **changes}
-    data["metalk8s"]["cluster"] = {key: value for key, value in found.items() if value is not None}
+    settings = {**data["metalk8s"]["cluster"], **changes}
+    data["metalk8s"]["cluster"] = {
+        key: value for key, value in settings.items() if value is not None
+    }
     on("bootstrap", "tee", CLUSTER, stdin=json.dumps(data, indent=1))
 
 
 def renew() -> list[str]:
     """Run the renewal as documented; return the IDs of the states that changed something."""
-    words = [
+    arguments = [
         "state.orchestrate",
         "metalk8s.orchestrate.renew_certificates",
         f"saltenv={SALTENV}",
     ]
     started = time.monotonic()
-    done = on("bootstrap", "salt-run", "--out=json", *words, timeout=900, check=False)
+    process = on("bootstrap", "salt-run", "--out=json", *arguments, timeout=900, check=False)
     print(f"\nthe renewal took {time.monotonic() - started:.1f} s")
-    assert done.stdout.strip().startswith("{"), done.stdout[-2000:] + done.stderr[-2000:]
-    states = next(iter(json.loads(done.stdout)["data"].values()))
+    assert process.stdout.strip().startswith("{"), process.stdout[-2000:] + process.stderr[-2000:]
+    states = next(iter(json.loads(process.stdout)["data"].values()))
     assert isinstance(states, dict), states
     failed = {name: state for name, state in states.items() if not state["result"]}
     assert not failed, json.dumps(failed, indent=1)[-6000:]
@@ -86,14 +88,18 @@ def renew() -> list[str]:
 
 def told() -> Told:
     """Return the certificates that every node reports, without the CAs."""
-    done = on(
+    process = on(
         "bootstrap", "salt", "--out=json", "--static", "*", "metalk8s_expand_host.certificates"
     )
-    found = json.loads(done.stdout)
-    assert sorted(found) == names(get("nodes"))
+    responses = json.loads(process.stdout)
+    assert sorted(responses) == names(get("nodes"))
     return {
-        node: {purpose: entry for purpose, entry in answer.items() if purpose not in AUTHORITIES}
-        for node, answer in found.items()
+        node: {
+            purpose: entry
+            for purpose, entry in node_certificates.items()
+            if purpose not in AUTHORITIES
+        }
+        for node, node_certificates in responses.items()
     }
 
 
@@ -103,8 +109,8 @@ def moments(certificates: Told, key: str) -> dict[tuple[str, str], float]:
         (node, purpose): datetime.datetime.fromisoformat(
             entry[key].replace("Z", "+00:00")
         ).timestamp()
-        for node, answer in certificates.items()
-        for purpose, entry in answer.items()
+        for node, node_certificates in certificates.items()
+        for purpose, entry in node_certificates.items()
     }
 
 
@@ -112,8 +118,8 @@ def served_problems(certificates: Told) -> list[str]:
     """Return ports that serve another certificate than the file, and keys that do not match."""
     return [
         f"{node} {purpose}: {entry}"
-        for node, answer in certificates.items()
-        for purpose, entry in answer.items()
+        for node, node_certificates in certificates.items()
+        for purpose, entry in node_certificates.items()
         if entry.get("key") != "fits"
         or entry.get("served", entry).get("serial") != entry.get("serial")
     ]
@@ -137,9 +143,9 @@ def proxies() -> dict[str, str]:
 def reach(place: tuple[str, str, str]) -> None:
     """Get logs of a Pod and run a command in it, through one API server to one kubelet."""
     server, node, pod = place
-    through = (f"--server=https://{server}:6443", "--namespace=kube-system")
-    assert kubectl(*through, "logs", pod, "--tail=1").strip(), f"logs on {node} through {server}"
-    assert "Kubernetes" in kubectl(*through, "exec", pod, "--", "kube-proxy", "--version"), (
+    options = (f"--server=https://{server}:6443", "--namespace=kube-system")
+    assert kubectl(*options, "logs", pod, "--tail=1").strip(), f"logs on {node} through {server}"
+    assert "Kubernetes" in kubectl(*options, "exec", pod, "--", "kube-proxy", "--version"), (
         f"exec on {node} through {server}"
     )
 
@@ -151,25 +157,25 @@ def let_notice(server: str) -> None:
     closes every connection to a kubelet, this one too (client-go, transport/cert_rotation.go). The
     next connection works.
     """
-    words = [
+    arguments = [
         f"--server=https://{server}:6443",
         "--namespace=kube-system",
         "exec",
         next(iter(proxies().values())),
     ]
-    done = on("bootstrap", "kubectl", *words, "--", "kube-proxy", "--version", check=False)
+    process = on("bootstrap", "kubectl", *arguments, "--", "kube-proxy", "--version", check=False)
     print(
-        f"the first connection through {server} after the renewal: {'works' if not done.returncode else done.stderr.strip()}"
+        f"the first connection through {server} after the renewal: {'works' if not process.returncode else process.stderr.strip()}"
     )
-    assert done.returncode == 0 or CLOSED in done.stderr, done.stderr
+    assert process.returncode == 0 or CLOSED in process.stderr, process.stderr
 
 
 def everything_works(servers: tuple[str, ...], pod: str) -> None:
     """Check every kubelet through these API servers, a new Pod, and three healthy etcd voters."""
-    places = [(server, node, name) for server in servers for node, name in proxies().items()]
-    assert {node for _, node, _ in places} == set(names(get("nodes")))
+    targets = [(server, node, name) for server in servers for node, name in proxies().items()]
+    assert {node for _, node, _ in targets} == set(names(get("nodes")))
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(reach, places))
+        list(pool.map(reach, targets))
     kubectl(
         "run",
         pod,
@@ -187,29 +193,29 @@ def everything_works(servers: tuple[str, ...], pod: str) -> None:
     finally:
         kubectl("delete", "pod", pod, "--wait=false")
     etcd = ["--namespace=kube-system", "exec", "etcd-bootstrap", "--", *ETCDCTL.split()]
-    listed = json.loads(kubectl(*etcd, "member", "list", "--write-out=json"))["members"]
-    assert sorted(member["name"] for member in listed) == MEMBERS
-    assert not any(member.get("isLearner") for member in listed)
+    members = json.loads(kubectl(*etcd, "member", "list", "--write-out=json"))["members"]
+    assert sorted(member["name"] for member in members) == MEMBERS
+    assert not any(member.get("isLearner") for member in members)
     health = json.loads(kubectl(*etcd, "endpoint", "health", "--cluster", "--write-out=json"))
-    assert [item["health"] for item in health] == [True] * 3
+    assert [endpoint["health"] for endpoint in health] == [True] * 3
 
 
-def test_renewal_of_long_certificates_changes_nothing(story: Story) -> None:
-    """Renew certificates of a year: no change; ``status`` reports when they expire."""
+def test_renewal_leaves_long_lived_certificates_unchanged(story: Story) -> None:
+    """One-year certificates are not due for renewal, and ``status`` reports when they expire."""
     before = told()
     assert served_problems(before) == []
     assert renew() == []
     assert moments(told(), "not_before") == moments(before, "not_before")
-    code, found, _ = runner("status")
+    code, status, _ = runner("status")
     assert code == 0
-    assert sorted(found["certificates"]) == names(get("nodes"))
-    assert all(row["days_left"] > 30 for row in found["certificates"].values()), found[
+    assert sorted(status["certificates"]) == names(get("nodes"))
+    assert all(row["days_left"] > 30 for row in status["certificates"].values()), status[
         "certificates"
     ]
-    assert found["nodes"]["cp-1"]["certificates"] == found["certificates"]["cp-1"]
+    assert status["nodes"]["cp-1"]["certificates"] == status["certificates"]["cp-1"]
 
 
-def test_renewal_for_ten_minutes_is_reported_by_health(story: Story) -> None:
+def test_health_reports_certificates_that_expire_in_ten_minutes(story: Story) -> None:
     """Renew every certificate for ten minutes.
 
     ``status`` reports the remaining days, and ``health`` fails for this reason alone.
@@ -218,26 +224,26 @@ def test_renewal_for_ten_minutes_is_reported_by_health(story: Story) -> None:
     describe(certificate_days=MINUTES / 1440, certificate_renew_days=400)
     assert len(renew()) > 0
     story.first = told()
-    ends = moments(story.first, "not_after")
-    assert all(0 < end - time.time() <= MINUTES * 60 for end in ends.values())
-    assert set(ends) == set(moments(before, "not_after"))
+    expiry_times = moments(story.first, "not_after")
+    assert all(0 < expiry - time.time() <= MINUTES * 60 for expiry in expiry_times.values())
+    assert set(expiry_times) == set(moments(before, "not_after"))
     serials = {
         (node, purpose): entry["serial"]
-        for node, answer in before.items()
-        for purpose, entry in answer.items()
+        for node, node_certificates in before.items()
+        for purpose, entry in node_certificates.items()
     }
     assert all(
         story.first[node][purpose]["serial"] != serial
         for (node, purpose), serial in serials.items()
     )
     assert served_problems(story.first) == []
-    _, found, _ = runner("status")
+    _, status, _ = runner("status")
     assert all(
-        row["days_left"] <= round(MINUTES / 1440, 2) for row in found["certificates"].values()
-    ), found["certificates"]
+        row["days_left"] <= round(MINUTES / 1440, 2) for row in status["certificates"].values()
+    ), status["certificates"]
     code, result, _ = runner("health")
     assert code == 8
-    assert len(result["error"]["problems"]) == len(ends)
+    assert len(result["error"]["problems"]) == len(expiry_times)
     assert all(" expires on " in problem for problem in result["error"]["problems"]), result[
         "error"
     ]["text"]
@@ -247,13 +253,13 @@ def test_certificates_with_minutes_left_are_renewed(story: Story) -> None:
     """Renew with the default of a year: certificates with minutes left are due."""
     describe(certificate_days=None, certificate_renew_days=None)
     assert len(renew()) > 0
-    second = told()
-    assert served_problems(second) == []
-    old, new = moments(story.first, "not_before"), moments(second, "not_before")
-    longest = max(new[key] - old[key] for key in old)
-    print(f"at most {longest:.0f} s between both signatures")
-    assert 0 < longest < MINUTES * 60 - NOTICED_S, "the clients would notice too late"
-    assert min(moments(second, "not_after").values()) > time.time() + 300 * 86400
+    renewed = told()
+    assert served_problems(renewed) == []
+    old, new = moments(story.first, "not_before"), moments(renewed, "not_before")
+    max_interval_s = max(new[key] - old[key] for key in old)
+    print(f"at most {max_interval_s:.0f} s between both signatures")
+    assert 0 < max_interval_s < MINUTES * 60 - NOTICED_S, "the clients would notice too late"
+    assert min(moments(renewed, "not_after").values()) > time.time() + 300 * 86400
     for server in SERVERS:
         let_notice(server)
     everything_works(SERVERS[:1], "renewed-in-time")
@@ -261,10 +267,10 @@ def test_certificates_with_minutes_left_are_renewed(story: Story) -> None:
 
 def test_cluster_works_after_first_certificates_expired(story: Story) -> None:
     """No process uses an expired certificate, and no control-plane Pod was restarted for that."""
-    end = max(moments(story.first, "not_after").values())
-    while time.time() < end + 10:
+    last_expiry = max(moments(story.first, "not_after").values())
+    while time.time() < last_expiry + 10:
         assert kubectl("get", "--raw", "/readyz") == "ok"
-        time.sleep(min(15, max(1, end + 10 - time.time())))
+        time.sleep(min(15, max(1, last_expiry + 10 - time.time())))
     everything_works(SERVERS, "after-the-end")
     assert served_problems(told()) == []
     code, result, _ = runner("health")
@@ -272,15 +278,15 @@ def test_cluster_works_after_first_certificates_expired(story: Story) -> None:
     assert containers() == story.containers
 
 
-def test_control_plane_logs_show_no_refusal_after_expiry(story: Story) -> None:
+def test_control_plane_logs_show_no_authentication_error_after_expiry(story: Story) -> None:
     """Search the logs of all static Pods since the first certificates expired."""
     since = int(time.time() - max(moments(story.first, "not_after").values()))
     for pod in story.containers:
         lines = kubectl(
             "--namespace=kube-system", "logs", pod, f"--since={max(1, since)}s"
         ).splitlines()
-        found = [line for line in lines if any(word in line for word in REFUSED)]
-        assert found == [], f"{pod}: {found[:5]}"
+        error_lines = [line for line in lines if any(word in line for word in REFUSED)]
+        assert error_lines == [], f"{pod}: {error_lines[:5]}"
 
 
 def test_second_renewal_changes_nothing(story: Story) -> None:
@@ -288,11 +294,11 @@ def test_second_renewal_changes_nothing(story: Story) -> None:
     assert renew() == []
 
 
-def test_renewal_of_single_node_leaves_other_nodes(story: Story) -> None:
+def test_renewal_of_single_node_leaves_other_nodes_unchanged(story: Story) -> None:
     """The renewal of worker-1 changes no certificate of another node."""
     describe(certificate_renew_days=400)
     before = moments(told(), "not_before")
-    words = [
+    arguments = [
         "state.orchestrate",
         "metalk8s.orchestrate.renew_certificates",
         f"saltenv={SALTENV}",
@@ -300,12 +306,12 @@ def test_renewal_of_single_node_leaves_other_nodes(story: Story) -> None:
     on(
         "bootstrap",
         "salt-run",
-        *words,
+        *arguments,
         'pillar={"orchestrate": {"node_name": "worker-1"}}',
         timeout=300,
     )
     after = moments(told(), "not_before")
     describe(certificate_renew_days=None)
     assert {
-        node for (node, purpose), moment in after.items() if moment != before[node, purpose]
+        node for (node, purpose), issued_at in after.items() if issued_at != before[node, purpose]
     } == {"worker-1"}

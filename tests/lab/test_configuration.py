@@ -29,9 +29,9 @@ def pillar() -> Iterator[str]:
 
 def configuration() -> dict[str, dict[str, object]]:
     """Return the values that ``status`` shows, with their sources."""
-    code, found, _ = runner("status")
-    assert code == 0, found
-    values: dict[str, dict[str, object]] = found["configuration"]["cluster"]
+    code, status, _ = runner("status")
+    assert code == 0, status
+    values: dict[str, dict[str, object]] = status["configuration"]["cluster"]
     return values
 
 
@@ -50,27 +50,27 @@ def test_status_shows_networks_and_ca_of_bootstrap_file() -> None:
 
 
 @pytest.mark.full
-def test_nodes_with_nothing_below_is_no_mistake(pillar: str) -> None:
+def test_empty_nodes_key_is_valid(pillar: str) -> None:
     declared = yaml.safe_load(pillar)
     declared["metalk8s_expand"]["nodes"] = None
     on("bootstrap", "tee", PILLAR, stdin=yaml.safe_dump(declared).replace(" null\n", "\n"))
     for function in ("status", "plan", "health"):
-        code, found, _ = runner(function)
-        assert code == 0, found
-    # The bootstrap node is refused for what it is.
-    code, found, _ = runner("remove_node", "bootstrap", "dry_run=True")
+        code, result, _ = runner(function)
+        assert code == 0, result
+    # The removal is rejected because this is the bootstrap node, not because of the pillar.
+    code, result, _ = runner("remove_node", "bootstrap", "dry_run=True")
     assert code != 0
-    assert "the pillar is invalid" not in str(found)
+    assert "the pillar is invalid" not in str(result)
 
 
 def test_declaration_without_version_and_networks_is_planned(pillar: str) -> None:
     declared = yaml.safe_load(pillar)
-    ours = declared["metalk8s_expand"]
-    ours.pop("networks", None)
-    ours.get("defaults", {}).pop("version", None)
+    settings = declared["metalk8s_expand"]
+    settings.pop("networks", None)
+    settings.get("defaults", {}).pop("version", None)
     on("bootstrap", "tee", PILLAR, stdin=yaml.safe_dump(declared))
-    code, found, _ = runner("plan")
-    assert code == 0, found
+    code, result, _ = runner("plan")
+    assert code == 0, result
     version = configuration()["version"]
     source = str(version["source"])
     assert source.startswith(("annotation metalk8s.scality.com/cluster-version", "label "))
@@ -80,20 +80,22 @@ def test_declaration_without_version_and_networks_is_planned(pillar: str) -> Non
 
 
 @pytest.mark.full
-def test_network_that_is_not_the_clusters_is_refused(pillar: str) -> None:
+def test_network_that_differs_from_the_cluster_is_rejected(pillar: str) -> None:
     declared = yaml.safe_load(pillar)
     declared["metalk8s_expand"]["networks"] = {"pod_cidr": "10.1.0.0/16"}
     on("bootstrap", "tee", PILLAR, stdin=yaml.safe_dump(declared))
-    code, found, _ = runner("expand", "dry_run=True")
+    code, result, _ = runner("expand", "dry_run=True")
     assert code == 2
-    [problem] = found["error"]["problems"]
+    [problem] = result["error"]["problems"]
     assert problem["path"] == "metalk8s_expand:networks:pod_cidr"
     assert problem["value"] == "10.1.0.0/16"
     assert FILE in problem["message"]
-    code, found, _ = runner("status")
+    code, result, _ = runner("status")
     assert code == 0
-    told = [text for text in found["configuration"]["problems"] if "pod_cidr" in text]
-    assert len(told) == 1, found["configuration"]["problems"]
+    cidr_problems = [
+        message for message in result["configuration"]["problems"] if "pod_cidr" in message
+    ]
+    assert len(cidr_problems) == 1, result["configuration"]["problems"]
 
 
 @pytest.mark.full
@@ -102,30 +104,32 @@ def test_network_that_is_not_the_clusters_is_refused(pillar: str) -> None:
     [{"profil": "worker", "address": "192.0.2.9"}, {"profile": "worker"}, None],
     ids=["typo", "no address", "no nodes"],
 )
-def test_mistake_in_the_declaration_leaves_working_nodes_served(
+def test_invalid_declaration_does_not_break_the_pillar_of_existing_nodes(
     pillar: str, entry: dict[str, str] | None
 ) -> None:
     declared = yaml.safe_load(pillar)
-    ours = declared["metalk8s_expand"]
-    ours["nodes"] = entry and {**ours["nodes"], "future": entry}
+    settings = declared["metalk8s_expand"]
+    settings["nodes"] = entry and {**settings["nodes"], "future": entry}
     on("bootstrap", "tee", PILLAR, stdin=yaml.safe_dump(declared))
-    done = on("bootstrap", "salt", "--out=json", "--static", "bootstrap", "pillar.items")
-    served = json.loads(done.stdout)["bootstrap"]
-    assert served.get("_errors") is None
-    assert served["x509_signing_policies"]
-    code, found, _ = runner("status")
-    assert code == (2 if entry else 0), found
-    assert "bootstrap" in found["undeclared"]
-    assert not entry or "future" in found["error"]["text"]
+    process = on("bootstrap", "salt", "--out=json", "--static", "bootstrap", "pillar.items")
+    minion_pillar = json.loads(process.stdout)["bootstrap"]
+    assert minion_pillar.get("_errors") is None
+    assert minion_pillar["x509_signing_policies"]
+    code, status, _ = runner("status")
+    assert code == (2 if entry else 0), status
+    assert "bootstrap" in status["undeclared"]
+    assert not entry or "future" in status["error"]["text"]
 
 
 def test_commands_of_readme_run_in_the_container() -> None:
     """README says how to enter the master's container, and what to run there."""
     section = README.read_text().partition("## Use it on MetalK8s")[2].partition("\n## ")[0]
-    [enter] = re.findall(r"`(crictl exec -it .* sh)`", section)
-    typed = re.findall(r"^ +(salt-run metalk8s_expand\.\w+)", section, re.MULTILINE)
-    assert [line.rpartition(".")[2] for line in typed] == ["host_keys", "plan", "expand"]
-    shown = "; ".join([*typed[:-1], "salt-run metalk8s_expand.status"])
-    done = on("bootstrap", "bash", "-c", f"{enter.replace(' -it', '')} -c '{shown}'", timeout=300)
-    assert "Plan: " in done.stdout, done.stdout + done.stderr
-    assert f"networks.pod: 10.233.0.0/16, from {FILE}" in done.stdout
+    [exec_command] = re.findall(r"`(crictl exec -it .* sh)`", section)
+    commands = re.findall(r"^ +(salt-run metalk8s_expand\.\w+)", section, re.MULTILINE)
+    assert [line.rpartition(".")[2] for line in commands] == ["host_keys", "plan", "expand"]
+    script = "; ".join([*commands[:-1], "salt-run metalk8s_expand.status"])
+    process = on(
+        "bootstrap", "bash", "-c", f"{exec_command.replace(' -it', '')} -c '{script}'", timeout=300
+    )
+    assert "Plan: " in process.stdout, process.stdout + process.stderr
+    assert f"networks.pod: 10.233.0.0/16, from {FILE}" in process.stdout

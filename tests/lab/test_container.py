@@ -55,8 +55,8 @@ def await_master() -> None:
 
 def state() -> dict[str, Any]:
     """Return the files and keys that a restart must keep."""
-    listed = "cd /var/cache/salt/master && find extmods metalk8s_expand -type f ! -name '*.pyc' | sort | xargs -r sha256sum"
-    files = on("bootstrap", "sh", "-c", f"{listed} 2>/dev/null").stdout
+    checksum_command = "cd /var/cache/salt/master && find extmods metalk8s_expand -type f ! -name '*.pyc' | sort | xargs -r sha256sum"
+    files = on("bootstrap", "sh", "-c", f"{checksum_command} 2>/dev/null").stdout
     keys = json.loads(on("bootstrap", "salt-key", "--out=json", "--list=all").stdout)
     return {
         "files": files,
@@ -67,23 +67,25 @@ def state() -> dict[str, Any]:
 
 def started() -> str:
     [status] = [
-        one for one in get(*POD)["status"]["containerStatuses"] if one["name"] == "salt-master"
+        container
+        for container in get(*POD)["status"]["containerStatuses"]
+        if container["name"] == "salt-master"
     ]
     return str(status.get("state", {}).get("running", {}).get("startedAt", "")) + str(
         status["containerID"]
     )
 
 
-def test_pod_has_the_shape_of_the_metalk8s_master() -> None:
+def test_pod_matches_the_metalk8s_master() -> None:
     pod = get(*POD)
     assert (pod["spec"]["hostNetwork"], pod["spec"]["shareProcessNamespace"]) == (True, True)
     assert pod["metadata"]["annotations"]["kubernetes.io/config.source"] == "file"
     assert is_true(pod, "Ready")
     mounts = {
         container["name"]: {
-            item["mountPath"]: item.get("readOnly", False)
-            for item in container["volumeMounts"]
-            if "serviceaccount" not in item["mountPath"]
+            mount["mountPath"]: mount.get("readOnly", False)
+            for mount in container["volumeMounts"]
+            if "serviceaccount" not in mount["mountPath"]
         }
         for container in pod["spec"]["containers"]
     }
@@ -105,16 +107,16 @@ def test_pod_has_the_shape_of_the_metalk8s_master() -> None:
     )
 
 
-def test_mounts_of_host_are_read_only_where_metalk8s_has_them_so() -> None:
+def test_host_mounts_are_read_only_as_on_metalk8s() -> None:
     for path in (
         f"/srv/scality/{SALTENV}/salt/x",
         f"/srv/scality/{SALTENV}/pillar/x",
         "/etc/kubernetes/pki/x",
         "/etc/metalk8s/x",
     ):
-        done = inside("sh", "-c", f"echo x > {path}", check=False)
-        assert done.returncode != 0
-        assert "Read-only file system" in done.stderr, path
+        process = inside("sh", "-c", f"echo x > {path}", check=False)
+        assert process.returncode != 0
+        assert "Read-only file system" in process.stderr, path
     inside(
         "sh",
         "-ec",
@@ -123,9 +125,9 @@ def test_mounts_of_host_are_read_only_where_metalk8s_has_them_so() -> None:
 
 
 def test_configuration_is_split_as_metalk8s_does() -> None:
-    """MetalK8s writes two files, and the operator's own comes after them."""
-    found = on("bootstrap", "ls", "/etc/salt/master.d").stdout.split()
-    assert found == [
+    """MetalK8s writes two files, and the operator's file sorts after them."""
+    file_names = on("bootstrap", "ls", "/etc/salt/master.d").stdout.split()
+    assert file_names == [
         "10-lab.conf",
         "99-metalk8s-roots.conf",
         "99-metalk8s.conf",
@@ -135,30 +137,32 @@ def test_configuration_is_split_as_metalk8s_does() -> None:
     assert inside("test", "-e", "/etc/kubernetes/admin.conf", check=False).returncode != 0
 
 
-def test_salt_api_answers() -> None:
-    asked = "curl --silent --cacert /etc/kubernetes/pki/ca.crt https://10.200.0.10:4507/"
-    assert "runner" in on("bootstrap", *asked.split()).stdout
+def test_salt_api_responds() -> None:
+    command = "curl --silent --cacert /etc/kubernetes/pki/ca.crt https://10.200.0.10:4507/"
+    assert "runner" in on("bootstrap", *command.split()).stdout
 
 
 def test_kubectl_exec_returns_exit_code_of_runner() -> None:
     plan = inside("salt-run", "--out=json", "metalk8s_expand.plan")
     assert json.loads(plan.stdout)["digest"]
-    refused = inside("salt-run", "--out=json", "metalk8s_expand.add_node", "worker-11", check=False)
-    assert refused.returncode == 2
-    assert "worker-11" in json.loads(refused.stdout)["error"]["text"]
+    rejected = inside(
+        "salt-run", "--out=json", "metalk8s_expand.add_node", "worker-11", check=False
+    )
+    assert rejected.returncode == 2
+    assert "worker-11" in json.loads(rejected.stdout)["error"]["text"]
 
 
-def test_commands_of_host_run_in_container() -> None:
+def test_salt_commands_on_the_host_run_in_the_container() -> None:
     """The commands have the namespaces, input, output and exit code of the container."""
     pid = on("bootstrap", "salt-master-container", "pid").stdout.strip()
-    spaces = [
+    namespaces = [
         on("bootstrap", "readlink", f"/proc/{pid}/ns/{kind}").stdout for kind in ("pid", "mnt")
     ]
-    asked = "import os; print(os.readlink('/proc/self/ns/pid')); print(os.readlink('/proc/self/ns/mnt'))"
-    seen = on(
-        "bootstrap", "salt-run", "--out=json", "salt.cmd", "cmd.run", f'python3 -c "{asked}"'
+    script = "import os; print(os.readlink('/proc/self/ns/pid')); print(os.readlink('/proc/self/ns/mnt'))"
+    output = on(
+        "bootstrap", "salt-run", "--out=json", "salt.cmd", "cmd.run", f'python3 -c "{script}"'
     ).stdout
-    assert all(space.strip() in seen for space in spaces)
+    assert all(namespace.strip() in output for namespace in namespaces)
     assert (
         on("bootstrap", "salt-run", "metalk8s_expand.add_node", "worker-11", check=False).returncode
         == 2
@@ -181,9 +185,9 @@ def test_killed_command_leaves_no_process(name: str) -> None:
 
         Python loses a SIGINT that arrives during some imports.
         """
-        if (there := bool(found(mark))) and name == "INT":
+        if (is_running := bool(found(mark))) and name == "INT":
             on("bootstrap", *kill, check=False)
-        return not there
+        return not is_running
 
     with subprocess.Popen(
         [LAB, "exec", "bootstrap", "--", "sh", "-c", script],
@@ -210,12 +214,12 @@ def found(mark: str) -> list[str]:
 @pytest.mark.full
 @pytest.mark.parametrize("how", ["killed", "ended"])
 def test_restart_keeps_files_and_keys(how: str) -> None:
-    before, begun = state(), started()
+    before, first_start = state(), started()
     if how == "killed":
         kill_master()
     else:
         on("bootstrap", "salt-master-container", "restart", timeout=150)
-    until("another container", lambda: started() not in ("", begun), 120)
+    until("another container", lambda: started() not in ("", first_start), 120)
     await_master()
     assert state() == before
     assert runner("plan")[0] == 0
@@ -226,8 +230,8 @@ def test_restart_keeps_files_and_keys(how: str) -> None:
 def test_synced_plugins_survive_syncs_of_metalk8s() -> None:
     """Sync the saltenv to the master and to its minions, with ``clean_dynamic_modules``."""
     before = state()["files"]
-    for words in (["salt-run"], ["salt", "bootstrap"]):
-        inside(*words, "saltutil.sync_all", f"saltenv={SALTENV}")
+    for command in (["salt-run"], ["salt", "bootstrap"]):
+        inside(*command, "saltutil.sync_all", f"saltenv={SALTENV}")
     assert state()["files"] == before
     assert json.loads(inside("salt-run", "--out=json", "metalk8s_expand.plan").stdout)["digest"]
     assert "metalk8s_expand_etcd" in inside("salt", "bootstrap", "sys.list_state_modules").stdout
@@ -244,14 +248,14 @@ file_roots: {{base: [{CONFIGURATION}], {SALTENV}: [{CONFIGURATION}]}}
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Unpack the wheel where the container can read it, and remove it at the end."""
-    made = extension.wheel(tmp_path_factory.mktemp("wheel"))
+    wheel_path = extension.wheel(tmp_path_factory.mktemp("wheel"))
     unpack = f"base64 --decode > /root/x.whl && python3 -m zipfile -e /root/x.whl {SITE} && rm /root/x.whl"
     on(
         "bootstrap",
         "sh",
         "-ec",
         f"rm -rf {SITE}; {unpack}",
-        stdin=base64.b64encode(made.read_bytes()).decode(),
+        stdin=base64.b64encode(wheel_path.read_bytes()).decode(),
     )
     try:
         yield
@@ -261,39 +265,45 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 @pytest.mark.full
 @synced
-def test_wheel_beside_synced_plugins_is_refused(wheel: None) -> None:
-    words = ("salt-run", "--log-level=warning", "metalk8s_expand.plan")
-    done = inside("env", f"PYTHONPATH={SITE}", *words, check=False)
-    said = done.stdout + done.stderr
-    assert "is installed twice" in said, said
-    assert "pip uninstall metalk8s-expand, or remove the synced files" in said
+def test_wheel_together_with_synced_plugins_is_rejected(wheel: None) -> None:
+    command = ("salt-run", "--log-level=warning", "metalk8s_expand.plan")
+    process = inside("env", f"PYTHONPATH={SITE}", *command, check=False)
+    output = process.stdout + process.stderr
+    assert "is installed twice" in output, output
+    assert "pip uninstall metalk8s-expand, or remove the synced files" in output
 
 
 @pytest.mark.full
 @synced
 def test_master_works_with_wheel_alone(wheel: None) -> None:
-    """The entry point of the wheel suffices, with MetalK8s's configuration and nothing synced.
+    """The wheel's entry point is enough, with MetalK8s's configuration and nothing synced.
 
-    The trees are those of the package.
+    The Salt trees come from the package.
     """
     script = (
         f"mkdir -p {CONFIGURATION}/master.d && cp -a /etc/salt/master.d/99-metalk8s.conf {CONFIGURATION}/master.d"
         f" && cat > {CONFIGURATION}/master"
     )
     on("bootstrap", "sh", "-ec", script, stdin=UNSYNCED)
-    words = ("env", f"PYTHONPATH={SITE}", "salt-run", f"--config-dir={CONFIGURATION}", "--out=json")
-    trees = json.loads(inside(*words, "metalk8s_expand.trees").stdout)
+    command = (
+        "env",
+        f"PYTHONPATH={SITE}",
+        "salt-run",
+        f"--config-dir={CONFIGURATION}",
+        "--out=json",
+    )
+    trees = json.loads(inside(*command, "metalk8s_expand.trees").stdout)
     assert SITE in json.dumps(trees)
-    assert inside(*words, "metalk8s_expand.add_node", "worker-11", check=False).returncode == 2
+    assert inside(*command, "metalk8s_expand.add_node", "worker-11", check=False).returncode == 2
 
 
 @pytest.mark.full
 def test_runner_continues_after_exec_client_is_killed() -> None:
     """Kill the client of ``kubectl exec``, as the loss of a terminal does."""
     mark = f"s_time=12.{time.time_ns()}"
-    words = [LAB, "exec", "bootstrap", "--", *EXEC, "salt-run", "--out=quiet", "test.sleep", mark]
+    command = [LAB, "exec", "bootstrap", "--", *EXEC, "salt-run", "--out=quiet", "test.sleep", mark]
     with subprocess.Popen(
-        words,
+        command,
         env=ENVIRONMENT,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

@@ -30,8 +30,8 @@ KEYED_BY_NAME = {
 
 def load_calls() -> Iterator[Any]:
     for commit in releases.RELEASES:
-        for call in json.loads((releases.CONTRACTS / commit / "results.json").read_text()):
-            yield pytest.param(call, id=f"{commit}: {' '.join(call['call'])}")
+        for recorded_call in json.loads((releases.CONTRACTS / commit / "results.json").read_text()):
+            yield pytest.param(recorded_call, id=f"{commit}: {' '.join(recorded_call['call'])}")
 
 
 def find_missing_keys(released: Any, current: Any, path: str = "") -> Iterator[str]:

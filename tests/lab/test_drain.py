@@ -48,8 +48,8 @@ def kubectl_finishes(timeout_s):
 def causes(result):
     """Return the cause of each blocked Pod, by the name of its workload."""
     return {
-        item["pod"].removeprefix("default/").partition("-")[0]: item["cause"]
-        for item in result["blocked_pods"]
+        blocked_pod["pod"].removeprefix("default/").partition("-")[0]: blocked_pod["cause"]
+        for blocked_pod in result["blocked_pods"]
     }
 
 

@@ -79,14 +79,14 @@ def nothing_was_done() -> None:
 
 def test_hosts_are_blank() -> None:
     """A host has no Kubernetes, containerd or Salt before the expansion."""
-    found = on(
+    process = on(
         "worker-1",
         "sh",
         "-c",
         "command -v kubelet containerd ctr runc salt-minion kubectl; ls /opt /etc/kubernetes /etc/salt",
         check=False,
     )
-    assert found.stdout.split() in ([], ["/opt:"])
+    assert process.stdout.split() in ([], ["/opt:"])
 
 
 def test_plan_changes_nothing() -> None:
@@ -94,8 +94,8 @@ def test_plan_changes_nothing() -> None:
     before = get("nodes")["metadata"]["resourceVersion"], names(get("nodes"))
     code, plan, _ = runner("plan")
     assert code == 0
-    assert [item["node"] for item in plan["control_plane"]] == ["cp-1", "cp-2"]
-    assert [item["node"] for item in plan["workers"]] == ["infra-1", "worker-1"]
+    assert [node_plan["node"] for node_plan in plan["control_plane"]] == ["cp-1", "cp-2"]
+    assert [node_plan["node"] for node_plan in plan["workers"]] == ["infra-1", "worker-1"]
     steps = [step["name"] for step in plan["workers"][0]["steps"]]
     assert steps == [
         "check_ssh", "preflight", "register", "prepare", "deploy", "verify", "uncordon",
@@ -138,11 +138,11 @@ def test_manifest_is_accepted_by_the_api(name: str) -> None:
 def test_bad_input_changes_nothing(
     pillar: str, old: str, new: str, code: int, words: list[str]
 ) -> None:
-    """The error names the node, the key and the remedy; no Node is registered."""
+    """The error names the node, the key and a fix, and no Node is registered."""
     assert old in pillar
     declare(pillar.replace(old, new))
-    found, result, _ = runner("expand")
-    assert found == code
+    exit_code, result, _ = runner("expand")
+    assert exit_code == code
     assert all(word in result["error"]["text"] for word in words), result["error"]["text"]
     assert result["error"]["hint"] or all(
         problem.get("remedy") for problem in result["error"]["problems"]
@@ -152,7 +152,7 @@ def test_bad_input_changes_nothing(
 
 @pytest.mark.full
 def test_declared_host_key_replaces_known_hosts(pillar: str) -> None:
-    """With an empty known_hosts, the host is reachable with its own declared key alone."""
+    """With an empty known_hosts, the host is reachable only if its real key is declared."""
     right, wrong = (
         on(name, "cat", "/etc/ssh/ssh_host_ed25519_key.pub").stdout.strip()
         for name in ("worker-1", "infra-1")
@@ -162,8 +162,8 @@ def test_declared_host_key_replaces_known_hosts(pillar: str) -> None:
         on("bootstrap", "tee", "/etc/metalk8s/pki/known_hosts", stdin="")
         for key, code in ((right, 0), (wrong, 4)):
             declare(pillar.rstrip() + f"\n      ssh: {{host_key: '{key}'}}\n")
-            found, result, _ = runner("check_ssh", "worker-1")
-            assert found == code, result
+            exit_code, result, _ = runner("check_ssh", "worker-1")
+            assert exit_code == code, result
         assert result["unreachable"]["worker-1"]["cause"] == "host-key-changed"
         # MetalK8s sets no_host_keys, and salt-ssh then verifies nothing.
         ping = ("salt-ssh", "--roster", "metalk8s_expand", "worker-1", "test.ping")
@@ -180,7 +180,7 @@ def test_declared_host_key_replaces_known_hosts(pillar: str) -> None:
 
 
 def test_unknown_node_changes_nothing() -> None:
-    """A name that the pillar does not declare is refused."""
+    """A name that the pillar does not declare is rejected."""
     code, result, _ = runner("add_node", "worker-11")
     assert code == 2
     assert "worker-11" in result["error"]["text"]
@@ -188,7 +188,7 @@ def test_unknown_node_changes_nothing() -> None:
     nothing_was_done()
 
 
-def test_plan_of_changed_declaration_is_refused(pillar: str) -> None:
+def test_plan_is_rejected_after_the_declaration_changes(pillar: str) -> None:
     """``expand plan=`` fails if the declaration has changed since the plan."""
     digest = runner("plan")[1]["digest"]
     declare(pillar.replace("profile: worker\n", "profile: worker-infra\n"))
@@ -205,7 +205,7 @@ def test_expand_adds_all_declared_nodes() -> None:
     """
     digest = runner("plan")[1]["digest"]
     with writer.writing() as written, ThreadPoolExecutor(1) as pool:
-        first = pool.submit(runner, "expand", f"plan={digest[:16]}", "probe=True", timeout=1800)
+        first_run = pool.submit(runner, "expand", f"plan={digest[:16]}", "probe=True", timeout=1800)
         deadline = time.monotonic() + 300
         while "holderIdentity" not in kubectl(
             "-n",
@@ -219,15 +219,17 @@ def test_expand_adds_all_declared_nodes() -> None:
         ):
             assert time.monotonic() < deadline
             time.sleep(0.5)
-        second, refusal, _ = runner("expand")
-        assert second == 9, refusal
-        assert "bootstrap" in refusal["error"]["text"], "it says on which host the first one runs"
-        code, report, done = first.result()
-    assert code == 0, json.dumps(report, indent=1)[-6000:] + done.stderr[-3000:]
+        second_code, second_result, _ = runner("expand")
+        assert second_code == 9, second_result
+        assert "bootstrap" in second_result["error"]["text"], (
+            "it says on which host the first one runs"
+        )
+        code, report, process = first_run.result()
+    assert code == 0, json.dumps(report, indent=1)[-6000:] + process.stderr[-3000:]
     assert report["ok"]
     assert [node["name"] for node in report["nodes"]] == DECLARED
     assert all(step["ok"] for node in report["nodes"] for step in node["steps"])
-    assert "cp-2" in done.stderr, "progress is told on stderr"
+    assert "cp-2" in process.stderr, "progress is told on stderr"
     print(
         f"\nexpand took {report['elapsed']:.1f} s; longest pause between acknowledged writes {written.longest_pause:.2f} s"
     )
@@ -264,7 +266,7 @@ def test_control_plane_pods_run(name: str) -> None:
 
 def test_etcd_has_three_voters_of_one_cluster() -> None:
     """All three members are voters and agree on cluster and leader."""
-    listed = json.loads(
+    member_list = json.loads(
         kubectl(
             "--namespace=kube-system",
             "exec",
@@ -276,8 +278,8 @@ def test_etcd_has_three_voters_of_one_cluster() -> None:
             "--write-out=json",
         )
     )
-    assert sorted(member["name"] for member in listed["members"]) == MEMBERS
-    assert not any(member.get("isLearner") for member in listed["members"])
+    assert sorted(member["name"] for member in member_list["members"]) == MEMBERS
+    assert not any(member.get("isLearner") for member in member_list["members"])
     statuses = json.loads(
         kubectl(
             "--namespace=kube-system",
@@ -298,13 +300,13 @@ def test_etcd_has_three_voters_of_one_cluster() -> None:
 def test_every_api_server_is_an_endpoint() -> None:
     """The ``kubernetes`` Service has all three API servers as endpoints."""
     slices = get("endpointslices", "--selector=kubernetes.io/service-name=kubernetes")["items"]
-    found = sorted(
+    addresses = sorted(
         address
-        for item in slices
-        for endpoint in item["endpoints"]
+        for endpoint_slice in slices
+        for endpoint in endpoint_slice["endpoints"]
         for address in endpoint["addresses"]
     )
-    assert found == ["10.200.0.10", "10.200.0.11", "10.200.0.12"]
+    assert addresses == ["10.200.0.10", "10.200.0.11", "10.200.0.12"]
 
 
 def test_dns_runs_on_two_nodes() -> None:
@@ -316,7 +318,7 @@ def test_dns_runs_on_two_nodes() -> None:
     ]
 
 
-def test_infra_takes_no_ordinary_pod() -> None:
+def test_infra_node_runs_no_ordinary_pod() -> None:
     """The dedicated infra node runs DaemonSets and CoreDNS only."""
     kubectl(
         "create",
@@ -336,21 +338,21 @@ def test_infra_takes_no_ordinary_pod() -> None:
         kubectl("delete", "deployment", "ordinary", "--wait=false")
 
 
-def test_probe_leaves_nothing() -> None:
+def test_probe_leaves_nothing_behind() -> None:
     """The Pods and Services of the probe are deleted."""
     deadline = time.monotonic() + 300
-    while left := names(get("--namespace=metalk8s-expand-probe", "pods,services")):
-        assert time.monotonic() < deadline, left
+    while leftovers := names(get("--namespace=metalk8s-expand-probe", "pods,services")):
+        assert time.monotonic() < deadline, leftovers
         time.sleep(1)
 
 
 def test_second_expand_changes_nothing() -> None:
     """The second run reports no change and writes no Node."""
     versions = [
-        (item["metadata"]["name"], item["metadata"].get("managedFields", [{}])[0])
-        for item in get("nodes", "--show-managed-fields=true")["items"]
+        (node["metadata"]["name"], node["metadata"].get("managedFields", [{}])[0])
+        for node in get("nodes", "--show-managed-fields=true")["items"]
     ]
-    # The run must not sit out the timeout of any wait. `make bench` measures its speed.
+    # The run must not wait for any timeout to expire. `make bench` measures its speed.
     with does_not_hang():
         code, report, _ = runner("expand")
     assert (code, report["unchanged"], report["nodes"]) == (0, True, [])
@@ -358,22 +360,22 @@ def test_second_expand_changes_nothing() -> None:
         f"{name}: nothing to change" for name in DECLARED
     ]
     after = [
-        (item["metadata"]["name"], item["metadata"].get("managedFields", [{}])[0])
-        for item in get("nodes", "--show-managed-fields=true")["items"]
+        (node["metadata"]["name"], node["metadata"].get("managedFields", [{}])[0])
+        for node in get("nodes", "--show-managed-fields=true")["items"]
     ]
     assert after == versions
 
 
 def test_health_and_status_report_ready_cluster() -> None:
     """``health`` finds no problem, and ``status`` reports every declared node as ready."""
-    code, found, _ = runner("health")
-    assert (code, found["healthy"]) == (0, True)
-    code, found, _ = runner("status")
-    assert {name: item["state"] for name, item in found["nodes"].items()} == dict.fromkeys(
+    code, result, _ = runner("health")
+    assert (code, result["healthy"]) == (0, True)
+    code, result, _ = runner("status")
+    assert {name: node["state"] for name, node in result["nodes"].items()} == dict.fromkeys(
         DECLARED, "ready"
     )
-    code, found, _ = runner("report")
-    assert found["unchanged"]
+    code, result, _ = runner("report")
+    assert result["unchanged"]
 
 
 def sign(minion: str, policy: str, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -392,7 +394,7 @@ def sign(minion: str, policy: str, *arguments: str) -> subprocess.CompletedProce
 
 
 @pytest.mark.full
-def test_declaration_of_existing_nodes_has_nothing_to_do(pillar: str) -> None:
+def test_generated_declaration_of_existing_nodes_plans_no_change(pillar: str) -> None:
     """Take all nodes out of the declaration: ``declare`` prints them again as they are."""
     declare("metalk8s_expand: {nodes: {}}\n")
     text = on("bootstrap", "salt-run", "metalk8s_expand.declare").stdout
@@ -403,10 +405,10 @@ def test_declaration_of_existing_nodes_has_nothing_to_do(pillar: str) -> None:
         name: (before[name]["profile"], before[name]["address"]) for name in DECLARED
     }
     declare(text)
-    code, plan, done = runner("plan")
-    assert (code, sorted(plan["unchanged"])) == (0, DECLARED), done.stderr
+    code, plan, process = runner("plan")
+    assert (code, sorted(plan["unchanged"])) == (0, DECLARED), process.stderr
     assert (plan["control_plane"], plan["workers"]) == ([], [])
-    assert "unclosed" not in done.stderr
+    assert "unclosed" not in process.stderr
 
 
 @pytest.mark.parametrize(
@@ -420,9 +422,9 @@ def test_declaration_of_existing_nodes_has_nothing_to_do(pillar: str) -> None:
 )
 def test_worker_gets_no_certificate_of_other_node(policy: str) -> None:
     """The CA's minion decides which minion may use which signing policy."""
-    done = sign("worker-1", policy)
-    assert "minion not permitted to use specified signing policy" in done.stdout + done.stderr
-    assert "BEGIN CERTIFICATE" not in done.stdout
+    process = sign("worker-1", policy)
+    assert "minion not permitted to use specified signing policy" in process.stdout + process.stderr
+    assert "BEGIN CERTIFICATE" not in process.stdout
 
 
 def test_worker_cannot_choose_certificate_subject() -> None:
@@ -430,18 +432,18 @@ def test_worker_cannot_choose_certificate_subject() -> None:
 
     Requests for system:masters, other names or the rights of a CA have no effect.
     """
-    hostile = [
+    subject_arguments = [
         "O=system:masters",
         "CN=kubernetes-admin",
         "subject='O=system:masters,CN=kubernetes-admin'",
     ]
-    more = [
+    other_arguments = [
         "subjectAltName='IP:10.200.0.10'",
         "basicConstraints='critical, CA:TRUE'",
         "copypath=/root",
     ]
-    done = sign("worker-1", "worker-1/kubelet-client", *hostile, *more)
-    certificate = x509.load_pem_x509_certificate(json.loads(done.stdout)["local"].encode())
+    process = sign("worker-1", "worker-1/kubelet-client", *subject_arguments, *other_arguments)
+    certificate = x509.load_pem_x509_certificate(json.loads(process.stdout)["local"].encode())
     assert certificate.subject.rfc4514_string() in (
         "O=system:nodes,CN=system:node:worker-1",
         "CN=system:node:worker-1,O=system:nodes",
@@ -458,25 +460,27 @@ def test_secrets_are_on_their_nodes_only() -> None:
     The pillar of a worker holds neither keys nor the list of nodes.
     """
     for name in ("cp-1", "cp-2", "infra-1", "worker-1"):
-        found = on(name, "find", "/etc/kubernetes", "-name", "*ca.key").stdout
-        assert found == ""
-    shared = {
+        ca_keys = on(name, "find", "/etc/kubernetes", "-name", "*ca.key").stdout
+        assert ca_keys == ""
+    sa_key_digests = {
         on(name, "sha256sum", "/etc/kubernetes/pki/sa.key").stdout.split()[0] for name in MEMBERS
     }
-    assert len(shared) == 1
+    assert len(sa_key_digests) == 1
     for name in ("infra-1", "worker-1"):
         assert on(name, "test", "-e", "/etc/kubernetes/pki/sa.key", check=False).returncode == 1
-        nodes = on(name, "salt-call", "--out=json", "pillar.ls").stdout
-        assert "metalk8s_expand" not in json.loads(nodes)["local"]
-        inner = json.loads(on(name, "salt-call", "--out=json", "pillar.keys", "metalk8s").stdout)[
-            "local"
-        ]
-        assert "secrets" not in inner
+        pillar_keys = on(name, "salt-call", "--out=json", "pillar.ls").stdout
+        assert "metalk8s_expand" not in json.loads(pillar_keys)["local"]
+        metalk8s_keys = json.loads(
+            on(name, "salt-call", "--out=json", "pillar.keys", "metalk8s").stdout
+        )["local"]
+        assert "secrets" not in metalk8s_keys
     for name in ("cp-1", "cp-2"):
-        left = on(name, "sh", "-c", "ls /var/tmp/.root_*/salt_state.tgz 2>/dev/null; true").stdout
-        assert left == "", "no pillar stays on the host"
+        state_archives = on(
+            name, "sh", "-c", "ls /var/tmp/.root_*/salt_state.tgz 2>/dev/null; true"
+        ).stdout
+        assert state_archives == "", "no pillar stays on the host"
     for name in MEMBERS:
-        modes = on(
+        exposed_keys = on(
             name,
             "find",
             "/etc/kubernetes/pki",
@@ -486,7 +490,7 @@ def test_secrets_are_on_their_nodes_only() -> None:
             "-perm",
             "/077",
         ).stdout
-        assert modes == ""
+        assert exposed_keys == ""
 
 
 @pytest.mark.full
@@ -511,7 +515,7 @@ def test_documented_commands_add_node_by_hand() -> None:
         "True"
         in on("bootstrap", "salt-ssh", "--roster", "kubernetes", "worker-2", "test.ping").stdout
     )
-    done = on(
+    process = on(
         "bootstrap",
         "salt-run",
         "state.orchestrate",
@@ -520,7 +524,7 @@ def test_documented_commands_add_node_by_hand() -> None:
         'pillar={"orchestrate": {"node_name": "worker-2"}}',
         timeout=900,
     )
-    summary = done.stdout[done.stdout.rindex("Summary for") :].split()
+    summary = process.stdout[process.stdout.rindex("Summary for") :].split()
     assert summary[summary.index("Failed:") + 1] == "0"
     assert is_true(get("node", "worker-2"), "Ready")
     health = on(
@@ -548,32 +552,32 @@ def test_add_node_takes_declaration_as_arguments() -> None:
     code, result, _ = runner("add_node", "worker-3", "profile=wroker", "address=10.200.0.16")
     assert code == 2
     assert "wroker" in result["error"]["text"]
-    code, report, done = runner(
+    code, report, process = runner(
         "add_node", "worker-3", "roles=[etcd]", "taints=[etcd]", "address=10.200.0.16"
     )
-    assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
+    assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
     assert is_true(get("node", "worker-3"), "Ready")
     assert not get("node", "worker-3")["spec"].get("unschedulable")
     pods = get("--namespace=kube-system", "pods", "--field-selector=spec.nodeName=worker-3")
     static = [name for name in names(pods) if name.endswith("-worker-3")]
     assert static == ["etcd-worker-3"]
-    listed = kubectl(
+    member_list = kubectl(
         "--namespace=kube-system", "exec", "etcd-worker-3", "--", *ETCDCTL.split(), "member", "list"
     )
-    assert [line.split(", ")[1] for line in listed.splitlines() if ", worker-3, " in line] == [
+    assert [line.split(", ")[1] for line in member_list.splitlines() if ", worker-3, " in line] == [
         "started"
     ]
-    assert ", true" not in listed, "it votes"
+    assert ", true" not in member_list, "it votes"
 
 
 @pytest.mark.full
 def test_removed_node_is_added_again_as_worker() -> None:
     """Remove a node and add its host at once under the same name, now as a worker."""
-    code, report, done = runner("remove_node", "worker-3", timeout=900)
-    assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
+    code, report, process = runner("remove_node", "worker-3", timeout=900)
+    assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
     assert report["snapshot"]["bytes"] > 0, "etcd was saved before its member went"
     assert "worker-3" not in names(get("nodes"))
-    listed = kubectl(
+    member_list = kubectl(
         "--namespace=kube-system",
         "exec",
         "etcd-bootstrap",
@@ -582,11 +586,11 @@ def test_removed_node_is_added_again_as_worker() -> None:
         "member",
         "list",
     )
-    assert "worker-3" not in listed
-    code, report, done = runner(
+    assert "worker-3" not in member_list
+    code, report, process = runner(
         "add_node", "worker-3", "profile=worker", "address=10.200.0.16", timeout=900
     )
-    assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
+    assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
     assert is_true(get("node", "worker-3"), "Ready")
     assert runner("remove_node", "worker-9")[0] == 2
 
@@ -603,14 +607,14 @@ def test_second_deployment_changes_nothing() -> None:
         for name in components
     ]
     pillar = 'pillar={"orchestrate": {"node_name": "cp-1"}}'
-    words = [
+    arguments = [
         "state.orchestrate",
         "metalk8s.orchestrate.deploy_node",
         f"saltenv={SALTENV}",
         pillar,
     ]
-    done = on("bootstrap", "salt-run", "--out=json", *words, timeout=900)
-    states = next(iter(json.loads(done.stdout)["data"].values()))
+    process = on("bootstrap", "salt-run", "--out=json", *arguments, timeout=900)
+    states = next(iter(json.loads(process.stdout)["data"].values()))
     assert all(state["result"] for state in states.values())
     changed = [
         name
@@ -648,7 +652,7 @@ def test_killed_run_is_resumed_by_next_call() -> None:
     """Kill the runner and the Salt master with SIGKILL during a deployment; call it again."""
     node = ("worker-4", "profile=worker", "address=10.200.0.17")
     with ThreadPoolExecutor(1) as pool:
-        first = pool.submit(
+        first_run = pool.submit(
             on, "bootstrap", "salt-run", "metalk8s_expand.add_node", *node, timeout=600, check=False
         )
         until(
@@ -658,17 +662,17 @@ def test_killed_run_is_resumed_by_next_call() -> None:
         time.sleep(5)
         on("bootstrap", "pkill", "-KILL", "-f", "metalk8s_expand.add_node.*MainProcess")
         kill_master()
-        assert first.result().returncode != 0
+        assert first_run.result().returncode != 0
     until(
         "the master to be back",
         lambda: on("bootstrap", "salt-run", "test.arg", check=False).returncode == 0,
     )
     assert (running() or {})["nodes"], "what was cut off is told"
-    code, report, done = runner("add_node", *node, "wait_s=120", timeout=900)
-    assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
-    found = get("node", "worker-4")
-    assert is_true(found, "Ready")
-    assert not found["spec"].get("unschedulable")
+    code, report, process = runner("add_node", *node, "wait_s=120", timeout=900)
+    assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
+    node_object = get("node", "worker-4")
+    assert is_true(node_object, "Ready")
+    assert not node_object["spec"].get("unschedulable")
     assert running() is None
     assert (
         json.loads(on("bootstrap", "salt-key", "--out=json", "--list=pre").stdout)["minions_pre"]
@@ -683,19 +687,19 @@ def test_stop_ends_run_between_two_steps() -> None:
     kubectl("annotate", "node", "worker-4", "metalk8s-expand.scality.com/cordoned=true")
     node = ("worker-4", "profile=worker", "address=10.200.0.17")
     with ThreadPoolExecutor(2) as pool:
-        first = pool.submit(runner, "add_node", *node, "redeploy=True", timeout=900)
+        first_run = pool.submit(runner, "add_node", *node, "redeploy=True", timeout=900)
         until(
             "the deployment to begin",
             lambda: bool((running() or {}).get("nodes", {}).get("worker-4", {}).get("job")),
         )
-        followed = pool.submit(
+        follower = pool.submit(
             on, "bootstrap", "salt-run", "metalk8s_expand.status", "follow=True", timeout=900
         )
-        code, asked, _ = runner("stop", "wait_s=600")
-        assert (code, asked["ended"]) == (0, True), asked
-        code, report, _ = first.result()
+        code, stop_result, _ = runner("stop", "wait_s=600")
+        assert (code, stop_result["ended"]) == (0, True), stop_result
+        code, report, _ = first_run.result()
         assert code == 10, report
-        assert "worker-4" in followed.result().stderr
+        assert "worker-4" in follower.result().stderr
     message = report["nodes"][0]["error"]["message"]
     assert "the step deploy" in message or "the step verify" in message
     assert runner("add_node", *node)[0] == 0
@@ -705,36 +709,36 @@ def test_stop_ends_run_between_two_steps() -> None:
 
 
 @pytest.mark.full
-def test_expand_waits_for_a_highstate_that_others_have_started() -> None:
-    """A minion refuses a second state job. The run names the first one, and waits for its end."""
+def test_expand_waits_for_a_state_job_started_outside_the_tool() -> None:
+    """A minion runs one state job at a time. The run names the active job and waits for it."""
     with ThreadPoolExecutor(1) as pool:
         command = ("salt-call", "--local", "state.single", "cmd.run", "name=sleep 60")
-        other = pool.submit(on, "worker-1", *command, timeout=300)
+        other_job = pool.submit(on, "worker-1", *command, timeout=300)
         until("the other state job to run", lambda: on("worker-1", *SLEEPS, check=False).stdout)
-        done = on(
+        process = on(
             "bootstrap", "salt-run", "metalk8s_expand.expand", "worker-1", "redeploy=True",
             timeout=900, check=False,
         )  # fmt: skip
-        assert other.result().returncode == 0
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "(state.single) on worker-1, started on the node with salt-call" in done.stderr
+        assert other_job.result().returncode == 0
+    assert process.returncode == 0, process.stdout + process.stderr
+    assert "(state.single) on worker-1, started on the node with salt-call" in process.stderr
     assert is_true(get("node", "worker-1"), "Ready")
 
 
 def test_signal_is_acknowledged_and_ends_the_run_after_its_step() -> None:
-    """SIGINT during a deployment: one line at once, exit code 10, and the next run continues."""
+    """SIGINT during a deployment is logged at once and gives exit code 10; a rerun resumes."""
     command = ("salt-run", "metalk8s_expand.expand", "worker-1", "redeploy=True")
     with ThreadPoolExecutor(1) as pool:
-        first = pool.submit(on, "bootstrap", *command, timeout=900, check=False)
+        first_run = pool.submit(on, "bootstrap", *command, timeout=900, check=False)
         until(
             "the deployment to begin",
             lambda: bool((running() or {}).get("nodes", {}).get("worker-1", {}).get("job")),
         )
         on("bootstrap", "pkill", "-INT", "-f", RUNNER)
-        done = first.result()
-    assert done.returncode == 10, done.stdout + done.stderr
+        process = first_run.result()
+    assert process.returncode == 10, process.stdout + process.stderr
     [line] = [
-        line for line in done.stderr.splitlines() if "SIGINT" in line and "ends after" in line
+        line for line in process.stderr.splitlines() if "SIGINT" in line and "ends after" in line
     ]
     assert "of worker-1" in line
     assert "status follow=True" in line
@@ -743,8 +747,8 @@ def test_signal_is_acknowledged_and_ends_the_run_after_its_step() -> None:
 
 
 @pytest.mark.full
-def test_signal_ends_the_last_wait_of_a_run() -> None:
-    """CoreDNS has no Pod that starts, so the run would wait for minutes after its last step."""
+def test_signal_interrupts_the_final_wait_of_a_run() -> None:
+    """No CoreDNS Pod can start, so the run would wait for minutes after its last step."""
     image = (
         '[{"op": "replace", "path": "/spec/template/spec/containers/0/image", "value": "no/image"}]'
     )
@@ -755,20 +759,20 @@ def test_signal_ends_the_last_wait_of_a_run() -> None:
         kubectl("label", "node", "worker-1", "metalk8s.scality.com/version-")
         command = ("salt-run", "metalk8s_expand.expand", "worker-1")
         with ThreadPoolExecutor(1) as pool:
-            first = pool.submit(on, "bootstrap", *command, timeout=900, check=False)
+            first_run = pool.submit(on, "bootstrap", *command, timeout=900, check=False)
             until(
                 "the last step to end", lambda: (running() or {}).get("finished") == 1, timeout=300
             )
             time.sleep(3)
             with does_not_hang():
                 on("bootstrap", "pkill", "-TERM", "-f", RUNNER)
-                done = first.result()
-        assert "SIGTERM: the run ends now" in done.stderr
-        assert done.returncode == 10
-        assert "worker-1" in done.stdout, "the report is there"
+                process = first_run.result()
+        assert "SIGTERM: the run ends now" in process.stderr
+        assert process.returncode == 10
+        assert "worker-1" in process.stdout, "the report is there"
     finally:
         kubectl("rollout", "undo", *dns)
-        # The Pod without an image occupies the place of its successor.
+        # The Pod with the missing image blocks its replacement.
         for replicas in (0, 2):
             kubectl("scale", *dns, f"--replicas={replicas}")
         kubectl("rollout", "status", *dns)
@@ -776,18 +780,19 @@ def test_signal_ends_the_last_wait_of_a_run() -> None:
 
 @pytest.mark.full
 def test_job_outlives_its_orchestration_and_is_not_rolled_back() -> None:
-    """Kill the orchestration alone: the run leaves the node to its minion, the next run waits."""
+    """Kill only the orchestration: the minion's job continues, and the next run waits for it."""
     command = ("expand", "worker-1", "redeploy=True")
     with ThreadPoolExecutor(1) as pool:
-        first = pool.submit(runner, *command)
-        # The states of a healthy node take two seconds, so the node itself holds its job.
-        look = "file=$(grep -als 'state[.]' /var/cache/salt/minion/proc/*)"
-        hold = f'{look} && pkill -STOP -f "jid=${{file##*/}}"'
-        script = f"for i in $(seq 1000); do {hold} && exit; sleep 0.1; done; exit 1"
+        first_run = pool.submit(runner, *command)
+        # The states of a healthy node take only two seconds, so suspend the job from the node
+        # itself.
+        find_job = "file=$(grep -als 'state[.]' /var/cache/salt/minion/proc/*)"
+        suspend_job = f'{find_job} && pkill -STOP -f "jid=${{file##*/}}"'
+        script = f"for i in $(seq 1000); do {suspend_job} && exit; sleep 0.1; done; exit 1"
         on("worker-1", "sh", "-c", script)
         try:
             on("bootstrap", "pkill", "-KILL", "-f", "fun=state.orchestrate")
-            code, report, _ = first.result()
+            code, report, _ = first_run.result()
         finally:
             on("worker-1", "pkill", "-CONT", "-f", "salt-minion")
     assert code == 8, report
@@ -804,14 +809,14 @@ def test_job_outlives_its_orchestration_and_is_not_rolled_back() -> None:
 def test_master_without_job_cache_deploys(option: str) -> None:
     with faults.new_file("bootstrap", faults.CONFIGURATION, f"{option}\n")():
         restart_master("bootstrap", "worker-1")
-        code, report, done = runner("expand", "worker-1", "redeploy=True", timeout=400)
+        code, report, process = runner("expand", "worker-1", "redeploy=True", timeout=400)
     restart_master("bootstrap", "worker-1")
-    assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
+    assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
     assert "deploy" in [step["name"] for step in report["nodes"][0]["steps"]]
 
 
 @pytest.mark.full
-def test_lost_key_of_service_accounts_replaces_no_good_copy() -> None:
+def test_empty_service_account_key_does_not_overwrite_a_good_copy() -> None:
     key = "/etc/kubernetes/pki/sa.key"
     before = on("cp-1", "sha256sum", key).stdout
     with faults.shell("bootstrap", f"mv {key} {key}.kept; touch {key}", f"mv {key}.kept {key}")():

@@ -1,7 +1,7 @@
 """Reach nodes of the expanded cluster at IPv6 addresses.
 
-The hosts get a second address for these tests only. The cluster stays one of IPv4: its API server
-refuses nodes of another family, and the declaration does too.
+The hosts get a second address for these tests only. The cluster remains IPv4: both its API server
+and the validation of the declaration reject nodes of another address family.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def _second_addresses() -> Iterator[None]:
 
 @pytest.fixture
 def reached_by_ipv6() -> Iterator[None]:
-    """Declare the IPv6 address as the host that SSH connects to, written in another way."""
+    """Declare the IPv6 address, in a non-canonical spelling, as the node's SSH host."""
     before = on("bootstrap", "cat", faults.PILLAR).stdout
     declared = yaml.safe_load(before)
     kind, key = on(NODE, "cat", "/etc/ssh/ssh_host_ed25519_key.pub").stdout.split()[:2]
@@ -64,24 +64,24 @@ def test_host_is_reached_at_its_ipv6_address(reached_by_ipv6: None) -> None:
     code, result, _ = runner("expand")
     assert code == 0, result
     assert ssh_host() == ADDRESSES[NODE], "the canonical text"
-    code, again, _ = runner("expand")
-    assert (code, again["unchanged"]) == (0, True), again
+    code, second_result, _ = runner("expand")
+    assert (code, second_result["unchanged"]) == (0, True), second_result
     ping = on("bootstrap", "salt-ssh", "--roster", "kubernetes", NODE, "test.ping", timeout=300)
     assert "True" in ping.stdout
 
 
 def test_minion_tries_connection_to_ipv6_address() -> None:
     targets = json.dumps([[ADDRESSES["bootstrap"], 22], [ADDRESSES["bootstrap"], 9]])
-    done = on(
+    process = on(
         "bootstrap", "salt", "--out=json", NODE, "metalk8s_expand_host.connect", targets, "window=3"
     )
-    place = f"[{ADDRESSES['bootstrap']}]"
-    answers = json.loads(done.stdout)[NODE]
-    assert answers[f"{place}:22"] == ""
-    assert answers[f"{place}:9"] == "connection refused"
+    host = f"[{ADDRESSES['bootstrap']}]"
+    connection_errors = json.loads(process.stdout)[NODE]
+    assert connection_errors[f"{host}:22"] == ""
+    assert connection_errors[f"{host}:9"] == "connection refused"
 
 
-def test_node_of_other_family_is_refused_before_any_change() -> None:
+def test_node_of_other_address_family_is_rejected_before_any_change() -> None:
     code, result, _ = runner("add_node", "worker-9", "profile=worker", "address=fd00:200::19")
     assert code == 2, result
     text = result["error"]["text"]

@@ -1,6 +1,6 @@
-"""Replace the etcd member of cp-2 by the two commands that the refusals name, on real nodes.
+"""Replace the etcd member of cp-2 with the two commands that the errors suggest, on real nodes.
 
-Each test breaks the member in another way, and leaves the cluster as it was.
+Each test breaks the member in a different way, and leaves the cluster as it was.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import pytest
 from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, on, runner, until
 from tests.lab.members import MEMBERS, voters
 
-# A run waits for minutes until it calls a member broken.
+# A run waits for minutes before it considers a member broken.
 pytestmark = pytest.mark.full
 
 NODE, ADDRESS, OTHER_ADDRESS = "cp-2", "10.200.0.12", "10.200.0.112"
@@ -29,8 +29,8 @@ COMMANDS = re.compile(r"salt-run metalk8s_expand\.(remove_node cp-2|expand cp-2)
 @pytest.fixture(scope="module", autouse=True)
 def _expanded() -> None:
     if voters() != MEMBERS:
-        code, report, done = runner("expand", "cp-1,cp-2", timeout=1200)
-        assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
+        code, report, process = runner("expand", "cp-1,cp-2", timeout=1200)
+        assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
 
 
 @contextmanager
@@ -43,22 +43,22 @@ def without_etcd() -> Iterator[None]:
 
 
 def refused(*words: str, options: tuple[str, ...] = ()) -> str:
-    """Let ``expand`` refuse the node, and return what it says."""
-    code, report, done = runner("expand", NODE, *options)
-    text = json.dumps(report) + done.stderr
-    assert code, text[-4000:]
-    assert all(word in text for word in words), text[-4000:]
-    return text
+    """Check that ``expand`` rejects the node with these words, and return its output."""
+    code, report, process = runner("expand", NODE, *options)
+    output = json.dumps(report) + process.stderr
+    assert code, output[-4000:]
+    assert all(word in output for word in words), output[-4000:]
+    return output
 
 
 def replaced(text: str) -> list[str]:
-    """Run the commands that a refusal names, in their order; return the notes of their reports."""
+    """Run the commands that an error suggests, in order. Return the notes of their reports."""
     commands = list(dict.fromkeys(COMMANDS.findall(text)))
     assert commands == [f"remove_node {NODE}", f"expand {NODE}"], text[-4000:]
     notes = []
     for command in commands:
-        code, report, done = runner(*shlex.split(command))
-        assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
+        code, report, process = runner(*shlex.split(command))
+        assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
         notes += report["notes"]
     assert voters() == MEMBERS
     assert is_true(get("node", NODE), "Ready")
@@ -66,11 +66,11 @@ def replaced(text: str) -> list[str]:
 
 
 def panics() -> bool:
-    """Return whether the etcd of the node has ended with the exit code of a panic."""
+    """Return whether the node's etcd has exited with the exit code of a panic."""
     pod = get("pod", f"etcd-{NODE}", "--namespace=kube-system")
     [container] = pod["status"].get("containerStatuses") or [{}]
-    ended = (container.get("lastState") or {}).get("terminated") or {}
-    return bool(ended.get("exitCode") == 2 and "waiting" in container["state"])
+    terminated = (container.get("lastState") or {}).get("terminated") or {}
+    return bool(terminated.get("exitCode") == 2 and "waiting" in container["state"])
 
 
 def test_member_that_was_rolled_back_is_replaced() -> None:
@@ -93,9 +93,9 @@ def test_member_whose_disk_is_not_mounted_is_replaced_on_request() -> None:
     with without_etcd():
         on(NODE, "umount", "/var/lib/etcd")
     before = voters()
-    text = refused("is not mounted: the data may be on that disk")
+    error_output = refused("is not mounted: the data may be on that disk")
     assert voters() == before == MEMBERS
-    assert any("/var/lib/etcd is not mounted" in note for note in replaced(text))
+    assert any("/var/lib/etcd is not mounted" in note for note in replaced(error_output))
 
 
 def readdress(old: str, new: str) -> None:
@@ -107,8 +107,8 @@ def readdress(old: str, new: str) -> None:
     on("bootstrap", *swap, PILLAR, "/etc/metalk8s/pki/known_hosts")
 
 
-def test_old_disk_is_no_data_and_host_with_another_address_gets_a_new_member() -> None:
-    """The disk of the test before is mounted again at the next start of the host."""
+def test_data_on_old_disk_is_rejected_and_readdressed_host_gets_a_new_member() -> None:
+    """Restarting the host remounts the disk that the previous test unmounted."""
     lab("stop", NODE)
     lab("start", NODE)
     until("the kubelet runs", lambda: on(NODE, "pgrep", "kubelet", check=False).returncode == 0)
@@ -120,7 +120,8 @@ def test_old_disk_is_no_data_and_host_with_another_address_gets_a_new_member() -
 def test_interrupted_removal_is_undone_by_expand() -> None:
     """The host gets its first address again, while its old member is being removed."""
     readdress(OTHER_ADDRESS, ADDRESS)
-    # The reset of a host begins with its kubelet. After its end the Node is gone within a second.
+    # A host reset stops the kubelet first. Once the reset finishes, the Node is deleted within a
+    # second.
     kubelet = ("systemctl", "is-active", "--quiet", "kubelet")
     with ThreadPoolExecutor(1) as pool:
         removal = pool.submit(
@@ -130,8 +131,9 @@ def test_interrupted_removal_is_undone_by_expand() -> None:
         on("bootstrap", "pkill", "--signal=KILL", "--full", f"{FUNCTION}[.]remove_node")
         removal.result()
     assert NODE not in voters()
-    # As the refusal advises: a Node that is Ready at another address may be another host.
+    # Wait as the error message advises: a Node that is Ready at another address may be a different
+    # host.
     until("the Node is not Ready", lambda: not is_true(get("node", NODE), "Ready"))
-    code, report, done = runner("expand", NODE, "wait_s=120")
-    assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
+    code, report, process = runner("expand", NODE, "wait_s=120")
+    assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
     assert voters() == MEMBERS

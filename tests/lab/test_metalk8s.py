@@ -1,6 +1,6 @@
-"""Expand a cluster whose nodes MetalK8s's deployment deploys, in a separate lab.
+"""Expand a cluster with MetalK8s's deployment, in a separate lab.
 
-The tree behaves as MetalK8s 134: its ``deploy_node`` cordons, drains, registers an etcd member
+The Salt tree imitates MetalK8s 134: its ``deploy_node`` cordons, drains, registers an etcd member
 through an inner orchestration, applies the highstate, uncordons, and kills every controller manager
 unless that state is excluded.
 """
@@ -41,11 +41,11 @@ WIPED = (
     "/var/tmp/.*_salt",
     f"{MANIFESTS}/*",
 )
-# A service that MetalK8s refuses, and the preflight does not know.
+# A service that MetalK8s rejects, and that the preflight checks do not know about.
 CONFLICT = """[Service]
 ExecStart=/bin/sleep infinity
 """
-# The states of MetalK8s's deployment, in their order, that decide about the cluster.
+# The states of MetalK8s's deployment that affect the cluster, in order.
 STEPS = (
     "Deploy salt-minion on a new node",
     "Accept key",
@@ -62,13 +62,13 @@ STEPS = (
 
 @pytest.fixture(scope="module", autouse=True)
 def theirs() -> Iterator[None]:
-    """Create a lab with that tree: a bootstrap node and three declared hosts."""
+    """Create a lab with the MetalK8s imitation: a bootstrap node and three declared hosts."""
     with imitation_lab(nodes=3):
         yield
 
 
 def deploy_through_api(name: str) -> str:
-    """Start a deployment as MetalK8s's user interface does, and return its job."""
+    """Start a deployment as MetalK8s's user interface does, and return its job ID."""
     job = {
         "client": "runner_async",
         "eauth": "sharedsecret",
@@ -80,8 +80,8 @@ def deploy_through_api(name: str) -> str:
     }
     url = "https://10.200.0.10:4507/run"
     authority = ("--cacert", "/etc/kubernetes/pki/ca.crt")
-    words = ("curl", "--fail", "--silent", *authority, url, "--json", json.dumps(job))
-    return str(json.loads(on("bootstrap", *words).stdout)["return"][0]["jid"])
+    command = ("curl", "--fail", "--silent", *authority, url, "--json", json.dumps(job))
+    return str(json.loads(on("bootstrap", *command).stdout)["return"][0]["jid"])
 
 
 def is_marked(name: str) -> bool:
@@ -110,25 +110,25 @@ def assert_host_is_reset(name: str) -> None:
     assert on(name, "sh", "-c", script).stdout == ""
 
 
-def test_expand_calls_their_deployment_and_verifies_nodes() -> None:
+def test_expand_calls_the_metalk8s_deployment_and_verifies_nodes() -> None:
     """Add a control-plane node and an infra node."""
     until("the check of the Pod network", lambda: runner("plan", "cp-1,infra-1")[1]["canary"])
     rollouts = count_dns_rollouts()
-    code, report, done = runner("expand", f"nodes={','.join(ADDED)}", "probe=True", timeout=1800)
-    assert code == 0, json.dumps(report, indent=1)[-6000:] + done.stderr[-3000:]
-    assert "etcd: promoted to a voter" in done.stderr
+    code, report, process = runner("expand", f"nodes={','.join(ADDED)}", "probe=True", timeout=1800)
+    assert code == 0, json.dumps(report, indent=1)[-6000:] + process.stderr[-3000:]
+    assert "etcd: promoted to a voter" in process.stderr
     assert "Kill kube-controller-manager" not in json.dumps(report["nodes"])
     assert count_dns_rollouts() == rollouts + 1
     nodes = get("nodes")["items"]
     assert names(nodes) == ["bootstrap", *ADDED]
     assert all(is_true(node, "Ready") for node in nodes)
     assert not any(node["spec"].get("unschedulable") for node in nodes)
-    found = members()
-    assert sorted(member["name"] for member in found) == ["bootstrap", "cp-1"]
-    assert not any(member.get("isLearner") for member in found)
+    etcd_members = members()
+    assert sorted(member["name"] for member in etcd_members) == ["bootstrap", "cp-1"]
+    assert not any(member.get("isLearner") for member in etcd_members)
     text = json.dumps(report)
-    places = [text.find(f'{step}"') for step in STEPS]
-    assert -1 not in places, dict(zip(STEPS, places, strict=True))
+    positions = [text.find(f'{step}"') for step in STEPS]
+    assert -1 not in positions, dict(zip(STEPS, positions, strict=True))
 
 
 def test_member_is_configured_by_flags_of_its_pod() -> None:
@@ -140,7 +140,7 @@ def test_member_is_configured_by_flags_of_its_pod() -> None:
     assert on("cp-1", "test", "-e", "/etc/kubernetes/etcd/etcd.yaml", check=False).returncode != 0
 
 
-def test_member_requests_what_that_of_metalk8s_does() -> None:
+def test_etcd_pod_has_the_resource_requests_of_metalk8s() -> None:
     """Without a request, etcd gets the least CPU time of all on a busy host."""
     [etcd] = get("pod", "etcd-cp-1", "--namespace=kube-system")["spec"]["containers"]
     assert etcd["resources"] == {"requests": {"cpu": "100m", "memory": "100Mi"}}
@@ -153,14 +153,14 @@ def listed(node: str) -> list[str]:
 
 
 def test_every_api_proxy_lists_new_api_server() -> None:
-    """Their deployment writes the list of the node that it deploys, and no other."""
+    """MetalK8s's deployment updates only the proxy of the node that it deploys."""
     for name in ["bootstrap", *ADDED]:
         assert listed(name) == ["10.200.0.10", "10.200.0.11"], name
 
 
-def test_health_of_healthy_cluster_ends_with_0() -> None:
-    code, found, _ = runner("health", f"nodes={','.join(ADDED)}")
-    assert code == 0, found
+def test_health_of_healthy_cluster_exits_with_0() -> None:
+    code, health, _ = runner("health", f"nodes={','.join(ADDED)}")
+    assert code == 0, health
 
 
 def test_voter_that_the_quorum_needs_is_not_redeployed() -> None:
@@ -170,36 +170,36 @@ def test_voter_that_the_quorum_needs_is_not_redeployed() -> None:
 
 def planned(name: str) -> list[str]:
     """Return the steps of a node, as ``plan`` shows them."""
-    code, found, done = runner("plan", f"nodes={name}")
-    assert code == 0, json.dumps(found, indent=1)[-3000:] + done.stderr[-2000:]
-    items = [*found["control_plane"], *found["workers"]]
-    return [step["name"] for item in items for step in item["steps"]]
+    code, plan, process = runner("plan", f"nodes={name}")
+    assert code == 0, json.dumps(plan, indent=1)[-3000:] + process.stderr[-2000:]
+    node_plans = [*plan["control_plane"], *plan["workers"]]
+    return [step["name"] for node_plan in node_plans for step in node_plan["steps"]]
 
 
 @pytest.mark.full
 def test_restarting_controller_drains_no_node() -> None:
-    """A deployment by hand ends the controller managers, and each kubelet starts its own later."""
+    """A manual deployment kills the controller managers; the kubelets restart them later."""
     pod = ("pod", "kube-controller-manager-cp-1", "--namespace=kube-system")
     for _ in range(2):
         on("bootstrap", "salt", "cp-1", "ps.pkill", "kube-controller-manager")
         until("it has ended", lambda: not is_true(get(*pod), "Ready"))
         assert planned("cp-1") == ["verify"]
         code, report, _ = runner("expand", "nodes=cp-1")
-        [found] = report["nodes"]
-        assert (code, [step["name"] for step in found["steps"]]) == (0, ["verify"]), report
+        [node_report] = report["nodes"]
+        assert (code, [step["name"] for step in node_report["steps"]]) == (0, ["verify"]), report
         assert planned("cp-1") == []
 
 
 @pytest.mark.full
 def test_kubelet_behind_a_firewall_is_not_healthy() -> None:
-    """The Node is Ready: its kubelet connects to the API server, and not the other way."""
+    """The Node stays Ready, because its kubelet connects to the API server, not the reverse."""
     chain = "chain i { type filter hook input priority 0; tcp dport 10250 drop; };"
     on("infra-1", "nft", "-f", "-", stdin=f"table inet closed {{ {chain} }}\n")
     try:
-        code, found, _ = runner("health", "nodes=infra-1")
+        code, health, _ = runner("health", "nodes=infra-1")
         assert is_true(get("node", "infra-1"), "Ready")
         assert code == 8
-        assert "does not reach the kubelet of infra-1" in found["error"]["text"]
+        assert "does not reach the kubelet of infra-1" in health["error"]["text"]
         assert "does not reach the kubelet of infra-1" in str(
             runner("plan", "infra-1")[1]["workers"]
         )
@@ -209,37 +209,39 @@ def test_kubelet_behind_a_firewall_is_not_healthy() -> None:
 
 @pytest.mark.full
 def test_killed_deployment_is_finished_by_the_next_run() -> None:
-    """It has cordoned the node, and set the mark of MetalK8s."""
+    """The killed deployment leaves the node cordoned and with MetalK8s's in-progress annotation."""
     command = "salt-run metalk8s_expand.expand nodes=infra-1 redeploy=True >/dev/null 2>&1 &"
     on("bootstrap", "sh", "-c", command)
     until("the node is cordoned", lambda: get("node", "infra-1")["spec"].get("unschedulable"))
     kill = "kill -9 $(ps -eo pid,args | awk '/state.orchestrate|[s]alt-run/ {print $1}')"
     on("bootstrap", "sh", "-c", kill, check=False)
     assert "deploy" in planned("infra-1")
-    code, found, _ = runner("health", "nodes=infra-1")
+    code, health, _ = runner("health", "nodes=infra-1")
     assert code == 8
-    assert "salt-run metalk8s_expand.expand infra-1" in found["error"]["text"]
-    code, report, done = runner("expand", "nodes=infra-1", "wait_s=90", timeout=1800)
-    assert code == 0, json.dumps(report, indent=1)[-5000:] + done.stderr[-3000:]
+    assert "salt-run metalk8s_expand.expand infra-1" in health["error"]["text"]
+    code, report, process = runner("expand", "nodes=infra-1", "wait_s=90", timeout=1800)
+    assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
     assert not get("node", "infra-1")["spec"].get("unschedulable")
     assert planned("infra-1") == []
 
 
 @pytest.mark.full
-def test_minion_that_is_down_is_warning_of_plan() -> None:
-    """Their deployment updates the mine of every minion, and waits for one that is down."""
+def test_plan_warns_about_a_minion_that_is_down() -> None:
+    """MetalK8s's deployment updates the mine of every minion, and waits for one that is down."""
     on("infra-1", "systemctl", "stop", "salt-minion")
     try:
-        code, found, _ = runner("plan", "nodes=cp-2", timeout=900)
-        assert (code, found["refusal"]) == (0, None), found
-        assert any("do not respond" in text and "infra-1" in text for text in found["warnings"])
+        code, plan, _ = runner("plan", "nodes=cp-2", timeout=900)
+        assert (code, plan["refusal"]) == (0, None), plan
+        assert any(
+            "do not respond" in warning and "infra-1" in warning for warning in plan["warnings"]
+        )
     finally:
         on("infra-1", "systemctl", "start", "salt-minion")
 
 
 @pytest.mark.full
-def test_refusal_of_their_check_names_its_reason() -> None:
-    """Their check of the host returns its reason in the changes of the state."""
+def test_failed_metalk8s_host_check_reports_its_reason() -> None:
+    """MetalK8s's host check returns its reason in the changes of the state."""
     on("cp-2", "tee", "/etc/systemd/system/postfix.service", stdin=CONFLICT)
     on("cp-2", "systemctl", "start", "postfix")
     code, report, _ = runner("expand", "nodes=cp-2")
@@ -250,23 +252,25 @@ def test_refusal_of_their_check_names_its_reason() -> None:
 
 
 @pytest.mark.full
-def test_deployment_of_user_interface_is_named_and_then_finished() -> None:
+def test_deployment_started_from_the_ui_is_reported_and_then_finished() -> None:
     """Interrupt a deployment that salt-api has started, and finish it."""
     job = deploy_through_api("infra-1")
     until("the start of the deployment", lambda: is_marked("infra-1"))
-    send = f"for pid in $(pgrep --full '[f]un=state.orchestrate jid={job}'); do kill -$0 $pid; done"
-    on("bootstrap", "sh", "-c", send, "STOP")
+    signal_script = (
+        f"for pid in $(pgrep --full '[f]un=state.orchestrate jid={job}'); do kill -$0 $pid; done"
+    )
+    on("bootstrap", "sh", "-c", signal_script, "STOP")
     try:
         for command in (("expand", "nodes=cp-2"), ("remove_node", "infra-1")):
             code, result, _ = runner(*command)
             assert code != 0
             assert job in json.dumps(result["error"]), result
     finally:
-        on("bootstrap", "sh", "-c", send, "KILL")
+        on("bootstrap", "sh", "-c", signal_script, "KILL")
     _, plan, _ = runner("plan", f"nodes={','.join(ADDED)}")
-    assert [item["node"] for item in plan["workers"]] == ["infra-1"], plan
-    code, report, done = runner("expand", f"nodes={','.join(ADDED)}", timeout=900)
-    assert code == 0, json.dumps(report, indent=1)[-5000:] + done.stderr[-3000:]
+    assert [node_plan["node"] for node_plan in plan["workers"]] == ["infra-1"], plan
+    code, report, process = runner("expand", f"nodes={','.join(ADDED)}", timeout=900)
+    assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
     assert not is_marked("infra-1")
     assert not get("node", "infra-1")["spec"].get("unschedulable")
 
@@ -280,16 +284,16 @@ def test_healthy_nodes_are_not_deployed_again() -> None:
 
 
 def test_control_plane_node_is_removed() -> None:
-    """Remove a member that their deployment has added, while the minion of another node is down."""
+    """Remove a member that MetalK8s's deployment added, while another node's minion is down."""
     assert on("cp-1", "ls", BACKUPS).stdout
     assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
     assert read_peers() == ["bootstrap", "cp-1", "infra-1"]
     on("infra-1", "systemctl", "stop", "salt-minion")
     try:
-        code, report, done = runner("remove_node", "cp-1", timeout=1800)
+        code, report, process = runner("remove_node", "cp-1", timeout=1800)
     finally:
         on("infra-1", "systemctl", "start", "salt-minion")
-    assert code == 0, json.dumps(report, indent=1)[-5000:] + done.stderr[-3000:]
+    assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
     assert names(get("nodes")) == ["bootstrap", "infra-1"]
     assert [member["name"] for member in members()] == ["bootstrap"]
     assert listed("bootstrap") == ["10.200.0.10"]
@@ -300,7 +304,7 @@ def test_control_plane_node_is_removed() -> None:
 
 
 @pytest.mark.full
-def test_next_expand_updates_proxy_that_is_behind() -> None:
+def test_next_expand_updates_stale_proxy() -> None:
     ping = ("salt", "--timeout=2", "infra-1", "test.ping")
     until("the minion answers", lambda: on("bootstrap", *ping, check=False).returncode == 0)
     code, report, _ = runner("expand", "nodes=infra-1")
@@ -328,7 +332,9 @@ def test_preflight_reports_the_directory_that_an_earlier_reset_deleted() -> None
     on("cp-1", "rm", "--dir", MANIFESTS, "/etc/kubernetes")
     try:
         code, result, _ = runner("preflight", "nodes=cp-1")
-        [finding] = [item for item in result["findings"] if item["severity"] == "error"]
+        [finding] = [
+            candidate for candidate in result["findings"] if candidate["severity"] == "error"
+        ]
         assert (code, finding["check"]) == (3, "packages")
         on("cp-1", "sh", "-c", finding["remedy"])
         run_successfully("preflight", "nodes=cp-1")

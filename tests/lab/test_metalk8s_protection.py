@@ -120,16 +120,16 @@ def test_missing_daemon_set_pod_restarts_the_controller_manager_once():
 
 
 def test_failed_deployment_leaves_no_learner_and_restarts_no_proxy():
-    """MetalK8s's own check refuses a host on which postfix runs."""
+    """MetalK8s's host check rejects a host that runs postfix."""
     unit = "[Service]\nExecStart=/bin/sleep infinity\n"
     on("cp-2", "tee", "/etc/systemd/system/postfix.service", stdin=unit)
     on("cp-2", "systemctl", "start", "postfix")
     proxy = read_proxy_id()
 
-    code, _, done = runner("expand", "cp-2")
+    code, _, process = runner("expand", "cp-2")
 
     assert code == 8
-    assert "added as a learner" in done.stderr
+    assert "added as a learner" in process.stderr
     assert [member["name"] for member in members()] == ["bootstrap"]
     assert read_proxy_id() == proxy
 
@@ -166,10 +166,10 @@ def test_retry_clears_the_stale_pod_and_survives_the_race_with_the_learner():
             until("the failure", lambda: not has_process(ORCHESTRATIONS), timeout=30)
         finally:
             send_signal("CONT", RUNNER)
-        code, report, done = retry.result()
+        code, report, process = retry.result()
 
-    assert code == 0, json.dumps(report, indent=1)[-5000:] + done.stderr[-3000:]
-    assert done.stderr.count("deploy: job ") == 2, done.stderr
+    assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
+    assert process.stderr.count("deploy: job ") == 2, process.stderr
     assert sorted(member["name"] for member in members()) == ["a-cp", "bootstrap"]
     assert list_learners() == []
     assert on("cp-1", "sh", "-c", "ls -d /var/lib/etcd/stale-*/member").stdout

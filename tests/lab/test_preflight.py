@@ -38,7 +38,7 @@ BOOTSTRAP, CP_2, WORKER = "10.200.0.10", "10.200.0.12", "10.200.0.14"
 OTHER_ADDRESS = "10.200.0.77"
 UUID = "4c4c4544-0051-3910-8054-b7c04f533532"
 KEY = "-----BEGIN PUBLIC KEY-----\nof another\n-----END PUBLIC KEY-----\n"
-# A host that admits SSH alone.
+# A firewall that allows only SSH.
 CLOSED = "policy drop; ct state established,related accept; iif lo accept; tcp dport 22 accept"
 NO_BRIDGE = {
     "/proc/modules": "",
@@ -239,7 +239,7 @@ def untouched() -> dict[str, Any]:
 
 
 def lists_of_metalk8s(lists: dict[str, Any]) -> faults.Make:
-    """Give the saltenv of the nodes the lists of MetalK8s, in its first root."""
+    """Add MetalK8s's lists of conflicting software to the first file root of the nodes' saltenv."""
     version = get("node", "bootstrap")["metadata"]["labels"]["metalk8s.scality.com/version"]
     file_roots = on("bootstrap", "salt-run", "--out=json", "config.get", "file_roots").stdout
     [root, *_] = json.loads(file_roots)[f"metalk8s-{version}"]
@@ -248,23 +248,24 @@ def lists_of_metalk8s(lists: dict[str, Any]) -> faults.Make:
 
 @pytest.mark.full
 def test_conflicts_come_from_the_lists_of_the_saltenv() -> None:
-    """A service of the list is an error, a package that is not in it none, SELinux may enforce."""
+    """A listed service is an error. An unlisted package and enforcing SELinux are accepted."""
     lists = {"conflicting_services": ["cron-of-metalk8s"], "repo": {"conflicting_packages": {"docker-ce": None}}}  # fmt: skip
     installed = "Package: docker.io\nStatus: install ok installed\nVersion: 26.1\n\n"
-    several = faults.all_of(
+    combined_faults = faults.all_of(
         faults.unit("worker-1", "cron-of-metalk8s", "/run/systemd/system", "start", "stop"),
         faults.changed_file("worker-1", "/var/lib/dpkg/status", lambda text: text + installed),
         faults.source({"/sys/fs/selinux/enforce": "1"}),
     )
-    with several():
+    with combined_faults():
         before = [
-            (item["check"], item["severity"]) for item in get_findings(preflight(["worker-1"])[1])
+            (entry["check"], entry["severity"])
+            for entry in get_findings(preflight(["worker-1"])[1])
         ]
         with lists_of_metalk8s(lists)():
             code, result = preflight(["worker-1"])
     assert before == [("packages", "error"), ("selinux", "error")]
-    debian, finding = get_findings(result)
-    assert (debian["check"], debian["severity"]) == ("os", "warning")
+    os_finding, finding = get_findings(result)
+    assert (os_finding["check"], os_finding["severity"]) == ("os", "warning")
     assert (code, finding["check"], finding["found"]) == (3, "services", "cron-of-metalk8s runs")
 
 
@@ -282,7 +283,7 @@ def test_conflicts_come_from_the_lists_of_the_saltenv() -> None:
 def test_requirement_of_metalk8s_is_an_error(check: str, fault: faults.Make) -> None:
     with faults.all_of(fault, lists_of_metalk8s({"conflicting_services": []}))():
         code, result = preflight(["worker-1"])
-    results = [(item["check"], item["severity"]) for item in get_findings(result)]
+    results = [(finding["check"], finding["severity"]) for finding in get_findings(result)]
     assert (code, results) == (3, [("os", "warning"), (check, "error")])
 
 
@@ -302,17 +303,17 @@ def test_probe_runs_on_the_python_of_the_platform() -> None:
 
 
 def preflight(nodes: Sequence[str]) -> tuple[int, dict[str, Any]]:
-    code, result, done = runner("preflight", f"nodes={','.join(nodes)}")
-    assert "findings" in result, json.dumps(result, indent=1) + done.stderr
+    code, result, process = runner("preflight", f"nodes={','.join(nodes)}")
+    assert "findings" in result, json.dumps(result, indent=1) + process.stderr
     return code, result
 
 
 def get_findings(result: dict[str, Any]) -> list[dict[str, str]]:
     """Return the findings, without those that are unknown on every container."""
     return [
-        item
-        for item in result["findings"]
-        if (item["severity"], item["check"] in UNKNOWN) != ("unknown", True)
+        finding
+        for finding in result["findings"]
+        if (finding["severity"], finding["check"] in UNKNOWN) != ("unknown", True)
     ]
 
 
@@ -353,23 +354,24 @@ def test_fault_is_found_by_its_own_check_alone(fault: Fault) -> None:
         changed = inventory.differences(before, inventory.of(fault.nodes))
     findings = get_findings(result)
     expected = [(name, fault.check, fault.severity) for name in fault.nodes_with_finding]
-    assert [(item["node"], item["check"], item["severity"]) for item in findings] == expected, (
-        json.dumps(findings, indent=1)
-    )
+    assert [
+        (finding["node"], finding["check"], finding["severity"]) for finding in findings
+    ] == expected, json.dumps(findings, indent=1)
     assert all(
-        fault.words in item["found"] and item["wanted"] and item["remedy"] for item in findings
+        fault.words in finding["found"] and finding["wanted"] and finding["remedy"]
+        for finding in findings
     ), findings
-    fails = fault.severity == "error"
-    assert code == result["retcode"] == (3 if fails else 0)
+    should_fail = fault.severity == "error"
+    assert code == result["retcode"] == (3 if should_fail else 0)
     assert result["hosts"] == {
-        name: "failed" if fails and name in fault.nodes_with_finding else "passed"
+        name: "failed" if should_fail and name in fault.nodes_with_finding else "passed"
         for name in fault.nodes
     }
     assert changed == []
 
 
 @pytest.mark.full
-def test_link_local_name_server_is_no_fault() -> None:
+def test_link_local_name_server_is_accepted() -> None:
     server = faults.NAME_SERVER.replace("AF_INET", "AF_INET6").replace("127.0.0.1", "::")
     with faults.all_of(
         faults.shell(
@@ -380,7 +382,7 @@ def test_link_local_name_server_is_no_fault() -> None:
     )():
         code, result = preflight(["worker-1"])
     assert code == 0
-    assert "dns" not in [item["check"] for item in result["findings"]]
+    assert "dns" not in [finding["check"] for finding in result["findings"]]
 
 
 @pytest.mark.parametrize(
@@ -404,15 +406,15 @@ def test_every_check_has_a_fault() -> None:
 @pytest.mark.full
 def test_faults_of_several_hosts_are_printed_in_one_table() -> None:
     """The default output is a table for people."""
-    several = faults.all_of(
+    combined_faults = faults.all_of(
         faults.listening("worker-1", 10250),
         faults.new_file("cp-1", "/var/lib/etcd/member/snap/db", "of an earlier life"),
         faults.firewall("infra-1", "output", output(8080)),
     )
-    with several():
-        done = on("bootstrap", "salt-run", "metalk8s_expand.preflight", check=False)
-    assert done.returncode == 3
-    rows = [line.split() for line in done.stdout.splitlines()]
+    with combined_faults():
+        process = on("bootstrap", "salt-run", "metalk8s_expand.preflight", check=False)
+    assert process.returncode == 3
+    rows = [line.split() for line in process.stdout.splitlines()]
     assert ["Preflight", "of", "4", "hosts:", "3", "errors,", "1", "unknown"] in rows
     assert [row[:3] for row in rows if row[:1] == ["error"]] == [
         ["error", "cp-1", "leftovers:"],
@@ -429,7 +431,7 @@ def test_skipped_check_is_skipped_on_its_node_alone() -> None:
         skip, faults.new_file("worker-1", path, ""), faults.new_file("infra-1", path, "")
     )():
         code, result = preflight(["infra-1", "worker-1"])
-    assert (code, [(item["node"], item["check"]) for item in get_findings(result)]) == (
+    assert (code, [(finding["node"], finding["check"]) for finding in get_findings(result)]) == (
         3,
         [("infra-1", "leftovers")],
     )
@@ -445,19 +447,19 @@ def test_network_that_drops_large_packets_is_named_by_check_ssh() -> None:
 
 @pytest.mark.full
 def test_bridge_of_an_earlier_cluster_is_a_leftover_on_metalk8s() -> None:
-    """The project's own deployment removes the bridge, that of MetalK8s does not."""
+    """The standalone deployment removes the bridge, but MetalK8s's does not."""
     lists = {"conflicting_services": ["docker"], "repo": {"conflicting_packages": {"docker-ce": None}}}  # fmt: skip
     bridge = faults.shell("worker-1", "ip link add cni0 type bridge", "ip link delete cni0")
     with faults.all_of(bridge, lists_of_metalk8s(lists))():
         code, result = preflight(["worker-1"])
-    debian, finding = get_findings(result)
-    assert (debian["check"], debian["severity"]) == ("os", "warning")
+    os_finding, finding = get_findings(result)
+    assert (os_finding["check"], os_finding["severity"]) == ("os", "warning")
     assert (code, finding["code"]) == (3, "leftovers-interfaces")
     assert finding["remedy"] == "ip link delete cni0"
 
 
 @pytest.mark.full
-def test_hosts_are_as_before_all_faults(untouched: dict[str, Any]) -> None:
+def test_hosts_are_unchanged_after_all_faults_are_reverted(untouched: dict[str, Any]) -> None:
     """All faults are reverted; only times and sizes differ."""
     assert (
         inventory.differences(
@@ -500,7 +502,7 @@ def test_preflight_reports_findings_despite_crashed_host(crashed: str) -> None:
         "infra-1": "unreachable",
         "worker-1": "failed",
     }
-    assert [(item["node"], item["check"]) for item in get_findings(result)] == [
+    assert [(finding["node"], finding["check"]) for finding in get_findings(result)] == [
         ("worker-1", "ports")
     ]
     assert result["unreachable"][crashed]["hint"]

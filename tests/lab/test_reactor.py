@@ -35,7 +35,7 @@ from tests.lab.hosts import (
 pytestmark = pytest.mark.full
 
 NODE, ADDRESS, SENDER = "worker-4", "10.200.0.17", "worker-1"
-# The node of the events that ask whether the reactor runs.
+# The node name in the events that test whether the reactor is running.
 EARLY = "Is the reactor there?"
 TAG = "metalk8s/expand/add"
 SNIPPET = "/etc/salt/master.d/metalk8s_expand.conf"
@@ -102,7 +102,7 @@ def send(events: list[Any]) -> None:
 def wait_for_reactor() -> None:
     """Wait until the restarted master reacts to events.
 
-    The reactor starts some time after the master answers, and Salt keeps no event for it.
+    The reactor starts some time after the master responds, and Salt does not queue events for it.
     """
 
     def reacts() -> bool:
@@ -115,8 +115,8 @@ def wait_for_reactor() -> None:
 
 
 def requests() -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = runner("status", "certificates=False")[1]["queue"]
-    return found
+    queue: list[dict[str, Any]] = runner("status", "certificates=False")[1]["queue"]
+    return queue
 
 
 def reports() -> set[str]:
@@ -132,13 +132,16 @@ def reports() -> set[str]:
 
 
 def refusals(*pattern: str) -> int:
-    """Return how many logged refusals match the pattern of grep, by default those of the test."""
+    """Count the logged rejections that match these grep arguments.
+
+    By default, count all except those caused by ``wait_for_reactor``.
+    """
     lines = "grep 'refused' /var/log/salt/master"
     matching = shlex.join(["grep", *(pattern or ("-vc", EARLY))])
     return int(on("bootstrap", *EXEC, "sh", "-c", f"{lines} | {matching} || true").stdout)
 
 
-def test_hostile_events_are_refused_and_logged() -> None:
+def test_hostile_events_are_rejected_and_logged() -> None:
     before, nodes = refusals(), names(get("nodes"))
     send(HOSTILE)
     until("the refusals to be logged", lambda: refusals() - before >= len(HOSTILE), 120)
@@ -156,8 +159,8 @@ def test_hundred_events_add_node_once_although_master_is_killed() -> None:
     until("the queue to be empty", lambda: not requests(), 1500)
     assert is_true(get("node", NODE), "Ready")
     assert not get("node", NODE)["spec"].get("unschedulable")
-    [made] = reports() - before
-    follow(made.removeprefix("report-").removesuffix(".json"))
+    [report_file] = reports() - before
+    follow(report_file.removeprefix("report-").removesuffix(".json"))
 
 
 def follow(run: str) -> None:
@@ -165,16 +168,18 @@ def follow(run: str) -> None:
     lines = on(
         "bootstrap", "grep", "-F", f"metalk8s_expand/{run}/", recorder.EVENTS
     ).stdout.splitlines()
-    heard = [
+    events = [
         event
         for event in map(json.loads, lines)
         if event["tag"].startswith(f"metalk8s_expand/{run}/")
     ]
-    tags = [event["tag"].removeprefix(f"metalk8s_expand/{run}/") for event in heard]
+    tags = [event["tag"].removeprefix(f"metalk8s_expand/{run}/") for event in events]
     assert (tags[0], tags[-1]) == ("started", "ended")
-    assert heard[-1]["data"]["retcode"] == 0
-    done = [event["data"]["step"] for event in heard if event["data"].get("state") == "done"]
-    assert done[-2:] == ["verify", "uncordon"]
+    assert events[-1]["data"]["retcode"] == 0
+    finished_steps = [
+        event["data"]["step"] for event in events if event["data"].get("state") == "done"
+    ]
+    assert finished_steps[-2:] == ["verify", "uncordon"]
     assert runner("report", run)[1]["id"] == run
 
 

@@ -42,7 +42,7 @@ def budget(workers: int) -> dict[str, Any]:
 
 def web(workers: int) -> dict[str, Any]:
     """Return a Deployment of one Pod on each worker, with local data that may be lost."""
-    anti = {
+    anti_affinity = {
         "labelSelector": {"matchLabels": {"app": "web"}},
         "topologyKey": "kubernetes.io/hostname",
     }
@@ -51,7 +51,7 @@ def web(workers: int) -> dict[str, Any]:
         "volumeMounts": [{"name": "scratch", "mountPath": "/scratch"}],
     }  # fmt: skip
     spec = {
-        "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [anti]}},
+        "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [anti_affinity]}},
         "terminationGracePeriodSeconds": 0, "containers": [container], "volumes": [{"name": "scratch", "emptyDir": {}}],
     }  # fmt: skip
     template = {"metadata": {"labels": {"app": "web"}}, "spec": spec}
@@ -64,8 +64,8 @@ def web(workers: int) -> dict[str, Any]:
 
 def keys() -> list[str]:
     """Return every minion whose key the master has, accepted or not."""
-    found = json.loads(on("bootstrap", "salt-key", "--out=json", "--list=all").stdout)
-    return sorted(name for listed in found.values() for name in listed)
+    keys_by_status = json.loads(on("bootstrap", "salt-key", "--out=json", "--list=all").stdout)
+    return sorted(name for minions in keys_by_status.values() for name in minions)
 
 
 def is_away(name: str) -> None:
@@ -96,30 +96,30 @@ def until_healthy() -> None:
     until("the cluster is healthy", lambda: runner("health")[0] == 0, 180)
 
 
-def test_removal_of_bootstrap_and_unknown_node_is_refused() -> None:
+def test_removal_of_bootstrap_and_unknown_node_is_rejected() -> None:
     """The bootstrap node cannot be removed, even with ``force``; an unknown name is an error."""
     # An earlier test left these Pods; no controller would start them again elsewhere.
     kubectl("delete", "pods", "lives", "lookup", "--ignore-not-found", "--wait=false")
     before = names(get("nodes")), keys()
-    for name, words, code in (
+    for name, options, code in (
         ("bootstrap", [], 5),
         ("bootstrap", ["force=True"], 5),
         ("worker-99", [], 2),
     ):
-        found, result, _ = runner("remove_node", name, *words)
-        assert found == code, result
+        exit_code, result, _ = runner("remove_node", name, *options)
+        assert exit_code == code, result
     assert (names(get("nodes")), keys()) == before
 
 
-def test_force_is_refused_for_reachable_host() -> None:
-    """The host answers over SSH, which contradicts the confirmation of the operator."""
+def test_force_is_rejected_for_reachable_host() -> None:
+    """The host responds over SSH, which contradicts the operator's claim that it is gone."""
     code, result, _ = runner("remove_node", "worker-1", "force=True")
     assert code == 5, result
     assert "answers over SSH" in result["error"]["text"]
 
 
 @pytest.mark.full
-def test_worker_with_volumes_is_refused_by_their_names() -> None:
+def test_removal_of_worker_with_volumes_is_rejected_and_names_them() -> None:
     """The master's own rights suffice to list the Volumes of MetalK8s's storage operator."""
     code, plan, _ = runner("remove_node", "worker-1", "dry_run=True")
     assert code == 0, plan
@@ -136,10 +136,12 @@ def test_worker_with_volumes_is_refused_by_their_names() -> None:
         assert code == 5, result
         assert "the Volumes logs, metrics on its disks" in result["error"]["text"]
         assert (names(get("nodes")), keys()) == before
-        code, allowed, _ = runner("remove_node", "worker-1", "volumes=True", "dry_run=True")
-        assert (code, allowed["refused"]) == (0, plan["refused"])
-        # The reasons count containers, which come and go.
-        assert [step["name"] for step in allowed["steps"]] == [
+        code, plan_with_volumes, _ = runner(
+            "remove_node", "worker-1", "volumes=True", "dry_run=True"
+        )
+        assert (code, plan_with_volumes["refused"]) == (0, plan["refused"])
+        # Compare only the names: the reasons include container counts, which vary.
+        assert [step["name"] for step in plan_with_volumes["steps"]] == [
             step["name"] for step in plan["steps"]
         ]
     finally:
@@ -172,10 +174,10 @@ def test_worker_removal_waits_for_disruption_budget(workers: int) -> None:
         "node",
     ]
     with ThreadPoolExecutor(1) as pool:
-        running = pool.submit(runner, "remove_node", "worker-1", "delete_emptydir_data=True")
+        removal = pool.submit(runner, "remove_node", "worker-1", "delete_emptydir_data=True")
         until("it is cordoned", lambda: get("node", "worker-1")["spec"].get("unschedulable"))
         time.sleep(5)
-        assert not running.done(), running.result()
+        assert not removal.done(), removal.result()
         assert [
             pod
             for pod in get("pods", "--selector=app=web")["items"]
@@ -189,9 +191,9 @@ def test_worker_removal_waits_for_disruption_budget(workers: int) -> None:
             "--patch",
             json.dumps({"spec": {"minAvailable": workers - 1}}),
         )
-        code, report, done = running.result()
-    assert code == 0, json.dumps(report, indent=1)[-5000:] + done.stderr[-3000:]
-    assert "is blocked: " in done.stderr
+        code, report, process = removal.result()
+    assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
+    assert "is blocked: " in process.stderr
     print(
         "\n"
         + json.dumps(
@@ -229,7 +231,7 @@ def test_removed_worker_is_added_again(workers: int) -> None:
     kubectl("delete", "deployment/web", "poddisruptionbudget/web", "--wait=false")
 
 
-# Of Podman, of the host's own BIRD, and of its operator.
+# Network configuration that belongs to Podman, to the host's own BIRD, and to the operator.
 NAMESPACE = "/run/netns/cni-0f0c7f3e-5a1d-4c3b-9e8f-000000000001"
 OTHERS = f"""
 iptables -N site
@@ -263,11 +265,11 @@ def test_network_of_other_programs_stays_on_removed_host() -> None:
 
 
 @pytest.mark.full
-def test_node_of_kubectl_is_declared_and_deployed_as_it_is() -> None:
+def test_node_created_with_kubectl_is_declared_and_deployed_unchanged() -> None:
     """Register the Node as MetalK8s's UI does: ``declare`` describes it, ``expand`` deploys it."""
     before = on("bootstrap", "cat", PILLAR).stdout
-    printed = on("bootstrap", "salt-run", "metalk8s_expand.manifest", "worker-1").stdout
-    manifest = yaml.safe_load(printed)
+    manifest_yaml = on("bootstrap", "salt-run", "metalk8s_expand.manifest", "worker-1").stdout
+    manifest = yaml.safe_load(manifest_yaml)
     manifest["metadata"]["annotations"] |= {f"{SSH}port": "22", f"{SSH}user": "root"}
     manifest["metadata"]["labels"]["example.com/disk"] = "010"
     succeeded("remove_node", "worker-1", "delete_emptydir_data=True")
@@ -276,9 +278,9 @@ def test_node_of_kubectl_is_declared_and_deployed_as_it_is() -> None:
         on("bootstrap", "tee", PILLAR, stdin="metalk8s_expand: {nodes: {}}\n")
         text = on("bootstrap", "salt-run", "metalk8s_expand.declare").stdout
         on("bootstrap", "tee", PILLAR, stdin=text)
-        [planned] = runner("plan")[1]["workers"]
-        steps = [step["name"] for step in planned["steps"]]
-        assert (planned["node"], planned["changes"]) == ("worker-1", [])
+        [node_plan] = runner("plan")[1]["workers"]
+        steps = [step["name"] for step in node_plan["steps"]]
+        assert (node_plan["node"], node_plan["changes"]) == ("worker-1", [])
         assert steps == ["check_ssh", "preflight", "prepare", "deploy", "verify"]
         succeeded("expand")
         assert get("node", "worker-1")["metadata"]["labels"]["example.com/disk"] == "010"
@@ -315,7 +317,7 @@ def test_control_plane_node_is_removed_and_added_again() -> None:
     """Three voters become two and then three again, while a client writes to the API."""
     guard = runner("remove_node", "cp-2", "dry_run=True")[1]["guard"]
     assert (guard["agrees"], guard["api_servers"]) == (True, ["bootstrap", "cp-1"])
-    failures = [guard["etcd"][moment]["failures"] for moment in ("before", "after")]
+    failures = [guard["etcd"][phase]["failures"] for phase in ("before", "after")]
     assert failures == [1, 0]
     with writer.writing() as written:
         report = succeeded("remove_node", "cp-2")
@@ -324,8 +326,8 @@ def test_control_plane_node_is_removed_and_added_again() -> None:
         assert voters() == ["bootstrap", "cp-1"]
         is_blank("cp-2")
         is_away("cp-2")
-        # In a fleet one minion is always down, and the job of another hangs. Neither stops a new
-        # control-plane node.
+        # In a large cluster, some minion is always down and some job always hangs. Neither may
+        # block a new control-plane node.
         on("worker-1", "systemctl", "stop", "salt-minion")
         try:
             with hanging("infra-1"):
@@ -335,8 +337,10 @@ def test_control_plane_node_is_removed_and_added_again() -> None:
         [note] = [note for note in report["notes"] if "API proxies" in note]
         assert "on infra-1" in note
         assert "on worker-1" in note
-        [told] = [step for step in report["nodes"][0]["steps"] if "every API proxy" in step["name"]]
-        assert 25 < told["elapsed"] < 60
+        [proxy_step] = [
+            step for step in report["nodes"][0]["steps"] if "every API proxy" in step["name"]
+        ]
+        assert 25 < proxy_step["elapsed"] < 60
     assert behind() == ["infra-1", "worker-1"]
     print(f"longest pause between acknowledged writes {written.longest_pause:.2f} s")
     # This checks availability, not speed: while etcd has quorum, a pause lasts about a second.
@@ -346,16 +350,16 @@ def test_control_plane_node_is_removed_and_added_again() -> None:
 
 
 @pytest.mark.full
-def test_api_proxy_that_is_behind_is_updated_by_next_expand() -> None:
-    """The test before has left two API proxies behind, and their minions work again."""
+def test_stale_api_proxy_is_updated_by_next_expand() -> None:
+    """The previous test left two API proxies stale. Their minions now work again."""
     ping = ("salt", "--timeout=2", "worker-1", "test.ping")
     until(
         "the minion of worker-1 answers",
         lambda: on("bootstrap", *ping, check=False).returncode == 0,
     )
     report = succeeded("expand")
-    again = "infra-1, worker-1 list every API server again"
-    assert any(again in note for note in report["notes"]), report["notes"]
+    expected_note = "infra-1, worker-1 list every API server again"
+    assert any(expected_note in note for note in report["notes"]), report["notes"]
     assert behind() == []
     proxy = on("worker-1", "cat", "/etc/metalk8s/apiserver-proxy.cfg").stdout
     assert "server cp-2 " in proxy
@@ -365,7 +369,7 @@ def test_api_proxy_that_is_behind_is_updated_by_next_expand() -> None:
 
 @contextmanager
 def hanging(host: str) -> Iterator[None]:
-    """Let the API proxy of this host lack cp-2, and every job that looks after the proxy hang."""
+    """Remove cp-2 from this host's API proxy, and make every job that manages the proxy hang."""
     wrapper = "/usr/local/bin/systemctl"
     script = (
         '#!/bin/sh\ncase "$*" in *apiserver-proxy*) exec sleep 1801;; esac\n'
@@ -383,12 +387,12 @@ def hanging(host: str) -> Iterator[None]:
 
 
 def behind() -> list[str]:
-    """Return the nodes whose API proxy is marked as behind."""
+    """Return the nodes whose API proxy is marked as stale."""
     return names(get("nodes", f"--selector={PROXY_BEHIND}")["items"])
 
 
 def given_up(name: str) -> None:
-    """Kill a host, and remove its node with the confirmation of the operator."""
+    """Kill a host, and remove its node with ``force=True``."""
     lab("kill", name)
     code, result, _ = runner("remove_node", name)
     assert code == 4, result
@@ -418,7 +422,7 @@ def test_dead_control_plane_node_is_replaced() -> None:
 def test_host_that_returns_after_forced_removal_is_wiped() -> None:
     """Start a host again after its node was removed by force.
 
-    etcd refuses its member, and its kubelet registers the Node without roles. The next removal
+    etcd rejects its member, and its kubelet registers the Node without roles. The next removal
     wipes the host.
     """
     until_healthy()

@@ -18,15 +18,19 @@ NODE = "worker-1"
 
 def planned() -> list[tuple[str, str]]:
     """Return the steps of the node with their reasons, as ``plan`` shows them."""
-    code, plan, done = runner("plan", NODE)
-    assert code == 0, json.dumps(plan, indent=1)[-3000:] + done.stderr[-2000:]
-    return [(step["name"], step["reason"]) for item in plan["workers"] for step in item["steps"]]
+    code, plan, process = runner("plan", NODE)
+    assert code == 0, json.dumps(plan, indent=1)[-3000:] + process.stderr[-2000:]
+    return [
+        (step["name"], step["reason"])
+        for node_plan in plan["workers"]
+        for step in node_plan["steps"]
+    ]
 
 
 def added(*words: str) -> list[str]:
-    """Run ``add_node``, which must succeed, and return the steps that it has done."""
-    code, report, done = runner("add_node", NODE, *words)
-    assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
+    """Run ``add_node``, which must succeed, and return the steps that it completed."""
+    code, report, process = runner("add_node", NODE, *words)
+    assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
     return steps_of(report)
 
 
@@ -40,9 +44,9 @@ def steps_of(report: dict[str, Any]) -> list[str]:
 
 
 def answers() -> bool:
-    """Return whether the minion answers the master."""
-    done = on("bootstrap", "salt", "--out=json", "--static", NODE, "test.ping", check=False)
-    return done.returncode == 0 and json.loads(done.stdout or "{}").get(NODE) is True
+    """Return whether the minion responds to the master."""
+    process = on("bootstrap", "salt", "--out=json", "--static", NODE, "test.ping", check=False)
+    return process.returncode == 0 and json.loads(process.stdout or "{}").get(NODE) is True
 
 
 def delete_key() -> None:
@@ -111,8 +115,10 @@ def test_deleted_node_gets_the_pod_network_of_its_new_node() -> None:
     code, report = probed()
     assert code == 0, json.dumps(report, indent=1)[-4000:]
     network = ip_network(get("node", NODE)["spec"]["podCIDR"])
-    shown = on(NODE, "ip", "-json", "-4", "address", "show", "dev", "cni0").stdout
-    addresses = [ip_address(one["local"]) for one in json.loads(shown)[0]["addr_info"]]
+    output = on(NODE, "ip", "-json", "-4", "address", "show", "dev", "cni0").stdout
+    addresses = [
+        ip_address(address_info["local"]) for address_info in json.loads(output)[0]["addr_info"]
+    ]
     print(f"\nthe network was {before} and is {network}; the bridge has {addresses}")
     assert addresses
     assert all(address in network for address in addresses)
@@ -147,7 +153,7 @@ def test_reset_host_that_still_shows_ready_is_deployed_again() -> None:
 
 
 @pytest.mark.full
-def test_second_run_takes_over_what_a_failed_first_run_has_left() -> None:
+def test_second_run_completes_a_failed_first_run() -> None:
     """The first run installs the minion, and fails at the start of the kubelet."""
     code, report, _ = runner("remove_node", NODE, "delete_emptydir_data=True")
     assert code == 0, json.dumps(report, indent=1)[-4000:]

@@ -43,10 +43,10 @@ def saved() -> dict[str, Any]:
 
 
 def settled(what: str, until: float = PATIENCE_S) -> None:
-    """Wait until ``health`` finds nothing."""
+    """Wait until ``health`` reports no problem."""
     deadline = time.monotonic() + until
-    while (answer := runner("health"))[0]:
-        assert time.monotonic() < deadline, f"{what}: {answer[1]}"
+    while (health := runner("health"))[0]:
+        assert time.monotonic() < deadline, f"{what}: {health[1]}"
         time.sleep(3)
 
 
@@ -84,27 +84,27 @@ def has(name: str) -> bool:
 
 def test_control_plane_is_restored_on_empty_disks() -> None:
     """Restore all objects of the snapshot and none that is newer; all nodes are Ready."""
-    code, report, done = runner("expand", timeout=1800)
-    assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
+    code, report, process = runner("expand", timeout=1800)
+    assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
     settled("before")
-    nodes = [item["metadata"]["name"] for item in get("nodes")["items"]]
+    nodes = [node["metadata"]["name"] for node in get("nodes")["items"]]
     kubectl("delete", "configmap", "before", "after", "--ignore-not-found")
     kubectl("delete", "secret", "before", "--ignore-not-found")
     put("before")
     kubectl("create", "secret", "generic", "before", "--from-literal=secret=kept")
 
-    taken = saved()
-    print(f"\n{taken}")
+    snapshot = saved()
+    print(f"\n{snapshot}")
     put("after")
     modes = on(
         "bootstrap",
         "stat",
         "--format=%a",
-        taken["path"],
+        snapshot["path"],
         "/var/cache/salt/metalk8s-expand/snapshots",
     ).stdout.split()
     assert modes == ["600", "700"]
-    lost = int(get("configmap", "after")["metadata"]["resourceVersion"])
+    lost_revision = int(get("configmap", "after")["metadata"]["resourceVersion"])
 
     started = time.monotonic()
     for host in MEMBERS:
@@ -116,7 +116,13 @@ def test_control_plane_is_restored_on_empty_disks() -> None:
         do(2, host, without=("mv /var/lib/etcd/member",))
     for number in (3, 4, 5):
         print(
-            do(number, "bootstrap", snapshot=taken["path"], name="bootstrap", address="10.200.0.10")
+            do(
+                number,
+                "bootstrap",
+                snapshot=snapshot["path"],
+                name="bootstrap",
+                address="10.200.0.10",
+            )
         )
 
     assert has("before")
@@ -125,17 +131,17 @@ def test_control_plane_is_restored_on_empty_disks() -> None:
         "and it can be read: the key of its encryption is there"
     )
     put("after")
-    assert int(get("configmap", "after")["metadata"]["resourceVersion"]) > lost
+    assert int(get("configmap", "after")["metadata"]["resourceVersion"]) > lost_revision
 
     code, plan, _ = runner("plan")
     assert code == 0
-    assert [item["node"] for item in plan["control_plane"]] == ["cp-1", "cp-2"]
-    code, report, done = runner("expand", timeout=1800)
-    assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
+    assert [node["node"] for node in plan["control_plane"]] == ["cp-1", "cp-2"]
+    code, report, process = runner("expand", timeout=1800)
+    assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
     settled("after")
     print(f"restored and three members again after {time.monotonic() - started:.0f} s")
-    assert [item["metadata"]["name"] for item in get("nodes")["items"]] == nodes
-    assert all(is_true(item, "Ready") for item in get("nodes")["items"])
+    assert [node["metadata"]["name"] for node in get("nodes")["items"]] == nodes
+    assert all(is_true(node, "Ready") for node in get("nodes")["items"])
     for member in MEMBERS:
         for component in ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"):
             assert is_true(get("--namespace=kube-system", "pod", f"{component}-{member}"), "Ready")

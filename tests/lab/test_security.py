@@ -86,7 +86,7 @@ def test_impostor_with_pending_key_is_found_before_first_change() -> None:
 
 @pytest.mark.full
 @pytest.mark.usefixtures("blank", "no_impostor_stays")
-def test_impostor_with_earlier_key_is_refused() -> None:
+def test_impostor_with_earlier_key_is_rejected() -> None:
     """The impostor presents its key during the deployment, before the host does.
 
     The error shows both fingerprints, and the master accepts neither key.
@@ -96,10 +96,10 @@ def test_impostor_with_earlier_key_is_refused() -> None:
         f"cp {KEYS}/minions/{WORKER} {KEYS}/minions_pre/{VICTIM}"
     )
     with ThreadPoolExecutor(1) as pool:
-        quicker = pool.submit(on, "bootstrap", "sh", "-c", script, timeout=300)
+        impostor = pool.submit(on, "bootstrap", "sh", "-c", script, timeout=300)
         code, result = add()
-        quicker.result()
-    # The code of a conflict, or of the deployment that meets the conflict.
+        impostor.result()
+    # The exit code of a conflict, or of a deployment that fails because of the conflict.
     assert code in (5, 8), result
     text = json.dumps(result)
     assert "has the fingerprint" in text
@@ -115,7 +115,7 @@ def fingerprint(public_key: str) -> str:
     The digest covers the text between the PEM header and footer.
     """
     digest = hashlib.sha256("".join(public_key.split("-----")[2].split()).encode()).hexdigest()
-    return ":".join(digest[place : place + 2] for place in range(0, len(digest), 2))
+    return ":".join(digest[offset : offset + 2] for offset in range(0, len(digest), 2))
 
 
 @pytest.mark.full
@@ -135,14 +135,14 @@ def test_secrets_are_in_their_own_files_only(hosts: list[str]) -> None:
 
     The search also covers the arguments and environments of every process.
     """
-    wanted = leaks.secrets(hosts)
+    secrets = leaks.secrets(hosts)
     assert {"bootstrap:/etc/kubernetes/pki/ca.key", "cp-1:/etc/kubernetes/pki/sa.key", f"{WORKER}:/etc/salt/pki/minion/minion.pem",
-            "bootstrap:/etc/kubernetes/encryption.conf", "bootstrap:/etc/metalk8s/pki/salt-bootstrap"} <= set(wanted)  # fmt: skip
-    found = leaks.search(hosts, wanted)
-    assert all(seen > 50 for seen in found.seen.values()), found.seen
-    assert found.leaks == []
+            "bootstrap:/etc/kubernetes/encryption.conf", "bootstrap:/etc/metalk8s/pki/salt-bootstrap"} <= set(secrets)  # fmt: skip
+    search_result = leaks.search(hosts, secrets)
+    assert all(count > 50 for count in search_result.seen.values()), search_result.seen
+    assert search_result.leaks == []
     shared = ("pki/sa.key", "encryption.conf")
-    for path, (labels, mode, owner) in found.pillars.items():
+    for path, (labels, mode, owner) in search_result.pillars.items():
         assert (mode, owner) == ("0o600", 0), path
         assert all(label.endswith(shared) for label in labels), path
 
@@ -150,10 +150,10 @@ def test_secrets_are_in_their_own_files_only(hosts: list[str]) -> None:
 def test_search_finds_secret_in_log() -> None:
     """The search reports a log with a line of a key, by the name of the key's file."""
     [line] = leaks.secrets(["bootstrap"])["bootstrap:/etc/kubernetes/encryption.conf"]
-    wanted = {"it": [line]}
+    secrets = {"it": [line]}
     on("bootstrap", "tee", "/var/log/careless.log", stdin=f"x{line}y\n")
     try:
-        assert leaks.search(["bootstrap"], wanted).leaks == [
+        assert leaks.search(["bootstrap"], secrets).leaks == [
             "bootstrap: /var/log/careless.log holds what belongs in it"
         ]
     finally:
@@ -198,18 +198,21 @@ def test_secret_files_are_readable_by_root_alone(hosts: list[str]) -> None:
             (host, row) for row in rows if int(row[0], 8) & 0o177 or row[1:3] != ["0", "0"]
         ] == []
         # The hosts of the lab have a data directory of etcd even when they are blank.
-        mine = [path for path in DIRECTORIES if host in MEMBERS or path != "/var/lib/etcd"]
-        found = on(
-            host, "sh", "-c", f"stat --format='%a %u %g %n' {' '.join(mine)} 2>/dev/null; true"
+        directories = [path for path in DIRECTORIES if host in MEMBERS or path != "/var/lib/etcd"]
+        stat_lines = on(
+            host,
+            "sh",
+            "-c",
+            f"stat --format='%a %u %g %n' {' '.join(directories)} 2>/dev/null; true",
         ).stdout.splitlines()
         open_to_others = [
             (host, line)
-            for line in found
+            for line in stat_lines
             if int(line.split()[0], 8) & 0o027 or line.split()[1:3] != ["0", "0"]
         ]
         assert open_to_others == []
-    there = on("bootstrap", "sh", "-c", f"ls -d {' '.join(DIRECTORIES[:6])}").stdout.split()
-    assert there == sorted(DIRECTORIES[:6])
+    existing = on("bootstrap", "sh", "-c", f"ls -d {' '.join(DIRECTORIES[:6])}").stdout.split()
+    assert existing == sorted(DIRECTORIES[:6])
 
 
 # A kubelet
@@ -232,7 +235,7 @@ print(json.dumps(answers))
 
 
 def as_kubelet(method: str, path: str, body: Any = None, host: str = WORKER) -> tuple[int, str]:
-    """Send a request as a kubelet; return the status and the text of the answer."""
+    """Send a request as a kubelet. Return the status and the body of the response."""
     on(host, "tee", "/run/kubelet.py", stdin=KUBELET)
     [(status, text)] = json.loads(
         on(host, "python3", "/run/kubelet.py", stdin=json.dumps([[method, path, body]])).stdout
@@ -268,7 +271,7 @@ NODE = f"/api/v1/nodes/{WORKER}"
     ],
     ids=lambda value: value if isinstance(value, str) else None,
 )  # fmt: skip
-def test_kubelet_request_is_refused(method: str, path: str, body: Any) -> None:
+def test_kubelet_request_is_forbidden(method: str, path: str, body: Any) -> None:
     """A kubelet has no access to roles, taints, other Nodes and objects of this project."""
     status, text = as_kubelet(method, path, body)
     assert status == 403, text
@@ -294,33 +297,33 @@ def test_node_rewritten_by_kubelet_is_ignored_and_restored() -> None:
     status, text = as_kubelet("PATCH", NODE, {"metadata": changed})
     assert status == 200, text
     for roster in ("metalk8s_expand", "kubernetes"):
-        shown = on("bootstrap", "salt-ssh", "--roster", roster, "--raw", WORKER, "hostname").stdout
-        assert WORKER in shown.replace(f"{WORKER}:", "", 1), shown
-        assert "infra-1" not in shown
+        output = on("bootstrap", "salt-ssh", "--roster", roster, "--raw", WORKER, "hostname").stdout
+        assert WORKER in output.replace(f"{WORKER}:", "", 1), output
+        assert "infra-1" not in output
     # Since Salt 3008, pillar.get masks the values with stars.
-    words = (
+    arguments = (
         "slsutil.renderer",
         "string={{ pillar.metalk8s.node | json }}",
         "default_renderer=jinja",
     )
-    node = json.loads(json.loads(on(WORKER, "salt-call", "--out=json", *words).stdout)["local"])
+    node = json.loads(json.loads(on(WORKER, "salt-call", "--out=json", *arguments).stdout)["local"])
     assert (node["address"], node["roles"]) == ("10.200.0.14", ["node"])
     code, plan, _ = runner("plan", WORKER)
     assert code == 0
-    [planned] = plan["workers"]
-    steps = [step["name"] for step in planned["steps"]]
+    [node_plan] = plan["workers"]
+    steps = [step["name"] for step in node_plan["steps"]]
     assert "register" in steps
-    wanted = {change["path"]: change["wanted"] for change in planned["changes"]}
-    assert wanted[f"metadata.annotations[{PREFIX}ssh-host]"] == "10.200.0.14"
-    assert wanted[f"metadata.labels[{PREFIX}version]"] == "134.0.0"
+    desired = {change["path"]: change["wanted"] for change in node_plan["changes"]}
+    assert desired[f"metadata.annotations[{PREFIX}ssh-host]"] == "10.200.0.14"
+    assert desired[f"metadata.labels[{PREFIX}version]"] == "134.0.0"
     code, report, _ = runner("expand", WORKER)
     assert code == 0, json.dumps(report, indent=1)[-3000:]
     after = get("node", WORKER)["metadata"]
-    own = [
+    managed_keys = [
         key for key in {*before["annotations"], *changed["annotations"]} if key.startswith(PREFIX)
     ]
-    assert {key: after["annotations"].get(key) for key in own} == {
-        key: before["annotations"].get(key) for key in own
+    assert {key: after["annotations"].get(key) for key in managed_keys} == {
+        key: before["annotations"].get(key) for key in managed_keys
     }
     assert after["labels"] == before["labels"]
 
@@ -330,7 +333,7 @@ def test_node_rewritten_by_kubelet_is_ignored_and_restored() -> None:
 
 @pytest.fixture
 def least_rights() -> Iterator[None]:
-    """Configure the scoped kubeconfig, as the security page says."""
+    """Configure the scoped kubeconfig, as the security documentation describes."""
     text = f"metalk8s_expand: {{kubeconfig: {SCOPED}}}\n"
     on("bootstrap", "tee", CONFIGURATION, stdin=text)
     try:
@@ -349,8 +352,8 @@ def test_scoped_kubeconfig_suffices_for_expansion() -> None:
     code, result = add()
     assert code == 0, json.dumps(result, indent=1)[-4000:]
     for function in ("plan", "health", "status", "preflight"):
-        code, found, _ = runner(function)
-        assert code == 0, (function, found)
+        code, function_result, _ = runner(function)
+        assert code == 0, (function, function_result)
     assert runner("status")[1]["configuration"]["kubeconfig"]["path"] == SCOPED
 
 
@@ -358,25 +361,25 @@ def test_scoped_kubeconfig_has_no_administrator_rights() -> None:
     """The user of the scoped kubeconfig cannot read Secrets."""
     scoped = ("kubectl", f"--kubeconfig={SCOPED}")
     assert "metalk8s-expand" in on("bootstrap", *scoped, "auth", "whoami").stdout
-    for question in (["get", "secrets", "-A"], ["get", "secrets", "-n", "kube-system"]):
-        done = on("bootstrap", *scoped, *question, check=False)
-        assert done.returncode != 0
-        assert "Forbidden" in done.stderr
-    for verb, thing in (
+    for arguments in (["get", "secrets", "-A"], ["get", "secrets", "-n", "kube-system"]):
+        process = on("bootstrap", *scoped, *arguments, check=False)
+        assert process.returncode != 0
+        assert "Forbidden" in process.stderr
+    for verb, resource in (
         ("create", "pods"),
         ("create", "pods/exec"),
         ("create", "clusterrolebindings"),
         ("*", "*"),
     ):
-        done = on(
-            "bootstrap", *scoped, "auth", "can-i", verb, thing, "-n", "kube-system", check=False
+        process = on(
+            "bootstrap", *scoped, "auth", "can-i", verb, resource, "-n", "kube-system", check=False
         )
-        assert done.stdout.strip() == "no"
+        assert process.stdout.strip() == "no"
     assert on("bootstrap", *scoped, "get", "nodes", "-o", "name").stdout.count("node/") >= 5
 
 
 def test_kubeconfig_of_master_holds_no_key() -> None:
-    """The kubeconfig names key and certificate, which are beside those of the API server."""
+    """The kubeconfig refers to key and certificate files, stored next to the API server's."""
     text = on("bootstrap", "cat", SCOPED).stdout
     assert "client-key: /etc/kubernetes/pki/metalk8s-expand.key" in text
     assert "data:" not in text

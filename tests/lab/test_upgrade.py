@@ -51,20 +51,20 @@ class Stored:
 
 
 def succeeded(function: str, *arguments: str) -> Any:
-    code, answer, done = runner(function, *arguments)
-    assert code == 0, json.dumps(answer, indent=1)[-4000:] + done.stderr[-2000:]
-    return answer
+    code, result, process = runner(function, *arguments)
+    assert code == 0, json.dumps(result, indent=1)[-4000:] + process.stderr[-2000:]
+    return result
 
 
 def doing(name: str) -> dict[str, Any]:
-    """Return what the journal says of a node."""
+    """Return the journal's entry for a node."""
     return dict((running() or {}).get("nodes", {}).get(name, {}))
 
 
 def create_lab_of_release(commit: str, tree: Path) -> None:
-    """Make a cluster with the release's Salt tree, and install its archive there."""
+    """Create a cluster with the release's Salt tree, and install its archive there."""
     old = releases.lay_out(tree, commit)
-    # Today's lab needs no programs that the cache lacks.
+    # Use the current lab code, which needs only programs that are already cached.
     shutil.rmtree(tree / "lab")
     shutil.copytree(REPOSITORY / "lab", tree / "lab")
     lab("destroy")
@@ -128,7 +128,7 @@ def test_archive_is_upgraded_and_shows_the_killed_run(tmp_path: Path) -> None:
     assert doing("cp-1")["job"]
 
 
-def test_report_is_read_and_has_a_page(stored: Stored) -> None:
+def test_stored_report_is_read_and_rendered_as_html(stored: Stored) -> None:
     run = str(stored.report["id"])
     assert succeeded("report", run)["nodes"] == stored.report["nodes"]
     assert "1 node added" in succeeded("report", run, "format=html", "content=True")

@@ -36,7 +36,7 @@ def installed() -> Iterator[None]:
 def test_sync_of_base_copies_no_plugin_to_master() -> None:
     """``salt-run saltutil.sync_all`` without arguments syncs ``base`` alone."""
     on("bootstrap", *EXEC, "salt-run", "saltutil.sync_all", timeout=300)
-    found = on(
+    synced_files = on(
         "bootstrap",
         "find",
         "/var/cache/salt/master/extmods",
@@ -44,7 +44,7 @@ def test_sync_of_base_copies_no_plugin_to_master() -> None:
         "*metalk8s_expand*",
         check=False,
     ).stdout
-    assert found == ""
+    assert synced_files == ""
     trees = on(
         "bootstrap", *EXEC, "salt-run", "--out=json", "metalk8s_expand.trees", timeout=300
     ).stdout
@@ -52,20 +52,20 @@ def test_sync_of_base_copies_no_plugin_to_master() -> None:
 
 
 def test_add_node_with_wheel_deploys_ready_node() -> None:
-    code, report, done = runner(
+    code, report, process = runner(
         "add_node", NODE, "profile=worker", f"address={ADDRESS}", timeout=900
     )
-    assert code == 0, json.dumps(report, indent=1)[-4000:] + done.stderr[-2000:]
+    assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
     assert is_true(get("node", NODE), "Ready")
     assert runner("health")[0] == 0
 
 
-def test_wheel_with_plugins_synced_to_master_is_refused() -> None:
+def test_wheel_with_plugins_synced_to_master_is_rejected() -> None:
     """A sync of the saltenv, which minions need, installs the plugins twice on this master.
 
     The next sync of ``base`` removes them.
     """
-    words = (
+    command = (
         *EXEC,
         "salt-run",
         "salt.cmd",
@@ -85,9 +85,9 @@ def test_wheel_with_plugins_synced_to_master_is_refused() -> None:
         )
         assert (
             "metalk8s_expand_fence.admitted' was not found"
-            in on("bootstrap", *words, check=False, timeout=300).stdout
+            in on("bootstrap", *command, check=False, timeout=300).stdout
         )
-        refused = on(
+        rejected = on(
             "bootstrap",
             *EXEC,
             "salt-run",
@@ -96,7 +96,7 @@ def test_wheel_with_plugins_synced_to_master_is_refused() -> None:
             check=False,
             timeout=300,
         )
-        assert "is installed twice" in refused.stdout + refused.stderr
+        assert "is installed twice" in rejected.stdout + rejected.stderr
     finally:
         on("bootstrap", *EXEC, "salt-run", "saltutil.sync_all", timeout=300)
-    assert "was not found" not in on("bootstrap", *words, check=False, timeout=300).stdout
+    assert "was not found" not in on("bootstrap", *command, check=False, timeout=300).stdout

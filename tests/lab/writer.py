@@ -1,6 +1,6 @@
 """Two API clients for the tests: one that writes continuously, and one on another node.
 
-The tests use them beside kubectl on the bootstrap host.
+The tests use them in addition to kubectl on the bootstrap host.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class Elsewhere:
 
     def call(self, method: str, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
         """Send one request; repeat it if the API server is shutting down."""
-        words = [
+        command = [
             *(
                 "curl",
                 "--silent",
@@ -151,15 +151,17 @@ class Elsewhere:
             ),
             *(("--data", "@-") if body else ()),
         ]
-        return dict(json.loads(on("cp-1", *words, stdin=json.dumps(body) if body else None).stdout))
+        return dict(
+            json.loads(on("cp-1", *command, stdin=json.dumps(body) if body else None).stdout)
+        )
 
     def until_not_ready(self, gone: str, others: list[str], timeout: float) -> None:
         """Wait until one node is not Ready; fail if another node stops being Ready."""
         deadline = time.monotonic() + timeout
         while True:
             nodes = {
-                item["metadata"]["name"]: is_true(item, "Ready")
-                for item in self.call("GET", "/api/v1/nodes")["items"]
+                node["metadata"]["name"]: is_true(node, "Ready")
+                for node in self.call("GET", "/api/v1/nodes")["items"]
             }
             assert all(nodes[name] for name in others), nodes
             if not nodes[gone]:
