@@ -94,12 +94,12 @@ salt.client.get_local_client = Wire
 jobs = orchestrations.Orchestrations(opts)
 started, found = {}, {}
 for name, saltenv in given["runs"]:
-    started[name + " " + saltenv] = job = jobs.new()
+    started[name + " " + saltenv] = job = jobs.generate_job_id()
     jobs.start(job, ORCHESTRATION, saltenv, {"orchestrate": {"node_name": name, "epoch": 7}})
 end = time.monotonic() + 240
 while len(found) < len(started) and time.monotonic() < end:
     for title, job in started.items():
-        assert jobs.begun_states(job) == [], "the event bus is silent"
+        assert jobs.pop_started_states(job) == [], "the event bus is silent"
         answer = jobs.result(job)
         if answer is not None and title not in found:
             found[title] = {"problems": orchestration_result.find_problems(answer), "answer": answer,

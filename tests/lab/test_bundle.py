@@ -157,7 +157,7 @@ def test_overwrite_keeps_the_reactor_of_an_operator_and_it_stores_requests() -> 
         on("bootstrap", "rm", "-rf", SETTINGS, f"{BASE}/saved")
         restart_and_sync()
         stored = ("--namespace=kube-system", "configmap", "metalk8s-expand-queue")
-        kubectl("delete", *stored, "--ignore-not-probe")
+        kubectl("delete", *stored, "--ignore-not-found")
 
 
 def test_installer_killed_after_restart_is_completed(tmp_path: Path) -> None:
