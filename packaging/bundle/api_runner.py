@@ -54,6 +54,7 @@ def _describe_missing_runner(function: str) -> dict[str, Any]:
         "log": None,
         "job": None,
         "problems": [],
+        "problem_details": [],
         "text": f"{message}\n  do next: {hint}",
     }
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, TypedDict
 
+from metalk8s_expand.problems import Problem, ProblemData, to_problem
 from metalk8s_expand.redaction import redact_keys, redact_value
 from metalk8s_expand.sanitize import MAX_TEXT_LENGTH, escape_control_chars, sanitize, sanitize_json
 
@@ -44,6 +45,8 @@ class ErrorData(TypedDict):
     # The ID of the Salt job that failed.
     job: str | None
     problems: list[InvalidFieldData | str]
+    # One entry for each problem. Reports of release 0.1.0 do not have this key.
+    problem_details: list[ProblemData]
     # All of the above, formatted for a terminal.
     text: str
 
@@ -95,6 +98,18 @@ class InvalidField:
         }
 
 
+def _sanitize_problem(problem: InvalidField | str) -> InvalidField | str:
+    if isinstance(problem, InvalidField):
+        return problem
+    return to_problem(problem).transform(lambda text: sanitize(text, MAX_MESSAGE_LENGTH))
+
+
+def _serialize_problem_details(problem: InvalidField | str) -> ProblemData:
+    if isinstance(problem, InvalidField):
+        return Problem("invalid-field", str(problem)).as_dict()
+    return to_problem(problem).as_dict()
+
+
 class ExpandError(Exception):
     """The base class of all errors. The message says what was attempted and what went wrong."""
 
@@ -125,10 +140,7 @@ class ExpandError(Exception):
         self.node = None if node is None else escape_control_chars(node)
         self.hint = None if hint is None else escape_control_chars(hint)
         self.log = log
-        self.problems = tuple(
-            sanitize(problem, MAX_MESSAGE_LENGTH) if isinstance(problem, str) else problem
-            for problem in problems
-        )
+        self.problems = tuple(_sanitize_problem(problem) for problem in problems)
         self.job = job
         if code is not None:
             self.code = code
@@ -148,9 +160,10 @@ class ExpandError(Exception):
         return f"{self.message}: {problems}" if problems else self.message
 
     @property
-    def as_problem(self) -> str:
+    def as_problem(self) -> Problem:
         """Return the whole error on one line, to be listed among another error's problems."""
-        return "; ".join([f"{self._prefix}{self.summary}", *self._format_details()])
+        message = "; ".join([self.summary, *self._format_details()])
+        return Problem(self.code, message, self.node, self._prefix)
 
     @property
     def _prefix(self) -> str:
@@ -175,9 +188,10 @@ class ExpandError(Exception):
             "log": self.log,
             "job": self.job,
             "problems": [
-                problem.as_dict() if isinstance(problem, InvalidField) else problem
+                problem.as_dict() if isinstance(problem, InvalidField) else str(problem)
                 for problem in self.problems
             ],
+            "problem_details": [_serialize_problem_details(problem) for problem in self.problems],
             "text": str(self),
         }
 
@@ -198,8 +212,8 @@ class SettingsError(ExpandError):
         **kwargs: Any,
     ) -> None:
         # These messages quote the operator's input, which may be a misplaced secret.
-        redacted_problems = [
-            redact_keys(problem) if isinstance(problem, str) else problem
+        redacted_problems: list[InvalidField | str] = [
+            to_problem(problem).transform(redact_keys) if isinstance(problem, str) else problem
             for problem in problems[:MAX_PROBLEMS]
         ]
         if len(problems) > MAX_PROBLEMS:

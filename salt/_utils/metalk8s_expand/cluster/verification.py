@@ -35,6 +35,7 @@ from metalk8s_expand.nodes.member_health import (
 )
 from metalk8s_expand.nodes.node_addresses import collect_node_addresses, get_internal_ip
 from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.problems import describe_node
 
 # The namespace and name of the cluster's DNS Deployment.
 NAMESPACE = "kube-system"
@@ -128,7 +129,7 @@ def find_running_problems(access: ClusterAccess, name: str) -> list[str]:
     node_obj = access.kube.node(name)
     termination.ensure_not_terminating(node_obj, "verify")
     if node_obj is None:
-        return [f"Node {name} is not registered"]
+        return [describe_node("node-not-registered", name, "is not registered")]
     problems = health.find_ready_problems(node_obj)
     return problems + _find_component_problems(access, _build_actual_spec(node_obj))
 

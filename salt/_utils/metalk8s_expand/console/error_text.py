@@ -19,6 +19,7 @@ from metalk8s_expand.console.text import (
     build_paragraph,
 )
 from metalk8s_expand.errors import InvalidFieldData
+from metalk8s_expand.problems import Problem, load_problems
 
 
 def render_error(error: Mapping[str, Any], title: str = "Error") -> list[Block]:
@@ -27,7 +28,7 @@ def render_error(error: Mapping[str, Any], title: str = "Error") -> list[Block]:
     headline = build_paragraph(Segment(f"{title}: ", "bad"), node_prefix, get_error_message(error))
     blocks = [Block(headline)]
 
-    problems = format_problems(error.get("problems") or ())
+    problems = list_problems(error)
     if problems:
         problem_list = build_list_block(None, group_messages(problems), "problems")
         blocks.append(replace(problem_list, joined=True))
@@ -41,6 +42,12 @@ def render_error(error: Mapping[str, Any], title: str = "Error") -> list[Block]:
 def get_error_message(error: Mapping[str, Any]) -> str:
     """Return an error's message, or its full text if an earlier release stored only that."""
     return str(error.get("message") or error.get("text"))
+
+
+def list_problems(error: Mapping[str, Any]) -> list[Problem]:
+    """Return an error's problems as records of one line each."""
+    lines = format_problems(error.get("problems") or ())
+    return load_problems(lines, error.get("problem_details"))
 
 
 def format_problems(problems: Sequence[InvalidFieldData | str]) -> list[str]:

@@ -20,6 +20,7 @@ from metalk8s_expand.console.text import (
     build_paragraph,
     build_text_block,
 )
+from metalk8s_expand.problems import Problem
 
 T = TypeVar("T")
 
@@ -110,6 +111,8 @@ def group_messages(messages: Iterable[str], known: Collection[str] = ()) -> list
     """
 
     def split_node_name(message: str) -> tuple[str, str]:
+        if isinstance(message, Problem):
+            return _get_node_and_cause(message, known)
         match = _NODE_PREFIX.match(message)
         if match and (match["keyword"] or match["name"] in known):
             return match["name"], message[match.end() :]
@@ -143,6 +146,16 @@ def render_warnings(
     for index, warning in enumerate(group_messages(warnings, known)):
         blocks.append(build_text_block(title, warning, joined=index > 0))
     return blocks
+
+
+def _get_node_and_cause(problem: Problem, known: Collection[str]) -> tuple[str, str]:
+    """Return the node and the message of a record, or no node and its whole text."""
+    if not problem.node or not problem.prefix:
+        return "", str(problem)
+    has_name_only = problem.prefix.rstrip(": ") == problem.node
+    if has_name_only and problem.node not in known:
+        return "", str(problem)
+    return problem.node, problem.message
 
 
 def _normalize_message(name: str, message: str) -> str:

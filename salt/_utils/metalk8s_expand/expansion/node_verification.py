@@ -61,7 +61,7 @@ def _wait_for_pod_network(expansion: Expansion, node: NodeSpec) -> Task:
         node_obj = expansion.run.cluster.kube.node(node.name)
         termination.ensure_not_terminating(node_obj, "verify", node)
         if node_obj is None or not pod_network.has_report(node_obj):
-            return [f"Node {node.name} has not reported {pod_network.CONDITION} yet"]
+            return [pod_network.describe_missing_report(node.name)]
         return pod_network.find_problems(node_obj)
 
     wait = Wait(

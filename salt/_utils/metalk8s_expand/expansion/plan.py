@@ -30,6 +30,7 @@ from metalk8s_expand.expansion.plan_identity import compute_identity, describe_d
 from metalk8s_expand.nodes.manifest import Change
 from metalk8s_expand.nodes.pod_network import PodNetwork
 from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.problems import serialize_texts
 from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection, compute_digest
 from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
 
@@ -106,10 +107,10 @@ class NodePlan:
             "ssh": cast(SshData, asdict(self.node.ssh)),
             "skip": list(self.skipped_checks),
             "steps": [{"name": step.name, "reason": step.reason} for step in self.steps],
-            "problems": list(self.problems),
+            "problems": serialize_texts(self.problems),
             "remedy": self.hint or "",
             "changes": [_serialize_change(change) for change in self.changes],
-            "refused": self.blocker,
+            "refused": None if self.blocker is None else str(self.blocker),
             "adjustments": self.adjustments.as_dict(),
         }
 

@@ -21,6 +21,7 @@ from metalk8s_expand.expansion.plan_data import (
     PlanContent,
     WaveData,
 )
+from metalk8s_expand.problems import Problem
 from metalk8s_expand.runs.steps import StepName
 
 # The keys of ``NodePlanData`` that hold messages.
@@ -106,18 +107,24 @@ def _compute_node_identity(node_plan: NodePlanData) -> NodeIdentity:
 def _describe_node_differences(old: PlanIdentity, new: PlanIdentity) -> list[str]:
     old_nodes = {node["node"]: node for node in old["changed"]}
     new_nodes = {node["node"]: node for node in new["changed"]}
+
+    def describe(name: str, message: str) -> str:
+        return Problem("node-plan-changed", message, name, f"node {name}: ")
+
     removed = [
-        f"node {name}: no step is needed any longer" for name in old_nodes if name not in new_nodes
+        describe(name, "no step is needed any longer")
+        for name in old_nodes
+        if name not in new_nodes
     ]
     added = []
     modified = []
     for name, node in new_nodes.items():
         if name not in old_nodes:
-            added.append(f"node {name}: was not in the plan, and now needs steps")
+            added.append(describe(name, "was not in the plan, and now needs steps"))
             continue
         changed_keys = [key for key in node if not _has_same_value(old_nodes[name], node, key)]
         if changed_keys:
-            modified.append(f"node {name}: {', '.join(changed_keys)} changed")
+            modified.append(describe(name, f"{', '.join(changed_keys)} changed"))
     return removed + added + modified
 
 

@@ -18,6 +18,7 @@ from metalk8s_expand.expansion.scheduler import skip_if_stopped
 from metalk8s_expand.nodes import termination
 from metalk8s_expand.nodes.heartbeat_rules import find_stale
 from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.problems import describe_node
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.reports.report import StepResult
@@ -139,7 +140,10 @@ class _RecoveryMonitor:
         node_objects = {get_name(node_obj): node_obj for node_obj in access.kube.nodes()}
         registered = [node for node in self._nodes if node.name in node_objects]
         members = list_etcd_members(access, registered)
-        problems = {node.name: [f"Node {node.name} is not registered"] for node in self._nodes}
+        problems: dict[str, list[str]] = {
+            node.name: [describe_node("node-not-registered", node.name, "is not registered")]
+            for node in self._nodes
+        }
         problems.update(find_runtime_problems(access, registered, node_objects, members))
         unresponsive_kubelets = expansion.heartbeats.find_unrenewed_leases(
             [node.name for node in registered]

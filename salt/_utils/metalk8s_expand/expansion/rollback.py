@@ -212,7 +212,7 @@ def describe_final_state(run: RunContext, node: NodeSpec) -> str:
     if node_obj is None:
         return "there is no Node of this name"
     if termination.is_terminating(node_obj):
-        return termination.describe(node_obj)
+        return str(termination.describe(node_obj))
     cordon = _describe_cordon(node, node_obj)
     if not health.is_deployed(node_obj):
         return f"registered, {cordon}; no kubelet has reported"

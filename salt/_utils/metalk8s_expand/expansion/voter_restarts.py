@@ -16,6 +16,7 @@ from metalk8s_expand.etcd import members as etcd_members
 from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.expansion.plan import NodePlan
+from metalk8s_expand.problems import label_with_node
 
 INITIAL_CLUSTER_FLAG = "--initial-cluster="
 
@@ -44,14 +45,17 @@ def find_problems(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> li
         return []
     # If etcd does not respond, the cluster checks report that.
     members = list_members(cluster.access()) or []
-    problems = []
+    problems: list[str] = []
     for node_plan in etcd_plans:
         member = find_by_peer_url(members, etcd_members.format_peer_url(node_plan.node.address))
         if member is None:
             continue
         restart_problems = quorum.find_restart_problems(members, member)
         if restart_problems and _may_restart_member(cluster, node_plan, members):
-            problems += [f"{node_plan.name}: {problem}" for problem in restart_problems]
+            problems += [
+                label_with_node("voter-restart-unsafe", node_plan.name, problem)
+                for problem in restart_problems
+            ]
     return problems
 
 

@@ -21,6 +21,7 @@ from metalk8s_expand.nodes.cordon import (
 from metalk8s_expand.nodes.roles import ETCD, MASTER
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.parsing.addresses import canonicalize
+from metalk8s_expand.problems import Problem, describe_node
 from metalk8s_expand.sanitize import sanitize
 
 JsonMapping = Mapping[str, Any]
@@ -62,20 +63,24 @@ def find_node_problems(node: NodeSpec, node_obj: NodeObject | None) -> list[str]
     Only the labels and taints that this project owns are compared.
     """
     if node_obj is None:
-        return [f"Node {node.name} is not registered"]
+        return [describe_node("node-not-registered", node.name, "is not registered")]
     problems = find_ready_problems(node_obj)
     for change in manifest.find_drift(node, node_obj):
         if not change.path.startswith("metadata.annotations"):
-            problems.append(
-                f"Node {node.name}: {change.path} is {_format_value(change.found)},"
+            message = (
+                f"{change.path} is {_format_value(change.found)},"
                 f" declared {_format_value(change.wanted)}"
             )
+            problems.append(Problem("node-drift", message, node.name, f"Node {node.name}: "))
     return problems
 
 
 def find_ready_problems(node_obj: NodeObject | PodObject) -> list[str]:
     """Check that the Node's Ready condition is True."""
-    return _check_ready_condition(f"Node {get_name(node_obj)}", node_obj)
+    reason = _explain_not_ready(node_obj)
+    if reason is None:
+        return []
+    return [describe_node("node-not-ready", get_name(node_obj), f"is not Ready: {reason}")]
 
 
 def find_admission_problems(node_obj: NodeObject) -> list[str]:
@@ -84,9 +89,8 @@ def find_admission_problems(node_obj: NodeObject) -> list[str]:
     for condition in _get_conditions(node_obj):
         if condition.get("type") in BLOCKING_CONDITIONS and condition.get("status") == "True":
             reason = sanitize(condition.get("message") or "no reason given")
-            problems.append(
-                f"Node {get_name(node_obj)} has {condition['type']} and takes no Pods: {reason}"
-            )
+            message = f"has {condition['type']} and takes no Pods: {reason}"
+            problems.append(describe_node("node-rejects-pods", get_name(node_obj), message))
     return problems
 
 
@@ -120,7 +124,7 @@ def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[st
         hint = f"if it has failed, {prerequisite}finish it with {command}"
     else:
         hint = f"kubectl uncordon {name}"
-    return [f"Node {name} is cordoned by {cordoned_by}: {hint}"]
+    return [describe_node("node-cordoned", name, f"is cordoned by {cordoned_by}: {hint}")]
 
 
 def list_static_pod_components(node: NodeSpec) -> tuple[str, ...]:
@@ -223,15 +227,21 @@ def _get_conditions(obj: NodeObject | PodObject) -> Sequence[Condition]:
 
 def _check_ready_condition(subject: str, obj: NodeObject | PodObject) -> list[str]:
     """Return a message that starts with ``subject`` unless the Ready condition is True."""
+    reason = _explain_not_ready(obj)
+    return [] if reason is None else [f"{subject} is not Ready: {reason}"]
+
+
+def _explain_not_ready(obj: NodeObject | PodObject) -> str | None:
+    """Return why the object is not Ready, or None if it is."""
     conditions = _get_conditions(obj)
     ready = next((condition for condition in conditions if condition.get("type") == "Ready"), None)
     if ready is None:
-        return [f"{subject} is not Ready: it has never reported its status"]
+        return "it has never reported its status"
     if ready.get("status") == "True":
-        return []
+        return None
     details = [sanitize(text) for text in (ready.get("reason"), ready.get("message")) if text]
     reason = ": ".join(details) or "no reason given"
-    return [f"{subject} is not Ready: {sanitize(ready.get('status'))}, {reason}"]
+    return f"{sanitize(ready.get('status'))}, {reason}"
 
 
 def _format_value(value: str | None) -> str:

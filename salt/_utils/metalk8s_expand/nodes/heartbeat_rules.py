@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from metalk8s_expand.problems import describe_node
+
 # A kubelet has missed a renewal if its Lease trails the newest one by more than this fraction of
 # the Lease duration. That is one and a half renewal intervals.
 MAX_DELAY_FRACTION = 0.375
@@ -81,11 +83,13 @@ def find_unrenewed(baseline: Heartbeats, current: Heartbeats, names: Iterable[st
 def describe_missing_renewal(name: str, heartbeats: Heartbeats) -> str:
     heartbeat = heartbeats.get(name)
     if heartbeat is None:
-        return f"Node {name} is not Ready: its kubelet has no Lease in kube-node-lease"
-    return (
-        f"Node {name} is not Ready: its kubelet does not renew its Lease in kube-node-lease, last"
+        message = "is not Ready: its kubelet has no Lease in kube-node-lease"
+        return describe_node("kubelet-lease-missing", name, message)
+    message = (
+        "is not Ready: its kubelet does not renew its Lease in kube-node-lease, last"
         f" at {heartbeat.renewed}"
     )
+    return describe_node("kubelet-lease-stale", name, message)
 
 
 def _find_newest_renewal(heartbeats: Heartbeats) -> float:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.kubernetes.types import Condition, NodeObject
+from metalk8s_expand.problems import Problem, describe_node, to_problem
 from metalk8s_expand.sanitize import sanitize
 
 CONDITION = "PodNetworkUnavailable"
@@ -42,13 +43,14 @@ def observe(ready_nodes: Iterable[NodeObject]) -> PodNetwork | None:
     if not any(map(has_report, nodes)):
         return None
     connected = set()
-    problems = {}
+    problems: dict[str, str] = {}
     for node in nodes:
         name = get_name(node)
         if not has_report(node):
-            problems[name] = f"Node {name} has not reported {CONDITION} yet"
+            problems[name] = describe_missing_report(name)
         elif node_problems := find_problems(node):
-            problems[name] = "; ".join(node_problems)
+            first, *others = node_problems
+            problems[name] = to_problem(first).extend("".join(f"; {other}" for other in others))
         else:
             connected.add(name)
     return PodNetwork(frozenset(connected), problems)
@@ -59,21 +61,29 @@ def has_report(node: NodeObject) -> bool:
     return _find_condition(node) is not None
 
 
+def describe_missing_report(name: str) -> Problem:
+    """Return the problem of a Node that does not have the Pod network condition yet."""
+    return describe_node("pod-network-unreported", name, f"has not reported {CONDITION} yet")
+
+
 def find_problems(node: NodeObject) -> list[str]:
     """Check the Node for the condition and the taint that indicate a broken Pod network."""
-    problems = []
+    name = get_name(node)
+    problems: list[str] = []
     condition = _find_condition(node)
     if condition is not None and condition.get("status") != "False":
         # An isolated node often reports Unknown, because it cannot reach DNS to find its peers.
-        problems.append(
-            f"Node {get_name(node)} has {CONDITION}={sanitize(condition.get('status'))}:"
+        message = (
+            f"has {CONDITION}={sanitize(condition.get('status'))}:"
             f" {sanitize(condition.get('message') or 'no reason given')}; check its workload-plane"
             " network and firewall"
         )
+        problems.append(describe_node("pod-network-unavailable", name, message))
     spec = node.get("spec") or {}
     taints = spec.get("taints") or ()
     if any(taint.get("key") == TAINT for taint in taints):
-        problems.append(f"Node {get_name(node)} has the taint {TAINT}, which evicts its Pods")
+        message = f"has the taint {TAINT}, which evicts its Pods"
+        problems.append(describe_node("pod-network-taint", name, message))
     return problems
 
 

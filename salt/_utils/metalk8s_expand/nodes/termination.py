@@ -13,6 +13,7 @@ from metalk8s_expand.errors import ConflictError, ExpandError
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.problems import Problem, describe_node
 from metalk8s_expand.sanitize import sanitize
 
 # The node's state in ``status`` and in reports.
@@ -33,11 +34,12 @@ def is_terminating(node_obj: ApiObject | None) -> bool:
     return bool(metadata.get("deletionTimestamp"))
 
 
-def describe(node_obj: NodeObject) -> str:
+def describe(node_obj: NodeObject) -> Problem:
     """Return a message that says that the Node is terminating and lists its finalizers."""
     finalizers = node_obj["metadata"].get("finalizers") or ()
     names = format_first_names([sanitize(name, MAX_FINALIZER_LENGTH) for name in finalizers])
-    return f"Node {get_name(node_obj)} is terminating (finalizers: {names or 'none'})"
+    message = f"is terminating (finalizers: {names or 'none'})"
+    return describe_node("node-terminating", get_name(node_obj), message)
 
 
 def advise(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
@@ -61,7 +63,7 @@ def advise(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
 
 def explain(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
     """Return one line that says that the Node is terminating and what to do about it."""
-    return f"{describe(node_obj)}: {advise(node_obj, declared)}"
+    return describe(node_obj).extend(f": {advise(node_obj, declared)}")
 
 
 def ensure_not_terminating(

@@ -27,6 +27,7 @@ from metalk8s_expand.preflight.checks.context import (
 from metalk8s_expand.preflight.checks.facts import HostFacts
 from metalk8s_expand.preflight.checks.machine_index import build_index
 from metalk8s_expand.preflight.checks.registry import Check
+from metalk8s_expand.problems import Problem
 from metalk8s_expand.sanitize import sanitize
 
 # All checks by name, in the order in which they run.
@@ -95,10 +96,13 @@ class Finding:
         )
 
     def __str__(self) -> str:
-        return (
-            f"node {self.node}: {self.check}: found {self.found}, wanted {self.wanted};"
-            f" {self.remedy}"
-        )
+        return str(self.as_problem)
+
+    @property
+    def as_problem(self) -> Problem:
+        """Return the finding on one line, to be listed among problems or notes."""
+        message = f"{self.check}: found {self.found}, wanted {self.wanted}; {self.remedy}"
+        return Problem(self.code, message, self.node, f"node {self.node}: ")
 
     def as_dict(self) -> FindingData:
         return {
@@ -234,7 +238,7 @@ class PreflightResult:
         It is an UnreachableError if any host is unreachable, otherwise a PreflightError.
         """
         problems = [error.as_problem for error in self.unreachable.values()]
-        problems += [str(finding) for finding in select_errors(self.findings)]
+        problems += [finding.as_problem for finding in select_errors(self.findings)]
         if self.unreachable:
             message = f"not every host can be reached: {format_names(tuple(self.unreachable))}"
             return UnreachableError(message, code="hosts-unreachable", hint=HINT, problems=problems)

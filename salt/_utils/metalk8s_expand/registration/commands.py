@@ -17,6 +17,7 @@ from metalk8s_expand.config import settings as config_settings
 from metalk8s_expand.errors import ConflictError, raise_if_error
 from metalk8s_expand.nodes import termination
 from metalk8s_expand.nodes.manifest import build_manifest
+from metalk8s_expand.problems import label_with_node
 from metalk8s_expand.registration import node_registration
 from metalk8s_expand.registration.blockers import find_blocker
 from metalk8s_expand.registration.description import Description, describe_nodes, select_names
@@ -78,7 +79,10 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
             "no declaration can describe these Nodes as they are",
             code="node-not-describable",
             node=", ".join(rejected),
-            problems=[f"{name}: {description.undescribed[name]}" for name in rejected],
+            problems=[
+                label_with_node("node-not-describable", name, description.undescribed[name])
+                for name in rejected
+            ],
             hint="fix these problems, or leave the Nodes out: salt-run metalk8s_expand.declare",
         )
     text = render_declaration(description, get_pillar_id(ctx.opts))
@@ -103,7 +107,7 @@ def _describe_observed_nodes(
     }
     for name in names:
         if termination.is_terminating(observation.nodes[name]):
-            excluded[name] = termination.explain(observation.nodes[name])
+            excluded[name] = str(termination.explain(observation.nodes[name]))
     included = {name: observation.nodes[name] for name in names if name not in excluded}
     api_version = ctx.cluster.version(list(observation.nodes.values()))
     cluster_version = api_version.items[0] if api_version else ""

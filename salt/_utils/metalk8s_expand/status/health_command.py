@@ -36,6 +36,7 @@ from metalk8s_expand.nodes.heartbeats import watch_heartbeats
 from metalk8s_expand.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight import cluster_checks
+from metalk8s_expand.problems import Problem, describe_node
 from metalk8s_expand.status.inspection import (
     list_deployed_nodes,
     read_certificates,
@@ -157,11 +158,12 @@ def _check_declared_nodes(
 
     ``unfinished`` maps the names of nodes with an unfinished deployment to the reason.
     """
-    problems = []
+    problems: list[str] = []
     for node in nodes:
         node_obj = observed.get(node.name)
         if node_obj is None:
-            problems.append(f"Node {node.name} is declared and not registered")
+            message = "is declared and not registered"
+            problems.append(describe_node("node-not-registered", node.name, message))
             continue
         if termination.is_terminating(node_obj):
             # It has already been reported, and no other advice applies to it.
@@ -169,8 +171,9 @@ def _check_declared_nodes(
         problems += verification.find_node_problems(access, node, members, node_obj)
         if node.name in unfinished:
             # A cordon is not worth reporting here: finishing the deployment removes it.
-            command = node.command()
-            problems.append(f"Node {node.name}: {unfinished[node.name]}; finish it: {command}")
+            message = f"{unfinished[node.name]}; finish it: {node.command()}"
+            prefix = f"Node {node.name}: "
+            problems.append(Problem("deployment-unfinished", message, node.name, prefix))
         else:
             problems += find_cordon_problems(node_obj)
     return problems

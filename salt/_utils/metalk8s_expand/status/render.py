@@ -26,6 +26,7 @@ from metalk8s_expand.console.text import (
 )
 from metalk8s_expand.etcd.snapshots import snapshot_policy
 from metalk8s_expand.expansion.queue.rules import format_requests
+from metalk8s_expand.problems import load_problems
 from metalk8s_expand.runs.reports.cluster_state import format_tolerance
 from metalk8s_expand.runs.reports.history import render_history
 from metalk8s_expand.status.node_logs import LogPart, LogsData, Transport
@@ -71,7 +72,7 @@ def render_status(data: StatusData, current_run: str) -> list[Block]:
 
     problems = list(data["overview"]["etcd"]["problems"])
     for node in (*data["nodes"].values(), *data["undeclared"].values()):
-        problems += node["problems"]
+        problems += load_problems(node["problems"], node["problem_details"])
     if problems:
         heading = build_paragraph(Segment("Problems:", "bad"))
         blocks.append(build_list_block(heading, group_messages(problems, node_names), "problems"))

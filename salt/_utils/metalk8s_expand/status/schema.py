@@ -10,6 +10,7 @@ from metalk8s_expand.enums import StrEnum
 from metalk8s_expand.errors import ErrorData
 from metalk8s_expand.expansion.queue.rules import RequestData
 from metalk8s_expand.nodes import termination
+from metalk8s_expand.problems import ProblemData
 from metalk8s_expand.runs.reports.history import HistoryEntry
 from metalk8s_expand.runs.reports.schema import MemberData
 
@@ -131,6 +132,7 @@ class NodeStatusData(TypedDict):
     state: str
     roles: list[str]
     problems: list[str]
+    problem_details: list[ProblemData]
 
 
 class DeclaredNodeStatusData(NodeStatusData):

@@ -38,6 +38,7 @@ from metalk8s_expand.expansion.queue.diagnosis import find_problems
 from metalk8s_expand.expansion.queue.store import list_requests
 from metalk8s_expand.nodes import health, roles, termination
 from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.problems import serialize_details, serialize_texts
 from metalk8s_expand.runs.journal_reader import (
     CurrentRunData,
     describe_current_run,
@@ -218,7 +219,12 @@ def _describe_registered_node(
 def _build_node_status(
     state: NodeState, node_roles: Sequence[str], problems: Sequence[str] = ()
 ) -> NodeStatusData:
-    return {"state": state.value, "roles": list(node_roles), "problems": list(problems)}
+    return {
+        "state": state.value,
+        "roles": list(node_roles),
+        "problems": serialize_texts(problems),
+        "problem_details": serialize_details(problems),
+    }
 
 
 def stop(ctx: CommandContext, wait_s: float = 0) -> Result:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
-from metalk8s_expand.console.error_text import format_problems, get_error_message, render_next_steps
+from metalk8s_expand.console.error_text import get_error_message, list_problems, render_next_steps
 from metalk8s_expand.console.formatting import format_count, format_duration, format_seconds_range
 from metalk8s_expand.console.grouping import (
     group_by_cause,
@@ -69,7 +69,7 @@ class FailureGroup:
 
     @property
     def problems(self) -> list[str]:
-        return group_messages(format_problems(self.error.get("problems") or ()))
+        return group_messages(list_problems(self.error))
 
 
 def render_report(data: Mapping[str, Any]) -> list[Block]:
@@ -113,7 +113,7 @@ def _describe_failure(failure: tuple[NodeData, ErrorData]) -> tuple[str, str]:
     lines = [
         get_error_message(error),
         error.get("hint"),
-        *format_problems(error.get("problems") or ()),
+        *list_problems(error),
         *node["undone"],
         node["state"],
     ]

@@ -6,14 +6,23 @@ Renderers call ``load_report``, which fills in the keys that reports of earlier 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, TypedDict
 
+from metalk8s_expand.console.error_text import format_problems
 from metalk8s_expand.errors import ErrorData, ExpandError
+from metalk8s_expand.problems import GENERAL_CODE, Problem, serialize_details
 
 # How the note about an unchanged node ends, after the node's name.
 UNCHANGED_NOTE_SUFFIX = ": nothing to change"
 _REMOVE_COMMAND = "metalk8s_expand.remove_node"
+# How earlier releases began a message about a node: "node w-1: ", "w-1: " or "w-1 is ".
+_LEGACY_PREFIX = re.compile(
+    r"(?:[Nn]ode )?"
+    r"(?P<name>[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?)"
+    r"(?:: | (?=is |was |lacks |has ))"
+)
 
 
 class StepData(TypedDict):
@@ -180,10 +189,28 @@ def _load_node(stored: Mapping[str, Any]) -> NodeData:
         "ok": bool(stored.get("ok")),
         "skipped": stored.get("skipped"),
         "steps": [_load_step(step) for step in stored.get("steps") or ()],
-        "error": stored.get("error") or None,
+        "error": _load_error(stored.get("error")),
         "undone": list(stored.get("undone") or ()),
         "state": stored.get("state"),
     }
+
+
+def _load_error(stored: ErrorData | None) -> ErrorData | None:
+    if not stored:
+        return None
+    error = stored.copy()
+    if error.get("problem_details") is None:
+        texts = format_problems(error.get("problems") or ())
+        error["problem_details"] = serialize_details(map(_parse_legacy_message, texts))
+    return error
+
+
+def _parse_legacy_message(text: str) -> Problem:
+    """Recover the record of a problem or note that an earlier release stored only as text."""
+    match = _LEGACY_PREFIX.match(text)
+    if match is None:
+        return Problem(GENERAL_CODE, text)
+    return Problem(GENERAL_CODE, text[match.end() :], match["name"], match[0])
 
 
 def _load_step(stored: Mapping[str, Any]) -> StepData:

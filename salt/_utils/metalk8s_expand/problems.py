@@ -1,0 +1,114 @@
+"""Messages that carry a code and the node they are about: problems, notes and warnings.
+
+In JSON, a list of messages such as ``notes`` has a companion such as ``note_details``, with one
+entry for each message, in the same order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import TypedDict
+
+# The code of a message that has no specific one.
+GENERAL_CODE = "general"
+
+
+class ProblemData(TypedDict):
+    """The details of a problem, note or warning, as they appear in JSON output."""
+
+    code: str
+    node: str | None
+    # The text without the words that introduce the node, such as "node w-1: ".
+    message: str
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Problem(str):
+    """A message for the operator, with the fields that programs and renderers need.
+
+    It is also a string, ``prefix + message``, so that one list can hold both records and plain
+    messages. String operations return plain strings; use ``extend`` or ``transform`` to keep the
+    fields. Convert it with ``str`` before returning it to Salt, which expects plain types.
+    """
+
+    # Identifies the cause. Codes are part of the public interface.
+    code: str
+    message: str
+    # The node that the message is about, if it is about exactly one.
+    node: str | None = None
+    # The words that introduce the node, such as "node w-1: " or "Node w-1 ". When renderers merge
+    # the messages of several nodes, they replace it with the list of names. It is empty if the
+    # message names the node elsewhere.
+    prefix: str = ""
+
+    def __new__(cls, code: str, message: str, node: str | None = None, prefix: str = "") -> Problem:
+        return super().__new__(cls, prefix + message)
+
+    def __getnewargs__(self) -> tuple[str, str, str | None, str]:  # type: ignore[override]
+        """Support pickle, which carries errors from a child process to its parent."""
+        return self.code, self.message, self.node, self.prefix
+
+    def extend(self, text: str) -> Problem:
+        """Return a copy with ``text`` appended to the message."""
+        return Problem(self.code, self.message + text, self.node, self.prefix)
+
+    def transform(self, function: Callable[[str], str]) -> Problem:
+        """Return a copy whose text and node have been escaped, truncated or redacted."""
+        # Limits and secrets apply to the text as a whole, not to each part.
+        text = function(str(self))
+        prefix = function(self.prefix)
+        if not text.startswith(prefix):
+            prefix = ""
+        node = None if self.node is None else function(self.node)
+        return Problem(self.code, text.removeprefix(prefix), node, prefix)
+
+    def as_dict(self) -> ProblemData:
+        return {"code": str(self.code), "node": self.node, "message": str(self.message)}
+
+
+@dataclass(frozen=True)
+class MessageList:
+    """Messages that are shown as a list below a title."""
+
+    title: str
+    messages: Sequence[Problem]
+
+
+def describe_node(code: str, name: str, predicate: str) -> Problem:
+    """Build a message about a Node object, such as "Node w-1 is not Ready"."""
+    return Problem(code, predicate, name, prefix=f"Node {name} ")
+
+
+def label_with_node(code: str, name: str, message: str) -> Problem:
+    """Build a message that follows the node's name and a colon: "w-1: nothing to change"."""
+    return Problem(code, message, name, prefix=f"{name}: ")
+
+
+def to_problem(message: str) -> Problem:
+    """Return a record unchanged, or wrap a plain message in one with the general code."""
+    if isinstance(message, Problem):
+        return message
+    return Problem(GENERAL_CODE, message)
+
+
+def serialize_texts(messages: Iterable[str]) -> list[str]:
+    """Return the messages as plain strings, for a key such as ``notes``."""
+    return [str(message) for message in messages]
+
+
+def serialize_details(messages: Iterable[str]) -> list[ProblemData]:
+    """Return the details of the messages, for a key such as ``note_details``."""
+    return [to_problem(message).as_dict() for message in messages]
+
+
+def load_problems(texts: Sequence[str], details: Sequence[ProblemData] | None) -> list[Problem]:
+    """Rebuild records from their JSON form. Without details, they all get the general code."""
+    if details is None or len(details) != len(texts):
+        return [to_problem(text) for text in texts]
+    problems = []
+    for text, detail in zip(texts, details, strict=True):
+        prefix_length = max(len(text) - len(detail["message"]), 0)
+        prefix = text[:prefix_length]
+        problems.append(Problem(detail["code"], text[prefix_length:], detail["node"], prefix))
+    return problems
