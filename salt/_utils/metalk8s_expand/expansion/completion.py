@@ -16,6 +16,7 @@ from metalk8s_expand.expansion.operation import Expansion
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.expansion.recovery import wait_for_recovery
 from metalk8s_expand.expansion.scheduler import run_task, skip_if_stopped
+from metalk8s_expand.problems import label_with_node
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.reports.schema import ClusterStateData
 from metalk8s_expand.runs.reports.storage import read_cluster_state
@@ -36,10 +37,11 @@ def finish_run(
     notes = expansion.notes
     clean_up_learners(expansion)
     for name in run.journal.record.learners:
-        notes.append(
-            f"{name}: its etcd member may still be a learner. Run the same command again before"
+        message = (
+            "its etcd member may still be a learner. Run the same command again before"
             " anything else, such as MetalK8s's UI, adds a member"
         )
+        notes.append(label_with_node("learner-remains", name, message))
 
     deferred_work_problems = run.call_or_note_failure(
         "the deferred work",
@@ -96,7 +98,7 @@ def clean_up_learners(expansion: Expansion) -> None:
             return
         learner = Learner(run, name, peer_url)
         if outcome := run_task(run, learner.promote_or_remove()):
-            expansion.notes.append(f"{name}: {outcome}")
+            expansion.notes.append(label_with_node("learner-cleaned-up", name, outcome))
 
     for name, peer_url in run.journal.record.learners.items():
         description = f"the cleanup of the etcd learner of {name}"

@@ -13,6 +13,7 @@ from metalk8s_expand.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.expansion.operation import Expansion
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.expansion.probe_image import ProbeImages
+from metalk8s_expand.problems import Problem
 from metalk8s_expand.runs.context import RunContext
 
 # How long a background thread keeps renewing the lock during these checks.
@@ -54,7 +55,7 @@ def wait_for_addons(run: RunContext) -> list[str]:
     try:
         wait_until(wait, lambda: verification.find_addon_problems(access), run.stoppable_clock)
     except DeadlineError as error:
-        return [str(problem) for problem in error.problems]
+        return [problem if isinstance(problem, str) else str(problem) for problem in error.problems]
     return []
 
 
@@ -75,7 +76,8 @@ def run_smoke_test(expansion: Expansion, plan: Plan, names: Sequence[str] | None
         if node.is_control_plane or node.name not in healthy_names:
             continue
         if node.name in cordoned_names:
-            expansion.notes.append(f"{node.name} is cordoned, so probe=True runs no Pod there")
+            message = "is cordoned, so probe=True runs no Pod there"
+            expansion.notes.append(Problem("probe-skipped", message, node.name, f"{node.name} "))
         else:
             workers.append(node)
     if not workers:

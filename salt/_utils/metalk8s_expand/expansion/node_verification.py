@@ -9,6 +9,7 @@ from metalk8s_expand.expansion.adjustments.rules import VERIFY_DAEMON_SETS
 from metalk8s_expand.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.nodes import pod_network, termination
 from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.problems import label_with_node
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.steps import StepName
 
@@ -48,10 +49,11 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
     )
     yield from poll_problems(wait, find_problems, expansion.run.clock)
     if checks_pod_network and not _has_pod_network_report(expansion, node):
-        expansion.notes.append(
-            f"{node.name}: cannot verify that it reaches the Pods of the other nodes, because"
+        message = (
+            "cannot verify that it reaches the Pods of the other nodes, because"
             f" node-problem-detector has not reported {pod_network.CONDITION} for it"
         )
+        expansion.notes.append(label_with_node("pod-network-unverified", node.name, message))
 
 
 def _wait_for_pod_network(expansion: Expansion, node: NodeSpec) -> Task:

@@ -22,6 +22,7 @@ from metalk8s_expand.expansion.adjustments.rules import REGISTER_ETCD
 from metalk8s_expand.expansion.operation import MINION_LOG, Expansion, ensure_not_terminating
 from metalk8s_expand.nodes import termination
 from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.problems import label_with_node
 from metalk8s_expand.runs import events
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
@@ -264,7 +265,7 @@ def _record_tolerated_failures(
     If those nodes missed an update of their API proxy, mark them so that the next run retries it.
     """
     failures = "; ".join(orchestration_result.truncate_failures(state.failures))
-    note = f"{node.name}: {state.name!r} failed on other nodes: {failures}"
+    note = f"{state.name!r} failed on other nodes: {failures}"
     if state.name == PROXY_STATE_ID.format(node=node.name):
         expansion.stale_proxies.update(state.failed_minions)
         try:
@@ -273,7 +274,7 @@ def _record_tolerated_failures(
             note += f"; they are not marked for the next run: {error.message}"
         else:
             note += "; their API proxies use the other API servers until an expand updates them"
-    expansion.notes.append(note)
+    expansion.notes.append(label_with_node("state-failed-on-other-nodes", node.name, note))
 
 
 def _raise_if_terminating(

@@ -11,6 +11,7 @@ from typing import TypedDict
 
 from metalk8s_expand.errors import ErrorData
 from metalk8s_expand.preflight.findings import PreflightData
+from metalk8s_expand.problems import ProblemData
 
 CONTROL_PLANE_WAVE = "control plane"
 WORKER_WAVE = "workers"
@@ -118,6 +119,7 @@ class PreviewData(PlanData, total=False):
     declaration: dict[str, object]
     redeploy: bool
     warnings: list[str]
+    warning_details: list[ProblemData]
     # The result of the host checks, if they were run.
     preflight: PreflightData
     # The first error that would stop ``expand`` from starting.

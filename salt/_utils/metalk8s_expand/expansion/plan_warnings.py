@@ -12,6 +12,7 @@ from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.nodes import health, roles, termination
 from metalk8s_expand.nodes.cordon import describe_external_cordon
 from metalk8s_expand.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.problems import label_with_node, to_problem
 
 
 def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> list[str]:
@@ -52,13 +53,13 @@ def _describe_external_cordons(
     """
     rejected_names = {node_plan.name for node_plan in plan.rejected}
     candidates = settings.nodes.keys() - plan.deploying - rejected_names
-    warnings = []
+    warnings: list[str] = []
     for node_obj in cluster.kube.cordoned_nodes():
         if termination.is_terminating(node_obj):
             continue
         if get_name(node_obj) in candidates and describe_external_cordon(node_obj):
             for problem in health.find_cordon_problems(node_obj):
-                warnings.append(f"{problem}; expand leaves it cordoned")
+                warnings.append(to_problem(problem).extend("; expand leaves it cordoned"))
     return warnings
 
 
@@ -68,12 +69,15 @@ def _describe_late_failures(settings: Settings, plan: Plan) -> list[str]:
     MetalK8s uncordons the node before those states. The node is working by then, so it is not
     drained and deployed again unless the operator requests that.
     """
-    return [
-        f"{name}: its last deployment failed after uncordoning it. See what is missing with"
-        f" salt-run jobs.lookup_jid {job}; to repeat the deployment, which drains the node:"
-        f" {settings.nodes[name].command(redeploy=True)}"
-        for name, job in plan.late_failures.items()
-    ]
+    warnings: list[str] = []
+    for name, job in plan.late_failures.items():
+        message = (
+            "its last deployment failed after uncordoning it. See what is missing with"
+            f" salt-run jobs.lookup_jid {job}; to repeat the deployment, which drains the node:"
+            f" {settings.nodes[name].command(redeploy=True)}"
+        )
+        warnings.append(label_with_node("deployment-failed-late", name, message))
+    return warnings
 
 
 def _describe_disruptions(cluster: ClusterContext, plan: Plan) -> list[str]:

@@ -26,6 +26,7 @@ from metalk8s_expand.expansion.plan_data import PreviewData
 from metalk8s_expand.expansion.plan_warnings import find_warnings
 from metalk8s_expand.preflight import cluster_checks
 from metalk8s_expand.preflight import hosts as preflight_hosts
+from metalk8s_expand.problems import serialize_details, serialize_texts
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.plans import find_plan_change
 
@@ -62,7 +63,8 @@ def preview_expansion(
     with ctx.cluster.cache_reads():
         plan, warnings = plan_and_check(ctx, request, options, settings, names, collect)
         data = cast(PreviewData, {**plan.as_dict(), **request.to_saved(names)})
-        data["warnings"] = warnings
+        data["warnings"] = serialize_texts(warnings)
+        data["warning_details"] = serialize_details(warnings)
         cache.save_plan(ctx.opts, data)
         if adds_etcd_member(plan):
             members = list_members(ctx.cluster.access())

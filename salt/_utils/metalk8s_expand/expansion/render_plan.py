@@ -39,6 +39,7 @@ from metalk8s_expand.expansion.step_reasons import NEVER_DEPLOYED, NO_NODE
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes.spec import SshSpec
 from metalk8s_expand.preflight.render import render_preflight
+from metalk8s_expand.problems import load_problems
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.steps import StepName
 
@@ -105,7 +106,8 @@ def render_confirmation(plan: PreviewData) -> list[Block]:
     blocks += render_adjustments(nodes, plan.get("pending_work") or {})
     if "preflight" in plan:
         blocks += render_preflight(plan["preflight"])
-    blocks += render_warnings(plan.get("warnings") or ())
+    warnings = load_problems(plan.get("warnings") or (), plan.get("warning_details"))
+    blocks += render_warnings(warnings)
     blocks.append(_render_summary(plan))
     return blocks
 

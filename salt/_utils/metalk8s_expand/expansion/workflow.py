@@ -18,9 +18,11 @@ from metalk8s_expand.preflight import hosts as preflight_hosts
 from metalk8s_expand.preflight.checks import context as checks_context
 from metalk8s_expand.preflight.findings import PreflightResult
 from metalk8s_expand.preflight.render import format_unknown_checks
+from metalk8s_expand.problems import label_with_node
 from metalk8s_expand.runs import events, orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import build_node_error
+from metalk8s_expand.runs.reports.schema import UNCHANGED_CODE
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
@@ -33,7 +35,9 @@ PLANNING_TIMEOUT_S = 3600.0
 
 def announce_plan(expansion: Expansion, plan: Plan, warnings: Sequence[str]) -> None:
     """Add the unchanged nodes and all warnings to the report, and print the plan's own warnings."""
-    expansion.notes += [f"{name}: nothing to change" for name in plan.unchanged]
+    expansion.notes += [
+        label_with_node(UNCHANGED_CODE, name, "nothing to change") for name in plan.unchanged
+    ]
     expansion.notes += warnings
     for warning in plan.warnings:
         expansion.run.progress("", "warning", warning)
@@ -100,8 +104,8 @@ def exclude_failed_hosts(plan: Plan, hosts: PreflightResult, skip_failed: bool) 
 
 def format_host_warnings(hosts: PreflightResult) -> list[str]:
     """Return the preflight warnings, followed by one line for each inconclusive check."""
-    warnings = [
-        str(finding)
+    warnings: list[str] = [
+        finding.as_problem
         for finding in hosts.findings
         if finding.severity == checks_context.Severity.WARNING
     ]

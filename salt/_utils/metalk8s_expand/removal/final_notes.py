@@ -7,6 +7,7 @@ from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import ExpandError
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import roles, termination
+from metalk8s_expand.problems import Problem
 from metalk8s_expand.removal.credentials import advise_on_credentials
 from metalk8s_expand.removal.operation import Removal
 from metalk8s_expand.runs.reports.report import NodeReport
@@ -48,15 +49,15 @@ def _describe_failed_removal(removal: Removal, result: NodeReport) -> str:
         return f"this run has not changed {name}: run the same command again"
 
     if started_steps <= {StepName.GUARD, StepName.LEAVE_REGISTRY}:
-        note = f"{name} is partly removed: run the same command again"
+        note = "is partly removed: run the same command again"
     else:
-        note = f"{name} is partly removed and stays cordoned: run the same command again"
+        note = "is partly removed and stays cordoned: run the same command again"
     # The deletion of a Node cannot be undone once it has started.
     was_terminating = termination.is_terminating(removal.inventory.node)
     may_be_deleted = was_terminating or StepName.NODE in started_steps
     if name in removal.settings.nodes and not may_be_deleted:
         note += f", or add the node again: {format_command('expand', name)}"
-    return note
+    return Problem("node-partly-removed", note, name, prefix=f"{name} ")
 
 
 def _update_standalone_proxies(removal: Removal) -> list[str]:

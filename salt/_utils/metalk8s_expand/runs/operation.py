@@ -11,9 +11,10 @@ from typing import Any
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import INTERNAL_HINT, DeployError, ExpandError, StoppedError
 from metalk8s_expand.hints import format_command
+from metalk8s_expand.problems import Problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.events import StepState
-from metalk8s_expand.runs.reports.report import NodeReport, Report, StepResult, format_skip_note
+from metalk8s_expand.runs.reports.report import NodeReport, Report, StepResult, build_skip_note
 from metalk8s_expand.runs.steps import Step, StepOutcome
 
 log = logging.getLogger(__name__)
@@ -133,10 +134,10 @@ class Operation:
         """
         notes = list(self.notes)
         if stopped:
-            notes.append(STOPPED_NOTE)
+            notes.append(Problem("run-stopped", STOPPED_NOTE))
         for node in nodes:
             if node.skipped:
-                notes.append(format_skip_note(node.name, node.skipped))
+                notes.append(build_skip_note(node.name, node.skipped))
         notes += problems
 
         retcode = _choose_exit_code(nodes, problems, stopped)

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, TypedDict, cast
 
 from metalk8s_expand.console.names import MAX_FIRST_NAMES
+from metalk8s_expand.problems import label_with_node
 from metalk8s_expand.sanitize import sanitize
 
 # If a runner raises TypeError, Salt returns this text and gives no other sign of failure.
@@ -99,17 +100,18 @@ def find_problems(job_return: object) -> list[str]:
 
 def find_replaced_members(job_return: object) -> list[str]:
     """Return a note for each etcd member that a deployment replaced because it lost its data."""
-    notes = []
+    notes: list[str] = []
     for _, raw_state in _iterate_states(_unwrap(job_return)):
         changes = _as_mapping(raw_state.get("changes"))
         for minion, minion_return in _as_mapping(changes.get("ret")).items():
             for key, minion_state in _iterate_states(minion_return):
                 removed = _as_mapping(minion_state.get("changes")).get("removed")
                 if key.startswith(ETCD_STATE_PREFIX) and removed:
-                    notes.append(
-                        f"{sanitize(minion)}: the deployment removed the etcd"
-                        f" {summarize_return(removed)}, and added a new one"
+                    message = (
+                        f"the deployment removed the etcd {summarize_return(removed)}, and added"
+                        " a new one"
                     )
+                    notes.append(label_with_node("etcd-member-replaced", sanitize(minion), message))
     return notes
 
 

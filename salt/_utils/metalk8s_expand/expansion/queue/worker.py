@@ -20,8 +20,10 @@ from metalk8s_expand.expansion.queue.store import (
     list_requests,
     read_requests,
 )
+from metalk8s_expand.problems import Problem
 from metalk8s_expand.runs import lock_rules
 from metalk8s_expand.runs.lock_holder import is_alive
+from metalk8s_expand.runs.reports.schema import add_note
 
 log = logging.getLogger(__name__)
 
@@ -120,7 +122,8 @@ class QueueWorker:
         except ExpandError as error:
             # The report must not be lost. The next pass will find the completed requests.
             note = f"could not update the queue, so it is shown as before the run: {error.message}"
-            report = {**report, "notes": [*report.get("notes", ()), note]}
+            report = dict(report)
+            add_note(report, Problem("queue-not-updated", note))
             queue = [request.as_dict() for request in requests_before.values()]
             return self._build_result(report, queue=queue)
 

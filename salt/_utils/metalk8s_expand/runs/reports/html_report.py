@@ -25,13 +25,15 @@ from metalk8s_expand.runs.reports.html_style import STYLESHEET
 from metalk8s_expand.runs.reports.html_template import TEMPLATE
 from metalk8s_expand.runs.reports.node_outcomes import NodeOutcome, classify_nodes
 from metalk8s_expand.runs.reports.render import FailureGroup, group_failed_nodes
-from metalk8s_expand.runs.reports.report import RunOutcome, classify_run, format_skip_note
+from metalk8s_expand.runs.reports.report import RunOutcome, classify_run
 from metalk8s_expand.runs.reports.schema import (
-    UNCHANGED_NOTE_SUFFIX,
+    SKIPPED_CODE,
+    UNCHANGED_CODE,
     ChangeData,
     ClusterStateData,
     LoadedReport,
     NodeData,
+    list_notes,
     load_report,
 )
 from metalk8s_expand.runs.reports.timeline import Span, build_spans, select_step_spans
@@ -215,11 +217,9 @@ def _group_skipped_nodes(nodes: Sequence[NodeData]) -> list[list[NodeData]]:
 
 def _select_notes(report: LoadedReport) -> list[str]:
     """Return the notes, except those on unchanged and skipped nodes, which are shown elsewhere."""
-    redundant = {name + UNCHANGED_NOTE_SUFFIX for name in report["unchanged_nodes"]}
-    for node in report["nodes"]:
-        if node["skipped"]:
-            redundant.add(format_skip_note(node["name"], node["skipped"]))
-    notes = [note for note in report["notes"] if note not in redundant]
+    redundant = {(UNCHANGED_CODE, name) for name in report["unchanged_nodes"]}
+    redundant.update((SKIPPED_CODE, node["name"]) for node in report["nodes"] if node["skipped"])
+    notes = [note for note in list_notes(report) if (note.code, note.node) not in redundant]
     return group_messages(notes, {node["name"] for node in report["nodes"]})
 
 

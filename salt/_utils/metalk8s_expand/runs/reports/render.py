@@ -33,6 +33,7 @@ from metalk8s_expand.runs.reports.schema import (
     NodeData,
     SnapshotData,
     StepData,
+    list_notes,
     load_report,
 )
 
@@ -221,5 +222,5 @@ def _render_snapshot(snapshot: SnapshotData) -> list[Block]:
 def _render_notes(report: LoadedReport) -> Block:
     node_names = {node["name"] for node in report["nodes"]}
     node_names.update(report["unchanged_nodes"])
-    notes = group_messages(report["notes"], node_names)
+    notes = group_messages(list_notes(report), node_names)
     return build_list_block(build_paragraph(Segment("Notes:", "title")), notes, "notes")

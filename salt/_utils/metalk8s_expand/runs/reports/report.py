@@ -8,7 +8,14 @@ from typing import Any, cast
 
 from metalk8s_expand.enums import StrEnum
 from metalk8s_expand.errors import ErrorData, StoppedError
-from metalk8s_expand.runs.reports.schema import NodeData, ReportData, SnapshotData, StepData
+from metalk8s_expand.problems import Problem, serialize_details, serialize_texts
+from metalk8s_expand.runs.reports.schema import (
+    SKIPPED_CODE,
+    NodeData,
+    ReportData,
+    SnapshotData,
+    StepData,
+)
 
 
 class RunOutcome(StrEnum):
@@ -28,9 +35,9 @@ def classify_run(ok: bool, retcode: int | None) -> RunOutcome:
     return RunOutcome.FAILED
 
 
-def format_skip_note(node: str, reason: str) -> str:
+def build_skip_note(node: str, reason: str) -> Problem:
     """Return the note that a report contains for a skipped node."""
-    return f"{node} was skipped: {reason}"
+    return Problem(SKIPPED_CODE, f"was skipped: {reason}", node, prefix=f"{node} ")
 
 
 @dataclass(frozen=True)
@@ -108,6 +115,7 @@ class Report:
             "started": self.started,
             "elapsed": round(self.elapsed, 3),
             "nodes": [node.as_dict() for node in self.nodes],
-            "notes": list(self.notes),
+            "notes": serialize_texts(self.notes),
+            "note_details": serialize_details(self.notes),
             "snapshot": None if self.snapshot is None else cast(SnapshotData, dict(self.snapshot)),
         }

@@ -12,10 +12,18 @@ from typing import Any, TypedDict
 
 from metalk8s_expand.console.error_text import format_problems
 from metalk8s_expand.errors import ErrorData, ExpandError
-from metalk8s_expand.problems import GENERAL_CODE, Problem, serialize_details
+from metalk8s_expand.problems import (
+    GENERAL_CODE,
+    Problem,
+    ProblemData,
+    load_problems,
+    serialize_details,
+    serialize_texts,
+)
 
-# How the note about an unchanged node ends, after the node's name.
-UNCHANGED_NOTE_SUFFIX = ": nothing to change"
+# The codes of the notes about unchanged and skipped nodes.
+UNCHANGED_CODE = "node-unchanged"
+SKIPPED_CODE = "node-skipped"
 _REMOVE_COMMAND = "metalk8s_expand.remove_node"
 # How earlier releases began a message about a node: "node w-1: ", "w-1: " or "w-1 is ".
 _LEGACY_PREFIX = re.compile(
@@ -132,6 +140,8 @@ class ReportData(TypedDict):
     elapsed: float
     nodes: list[NodeData]
     notes: list[str]
+    # One entry for each note. Reports of release 0.1.0 do not have this key.
+    note_details: list[ProblemData]
     snapshot: SnapshotData | None
 
 
@@ -158,7 +168,7 @@ class LoadedReport(ReportData):
 def load_report(stored: Mapping[str, Any]) -> LoadedReport:
     """Return a report from any release, with defaults for the keys that it lacks."""
     ok = bool(stored.get("ok"))
-    notes = [str(note) for note in stored.get("notes") or ()]
+    notes = _load_notes(stored)
     cluster = stored.get("cluster") or {}
     return {
         "id": str(stored.get("id")),
@@ -167,7 +177,8 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
         "started": _parse_number(stored.get("started")),
         "elapsed": _parse_number(stored.get("elapsed")) or 0.0,
         "nodes": [_load_node(node) for node in stored.get("nodes") or ()],
-        "notes": notes,
+        "notes": serialize_texts(notes),
+        "note_details": serialize_details(notes),
         "snapshot": stored.get("snapshot"),
         "command": stored.get("command"),
         "cluster": {
@@ -181,6 +192,26 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
         "removed": stored.get("removed"),
         "page": stored.get("page"),
     }
+
+
+def list_notes(report: ReportData) -> list[Problem]:
+    """Return the notes of a report as records."""
+    return load_problems(report["notes"], report["note_details"])
+
+
+def add_note(report: dict[str, Any], note: str) -> None:
+    """Add a note to a report that is already in its JSON form."""
+    notes = [*_load_notes(report), note]
+    report["notes"] = serialize_texts(notes)
+    report["note_details"] = serialize_details(notes)
+
+
+def _load_notes(stored: Mapping[str, Any]) -> list[Problem]:
+    texts = serialize_texts(stored.get("notes") or ())
+    details = stored.get("note_details")
+    if details is None:
+        return [_parse_legacy_message(text) for text in texts]
+    return load_problems(texts, details)
 
 
 def _load_node(stored: Mapping[str, Any]) -> NodeData:
@@ -210,7 +241,13 @@ def _parse_legacy_message(text: str) -> Problem:
     match = _LEGACY_PREFIX.match(text)
     if match is None:
         return Problem(GENERAL_CODE, text)
-    return Problem(GENERAL_CODE, text[match.end() :], match["name"], match[0])
+    message = text[match.end() :]
+    code = GENERAL_CODE
+    if message == "nothing to change":
+        code = UNCHANGED_CODE
+    elif message.startswith("was skipped: "):
+        code = SKIPPED_CODE
+    return Problem(code, message, match["name"], match[0])
 
 
 def _load_step(stored: Mapping[str, Any]) -> StepData:
@@ -253,11 +290,11 @@ def _load_member(stored: Mapping[str, Any]) -> MemberData:
     }
 
 
-def _load_unchanged_nodes(stored: Mapping[str, Any], notes: list[str]) -> list[str]:
+def _load_unchanged_nodes(stored: Mapping[str, Any], notes: list[Problem]) -> list[str]:
     if "unchanged_nodes" in stored:
         return list(stored["unchanged_nodes"] or ())
     # Earlier releases mention unchanged nodes only in the notes.
-    return [note.partition(":")[0] for note in notes if note.endswith(UNCHANGED_NOTE_SUFFIX)]
+    return [note.node for note in notes if note.node and note.code == UNCHANGED_CODE]
 
 
 def _load_removal_plan(stored: Mapping[str, Any]) -> Mapping[str, Any] | None:

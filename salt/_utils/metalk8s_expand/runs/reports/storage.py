@@ -15,10 +15,11 @@ from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.errors import ExpandError
+from metalk8s_expand.problems import Problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.reports.cluster_state import describe_cluster
 from metalk8s_expand.runs.reports.html_report import render_html
-from metalk8s_expand.runs.reports.schema import ClusterStateData
+from metalk8s_expand.runs.reports.schema import ClusterStateData, add_note
 from metalk8s_expand.sanitize import escape_control_chars
 
 log = logging.getLogger(__name__)
@@ -47,7 +48,7 @@ def save_report(run: RunContext, report: dict[str, Any]) -> dict[str, Any]:
     except Exception as error:
         log.exception("run %s: the HTML report was not written", run_id)
         note = f"the HTML report was not written: {type(error).__name__}: {error}"
-        report["notes"].append(escape_control_chars(note))
+        add_note(report, Problem("html-report-not-written", escape_control_chars(note)))
     try:
         report["log"] = str(cache.save_report(opts, report))
     except Exception as error:
@@ -55,7 +56,7 @@ def save_report(run: RunContext, report: dict[str, Any]) -> dict[str, Any]:
         report["log"] = None
         cause = f"{type(error).__name__}: {error}"
         note = f"the report was not written: {cause}; this output is its only copy"
-        report["notes"].append(escape_control_chars(note))
+        add_note(report, Problem("report-not-written", escape_control_chars(note)))
     else:
         log.debug("run %s: saved the report as %s", run_id, report["log"])
     return report
