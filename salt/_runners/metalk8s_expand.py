@@ -8,6 +8,12 @@ globs so that the shell does not expand them.
 Exit codes: 0 success, 2 invalid declaration or argument, 3 a host does not meet the requirements, 4
 a host or the API is unreachable, 5 conflict, 6 etcd quorum at risk, 7 timeout, 8 deployment failed,
 9 another run holds the lock, 10 stopped on request, 1 any other error.
+
+The ``problems`` of an error, the ``notes`` of a report and ``warnings`` are lists of sentences. For
+programs, ``problem_details``, ``note_details`` and ``warning_details`` have one entry for each
+sentence, in the same order: a stable ``code`` (``general`` if there is no specific one), the
+``node`` (or None), and the ``message`` without the words that introduce the node. Reports that
+release 0.1.0 stored have no details.
 """
 
 import os
@@ -81,9 +87,9 @@ def plan(nodes=None, preflight=False, profiles=None, max_parallel=None, redeploy
 
     Returns ``waves`` (which nodes are deployed, and how many at a time), ``control_plane`` and
     ``workers`` (for each node: its steps and their reasons, its current state, how it differs from
-    the declaration, and why it is rejected, if it is), ``unchanged``, ``warnings``, the plan's
-    ``digest``, and ``refusal`` (the error that would prevent ``expand``, or None). Exits with that
-    error's code, or 0.
+    the declaration, and why it is rejected, if it is), ``unchanged``, ``warnings`` with
+    ``warning_details``, the plan's ``digest``, and ``refusal`` (the error that would prevent
+    ``expand``, or None). Exits with that error's code, or 0.
 
     nodes
         Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
@@ -190,7 +196,7 @@ def check_ssh(nodes=None, profiles=None):
     fails.
 
     Returns ``reached`` (by node: the seconds taken, the Python version and its path),
-    ``unreachable`` (by node: the error, with its ``cause``) and ``warnings``.
+    ``unreachable`` (by node: the error, with its ``cause``), ``warnings`` and ``warning_details``.
 
     nodes
         Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
@@ -549,10 +555,10 @@ def health(nodes=None, profiles=None):
     Check the cluster and its declared nodes: API, etcd, Nodes, static Pods, CoreDNS, certificates.
 
     Returns ``healthy``, ``nodes`` (how many are declared), ``checked`` (how many of them were
-    checked), ``untested`` (what was not tested) and ``warnings`` (certificates that expire soon).
-    It also returns ``certificates``, ``history`` (the last three runs) and ``overview``, in the
-    same format as ``status``. Exits with 8 if a check fails or is inconclusive, and ``error`` then
-    lists all problems.
+    checked), ``untested`` (what was not tested), ``warnings`` (certificates that expire soon) and
+    ``warning_details``. It also returns ``certificates``, ``history`` (the last three runs) and
+    ``overview``, in the same format as ``status``. Exits with 8 if a check fails or is
+    inconclusive, and ``error`` then lists all problems.
 
     nodes
         Node names or globs, as a list or comma-separated. Defaults to all declared nodes.

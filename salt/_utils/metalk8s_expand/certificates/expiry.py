@@ -16,6 +16,7 @@ from metalk8s_expand.certificates.entries import CertificateEntry, KeyStatus
 from metalk8s_expand.clients.salt.saltenv import METALK8S_RENEWAL, RENEWAL
 from metalk8s_expand.parsing import scalars
 from metalk8s_expand.parsing.reader import Reader
+from metalk8s_expand.problems import Problem
 
 # The certificates of one node, by purpose.
 NodeCertificates = Mapping[str, CertificateEntry]
@@ -272,9 +273,11 @@ def _describe_expiry(node: str, purpose: str, entry: CertificateEntry, renewal: 
     label = f"certificate {purpose} of {node}"
     hint = renewal.format_hint(node, purpose, entry["path"])
     if entry["seconds_left"] <= 0:
-        return f"{label} expired on {entry['not_after']}: {hint}"
+        message = f"{label} expired on {entry['not_after']}: {hint}"
+        return Problem("certificate-expired", message, node)
     time_left = _format_time_left(int(entry["seconds_left"]))
-    return f"{label} expires on {entry['not_after']}, in {time_left}: {hint}"
+    message = f"{label} expires on {entry['not_after']}, in {time_left}: {hint}"
+    return Problem("certificate-expiring", message, node)
 
 
 def _format_time_left(seconds: int) -> str:

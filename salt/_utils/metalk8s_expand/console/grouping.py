@@ -20,7 +20,7 @@ from metalk8s_expand.console.text import (
     build_paragraph,
     build_text_block,
 )
-from metalk8s_expand.problems import Problem
+from metalk8s_expand.problems import MessageList, Problem, to_problem
 
 T = TypeVar("T")
 
@@ -29,12 +29,6 @@ MAX_UNGROUPED = 16
 # The default limit for the list of node names in front of a message, in characters.
 MAX_LABEL_LENGTH = 200
 
-# How a message about a node begins: "node w-1: ", "w-1: " or "w-1 is ".
-_NODE_PREFIX = re.compile(
-    r"(?P<keyword>[Nn]ode )?"
-    r"(?P<name>[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?)"
-    r"(?:: | (?=is |was |lacks |has ))"
-)
 # Decimal and hexadecimal numbers. Addresses and IDs vary between nodes that share a cause.
 _NUMBER = re.compile(r"(?<![a-f])[a-f]*[0-9][0-9a-f]*")
 _NAME_PLACEHOLDER = "\0"
@@ -106,36 +100,32 @@ def group_by_cause(
 def group_messages(messages: Iterable[str], known: Collection[str] = ()) -> list[str]:
     """Merge messages such as ``node w-1: timed out`` that share a cause into one line each.
 
-    A message counts as being about a node if it starts with "node NAME", or with one of the
-    ``known`` node names. A message that resembles no other is returned unchanged.
+    Only a ``Problem`` can be about a node. If its prefix is just the name, without the word "node",
+    that name must be one of the ``known`` ones. A message that resembles no other is returned
+    unchanged.
     """
 
-    def split_node_name(message: str) -> tuple[str, str]:
-        if isinstance(message, Problem):
-            return _get_node_and_cause(message, known)
-        match = _NODE_PREFIX.match(message)
-        if match and (match["keyword"] or match["name"] in known):
-            return match["name"], message[match.end() :]
-        return "", message
+    def describe(problem: Problem) -> tuple[str, str]:
+        return _get_node_and_cause(problem, known)
 
+    problems = dict.fromkeys(map(to_problem, messages))
     lines = []
-    for label, similar_messages in group_by_cause(dict.fromkeys(messages), split_node_name):
+    for label, similar_messages in group_by_cause(problems, describe):
         first = similar_messages[0]
-        name, text = split_node_name(first)
+        name, text = describe(first)
         if label != name:
             lines.append(f"{label}: {text}")
         elif len(similar_messages) > 1:
             lines.append(f"{first} (and {len(similar_messages) - 1} more like it)")
         else:
-            lines.append(first)
+            lines.append(str(first))
     return lines
 
 
-def build_message_block(text: str, noun: str, known: Collection[str] = ()) -> Block:
-    """Turn a title line followed by "- message" lines into a list, merging similar messages."""
-    title, *lines = text.split("\n")
-    messages = [line.removeprefix("- ") for line in lines]
-    return build_list_block(build_paragraph(title), group_messages(messages, known), noun)
+def build_message_block(listing: MessageList, noun: str, known: Collection[str] = ()) -> Block:
+    """Render messages as a list below their title, merging similar ones."""
+    lines = group_messages(listing.messages, known)
+    return build_list_block(build_paragraph(listing.title), lines, noun)
 
 
 def render_warnings(
@@ -152,7 +142,7 @@ def _get_node_and_cause(problem: Problem, known: Collection[str]) -> tuple[str, 
     """Return the node and the message of a record, or no node and its whole text."""
     if not problem.node or not problem.prefix:
         return "", str(problem)
-    has_name_only = problem.prefix.rstrip(": ") == problem.node
+    has_name_only = problem.prefix in (f"{problem.node}: ", f"{problem.node} ")
     if has_name_only and problem.node not in known:
         return "", str(problem)
     return problem.node, problem.message

@@ -105,8 +105,8 @@ def _compute_node_identity(node_plan: NodePlanData) -> NodeIdentity:
 
 
 def _describe_node_differences(old: PlanIdentity, new: PlanIdentity) -> list[str]:
-    old_nodes = {node["node"]: node for node in old["changed"]}
-    new_nodes = {node["node"]: node for node in new["changed"]}
+    old_nodes = {str(node["node"]): node for node in old["changed"]}
+    new_nodes = {str(node["node"]): node for node in new["changed"]}
 
     def describe(name: str, message: str) -> str:
         return Problem("node-plan-changed", message, name, f"node {name}: ")

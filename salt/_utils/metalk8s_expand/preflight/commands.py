@@ -21,6 +21,7 @@ from metalk8s_expand.preflight import ssh
 from metalk8s_expand.preflight.hosts import run_host_preflight
 from metalk8s_expand.preflight.render import render_host_keys, render_preflight, render_ssh
 from metalk8s_expand.preflight.results import CheckSshData, HostKeysData, ScannedHostData
+from metalk8s_expand.problems import serialize_details, serialize_texts
 from metalk8s_expand.sanitize import sanitize
 
 # How many lines of output from ssh and its proxy an error includes.
@@ -41,10 +42,12 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
             unreachable[name] = result.as_dict()
         else:
             reached[name] = result.as_dict()
+    warnings = roster.find_host_key_warnings(ctx.opts, settings.nodes.values())
     data: CheckSshData = {
         "reached": reached,
         "unreachable": unreachable,
-        "warnings": roster.find_host_key_warnings(ctx.opts, settings.nodes.values()),
+        "warnings": serialize_texts(warnings),
+        "warning_details": serialize_details(warnings),
         "retcode": UnreachableError.retcode if unreachable else 0,
     }
     return ctx.render(render_ssh, data)

@@ -25,6 +25,7 @@ from metalk8s_expand.errors import ErrorData
 from metalk8s_expand.preflight.checks.context import Severity
 from metalk8s_expand.preflight.findings import FindingData, PreflightData
 from metalk8s_expand.preflight.results import CheckSshData, HostKeysData
+from metalk8s_expand.problems import label_with_node
 
 MAX_NODES_PER_LINE = 5
 STYLE_BY_SEVERITY: Mapping[str, Style] = {Severity.ERROR: "bad", Severity.WARNING: "warn"}
@@ -156,7 +157,11 @@ def render_ssh(data: CheckSshData) -> list[Block]:
             seconds = format_seconds_range([reached[name]["seconds"] for name in names])
             rows.append((label, str(reached[names[0]]["python"]), seconds))
         blocks.append(Block(header=("host", "python", "seconds"), rows=tuple(rows), noun="rows"))
-    notes = [f"{name}: {host['note']}" for name, host in reached.items() if host.get("note")]
+    notes = [
+        label_with_node("python-missing", name, host["note"])
+        for name, host in reached.items()
+        if host.get("note")
+    ]
     blocks += render_warnings(notes, Segment("Note: ", "title"), reached)
     return [*blocks, *render_warnings(data["warnings"])]
 
@@ -167,10 +172,11 @@ def render_host_keys(data: HostKeysData) -> str:
     notes: list[str] = []
     for name, host in data["hosts"].items():
         if host["declared"] == "same":
-            notes.append(f"{name}: shows its declared key")
+            notes.append(label_with_node("host-key-matches", name, "shows its declared key"))
             continue
         if host["declared"] == "other":
-            notes.append(f"{name}: does NOT show its declared key; was it reinstalled?")
+            message = "does NOT show its declared key; was it reinstalled?"
+            notes.append(label_with_node("host-key-differs", name, message))
         fingerprint = host["keys"][0]["fingerprint"]
         pillar_lines += [
             f"    # not verified: {fingerprint} at {host['host']} port {host['port']}",

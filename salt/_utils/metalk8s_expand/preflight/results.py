@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal, TypedDict
 
 from metalk8s_expand.errors import ErrorData
+from metalk8s_expand.problems import ProblemData
 
 
 class _RequiredHostData(TypedDict):
@@ -28,6 +29,7 @@ class CheckSshData(TypedDict):
     reached: dict[str, ReachableHostData]
     unreachable: dict[str, ErrorData]
     warnings: list[str]
+    warning_details: list[ProblemData]
     retcode: int
 
 

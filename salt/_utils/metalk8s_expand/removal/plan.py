@@ -8,6 +8,7 @@ from typing import Any, TypedDict
 
 from metalk8s_expand.errors import ExpandError
 from metalk8s_expand.hints import format_command
+from metalk8s_expand.problems import ProblemData, serialize_details, serialize_texts
 from metalk8s_expand.removal.blockers import Blocker, BlockerCode
 from metalk8s_expand.removal.drain.blocked_pods import BlockedPod, BlockedPodData
 from metalk8s_expand.removal.drain.rules import AllowedLosses
@@ -57,6 +58,7 @@ class RemovalPlanData(TypedDict):
     refusal_codes: list[str]
     next_command: str | None
     warnings: list[str]
+    warning_details: list[ProblemData]
     blocked_pods: list[BlockedPodData]
 
 
@@ -207,6 +209,7 @@ class RemovalPlan:
             "digest": self.digest,
             "refusal_codes": [blocker.code.value for blocker in self.blockers],
             "next_command": self.next_command,
-            "warnings": list(self.warnings),
+            "warnings": serialize_texts(self.warnings),
+            "warning_details": serialize_details(self.warnings),
             "blocked_pods": [pod.as_dict() for pod in self.blocked_pods],
         }

@@ -15,6 +15,7 @@ from metalk8s_expand.clients.kubernetes.lease import LeaseClient
 from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.errors import DeadlineError, UnreachableError
 from metalk8s_expand.hints import format_command
+from metalk8s_expand.problems import MessageList, label_with_node
 from metalk8s_expand.runs import journal_record, lock_rules
 from metalk8s_expand.runs.journal import UPDATE_INTERVAL_S
 from metalk8s_expand.runs.journal_record import NAME, NAMESPACE, JournalRecord
@@ -96,23 +97,25 @@ def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> Current
     }
 
 
-def render_current_run(data: Mapping[str, Any] | None) -> str:
-    """Format the result of ``describe_current_run``. Return an empty string for None."""
+def render_current_run(data: Mapping[str, Any] | None) -> MessageList | None:
+    """Format the result of ``describe_current_run``, unless there is no run."""
     if data is None:
-        return ""
+        return None
     run = cast(CurrentRunData, data)
     state = "is active" if run["alive"] else "was interrupted; the same command resumes it"
     if run["stop"]:
         state += f", asked to stop: {run['stop']}"
     finished = format_count(run["finished"], "node is", "nodes are")
-    lines = [f"Run {run['run']} ({run['doing']}, on {run['host']}) {state}; {finished} done"]
+    title = f"Run {run['run']} ({run['doing']}, on {run['host']}) {state}; {finished} done"
+    messages = []
     for name, step in run["nodes"].items():
         origin = " of an earlier run" if step["earlier_run"] else ""
         job = f", job {step['job']}" if step["job"] else ""
-        lines.append(f"- {name}: {step['step']}{origin} for {step['seconds']:.0f} s{job}")
+        message = f"{step['step']}{origin} for {step['seconds']:.0f} s{job}"
+        messages.append(label_with_node("node-in-progress", name, message))
     for name, reason in run["failed"].items():
-        lines.append(f"- {name}: FAILED: {reason}")
-    return "\n".join(lines)
+        messages.append(label_with_node("node-failed", name, f"FAILED: {reason}"))
+    return MessageList(title, messages)
 
 
 def follow_run(

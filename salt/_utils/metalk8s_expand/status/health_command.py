@@ -36,7 +36,7 @@ from metalk8s_expand.nodes.heartbeats import watch_heartbeats
 from metalk8s_expand.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight import cluster_checks
-from metalk8s_expand.problems import Problem, describe_node
+from metalk8s_expand.problems import Problem, describe_node, serialize_details, serialize_texts
 from metalk8s_expand.status.inspection import (
     list_deployed_nodes,
     read_certificates,
@@ -93,11 +93,13 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
     ready_names = [name for name in deployed_names if not find_ready_problems(observed[name])]
     problems += heartbeats.wait(ready_names, ctx.clock).values()
 
+    warnings = expiry.find_warnings(certificates, settings.certificates, renewal)
     data: HealthData = {
         "healthy": not problems,
         "nodes": len(settings.nodes),
         "checked": len(selected),
-        "warnings": expiry.find_warnings(certificates, settings.certificates, renewal),
+        "warnings": serialize_texts(warnings),
+        "warning_details": serialize_details(warnings),
         "untested": [
             nodes_health.UNTESTED_NOTE,
             *_describe_unchecked_nodes(settings, observed, names),

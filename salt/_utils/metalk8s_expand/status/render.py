@@ -26,7 +26,7 @@ from metalk8s_expand.console.text import (
 )
 from metalk8s_expand.etcd.snapshots import snapshot_policy
 from metalk8s_expand.expansion.queue.rules import format_requests
-from metalk8s_expand.problems import load_problems
+from metalk8s_expand.problems import MessageList, label_with_node, load_problems
 from metalk8s_expand.runs.reports.cluster_state import format_tolerance
 from metalk8s_expand.runs.reports.history import render_history
 from metalk8s_expand.status.node_logs import LogPart, LogsData, Transport
@@ -61,8 +61,8 @@ class _NodeCells(NamedTuple):
     is_declared: bool
 
 
-def render_status(data: StatusData, current_run: str) -> list[Block]:
-    """Render the result of ``status``. ``current_run`` describes the active run, or is empty."""
+def render_status(data: StatusData, current_run: MessageList | None) -> list[Block]:
+    """Render the result of ``status``. ``current_run`` describes the active run, if any."""
     node_names = [*data["nodes"], *data["undeclared"]]
     blocks = []
     if "error" in data:
@@ -227,7 +227,7 @@ def _render_certificates(summaries: Mapping[str, ExpirySummary]) -> Block:
         rows.append((name, summary["first"], summary["not_after"], str(summary["days_left"])))
 
     failures = [
-        f"{name}: {summary['unknown']}"
+        label_with_node("certificates-unknown", name, summary["unknown"])
         for name, summary in summaries.items()
         if "unknown" in summary
     ]

@@ -194,6 +194,7 @@ class HealthData(FailureFields):
     # The number of declared nodes that were checked.
     checked: int
     warnings: list[str]
+    warning_details: list[ProblemData]
     # What the checks did not cover.
     untested: list[str]
     overview: OverviewData

@@ -12,6 +12,11 @@ from metalk8s_expand.console.grouping import (
     group_messages,
     group_rows,
 )
+from metalk8s_expand.problems import MessageList, Problem, describe_node, label_with_node
+
+
+def about(name: str, message: str) -> Problem:
+    return Problem("unreachable", message, name, prefix=f"node {name}: ")
 
 
 def test_identical_messages_of_several_nodes_are_merged() -> None:
@@ -28,25 +33,33 @@ def test_equal_rows_are_merged_only_for_many_nodes() -> None:
 
 def test_messages_that_differ_in_numbers_and_names_show_an_example() -> None:
     found = group_messages(
-        [f"node w-{n}: no answer of 192.0.2.{n}, see w-{n}" for n in range(1, 8)]
+        [about(f"w-{n}", f"no answer of 192.0.2.{n}, see w-{n}") for n in range(1, 8)]
     )
     assert found == ["w-[1-7] (7 nodes), such as w-1: no answer of 192.0.2.1, see w-1"]
 
 
 def test_messages_about_something_else_are_unchanged() -> None:
-    texts = ["node w-1: no answer", "Node w-2 is not Ready", "etcd: no quorum", "etcd has alarms"]
+    not_ready = describe_node("node-not-ready", "w-2", "is not Ready")
+    texts = [about("w-1", "no answer"), not_ready, "etcd: no quorum", "etcd has alarms"]
     assert group_messages(texts) == texts
 
 
+def test_wording_alone_does_not_make_a_message_about_a_node() -> None:
+    texts = ["node east: no answer", "node west: no answer"]
+    assert group_messages(texts, {"east", "west"}) == texts
+
+
 def test_known_names_are_recognized_without_the_word_node() -> None:
-    texts = ["w-1: nothing to change", "w-2: nothing to change", "swap: nothing to change"]
+    texts = [
+        label_with_node("node-unchanged", name, "nothing to change")
+        for name in ("w-1", "w-2", "swap")
+    ]
     assert group_messages(texts, {"w-1", "w-2"}) == [
         "w-1, w-2 (2 nodes): nothing to change",
         "swap: nothing to change",
     ]
-    assert group_messages(["Node w-1 is gone", "Node w-2 is gone"]) == [
-        "w-1, w-2 (2 nodes): is gone"
-    ]
+    gone = [describe_node("node-gone", name, "is gone") for name in ("w-1", "w-2")]
+    assert group_messages(gone) == ["w-1, w-2 (2 nodes): is gone"]
 
 
 def test_messages_without_name_are_counted() -> None:
@@ -54,13 +67,14 @@ def test_messages_without_name_are_counted() -> None:
 
 
 def test_second_message_of_one_node_is_counted() -> None:
-    texts = ["node w-1: disk 1 is full", "node w-1: disk 2 is full"]
+    texts = [about("w-1", "disk 1 is full"), about("w-1", "disk 2 is full")]
     assert group_messages(texts) == ["node w-1: disk 1 is full (and 1 more like it)"]
     assert group_messages([texts[0], texts[0]]) == texts[:1]
 
 
 def test_block_has_title_and_entries() -> None:
-    shown = build_message_block("Requests:\n- w-1: waits\n- w-2: waits", "requests", {"w-1", "w-2"})
+    messages = [label_with_node("request-queued", name, "waits") for name in ("w-1", "w-2")]
+    shown = build_message_block(MessageList("Requests:", messages), "requests", {"w-1", "w-2"})
     assert len(shown.entries) == 1
 
 

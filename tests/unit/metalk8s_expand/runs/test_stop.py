@@ -154,8 +154,12 @@ class TestFollow:
         now = describe_current_run(kube, leases, kube.clock.time + 5)
         assert now is not None
         assert now["alive"] is True
-        assert "w-1: deploy for 5 s, job 42" in render_current_run(now)
-        assert "1 node is done" in render_current_run({**now, "finished": 1})
+        listing = render_current_run({**now, "finished": 1})
+        assert listing is not None
+        assert listing.messages == ["w-1: deploy for 5 s, job 42"]
+        assert "1 node is done" in listing.title
         lock.release()
         now = describe_current_run(kube, leases, kube.clock.time + 5)
-        assert "was interrupted" in render_current_run(now)
+        listing = render_current_run(now)
+        assert listing is not None
+        assert "was interrupted" in listing.title

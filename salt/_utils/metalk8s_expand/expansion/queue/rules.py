@@ -16,6 +16,7 @@ from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.parsing import scalars
 from metalk8s_expand.parsing.scalars import InvalidValueError
+from metalk8s_expand.problems import MessageList, label_with_node
 from metalk8s_expand.runs.journal_record import parse_timestamp
 
 # The ConfigMap that stores the queue.
@@ -169,12 +170,13 @@ def serialize_requests(requests: Mapping[str, Request]) -> dict[str, str]:
     return entries
 
 
-def format_requests(requests: Iterable[RequestData]) -> str:
-    """Format the requests as a list with a title. Return an empty string if there are none."""
-    lines = [f"- {request['node']}: {_describe_status(request)}" for request in requests]
-    if not lines:
-        return ""
-    return "\n".join(["Queued requests:", *lines])
+def format_requests(requests: Iterable[RequestData]) -> MessageList:
+    """Describe the state of each request, below a title."""
+    messages = [
+        label_with_node("request-queued", request["node"], _describe_status(request))
+        for request in requests
+    ]
+    return MessageList("Queued requests:", messages)
 
 
 def _describe_status(request: RequestData) -> str:
