@@ -63,7 +63,7 @@ def test_report_gives_details_of_each_note(make_runner: MakeRunner) -> None:
 
 def test_plan_gives_details_of_each_warning(make_runner: MakeRunner) -> None:
     cordoned = node("w-1")
-    cordoned["spec"]["unschedulable"] = True
+    cordoned["spec"] = {"unschedulable": True}
 
     plan = make_runner(cordoned, node("w-2"), node("i-1")).plan()
 

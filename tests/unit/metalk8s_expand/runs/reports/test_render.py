@@ -80,6 +80,7 @@ def test_report_as_dict_has_every_key() -> None:
         "elapsed",
         "nodes",
         "notes",
+        "note_details",
         "snapshot",
     }
     assert report["nodes"][0]["steps"][1] == {
