@@ -258,7 +258,7 @@ def test_hint_for_busy_node_quotes_digits(make: Make, tmp_path: Path) -> None:
         json.dumps({"metalk8s_expand": {**PILLAR, "nodes": nodes}})
     )
     journal.writer(call.cluster.kube, epoch=0).step_started("0012", "deploy")
-    call.cluster.salt.job_returns["0012"] = [{"jid": "44", "fun": "state.sls"}]
+    call.cluster.salt.answers["0012"] = [{"jid": "44", "fun": "state.sls"}]
     assert "remove_node \"'0012'\"" in call.expand()["nodes"][0]["error"]["hint"]
 
 
@@ -308,7 +308,7 @@ def test_long_line_of_hyphens_does_not_delay_logs(make: Make) -> None:
 
     def read_logs(length: int) -> None:
         part = {"part": "minion", "source": "log", "lines": ["-" * length], "problem": ""}
-        call.minions.job_returns["w-1"] = [part]
+        call.minions.answers["w-1"] = [part]
         assert "-----" in str(call.logs("w-1", 5)["parts"])
 
     assert_scales_linearly(read_logs, 200_000)

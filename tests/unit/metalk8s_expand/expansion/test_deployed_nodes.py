@@ -409,12 +409,12 @@ class TestMinionContact:
 
     def test_expand_reconnects_and_verifies(self, make_runner: MakeRunner) -> None:
         runner = make_runner(*everyone())
-        runner.cluster.salt.job_returns = {"w-1": None}
+        runner.cluster.salt.answers = {"w-1": None}
         reached: list[str] = []
 
         def reconnect(keys: Any, minions: Any, target: Any, clock: Any) -> Any:
             reached.append(target.name)
-            runner.cluster.salt.job_returns = {}
+            runner.cluster.salt.answers = {}
             yield 1.0
 
         prepared: list[Any] = []
@@ -437,7 +437,7 @@ class TestUnresponsiveMinions:
     ) -> None:
         runner = make_runner(*everyone()[1:], timeout=20)
         runner.cluster.salt.others = ["boot", "gone", "w-2"]
-        runner.cluster.salt.job_returns = {"gone": None}
+        runner.cluster.salt.answers = {"gone": None}
         plan = runner.plan("w-1")
         assert plan["refusal"] is None
         [warning] = [text for text in plan["warnings"] if "do not respond" in text]
@@ -451,7 +451,7 @@ class TestUnresponsiveMinions:
     ) -> None:
         runner = make_runner(*everyone()[1:])
         runner.cluster.salt.others = ["w-2"]
-        runner.cluster.salt.job_returns = {"w-2": None}
+        runner.cluster.salt.answers = {"w-2": None}
         assert "salt-run metalk8s_expand.expand w-2" in str(runner.plan("w-1")["warnings"])
         assert "do not respond" not in str(runner.plan("w-1,w-2")["warnings"])
 
@@ -460,7 +460,7 @@ class TestUnresponsiveMinions:
     ) -> None:
         runner = on_metalk8s(make_runner, tmp_path, NAMES_ONLY)
         runner.cluster.salt.others = ["boot"]
-        runner.cluster.salt.job_returns = {"boot": None}
+        runner.cluster.salt.answers = {"boot": None}
         plan = runner.plan("w-1")
         assert plan["retcode"] == 4
         assert plan["refusal"]["problems"] == ["minion boot: its minion does not answer the master"]
@@ -468,14 +468,14 @@ class TestUnresponsiveMinions:
             runner.expand("w-1")
         assert "start salt-minion on the hosts of boot" in str(error.value.hint)
         assert runner.cluster.kube.nodes_by_name == {}
-        runner.cluster.salt.job_returns = {}
+        runner.cluster.salt.answers = {}
         assert runner.plan("w-1")["refusal"] is None
 
     def test_standalone_deployment_warns_without_a_delay(self, make_runner: MakeRunner) -> None:
         with mock.patch.object(saltenv, "uses_metalk8s", return_value=False):
             runner = make_runner(*everyone()[1:])
             runner.cluster.salt.others = ["gone"]
-            runner.cluster.salt.job_returns = {"gone": None}
+            runner.cluster.salt.answers = {"gone": None}
             assert runner.plan("w-1")["refusal"] is None
             settings = runner.settings()
             planned = planner.compute_plan(runner.cluster, settings, ["w-1"], runner.clock)
@@ -488,7 +488,7 @@ class TestUnresponsiveMinions:
     def test_plan_without_deployment_asks_no_other_minion(self, make_runner: MakeRunner) -> None:
         runner = make_runner(*everyone())
         runner.cluster.salt.others = ["gone"]
-        runner.cluster.salt.job_returns = {"gone": None}
+        runner.cluster.salt.answers = {"gone": None}
         assert runner.plan()["refusal"] is None
         assert all("gone" not in names for names, _, _ in runner.cluster.salt.asked)
 

@@ -127,7 +127,7 @@ class TestOneOddNode:
         runner = make_runner(drifted("w-1"), drifted("w-2"), node("i-1"))
         journal.writer(runner.cluster.kube, epoch=0).step_started("w-1", "deploy")
         running = [{"jid": str(44 + number), "fun": "state.sls"} for number in range(jobs)]
-        runner.cluster.salt.job_returns["w-1"] = running
+        runner.cluster.salt.answers["w-1"] = running
         return runner
 
     def test_job_that_never_ends_leaves_other_nodes_and_the_removal(
@@ -207,13 +207,13 @@ def test_killed_orchestration_leaves_its_node_to_the_job_of_the_minion(
     runner = make_runner()
     jobs = jobs_of(runner)
     jobs.returns = {"w-1": DEAD}
-    runner.cluster.salt.job_returns["w-1"] = [{"jid": "44", "fun": "state.sls"}]
+    runner.cluster.salt.answers["w-1"] = [{"jid": "44", "fun": "state.sls"}]
     [found] = runner.expand("w-1")["nodes"]
     assert "a job is still running on its host: job 44" in found["undone"][0]
     assert "w-1" in runner.cluster.kube.nodes_by_name
     with pytest.raises(LockedError, match="job 44"):
         runner.expand("w-1")
-    jobs.returns, runner.cluster.salt.job_returns = {}, {}
+    jobs.returns, runner.cluster.salt.answers = {}, {}
     assert runner.expand("w-1")["ok"]
 
 

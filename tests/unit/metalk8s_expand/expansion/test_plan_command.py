@@ -468,7 +468,7 @@ def test_member_of_another_name_is_found_by_plan_and_health(
         pillar=NO_SNAPSHOT,
     )
     runner.cluster.deployed("e-1")
-    runner.cluster.etcd.put(replace(runner.cluster.etcd.list_all[2], name=name))
+    runner.cluster.etcd.put(replace(runner.cluster.etcd.listed[2], name=name))
     assert runner.plan("e-1")["unchanged"] == ["e-1"]
     assert "error" not in runner.health("e-1")
 

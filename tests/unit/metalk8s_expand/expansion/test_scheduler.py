@@ -295,7 +295,7 @@ def test_max_parallel_limits_concurrent_workers(setting: Any, limit: int, serial
     workers = [node(f"w-{number}") for number in range(6)]
     scenario = setting(*[member("cp-1")][:serial], *workers, max_parallel=limit)
     scenario.execute()
-    assert scenario.jobs.maximum == limit
+    assert scenario.jobs.most == limit
     assert [name for name in scenario.jobs.names if name.startswith("w")] == [
         item.name for item in workers
     ]
@@ -563,7 +563,7 @@ class TestRollback:
         scenario.health = lambda: []
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.execute()
-        assert len(scenario.etcd.list_all) == 2
+        assert len(scenario.etcd.listed) == 2
         assert "is kept" in scenario.expansion.build_node_report("cp-1").undone[0]
 
     @pytest.mark.parametrize(
@@ -586,7 +586,7 @@ class TestRollback:
         scenario.health = lambda: []
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.execute()
-        assert len(scenario.etcd.list_all) == left
+        assert len(scenario.etcd.listed) == left
         [undone, *_] = scenario.expansion.build_node_report("cp-1").undone
         assert undone.startswith("its etcd member ")
         assert words in undone
@@ -599,7 +599,7 @@ class TestRollback:
         scenario.health = lambda: []
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.execute()
-        assert len(scenario.etcd.list_all) == 3
+        assert len(scenario.etcd.listed) == 3
         assert "no quorum" in scenario.expansion.build_node_report("cp-1").undone[0]
 
     def test_learner_is_kept_while_the_deployment_may_still_run(self, setting: Any) -> None:
@@ -608,7 +608,7 @@ class TestRollback:
         scenario.health = lambda: []
         scenario.jobs.returns = {"cp-1": NEVER}
         scenario.execute()
-        assert len(scenario.etcd.list_all) == 2
+        assert len(scenario.etcd.listed) == 2
         assert "cp-1" in scenario.kube.nodes_by_name
         assert not any(entry[0] == "node_finished" for entry in scenario.journal.written), (
             "the next run looks for the job"
@@ -639,11 +639,11 @@ class TestRunningJob:
         scenario.etcd.put(learner(scenario.nodes[0], healthy=False))
         scenario.health = lambda: []
         scenario.jobs.returns = {"cp-1": DEAD}
-        scenario.cluster.salt.job_returns = {
+        scenario.cluster.salt.answers = {
             "cp-1": [{"jid": "44", "fun": "state.sls", "user": "root"}]
         }
         scenario.execute()
-        assert len(scenario.etcd.list_all) == 2
+        assert len(scenario.etcd.listed) == 2
         assert set(scenario.kube.nodes_by_name) == {"cp-1"}
         [undone] = scenario.expansion.build_node_report("cp-1").undone
         assert "job 44 (state.sls) on cp-1, started by root" in undone
@@ -660,7 +660,7 @@ class TestRunningJob:
         scenario.jobs.returns = {"cp-1": DEAD}
         scenario.cluster.salt.every = None
         scenario.execute()
-        assert len(scenario.etcd.list_all) == 1
+        assert len(scenario.etcd.listed) == 1
         assert set(scenario.kube.nodes_by_name) == {"cp-1", "w-1"}
         assert (
             "its minion does not respond" in scenario.expansion.build_node_report("cp-1").undone[-1]
@@ -671,13 +671,13 @@ class TestRunningJob:
     def test_run_waits_for_a_highstate_that_others_have_started(self, setting: Any) -> None:
         scenario = setting(node("w-1"), node("w-2"))
         scenario.jobs.returns = {"w-1": refused_by("w-1")}
-        scenario.cluster.salt.job_returns = {"w-1": [HIGHSTATE]}
+        scenario.cluster.salt.answers = {"w-1": [HIGHSTATE]}
         sleep = scenario.clock.sleep
 
         def ends(seconds: float) -> None:
             sleep(seconds)
             if scenario.clock.time > 1100:
-                scenario.jobs.returns, scenario.cluster.salt.job_returns = {}, {}
+                scenario.jobs.returns, scenario.cluster.salt.answers = {}, {}
 
         scenario.clock.sleep = ends
         scenario.execute()
@@ -691,7 +691,7 @@ class TestRunningJob:
     def test_highstate_that_never_ends_is_named_and_breaks_nothing(self, setting: Any) -> None:
         scenario = setting(node("w-1"), deploy_timeout=60.0)
         scenario.jobs.returns = {"w-1": refused_by("w-1")}
-        scenario.cluster.salt.job_returns = {"w-1": [HIGHSTATE]}
+        scenario.cluster.salt.answers = {"w-1": [HIGHSTATE]}
         scenario.execute()
         error = scenario.expansion.build_node_report("w-1").error
         assert (error["type"], error["retry"]) == ("LockedError", True)
@@ -769,7 +769,7 @@ class TestPreparation:
         for begin, _ in prepared:
             assert sum(first <= begin < last for first, last in prepared) <= limit
         # A member joins beside them.
-        assert limit <= scenario.jobs.maximum <= limit + 1
+        assert limit <= scenario.jobs.most <= limit + 1
         assert all(scenario.expansion.build_node_report(item.name).ok for item in nodes)
 
     def test_control_plane_is_prepared_first(self, setting: Any) -> None:

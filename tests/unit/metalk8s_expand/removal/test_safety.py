@@ -41,13 +41,13 @@ class TestPlan:
 
     def test_quorum_counts_a_member_of_any_name(self, cluster):
         cluster.stop_etcd("cp-2")
-        cluster.etcd.put(replace(cluster.etcd.list_all[1], name="restored"))
+        cluster.etcd.put(replace(cluster.etcd.listed[1], name="restored"))
 
         assert_refused(cluster, "cp-1", 6, "quorum")
 
     def test_node_is_kept_while_its_member_is_unknown(self, cluster):
         urls = ("https://a.example.com:2380",)
-        cluster.etcd.put(replace(cluster.etcd.list_all[1], name="a", peer_urls=urls))
+        cluster.etcd.put(replace(cluster.etcd.listed[1], name="a", peer_urls=urls))
 
         assert_refused(cluster, "cp-1", 6, "quorum")
         assert cluster.remove("w-1")["retcode"] == 0, "the member cannot be that of a worker"
@@ -58,10 +58,10 @@ class TestPlan:
         declaration.update(ssh={"host": declaration["address"]}, address=ADDRESSES["boot"])
 
         assert cluster.remove(name)["retcode"] == 0
-        assert list(cluster.etcd.list_all) == ([1, 2, 3] if name == "w-1" else [2, 3])
+        assert list(cluster.etcd.listed) == ([1, 2, 3] if name == "w-1" else [2, 3])
 
     def test_departing_member_is_not_asked_about_the_others(self, cluster):
-        cluster.stale_etcd["cp-1"] = FakeEtcd(*cluster.etcd.list_all.values())
+        cluster.stale_etcd["cp-1"] = FakeEtcd(*cluster.etcd.listed.values())
         cluster.stop_etcd("cp-2")
 
         assert_refused(cluster, "cp-1", 6, "quorum")
@@ -77,7 +77,7 @@ class TestPlan:
         assert_refused(cluster, "cp-1", 5, "indispensable")
 
         cluster.kube.nodes_by_name["cp-1"] = node
-        del cluster.etcd.list_all[1]
+        del cluster.etcd.listed[1]
         assert_refused(cluster, "cp-1", 5, "indispensable")
 
     def test_worker_does_not_need_a_ready_master(self, cluster):
@@ -110,7 +110,7 @@ class TestPlan:
     def test_only_member_is_found_and_kept(self, cluster):
         for name, number in (("boot", 2), ("cp-2", 3)):
             del cluster.node(name)["metadata"]["labels"]["node-role.kubernetes.io/etcd"]
-            del cluster.etcd.list_all[number]
+            del cluster.etcd.listed[number]
 
         assert_refused(cluster, "cp-1", 6, "quorum")
 
@@ -128,7 +128,7 @@ class TestPlan:
 
     def test_kubelet_cannot_claim_the_unstarted_member_of_another_node(self, cluster):
         cluster.node("w-1")["status"]["addresses"][0]["address"] = ADDRESSES["cp-1"]
-        cluster.etcd.put(replace(cluster.etcd.list_all[1], name=""))
+        cluster.etcd.put(replace(cluster.etcd.listed[1], name=""))
 
         assert cluster.remove("w-1")["retcode"] == 0
         assert cluster.etcd.changed == []
@@ -138,7 +138,7 @@ class TestPlan:
         cluster.power_off("cp-1")
         del cluster.keys.known["cp-1"]
         if leftover == "node":
-            del cluster.etcd.list_all[1]
+            del cluster.etcd.listed[1]
         else:
             del cluster.kube.nodes_by_name["cp-1"]
 
@@ -236,7 +236,7 @@ class TestChangeDuringTheRun:
         report = cluster.remove("cp-1")
 
         assert (report["retcode"], step_names(report)[-1]) == (6, step)
-        assert len(cluster.etcd.list_all) == 3
+        assert len(cluster.etcd.listed) == 3
         assert cluster.host("cp-1").modes == (["withdraw"] if step == "member" else [])
 
     @pytest.mark.parametrize("step", ["guard", "api_server"])
@@ -257,7 +257,7 @@ class TestChangeDuringTheRun:
         assert cluster.etcd.changed == ["move 2", "remove 1"]
 
     def test_member_appears_after_the_plan(self, cluster):
-        member = cluster.etcd.list_all.pop(1)
+        member = cluster.etcd.listed.pop(1)
         cluster.etcd.led_by = 2
         cluster.before_step("drain", lambda: cluster.etcd.put(member))
 
@@ -280,9 +280,7 @@ class TestChangeDuringTheRun:
         assert "cp-1" in cluster.keys.known
 
     def test_member_of_an_unknown_node_that_was_there_before_is_no_obstacle(self, cluster):
-        cluster.etcd.put(
-            replace(cluster.etcd.list_all[3], id=9, name="x", peer_urls=("https://x",))
-        )
+        cluster.etcd.put(replace(cluster.etcd.listed[3], id=9, name="x", peer_urls=("https://x",)))
 
         assert cluster.remove("cp-1")["retcode"] == 0
 
@@ -376,12 +374,12 @@ class TestChangeDuringTheRun:
         assert "w-1" in cluster.kube.nodes_by_name
 
     def test_lock_is_lost_while_the_member_waits_for_the_quorum(self, cluster):
-        healthy = cluster.etcd.list_all[3]
+        healthy = cluster.etcd.listed[3]
         cluster.before_step("member", lambda: cluster.stop_etcd("cp-2"))
         cluster.after(10, lambda: (cluster.lose_lock(), cluster.etcd.put(healthy)))
 
         assert cluster.remove("cp-1")["retcode"] == 9
-        assert len(cluster.etcd.list_all) == 3
+        assert len(cluster.etcd.listed) == 3
 
     def test_stop_request_ends_the_wait_of_the_guard(self, cluster):
         cluster.before_step("guard", lambda: cluster.stop_etcd("cp-2"))
@@ -446,7 +444,7 @@ class TestOrphanedDeployment:
         return orchestration
 
     def test_it_is_stopped_and_the_member_that_it_added_is_removed(self, cluster):
-        member = cluster.etcd.list_all.pop(1)
+        member = cluster.etcd.listed.pop(1)
         cluster.etcd.led_by = 2
         self.leave_deployment(cluster, "cp-1")
 
@@ -459,7 +457,7 @@ class TestOrphanedDeployment:
 
         assert report["retcode"] == 0
         assert "member" in [step["name"] for step in report["plan"]["steps"]]
-        assert (cluster.orchestrations, list(cluster.etcd.list_all)) == ([], [2, 3])
+        assert (cluster.orchestrations, list(cluster.etcd.listed)) == ([], [2, 3])
 
     def test_deployment_of_another_node_is_not_stopped_with_it(self, cluster):
         self.leave_deployment(cluster, "w-1")
@@ -474,7 +472,7 @@ class TestOrphanedDeployment:
 
     def test_state_job_on_the_minion_is_stopped(self, cluster):
         self.leave_deployment(cluster, "w-1")
-        cluster.minions.job_returns["w-1"] = [{"jid": "44", "fun": "state.sls"}]
+        cluster.minions.answers["w-1"] = [{"jid": "44", "fun": "state.sls"}]
 
         assert cluster.remove("w-1")["retcode"] == 0
         assert (["w-1"], "saltutil.kill_job", ["44"]) in cluster.minions.asked

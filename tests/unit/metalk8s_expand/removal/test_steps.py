@@ -76,14 +76,14 @@ def test_worker_is_drained_before_its_removal(cluster):
 
 @pytest.mark.parametrize("name", ["cp-1.example.com", "restored", "cp-2", ""])
 def test_member_of_any_name_leaves_with_its_node(cluster, name):
-    cluster.etcd.put(replace(cluster.etcd.list_all[1], name=name))
+    cluster.etcd.put(replace(cluster.etcd.listed[1], name=name))
 
     assert cluster.remove("cp-1")["retcode"] == 0
-    assert list(cluster.etcd.list_all) == [2, 3]
+    assert list(cluster.etcd.listed) == [2, 3]
 
 
 def test_election_is_no_reason_to_refuse(cluster):
-    healthy = cluster.etcd.list_all[3]
+    healthy = cluster.etcd.listed[3]
     cluster.etcd.put(replace(healthy, healthy=False, error="it has no leader"))
     sleep = cluster.clock.sleep
 
@@ -403,7 +403,7 @@ class TestDryRun:
     def test_missing_space_for_the_snapshot(self, cluster, tmp_path, directory_exists):
         if directory_exists:
             (tmp_path / "snapshots").mkdir(mode=0o700)
-        cluster.etcd.put(replace(cluster.etcd.list_all[2], db_size=2**60))
+        cluster.etcd.put(replace(cluster.etcd.listed[2], db_size=2**60))
 
         self.assert_predicted(cluster, "cp-1", 3, "snapshot")
         assert cluster.remove("w-1")["retcode"] == 0, "a worker needs no snapshot"
@@ -437,7 +437,7 @@ class TestDryRun:
         self.assert_predicted(cluster, "w-1", 9, "other-operation")
 
     def test_alarm_of_etcd(self, cluster):
-        cluster.etcd.put(replace(cluster.etcd.list_all[2], alarms=(Alarm(2, "NOSPACE"),)))
+        cluster.etcd.put(replace(cluster.etcd.listed[2], alarms=(Alarm(2, "NOSPACE"),)))
 
         self.assert_predicted(cluster, "w-1", 6, "quorum")
 
@@ -454,7 +454,7 @@ class TestDryRun:
 class TestApiProxies:
     @pytest.fixture(autouse=True)
     def _failing_minion(self, cluster):
-        cluster.minions.job_returns["cp-2"] = {"state": {"result": False}}
+        cluster.minions.answers["cp-2"] = {"state": {"result": False}}
 
     def test_standalone_proxies_drop_an_undeclared_master(self, cluster):
         del cluster.pillar["nodes"]["cp-1"]

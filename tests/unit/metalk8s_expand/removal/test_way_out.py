@@ -175,10 +175,10 @@ class TestAddressOfAnotherNode:
             cluster.power_off("cp-1")
             cluster.hosts[ADDRESSES["cp-1"]] = FakeHost(machine_id="new")
         self.rename(cluster, "cp-1")
-        cluster.etcd.put(replace(cluster.etcd.list_all[1], name=member_name))
+        cluster.etcd.put(replace(cluster.etcd.listed[1], name=member_name))
 
         assert cluster.remove("cp-1", force=is_reinstalled)["retcode"] == 0
-        assert list(cluster.etcd.list_all) == [2, 3]
+        assert list(cluster.etcd.listed) == [2, 3]
 
     def test_quorum_guard_counts_the_member_of_a_renamed_node(self, cluster):
         self.rename(cluster, "cp-1")
@@ -205,13 +205,13 @@ class TestAddressOfAnotherNode:
         command = cluster.remove("cp-1", dry_run=True)["next_command"]
 
         assert cluster.run(command)["retcode"] == 0
-        assert list(cluster.etcd.list_all) == [2, 3]
+        assert list(cluster.etcd.listed) == [2, 3]
 
     def test_member_of_a_successor_stays(self, cluster):
         cluster.stop_kubelet("cp-1")
         cluster.hosts[ADDRESSES["cp-1"]] = FakeHost("new", machine_id="new")
         self.rename(cluster, "cp-1")
-        cluster.etcd.put(replace(cluster.etcd.list_all[1], name="new"))
+        cluster.etcd.put(replace(cluster.etcd.listed[1], name="new"))
 
         assert cluster.remove("cp-1", force=True)["retcode"] == 0
         assert cluster.etcd.changed == []
@@ -304,8 +304,8 @@ def test_unstarted_member_of_an_undeclared_node_is_found_by_its_ssh_address(clus
     del cluster.pillar["nodes"]["cp-1"]
     cluster.kube.nodes_by_name["cp-1"] = {**ready_node("cp-1", "master", "etcd"), "status": {}}
     cluster.etcd.led_by = 2
-    del cluster.etcd.list_all[1]
+    del cluster.etcd.listed[1]
     cluster.etcd.add_learner("https://192.0.2.1:2380")
 
     assert cluster.remove("cp-1")["retcode"] == 0
-    assert list(cluster.etcd.list_all) == [2, 3]
+    assert list(cluster.etcd.listed) == [2, 3]

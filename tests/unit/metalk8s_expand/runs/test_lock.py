@@ -472,7 +472,7 @@ class Actor:
         self.clock.date += self.chance.choice([0.1, 0.1, -5000, 5000]) + self.chance.random() / 1000
         try:
             if self.held is None:
-                self.held = self.candidate.attempt()
+                self.held = self.candidate.try_acquire()
                 return False
             return self._hold(self.held)
         except UnreachableError:

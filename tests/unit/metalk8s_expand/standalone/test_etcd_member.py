@@ -63,7 +63,7 @@ class Scenario:
 
     def started(self) -> None:
         """Simulate that the kubelet has started the member."""
-        [own] = [member.id for member in self.etcd.list_all.values() if URL in member.peer_urls]
+        [own] = [member.id for member in self.etcd.listed.values() if URL in member.peer_urls]
         self.etcd.start(own)
         self.write_data()
 
@@ -76,7 +76,7 @@ class Scenario:
         """Everything that a run can change."""
         data = sorted(str(path) for path in self.files.data.rglob("*"))
         return (
-            dict(self.etcd.list_all),
+            dict(self.etcd.listed),
             self.files.read_config(),
             self.files.manifest.exists(),
             data,
@@ -231,7 +231,7 @@ def test_started_learner_of_interrupted_run_is_promoted(one: Scenario) -> None:
 
 @pytest.mark.parametrize("learner", [False, True])
 def test_member_without_data_never_starts_again(three: Scenario, learner: bool) -> None:
-    three.etcd.list_all[50] = voter(50, name=NAME, peer_urls=(URL,), learner=learner)
+    three.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,), learner=learner)
     three.files.write_config({"initial-cluster-state": "existing"})
     three.files.manifest.write_text("a Pod")
     (three.files.data / "member" / "snap").mkdir(parents=True)
@@ -246,11 +246,11 @@ def test_member_without_data_never_starts_again(three: Scenario, learner: bool) 
     assert three.etcd.changed == ["remove 50", f"add {URL}"]
     assert not three.files.manifest.exists(), "the kubelet would have started it under its old ID"
     assert [path.name.partition("-")[0] for path in three.files.data.iterdir()] == ["stale"]
-    assert 50 not in three.etcd.list_all
+    assert 50 not in three.etcd.listed
 
 
 def test_member_without_data_stops_before_removal(three: Scenario) -> None:
-    three.etcd.list_all[50] = voter(50, name=NAME, peer_urls=(URL,))
+    three.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,))
     three.files.manifest.write_text("a Pod")
     three.files.listening = True
     with pytest.raises(Exception, match="peer port is still open"):
@@ -259,8 +259,8 @@ def test_member_without_data_stops_before_removal(three: Scenario) -> None:
 
 
 def test_member_without_data_is_kept_if_removal_costs_quorum(three: Scenario) -> None:
-    del three.etcd.list_all[3]
-    three.etcd.list_all |= {2: voter(2, False), 50: voter(50, name=NAME, peer_urls=(URL,))}
+    del three.etcd.listed[3]
+    three.etcd.listed |= {2: voter(2, False), 50: voter(50, name=NAME, peer_urls=(URL,))}
     with pytest.raises(QuorumError, match="cannot be removed") as error:
         three.added()
     assert error.value.problems
@@ -269,7 +269,7 @@ def test_member_without_data_is_kept_if_removal_costs_quorum(three: Scenario) ->
 
 def test_member_without_data_is_kept_while_foreign_learner_exists(three: Scenario) -> None:
     """The guard would refuse the replacement, and a member would be missing until an operator repairs the cluster."""
-    three.etcd.list_all |= {50: voter(50, name=NAME, peer_urls=(URL,)), 60: voter(60, learner=True)}
+    three.etcd.listed |= {50: voter(50, name=NAME, peer_urls=(URL,)), 60: voter(60, learner=True)}
     three.files.manifest.write_text("a Pod")
     before = three.snapshot
     with pytest.raises(QuorumError, match=r"cannot be removed.*learner from another run"):
@@ -318,7 +318,7 @@ REPLACE = "salt-run metalk8s_expand.remove_node cp-1, then salt-run metalk8s_exp
 def test_voter_with_data_of_another_member_is_no_member(
     three: Scenario, own: dict[str, Any], ids: tuple[int, int] | None
 ) -> None:
-    three.etcd.list_all[50] = voter(50, name=NAME, peer_urls=(URL,), **own)
+    three.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,), **own)
     three.write_data(log_of(*ids) if ids else b"no log")
     before = three.snapshot
     for step in (three.added, three.promoted):
@@ -330,7 +330,7 @@ def test_voter_with_data_of_another_member_is_no_member(
 
 
 def test_voter_with_its_own_data_is_unchanged(three: Scenario) -> None:
-    three.etcd.list_all[50] = voter(50, name=NAME, peer_urls=(URL,))
+    three.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,))
     three.write_data(log_of(50, 7))
     three.files.write_config({"name": NAME})
     assert three.added() == {}
@@ -345,7 +345,7 @@ def test_old_data_of_unstarted_member_is_set_aside(three: Scenario) -> None:
 
 def test_member_whose_disk_is_not_mounted_is_kept(three: Scenario) -> None:
     """The empty directory below the mount point says nothing about the data."""
-    three.etcd.list_all[50] = voter(50, name=NAME, peer_urls=(URL,))
+    three.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,))
     three.files.write_config({"name": NAME})
     three.files.config.with_name("data-mount").write_text(f"{three.files.data}\n")
     before = three.snapshot
@@ -420,13 +420,13 @@ def test_old_data_is_set_aside_before_addition(one: Scenario) -> None:
 
 
 def test_addition_keeps_total_timeout(three: Scenario) -> None:
-    three.etcd.list_all[3] = voter(3, False)
+    three.etcd.listed[3] = voter(3, False)
     three.etcd.refuse_until = float("inf")
     ask = three.etcd.members
 
     def members() -> list[Member]:
         if three.clock.monotonic() > 1040.0:
-            three.etcd.list_all[3] = voter(3)
+            three.etcd.listed[3] = voter(3)
         result: list[Member] = ask()
         return result
 
@@ -437,13 +437,13 @@ def test_addition_keeps_total_timeout(three: Scenario) -> None:
 
 
 def test_guard_permits_addition_once_blocker_is_gone(three: Scenario) -> None:
-    three.etcd.list_all[3] = voter(3, False)
+    three.etcd.listed[3] = voter(3, False)
     ask, requests = three.etcd.members, []
 
     def members() -> list[Member]:
         requests.append(time.monotonic())
         if len(requests) > 5:
-            three.etcd.list_all[3] = voter(3)
+            three.etcd.listed[3] = voter(3)
         result: list[Member] = ask()
         return result
 
@@ -487,7 +487,7 @@ def test_promotion_of_non_member_is_refused(one: Scenario) -> None:
 def test_guard_checks_promotion(three: Scenario) -> None:
     three.added()
     three.started()
-    three.etcd.list_all[3] = voter(3, False)
+    three.etcd.listed[3] = voter(3, False)
     with pytest.raises(QuorumError):
         three.promoted()
     assert three.etcd.changed == [f"add {URL}"]
@@ -536,7 +536,7 @@ def fresh(setting: Scenario) -> None:
 
 
 def lost(setting: Scenario) -> None:
-    setting.etcd.list_all[50] = voter(50, name=NAME, peer_urls=(URL,))
+    setting.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,))
     setting.files.write_config({"initial-cluster-state": "existing"})
     setting.files.manifest.write_text("a Pod")
     (setting.files.data / "member" / "snap").mkdir(parents=True)
@@ -552,7 +552,7 @@ def interrupted(setting: Scenario) -> None:
 
 
 def unsealed(setting: Scenario) -> None:
-    setting.etcd.list_all[50] = voter(50, name=NAME, peer_urls=(URL,))
+    setting.etcd.listed[50] = voter(50, name=NAME, peer_urls=(URL,))
     setting.write_data()
     setting.files.write_config({"initial-cluster-state": "existing"})
 

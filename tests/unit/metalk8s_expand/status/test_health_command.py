@@ -109,9 +109,9 @@ class TestHealth:
 
     def test_unresponsive_minion_is_not_healthy(self, make_runner: MakeRunner) -> None:
         runner = make_runner(*everyone())
-        runner.minions.job_returns = {"w-2": False}
+        runner.minions.answers = {"w-2": False}
         runner.minions.without_key = {"i-1"}
-        runner.minions.job_returns["i-1"] = None
+        runner.minions.answers["i-1"] = None
         error = runner.health(None)["error"]
         assert "the certificates of w-2 are unknown" in error["text"]
         assert "of i-1 are unknown: the master has no accepted key of its minion" in error["text"]
@@ -136,7 +136,7 @@ class TestHealth:
         self, make_runner: MakeRunner, response: Any
     ) -> None:
         runner = make_runner(*everyone())
-        runner.minions.job_returns["w-1"] = response
+        runner.minions.answers["w-1"] = response
         [problem] = runner.health()["error"]["problems"]
         assert problem.startswith("the certificates of w-1 are unknown: its minion")
         assert len(problem) < 5_000

@@ -88,7 +88,7 @@ def test_host_without_address_is_an_error() -> None:
 
 def test_logs_of_declared_node_need_no_api(make_runner: MakeRunner) -> None:
     runner = make_runner(connect=unreachable)
-    runner.minions.job_returns["w-1"] = [PART]
+    runner.minions.answers["w-1"] = [PART]
     assert runner.logs("w-1", 5) == {
         "node": "w-1", "lines": 5, "over": "salt", "notes": [], "parts": [PART],
     }  # fmt: skip
@@ -96,7 +96,7 @@ def test_logs_of_declared_node_need_no_api(make_runner: MakeRunner) -> None:
 
 def test_logs_are_text_on_a_terminal(make_runner: MakeRunner) -> None:
     runner = make_runner(__cli="salt-run")
-    runner.minions.job_returns["w-1"] = [PART]
+    runner.minions.answers["w-1"] = [PART]
     assert "== minion: /var/log/salt/minion\nup" in runner.logs("w-1", 5)["text"]
 
 
@@ -105,7 +105,7 @@ def test_cause_of_failed_unit_comes_first_on_one_screen(
 ) -> None:
     runner = make_runner(__cli="salt-run")
     (tmp_path / "host").mkdir()
-    runner.minions.job_returns["w-1"] = FailedHost(tmp_path / "host").read_logs()
+    runner.minions.answers["w-1"] = FailedHost(tmp_path / "host").read_logs()
     text = runner.logs("w-1", 50)["text"]
     assert text.splitlines()[2:6] == [
         "== kubelet: journalctl --unit kubelet",
@@ -123,14 +123,14 @@ def test_secrets_of_failed_command_are_redacted(make_runner: MakeRunner, tmp_pat
     (tmp_path / "host").mkdir()
     host = FailedHost(tmp_path / "host")
     host.replace("kubelet.show", "-e /srv/site/ready", "--token=abc")
-    runner.minions.job_returns["w-1"] = host.read_logs()
+    runner.minions.answers["w-1"] = host.read_logs()
     [kubelet] = [part for part in runner.logs("w-1", 50)["parts"] if part["state"]]
     assert kubelet["state"][1].startswith("ExecStartPre=/usr/bin/test --token=[left out]")
 
 
 def test_logs_of_undeclared_minion(make_runner: MakeRunner) -> None:
     runner = make_runner(connect=unreachable)
-    runner.minions.job_returns["bootstrap"] = [PART]
+    runner.minions.answers["bootstrap"] = [PART]
     assert runner.logs("bootstrap", 5)["parts"] == [PART]
 
 
@@ -146,7 +146,7 @@ def test_unknown_node_is_rejected(make_runner: MakeRunner, name: str) -> None:
 
 def test_logs_of_node_without_minion_and_address(make_runner: MakeRunner) -> None:
     runner = make_runner()
-    runner.minions.job_returns.clear()
+    runner.minions.answers.clear()
     runner.minions.every = None
     with pytest.raises(UnreachableError) as error:
         runner.logs("bootstrap", 5)

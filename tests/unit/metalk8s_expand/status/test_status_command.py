@@ -169,7 +169,7 @@ class TestStatus:
     def test_status_shows_certificates_of_deployed_nodes(self, make_runner: MakeRunner) -> None:
         runner = make_runner(node("w-1"), node("w-2", deployed=False), infra("boot"), node("i-1"))
         runner.cluster.kube.nodes_by_name["boot"]["status"] = node("w-1")["status"]
-        runner.minions.job_returns = {"i-1": False}
+        runner.minions.answers = {"i-1": False}
         result = runner.status()
         expiry = {
             "first": "kubelet-client",

@@ -23,7 +23,7 @@ import salt.config
 from metalk8s_expand.clients.salt.orchestrations import Orchestrations
 opts = salt.config.master_config(sys.argv[1])
 jobs = Orchestrations(opts, declared=int(sys.argv[2]))
-job = jobs.new()
+job = jobs.generate_job_id()
 jobs.start(job, "site", "base", {"orchestrate": {"node_name": sys.argv[3]}})
 end = time.monotonic() + 300
 while (answer := jobs.result(job)) is None and time.monotonic() < end:
@@ -190,7 +190,7 @@ from metalk8s_expand.clients.salt import orchestrations
 orchestrations.running_jobs.running = lambda opts: []
 orchestrations.PROCESS_SCAN_INTERVAL_S = orchestrations.DEAD_JOB_GRACE_S = 0.1
 jobs = orchestrations.Orchestrations(salt.config.master_config(sys.argv[1]))
-job = jobs.new()
+job = jobs.generate_job_id()
 jobs.start(job, "site", "base", {})
 end = time.monotonic() + 300
 while not (dead := jobs.is_dead(job)) and jobs.result(job) is None and time.monotonic() < end:
