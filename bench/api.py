@@ -242,7 +242,7 @@ def _measure_roster(
 
     The baseline is one raw HTTP request for that Node.
     """
-    access = roster.RosterAccess(declared.key_directory, str(cluster.root / "known_hosts"))
+    access = roster.RosterSettings(declared.key_directory, str(cluster.root / "known_hosts"))
 
     def ours() -> None:
         assert list(roster.build_entries(lambda: cluster.kube, declared, name, "glob", access)) == [

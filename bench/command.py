@@ -39,7 +39,7 @@ from metalk8s_expand.cluster.access import ClusterAccess, build_access
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.errors import StoppedError
 from metalk8s_expand.etcd.client import Credentials
-from metalk8s_expand.expansion import node_conditions, operation, planner
+from metalk8s_expand.expansion import node_diagnosis, operation, planner
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.preflight import hosts
 from metalk8s_expand.preflight.findings import PreflightResult
@@ -255,7 +255,7 @@ def _measure_slow_planning(calls: RunnerCalls) -> CommandCosts:
         mock.patch.object(minions, "run_job", run_job),
         mock.patch.object(BenchmarkContext, "minions", return_value=minions),
         mock.patch.object(planner, "find_missing_files", find_missing_files),
-        mock.patch.object(node_conditions, "find_missing_files", find_missing_files),
+        mock.patch.object(node_diagnosis, "find_missing_files", find_missing_files),
         mock.patch.object(
             hosts, "run_host_preflight", side_effect=StoppedError("the plan is complete")
         ),
@@ -303,7 +303,7 @@ def _fake_hosts() -> Iterator[None]:
                 ),
             ),
             (planner, "find_missing_files", _fail_on_unhealthy_nodes),
-            (node_conditions, "find_missing_files", _fail_on_unhealthy_nodes),
+            (node_diagnosis, "find_missing_files", _fail_on_unhealthy_nodes),
             (operation, "Orchestrations", FakeOrchestrations),
         ):
             stack.enter_context(mock.patch.object(owner, name, value))

@@ -29,7 +29,7 @@ from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.config import settings
 from metalk8s_expand.etcd import members as etcd_members
 from metalk8s_expand.etcd.members import find_by_peer_url
-from metalk8s_expand.expansion import node_conditions, operation, planner
+from metalk8s_expand.expansion import node_diagnosis, operation, planner
 from metalk8s_expand.expansion.adjustments import inspection as adjustments_inspection
 from metalk8s_expand.expansion.adjustments import stale_etcd
 from metalk8s_expand.expansion.adjustments.rules import (
@@ -462,14 +462,14 @@ class MetalK8sCluster:
             (CommandContext, "settings", lambda ctx: settings.parse(self.pillar)),
             (adjustments_inspection, "open_renderer", self._open_renderer),
             (operation, "Orchestrations", lambda *arguments, **keywords: self),
-            (node_conditions, "Orchestrations", lambda opts: self),
+            (node_diagnosis, "Orchestrations", lambda opts: self),
             (
                 planner,
                 "find_missing_files",
                 lambda cluster, declared, files: dict.fromkeys(files, ()),
             ),
             (
-                node_conditions,
+                node_diagnosis,
                 "find_missing_files",
                 lambda cluster, declared, files: dict.fromkeys(files, ()),
             ),

@@ -15,7 +15,7 @@ import salt.config
 import salt.pillar
 
 from metalk8s_expand.clients.salt import running_jobs, salt_ssh
-from metalk8s_expand.expansion import node_conditions, operation, planner
+from metalk8s_expand.expansion import node_diagnosis, operation, planner
 from metalk8s_expand.preflight import hosts as preflight_hosts
 from metalk8s_expand.preflight.findings import PreflightResult
 from metalk8s_expand.removal import discovery, host_reset
@@ -53,7 +53,7 @@ def missing_files() -> Iterator[dict[str, Any]]:
 
     with (
         mock.patch.object(planner, "find_missing_files", find_missing_files),
-        mock.patch.object(node_conditions, "find_missing_files", find_missing_files),
+        mock.patch.object(node_diagnosis, "find_missing_files", find_missing_files),
     ):
         yield responses
 

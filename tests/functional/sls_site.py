@@ -130,7 +130,7 @@ class Site:
         (base / "srv" / "metalk8s").mkdir(parents=True)
         self.kubernetes = base / "kubernetes"
         (self.kubernetes / "pki" / "etcd").mkdir(parents=True)
-        for name in node_pillar.AUTHORITIES.values():
+        for name in node_pillar.CA_CERTIFICATE_PATHS.values():
             (self.kubernetes / name).write_text("a CERTIFICATE\n")
         for name in node_pillar.SHARED_SECRETS.values():
             (self.kubernetes / name).write_text("a PRIVATE KEY\n")

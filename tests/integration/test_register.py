@@ -247,9 +247,9 @@ def test_node_is_created_cordoned(kube: Kube, node: NodeSpec) -> None:
         manifest.EXCLUDE_DISRUPTION_LABEL,
         *roles.format_label_keys(node.roles),
     }
-    assert [taint for taint in stored["spec"]["taints"] if roles.is_role_key(taint["key"])] == [
-        t.as_dict() for t in node.taints
-    ]
+    assert [
+        taint for taint in stored["spec"]["taints"] if roles.is_core_role_key(taint["key"])
+    ] == [t.as_dict() for t in node.taints]
     assert manifest.find_drift(node, stored) == ()
 
 
@@ -327,12 +327,12 @@ def foreign(stored: Mapping[str, Any]) -> dict[str, Any]:
         "labels": {
             key: value
             for key, value in metadata["labels"].items()
-            if key != manifest.VERSION_LABEL and not roles.is_role_key(key)
+            if key != manifest.VERSION_LABEL and not roles.is_core_role_key(key)
         },
         "annotations": {
             key: value for key, value in metadata["annotations"].items() if "ssh-host" not in key
         },
-        "taints": [taint for taint in spec["taints"] if not roles.is_role_key(taint["key"])],
+        "taints": [taint for taint in spec["taints"] if not roles.is_core_role_key(taint["key"])],
         "spec": {key: value for key, value in spec.items() if key != "taints"},
         "status": stored["status"],
     }

@@ -57,7 +57,7 @@ class RosterEntry(_OptionalEntryFields):
 
 
 @dataclass(frozen=True)
-class RosterAccess:
+class RosterSettings:
     """The settings that all roster entries share."""
 
     # The directory of the master's private SSH keys.
@@ -89,7 +89,7 @@ def resolve_entries(
     settings.raise_problems(
         "the declaration of this node is invalid", target_problems, ", ".join(names)
     )
-    access = build_access(opts, declared)
+    access = build_settings(opts, declared)
     return build_entries(lambda: find_kubeconfig(opts).connect(), declared, tgt, tgt_type, access)
 
 
@@ -98,7 +98,7 @@ def build_entries(
     declared: Settings,
     tgt: str | Iterable[str],
     tgt_type: str,
-    access: RosterAccess,
+    access: RosterSettings,
 ) -> dict[str, RosterEntry]:
     """Return the roster entries for a Salt target, by node name.
 
@@ -164,7 +164,7 @@ def _parse_node_name(pillar_path: str) -> str | None:
     return parts[2] if len(parts) > 2 else None
 
 
-def build_access(opts: Mapping[str, Any], declared: Settings) -> RosterAccess:
+def build_settings(opts: Mapping[str, Any], declared: Settings) -> RosterSettings:
     """Build the shared roster settings from the master's configuration and the pillar."""
     known_hosts = opts.get("known_hosts_file") or f"{declared.key_directory}/{KNOWN_HOSTS}"
     nodegroups = dict(opts.get("nodegroups") or {})
@@ -173,7 +173,7 @@ def build_access(opts: Mapping[str, Any], declared: Settings) -> RosterAccess:
     if declared.host_keys == settings.HOST_KEYS_ACCEPT_NEW and not opts.get("known_hosts_file"):
         # MetalK8s mounts the key directory read-only into its Salt master.
         accepted_keys = str(cache.locate_configuration_directory(opts) / KNOWN_HOSTS)
-    return RosterAccess(
+    return RosterSettings(
         key_directory=declared.key_directory,
         known_hosts=str(known_hosts),
         host_keys=declared.host_keys,
@@ -193,14 +193,14 @@ def locate_pre_flight_script(opts: Mapping[str, Any]) -> str:
     return str(script) if script.is_file() else ""
 
 
-def build_ssh_targets(nodes: Iterable[NodeSpec], access: RosterAccess) -> list[Target]:
+def build_ssh_targets(nodes: Iterable[NodeSpec], access: RosterSettings) -> list[Target]:
     """Return SSH targets that connect to these nodes the same way that salt-ssh would."""
     return [
         Target.from_roster(node.name, build_entry(node.name, node.ssh, access)) for node in nodes
     ]
 
 
-def build_entry(name: str, ssh: SshSpec, access: RosterAccess) -> RosterEntry:
+def build_entry(name: str, ssh: SshSpec, access: RosterSettings) -> RosterEntry:
     """Return the roster entry of one host, and write its declared host key to the cache.
 
     A changed host key is always rejected. An unknown one is rejected unless the pillar allows it.
@@ -220,7 +220,7 @@ def build_entry(name: str, ssh: SshSpec, access: RosterAccess) -> RosterEntry:
     return entry
 
 
-def _build_host_key_options(name: str, ssh: SshSpec, access: RosterAccess) -> list[str]:
+def _build_host_key_options(name: str, ssh: SshSpec, access: RosterSettings) -> list[str]:
     """Return the OpenSSH options that verify the host key. A declared key is written to a file.
 
     OpenSSH uses the first value of an option, and Salt may already have set UserKnownHostsFile.

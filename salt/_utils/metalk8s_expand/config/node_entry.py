@@ -96,7 +96,7 @@ def _parse_custom_label_key(value: object) -> str:
         raise scalars.InvalidValueError(
             "is a role label", "add master and etcd to roles, or use a profile"
         )
-    if roles.is_role_key(key):
+    if roles.is_core_role_key(key):
         raise scalars.InvalidValueError(
             "is a role label", "add the role to roles, or use a profile"
         )

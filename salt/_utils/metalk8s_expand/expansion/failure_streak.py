@@ -30,11 +30,11 @@ class FailureStreak:
         self._running: set[str] = set()
         self._failed: list[str] = []
         self._cause: str | None = None
-        self._is_broken = False
+        self._is_disarmed = False
 
     @property
     def has_stopped_batch(self) -> bool:
-        return len(self._failed) >= MAX_FAILURES and not self._running and not self._is_broken
+        return len(self._failed) >= MAX_FAILURES and not self._running and not self._is_disarmed
 
     def admit(self, name: str) -> Generator[None, None, str | None]:
         """Yield until this node may start. Return None, or the reason to skip it.
@@ -42,7 +42,7 @@ class FailureStreak:
         After the first failure, no node starts until the running ones have shown whether it was an
         isolated case. A successful deployment can take much longer than a failing one.
         """
-        while self._failed and self._running and not self._is_broken:
+        while self._failed and self._running and not self._is_disarmed:
             yield None
         if self.has_stopped_batch:
             return (
@@ -57,11 +57,11 @@ class FailureStreak:
         """Record the outcome of a node that was admitted."""
         self._running.discard(node.name)
         if error is None or isinstance(error, (StoppedError, LockLostError)):
-            self._is_broken = True
+            self._is_disarmed = True
             return
         cause = _normalize_cause(node, error)
         if self._cause not in (None, cause):
-            self._is_broken = True
+            self._is_disarmed = True
             return
         self._cause = cause
         self._failed.append(node.name)

@@ -62,7 +62,7 @@ def _wait_for_pod_network(expansion: Expansion, node: NodeSpec) -> Task:
     def find_problems() -> list[str]:
         node_obj = expansion.run.cluster.kube.node(node.name)
         termination.ensure_not_terminating(node_obj, "verify", node)
-        if node_obj is None or not pod_network.has_report(node_obj):
+        if node_obj is None or not pod_network.has_network_condition(node_obj):
             return [pod_network.describe_missing_report(node.name)]
         return pod_network.find_problems(node_obj)
 
@@ -83,4 +83,4 @@ def _wait_for_pod_network(expansion: Expansion, node: NodeSpec) -> Task:
 
 
 def _has_pod_network_report(expansion: Expansion, node: NodeSpec) -> bool:
-    return pod_network.has_report(expansion.run.cluster.kube.node(node.name) or {})
+    return pod_network.has_network_condition(expansion.run.cluster.kube.node(node.name) or {})

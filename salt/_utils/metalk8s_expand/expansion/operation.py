@@ -9,7 +9,7 @@ from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.salt.orchestrations import Orchestrations
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import ConflictError, ExpandError, PreflightError
-from metalk8s_expand.expansion.adjustments.deferred_work import DeferredWork
+from metalk8s_expand.expansion.adjustments.deferred_work import DeferredWorkRunner
 from metalk8s_expand.expansion.adjustments.learners import Learner
 from metalk8s_expand.expansion.background_snapshot import BackgroundSnapshot
 from metalk8s_expand.expansion.plan import NodePlan, Plan
@@ -65,8 +65,8 @@ class Expansion(Operation):
         )
 
     @cached_property
-    def deferred_work(self) -> DeferredWork:
-        return DeferredWork(self.run, self.notes)
+    def deferred_work(self) -> DeferredWorkRunner:
+        return DeferredWorkRunner(self.run, self.notes)
 
     def build_node_reports(self, plan: Plan) -> list[NodeReport]:
         """Return a report for each node of the plan, and for any other node that has failed.

@@ -28,7 +28,7 @@ from metalk8s_expand.expansion.plan_data import (
 )
 from metalk8s_expand.expansion.plan_identity import compute_identity, describe_differences
 from metalk8s_expand.nodes.manifest import Change
-from metalk8s_expand.nodes.pod_network import PodNetwork
+from metalk8s_expand.nodes.pod_network import PodNetworkStatus
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.problems import serialize_texts
 from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection, compute_digest
@@ -139,7 +139,7 @@ class Plan:
     # The nodes whose last deployment succeeded after its run had exited.
     late_successes: tuple[str, ...] = ()
     # The state of the Pod network, if MetalK8s monitors it and the plan deploys nodes.
-    pod_network: PodNetwork | None = None
+    pod_network: PodNetworkStatus | None = None
     # The value of the ``canary`` setting.
     allows_canary: bool = True
     # The deferred work that earlier runs left unfinished: node names by kind of work.

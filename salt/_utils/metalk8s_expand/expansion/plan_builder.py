@@ -8,7 +8,7 @@ from dataclasses import replace
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.expansion.plan import NodePlan, Plan
-from metalk8s_expand.expansion.step_reasons import DeclaredNode, NodeCondition
+from metalk8s_expand.expansion.step_reasons import DeclaredNode, NodeDiagnosis
 from metalk8s_expand.expansion.step_table import EXPANSION_STEPS
 from metalk8s_expand.nodes import manifest
 from metalk8s_expand.nodes.health import is_deployed
@@ -22,7 +22,7 @@ def build_plan(
     settings: Settings,
     node_objects: Mapping[str, NodeObject],
     names: Iterable[str] | None = None,
-    conditions: Mapping[str, NodeCondition] | None = None,
+    conditions: Mapping[str, NodeDiagnosis] | None = None,
     owned: Mapping[str, OwnedFields] | None = None,
     can_prepare: Callable[[NodeSpec], bool] = lambda node: False,
 ) -> Plan:
@@ -61,13 +61,13 @@ def build_plan(
 def build_node_plan(
     node: NodeSpec,
     node_obj: NodeObject | None,
-    condition: NodeCondition | None = None,
+    condition: NodeDiagnosis | None = None,
     owned: OwnedFields = manifest.NOTHING_OWNED,
     can_prepare: Callable[[NodeSpec], bool] = lambda node: False,
 ) -> NodePlan:
     """Return the plan for one node. ``node_obj`` is None if the node is not registered."""
     changes = manifest.find_drift(node, node_obj or {}, owned)
-    diagnosis = condition or NodeCondition()
+    diagnosis = condition or NodeDiagnosis()
     blocker = diagnosis.blocker
     if node_obj is not None:
         blocker = find_blocker(node, node_obj, blocker or "") or blocker

@@ -16,16 +16,16 @@ from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.expansion.adjustments.deferred_work import find_deferred_work
 from metalk8s_expand.expansion.adjustments.inspection import add_adjustments
-from metalk8s_expand.expansion.node_conditions import (
+from metalk8s_expand.expansion.node_diagnosis import (
+    diagnose_nodes,
     find_interrupted_upgrades,
     list_etcd_members,
-    observe_conditions,
-    read_last_deployments,
+    read_unfinished_deployments,
 )
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.expansion.plan_builder import build_plan
 from metalk8s_expand.expansion.repair_rules import KUBELET_KUBECONFIG, LastDeployment
-from metalk8s_expand.expansion.step_reasons import NodeCondition
+from metalk8s_expand.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.nodes import address_conflicts, health, termination
 from metalk8s_expand.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -74,10 +74,10 @@ def compute_plan(
         len(selected) - len(active),
     )
 
-    last_deployments = read_last_deployments(cluster, [node.name for node in deployed])
+    last_deployments = read_unfinished_deployments(cluster, [node.name for node in deployed])
     access = cluster.access()
     members = list_etcd_members(access, deployed)
-    conditions = observe_conditions(
+    conditions = diagnose_nodes(
         cluster, settings, deployed, observed.nodes, members, last_deployments, clock
     )
     if redeploy:
@@ -93,7 +93,7 @@ def compute_plan(
         blockers |= _find_address_conflicts(cluster, settings, new, all_nodes)
     blockers |= {name: observed.describe_record_error(name) for name in observed.record_errors}
     for name, blocker in blockers.items():
-        conditions[name] = replace(conditions.get(name, NodeCondition()), blocker=blocker)
+        conditions[name] = replace(conditions.get(name, NodeDiagnosis()), blocker=blocker)
 
     def can_prepare(node: NodeSpec) -> bool:
         return cluster.files.has_sls(saltenv.PREPARATION, saltenv.format_saltenv(node.version))

@@ -10,7 +10,7 @@ from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.cluster import verification
 from metalk8s_expand.errors import DeadlineError, DeployError
 from metalk8s_expand.expansion.final_checks import FINAL_CHECKS_TIMEOUT_S
-from metalk8s_expand.expansion.node_conditions import find_runtime_problems, list_etcd_members
+from metalk8s_expand.expansion.node_diagnosis import find_component_problems, list_etcd_members
 from metalk8s_expand.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.expansion.operation import Expansion
 from metalk8s_expand.expansion.plan import NodePlan, Plan
@@ -144,7 +144,7 @@ class _RecoveryMonitor:
             node.name: [describe_node("node-not-registered", node.name, "is not registered")]
             for node in self._nodes
         }
-        problems.update(find_runtime_problems(access, registered, node_objects, members))
+        problems.update(find_component_problems(access, registered, node_objects, members))
         unresponsive_kubelets = expansion.heartbeats.find_unrenewed_leases(
             [node.name for node in registered]
         )

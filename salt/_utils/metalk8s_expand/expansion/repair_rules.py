@@ -89,7 +89,7 @@ def _explain_journal_entry(
     return "its last deployment has not succeeded and left it cordoned"
 
 
-def explain_lost_deployment(
+def find_redeploy_reason(
     node: NodeSpec, host: HostState, members: Sequence[Member] | None, uses_metalk8s: bool
 ) -> str | None:
     """Return what the node has lost that a new deployment would restore, or None.

@@ -22,7 +22,7 @@ AWAITS_RECOVERY = (
 
 
 @dataclass(frozen=True)
-class NodeCondition:
+class NodeDiagnosis:
     """The planner's diagnosis of a node. The default value describes a healthy node."""
 
     # The node's current health problems.
@@ -48,7 +48,7 @@ class DeclaredNode:
     # The number of fields in which the Node differs from its declaration.
     change_count: int
     # None if the node was not examined. A deployed node then counts as unhealthy.
-    condition: NodeCondition | None
+    condition: NodeDiagnosis | None
     # Returns whether the node's deployment has a prepare step. It queries the file server, so it is
     # only called for nodes that will be deployed.
     can_prepare: Callable[[], bool]

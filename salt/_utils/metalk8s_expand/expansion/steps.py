@@ -68,7 +68,7 @@ def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task:
     ensure_not_terminating(expansion, node, "reconnect")
     run = expansion.run
     cluster = run.cluster
-    access = roster.build_access(cluster.opts, expansion.settings)
+    access = roster.build_settings(cluster.opts, expansion.settings)
     [target] = roster.build_ssh_targets([node], access)
     attempts = minion_key.reconnect(cluster.keys(), cluster.minions(), target, run.clock)
     while True:

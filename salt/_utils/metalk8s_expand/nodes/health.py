@@ -94,7 +94,7 @@ def find_admission_problems(node_obj: NodeObject) -> list[str]:
     return problems
 
 
-def observe_pod_network(nodes: Iterable[NodeObject]) -> pod_network.PodNetwork | None:
+def observe_pod_network(nodes: Iterable[NodeObject]) -> pod_network.PodNetworkStatus | None:
     """Return the state of the Pod network among the Ready Nodes, or None if it is not monitored."""
     return pod_network.observe(node for node in nodes if not find_ready_problems(node))
 

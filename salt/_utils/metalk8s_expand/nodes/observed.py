@@ -19,7 +19,7 @@ def infer_spec(node_obj: NodeObject) -> NodeSpec:
     taints = [
         Taint(taint["key"], taint.get("effect", ""), taint.get("value", ""))
         for taint in spec.get("taints") or ()
-        if roles.is_role_key(taint.get("key"))
+        if roles.is_core_role_key(taint.get("key"))
     ]
     return NodeSpec(
         name=metadata["name"],

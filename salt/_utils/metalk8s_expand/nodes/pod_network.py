@@ -20,7 +20,7 @@ TAINT = "node.scality.com/workload-plane-unreachable"
 
 
 @dataclass(frozen=True)
-class PodNetwork:
+class PodNetworkStatus:
     """The Pod network between the Ready nodes of a cluster that monitors it."""
 
     # The names of the nodes that report a working Pod network.
@@ -37,26 +37,26 @@ class PodNetwork:
         return new_nodes + len(self.problems) > len(self.connected)
 
 
-def observe(ready_nodes: Iterable[NodeObject]) -> PodNetwork | None:
+def observe(ready_nodes: Iterable[NodeObject]) -> PodNetworkStatus | None:
     """Return the state of the Pod network, or None if nothing monitors it."""
     nodes = list(ready_nodes)
-    if not any(map(has_report, nodes)):
+    if not any(map(has_network_condition, nodes)):
         return None
     connected = set()
     problems: dict[str, str] = {}
     for node in nodes:
         name = get_name(node)
-        if not has_report(node):
+        if not has_network_condition(node):
             problems[name] = describe_missing_report(name)
         elif node_problems := find_problems(node):
             first, *others = node_problems
             problems[name] = to_problem(first).extend("".join(f"; {other}" for other in others))
         else:
             connected.add(name)
-    return PodNetwork(frozenset(connected), problems)
+    return PodNetworkStatus(frozenset(connected), problems)
 
 
-def has_report(node: NodeObject) -> bool:
+def has_network_condition(node: NodeObject) -> bool:
     """Return whether the Node has the condition. It appears after the first network check."""
     return _find_condition(node) is not None
 

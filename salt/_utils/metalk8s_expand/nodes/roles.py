@@ -76,7 +76,7 @@ def select_core_roles(roles: Iterable[str]) -> frozenset[str]:
     return frozenset(roles).intersection(CORE)
 
 
-def is_role_key(key: object) -> bool:
+def is_core_role_key(key: object) -> bool:
     """Return whether the label or taint key belongs to a core role.
 
     ``node-role.kubernetes.io/gpu``, for example, does not: the user manages it.

@@ -112,7 +112,7 @@ def _read_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
     path = next((path for path in candidates if path.is_file()), None)
     if path is None:
         return {}
-    with suppress_quoted_source():
+    with suppress_render_error_logs():
         top = salt.template.compile_template(
             str(path),
             BoundedRenderers(salt.loader.render(opts, functions)),
@@ -151,7 +151,7 @@ def _compile_operator_pillar(
             return content, rendered, errors
 
     isolated_opts = {**opts, "pillar_roots": {BASE: _list_operator_roots(opts)}, "ext_pillar": []}
-    with suppress_quoted_source():
+    with suppress_render_error_logs():
         compiler = IsolatedPillar(
             isolated_opts, dict(grains), opts["id"], BASE, functions=functions, pillarenv=BASE
         )
@@ -178,7 +178,7 @@ def _drop_reserved_keys(content: dict[str, Any]) -> None:
 
 
 @contextmanager
-def suppress_quoted_source() -> Iterator[None]:
+def suppress_render_error_logs() -> Iterator[None]:
     """Suppress Salt's logs of render errors in this thread.
 
     They quote the source of the pillar file, which may contain secrets.

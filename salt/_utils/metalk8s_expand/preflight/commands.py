@@ -32,7 +32,7 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
     """Check that salt-ssh will work on each host, and report the cause where it will not."""
     settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.declaration())
     targets = roster.build_ssh_targets(
-        settings.select_nodes(names), roster.build_access(ctx.opts, settings)
+        settings.select_nodes(names), roster.build_settings(ctx.opts, settings)
     )
     reached = {}
     unreachable = {}

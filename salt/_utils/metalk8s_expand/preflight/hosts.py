@@ -73,7 +73,7 @@ def run_host_preflight(
     # No fix on the host can make a terminating Node deployable, so its host is not checked.
     terminating = findings.find_terminating(nodes, cluster_facts)
     nodes = [node for node in nodes if node.name not in terminating]
-    targets = roster.build_ssh_targets(nodes, roster.build_access(cluster.opts, settings))
+    targets = roster.build_ssh_targets(nodes, roster.build_settings(cluster.opts, settings))
     sources = _read_source_overrides(cluster)
     minions = Minions(cluster.opts)
     result = collect_host_facts(nodes, settings, cluster_facts, targets, clock, minions, sources)
@@ -90,7 +90,7 @@ def find_missing_files(
     """
     sources = _read_source_overrides(cluster)
     nodes = [settings.nodes[name] for name in files]
-    targets = roster.build_ssh_targets(nodes, roster.build_access(cluster.opts, settings))
+    targets = roster.build_ssh_targets(nodes, roster.build_settings(cluster.opts, settings))
     script = _read_probe_script()
 
     def find_on_host(target: Target) -> list[str]:

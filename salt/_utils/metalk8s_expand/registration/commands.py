@@ -20,7 +20,7 @@ from metalk8s_expand.nodes.manifest import build_manifest
 from metalk8s_expand.problems import label_with_node
 from metalk8s_expand.registration import node_registration
 from metalk8s_expand.registration.blockers import find_blocker
-from metalk8s_expand.registration.description import Description, describe_nodes, select_names
+from metalk8s_expand.registration.description import GeneratedPillar, describe_nodes, select_names
 from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection
 
 
@@ -98,7 +98,7 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
 
 def _describe_observed_nodes(
     ctx: CommandContext, observation: node_registration.Observation, names: list[str]
-) -> Description:
+) -> GeneratedPillar:
     """Describe the named Nodes, except those that are terminating or have a corrupt record."""
     excluded = {
         name: observation.describe_record_error(name)
@@ -117,7 +117,7 @@ def _describe_observed_nodes(
     return replace(description, undescribed={**description.undescribed, **excluded})
 
 
-def render_declaration(description: Description, master_id: str) -> str:
+def render_declaration(description: GeneratedPillar, master_id: str) -> str:
     """Render a pillar file. Comments at the top list what it does not cover."""
     import yaml
 

@@ -64,7 +64,7 @@ class DeclarationData(TypedDict, total=False):
 
 
 @dataclass(frozen=True)
-class Description:
+class GeneratedPillar:
     """Pillar data generated from existing Nodes, and whatever the pillar cannot express."""
 
     pillar: DeclarationData
@@ -83,7 +83,7 @@ def describe_nodes(
     owned: Mapping[str, OwnedFields],
     defaults: NodeDefaults,
     cluster_version: str = "",
-) -> Description:
+) -> GeneratedPillar:
     """Generate a declaration for these Nodes.
 
     ``owned`` has the Nodes' ownership records. ``defaults`` provides the profiles and the key
@@ -113,7 +113,7 @@ def describe_nodes(
             undescribed[name] = sanitize(problem)
             left_out.pop(name, None)
     declaration = _build_declaration(entries, defaults, cluster_version)
-    return Description(declaration, undescribed, left_out)
+    return GeneratedPillar(declaration, undescribed, left_out)
 
 
 def select_names(selection: Selection, names: Collection[str]) -> list[str]:

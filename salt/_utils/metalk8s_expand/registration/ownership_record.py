@@ -51,7 +51,7 @@ def build_final_record(node: NodeSpec, observed: NodeObject, recorded: OwnedFiel
     for taint in node.taints:
         identity = (taint.key, taint.effect)
         # The NoSchedule taints of the core roles are recognized by their keys and need no record.
-        if taint.effect == roles.NO_SCHEDULE and roles.is_role_key(taint.key):
+        if taint.effect == roles.NO_SCHEDULE and roles.is_core_role_key(taint.key):
             continue
         if identity in owned_taints or current_taints.get(identity) != taint.value:
             taints.append(identity)

@@ -98,7 +98,7 @@ _ACTIONS = {STOP_API_SERVER: "stop its API server", RESET: "complete the reset"}
 
 def build_target(cluster: ClusterContext, settings: Settings, node: NodeSpec) -> Target:
     """Return the SSH connection settings for a node's host."""
-    access = roster.build_access(cluster.opts, settings)
+    access = roster.build_settings(cluster.opts, settings)
     return roster.build_ssh_targets([node], access)[0]
 
 

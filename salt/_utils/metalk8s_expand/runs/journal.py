@@ -120,9 +120,9 @@ class JournalWriter:
         """Record work to do after a node's deployment. It is stored along with the node's job."""
         self.record = self.record.work_deferred(node, kinds)
 
-    def work_done(self, kind: str, nodes: Collection[str]) -> None:
+    def clear_deferred_work(self, kind: str, nodes: Collection[str]) -> None:
         """Record that one kind of deferred work is done for these nodes."""
-        self.record = self.record.work_done(kind, nodes)
+        self.record = self.record.clear_deferred_work(kind, nodes)
         self._write_or_batch(self.try_save)
 
     def node_claimed(self, node: str) -> None:

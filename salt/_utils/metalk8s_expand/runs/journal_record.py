@@ -138,7 +138,7 @@ class JournalRecord:
             deferred[node] = tuple(kinds)
         return replace(self, deferred=deferred)
 
-    def work_done(self, kind: str, nodes: Collection[str]) -> JournalRecord:
+    def clear_deferred_work(self, kind: str, nodes: Collection[str]) -> JournalRecord:
         """Record that one kind of deferred work is done for these nodes."""
         deferred = dict(self.deferred)
         for node in nodes:

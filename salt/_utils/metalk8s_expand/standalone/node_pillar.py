@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 SHARED_SECRETS = {"sa_key": "pki/sa.key", "encryption": "pki/encryption.conf"}
 # Where a Salt master that does not run in a container may find them instead.
 _FALLBACK_SECRETS = {"encryption": "encryption.conf"}
-AUTHORITIES = {
+CA_CERTIFICATE_PATHS = {
     "kubernetes": "pki/ca.crt",
     "etcd": "pki/etcd/ca.crt",
     "front_proxy": "pki/front-proxy-ca.crt",
@@ -165,7 +165,7 @@ def build_node_pillar(
             for member in etcd_hosts
             if member.name in registered_names
         ],
-        "authorities": secret_files.read_existing(kubernetes_directory, AUTHORITIES),
+        "authorities": secret_files.read_existing(kubernetes_directory, CA_CERTIFICATE_PATHS),
     }
 
     # The name is not enough: a declared node with the bootstrap node's name may be another host.

@@ -190,7 +190,7 @@ def _parse_node(node_obj: NodeObject) -> PillarHost:
         name=get_name(node_obj),
         address=get_internal_ip(node_obj) or str(annotations.get(ssh_annotations.HOST) or ""),
         roles=roles.parse_roles(metadata.get("labels") or {}),
-        taints=tuple(taint for taint in taints if roles.is_role_key(taint.get("key"))),
+        taints=tuple(taint for taint in taints if roles.is_core_role_key(taint.get("key"))),
     )
 
 

@@ -24,9 +24,9 @@ from metalk8s_expand.console.salt_output import hide_logs_from_terminal
 from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.etcd.members import Member
-from metalk8s_expand.expansion.node_conditions import (
+from metalk8s_expand.expansion.node_diagnosis import (
     find_unfinished_deployments,
-    read_last_deployments,
+    read_unfinished_deployments,
 )
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import health as nodes_health
@@ -145,7 +145,7 @@ def _read_unfinished_deployments(
     """Return the reason for each selected node whose last deployment did not finish."""
     deployed = set(deployed_names)
     nodes = [node for node in selected if node.name in deployed]
-    last_deployments = read_last_deployments(ctx.cluster, [node.name for node in nodes])
+    last_deployments = read_unfinished_deployments(ctx.cluster, [node.name for node in nodes])
     return find_unfinished_deployments(ctx.cluster, nodes, observed, last_deployments)
 
 

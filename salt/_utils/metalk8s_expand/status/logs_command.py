@@ -70,7 +70,7 @@ def _build_ssh_target(ctx: CommandContext, settings: Settings, name: str) -> Tar
         if node_obj is None:
             raise ExpandError("neither the pillar nor a Node has its address", node=name)
         node = infer_spec(node_obj)
-    return roster.build_ssh_targets([node], roster.build_access(ctx.opts, settings))[0]
+    return roster.build_ssh_targets([node], roster.build_settings(ctx.opts, settings))[0]
 
 
 def fetch_node_logs(

@@ -48,7 +48,7 @@ def report(
 
     run_id, data = _read_report(ctx, run)
     if report_format is ReportFormat.HTML:
-        return _get_html_report(ctx, run_id, data, content)
+        return _load_or_create_html_report(ctx, run_id, data, content)
     if report_format is ReportFormat.TRACE:
         trace = build_trace(data)
         # Perfetto needs JSON, even if the operator did not pass --out=json.
@@ -95,7 +95,9 @@ def _read_report(ctx: CommandContext, run: str | None) -> tuple[str, Result]:
     return run_id, data
 
 
-def _get_html_report(ctx: CommandContext, run_id: str, data: Result, content: bool) -> Result | str:
+def _load_or_create_html_report(
+    ctx: CommandContext, run_id: str, data: Result, content: bool
+) -> Result | str:
     """Return the path or the content of a run's HTML report, creating the file if it is missing."""
     path = cache.locate_html_report(ctx.opts, run_id)
     if not path.is_file():

@@ -18,7 +18,7 @@ from metalk8s_expand.nodes import manifest
 from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
 from tests.fakes.kube import FakeKube
 
-ACCESS = roster.RosterAccess(
+ACCESS = roster.RosterSettings(
     nodegroups={
         "mine": ["w-1", "cp-1"],
         "text": "w-1, w-2",
@@ -104,7 +104,7 @@ def test_pillar_overrides_node_object() -> None:
 
 
 def test_an_entry() -> None:
-    assert roster.build_entry("n", SshSpec("h", 23, "me", "/k", True), roster.RosterAccess(known_hosts="/kh")) == {
+    assert roster.build_entry("n", SshSpec("h", 23, "me", "/k", True), roster.RosterSettings(known_hosts="/kh")) == {
         "host": "h", "port": 23, "user": "me", "priv": "/k", "sudo": True,
         "ssh_options": ["StrictHostKeyChecking=yes", "UserKnownHostsFile=/kh"],
     }  # fmt: skip
@@ -116,12 +116,14 @@ def test_pre_flight_script_of_the_master_is_in_each_entry(
 ) -> None:
     opts = {**OPTS, "conf_file": str(tmp_path / "master")}
     without = roster.build_entry(
-        "n", SshSpec("h", sudo=sudo), roster.build_access(opts, Settings())
+        "n", SshSpec("h", sudo=sudo), roster.build_settings(opts, Settings())
     )
     assert not [key for key in without if "pre_flight" in key]
     script = tmp_path / "ssh-preflight.sh"
     script.touch()
-    entry = roster.build_entry("n", SshSpec("h", sudo=sudo), roster.build_access(opts, Settings()))
+    entry = roster.build_entry(
+        "n", SshSpec("h", sudo=sudo), roster.build_settings(opts, Settings())
+    )
     assert entry == {
         **without,
         "ssh_pre_flight": str(script),
@@ -132,7 +134,7 @@ def test_pre_flight_script_of_the_master_is_in_each_entry(
 
 def test_unknown_key_is_accepted_only_where_declared() -> None:
     entry = roster.build_entry(
-        "n", SshSpec("h"), roster.RosterAccess(known_hosts="/kh", host_keys="accept-new")
+        "n", SshSpec("h"), roster.RosterSettings(known_hosts="/kh", host_keys="accept-new")
     )
     assert entry["ssh_options"] == ["StrictHostKeyChecking=accept-new", "UserKnownHostsFile=/kh"]
 
@@ -140,7 +142,7 @@ def test_unknown_key_is_accepted_only_where_declared() -> None:
 def test_key_of_first_contact_is_written_beside_the_configuration(tmp_path: Path) -> None:
     opts = {**OPTS, "cachedir": str(tmp_path), "conf_file": str(tmp_path / "salt" / "master")}
     declared = Settings(host_keys="accept-new")
-    options = roster.build_entry("n", SshSpec("h"), roster.build_access(opts, declared))[
+    options = roster.build_entry("n", SshSpec("h"), roster.build_settings(opts, declared))[
         "ssh_options"
     ]
     directory = tmp_path / "salt" / "metalk8s-expand"
@@ -151,14 +153,14 @@ def test_key_of_first_contact_is_written_beside_the_configuration(tmp_path: Path
     ]
     assert directory.stat().st_mode & 0o777 == 0o700
     opts["known_hosts_file"] = "/kh"
-    options = roster.build_entry("n", SshSpec("h"), roster.build_access(opts, declared))[
+    options = roster.build_entry("n", SshSpec("h"), roster.build_settings(opts, declared))[
         "ssh_options"
     ]
     assert options == ["StrictHostKeyChecking=accept-new", "UserKnownHostsFile=/kh"]
 
 
 def test_declared_key_is_the_only_accepted_key(tmp_path: Path) -> None:
-    access = roster.RosterAccess(
+    access = roster.RosterSettings(
         known_hosts="/kh", host_keys="accept-new", declared_keys=str(tmp_path / "keys")
     )
     options = roster.build_entry("n", SshSpec("h", host_key="ssh-ed25519 AAAA"), access)[

@@ -16,7 +16,7 @@ import salt.config
 
 from metalk8s_expand.clients.salt import cache, running_jobs
 from metalk8s_expand.errors import SettingsError
-from metalk8s_expand.expansion import node_conditions, planner
+from metalk8s_expand.expansion import node_diagnosis, planner
 from metalk8s_expand.preflight import hosts as preflight_hosts
 from metalk8s_expand.preflight.checks.context import ClusterFacts
 from metalk8s_expand.registration.ownership_record import KEY, NAMESPACE
@@ -78,7 +78,7 @@ def make(tmp_path: Path, clock: FakeClock) -> Iterator[Make]:
     with (
         mock.patch.object(running_jobs, "list_runners", return_value=[]),
         mock.patch.object(planner, "find_missing_files", return_value={"w-1": []}),
-        mock.patch.object(node_conditions, "find_missing_files", return_value={"w-1": []}),
+        mock.patch.object(node_diagnosis, "find_missing_files", return_value={"w-1": []}),
     ):
         yield made
 

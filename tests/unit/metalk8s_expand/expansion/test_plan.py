@@ -17,7 +17,7 @@ from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.expansion.plan_builder import build_node_plan, build_plan
 from metalk8s_expand.expansion.render_plan import render_plan
-from metalk8s_expand.expansion.step_reasons import NodeCondition
+from metalk8s_expand.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.nodes import manifest
 from metalk8s_expand.nodes.roles import PROFILES
 from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
@@ -65,10 +65,10 @@ def declared(nodes: dict[str, NodeSpec] = DECLARED, **more: Any) -> Settings:
     return Settings(nodes=nodes, **more)
 
 
-HEALTHY, ILL = NodeCondition(), NodeCondition(("Pod kube-system/etcd-w-1 does not exist",))
+HEALTHY, ILL = NodeDiagnosis(), NodeDiagnosis(("Pod kube-system/etcd-w-1 does not exist",))
 
 
-def steps(found: Any, condition: NodeCondition | None = None) -> list[str]:
+def steps(found: Any, condition: NodeDiagnosis | None = None) -> list[str]:
     return [step.name for step in build_node_plan(W, found, condition).steps]
 
 
@@ -102,7 +102,7 @@ def test_plan_without_names_keeps_remaining_nodes() -> None:
 
 
 def test_plan_knows_which_nodes_it_deploys() -> None:
-    conditions = {"w-1": NodeCondition(reconnect_reason="no key")}
+    conditions = {"w-1": NodeDiagnosis(reconnect_reason="no key")}
     plan = build_plan(declared(), {"w-1": ready(W)}, ["w-1", "w-2"], conditions)
     assert plan.deploying == {"w-2"}
     assert [p.node.name for p in plan.only(plan.deploying).nodes] == ["w-2"]
@@ -136,7 +136,7 @@ def test_plan_covers_named_nodes_only() -> None:
         pytest.param(ready(W), None, ["verify"], id="health unknown"),
         pytest.param(ready(W, "False"), HEALTHY, ["verify"], id="not ready"),
         pytest.param(
-            ready(W), NodeCondition(deploy_reason="blank"), DEPLOYED_AGAIN, id="host is blank"
+            ready(W), NodeDiagnosis(deploy_reason="blank"), DEPLOYED_AGAIN, id="host is blank"
         ),
         pytest.param(
             ready(W, body=manifest.build_registration),
@@ -146,14 +146,14 @@ def test_plan_covers_named_nodes_only() -> None:
         ),
         pytest.param(
             ready(W),
-            NodeCondition(reconnect_reason="no key"),
+            NodeDiagnosis(reconnect_reason="no key"),
             ["reconnect", "verify"],
             id="minion lost",
         ),
-        pytest.param(ready(W), NodeCondition(redeploy=True), DEPLOYED_AGAIN, id="redeploy"),
+        pytest.param(ready(W), NodeDiagnosis(redeploy=True), DEPLOYED_AGAIN, id="redeploy"),
         pytest.param(
             ready(W),
-            NodeCondition(reconnect_reason="no key", redeploy=True),
+            NodeDiagnosis(reconnect_reason="no key", redeploy=True),
             ["check_ssh", "preflight", "reconnect", "deploy", "verify"],
             id="redeploy, minion lost",
         ),
@@ -166,7 +166,7 @@ def test_plan_covers_named_nodes_only() -> None:
     ],
 )
 def test_plan_has_needed_steps_only(
-    found: Any, condition: NodeCondition | None, wanted: list[str]
+    found: Any, condition: NodeDiagnosis | None, wanted: list[str]
 ) -> None:
     assert steps(found, condition) == wanted
 
@@ -195,7 +195,7 @@ def shown(data: Mapping[str, Any]) -> str:
 def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
     observed = {"w-1": ready(W)}
     first = build_plan(declared(), observed, ["w-1"], {"w-1": ILL})
-    other = NodeCondition(("the API server at 192.0.2.1:6443 does not answer: timed out",))
+    other = NodeDiagnosis(("the API server at 192.0.2.1:6443 does not answer: timed out",))
     second = build_plan(declared(), observed, ["w-1"], {"w-1": other})
     assert first.workers[0].problems == ILL.problems
     assert f"found: {ILL.problems[0]}" in shown(first.as_dict())
@@ -204,7 +204,7 @@ def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
 
 
 @pytest.mark.parametrize("condition", [None, HEALTHY])
-def test_role_change_of_deployed_node_is_refused(condition: NodeCondition | None) -> None:
+def test_role_change_of_deployed_node_is_refused(condition: NodeDiagnosis | None) -> None:
     node_plan = build_node_plan(W, ready(node("w-1", "worker")), condition)
     assert node_plan.blocker is not None
     assert "roles of a deployed node" in node_plan.blocker
@@ -367,7 +367,7 @@ class TestPreparation:
         assert [step.name for step in found["w-2"].steps] == ALL
 
     def test_node_without_deployment_is_not_prepared(self) -> None:
-        conditions = {"w-1": NodeCondition(reconnect_reason="no key")}
+        conditions = {"w-1": NodeDiagnosis(reconnect_reason="no key")}
         plan = build_plan(
             declared(), {"w-1": ready(W)}, ["w-1"], conditions, can_prepare=lambda node: True
         )

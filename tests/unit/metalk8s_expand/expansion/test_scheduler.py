@@ -29,7 +29,7 @@ from metalk8s_expand.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.expansion.operation import Expansion
 from metalk8s_expand.expansion.plan_builder import build_plan
 from metalk8s_expand.expansion.recovery import wait_for_recovery
-from metalk8s_expand.expansion.step_reasons import NodeCondition
+from metalk8s_expand.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.nodes import manifest, roles
 from metalk8s_expand.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.nodes.heartbeats import watch_heartbeats
@@ -113,9 +113,9 @@ class Setting:
         unfinished: Sequence[str] = (),
     ) -> None:
         """Run the plan; the hosts of ``prepared`` are prepared before they are deployed."""
-        conditions = dict.fromkeys(healthy, NodeCondition())
+        conditions = dict.fromkeys(healthy, NodeDiagnosis())
         conditions.update(
-            dict.fromkeys(unfinished, NodeCondition(deploy_reason="the last one failed"))
+            dict.fromkeys(unfinished, NodeDiagnosis(deploy_reason="the last one failed"))
         )
         plan = build_plan(
             self.settings,

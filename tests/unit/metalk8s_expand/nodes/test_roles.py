@@ -61,4 +61,4 @@ def test_observed_roles_are_known_roles_only() -> None:
     [("node-role.kubernetes.io/node", True), ("node-role.kubernetes.io/gpu", False), (None, False)],
 )
 def test_role_key_is_recognized(key: object, ours: bool) -> None:
-    assert roles.is_role_key(key) is ours
+    assert roles.is_core_role_key(key) is ours

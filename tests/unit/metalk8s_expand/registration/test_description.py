@@ -20,11 +20,11 @@ from metalk8s_expand.config.node_entry import NodeDefaults
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.expansion.plan_builder import build_plan
-from metalk8s_expand.expansion.step_reasons import NodeCondition
+from metalk8s_expand.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.nodes import manifest, roles
 from metalk8s_expand.nodes.manifest import OwnedFields
 from metalk8s_expand.nodes.roles import PROFILES, Profile, Taint
-from metalk8s_expand.registration.description import Description, describe_nodes, select_names
+from metalk8s_expand.registration.description import GeneratedPillar, describe_nodes, select_names
 from tests.fakes.nodes import READY
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -76,7 +76,7 @@ def node(
     }
 
 
-def described(*nodes: dict[str, Any], version: str = "", **owned: OwnedFields) -> Description:
+def described(*nodes: dict[str, Any], version: str = "", **owned: OwnedFields) -> GeneratedPillar:
     by_name = {item["metadata"]["name"]: item for item in nodes}
     return describe_nodes(by_name, owned, TERMS, version)
 
@@ -93,7 +93,7 @@ def entry(node_obj: dict[str, Any], **owned: OwnedFields) -> dict[str, Any]:
 
 
 def planned(
-    found: Description, nodes: list[dict[str, Any]], owned: dict[str, OwnedFields], version: str
+    found: GeneratedPillar, nodes: list[dict[str, Any]], owned: dict[str, OwnedFields], version: str
 ) -> Plan:
     """Return the plan of the printed text, read as Salt reads a pillar file."""
     SCHEMA.validate(found.pillar)
@@ -105,7 +105,7 @@ def planned(
         for name, item in declared.nodes.items()
     }
     by_name = {item["metadata"]["name"]: item for item in nodes}
-    conditions = {name: NodeCondition() for name in by_name}
+    conditions = {name: NodeDiagnosis() for name in by_name}
     return build_plan(
         dataclasses.replace(declared, nodes=complete), by_name, None, conditions, owned
     )

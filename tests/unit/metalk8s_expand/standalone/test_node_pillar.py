@@ -65,7 +65,7 @@ def hosts(
 def directory(tmp_path: Path) -> Path:
     for path in (
         *node_pillar.SHARED_SECRETS.values(),
-        *node_pillar.AUTHORITIES.values(),
+        *node_pillar.CA_CERTIFICATE_PATHS.values(),
         "pki/ca.key",
         "pki/etcd/ca.key",
     ):

@@ -11,7 +11,7 @@ from metalk8s_expand.clients.salt.master import read_extension_options
 
 # Exists with kubeadm and on a bootstrap node, but is not mounted into MetalK8s's Salt master.
 DEFAULT_PATH = "/etc/kubernetes/admin.conf"
-OUR_OPTION = "metalk8s_expand:kubeconfig"
+EXTENSION_OPTION = "metalk8s_expand:kubeconfig"
 SALT_OPTION = "kubernetes.kubeconfig"
 
 
@@ -51,7 +51,7 @@ def find_kubeconfig(opts: Mapping[str, Any]) -> Kubeconfig:
     options = read_extension_options(opts)
     if options.get("kubeconfig"):
         return Kubeconfig(
-            str(options["kubeconfig"]), _to_optional_str(options.get("context")), OUR_OPTION
+            str(options["kubeconfig"]), _to_optional_str(options.get("context")), EXTENSION_OPTION
         )
     if opts.get(SALT_OPTION):
         return Kubeconfig(

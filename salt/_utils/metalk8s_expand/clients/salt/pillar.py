@@ -72,7 +72,7 @@ def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> Com
     if master_id:
         # Ignore the saltenv that the minion has chosen.
         pillar_opts["saltenv"] = None
-    with hide_logs_from_terminal(opts), isolation.suppress_quoted_source():
+    with hide_logs_from_terminal(opts), isolation.suppress_render_error_logs():
         data, files = _render(pillar_opts, name)
 
     problems: list[InvalidField | str] = []

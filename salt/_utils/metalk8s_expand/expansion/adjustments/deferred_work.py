@@ -60,7 +60,7 @@ def _is_in_service(node_obj: NodeObject | None) -> bool:
 
 
 @dataclass
-class DeferredWork:
+class DeferredWorkRunner:
     """Carries out deferred work, and removes it from the journal when it is done."""
 
     run: RunContext
@@ -85,9 +85,9 @@ class DeferredWork:
                 yield from self._wait_for_pods(name, DeployError)
             except DeployError:
                 # Another restart by the next run would only disrupt the cluster again.
-                self.run.journal.work_done(VERIFY_DAEMON_SETS, [name])
+                self.run.journal.clear_deferred_work(VERIFY_DAEMON_SETS, [name])
                 raise
-        self.run.journal.work_done(VERIFY_DAEMON_SETS, [name])
+        self.run.journal.clear_deferred_work(VERIFY_DAEMON_SETS, [name])
 
     def restart_dns(self, names: Sequence[str]) -> None:
         """Restart CoreDNS once on behalf of all these new infra nodes, if there are any."""
@@ -104,7 +104,7 @@ class DeferredWork:
             lambda: POLL_INTERVAL_S,
             run.clock,
         )
-        run.journal.work_done(RESTART_DNS, names)
+        run.journal.clear_deferred_work(RESTART_DNS, names)
 
     def forget_deleted_nodes(self) -> None:
         """Drop the work for nodes that were rolled back or removed."""
@@ -112,7 +112,7 @@ class DeferredWork:
         for name, kinds in journal.record.deferred.items():
             if self.run.cluster.kube.node(name) is None:
                 for kind in kinds:
-                    journal.work_done(kind, [name])
+                    journal.clear_deferred_work(kind, [name])
 
     def _wait_for_pods(self, name: str, error: type[ExpandError]) -> Task:
         hint = f"kubectl --namespace {health.NAMESPACE} describe daemonsets"

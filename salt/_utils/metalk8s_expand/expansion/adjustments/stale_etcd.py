@@ -51,7 +51,7 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
         return
     if problems := quorum.find_add_problems(members, node.name, peer_url):
         raise QuorumError("etcd cannot accept a new member", problems=problems, hint=GUARD_HINT)
-    [target] = roster.build_ssh_targets([node], roster.build_access(run.cluster.opts, settings))
+    [target] = roster.build_ssh_targets([node], roster.build_settings(run.cluster.opts, settings))
     run.lock.check()
     log.debug("node %s: clearing the etcd Pod and data of an earlier deployment", node.name)
     with run.lock.renewing(2 * SCRIPT_TIMEOUT_S):

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.clients.kubernetes.kubeconfig import (
-    OUR_OPTION,
+    EXTENSION_OPTION,
     SALT_OPTION,
     Kubeconfig,
     find_kubeconfig,
@@ -23,9 +23,9 @@ METALK8S = {"kubernetes.kubeconfig": "/etc/salt/master-kubeconfig.conf"}
     [
         ({}, Kubeconfig("/etc/kubernetes/admin.conf", None, "the default")),
         ({"metalk8s_expand": None}, Kubeconfig("/etc/kubernetes/admin.conf", None, "the default")),
-        (OURS, Kubeconfig("/etc/kubernetes/ours.conf", None, OUR_OPTION)),
+        (OURS, Kubeconfig("/etc/kubernetes/ours.conf", None, EXTENSION_OPTION)),
         (METALK8S, Kubeconfig("/etc/salt/master-kubeconfig.conf", None, SALT_OPTION)),
-        ({**METALK8S, **OURS}, Kubeconfig("/etc/kubernetes/ours.conf", None, OUR_OPTION)),
+        ({**METALK8S, **OURS}, Kubeconfig("/etc/kubernetes/ours.conf", None, EXTENSION_OPTION)),
     ],
 )
 def test_kubeconfig_of_operator_precedes_that_of_metalk8s(

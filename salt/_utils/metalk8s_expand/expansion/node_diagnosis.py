@@ -21,12 +21,12 @@ from metalk8s_expand.etcd.members import Member
 from metalk8s_expand.expansion.repair_rules import (
     HostState,
     LastDeployment,
-    explain_lost_deployment,
     explain_unfinished_deployment,
+    find_redeploy_reason,
     format_repair_hint,
     list_deployed_files,
 )
-from metalk8s_expand.expansion.step_reasons import NodeCondition
+from metalk8s_expand.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.nodes import health, termination, versions
 from metalk8s_expand.nodes.cordon import is_cordoned_by_deployment
 from metalk8s_expand.nodes.heartbeats import find_unresponsive_kubelets
@@ -38,7 +38,7 @@ from metalk8s_expand.runs.journal_reader import read_journal
 log = logging.getLogger(__name__)
 
 
-def read_last_deployments(
+def read_unfinished_deployments(
     cluster: ClusterContext, names: Sequence[str]
 ) -> dict[str, LastDeployment]:
     """Return the deployments of these nodes that the journal records as unfinished.
@@ -83,7 +83,7 @@ def find_unfinished_deployments(
     return reasons
 
 
-def observe_conditions(
+def diagnose_nodes(
     cluster: ClusterContext,
     settings: Settings,
     nodes: Sequence[NodeSpec],
@@ -91,7 +91,7 @@ def observe_conditions(
     members: Sequence[Member] | None,
     last_deployments: Mapping[str, LastDeployment],
     clock: Clock,
-) -> dict[str, NodeCondition]:
+) -> dict[str, NodeDiagnosis]:
     """Check the health of deployed nodes, and decide what would repair each of them."""
     if not nodes:
         return {}
@@ -103,7 +103,7 @@ def observe_conditions(
     # Pinging the minions is the slowest part, so the other checks run concurrently.
     with ThreadPoolExecutor(1) as executor:
         future = executor.submit(
-            find_runtime_problems, cluster.access(), nodes, node_objects, members
+            find_component_problems, cluster.access(), nodes, node_objects, members
         )
         unreachable_minions = find_unreachable_minions(cluster.minions(), running)
         problems = future.result()
@@ -125,7 +125,7 @@ def observe_conditions(
 
     conditions = {}
     for node in nodes:
-        condition = NodeCondition(
+        condition = NodeDiagnosis(
             problems=tuple(problems[node.name]),
             reconnect_reason=unreachable_minions.get(node.name),
             deploy_reason=unfinished.get(node.name),
@@ -155,13 +155,13 @@ def _inspect_hosts(
 def _add_host_diagnosis(
     cluster: ClusterContext,
     node: NodeSpec,
-    condition: NodeCondition,
+    condition: NodeDiagnosis,
     host: HostState,
     members: Sequence[Member] | None,
-) -> NodeCondition:
+) -> NodeDiagnosis:
     """Add a reason to deploy the node again or, failing that, a hint for the operator."""
     uses_metalk8s = cluster.uses_metalk8s(node.version)
-    if deploy_reason := explain_lost_deployment(node, host, members, uses_metalk8s):
+    if deploy_reason := find_redeploy_reason(node, host, members, uses_metalk8s):
         return replace(condition, deploy_reason=deploy_reason)
     if not condition.problems:
         return condition
@@ -178,7 +178,7 @@ def list_etcd_members(access: ClusterAccess, nodes: Iterable[NodeSpec]) -> list[
     return None
 
 
-def find_runtime_problems(
+def find_component_problems(
     access: ClusterAccess,
     nodes: Sequence[NodeSpec],
     node_objects: Mapping[str, NodeObject],
@@ -204,7 +204,7 @@ def find_interrupted_upgrades(
     cluster: ClusterContext,
     nodes: Sequence[NodeSpec],
     node_objects: Mapping[str, NodeObject],
-    conditions: Mapping[str, NodeCondition],
+    conditions: Mapping[str, NodeDiagnosis],
 ) -> dict[str, str]:
     """Return a blocker for each deployed node on which a MetalK8s upgrade was interrupted.
 
