@@ -50,7 +50,7 @@ MAX_CERTIFICATE_ROWS = 5
 STATE_STYLES: dict[NodeState, Style] = {NodeState.READY: "good", NodeState.NOT_READY: "bad"}
 TRANSPORT_LABELS = {Transport.SALT: "Salt", Transport.SSH: "SSH"}
 
-SectionT = TypeVar("SectionT", bound=Section)
+AnySection = TypeVar("AnySection", bound=Section)
 
 
 class _NodeCells(NamedTuple):
@@ -119,7 +119,7 @@ def render_overview(overview: OverviewData) -> Block:
     return Block(header=("cluster", "state"), rows=rows, noun="rows")
 
 
-def _describe_section(section: SectionT, describe: Callable[[SectionT], Segment]) -> Segment:
+def _describe_section(section: AnySection, describe: Callable[[AnySection], Segment]) -> Segment:
     if section["unknown"]:
         return Segment(f"unknown: {section['unknown']}", "warn")
     return describe(section)
