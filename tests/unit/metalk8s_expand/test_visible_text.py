@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 from pathlib import Path
 from typing import Any
@@ -26,6 +25,7 @@ from metalk8s_expand.preflight.findings import Finding
 from metalk8s_expand.preflight.ssh import check_ssh
 from metalk8s_expand.removal import host_reset
 from metalk8s_expand.runs import journal_record, lock_rules
+from metalk8s_expand.runs.log_lines import LogLine
 from metalk8s_expand.runs.progress import Progress
 from metalk8s_expand.sanitize import escape_control_chars, escape_lines, sanitize_json
 from metalk8s_expand.status import report_command
@@ -238,8 +238,8 @@ def test_lease_of_lock_is_escaped() -> None:
 
 
 def test_journal_is_escaped() -> None:
-    record = journal_record.JournalRecord("r", HOSTILE, "h", 1, 0.0, lines=(HOSTILE,))
-    parsed = journal_record.parse(json.dumps(dataclasses.asdict(record)))
+    record = journal_record.JournalRecord("r", HOSTILE, "h", 1, 0.0, lines=(LogLine(HOSTILE),))
+    parsed = journal_record.parse(journal_record.serialize(record))
     assert parsed is not None
     assert (parsed.command, [line.text for line in parsed.lines]) == (SHOWN, [SHOWN])
 

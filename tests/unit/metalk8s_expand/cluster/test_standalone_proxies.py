@@ -42,7 +42,7 @@ def minions() -> Iterator[FakeMinions]:
     trees = (
         (THEIRS, saltenv.ORCHESTRATION), (OURS, saltenv.ORCHESTRATION), (OURS, saltenv.RENEWAL)
     )  # fmt: skip
-    files = mock.Mock(**{"has.side_effect": lambda sls, env: (env, sls) in trees})
+    files = mock.Mock(**{"has_sls.side_effect": lambda sls, env: (env, sls) in trees})
     with (
         mock.patch.object(standalone_proxies.minions, "Minions", return_value=fake),
         mock.patch.object(context, "FileServer", return_value=files),

@@ -46,7 +46,7 @@ class Metalk8s(RemovalCluster):
         self.job_is_dead = False
         self.job_has_effect = True
         jobs = mock.Mock(
-            new=lambda: "job-1",
+            generate_job_id=lambda: "job-1",
             start=self._start,
             result=lambda job: self.job_result,
             is_dead=lambda job: self.job_is_dead,

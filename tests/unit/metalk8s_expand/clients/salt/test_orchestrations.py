@@ -187,7 +187,7 @@ UNSEEN = """
 import json, sys, time
 import salt.config
 from metalk8s_expand.clients.salt import orchestrations
-orchestrations.running_jobs.running = lambda opts: []
+orchestrations.running_jobs.list_runners = lambda opts: []
 orchestrations.PROCESS_SCAN_INTERVAL_S = orchestrations.DEAD_JOB_GRACE_S = 0.1
 jobs = orchestrations.Orchestrations(salt.config.master_config(sys.argv[1]))
 job = jobs.generate_job_id()
