@@ -66,7 +66,7 @@ def time_runner_functions(*functions: str) -> list[Run]:
 def deploy_by_hand(nodes: Sequence[Node] = NODES) -> Run:
     """Measure the manual procedure: run the ``deploy_node`` orchestration for one node at a time.
 
-    The Nodes are registered before the timing starts. It stops when the controller managers are
+    The timer starts after the Nodes are registered, and stops when the controller managers are
     Ready again.
     """
     for node in nodes:

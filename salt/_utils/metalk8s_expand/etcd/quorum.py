@@ -161,7 +161,7 @@ def find_cluster_problems(members: Sequence[Member]) -> list[str]:
 
 
 def find_alarm_problems(members: Sequence[Member]) -> list[str]:
-    """Describe each alarm and its fix once. An alarm concerns the cluster, not a single node."""
+    """Return one message per etcd alarm, with its fix. Alarms affect the whole cluster."""
     names = {member.id: member.name for member in members}
     alarms: list[Alarm] = []
     for member in members:

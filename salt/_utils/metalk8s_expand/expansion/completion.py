@@ -70,7 +70,7 @@ def finish_run(
 
 
 def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
-    """Fail the unhealthy nodes, because the wait for their recovery ended without a result."""
+    """Mark the nodes in ``plan.waiting`` as failed, since their recovery was not verified."""
     for node_plan in plan.waiting:
         name = node_plan.name
         if name in expansion.errors or skip_if_stopped(expansion, name):

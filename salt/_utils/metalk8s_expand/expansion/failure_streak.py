@@ -37,10 +37,10 @@ class FailureStreak:
         return len(self._failed) >= MAX_FAILURES and not self._running and not self._is_disarmed
 
     def admit(self, name: str) -> Generator[None, None, str | None]:
-        """Yield until this node may start. Return None, or the reason to skip it.
+        """Wait until this node may start, then mark it as running. Or return why to skip it.
 
-        After the first failure, no node starts until the running ones have shown whether it was an
-        isolated case. A successful deployment can take much longer than a failing one.
+        During a streak, a node waits until no other deployment is running. Failures can be much
+        faster than successes, so a running deployment may still succeed and end the streak.
         """
         while self._failed and self._running and not self._is_disarmed:
             yield None

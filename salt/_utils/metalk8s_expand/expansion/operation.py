@@ -100,9 +100,10 @@ class Expansion(Operation):
             self.run.journal.node_finished(node.name, error.message)
 
     def record_host_checks(self, plan: Plan, hosts: PreflightResult) -> None:
-        """Record and publish the results of the host checks, timed from the start of the run.
+        """Add each host's SSH and preflight results to the report, and fire their step events.
 
-        No preflight event is published for an unreachable host.
+        Durations count from the start of the run. An unreachable host gets no preflight event.
+        This also sets ``skipped``, and saves the etcd nodes' facts in ``etcd_host_facts``.
         """
         progress = self.run.progress
         elapsed = progress.elapsed()

@@ -55,13 +55,13 @@ class ConflictingJob:
 def run_orchestration(
     expansion: Expansion, node: NodeSpec, step: str, sls: str, options: Mapping[str, object]
 ) -> Task:
-    """Run an orchestration as a step of a node. Raises DeployError if one of its states fails.
+    """Run an orchestration as one of a node's steps. Raise DeployError if a state fails.
 
     ``options`` are passed to the SLS in the ``orchestrate`` pillar.
 
     A minion applies one state job at a time, and rejects a second one before making any change. If
     that happens, for example because of a scheduled highstate, the step waits for the other job and
-    starts again.
+    starts again. It also retries once if only the node's unpromoted etcd learner made it fail.
     """
     run = expansion.run
     deadline = run.clock.monotonic() + expansion.settings.deploy_timeout

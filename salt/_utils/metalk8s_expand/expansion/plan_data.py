@@ -84,7 +84,7 @@ class _RequiredWaveData(TypedDict):
 
 
 class WaveData(_RequiredWaveData, total=False):
-    """A group of nodes that are deployed in order, each as soon as a slot is free."""
+    """A group of nodes whose deployments start in order, with at most ``at_once`` running."""
 
     # The declared ``max_parallel``. Present only if the master's capacity has lowered it.
     wanted: int

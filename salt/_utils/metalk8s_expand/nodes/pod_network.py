@@ -57,7 +57,10 @@ def observe(ready_nodes: Iterable[NodeObject]) -> PodNetworkStatus | None:
 
 
 def has_network_condition(node: NodeObject) -> bool:
-    """Return whether the Node has the condition. It appears after the first network check."""
+    """Return whether the Node has a PodNetworkUnavailable condition, whatever its status.
+
+    node-problem-detector adds the condition after its first network check.
+    """
     return _find_condition(node) is not None
 
 

@@ -27,7 +27,7 @@ def format_upgrade_command(version: str) -> str:
 def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> str | None:
     """Return a message if the declaration would change a deployed Node's version label.
 
-    Setting the label is allowed if it is missing, or if no kubelet has reported yet.
+    Return None if the label is missing or already matches, or if the Node is not deployed yet.
     """
     label = get_labels(node_obj).get(manifest.VERSION_LABEL)
     if not label or label == node.version or not health.is_deployed(node_obj):

@@ -123,8 +123,9 @@ def collect_host_facts(
 ) -> PreflightResult:
     """Run the probe on every host, using one SSH call per host, and check the facts.
 
-    While the probes run, ``peers`` is used to make the minions of the existing etcd members connect
-    to the new ones. ``sources`` holds the probe's overrides by node name.
+    While the probes run, the existing etcd nodes test their connections to the new ones.
+    ``peers`` is the Salt client that starts those tests.
+    ``sources`` holds the probe's overrides by node name.
     """
     thresholds = settings.thresholds
     cluster_facts = _exclude_new_nodes(cluster_facts, nodes)

@@ -127,7 +127,10 @@ def migrate_legacy_records(kube: Kube, shared: JsonObject | None) -> None:
 
 
 def _read_config_maps(kube: Kube, names: Collection[str] | None) -> dict[str, JsonObject]:
-    """Return ConfigMaps by Node name. Unless exactly one is requested, this lists them all."""
+    """Return the ownership ConfigMaps by Node name.
+
+    A single name is fetched directly. Otherwise all records are returned, whatever ``names`` is.
+    """
     if names is None or len(names) != 1:
         config_maps = explain_forbidden(_READ_PURPOSE, lambda: kube.config_maps(NAMESPACE))
         return {

@@ -735,7 +735,11 @@ def save_legacy_iptables(host, prefix):
 
 
 def save_iptables(host, prefix, backend):
-    """Return the rules of one backend, or None if its program is not installed."""
+    """Return the filtered ``iptables-save`` output of a backend. Nothing is written.
+
+    ``prefix`` is "ip" or "ip6", and ``backend`` is "nft" or "legacy". Return None if the
+    backend's program is not installed, or if the output is too large.
+    """
     program = find_program(f"{prefix}tables-{backend}-save")
     if program:
         return read_iptables(host, program)
@@ -762,7 +766,7 @@ def read_iptables(host, program):
 
 
 def read_nftables(host):
-    """Return the JSON output of nft without the cluster's own rules."""
+    """Return nft's JSON ruleset without the cluster's own rules, or None if it is too large."""
     cluster_rules = get_cluster_rules(host)
     ruleset = json.loads(read_output(["nft", "--json", "--stateless", "list", "ruleset"]))
     entries = []

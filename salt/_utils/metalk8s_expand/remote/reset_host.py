@@ -277,7 +277,10 @@ class Host:
         return [self.strip_root(path) for path in sorted(glob.glob(self.add_root(pattern)))]
 
     def is_owned_by_package(self, path: str) -> bool:
-        """Return whether a package owns a path, which must come from ``resolve_parent``."""
+        """Return whether an installed RPM or Debian package owns a path at or below ``PATHS``.
+
+        Pass the result of ``resolve_parent``, which resolves symlinks in parent directories.
+        """
         # Listing the files of all packages takes seconds, so it happens only when needed.
         if self._package_paths is None:
             self._package_paths = read_package_paths(self)

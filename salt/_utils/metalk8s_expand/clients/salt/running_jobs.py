@@ -28,7 +28,7 @@ FORKED_JOB_TITLE = re.compile(r"\bfun=([^\s,()]+),? jid=(\d+)\)")
 
 @dataclass(frozen=True)
 class Runner:
-    """A running runner function."""
+    """A process on this master that is executing a runner function."""
 
     # The function and its arguments, split as on a command line.
     words: tuple[str, ...]
@@ -104,7 +104,8 @@ def _is_pid_reused(pid: int, function: str, jid: str, job_file: Path) -> bool:
     """Return whether the PID in a job file now belongs to an unrelated process.
 
     PIDs start over in a new container, and Salt only checks that the PID belongs to some Salt
-    process. An unrelated one started after the file was written, and its title lacks the job.
+    process. The PID counts as reused if the process started after the file was written and
+    its title has neither the job ID nor the function.
     """
     import psutil
 

@@ -48,6 +48,7 @@ def format_saltenv(version: str) -> str:
 def uses_metalk8s(has: SlsLookup, name: str) -> bool:
     """Return whether a saltenv deploys with MetalK8s's states rather than our standalone ones.
 
+    Both have ``ORCHESTRATION``, but only the standalone states have ``RENEWAL``.
     ``ClusterContext`` caches the result for the duration of a command.
     """
     return has(ORCHESTRATION, name) and not has(RENEWAL, name)
@@ -64,15 +65,13 @@ class ListedPort:
     expected: tuple[str, ...] = ()
 
     def permits(self, process: str) -> bool:
-        """Return whether this process may listen. An unidentified one has an empty name and may
-        not.
-        """
+        """Return whether this process may listen. An unknown process (empty name) may not."""
         return bool(process) and any(re.match(pattern, process) for pattern in self.expected)
 
 
 @dataclass(frozen=True)
 class SaltenvLists:
-    """The host checks of one saltenv. A list that the saltenv lacks is None."""
+    """A saltenv's host requirements. ``packages`` and ``services`` are None if it has no list."""
 
     # The conflicting versions of each package. An empty tuple means all versions.
     packages: Mapping[str, tuple[str, ...]] | None = None

@@ -132,7 +132,11 @@ class LoginDiagnosis:
         return find_private_key_problem(path, self.budget) if path else None
 
     def describe_session(self, returncode: int) -> SSHFailure:
-        """Explain the failure when a second login succeeded and ``true`` had this exit code."""
+        """Classify an SSH failure after a test login was accepted.
+
+        ``returncode`` is the exit code of ``ssh HOST true``. Zero suggests a lost connection;
+        anything else means that the account cannot run commands.
+        """
         if returncode == 0:
             return SSHFailure(
                 "connection-lost",

@@ -96,8 +96,7 @@ def take_snapshot(
 ) -> SnapshotReport:
     """Save and verify a snapshot, copy it if configured, and delete expired ones.
 
-    Return the fields of a ``SnapshotReport``. If this run has already saved a valid snapshot, that
-    one is reused.
+    If this run has already saved a valid snapshot, that one is reused.
 
     Raises PreflightError if the snapshot cannot be stored, UnreachableError if no member provides
     a valid one, and QuorumError if etcd has an alarm or its members are not a single cluster.
@@ -324,9 +323,9 @@ def _open_copy_directory(
         f"mount it. If a plain directory is what you want: set {PILLAR_PATH}:copy_to_is_mount to"
         " false"
     )
-    # If the previous snapshot was copied here too, the pillar may predate copy_to_is_mount and
-    # intend a plain directory, so the run continues. It still warns, because that copy may just as
-    # well have been written to an empty mount point.
+    # Fail unless the previous snapshot was also copied here. If it was, the operator may have
+    # chosen a plain directory before copy_to_is_mount existed. The mount may also have been
+    # missing then, so still warn.
     if not earlier or earlier[-1] not in destination.list_names():
         raise PreflightError(problem, code="snapshot-copy-not-mounted", hint=hint)
     return destination, f"{problem}, so the copy is lost with this host; {hint}"

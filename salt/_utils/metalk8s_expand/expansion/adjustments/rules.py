@@ -111,7 +111,7 @@ def can_defer_dns_restart(states: States) -> bool:
 
 
 def accepts_learner(states: States, registration: States, peer_url: str) -> bool:
-    """Return whether the deployment leaves a learner at this peer URL alone.
+    """Return whether MetalK8s's etcd registration accepts an existing learner at this peer URL.
 
     ``registration`` is the rendered ``REGISTER_ETCD_SLS``. It must ensure that the URL is in the
     member list, which a learner satisfies, and then wait for the member to become healthy.

@@ -20,7 +20,7 @@ MAX_PICKUP_DELAY_S = 600.0
 
 
 def find_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list[str]:
-    """Report a reactor whose SLS file is missing, and a worker that is not scheduled."""
+    """Return messages for missing reactor SLS files, and for overdue requests never attempted."""
     problems = []
     for path, saltenv in sorted(_find_reactor_files(opts)):
         try:

@@ -85,9 +85,10 @@ def find_pinned(
 
 
 def infer_deleted_node(name: str, volumes: Iterable[PersistentVolumeObject]) -> NodeObject:
-    """Return a stand-in for a deleted Node, with the labels by which volumes select its name.
+    """Rebuild a minimal object for a deleted Node, to match against the volumes' node affinity.
 
-    Drivers of local storage label each Node with its own name, under a key of their choice.
+    Local storage drivers put the node's name in a driver-specific label. The labels are gone,
+    so every affinity key whose values include ``name`` is assumed to have been one.
     """
     labels = {}
     for volume in volumes:
