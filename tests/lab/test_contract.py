@@ -39,6 +39,9 @@ def find_missing_keys(released: Any, current: Any, path: str = "") -> Iterator[s
 
     Lists are compared by their first elements, so an empty list passes.
     """
+    # The keys of a node's declaration depend on what the lab has declared.
+    if path == ".declaration.metalk8s_expand.nodes":
+        return
     if isinstance(released, dict) and isinstance(current, dict):
         if path.rpartition(".")[2] in KEYED_BY_NAME and not path.startswith(".nodes."):
             released = {"*": [*released.values()]}
