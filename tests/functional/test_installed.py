@@ -14,12 +14,12 @@ from saltfactories.daemons.master import SaltMaster
 from saltfactories.manager import FactoriesManager
 
 from tests import extension, masters
-from tests.unit.release.conftest import copy
+from tests.unit.release.conftest import copy_working_tree
 
 
 def install_from_git(base: Path) -> Path:
     """Commit this tree to a bare repository, install it with pip, and return the directory."""
-    repository = copy(base / "tree")
+    repository = copy_working_tree(base / "tree")
     repository.commit()
     cloned = repository.run("git", "clone", "--quiet", "--bare", ".", str(base / "bare.git"))
     assert cloned.returncode == 0, cloned.stderr
