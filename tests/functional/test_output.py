@@ -22,6 +22,7 @@ from metalk8s_expand.boundary import runner_boundary
 from metalk8s_expand.console.salt_output import build_printable_result
 from metalk8s_expand.console.text import Block, Segment, build_paragraph
 from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.problems import Problem
 
 def failed():
     document = [Block(build_paragraph("run 1 ", Segment("FAILED", "bad"), ": " + "word " * 20))]
@@ -29,7 +30,10 @@ def failed():
 
 @runner_boundary(lambda: __context__, lambda: {**__opts__, "fun": "metalk8s_expand.x"})
 def refused():
-    problems = [f"node w-{n:03}: no answer from 192.0.2.{n}" for n in range(300)]
+    problems = [
+        Problem("unreachable", f"no answer from 192.0.2.{n}", f"w-{n:03}", f"node w-{n:03}: ")
+        for n in range(300)
+    ]
     raise UnreachableError("no host answers", problems=problems, hint="start them", log="/log")
 """
 TEXT = "run 1 FAILED:" + " word" * 13 + "\n " + " word" * 7

@@ -106,7 +106,8 @@ def _sanitize_problem(problem: InvalidField | str) -> InvalidField | str:
 
 def _serialize_problem_details(problem: InvalidField | str) -> ProblemData:
     if isinstance(problem, InvalidField):
-        return Problem("invalid-field", str(problem)).as_dict()
+        # Its path, value and hint are already fields in ``problems``, and the hint can be long.
+        return Problem("invalid-field", problem.message).as_dict()
     return to_problem(problem).as_dict()
 
 

@@ -108,7 +108,7 @@ def load_problems(texts: Sequence[str], details: Sequence[ProblemData] | None) -
         return [to_problem(text) for text in texts]
     problems = []
     for text, detail in zip(texts, details, strict=True):
-        prefix_length = max(len(text) - len(detail["message"]), 0)
+        prefix_length = max(len(text) - len(detail["message"]), 0) if detail["node"] else 0
         prefix = text[:prefix_length]
         problems.append(Problem(detail["code"], text[prefix_length:], detail["node"], prefix))
     return problems
