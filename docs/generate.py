@@ -37,6 +37,7 @@ from metalk8s_expand.preflight import findings
 from metalk8s_expand.remote import reset_host
 from metalk8s_expand.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.runs import events
+from metalk8s_expand.runs.events import StepState
 
 PAGE = ROOT / "docs" / "reference.md"
 SCHEMA = ROOT / "pillar" / "metalk8s_expand.schema.json"
@@ -417,7 +418,7 @@ def _events() -> str:
     made = {
         "a run holds the lock": events.build_start_event("RUN", "", ""),
         "a step begins, is done or has failed": events.build_step_event(
-            "RUN", "NODE", "STEP", events.STARTED
+            "RUN", "NODE", "STEP", StepState.STARTED
         ),
         "a run releases the lock": events.build_end_event("RUN", "", "", 0.0, 0, None),
     }

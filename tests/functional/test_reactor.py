@@ -24,6 +24,7 @@ from saltfactories.manager import FactoriesManager
 
 from metalk8s_expand.clients.salt.event_bus import EventBus
 from metalk8s_expand.runs import events
+from metalk8s_expand.runs.events import StepState
 from tests import extension, masters
 from tests.timing import GENEROUS_S, does_not_hang
 
@@ -241,7 +242,7 @@ def test_step_event_is_received_on_bus(running: dict[str, Any]) -> None:
     with salt.utils.event.get_master_event(running, running["sock_dir"]) as listener:
         listener.get_event(wait=0.1)
         tag, payload = events.build_step_event(
-            "20260101000000", "w-1", "deploy", events.DONE, 12.3456, "20260101000001"
+            "20260101000000", "w-1", "deploy", StepState.DONE, 12.3456, "20260101000001"
         )
         assert EventBus(running).fire(tag, payload) is True
         event = listener.get_event(

@@ -18,8 +18,8 @@ from metalk8s_expand.nodes.heartbeats import HeartbeatWatch, watch_heartbeats
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight.checks.facts import HostFacts
 from metalk8s_expand.preflight.findings import PreflightResult
-from metalk8s_expand.runs import events
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.events import StepState
 from metalk8s_expand.runs.operation import Operation, build_node_error
 from metalk8s_expand.runs.reports.report import NodeReport, StepResult
 from metalk8s_expand.runs.steps import HOST_CHECKS, StepName
@@ -109,7 +109,7 @@ class Expansion(Operation):
         elapsed = progress.elapsed()
 
         def publish(name: str, step: StepName, error: ExpandError | None) -> None:
-            state = events.FAILED if error else events.DONE
+            state = StepState.FAILED if error else StepState.DONE
             progress.step(name, step, state, elapsed, None, error)
 
         for node in plan.hosts_to_check:

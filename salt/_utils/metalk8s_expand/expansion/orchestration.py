@@ -23,7 +23,7 @@ from metalk8s_expand.expansion.operation import MINION_LOG, Expansion, ensure_no
 from metalk8s_expand.nodes import termination
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.problems import label_with_node
-from metalk8s_expand.runs import events
+from metalk8s_expand.runs.events import StepState
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
 from metalk8s_expand.runs.reports.report import StepResult
@@ -116,7 +116,7 @@ def _start_job(
     excluded = expansion.plans[node.name].adjustments.excluded
     log.debug("node %s: starting %s as job %s, excluding %s", node.name, sls, job, list(excluded))
     expansion.orchestrations.start(job, sls, format_saltenv(node.version), pillar, excluded)
-    run.progress.step(node.name, step, events.STARTED, run.clock.monotonic() - start_time, job)
+    run.progress.step(node.name, step, StepState.STARTED, run.clock.monotonic() - start_time, job)
     return job
 
 

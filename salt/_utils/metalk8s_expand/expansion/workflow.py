@@ -15,12 +15,13 @@ from metalk8s_expand.expansion.operation import MINION_LOG, Expansion
 from metalk8s_expand.expansion.plan import Plan, adds_etcd_member
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.preflight import hosts as preflight_hosts
-from metalk8s_expand.preflight.checks import context as checks_context
+from metalk8s_expand.preflight.checks.context import Severity
 from metalk8s_expand.preflight.findings import PreflightResult
 from metalk8s_expand.preflight.render import format_unknown_checks
 from metalk8s_expand.problems import label_with_node
-from metalk8s_expand.runs import events, orphaned_jobs
+from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.events import StepState
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.reports.schema import UNCHANGED_CODE
 from metalk8s_expand.runs.steps import StepName
@@ -81,7 +82,7 @@ def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
     run = expansion.run
     with run.lock.renewing(HOST_CHECKS_TIMEOUT_S):
         for node in plan.hosts_to_check:
-            run.progress.step(node.name, StepName.CHECK_SSH, events.STARTED)
+            run.progress.step(node.name, StepName.CHECK_SSH, StepState.STARTED)
         hosts = preflight_hosts.run_host_preflight(
             run.cluster, plan.hosts_to_check, expansion.settings, run.clock, run.progress
         )
@@ -105,9 +106,7 @@ def exclude_failed_hosts(plan: Plan, hosts: PreflightResult, skip_failed: bool) 
 def format_host_warnings(hosts: PreflightResult) -> list[str]:
     """Return the preflight warnings, followed by one line for each inconclusive check."""
     warnings: list[str] = [
-        finding.as_problem
-        for finding in hosts.findings
-        if finding.severity == checks_context.Severity.WARNING
+        finding.as_problem for finding in hosts.findings if finding.severity == Severity.WARNING
     ]
     return warnings + format_unknown_checks([finding.as_dict() for finding in hosts.findings])
 

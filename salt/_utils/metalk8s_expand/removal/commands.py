@@ -69,8 +69,9 @@ def remove_or_preview(
     if dry_run:
         plan = planner.preview(ctx.cluster, ctx.settings(), name, removal_options, ctx.clock)
         retcode = plan.rejection.retcode if plan.rejection else 0
-        data = {**plan.as_dict(), "dry_run": True, "retcode": retcode}
-        return ctx.render(lambda _data: render_removal_plan(plan.as_dict()), data)
+        plan_data = plan.as_dict()
+        data = {**plan_data, "dry_run": True, "retcode": retcode}
+        return ctx.render(lambda _: render_removal_plan(plan_data), data)
     confirmed_plan = confirm_removal(ctx, name, removal_options) if confirm else None
     report = remove_node(ctx, name, removal_options, lock_wait_s, confirmed_plan)
     return ctx.render(render_report, report)

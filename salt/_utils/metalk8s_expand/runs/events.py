@@ -27,11 +27,6 @@ class StepState(StrEnum):
     FAILED = "failed"
 
 
-STARTED = StepState.STARTED
-DONE = StepState.DONE
-FAILED = StepState.FAILED
-
-
 class ErrorPayload(TypedDict):
     """The summary of an error in an event."""
 

@@ -121,7 +121,7 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
             log.error("health: %s", error)
         data["retcode"] = error.retcode
         data["error"] = error.as_dict()
-    return ctx.render(lambda _: render_health(data), dict(data))
+    return ctx.render(render_health, data)
 
 
 def _find_terminating_nodes(

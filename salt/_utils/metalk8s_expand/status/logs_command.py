@@ -50,7 +50,7 @@ def logs(ctx: CommandContext, node: object, lines: object) -> Result:
         lambda: _build_ssh_target(ctx, settings, name),
         settings.ssh_timeout,
     )
-    return ctx.render(lambda _: render_logs(data), dict(data))
+    return ctx.render(render_logs, data)
 
 
 def _ensure_node_exists(ctx: CommandContext, settings: Settings, name: str) -> None:

@@ -117,7 +117,7 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
     if declaration_error:
         data["retcode"] = declaration_error.retcode
         data["error"] = declaration_error.as_dict()
-    return ctx.render(lambda _: render_status(data, render_current_run(current_run)), dict(data))
+    return ctx.render(lambda _: render_status(data, render_current_run(current_run)), data)
 
 
 def _read_configuration(

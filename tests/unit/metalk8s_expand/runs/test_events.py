@@ -6,10 +6,11 @@ import json
 
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.runs import events
+from metalk8s_expand.runs.events import StepState
 
 
 def test_step_event_has_tag_and_payload() -> None:
-    tag, payload = events.build_step_event("20260101000000", "w-1", "deploy", events.STARTED)
+    tag, payload = events.build_step_event("20260101000000", "w-1", "deploy", StepState.STARTED)
     assert tag == "metalk8s_expand/20260101000000/w-1/deploy"
     assert payload == {
         "expansion": "20260101000000", "node": "w-1", "step": "deploy", "state": "started", "elapsed_s": 0.0, "job": None,
@@ -19,7 +20,9 @@ def test_step_event_has_tag_and_payload() -> None:
 
 def test_failed_step_event_has_short_error_without_problems() -> None:
     error = DeployError("it broke" + "x" * 10_000, problems=["a secret of a state"], hint="h")
-    _, payload = events.build_step_event("1", "w-1", "deploy", events.FAILED, 1.23456, "2", error)
+    _, payload = events.build_step_event(
+        "1", "w-1", "deploy", StepState.FAILED, 1.23456, "2", error
+    )
     assert (payload["elapsed_s"], payload["job"]) == (1.235, "2")
     assert {**payload["error"], "message": ""} == {
         "type": "DeployError",
@@ -32,7 +35,7 @@ def test_failed_step_event_has_short_error_without_problems() -> None:
 
 def test_unexpected_error_event_hides_its_values() -> None:
     error = ValueError("-----BEGIN PRIVATE KEY")
-    _, payload = events.build_step_event("1", "w-1", "verify", events.FAILED, error=error)
+    _, payload = events.build_step_event("1", "w-1", "verify", StepState.FAILED, error=error)
     assert payload["error"] == {
         "type": "ValueError", "retcode": 1, "message": "unexpected; the traceback is in the master's log"
     }  # fmt: skip

@@ -13,7 +13,8 @@ import pytest
 
 from metalk8s_expand.clients.clock import TickingClock
 from metalk8s_expand.console.terminal import TerminalBlock
-from metalk8s_expand.runs import events, live_display, progress
+from metalk8s_expand.runs import live_display, progress
+from metalk8s_expand.runs.events import StepState
 from metalk8s_expand.runs.journal_record import JournalRecord
 from metalk8s_expand.runs.log_lines import LogLine, NodeUpdate
 from metalk8s_expand.runs.progress import Progress
@@ -51,7 +52,7 @@ class Run:
 
     def starts(self, node: str, step: str) -> None:
         self.progress(node, step, "started", is_step_boundary=True)
-        self.progress.step(node, step, events.STARTED)
+        self.progress.step(node, step, StepState.STARTED)
         self.record = self.record.step_started(node, step, self.clock.now())
 
     def after(self, seconds: float) -> None:
@@ -97,11 +98,11 @@ def test_active_nodes_and_finished_nodes(stderr: Terminal) -> None:
 def test_host_checks_are_shown_before_journal_has_nodes(stderr: Terminal) -> None:
     run = Run()
     run.show()
-    run.progress.step("w-1", "check_ssh", events.STARTED)
+    run.progress.step("w-1", "check_ssh", StepState.STARTED)
     run.progress("w-1", "preflight", "asking 192.0.2.1")
     run.after(1)
     assert read_last_frame(stderr)[0] == "w-1  check_ssh 1 s: asking 192.0.2.1"
-    run.progress.step("w-1", "check_ssh", events.DONE)
+    run.progress.step("w-1", "check_ssh", StepState.DONE)
     run.after(1)
     assert read_last_frame(stderr) == ["0 nodes finished, 2 s"]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypedDict, cast
+from typing import Any, TypedDict
 
 from metalk8s_expand.console.text import Block, Row, Segment, build_text_block
 from metalk8s_expand.runs.reports.render import OUTCOME_LABELS
@@ -47,12 +47,12 @@ def summarize_run(run: str, report: Mapping[str, Any] | None) -> HistoryEntry:
     )
 
 
-def render_history(entries: Sequence[Mapping[str, Any]]) -> Block:
-    """Render results of ``summarize_run``, given oldest first, as a table in reverse order."""
+def render_history(entries: Sequence[HistoryEntry]) -> Block:
+    """Render past runs as a table, newest first. ``entries`` are ordered oldest first."""
     if not entries:
         return build_text_block("Earlier runs: none")
     header = ("run", "command", "outcome", "nodes done", "seconds")
-    rows = tuple(_build_row(cast(HistoryEntry, entry)) for entry in reversed(entries))
+    rows = tuple(_build_row(entry) for entry in reversed(entries))
     return Block(header=header, rows=rows, noun="runs")
 
 
