@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from metalk8s_expand.clients.kubernetes.metadata import get_annotations
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.etcd import members as etcd_members
 from metalk8s_expand.etcd.members import Member, find_by_peer_url
@@ -64,7 +65,7 @@ def explain_unfinished_deployment(
     """
     if manifest.is_self_registered(node_obj):
         return "its kubelet has registered it by itself, without a finished deployment"
-    annotations = (node_obj.get("metadata") or {}).get("annotations") or {}
+    annotations = get_annotations(node_obj)
     if uses_metalk8s and annotations.get(manifest.IN_PROGRESS_ANNOTATION):
         version = sanitize(annotations[manifest.IN_PROGRESS_ANNOTATION])
         return f"MetalK8s's deployment of version {version} has begun and not ended"

@@ -8,6 +8,8 @@ from metalk8s_expand.sanitize import sanitize
 
 # Marks a Node that this project has cordoned.
 CORDON_ANNOTATION = "metalk8s-expand.scality.com/cordoned"
+# Kubernetes adds this taint to a cordoned Node.
+CORDON_TAINT = "node.kubernetes.io/unschedulable"
 # The default field manager of the Python Kubernetes client, which MetalK8s's states use.
 METALK8S_MANAGER = "OpenAPI-Generator"
 

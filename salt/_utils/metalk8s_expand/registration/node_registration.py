@@ -15,6 +15,7 @@ from typing import Any
 
 from metalk8s_expand.clients.kubernetes.api import JsonObject
 from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.metadata import get_labels
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.errors import ConflictError, ExpandError, SettingsError, raise_if_error
 from metalk8s_expand.nodes import manifest, roles, termination, versions
@@ -108,7 +109,7 @@ def _try_register(kube: Kube, node: NodeSpec, test: bool) -> tuple[Changes, str 
 
 def _find_patch_blocker(node: NodeSpec, node_obj: NodeObject, changes: Changes) -> str | None:
     """Return why the Node's roles or version must not be changed, or None."""
-    current_roles = roles.parse_roles(node_obj["metadata"].get("labels") or {})
+    current_roles = roles.parse_roles(get_labels(node_obj))
     blocker = None
     if changes and set(current_roles) != set(node.roles):
         # The components that run on the node depend on its roles.

@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 from typing import TypedDict
 
 from metalk8s_expand.enums import StrEnum
+from metalk8s_expand.redaction import REDACTED, REDACTED_KEY
 from metalk8s_expand.sanitize import sanitize
 
-REDACTED = "[left out]"
 # Lines are truncated to this many characters before redaction. The patterns scan a line more than
 # once, which is slow for very long lines.
 MAX_SCANNED_LENGTH = 8_000
@@ -89,7 +89,6 @@ _KEY_BEGIN = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY-----")
 _KEY_END = re.compile(r"-----END [A-Z0-9 ]*PRIVATE KEY-----")
 _WHOLE_KEY = re.compile(_KEY_BEGIN.pattern + "(?:(?!-----BEGIN).)*?" + _KEY_END.pattern)
 _KEY_BODY = re.compile(r"(?:^|\s)[A-Za-z0-9+/=]{16,}$")
-REDACTED_KEY = f"private key {REDACTED}"
 
 
 class Transport(StrEnum):

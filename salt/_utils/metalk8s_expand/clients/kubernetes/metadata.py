@@ -16,20 +16,20 @@ LEASE_NAME = "metalk8s-expand"
 
 
 def get_name(obj: ApiObject | JsonMapping) -> str:
-    return str(_get_metadata(obj).get("name", ""))
+    return str(get_metadata(obj).get("name", ""))
 
 
 def get_uid(obj: ApiObject | JsonMapping) -> str:
-    return str(_get_metadata(obj).get("uid") or "")
+    return str(get_metadata(obj).get("uid") or "")
 
 
 def get_labels(obj: ApiObject | JsonMapping) -> Mapping[str, str]:
-    return _get_metadata(obj).get("labels") or {}
+    return get_metadata(obj).get("labels") or {}
 
 
 def get_annotations(obj: ApiObject | JsonMapping) -> Mapping[str, str]:
-    return _get_metadata(obj).get("annotations") or {}
+    return get_metadata(obj).get("annotations") or {}
 
 
-def _get_metadata(obj: ApiObject | JsonMapping) -> ObjectMeta:
+def get_metadata(obj: ApiObject | JsonMapping) -> ObjectMeta:
     return obj.get("metadata") or {}

@@ -10,19 +10,19 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
+from metalk8s_expand.clients.kubernetes.metadata import get_annotations, get_metadata
 from metalk8s_expand.clients.kubernetes.types import (
-    ObjectMeta,
     OwnerReference,
     PodObject,
     PodVolume,
 )
+from metalk8s_expand.nodes.cordon import CORDON_TAINT
 from metalk8s_expand.sanitize import sanitize
 
 # The namespace and name of a PersistentVolumeClaim.
 Claim = tuple[str, str]
 
 MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
-CORDON_TAINT = "node.kubernetes.io/unschedulable"
 FINISHED_PHASES = ("Succeeded", "Failed")
 
 
@@ -58,7 +58,7 @@ def select_pods_to_evict(pods: Iterable[PodObject]) -> list[PodObject]:
 
 
 def _must_be_evicted(pod: PodObject) -> bool:
-    annotations = _get_metadata(pod).get("annotations") or {}
+    annotations = get_annotations(pod)
     if MIRROR_ANNOTATION in annotations:
         return False
     return has_finished(pod) or _get_controller_kind(pod) != "DaemonSet"
@@ -96,7 +96,7 @@ def find_obstacles(
 
 def list_claims(pod: PodObject) -> list[Claim]:
     """Return the PersistentVolumeClaims of a Pod, including those of ephemeral volumes."""
-    metadata = _get_metadata(pod)
+    metadata = get_metadata(pod)
     namespace = metadata.get("namespace", "")
     claims = []
     for volume in _get_volumes(pod):
@@ -112,17 +112,17 @@ def list_claims(pod: PodObject) -> list[Claim]:
 
 def format_pod_name(pod: PodObject) -> str:
     """Return ``namespace/name``."""
-    metadata = _get_metadata(pod)
+    metadata = get_metadata(pod)
     return f"{metadata.get('namespace', '')}/{metadata.get('name', '')}"
 
 
 def get_pod_identity(pod: PodObject) -> str:
     """Return a Pod's UID, which a replacement does not reuse. Fall back to ``namespace/name``."""
-    return _get_metadata(pod).get("uid") or format_pod_name(pod)
+    return get_metadata(pod).get("uid") or format_pod_name(pod)
 
 
 def is_terminating(pod: PodObject) -> bool:
-    return bool(_get_metadata(pod).get("deletionTimestamp"))
+    return bool(get_metadata(pod).get("deletionTimestamp"))
 
 
 def describe_owner(pod: PodObject) -> str:
@@ -130,7 +130,7 @@ def describe_owner(pod: PodObject) -> str:
     controller = _find_controller(pod)
     if controller is None:
         return f"Pod {format_pod_name(pod)}"
-    namespace = _get_metadata(pod)["namespace"]
+    namespace = get_metadata(pod)["namespace"]
     return sanitize(f"{controller['kind']} {namespace}/{controller['name']}")
 
 
@@ -157,7 +157,7 @@ def _get_controller_kind(pod: PodObject) -> str | None:
 
 def _find_controller(pod: PodObject) -> OwnerReference | None:
     """Return the owner that would recreate the Pod, if there is one."""
-    for owner in _get_metadata(pod).get("ownerReferences") or ():
+    for owner in get_metadata(pod).get("ownerReferences") or ():
         if owner.get("controller"):
             return owner
     return None
@@ -172,7 +172,3 @@ def _list_empty_dirs(pod: PodObject) -> list[str]:
 def _get_volumes(pod: PodObject) -> Sequence[PodVolume]:
     spec = pod.get("spec") or {}
     return spec.get("volumes") or ()
-
-
-def _get_metadata(pod: PodObject) -> ObjectMeta:
-    return pod.get("metadata") or {}

@@ -10,14 +10,13 @@ from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.etcd.members import Member
 from metalk8s_expand.nodes import health, roles, termination
+from metalk8s_expand.nodes.cordon import CORDON_TAINT
 from metalk8s_expand.runs.reports.schema import ClusterStateData, MemberData, NodeStateData
 from metalk8s_expand.sanitize import sanitize_json
 
 READY = "ready"
 NOT_READY = "not ready"
 NOT_DEPLOYED = "not deployed"
-# Kubernetes adds this taint to every cordoned Node. It is omitted, as ``cordoned`` says the same.
-CORDON_TAINT = "node.kubernetes.io/unschedulable"
 
 
 def describe_cluster(
@@ -59,6 +58,7 @@ def _describe_node(node: NodeObject) -> NodeStateData:
     spec = node.get("spec") or {}
     taints = []
     for taint in spec.get("taints") or ():
+        # The ``cordoned`` field already says the same.
         if taint.get("key") != CORDON_TAINT:
             taints.append(f"{taint.get('key')}:{taint.get('effect')}")
     return {
