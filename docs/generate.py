@@ -372,9 +372,9 @@ def _errors() -> str:
 
 
 def list_error_codes() -> list[str]:
-    """Return the codes that the library gives to individual errors."""
+    """Return the codes of individual errors, by scanning the source for ``code = "…"``."""
     codes = set()
-    for path in LIBRARY.rglob("*.py"):
+    for path in (*LIBRARY.rglob("*.py"), ROOT / "packaging" / "bundle" / "api_runner.py"):
         # Findings of the preflight have codes of their own.
         if "checks" in path.parts or path.name in ("errors.py", "findings.py"):
             continue

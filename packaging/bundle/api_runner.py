@@ -42,9 +42,10 @@ def _describe_missing_runner(function: str) -> dict[str, Any]:
     """Return an error with the keys of ``ExpandError.as_dict``, which cannot be imported here."""
     message = f"{function}: a sync has removed metalk8s-expand from the master; nothing was changed"
     hint = f"on the bootstrap host, run {Path(__file__).parents[1] / 'install'}"
+    code = "extension-not-synced"
     return {
         "type": "ExpandError",
-        "code": "extension-not-synced",
+        "code": code,
         "retcode": RETCODE,
         "retry": False,
         "cause": None,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -93,6 +94,7 @@ def current(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     interface["sls"] = sorted(sls)
     interface["values"] = {
         "checks": sorted(CHECK_NAMES),
+        "error_codes": list_documented_error_codes(),
         "profiles": sorted(PROFILES),
         "ssh_causes": sorted(HINTS),
         "steps": sorted(name.value for name in StepName),
@@ -102,6 +104,14 @@ def current(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         path.parent.mkdir(exist_ok=True)
         path.write_text(json.dumps(interface, indent=1, sort_keys=True) + "\n")
     return interface
+
+
+def list_documented_error_codes() -> list[str]:
+    reference = (ROOT / "docs" / "reference.md").read_text()
+    listing = reference.partition("Most errors have a more specific code:")[2].partition("\n\n")[0]
+    codes = re.findall(r"`([a-z0-9-]+)`", listing)
+    assert "node-not-found" in codes
+    return codes
 
 
 def list_keys(
@@ -160,9 +170,12 @@ def test_pillar_keys_and_sls_still_exist(
     assert sorted(set(released[part]) - set(current[part])) == []
 
 
-@pytest.mark.parametrize("kind", ["checks", "profiles", "ssh_causes", "steps"])
-def test_values_that_programs_compare_with_still_exist(current: dict[str, Any], kind: str) -> None:
+def test_values_that_programs_compare_with_still_exist(current: dict[str, Any]) -> None:
     released = json.loads(
         (releases.CONTRACTS / releases.RELEASES[-1] / "interface.json").read_text()
     )
-    assert sorted(set(released["values"][kind]) - set(current["values"][kind])) == []
+    missing = {
+        kind: set(values) - set(current["values"][kind])
+        for kind, values in released["values"].items()
+    }
+    assert missing == {kind: set() for kind in missing}
