@@ -25,7 +25,7 @@ class FakeJournal:
     def flush_if_due(self) -> None:
         """Every entry is written at once."""
 
-    def step_started(self, node: str, step: str) -> None:
+    def step_started(self, node: str, step: str, destructive: bool = False) -> None:
         self.fail(node, step)
         self.written.append(("step_started", node, step))
 
@@ -41,8 +41,8 @@ class FakeJournal:
     def node_claimed(self, node: str) -> None:
         self.written.append(("node_claimed", node))
 
-    def deployment_settled(self, node: str) -> None:
-        self.written.append(("deployment_settled", node))
+    def clear_unfinished(self, node: str) -> None:
+        self.written.append(("clear_unfinished", node))
 
     def node_stopped(self, node: str) -> None:
         self.written.append(("node_stopped", node))

@@ -33,9 +33,9 @@ from metalk8s_expand.expansion import node_diagnosis, operation, planner
 from metalk8s_expand.expansion.adjustments import inspection as adjustments_inspection
 from metalk8s_expand.expansion.adjustments import stale_etcd
 from metalk8s_expand.expansion.adjustments.rules import (
-    KILL_CONTROLLER_MANAGER,
-    REGISTER_ETCD,
-    RESTART_COREDNS,
+    KILL_CONTROLLER_MANAGER_STATE,
+    REGISTER_ETCD_STATE,
+    RESTART_COREDNS_STATE,
 )
 from metalk8s_expand.nodes import manifest, pod_network, roles
 from metalk8s_expand.preflight import hosts
@@ -303,15 +303,15 @@ class MetalK8sCluster:
         if self._has_role(name, roles.ETCD):
             self._report_kubelet(name)
             if not (yield from self._register_etcd(name)):
-                return REGISTER_ETCD, "rpc not supported for learner"
+                return REGISTER_ETCD_STATE, "rpc not supported for learner"
         yield from self._pause(10)
         if host.fails_in_highstate:
             return "Run the highstate", host.fails_in_highstate
         self._start_node(name)
         self.node(name)["spec"].pop("unschedulable", None)
-        if KILL_CONTROLLER_MANAGER not in job.excluded:
+        if KILL_CONTROLLER_MANAGER_STATE not in job.excluded:
             self.events.append(("controller managers killed", name))
-        if self._has_role(name, roles.INFRA) and RESTART_COREDNS not in job.excluded:
+        if self._has_role(name, roles.INFRA) and RESTART_COREDNS_STATE not in job.excluded:
             self.events.append(("dns restarted", name))
         del self.node(name)["metadata"]["annotations"][manifest.IN_PROGRESS_ANNOTATION]
         return None
@@ -414,7 +414,7 @@ class MetalK8sCluster:
 
     def _list_running_jobs(self, opts):
         running = [jid for jid in self.jobs if self.is_running(jid)]
-        return [running_jobs.Runner(("fun=state.orchestrate",), 7, jid) for jid in running]
+        return [running_jobs.RunnerProcess(("fun=state.orchestrate",), 7, jid) for jid in running]
 
     # The master.
 

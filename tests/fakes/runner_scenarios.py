@@ -61,10 +61,10 @@ def on_metalk8s(
 @contextmanager
 def operation_during_the_checks() -> Iterator[None]:
     """Let another operation start while a run checks its hosts."""
-    running: list[running_jobs.Runner] = []
+    running: list[running_jobs.RunnerProcess] = []
 
     def check_hosts(*arguments: Any) -> PreflightResult:
-        running.append(running_jobs.Runner(("fun=state.orchestrate",), 7, "20260101"))
+        running.append(running_jobs.RunnerProcess(("fun=state.orchestrate",), 7, "20260101"))
         return PreflightResult()
 
     with (

@@ -13,7 +13,12 @@ from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
-from metalk8s_expand.clients.kubernetes.metadata import get_annotations, get_labels, get_name
+from metalk8s_expand.clients.kubernetes.metadata import (
+    SYSTEM_NAMESPACE,
+    get_annotations,
+    get_labels,
+    get_name,
+)
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import saltenv
 from metalk8s_expand.clients.salt.file_server import FileServer
@@ -38,8 +43,7 @@ from metalk8s_expand.sanitize import sanitize
 log = logging.getLogger(__name__)
 
 
-# MetalK8s records the cluster's version in this annotation of this Namespace.
-NAMESPACE = "kube-system"
+# MetalK8s records the cluster's version in this annotation of the Namespace kube-system.
 VERSION_ANNOTATION = "metalk8s.scality.com/cluster-version"
 
 
@@ -87,7 +91,7 @@ class ClusterContext:
         """
         annotated = self._read_version_annotation()
         if annotated:
-            source = f"annotation {VERSION_ANNOTATION} of Namespace {NAMESPACE}"
+            source = f"annotation {VERSION_ANNOTATION} of Namespace {SYSTEM_NAMESPACE}"
             return SourcedValue((sanitize(annotated),), source)
         for role_label in roles.format_label_keys((roles.BOOTSTRAP, roles.MASTER)):
             candidates = self.kube.nodes(role_label) if nodes is None else nodes
@@ -101,7 +105,7 @@ class ClusterContext:
 
     def _read_version_annotation(self) -> str | None:
         try:
-            namespace = self.kube.namespace(NAMESPACE)
+            namespace = self.kube.namespace(SYSTEM_NAMESPACE)
         except UnreachableError as error:
             # The RBAC role of an earlier release of this project lacks this permission.
             if error.cause != FORBIDDEN:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 
 from metalk8s_expand.clients.kubernetes.metadata import get_annotations, get_name
 from metalk8s_expand.clients.salt import running_jobs
-from metalk8s_expand.clients.salt.running_jobs import Runner
+from metalk8s_expand.clients.salt.running_jobs import RunnerProcess
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import LockedError, raise_if_error
@@ -77,7 +77,7 @@ def build_error(
     return LockedError(message, code="orchestration-running", problems=running, hint=HINT)
 
 
-def is_ours(runner: Runner, journal_jobs: Collection[str]) -> bool:
+def is_ours(runner: RunnerProcess, journal_jobs: Collection[str]) -> bool:
     """Return whether an ``expand`` run started this orchestration.
 
     ``journal_jobs`` are the job IDs in that run's journal.
@@ -95,12 +95,12 @@ def _list_deploying_nodes(cluster: ClusterContext) -> list[str]:
     ]
 
 
-def _identify_operation(runner: Runner) -> str | None:
+def _identify_operation(runner: RunnerProcess) -> str | None:
     """Return the SLS or a description of a runner's orchestration, or None if it is unrelated.
 
     The result omits the runner's arguments, because they may include pillar data.
     """
-    words = [word.removeprefix("mods=") for word in runner.words]
+    words = [word.removeprefix("mods=") for word in runner.command]
     sls = next((word for word in words if word.startswith(METALK8S_SLS_PREFIX)), None)
     if sls and any(word in ORCHESTRATE_FUNCTIONS for word in words):
         return sls

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.clients.kubernetes.readiness import (
     find_api_problems,
     find_api_server_problems,
@@ -37,8 +37,7 @@ from metalk8s_expand.nodes.node_addresses import collect_node_addresses, get_int
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.problems import describe_node
 
-# The namespace and name of the cluster's DNS Deployment.
-NAMESPACE = "kube-system"
+# The name of the cluster's DNS Deployment.
 COREDNS = "coredns"
 LOG_LOCATION = "journalctl --unit kubelet, --unit containerd and /var/log/pods on the node"
 
@@ -114,7 +113,7 @@ def find_agent_problems(access: ClusterAccess, names: Sequence[str]) -> list[str
         query["fieldSelector"] = f"spec.nodeName={names[0]}"
     selected_names = set(names)
     selected_pods = []
-    for pod in access.kube.pods(health.NAMESPACE, query):
+    for pod in access.kube.pods(SYSTEM_NAMESPACE, query):
         spec = pod.get("spec") or {}
         if spec.get("nodeName") in selected_names:
             selected_pods.append(pod)
@@ -171,7 +170,7 @@ def find_addon_problems(
         for node_obj in nodes
         if infra_label in get_labels(node_obj) and not is_cordoned(node_obj)
     ]
-    deployment = access.kube.deployment(NAMESPACE, COREDNS)
+    deployment = access.kube.deployment(SYSTEM_NAMESPACE, COREDNS)
     if deployment is None:
         return health.find_deployment_problems(None)
     desired, available = health.count_replicas(deployment)

@@ -38,16 +38,17 @@ def exclusive_run(
     wait_s: float,
     nodes: Collection[str],
     jobs_timeout_s: float,
-    gives_up: bool = False,
+    skip_busy_nodes: bool = False,
     changes_members: bool = False,
     while_waiting: Callable[[RunContext], None] = lambda run: None,
 ) -> Iterator[RunContext]:
     """Hold the cluster-wide lock for one run, so that no other run changes the cluster meanwhile.
 
     Waits up to ``wait_s`` for the lock. Then waits up to ``jobs_timeout_s`` for Salt jobs that
-    earlier runs left on ``nodes``, calling ``while_waiting`` twice a second. With ``gives_up``, the
-    run starts without the nodes that are still busy after that. Set ``changes_members`` if the run
-    changes etcd membership: it then also waits for jobs on other etcd nodes.
+    earlier runs left on ``nodes``, calling ``while_waiting`` twice a second. With
+    ``skip_busy_nodes``, the run starts without the nodes that are still busy after that. Set
+    ``changes_members`` if the run changes etcd membership: it then also waits for jobs on other
+    etcd nodes.
 
     Raises LockedError if a wait times out, StoppedError if a signal interrupts it, and QuorumError
     if etcd has an active alarm, in which case even the Lease could not be written.
@@ -89,7 +90,7 @@ def exclusive_run(
                 nodes = {*nodes, *unfinished}
             waiting_clock = TickingClock(run.clock, lambda: while_waiting(run))
             waiting_run = replace(run, clock=waiting_clock)
-            busy = _wait_for_earlier_jobs(waiting_run, nodes, jobs_timeout_s, gives_up)
+            busy = _wait_for_earlier_jobs(waiting_run, nodes, jobs_timeout_s, skip_busy_nodes)
             lock.check()
             waited = ctx.clock.monotonic() - started_at > MAX_DECLARATION_AGE_S
             jobs = frozenset(journal.record.jobs)
@@ -135,7 +136,7 @@ class _StopNotice:
 
 
 def _wait_for_earlier_jobs(
-    run: RunContext, nodes: Collection[str], timeout_s: float, gives_up: bool
+    run: RunContext, nodes: Collection[str], timeout_s: float, skip_busy_nodes: bool
 ) -> dict[str, str]:
     """Wait for jobs that earlier runs left on these nodes. Return those still running, by node.
 
@@ -145,19 +146,19 @@ def _wait_for_earlier_jobs(
     unfinished_steps = run.journal.record.nodes
     start_times = [step.since for name, step in unfinished_steps.items() if name in nodes]
     has_idle_nodes = any(name not in unfinished_steps for name in nodes)
-    if start_times and has_idle_nodes and not gives_up:
+    if start_times and has_idle_nodes and not skip_busy_nodes:
         now = run.clock.now()
         # Another host's clock may have recorded a start in the future.
         latest_start = min(max(start_times), now)
         remaining_s = max(0.0, latest_start + BUSY_NODE_TIMEOUT_S - now)
         timeout_s = min(timeout_s, remaining_s)
-        gives_up = True
+        skip_busy_nodes = True
     log.debug(
         "%d nodes have unfinished steps from earlier runs; waiting up to %.0f s for their jobs",
         len(start_times),
         timeout_s,
     )
-    busy = orphaned_jobs.wait_for_jobs(run, timeout_s, nodes, gives_up)
+    busy = orphaned_jobs.wait_for_jobs(run, timeout_s, nodes, skip_busy_nodes)
     unselected_nodes = unfinished_steps.keys() - set(nodes)
     run.journal.reset({*busy, *unselected_nodes})
     return busy

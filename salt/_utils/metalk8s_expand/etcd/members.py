@@ -62,7 +62,7 @@ class Member:
     responder_id: int | None = None
 
     @property
-    def title(self) -> str:
+    def display_name(self) -> str:
         """The member's name, ID and peer URLs, for use in messages."""
         name = self.name or "unnamed"
         peer_urls = ", ".join(self.peer_urls) or "no peer URL"

@@ -118,7 +118,7 @@ def find_promote_problems(
         *find_cluster_problems(members),
         *_find_unfinished_additions(others),
         *find_readiness_problems(members, learner, max_lag),
-        *_find_growth_problems(members, learner.title),
+        *_find_growth_problems(members, learner.display_name),
     ]
 
 
@@ -151,7 +151,7 @@ def find_restart_problems(members: Sequence[Member], member: Member) -> list[str
         return []
     return [
         f"etcd needs {needed} of its {voters} voters, and only {remaining} would be left while"
-        f" {member.title} restarts ({_summarize_unhealthy_voters(members)})"
+        f" {member.display_name} restarts ({_summarize_unhealthy_voters(members)})"
     ]
 
 
@@ -201,7 +201,7 @@ def find_health_problems(members: Sequence[Member]) -> list[str]:
     problems = find_alarm_problems(members)
     for member in members:
         if member.learner:
-            problems.append(f"etcd member {member.title} is still a learner")
+            problems.append(f"etcd member {member.display_name} is still a learner")
     for member in members:
         if member.healthy is not True:
             problems.append(_describe_unhealthy(member))
@@ -217,14 +217,14 @@ def find_steady_state_problems(members: Sequence[Member]) -> list[str]:
     for member in members:
         if _is_joining(member):
             problems.append(
-                f"etcd member {member.title} is a learner or has never started: finish its"
+                f"etcd member {member.display_name} is a learner or has never started: finish its"
                 " addition or remove it first"
             )
     voters = len(list_voters(members))
     healthy = len(list_healthy_voters(members))
     if voters and healthy < compute_quorum(voters):
         errors = "; ".join(
-            f"{member.title}: {member.error or 'no answer'}"
+            f"{member.display_name}: {member.error or 'no answer'}"
             for member in list_voters(members)
             if not member.healthy
         )
@@ -237,15 +237,18 @@ def find_readiness_problems(
 ) -> list[str]:
     """Check that a learner or voter has started, is healthy and has caught up."""
     if not member.name:
-        return [f"etcd member {member.title} has never started"]
+        return [f"etcd member {member.display_name} has never started"]
     if member.healthy is not True:
         return [_describe_unhealthy(member)]
     lag = compute_lag(members, member)
     if lag is None:
-        return [f"the lag of etcd member {member.title} is unknown"]
+        return [f"the lag of etcd member {member.display_name} is unknown"]
     if lag <= max_lag:
         return []
-    return [f"etcd member {member.title} lags {lag} entries behind, at most {max_lag} are allowed"]
+    return [
+        f"etcd member {member.display_name} lags {lag} entries behind, at most {max_lag} are"
+        " allowed"
+    ]
 
 
 def _find_growth_problems(members: Sequence[Member], new_member: str) -> list[str]:
@@ -277,7 +280,7 @@ def _find_shrink_problems(
     after = compute_tolerance(remaining)
     if not leaving.learner and (not after["voters"] or after["healthy"] < after["needed"]):
         problems.append(
-            f"without {leaving.title} etcd would have {after['voters']} voters and need"
+            f"without {leaving.display_name} etcd would have {after['voters']} voters and need"
             f" {after['needed']} healthy: {after['healthy']} are"
             f" ({_summarize_unhealthy_voters(remaining)})"
         )
@@ -290,7 +293,8 @@ def _find_unfinished_additions(members: Iterable[Member]) -> list[str]:
         if _is_joining(member):
             kind = "a learner" if member.learner else "an unstarted member"
             problems.append(
-                f"etcd has {kind} from another run, {member.title}: finish or remove it first"
+                f"etcd has {kind} from another run, {member.display_name}: finish or remove it"
+                " first"
             )
     return problems
 
@@ -302,13 +306,13 @@ def _find_duplicates(members: Sequence[Member], name: str, peer_url: str) -> lis
         has_same_url = peer_url in member.peer_urls
         if has_same_url and not member.learner:
             problems.append(
-                f"etcd member {member.title} is already a voter at {peer_url}: if its data is lost,"
-                f" replace it: {format_replace_commands(name)}"
+                f"etcd member {member.display_name} is already a voter at {peer_url}: if its data"
+                f" is lost, replace it: {format_replace_commands(name)}"
             )
         elif member.name == name and not has_same_url:
             problems.append(
-                f"etcd member {member.title} has the name {name} at another peer URL: replace"
-                f" it: {format_replace_commands(name)}"
+                f"etcd member {member.display_name} has the name {name} at another peer URL:"
+                f" replace it: {format_replace_commands(name)}"
             )
     return problems
 
@@ -326,7 +330,7 @@ def _format_alarm_hint(alarm: Alarm) -> str:
 
 def _describe_unhealthy(member: Member) -> str:
     state = "unhealthy" if member.healthy is False else "of unknown health"
-    return f"etcd member {member.title} is {state}: {member.error or 'no answer'}"
+    return f"etcd member {member.display_name} is {state}: {member.error or 'no answer'}"
 
 
 def _summarize_unhealthy_voters(members: Iterable[Member]) -> str:

@@ -99,7 +99,7 @@ def expand(
             )
             for name in plan.late_successes:
                 # Record the result now, because the master's job cache expires after a day.
-                run.journal.deployment_settled(name)
+                run.journal.clear_unfinished(name)
             state_before = read_cluster_state(run.cluster)
             expansion = Expansion.create(run, settings)
             workflow.announce_plan(expansion, plan, warnings)

@@ -10,7 +10,7 @@ from metalk8s_expand.cluster import standalone_proxies, verification
 from metalk8s_expand.errors import DeployError, ExpandError, LockedError, StoppedError
 from metalk8s_expand.expansion.adjustments.deferred_work import find_deferred_work
 from metalk8s_expand.expansion.adjustments.learners import Learner
-from metalk8s_expand.expansion.adjustments.rules import RESTART_DNS, VERIFY_DAEMON_SETS
+from metalk8s_expand.expansion.adjustments.rules import RESTART_COREDNS, VERIFY_DAEMON_SETS
 from metalk8s_expand.expansion.final_checks import FINAL_CHECKS_TIMEOUT_S
 from metalk8s_expand.expansion.operation import Expansion
 from metalk8s_expand.expansion.plan import Plan
@@ -46,25 +46,31 @@ def finish_run(
     deferred_work_problems = run.call_or_note_failure(
         "the deferred work",
         partial(do_deferred_work, expansion),
-        ["the deferred work is not done; run the same command again"],
-        notes,
+        default=["the deferred work is not done; run the same command again"],
+        notes=notes,
     )
     notes += run.call_or_note_failure(
-        "the update of API proxies", partial(update_stale_proxies, expansion), [], notes
+        "the update of API proxies",
+        partial(update_stale_proxies, expansion),
+        default=[],
+        notes=notes,
     )
     pod_problems = run.call_or_note_failure(
         "the wait for the recovery of nodes",
         partial(wait_for_recovery, expansion, plan, already_unready),
-        None,
-        notes,
+        default=None,
+        notes=notes,
     )
     if pod_problems is None:
         _fail_unverified_nodes(expansion, plan)
     cluster_problems = run.call_or_note_failure(
-        "the final check of the cluster", check_cluster, None, notes
+        "the final check of the cluster", check_cluster, default=None, notes=notes
     )
     run.call_or_note_failure(
-        "the check for deleted Nodes", partial(expansion.fail_deleted_nodes, plan), None, notes
+        "the check for deleted Nodes",
+        partial(expansion.fail_deleted_nodes, plan),
+        default=None,
+        notes=notes,
     )
     return [*deferred_work_problems, *(pod_problems or ()), *(cluster_problems or ())]
 
@@ -103,7 +109,7 @@ def clean_up_learners(expansion: Expansion) -> None:
     for name, peer_url in run.journal.record.learners.items():
         description = f"the cleanup of the etcd learner of {name}"
         run.call_or_note_failure(
-            description, partial(clean_up, name, peer_url), None, expansion.notes
+            description, partial(clean_up, name, peer_url), default=None, notes=expansion.notes
         )
 
 
@@ -124,7 +130,7 @@ def do_deferred_work(expansion: Expansion) -> list[str]:
         with _collect_failure(f"the verification of {name}", problems):
             run_task(run, work.verify_daemon_sets(name))
     with _collect_failure("the restart of CoreDNS", problems):
-        work.restart_dns(list_nodes(RESTART_DNS))
+        work.restart_dns(list_nodes(RESTART_COREDNS))
     with _collect_failure("the update of the journal", problems):
         work.forget_deleted_nodes()
     return problems
@@ -162,6 +168,6 @@ def read_final_state(expansion: Expansion) -> ClusterStateData | None:
     return run.call_or_note_failure(
         "the report of the cluster's state",
         partial(read_cluster_state, run.cluster),
-        None,
-        expansion.notes,
+        default=None,
+        notes=expansion.notes,
     )

@@ -30,19 +30,19 @@ class FailureStreak:
         self._running: set[str] = set()
         self._failed: list[str] = []
         self._cause: str | None = None
-        self._is_disarmed = False
+        self._is_disabled = False
 
     @property
     def has_stopped_batch(self) -> bool:
-        return len(self._failed) >= MAX_FAILURES and not self._running and not self._is_disarmed
+        return len(self._failed) >= MAX_FAILURES and not self._running and not self._is_disabled
 
-    def admit(self, name: str) -> Generator[None, None, str | None]:
+    def wait_for_turn(self, name: str) -> Generator[None, None, str | None]:
         """Wait until this node may start, then mark it as running. Or return why to skip it.
 
         During a streak, a node waits until no other deployment is running. Failures can be much
         faster than successes, so a running deployment may still succeed and end the streak.
         """
-        while self._failed and self._running and not self._is_disarmed:
+        while self._failed and self._running and not self._is_disabled:
             yield None
         if self.has_stopped_batch:
             return (
@@ -57,11 +57,11 @@ class FailureStreak:
         """Record the outcome of a node that was admitted."""
         self._running.discard(node.name)
         if error is None or isinstance(error, (StoppedError, LockLostError)):
-            self._is_disarmed = True
+            self._is_disabled = True
             return
         cause = _normalize_cause(node, error)
         if self._cause not in (None, cause):
-            self._is_disarmed = True
+            self._is_disabled = True
             return
         self._cause = cause
         self._failed.append(node.name)

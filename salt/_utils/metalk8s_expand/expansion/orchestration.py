@@ -18,7 +18,7 @@ from metalk8s_expand.errors import (
     UnreachableError,
 )
 from metalk8s_expand.expansion.adjustments.learners import REGISTRATION_TIMEOUT_S
-from metalk8s_expand.expansion.adjustments.rules import REGISTER_ETCD
+from metalk8s_expand.expansion.adjustments.rules import REGISTER_ETCD_STATE
 from metalk8s_expand.expansion.operation import MINION_LOG, Expansion, ensure_not_terminating
 from metalk8s_expand.nodes import termination
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -189,7 +189,7 @@ def _recover_from_learner_race(
     learner = expansion.learners.get(node.name)
     states = orchestration_result.parse_states(result)
     failed_states = [state for state in states if state.ran and not state.ok]
-    if learner is None or [state.name for state in failed_states] != [REGISTER_ETCD]:
+    if learner is None or [state.name for state in failed_states] != [REGISTER_ETCD_STATE]:
         return False
     # Give the learner the rest of the time that MetalK8s would have waited.
     remaining_s = REGISTRATION_TIMEOUT_S - failed_states[0].elapsed

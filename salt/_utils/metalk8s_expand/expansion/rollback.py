@@ -172,7 +172,7 @@ def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Generator[None, 
         yield None
 
     kind = "learner" if member.learner else "member"
-    label = f"its etcd {kind} {member.title}"
+    label = f"its etcd {kind} {member.display_name}"
     if problems := quorum.find_remove_problems(members, member.id):
         return f"{label} is kept: {'; '.join(problems)}"
     run.lock.check()

@@ -209,7 +209,7 @@ def run_worker(expansion: Expansion, node_plan: NodePlan, streak: FailureStreak)
     """Run all steps of a worker, unless the run or the batch has been stopped."""
     name = node_plan.name
     is_deployment = node_plan.has_step(StepName.DEPLOY)
-    if is_deployment and (reason := (yield from streak.admit(name))):
+    if is_deployment and (reason := (yield from streak.wait_for_turn(name))):
         if reason not in expansion.skipped.values():
             expansion.run.progress("", StepName.DEPLOY, f"starting no more deployments: {reason}")
         expansion.skipped[name] = reason

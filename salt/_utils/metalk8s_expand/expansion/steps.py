@@ -99,7 +99,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task:
         yield from learner.wait_for_promotion()
     expansion.created.discard(node.name)
     journal.node_claimed(node.name)
-    journal.deployment_settled(node.name)
+    journal.clear_unfinished(node.name)
 
 
 def _prepare_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoin) -> Task:

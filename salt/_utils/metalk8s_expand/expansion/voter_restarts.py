@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.cluster.context import ClusterContext
@@ -81,7 +82,7 @@ def _may_restart_member(
 
 def _read_initial_cluster(cluster: ClusterContext, name: str) -> set[str] | None:
     """Return the member names in the flags of a node's etcd Pod, or None if they are unknown."""
-    pod = cluster.kube.pod(verification.NAMESPACE, f"etcd-{name}") or {}
+    pod = cluster.kube.pod(SYSTEM_NAMESPACE, f"etcd-{name}") or {}
     for container in (pod.get("spec") or {}).get("containers") or ():
         for flag in container.get("command") or ():
             if flag.startswith(INITIAL_CLUSTER_FLAG):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.clients.kubernetes.types import Condition, NodeObject, PodObject
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import manifest, pod_network
@@ -26,7 +26,6 @@ from metalk8s_expand.sanitize import sanitize
 
 JsonMapping = Mapping[str, Any]
 
-NAMESPACE = "kube-system"
 # The static Pods that each role runs.
 STATIC_PODS: Mapping[str, tuple[str, ...]] = {
     MASTER: ("kube-apiserver", "kube-controller-manager", "kube-scheduler"),
@@ -140,13 +139,13 @@ def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[
     pods_by_name = {}
     for pod in pods:
         metadata = pod.get("metadata") or {}
-        if metadata.get("namespace", NAMESPACE) == NAMESPACE:
+        if metadata.get("namespace", SYSTEM_NAMESPACE) == SYSTEM_NAMESPACE:
             pods_by_name[get_name(pod)] = pod
     unready = {}
     for component in list_static_pod_components(node):
         name = f"{component}-{node.name}"
         if name not in pods_by_name:
-            unready[name] = [f"Pod {NAMESPACE}/{name} does not exist"]
+            unready[name] = [f"Pod {SYSTEM_NAMESPACE}/{name} does not exist"]
         elif problems := _check_ready_condition(f"Pod {name}", pods_by_name[name]):
             unready[name] = problems
     return unready

@@ -18,8 +18,8 @@ PANIC_EXIT_CODE = 2
 def describe_address_change(member: Member, node: NodeSpec) -> str:
     """Explain that the member is not at the node's declared address, and how to replace it."""
     return (
-        f"the etcd member of {node.name}, {member.title}, is not at {node.address}, the declared"
-        " address: if the host has got this address, replace the member:"
+        f"the etcd member of {node.name}, {member.display_name}, is not at {node.address}, the"
+        " declared address: if the host has got this address, replace the member:"
         f" {node.replace_commands()}"
     )
 
@@ -28,15 +28,15 @@ def describe_data_mismatch(member: Member, node: NodeSpec) -> str:
     """Explain that the node's etcd runs with another member's data, and how to fix that."""
     return (
         f"the etcd at the address of {node.name} has the data of another etcd member"
-        f" ({member.responder_id or 0:x}), not that of {member.title}. Correct the address or the"
-        f" disk of the host, or replace the member: {node.replace_commands()}"
+        f" ({member.responder_id or 0:x}), not that of {member.display_name}. Correct the address"
+        f" or the disk of the host, or replace the member: {node.replace_commands()}"
     )
 
 
 def describe_panic(member: Member, node: NodeSpec) -> str:
     """Explain that the member panics on startup, and how to replace it."""
     return (
-        f"the etcd member of {node.name}, {member.title}, panics at each start: its data is"
+        f"the etcd member of {node.name}, {member.display_name}, panics at each start: its data is"
         " damaged, or older than what it has acknowledged, as after the rollback of a VM to a"
         f" snapshot. Replace the member: {node.replace_commands()}"
     )
@@ -83,5 +83,5 @@ def find_member_problems(
         return [f"etcd has no member at {url}, the address of {node.name}"]
     problems = quorum.find_identity_problems(members) if check_cluster_id else []
     if member.learner:
-        problems.append(f"etcd member {member.title} is still a learner")
+        problems.append(f"etcd member {member.display_name} is still a learner")
     return problems + quorum.find_readiness_problems(members, member)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
-from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt.master import read_extension_options
 from metalk8s_expand.clients.salt.saltenv import SaltenvLists
@@ -23,8 +23,7 @@ log = logging.getLogger(__name__)
 API_PORT = 6443
 DEFAULT_PORT_BY_SCHEME = {"http": 80, "https": 443}
 DESCRIPTIONS = {CheckName.ARTIFACTS: "artifact store", CheckName.SALT_MASTER: "Salt master"}
-# MetalK8s minions take their endpoints from these Services.
-SERVICE_NAMESPACE = "kube-system"
+# MetalK8s minions take their endpoints from these Services in kube-system.
 SERVICE_NAMES = {CheckName.ARTIFACTS: "repositories", CheckName.SALT_MASTER: "salt-master"}
 
 
@@ -106,7 +105,7 @@ def _list_master_endpoints(
 
 def _list_service_endpoints(cluster: ClusterContext, check: CheckName) -> list[Endpoint]:
     """Return the ready endpoints of a MetalK8s Service, if it exists."""
-    path = f"/apis/discovery.k8s.io/v1/namespaces/{SERVICE_NAMESPACE}/endpointslices"
+    path = f"/apis/discovery.k8s.io/v1/namespaces/{SYSTEM_NAMESPACE}/endpointslices"
     query = {"labelSelector": f"kubernetes.io/service-name={SERVICE_NAMES[check]}"}
     endpoints = []
     for endpoint_slice in cluster.kube.list_all(path, query):

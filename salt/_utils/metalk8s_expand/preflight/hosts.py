@@ -76,7 +76,7 @@ def run_host_preflight(
     targets = roster.build_ssh_targets(nodes, roster.build_settings(cluster.opts, settings))
     sources = _read_source_overrides(cluster)
     minions = Minions(cluster.opts)
-    result = collect_host_facts(nodes, settings, cluster_facts, targets, clock, minions, sources)
+    result = probe_and_check_hosts(nodes, settings, cluster_facts, targets, clock, minions, sources)
     return replace(result, findings=(*terminating.values(), *result.findings))
 
 
@@ -112,19 +112,19 @@ def find_missing_files(
     return process.run_on_all(targets, find_on_host, settings.ssh_parallel)
 
 
-def collect_host_facts(
+def probe_and_check_hosts(
     nodes: Sequence[NodeSpec],
     settings: Settings,
     cluster_facts: ClusterFacts,
     targets: Sequence[Target],
     clock: Clock,
-    peers: Minions | None = None,
+    minions: Minions | None = None,
     sources: Mapping[str, SourceOverrides] = {},
 ) -> PreflightResult:
     """Run the probe on every host, using one SSH call per host, and check the facts.
 
     While the probes run, the existing etcd nodes test their connections to the new ones.
-    ``peers`` is the Salt client that starts those tests.
+    Those tests are started through ``minions``.
     ``sources`` holds the probe's overrides by node name.
     """
     thresholds = settings.thresholds
@@ -147,7 +147,7 @@ def collect_host_facts(
     log.debug("probing %d hosts, %d at a time", len(targets), max_parallel)
     window = settings.ssh_timeout + thresholds.etcd_window_s
     wait_for_peers = probe_peer_ports(
-        peers, list(cluster_facts.etcd_peers), list(new_members.values()), window, clock
+        minions, list(cluster_facts.etcd_peers), list(new_members.values()), window, clock
     )
     responses = process.run_on_all(etcd_first, probe, max_parallel)
     ordered_responses = {target.name: responses[target.name] for target in targets}

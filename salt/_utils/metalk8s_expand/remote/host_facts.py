@@ -722,7 +722,7 @@ def read_firewall_rules(host):
     needs_iptables = nftables is None or '"xt"' in nftables
     return {
         "nftables": nftables,
-        "iptables": call_or_none(save_iptables, host, prefix, "nft") if needs_iptables else "",
+        "iptables": call_or_none(dump_iptables, host, prefix, "nft") if needs_iptables else "",
         "iptables_legacy": call_or_none(save_legacy_iptables, host, prefix),
     }
 
@@ -731,10 +731,10 @@ def save_legacy_iptables(host, prefix):
     """Return the rules of iptables-legacy. The kernel lists the tables that are in use."""
     if not host.read(f"/proc/net/{prefix}_tables_names"):
         return ""
-    return save_iptables(host, prefix, "legacy") or None
+    return dump_iptables(host, prefix, "legacy") or None
 
 
-def save_iptables(host, prefix, backend):
+def dump_iptables(host, prefix, backend):
     """Return the filtered ``iptables-save`` output of a backend. Nothing is written.
 
     ``prefix`` is "ip" or "ip6", and ``backend`` is "nft" or "legacy". Return None if the

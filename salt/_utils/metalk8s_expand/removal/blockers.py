@@ -113,7 +113,7 @@ def _find_etcd_problems(inventory: NodeInventory) -> list[str]:
         for member in inventory.unclaimed_members:
             problems.append(
                 f"etcd has no member at the address of {inventory.name}, and the member"
-                f" {member.title} is at the address of no known node: if it is the one of"
+                f" {member.display_name} is at the address of no known node: if it is the one of"
                 f" {inventory.name}, etcd would count it after the removal. Declare that address"
                 f" for its node, or remove the member: etcdctl member remove {member.id:x}"
             )

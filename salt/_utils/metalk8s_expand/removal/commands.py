@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
@@ -22,7 +22,7 @@ from metalk8s_expand.commands.request import parse_node_name
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import SettingsError, raise_if_error
 from metalk8s_expand.nodes import roles
-from metalk8s_expand.removal import discovery, etcd_steps, metalk8s_references, planner
+from metalk8s_expand.removal import discovery, metalk8s_references, planner
 from metalk8s_expand.removal.drain.rules import AllowedLosses
 from metalk8s_expand.removal.final_notes import build_final_notes
 from metalk8s_expand.removal.operation import Removal
@@ -35,7 +35,7 @@ from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.report import NodeReport
 from metalk8s_expand.runs.reports.storage import read_cluster_state, save_report
-from metalk8s_expand.runs.steps import Step, StepName
+from metalk8s_expand.runs.steps import Step
 
 log = logging.getLogger(__name__)
 
@@ -110,7 +110,13 @@ def remove_node(
     command = f"remove_node {node}"
     has_etcd_role = _may_have_etcd_role(ctx, settings, node)
     with exclusive_run(
-        ctx, command, wait_s, [node], JOBS_TIMEOUT_S, gives_up=True, changes_members=has_etcd_role
+        ctx,
+        command,
+        wait_s,
+        [node],
+        JOBS_TIMEOUT_S,
+        skip_busy_nodes=True,
+        changes_members=has_etcd_role,
     ) as run:
         # Plan. Nothing is changed yet.
         with run.interruptible(PLANNING_TIMEOUT_S):
@@ -138,14 +144,16 @@ def remove_node(
             # This forks, so it cannot run concurrently with the thread that renews the lock below.
             clean_up = partial(metalk8s_references.clean_up, run, settings, removal.inventory)
             notes += run.call_or_note_failure(
-                "the update of MetalK8s's add-ons", clean_up, [], notes
+                "the update of MetalK8s's add-ons", clean_up, default=[], notes=notes
             )
         with run.lock.renewing(CLEANUP_TIMEOUT_S):
             finish = partial(build_final_notes, removal, result)
-            notes += run.call_or_note_failure("the update of other nodes", finish, [], notes)
+            notes += run.call_or_note_failure(
+                "the update of other nodes", finish, default=[], notes=notes
+            )
             read_state = partial(read_cluster_state, run.cluster)
             state_after = run.call_or_note_failure(
-                "the report of the cluster's state", read_state, None, notes
+                "the report of the cluster's state", read_state, default=None, notes=notes
             )
 
         report = removal.build_report(() if plan.is_empty else (result,))
@@ -199,7 +207,7 @@ def _run_steps(removal: Removal) -> NodeReport:
         pass
     report = removal.build_node_report(name)
     if report.ok:
-        removal.run.journal.deployment_settled(name)
+        removal.run.journal.clear_unfinished(name)
         if removal.inventory.host_report:
             former_hosts.delete_manifest(removal.run.cluster.opts, name)
     error_message = report.error["message"] if report.error else ""
@@ -208,24 +216,17 @@ def _run_steps(removal: Removal) -> NodeReport:
 
 
 def _select_steps_to_run(removal: Removal) -> Iterator[Step]:
-    """Yield the planned steps, plus those for a member, key or Node that appeared after planning.
+    """Yield the planned steps, plus those that have become necessary since planning.
 
     The caller must run each step before it requests the next one.
     """
     if removal.plan.is_empty:
         return
-    cluster = removal.run.cluster
-    has_etcd_role = roles.ETCD in removal.plan.roles
-    exists_now: dict[str, Callable[[], object]] = {
-        StepName.MEMBER: lambda: has_etcd_role and etcd_steps.read_member(removal),
-        StepName.KEY: lambda: cluster.keys().public_key(removal.name),
-        StepName.NODE: lambda: cluster.kube.node(removal.name),
-    }
     for step in REMOVAL_STEPS:
         if removal.plan.has_step(step.name):
             yield step
-        elif step.name in exists_now and exists_now[step.name]():
-            log.debug("adding the step %s: its object appeared after planning", step.name)
+        elif step.is_needed_now and step.is_needed_now(removal):
+            log.debug("adding the step %s: it has become necessary since planning", step.name)
             yield step
 
 

@@ -13,6 +13,7 @@ from metalk8s_expand.clients.clock import Pending, Wait, retry_until
 from metalk8s_expand.errors import DeployError, ExpandError, PreflightError, QuorumError
 from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.members import Member
+from metalk8s_expand.nodes import roles
 from metalk8s_expand.removal import discovery
 from metalk8s_expand.removal.operation import NOTHING_TO_DO, Removal
 from metalk8s_expand.removal.safety_checks import CHECK_TIMEOUT_S, ensure_safe_to_continue
@@ -60,6 +61,11 @@ def transfer_leadership(removal: Removal) -> str:
     )
     retry_until(wait, attempt, removal.run.clock)
     return "another member leads" if was_requested else NOTHING_TO_DO
+
+
+def has_member(removal: Removal) -> bool:
+    """Return whether etcd currently has a member on the node."""
+    return roles.ETCD in removal.plan.roles and read_member(removal) is not None
 
 
 def remove_member(removal: Removal) -> str:
@@ -120,7 +126,7 @@ def ensure_no_member(removal: Removal) -> None:
         members = [inventory.member] if inventory.member else []
         # A new member that has not started has no name, and perhaps an unexpected address.
         members += [member for member in inventory.unclaimed_members if member.id not in known_ids]
-        problems = [f"etcd has the member {member.title}" for member in members]
+        problems = [f"etcd has the member {member.display_name}" for member in members]
         return Pending(problems) if problems else True
 
     wait = Wait(

@@ -48,7 +48,7 @@ def reason_to_stop_api_server(inventory: NodeInventory) -> str | None:
 
 def reason_to_remove_member(inventory: NodeInventory) -> str | None:
     member = inventory.member
-    return f"etcd has the member {member.title}" if member else None
+    return f"etcd has the member {member.display_name}" if member else None
 
 
 def reason_to_reset_host(inventory: NodeInventory) -> str | None:

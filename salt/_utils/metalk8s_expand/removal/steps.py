@@ -53,6 +53,11 @@ def reset_host(removal: Removal) -> str:
     return _change_host(removal, host_reset.RESET)
 
 
+def has_minion_key(removal: Removal) -> bool:
+    """Return whether the master currently has a key of the node's minion."""
+    return bool(removal.run.cluster.keys().public_key(removal.name))
+
+
 def delete_minion_key(removal: Removal) -> str:
     """Delete the minion key, so that the master no longer trusts the minion if it starts again."""
     name = removal.name
@@ -67,6 +72,11 @@ def delete_minion_key(removal: Removal) -> str:
             hint=f"find out whether a minion of this name still runs: salt-key --print {name}",
         )
     return "deleted" if was_deleted else NOTHING_TO_DO
+
+
+def has_node(removal: Removal) -> bool:
+    """Return whether the Node currently exists. A running kubelet can register it again."""
+    return removal.run.cluster.kube.node(removal.name) is not None
 
 
 def delete_node(removal: Removal) -> str:

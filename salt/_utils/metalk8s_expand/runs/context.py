@@ -71,7 +71,7 @@ class RunContext:
         return TickingClock(self.clock, self.ensure_not_stopped)
 
     def call_or_note_failure(
-        self, what: str, work: Callable[[], T], default: T, notes: list[str]
+        self, what: str, work: Callable[[], T], *, default: T, notes: list[str]
     ) -> T:
         """Call ``work``. If it fails, add the error to ``notes`` and return ``default``.
 

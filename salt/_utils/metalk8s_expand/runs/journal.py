@@ -89,12 +89,12 @@ class JournalWriter:
         self.record = self.record.reset(busy)
         self.save()
 
-    def step_started(self, node: str, step: str) -> None:
+    def step_started(self, node: str, step: str, destructive: bool = False) -> None:
         """Record a step before starting it.
 
         Raises LockLostError or UnreachableError if the step must not start.
         """
-        self.record = self.record.step_started(node, step, self._clock.now())
+        self.record = self.record.step_started(node, step, self._clock.now(), destructive)
         self._write_or_batch(self.save)
 
     def job_started(self, node: str, job: str) -> None:
@@ -129,9 +129,9 @@ class JournalWriter:
         """Record that a Node was claimed by a kubelet or deleted. The next write stores this."""
         self.record = self.record.node_claimed(node)
 
-    def deployment_settled(self, node: str) -> None:
+    def clear_unfinished(self, node: str) -> None:
         """Record that a node was deployed or removed. The next write stores this."""
-        self.record = self.record.deployment_settled(node)
+        self.record = self.record.clear_unfinished(node)
 
     def node_finished(self, node: str, failure: str = "") -> None:
         """Record that a node has succeeded or, if ``failure`` gives a reason, failed."""

@@ -15,14 +15,15 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeVar
 
+from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.runs.log_lines import LogLine, NodeUpdate, parse_legacy_line
-from metalk8s_expand.runs.steps import DESTRUCTIVE_STEPS, StepName
+from metalk8s_expand.runs.steps import StepName
 from metalk8s_expand.sanitize import sanitize, sanitize_json
 
 T = TypeVar("T")
 
 # The ConfigMap, and the key in it that holds the record as JSON.
-NAMESPACE = "kube-system"
+NAMESPACE = SYSTEM_NAMESPACE
 NAME = "metalk8s-expand-run"
 DATA_KEY = "run"
 
@@ -37,6 +38,10 @@ MAX_BYTES = 900_000
 MAX_TIMESTAMP = 1e12
 # Replaces the job ID in ``JournalRecord.unfinished`` once a removal starts to dismantle the node.
 REMOVAL_STARTED = "removal"
+# The destructive steps of the releases whose records have no ``unfinished``. This never changes.
+LEGACY_DESTRUCTIVE_STEPS = frozenset(
+    {StepName.API_SERVER, StepName.MEMBER, StepName.RETIRE, StepName.KEY, StepName.NODE}
+)
 
 
 @dataclass(frozen=True)
@@ -103,11 +108,16 @@ class JournalRecord:
         """The steps in ``nodes`` that this run started, without those of earlier runs."""
         return {name: step for name, step in self.nodes.items() if step.since >= self.started}
 
-    def step_started(self, node: str, step: str, now: float) -> JournalRecord:
-        """Record that a node starts a step, which replaces its previous step and job."""
+    def step_started(
+        self, node: str, step: str, now: float, destructive: bool = False
+    ) -> JournalRecord:
+        """Record that a node starts a step, which replaces its previous step and job.
+
+        A destructive step also marks the node as partly removed.
+        """
         nodes = {**self.nodes, node: StepInProgress(step, now)}
         unfinished = dict(self.unfinished)
-        if step in DESTRUCTIVE_STEPS:
+        if destructive:
             unfinished[node] = REMOVAL_STARTED
         return replace(self, nodes=nodes, unfinished=unfinished)
 
@@ -119,7 +129,7 @@ class JournalRecord:
             unfinished[node] = job
         return replace(self, nodes={**self.nodes, node: step}, unfinished=unfinished)
 
-    def deployment_settled(self, node: str) -> JournalRecord:
+    def clear_unfinished(self, node: str) -> JournalRecord:
         """Record that a node was deployed successfully or removed."""
         return replace(self, unfinished=_omit_key(self.unfinished, node))
 
@@ -329,7 +339,7 @@ def _infer_unfinished_deployments(record: JournalRecord) -> dict[str, str]:
     for node, step in record.nodes.items():
         if step.step == StepName.DEPLOY:
             unfinished[node] = step.job
-        if step.step in DESTRUCTIVE_STEPS:
+        if step.step in LEGACY_DESTRUCTIVE_STEPS:
             unfinished[node] = REMOVAL_STARTED
     return unfinished
 

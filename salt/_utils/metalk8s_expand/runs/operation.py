@@ -73,12 +73,13 @@ class Operation:
             for step in steps:
                 self.run.ensure_step_can_start(step.name)
                 assert step.run is not None, "host checks run before the steps of a node"
-                yield from self._run_step(node, step.name.value, partial(step.run, *args))
+                yield from self._run_step(node, step, partial(step.run, *args))
         except Exception as error:
             self.errors[node] = build_node_error(node, error)
 
-    def _run_step(self, node: str, step: str, work: Callable[[], StepOutcome]) -> Task:
-        """Run one step, and record, print and publish its start and its result."""
+    def _run_step(self, node: str, definition: Step, work: Callable[[], StepOutcome]) -> Task:
+        """Run one step. Report its start and result to the journal, terminal and event bus."""
+        step = definition.name.value
         clock = self.run.clock
         progress = self.run.progress
         started_at = clock.now()
@@ -86,7 +87,7 @@ class Operation:
         progress(node, step, "started", is_step_boundary=True)
         progress.step(node, step, StepState.STARTED)
         try:
-            self.run.journal.step_started(node, step)
+            self.run.journal.step_started(node, step, destructive=definition.destructive)
             outcome = work()
             if isinstance(outcome, Generator):
                 detail = yield from outcome

@@ -40,10 +40,6 @@ class StepName(StrEnum):
 
 # One SSH call serves both steps, so reports list them as one.
 HOST_CHECKS = f"{StepName.CHECK_SSH}, {StepName.PREFLIGHT}"
-# Once one of these has started, the node only works again after a new deployment.
-DESTRUCTIVE_STEPS = frozenset(
-    {StepName.API_SERVER, StepName.MEMBER, StepName.RETIRE, StepName.KEY, StepName.NODE}
-)
 
 # A step returns a detail for the report, or None. A step that waits can instead be a generator,
 # which yields so that other nodes make progress.
@@ -63,8 +59,14 @@ class Step:
     reason: Callable[[Any], str | None] | None = None
     # If set, the step is also needed, for this reason, whenever another step changes the node.
     reason_if_changed: str | None = None
+    # For a step that is not in the plan: returns whether it has become necessary since planning.
+    # It takes the same arguments as ``run``, and is called when the step's turn comes.
+    is_needed_now: Callable[..., bool] | None = None
     # Whether the step changes the node or its host.
     changes: bool = True
+    # Whether the node needs a new deployment to work again once this step has started. The journal
+    # records that, and ``run`` must call ``ensure_safe_to_continue`` right before its change.
+    destructive: bool = False
     # Whether a control-plane node may run the step before its turn to join.
     early: bool = False
 

@@ -247,8 +247,8 @@ def _find_data_problem(members: Sequence[Member], member: Member, files: MemberF
     if not files.has_data():
         if mount_point := files.find_missing_mount():
             return (
-                f"{files.data} has no data of the etcd member {member.title}, and {mount_point} is"
-                " not mounted: the data may be on that disk"
+                f"{files.data} has no data of the etcd member {member.display_name}, and"
+                f" {mount_point} is not mounted: the data may be on that disk"
             )
         return None
 
@@ -260,7 +260,7 @@ def _find_data_problem(members: Sequence[Member], member: Member, files: MemberF
         return None
     return (
         f"{files.data} has the data of another etcd member ({member_id:x} of the cluster"
-        f" {cluster_id or 0:x}), not that of {member.title}"
+        f" {cluster_id or 0:x}), not that of {member.display_name}"
     )
 
 

@@ -13,9 +13,10 @@ from typing import TypeVar, cast
 
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
+from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.cluster.access import ClusterAccess
-from metalk8s_expand.cluster.verification import COREDNS, NAMESPACE
+from metalk8s_expand.cluster.verification import COREDNS
 from metalk8s_expand.errors import ExpandError, UnreachableError
 from metalk8s_expand.etcd.members import Member
 from metalk8s_expand.runs import lock_rules
@@ -67,13 +68,13 @@ def _read_members(access: ClusterAccess) -> list[Member]:
 
 def _read_dns(kube: Kube) -> Dns:
     """Read the CoreDNS Deployment and the Pods that it selects."""
-    deployment = cast("DeploymentObject | None", kube.deployment(NAMESPACE, COREDNS))
+    deployment = cast("DeploymentObject | None", kube.deployment(SYSTEM_NAMESPACE, COREDNS))
     if deployment is None:
-        raise UnreachableError(f"there is no Deployment {COREDNS} in {NAMESPACE}")
+        raise UnreachableError(f"there is no Deployment {COREDNS} in {SYSTEM_NAMESPACE}")
     spec = deployment.get("spec") or {}
     selector = spec.get("selector") or {}
     labels = selector.get("matchLabels")
     if not labels:
         raise UnreachableError(f"the selector of the Deployment {COREDNS} has no matchLabels")
     label_selector = ",".join(f"{key}={value}" for key, value in labels.items())
-    return Dns(deployment, kube.pods(NAMESPACE, {"labelSelector": label_selector}))
+    return Dns(deployment, kube.pods(SYSTEM_NAMESPACE, {"labelSelector": label_selector}))

@@ -357,7 +357,7 @@ def test_any_response_yields_a_member_or_an_error(members: Any, status: Any) -> 
     answers = {"/v3/cluster/member/list": members, "/v3/maintenance/status": status}
     with mock.patch.object(etcd, "_post", lambda url, path, body: answers[path]):
         with suppress(UnreachableError):
-            assert all(parsed.id is not None and parsed.title for parsed in etcd.members())
+            assert all(parsed.id is not None and parsed.display_name for parsed in etcd.members())
         with suppress(UnreachableError):
             etcd.leader()
 

@@ -8,7 +8,10 @@ import pytest
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.expansion.adjustments import coredns
-from metalk8s_expand.expansion.adjustments.rules import KILL_CONTROLLER_MANAGER, RESTART_COREDNS
+from metalk8s_expand.expansion.adjustments.rules import (
+    KILL_CONTROLLER_MANAGER_STATE,
+    RESTART_COREDNS_STATE,
+)
 from tests.fakes.metalk8s_cluster import DAEMON_SETS, read_deployment
 
 KILLED = "controller managers killed"
@@ -52,16 +55,16 @@ def test_plan_shows_what_is_skipped_and_deferred(metalk8s):
     plan = metalk8s.plan()
 
     assert read_deployment(plan, "infra-1")["adjustments"] == {
-        "skipped": [KILL_CONTROLLER_MANAGER],
-        "deferred": [RESTART_COREDNS],
+        "skipped": [KILL_CONTROLLER_MANAGER_STATE],
+        "deferred": [RESTART_COREDNS_STATE],
         "etcd_join": None,
     }
     assert read_deployment(plan, "w-1")["adjustments"]["deferred"] == []
     assert metalk8s.kube.writes == []
     metalk8s.opts["__cli"] = "salt-run"
     text = metalk8s.plan()["text"]
-    assert KILL_CONTROLLER_MANAGER in text
-    assert RESTART_COREDNS in text
+    assert KILL_CONTROLLER_MANAGER_STATE in text
+    assert RESTART_COREDNS_STATE in text
 
 
 def test_setting_runs_the_deployment_unchanged(metalk8s):
@@ -81,12 +84,12 @@ def test_setting_runs_the_deployment_unchanged(metalk8s):
 @pytest.mark.parametrize(
     ("old", "new"),
     [
-        (LAST_STATE, add_state(f"require: [{{salt: {KILL_CONTROLLER_MANAGER}}}]")),
+        (LAST_STATE, add_state(f"require: [{{salt: {KILL_CONTROLLER_MANAGER_STATE}}}]")),
         (LAST_STATE, add_state("onchanges_any: [{salt: ps.pkill}]")),
         (LAST_STATE, add_state("onfail: [Kill kube-*]")),
         (KILL_PATTERN, f"{KILL_PATTERN}    - require_in: [Mark the deployment as ended]\n"),
         (KILL_PATTERN, "    - kwarg: {pattern: kube-controller-manager, signal: 1}\n"),
-        (KILL_CONTROLLER_MANAGER, "Restart the controllers"),
+        (KILL_CONTROLLER_MANAGER_STATE, "Restart the controllers"),
         (LAST_STATE, f"{{{{ salt.saltutil.runner('jobs.active') }}}}\n{LAST_STATE}"),
         (LAST_STATE, f"{{{{ pillar.missing.key }}}}\n{LAST_STATE}"),
     ],
@@ -108,7 +111,7 @@ def test_unfamiliar_deployment_runs_unchanged_with_a_warning(metalk8s, old, new)
 
 def test_dns_restart_that_another_state_requires_stays_in_the_deployment(metalk8s):
     metalk8s.declare("infra-1")
-    metalk8s.edit_sls("deploy_node", LAST_STATE, add_state(f"watch: [{RESTART_COREDNS}]"))
+    metalk8s.edit_sls("deploy_node", LAST_STATE, add_state(f"watch: [{RESTART_COREDNS_STATE}]"))
 
     assert metalk8s.expand()["retcode"] == 0
 

@@ -478,7 +478,7 @@ def test_journal_records_start_and_end_of_every_step(setting: Any) -> None:
     scenario.execute()
     assert scenario.journal.written == [
         ("step_started", "w-1", "register"), ("node_created", "w-1"), ("step_started", "w-1", "deploy"), ("job_started", "w-1", "job-1"),
-        ("node_claimed", "w-1"), ("deployment_settled", "w-1"), ("step_started", "w-1", "verify"), ("step_started", "w-1", "uncordon"), ("node_finished", "w-1", ""),
+        ("node_claimed", "w-1"), ("clear_unfinished", "w-1"), ("step_started", "w-1", "verify"), ("step_started", "w-1", "uncordon"), ("node_finished", "w-1", ""),
     ]  # fmt: skip
 
 

@@ -10,7 +10,7 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.salt import running_jobs
-from metalk8s_expand.clients.salt.running_jobs import Runner
+from metalk8s_expand.clients.salt.running_jobs import RunnerProcess
 from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
@@ -51,9 +51,9 @@ def make_cluster(
 
 
 @pytest.fixture(autouse=True)
-def running() -> Iterator[list[Runner]]:
+def running() -> Iterator[list[RunnerProcess]]:
     """The operations that run on the master: none yet."""
-    runners: list[Runner] = []
+    runners: list[RunnerProcess] = []
     with mock.patch.object(running_jobs, "list_runners", return_value=runners):
         yield runners
 
@@ -186,9 +186,9 @@ class TestOperations:
         ],
     )
     def test_running_orchestration_is_rejected(
-        self, running: list[Runner], arguments: tuple[str, ...]
+        self, running: list[RunnerProcess], arguments: tuple[str, ...]
     ) -> None:
-        running.append(Runner(arguments, 77, "20260101"))
+        running.append(RunnerProcess(arguments, 77, "20260101"))
         error = check_cluster(make_cluster(), WORKER)
         assert isinstance(error, LockedError)
         assert error.problems == (
@@ -196,8 +196,10 @@ class TestOperations:
         )
         assert "kill PROCESS" in str(error.hint)
 
-    def test_orchestration_of_user_interface_is_rejected(self, running: list[Runner]) -> None:
-        running.append(Runner(("fun=state.orchestrate",), 77, "20260101"))
+    def test_orchestration_of_user_interface_is_rejected(
+        self, running: list[RunnerProcess]
+    ) -> None:
+        running.append(RunnerProcess(("fun=state.orchestrate",), 77, "20260101"))
         deployed = control_plane("w-7", "2.0", "node")
         deployed["metadata"]["annotations"] = {"metalk8s.scality.com/version-in-progress": "2.0"}
         boot = control_plane("boot", "2.0", "bootstrap")
@@ -213,9 +215,9 @@ class TestOperations:
             assert isinstance(error, LockedError)
             assert error.problems == (expected,)
 
-    def test_orchestration_left_by_dead_run_is_rejected(self, running: list[Runner]) -> None:
+    def test_orchestration_left_by_dead_run_is_rejected(self, running: list[RunnerProcess]) -> None:
         running.append(
-            Runner(
+            RunnerProcess(
                 ("metalk8s_expand.expand", "ProcessFunc(x,", "fun=state.orchestrate", "jid=1)"), 77
             )
         )
@@ -235,9 +237,9 @@ class TestOperations:
         ],
     )
     def test_harmless_operations_are_accepted(
-        self, running: list[Runner], arguments: tuple[str, ...]
+        self, running: list[RunnerProcess], arguments: tuple[str, ...]
     ) -> None:
-        running.append(Runner(arguments, 77))
+        running.append(RunnerProcess(arguments, 77))
         assert check_cluster(make_cluster(), WORKER) is None
 
 
@@ -286,9 +288,9 @@ class TestVersions:
 
 
 def test_problems_are_reported_together_and_most_serious_selects_class(
-    running: list[Runner],
+    running: list[RunnerProcess],
 ) -> None:
-    running.append(Runner(("state.orchestrate", "metalk8s.orchestrate.x"), 7))
+    running.append(RunnerProcess(("state.orchestrate", "metalk8s.orchestrate.x"), 7))
     error = check_cluster(make_cluster(readyz=(500, "x")), WORKER)
     assert isinstance(error, QuorumError)
     assert len(error.problems) == 2

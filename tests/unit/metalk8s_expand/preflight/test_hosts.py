@@ -32,7 +32,7 @@ from metalk8s_expand.preflight.checks import context as checks_context
 from metalk8s_expand.preflight.checks.connectivity import ETCD_PORTS
 from metalk8s_expand.preflight.checks.context import ClusterFacts, Endpoint, ExistingNode
 from metalk8s_expand.preflight.findings import PreflightResult
-from metalk8s_expand.preflight.hosts import announce_hosts, collect_host_facts
+from metalk8s_expand.preflight.hosts import announce_hosts, probe_and_check_hosts
 from metalk8s_expand.remote import host_facts
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
@@ -82,7 +82,7 @@ def run_preflight(
     cluster = options.pop("cluster", ClusterFacts())
     targets = [sshd.target(spec.name) for spec in nodes]
     clock = options.pop("clock", Clock())
-    return collect_host_facts(nodes, settings, cluster, targets, clock, **options)
+    return probe_and_check_hosts(nodes, settings, cluster, targets, clock, **options)
 
 
 def test_probe_reports_facts_of_host(sshd: Sshd) -> None:
@@ -172,7 +172,7 @@ def test_unreachable_and_unfit_hosts_are_reported_together(sshd: Sshd) -> None:
     respond_with(sshd, hosts.other(1, {"uid": 1000, "cpus": 0}))
     unfit = good_node(1)
     targets = [Target("gone", "127.0.0.1", free_port()), sshd.target(unfit.name)]
-    result = collect_host_facts([node("gone"), unfit], STRICT, hosts.CLUSTER, targets, Clock())
+    result = probe_and_check_hosts([node("gone"), unfit], STRICT, hosts.CLUSTER, targets, Clock())
     assert result.failed == ("gone", "host-1")
     error = result.error()
     assert isinstance(error, UnreachableError)
@@ -274,11 +274,11 @@ class TestProbeOutput:
         targets = [Target("silent", "127.0.0.1", silent_port), sshd.target("good")]
         settings = replace(NO_CHECKS, ssh_timeout=HANG_S)
         with mock.patch.object(command, "MAX_BANNER_TIMEOUT_S", 5.0), does_not_hang():
-            result = collect_host_facts(nodes, settings, ClusterFacts(), targets, Clock())
+            result = probe_and_check_hosts(nodes, settings, ClusterFacts(), targets, Clock())
         assert (list(result.unreachable), list(result.facts)) == (["silent"], ["good"])
 
     def test_empty_list_of_nodes_has_no_findings(self) -> None:
-        result = collect_host_facts([], NO_CHECKS, ClusterFacts(), [], Clock())
+        result = probe_and_check_hosts([], NO_CHECKS, ClusterFacts(), [], Clock())
         assert (result.error(), result.as_dict()) == (
             None,
             {"hosts": {}, "findings": [], "unreachable": {}, "retcode": 0},
@@ -377,7 +377,7 @@ class TestEtcd:
             [node("e-1", FIRST, roles.ETCD), node("e-2", SECOND, roles.ETCD)],
             FakeMember(),
         )
-        result = run_preflight(sshd, nodes, self.settings, cluster=self.cluster, peers=peers)
+        result = run_preflight(sshd, nodes, self.settings, cluster=self.cluster, minions=peers)
         assert result.findings == ()
         assert sorted(set(peers.targets)) == [
             (address, port) for address in (FIRST, SECOND) for port in ETCD_PORTS
@@ -391,7 +391,7 @@ class TestEtcd:
             [node("e-1", FIRST, roles.ETCD)],
             self.settings,
             cluster=self.cluster,
-            peers=FakeMember(response),
+            minions=FakeMember(response),
         )
         [finding] = result.findings
         assert (finding.check, finding.severity, finding.found) == (
@@ -412,7 +412,7 @@ class TestEtcd:
 
         nodes = [node("e-1", FIRST, roles.ETCD)]
         result = run_preflight(
-            sshd, nodes, self.settings, cluster=self.cluster, peers=Late(), clock=clock
+            sshd, nodes, self.settings, cluster=self.cluster, minions=Late(), clock=clock
         )
         assert [(finding.check, finding.severity) for finding in result.findings] == [
             ("etcd-inbound", checks_context.Severity.UNKNOWN)
@@ -421,7 +421,11 @@ class TestEtcd:
     @pytest.mark.parametrize("peers", [None, FakeMember("Minion did not return")])
     def test_unresponsive_member_is_unknown(self, sshd: Sshd, peers: FakeMember | None) -> None:
         result = run_preflight(
-            sshd, [node("e-1", FIRST, roles.ETCD)], self.settings, cluster=self.cluster, peers=peers
+            sshd,
+            [node("e-1", FIRST, roles.ETCD)],
+            self.settings,
+            cluster=self.cluster,
+            minions=peers,
         )
         assert [(finding.check, finding.severity) for finding in result.findings] == [
             ("etcd-inbound", checks_context.Severity.UNKNOWN)
@@ -433,13 +437,15 @@ class TestEtcd:
         settings = replace(self.settings, ssh_parallel=1)
         # A probe that waits must not count as hanging, which would free its slot for the other.
         with mock.patch.object(process, "HANGS_S", HANG_S):
-            result = run_preflight(sshd, nodes, settings, cluster=self.cluster, peers=FakeMember())
+            result = run_preflight(
+                sshd, nodes, settings, cluster=self.cluster, minions=FakeMember()
+            )
         assert result.findings == ()
         assert list(result.facts) == ["w-1", "e-1", "e-2"]
 
     def test_workers_alone_need_no_member(self, sshd: Sshd) -> None:
         peers = FakeMember()
-        run_preflight(sshd, [node()], self.settings, cluster=self.cluster, peers=peers)
+        run_preflight(sshd, [node()], self.settings, cluster=self.cluster, minions=peers)
         assert peers.targets == []
 
     @pytest.mark.usefixtures("probes_start_together")
@@ -453,7 +459,7 @@ class TestEtcd:
         )
         nodes = [node("e-1", FIRST, roles.ETCD), node("e-2", SECOND, roles.ETCD)]
         before = set(threading.enumerate())
-        result = run_preflight(sshd, nodes, self.settings, cluster=cluster, peers=FakeMember())
+        result = run_preflight(sshd, nodes, self.settings, cluster=cluster, minions=FakeMember())
         assert result.findings == ()
         assert f"{FIRST}:1" in result.facts["e-2"]["connections"], "of the artifact store"
         assert _new_threads_have_exited(before), "nothing is left running"

@@ -7,10 +7,12 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.salt import running_jobs
-from metalk8s_expand.clients.salt.running_jobs import Runner
+from metalk8s_expand.clients.salt.running_jobs import RunnerProcess
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.errors import PreflightError
 from metalk8s_expand.etcd.members import Member
+from metalk8s_expand.removal.step_table import REMOVAL_STEPS
+from metalk8s_expand.runs.journal_reader import read_journal
 from metalk8s_expand.runs.lock import acquire
 from tests.fakes import journal
 from tests.fakes.etcd_members import FakeEtcd
@@ -18,7 +20,8 @@ from tests.fakes.leases import who
 from tests.fakes.pods import pod
 from tests.fakes.removal_cluster import ADDRESSES, FakeHost, error_of, ready_node, step_names
 
-UPGRADE = Runner(("state.orchestrate", "metalk8s.orchestrate.upgrade"), 7)
+UPGRADE = RunnerProcess(("state.orchestrate", "metalk8s.orchestrate.upgrade"), 7)
+DESTRUCTIVE_STEPS = [step.name.value for step in REMOVAL_STEPS if step.destructive]
 
 
 def assert_refused(cluster, name, retcode, code, **arguments):
@@ -331,7 +334,17 @@ class TestChangeDuringTheRun:
         assert cluster.remove("w-1")["retcode"] == 0
         assert cluster.kube.evicted == ["late", "web"]
 
-    @pytest.mark.parametrize("step", ["api_server", "member", "retire", "key", "node"])
+    @pytest.mark.parametrize("step", DESTRUCTIVE_STEPS)
+    def test_destructive_step_marks_the_node_as_partly_removed(self, cluster, step):
+        cluster.before_step(step, lambda: cluster.orchestrations.append(UPGRADE))
+
+        assert cluster.remove("cp-1")["retcode"] == 9
+        assert "cp-1" in read_journal(cluster.kube).unfinished
+
+    def test_destructive_steps_are_those_that_break_the_node(self):
+        assert DESTRUCTIVE_STEPS == ["api_server", "member", "retire", "key", "node"]
+
+    @pytest.mark.parametrize("step", DESTRUCTIVE_STEPS)
     def test_metalk8s_starts_an_operation(self, cluster, step):
         changes = []
 
@@ -439,7 +452,9 @@ class TestOrphanedDeployment:
         writer = journal.writer(cluster.kube, epoch=0, run=run)
         writer.step_started(name, "deploy")
         writer.job_started(name, "42")
-        orchestration = Runner(("state.orchestrate", "metalk8s.orchestrate.deploy_node"), 5, "42")
+        orchestration = RunnerProcess(
+            ("state.orchestrate", "metalk8s.orchestrate.deploy_node"), 5, "42"
+        )
         cluster.orchestrations.append(orchestration)
         return orchestration
 
@@ -464,7 +479,7 @@ class TestOrphanedDeployment:
         writer = journal.writer(cluster.kube, epoch=0)
         writer.step_started("cp-2", "deploy")
         writer.job_started("cp-2", "43")
-        other = Runner(("state.orchestrate", "metalk8s.orchestrate.deploy_node"), 6, "43")
+        other = RunnerProcess(("state.orchestrate", "metalk8s.orchestrate.deploy_node"), 6, "43")
         cluster.orchestrations.append(other)
 
         assert cluster.remove("w-1")["retcode"] == 0

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from metalk8s_expand.clients.salt import cache, saltenv
-from metalk8s_expand.clients.salt.running_jobs import Runner
+from metalk8s_expand.clients.salt.running_jobs import RunnerProcess
 from metalk8s_expand.console.text import render_text
 from metalk8s_expand.etcd.members import Alarm
 from metalk8s_expand.nodes import manifest
@@ -432,7 +432,9 @@ class TestDryRun:
         assert cluster.remove("w-1", force=True, dry_run=True)["blocked_pods"] == []
 
     def test_operation_of_metalk8s(self, cluster):
-        cluster.orchestrations.append(Runner(("state.orch", "metalk8s.orchestrate.upgrade"), 7))
+        cluster.orchestrations.append(
+            RunnerProcess(("state.orch", "metalk8s.orchestrate.upgrade"), 7)
+        )
 
         self.assert_predicted(cluster, "w-1", 9, "other-operation")
 

@@ -111,7 +111,7 @@ def test_unfinished_deployment_outlives_the_runs_after_it() -> None:
     for number, name in enumerate(("w-1", "w-2", "w-3")):
         run = run.step_started(name, "prepare", 1.0).job_started(name, f"p{number}")
         run = run.step_started(name, "deploy", 2.0).job_started(name, f"d{number}")
-    run = run.node_finished("w-1", "the drain failed").deployment_settled("w-2").close(9.0, "x")
+    run = run.node_finished("w-1", "the drain failed").clear_unfinished("w-2").close(9.0, "x")
     new = JournalRecord("20260101000100", "expand", "cp-1", 8, 160.0)
     stored = journal_record.serialize(journal_record.build_next_record(run, new).reset())
     record = journal_record.parse(stored)

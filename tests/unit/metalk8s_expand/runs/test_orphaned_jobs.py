@@ -9,7 +9,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.salt.running_jobs import Runner
+from metalk8s_expand.clients.salt.running_jobs import RunnerProcess
 from metalk8s_expand.errors import LockedError, StoppedError
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.journal_record import JournalRecord
@@ -20,11 +20,11 @@ from tests.fakes.minions import FakeMinions
 
 BEFORE = JournalRecord("r1", "expand", "boot", 7, 1.0)
 DEPLOYING = BEFORE.step_started("w-1", "deploy", 1.0).job_started("w-1", "42")
-BY_TITLE = Runner(
+BY_TITLE = RunnerProcess(
     ("metalk8s_expand.expand", "ProcessFunc(x,", "fun=state.orchestrate", "jid=42)"), 100
 )
-BY_FILE = Runner(("state.orchestrate", "metalk8s.orchestrate.deploy_node"), 101, "42")
-BY_HAND = Runner(("state.orchestrate", "metalk8s.orchestrate.deploy_node"), 102, "43")
+BY_FILE = RunnerProcess(("state.orchestrate", "metalk8s.orchestrate.deploy_node"), 101, "42")
+BY_HAND = RunnerProcess(("state.orchestrate", "metalk8s.orchestrate.deploy_node"), 102, "43")
 BUSY = {"w-1": [{"jid": "44", "fun": "state.sls"}, {"jid": "45", "fun": "saltutil.running"}]}
 
 
@@ -34,7 +34,7 @@ class Site(FakeMinions):
     def __init__(self, clock: FakeClock) -> None:
         super().__init__()
         self.clock = clock
-        self.runners: Iterator[list[Runner]] = iter(())
+        self.runners: Iterator[list[RunnerProcess]] = iter(())
         self.responses: Iterator[dict[str, Any]] = iter(())
         self.stop: Callable[[], None] = lambda: None
         self.messages: list[str] = []
@@ -93,7 +93,7 @@ def test_lock_is_renewed_while_querying_an_unresponsive_minion(site: Site) -> No
 
 
 @pytest.mark.parametrize("runner", [BY_TITLE, BY_FILE])
-def test_orchestration_of_dead_run_is_reported_once(site: Site, runner: Runner) -> None:
+def test_orchestration_of_dead_run_is_reported_once(site: Site, runner: RunnerProcess) -> None:
     site.runners = iter([[runner]] * 5)
     assert site.wait(DEPLOYING) == {}
     [message] = site.messages

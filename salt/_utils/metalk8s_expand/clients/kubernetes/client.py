@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, JsonObject, KubeApi
+from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.clients.kubernetes.types import (
     DaemonSetObject,
     ManagedFieldsEntry,
@@ -94,7 +95,7 @@ class Kube(KubeApi):
 
     def list_system_pods(self, node: str) -> list[PodObject]:
         """Return the kube-system Pods that are bound to a Node."""
-        return self.pods("kube-system", {"fieldSelector": f"spec.nodeName={node}"})
+        return self.pods(SYSTEM_NAMESPACE, {"fieldSelector": f"spec.nodeName={node}"})
 
     def pod(self, namespace: str, name: str) -> PodObject | None:
         return cast("PodObject | None", self.get(f"/api/v1/namespaces/{namespace}/pods/{name}"))

@@ -10,8 +10,9 @@ from metalk8s_expand.clients.kubernetes.types import ApiObject, ObjectMeta
 JsonMapping = Mapping[str, Any]
 
 FIELD_MANAGER = "metalk8s-expand"
+SYSTEM_NAMESPACE = "kube-system"
 # The Lease that serves as the lock of a run.
-LEASE_NAMESPACE = "kube-system"
+LEASE_NAMESPACE = SYSTEM_NAMESPACE
 LEASE_NAME = "metalk8s-expand"
 
 

@@ -27,26 +27,26 @@ FORKED_JOB_TITLE = re.compile(r"\bfun=([^\s,()]+),? jid=(\d+)\)")
 
 
 @dataclass(frozen=True)
-class Runner:
+class RunnerProcess:
     """A process on this master that is executing a runner function."""
 
     # The function and its arguments, split as on a command line.
-    words: tuple[str, ...]
+    command: tuple[str, ...]
     pid: int
     # The job ID, or empty if it is unknown.
     job: str = ""
 
     def runs_job(self, job: str) -> bool:
         """Return whether this process runs the job, according to its job file or its title."""
-        return self.job == job or any(f"jid={job})" in word for word in self.words)
+        return self.job == job or any(f"jid={job})" in word for word in self.command)
 
 
-def list_runners(opts: Mapping[str, Any], proc: str = "/proc") -> list[Runner]:
+def list_runners(opts: Mapping[str, Any], proc: str = "/proc") -> list[RunnerProcess]:
     """Return the running runners, except for this process and its ancestors.
 
     A job may have several processes with the same title. Only the lowest PID is returned.
     """
-    runners_by_pid: dict[int, Runner] = {}
+    runners_by_pid: dict[int, RunnerProcess] = {}
     for runner in (*_scan_command_lines(proc), *_scan_job_files(opts)):
         runners_by_pid[runner.pid] = runner
     own_pids = _list_own_pids()
@@ -60,7 +60,7 @@ def list_runners(opts: Mapping[str, Any], proc: str = "/proc") -> list[Runner]:
     return runners
 
 
-def kill(runner: Runner) -> None:
+def kill(runner: RunnerProcess) -> None:
     """Kill a runner's process and its descendants, such as salt-ssh."""
     import psutil
 
@@ -85,7 +85,7 @@ def _list_own_pids() -> set[int]:
     return pids
 
 
-def _scan_job_files(opts: Mapping[str, Any]) -> Iterator[Runner]:
+def _scan_job_files(opts: Mapping[str, Any]) -> Iterator[RunnerProcess]:
     import salt.utils.master
 
     for job in salt.utils.master.get_running_jobs(dict(opts)):
@@ -97,7 +97,7 @@ def _scan_job_files(opts: Mapping[str, Any]) -> Iterator[Runner]:
         pid = int(job["pid"])
         job_file = Path(opts["cachedir"]) / "proc" / jid
         if not _is_pid_reused(pid, function, jid, job_file):
-            yield Runner((function, *_flatten_arguments(job.get("fun_args"))), pid, jid)
+            yield RunnerProcess((function, *_flatten_arguments(job.get("fun_args"))), pid, jid)
 
 
 def _is_pid_reused(pid: int, function: str, jid: str, job_file: Path) -> bool:
@@ -130,7 +130,7 @@ def _flatten_arguments(value: object) -> Iterator[str]:
             yield from _flatten_arguments(argument)
 
 
-def _scan_command_lines(proc: str) -> Iterator[Runner]:
+def _scan_command_lines(proc: str) -> Iterator[RunnerProcess]:
     """Yield the runners among the processes of our PID namespace.
 
     Processes in a container on this host belong to another master. psutil does not expose
@@ -149,7 +149,7 @@ def _scan_command_lines(proc: str) -> Iterator[Runner]:
             yield runner
 
 
-def _parse_command_line(command_line: str, pid: int) -> Runner | None:
+def _parse_command_line(command_line: str, pid: int) -> RunnerProcess | None:
     words = command_line.split()
     if words and os.path.basename(words[0]).startswith("python"):
         # Skip the interpreter and its options.
@@ -161,10 +161,10 @@ def _parse_command_line(command_line: str, pid: int) -> Runner | None:
     forks = FORKED_JOB_TITLE.findall(command_line)
     jid = forks[-1][1] if forks else ""
     if program == RUNNER_PROGRAM:
-        return Runner(tuple(words[1:]), pid, jid)
+        return RunnerProcess(tuple(words[1:]), pid, jid)
     if program == MASTER_PROGRAM and forks:
         functions = [function for function, _ in forks]
-        return Runner((*functions[:-1], f"fun={functions[-1]}"), pid, jid)
+        return RunnerProcess((*functions[:-1], f"fun={functions[-1]}"), pid, jid)
     return None
 
 

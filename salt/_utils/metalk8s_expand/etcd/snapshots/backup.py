@@ -159,14 +159,16 @@ class _Download:
         problems = []
         for member in sources:
             if self._compute_time_left() <= 0:
-                problems.append(f"{member.title}: skipped because the time limit was reached")
+                problems.append(
+                    f"{member.display_name}: skipped because the time limit was reached"
+                )
                 continue
             self.progress("", STEP, f"saving a snapshot of etcd member {member.name} to {path}")
             try:
                 snapshot = self._save_from(member.client_url)
             except (UnreachableError, ConflictError) as exc:
                 log.debug("etcd snapshot: member %x failed with %s", member.id, exc.code)
-                problems.append(f"{member.title}: {exc.message}")
+                problems.append(f"{member.display_name}: {exc.message}")
             else:
                 log.debug("etcd snapshot: saved %s bytes from member %x", snapshot.size, member.id)
                 return snapshot, member.name
@@ -205,7 +207,8 @@ class _Download:
 
 def _build_no_source_error(members: Sequence[Member]) -> UnreachableError:
     problems = [
-        f"{voter.title}: {voter.error or 'not healthy'}" for voter in quorum.list_voters(members)
+        f"{voter.display_name}: {voter.error or 'not healthy'}"
+        for voter in quorum.list_voters(members)
     ]
     return UnreachableError(
         "no voting etcd member is healthy, so no snapshot can be taken",

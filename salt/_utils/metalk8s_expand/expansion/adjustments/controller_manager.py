@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from metalk8s_expand.clients.clock import Clock, Wait, poll_problems
 from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE, get_name
 from metalk8s_expand.clients.kubernetes.types import PodObject
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.errors import DeployError
@@ -52,7 +52,7 @@ def _wait_for_restart(kube: Kube, master: str, restart_count: int, clock: Clock)
         has_restarted = _count_restarts_if_ready(kube, master) not in (None, restart_count)
         return [] if has_restarted else [f"Pod {pod} is not Ready after its restart"]
 
-    hint = f"kubectl --namespace {health.NAMESPACE} describe pod {pod}"
+    hint = f"kubectl --namespace {SYSTEM_NAMESPACE} describe pod {pod}"
     wait = Wait(
         f"{pod} to restart",
         RESTART_TIMEOUT_S,
@@ -66,7 +66,7 @@ def _wait_for_restart(kube: Kube, master: str, restart_count: int, clock: Clock)
 
 def _count_restarts_if_ready(kube: Kube, master: str) -> int | None:
     """Return the restart count of a master's controller manager, or None unless it is Ready."""
-    pod: PodObject = kube.pod(health.NAMESPACE, f"{CONTROLLER_MANAGER}-{master}") or {}
+    pod: PodObject = kube.pod(SYSTEM_NAMESPACE, f"{CONTROLLER_MANAGER}-{master}") or {}
     containers = (pod.get("status") or {}).get("containerStatuses") or ()
     if not containers or health.find_ready_problems(pod):
         return None

@@ -13,13 +13,14 @@ from dataclasses import dataclass
 from metalk8s_expand.clients.clock import Wait, poll_problems, retry_on_conflict
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.errors import DeadlineError, DeployError, ExpandError, UnreachableError
 from metalk8s_expand.expansion.adjustments import controller_manager, coredns, daemon_sets
 from metalk8s_expand.expansion.adjustments.rules import (
     CLEAN_UP_LEARNER,
-    RESTART_DNS,
+    RESTART_COREDNS,
     VERIFY_DAEMON_SETS,
 )
 from metalk8s_expand.nodes import health, termination
@@ -104,7 +105,7 @@ class DeferredWorkRunner:
             lambda: POLL_INTERVAL_S,
             run.clock,
         )
-        run.journal.clear_deferred_work(RESTART_DNS, names)
+        run.journal.clear_deferred_work(RESTART_COREDNS, names)
 
     def forget_deleted_nodes(self) -> None:
         """Drop the work for nodes that were rolled back or removed."""
@@ -115,7 +116,7 @@ class DeferredWorkRunner:
                     journal.clear_deferred_work(kind, [name])
 
     def _wait_for_pods(self, name: str, error: type[ExpandError]) -> Task:
-        hint = f"kubectl --namespace {health.NAMESPACE} describe daemonsets"
+        hint = f"kubectl --namespace {SYSTEM_NAMESPACE} describe daemonsets"
         wait = Wait(
             "the Pods of the DaemonSets",
             CREATION_TIMEOUT_S,
@@ -129,7 +130,7 @@ class DeferredWorkRunner:
     def _find_problems(self, name: str) -> list[str]:
         kube = self.run.cluster.kube
         try:
-            all_daemon_sets = kube.daemon_sets(health.NAMESPACE)
+            all_daemon_sets = kube.daemon_sets(SYSTEM_NAMESPACE)
         except UnreachableError as error:
             if error.cause != FORBIDDEN:
                 raise
@@ -144,7 +145,7 @@ class DeferredWorkRunner:
             return []
         missing = daemon_sets.find_missing(node_obj, all_daemon_sets, kube.list_system_pods(name))
         return [
-            f"DaemonSet {health.NAMESPACE}/{daemon_set} has no Pod on {name}"
+            f"DaemonSet {SYSTEM_NAMESPACE}/{daemon_set} has no Pod on {name}"
             for daemon_set in missing
         ]
 

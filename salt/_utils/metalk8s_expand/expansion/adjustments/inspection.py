@@ -150,7 +150,7 @@ def _inspect_states(renderer: SlsRenderer, node: NodeSpec) -> Inspection:
     skips_kill = all(rules.can_skip_kill(states) for states in variants)
     defers_dns = all(rules.can_defer_dns_restart(states) for states in variants)
     accepts_learner = False
-    if node.is_etcd and all(rules.REGISTER_ETCD in states for states in variants):
+    if node.is_etcd and all(rules.REGISTER_ETCD_STATE in states for states in variants):
         mine = {"mine.get": {node.name: node.address}}
         registration = renderer.render(rules.REGISTER_ETCD_SLS, mine)
         peer_url = etcd_members.format_peer_url(node.address)
@@ -158,10 +158,10 @@ def _inspect_states(renderer: SlsRenderer, node: NodeSpec) -> Inspection:
             rules.accepts_learner(states, registration, peer_url) for states in variants
         )
     has_kill = any(rules.mentions_controller_manager(states) for states in variants)
-    has_dns_restart = any(rules.RESTART_COREDNS in states for states in variants)
+    has_dns_restart = any(rules.RESTART_COREDNS_STATE in states for states in variants)
     return Inspection(
-        skipped=(rules.KILL_CONTROLLER_MANAGER,) if skips_kill else (),
-        deferred=(rules.RESTART_COREDNS,) if defers_dns else (),
+        skipped=(rules.KILL_CONTROLLER_MANAGER_STATE,) if skips_kill else (),
+        deferred=(rules.RESTART_COREDNS_STATE,) if defers_dns else (),
         accepts_learner=accepts_learner,
         kills_controller_manager=has_kill and not skips_kill,
         restarts_dns=has_dns_restart and not defers_dns,

@@ -139,7 +139,7 @@ class Learner:
         if member is None or not member.learner:
             outcome = None
         elif member.name and (yield from self.wait_for_promotion()):
-            outcome = f"its etcd learner {member.title} was promoted"
+            outcome = f"its etcd learner {member.display_name} was promoted"
         else:
             outcome = self._remove()
         self._run.journal.forget_learner(self._name)
@@ -153,7 +153,7 @@ class Learner:
             return None
         if problems := quorum.find_remove_problems(members, member.id):
             raise QuorumError(
-                f"cannot remove the etcd learner {member.title}",
+                f"cannot remove the etcd learner {member.display_name}",
                 code="learner-removal-unsafe",
                 node=self._name,
                 problems=problems,
@@ -163,7 +163,7 @@ class Learner:
         self._etcd.remove(member.id)
         self._is_removed = True
         cause = "; ".join(self._reasons) or "it has not started"
-        return f"its etcd learner {member.title} was removed: {cause}"
+        return f"its etcd learner {member.display_name} was removed: {cause}"
 
     def _try_to_add(self) -> bool | Pending:
         try:
@@ -180,7 +180,7 @@ class Learner:
             # MetalK8s is about to add a voter at that address, which this learner would block.
             self._reasons = (f"MetalK8s deploys the node at {address}",)
             self._run.progress(self._name, PROGRESS_LABEL, self._remove() or "")
-        return Pending((f"etcd member {member.title} has not started",))
+        return Pending((f"etcd member {member.display_name} has not started",))
 
     def _find_other_address_in_use(self) -> str | None:
         """Return the control-plane IP that MetalK8s has chosen, if it is not the declared one.

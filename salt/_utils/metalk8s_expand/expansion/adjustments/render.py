@@ -8,7 +8,7 @@ from metalk8s_expand.console.names import format_names
 from metalk8s_expand.console.text import Block, Segment, build_list_block, build_paragraph
 from metalk8s_expand.expansion.adjustments.rules import (
     CLEAN_UP_LEARNER,
-    RESTART_DNS,
+    RESTART_COREDNS,
     VERIFY_DAEMON_SETS,
     EtcdJoin,
 )
@@ -17,7 +17,7 @@ from metalk8s_expand.expansion.plan_data import AdjustmentsData, NodePlanData
 DEFERRED_WORK_DESCRIPTIONS = {
     CLEAN_UP_LEARNER: "promote the etcd learner if it has caught up, and remove it otherwise",
     VERIFY_DAEMON_SETS: "verify the DaemonSet Pods",
-    RESTART_DNS: "restart CoreDNS once",
+    RESTART_COREDNS: "restart CoreDNS once",
 }
 
 

@@ -19,18 +19,18 @@ from metalk8s_expand.expansion.plan_data import AdjustmentsData
 States = Mapping[str, Any]
 
 # State IDs in MetalK8s's ``deploy_node`` orchestration.
-KILL_CONTROLLER_MANAGER = "Kill kube-controller-manager on all master nodes"
-RESTART_COREDNS = "Restart CoreDNS pods"
-REGISTER_ETCD = "Register the node into etcd cluster"
+KILL_CONTROLLER_MANAGER_STATE = "Kill kube-controller-manager on all master nodes"
+RESTART_COREDNS_STATE = "Restart CoreDNS pods"
+REGISTER_ETCD_STATE = "Register the node into etcd cluster"
 
 REGISTER_ETCD_SLS = "metalk8s.orchestrate.register_etcd"
 CONTROLLER_MANAGER = "kube-controller-manager"
 # An SLS that contains none of these has nothing to adjust, so it need not be rendered.
-KEYWORDS = (CONTROLLER_MANAGER, RESTART_COREDNS, REGISTER_ETCD_SLS)
+KEYWORDS = (CONTROLLER_MANAGER, RESTART_COREDNS_STATE, REGISTER_ETCD_SLS)
 
 # The kinds of deferred work, which replace the two excluded states. The journal stores them.
 VERIFY_DAEMON_SETS = "verify-daemon-sets"
-RESTART_DNS = "restart-coredns"
+RESTART_COREDNS = "restart-coredns"
 # A plan also lists this as deferred work if an earlier run has left a learner behind.
 CLEAN_UP_LEARNER = "promote-or-remove-learner"
 
@@ -64,7 +64,10 @@ class Adjustments:
     @property
     def deferred_work(self) -> tuple[str, ...]:
         """The kinds of work that the run has to do in place of the excluded states."""
-        replacements = {KILL_CONTROLLER_MANAGER: VERIFY_DAEMON_SETS, RESTART_COREDNS: RESTART_DNS}
+        replacements = {
+            KILL_CONTROLLER_MANAGER_STATE: VERIFY_DAEMON_SETS,
+            RESTART_COREDNS_STATE: RESTART_COREDNS,
+        }
         return tuple(replacements[state] for state in self.excluded)
 
     def as_dict(self) -> AdjustmentsData:
@@ -87,17 +90,17 @@ def mentions_controller_manager(states: States) -> bool:
 
 def can_skip_kill(states: States) -> bool:
     """Return whether the kill state only kills the controller managers, and has no dependents."""
-    arguments = _get_call_arguments(states.get(KILL_CONTROLLER_MANAGER), "salt.function")
+    arguments = _get_call_arguments(states.get(KILL_CONTROLLER_MANAGER_STATE), "salt.function")
     if arguments is None or arguments.get("name") != "ps.pkill":
         return False
     if arguments.get("kwarg") != {"pattern": CONTROLLER_MANAGER}:
         return False
-    return not _is_requisite(states, KILL_CONTROLLER_MANAGER, "ps.pkill")
+    return not _is_requisite(states, KILL_CONTROLLER_MANAGER_STATE, "ps.pkill")
 
 
 def can_defer_dns_restart(states: States) -> bool:
     """Return whether the restart state only restarts CoreDNS, and has no dependents."""
-    arguments = _get_call_arguments(states.get(RESTART_COREDNS), "module.run")
+    arguments = _get_call_arguments(states.get(RESTART_COREDNS_STATE), "module.run")
     if arguments is None:
         return False
     function = "metalk8s_kubernetes.rollout_restart"
@@ -107,7 +110,7 @@ def can_defer_dns_restart(states: States) -> bool:
     target = _merge_arguments(arguments[function])
     if target.get("namespace") != "kube-system" or target.get("name") != "coredns":
         return False
-    return not _is_requisite(states, RESTART_COREDNS, RESTART_COREDNS)
+    return not _is_requisite(states, RESTART_COREDNS_STATE, RESTART_COREDNS_STATE)
 
 
 def accepts_learner(states: States, registration: States, peer_url: str) -> bool:
@@ -116,7 +119,7 @@ def accepts_learner(states: States, registration: States, peer_url: str) -> bool
     ``registration`` is the rendered ``REGISTER_ETCD_SLS``. It must ensure that the URL is in the
     member list, which a learner satisfies, and then wait for the member to become healthy.
     """
-    call = _get_call_arguments(states.get(REGISTER_ETCD), "salt.runner")
+    call = _get_call_arguments(states.get(REGISTER_ETCD_STATE), "salt.runner")
     if call is None or call.get("mods") != [REGISTER_ETCD_SLS] or len(registration) != 2:
         return False
     add_state, check_state = registration.values()

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import TypedDict
 
+from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.parsing import scalars
@@ -20,7 +21,7 @@ from metalk8s_expand.problems import MessageList, label_with_node
 from metalk8s_expand.runs.journal_record import parse_timestamp
 
 # The ConfigMap that stores the queue.
-NAMESPACE = "kube-system"
+NAMESPACE = SYSTEM_NAMESPACE
 CONFIG_MAP_NAME = "metalk8s-expand-queue"
 # After this many attempts, a request is parked until an operator retries it.
 MAX_ATTEMPTS = 5

@@ -106,7 +106,7 @@ class QueueWorker:
 
     def _expand_nodes(self, names: Sequence[str], requests_before: Requests) -> WorkerResult:
         """Run the expansion, and update the queue with the outcome for each node."""
-        report = self.expand(names, self._choose_lock_timeout(), self._admit)
+        report = self.expand(names, self._choose_lock_timeout(), self._exclude_blocked_nodes)
         succeeded = []
         errors = {}
         for node in report.get("nodes", ()):
@@ -137,7 +137,7 @@ class QueueWorker:
             return lease.duration + LEASE_MARGIN_S
         return 0.0
 
-    def _admit(self, plan: Plan) -> Plan:
+    def _exclude_blocked_nodes(self, plan: Plan) -> Plan:
         """Record an attempt for each node, and return the part of the plan to run.
 
         This is called while the run holds the lock. Rejected nodes are left out, so that they do
@@ -145,8 +145,8 @@ class QueueWorker:
         """
         self._remove(plan.unchanged)
         blockers = {node_plan.name: node_plan.blocker or "" for node_plan in plan.rejected}
-        admitted = plan.without(blockers)
-        names = [node_plan.name for node_plan in admitted.nodes]
+        remaining = plan.without(blockers)
+        names = [node_plan.name for node_plan in remaining.nodes]
         now = self.clock.now()
 
         def record_attempt(request: Request) -> Request:
@@ -157,7 +157,7 @@ class QueueWorker:
 
         self._update([*names, *blockers], record_attempt)
         self._attempted = names
-        return admitted
+        return remaining
 
     def _remove(self, names: Sequence[str]) -> None:
         def remove(requests: Requests) -> Requests:

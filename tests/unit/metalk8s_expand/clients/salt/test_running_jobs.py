@@ -15,7 +15,7 @@ import pytest
 import salt.payload
 
 from metalk8s_expand.clients.salt import running_jobs
-from metalk8s_expand.clients.salt.running_jobs import Runner
+from metalk8s_expand.clients.salt.running_jobs import RunnerProcess
 from tests import runner_processes
 from tests.timing import GENEROUS_S, HANG_S
 
@@ -46,7 +46,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
         process.wait(GENEROUS_S)
 
 
-def wait_for_runner(pid: int, opts: dict[str, Any]) -> list[Runner]:
+def wait_for_runner(pid: int, opts: dict[str, Any]) -> list[RunnerProcess]:
     """Wait until the process has executed its program."""
     deadline = time.monotonic() + GENEROUS_S
     while (
@@ -78,7 +78,7 @@ def test_a_command_in_another_terminal(start: Start, tmp_path: Path) -> None:
         "saltenv=metalk8s-2.0",
     )
     pid = start(*words)
-    assert wait_for_runner(pid, {"cachedir": str(tmp_path)}) == [Runner(words, pid)]
+    assert wait_for_runner(pid, {"cachedir": str(tmp_path)}) == [RunnerProcess(words, pid)]
 
 
 FORK = "ProcessFunc(AsyncClientMixin._proc_function, fun={} jid={})"
@@ -107,7 +107,7 @@ def test_runner_that_master_has_forked_for_its_api(
         f"/opt/saltstack/salt/bin/python3.10 {title}\0\0".encode()
     )
     runners = running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
-    assert runners == ([] if words is None else [Runner(words, 7700000, job)])
+    assert runners == ([] if words is None else [RunnerProcess(words, 7700000, job)])
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_installer_and_library_see_same_runners(tmp_path: Path, line: str, funct
     (tmp_path / "proc" / "7700000").mkdir(parents=True)
     (tmp_path / "proc" / "7700000" / "cmdline").write_text(line)
     runners = running_jobs.list_runners({"cachedir": str(tmp_path)}, str(tmp_path / "proc"))
-    functions = [word.removeprefix("fun=") for runner in runners for word in runner.words]
+    functions = [word.removeprefix("fun=") for runner in runners for word in runner.command]
     assert (function in functions) if function else not runners
 
 
@@ -153,7 +153,9 @@ def test_a_job_of_another_process(start: Start, tmp_path: Path) -> None:
         {"saltenv": "y", "pillar": {"a": ["b", 1]}},
     )
     words = ("state.orchestrate", "metalk8s.orchestrate.x", "saltenv=y", "pillar=a=b")
-    assert wait_for_runner(pid, {"cachedir": str(tmp_path)}) == [Runner(words, pid, "20260101")]
+    assert wait_for_runner(pid, {"cachedir": str(tmp_path)}) == [
+        RunnerProcess(words, pid, "20260101")
+    ]
 
 
 def test_job_with_reused_pid_is_ignored(start: Start, tmp_path: Path) -> None:
@@ -179,7 +181,7 @@ def test_typed_job_is_one_runner(start: Start, tmp_path: Path) -> None:
     pid = start("state.orchestrate", "x")
     write_job_file(tmp_path, pid, "runner.state.orchestrate", "x")
     assert wait_for_runner(pid, {"cachedir": str(tmp_path)}) == [
-        Runner(("state.orchestrate", "x"), pid, "20260101")
+        RunnerProcess(("state.orchestrate", "x"), pid, "20260101")
     ]
 
 
@@ -215,8 +217,8 @@ def test_processes_that_end_during_listing_are_ignored(tmp_path: Path) -> None:
 
 
 def test_runner_matches_its_job() -> None:
-    by_file = Runner(("state.orchestrate", "x"), 1, "42")
-    by_title = Runner(
+    by_file = RunnerProcess(("state.orchestrate", "x"), 1, "42")
+    by_title = RunnerProcess(
         ("metalk8s_expand.expand", "ProcessFunc(AsyncClientMixin._proc_function,", "jid=42)"), 2
     )
     assert [by_file.runs_job("42"), by_title.runs_job("42")] == [True, True]
@@ -245,7 +247,7 @@ def test_processes_of_other_container_are_ignored(start: Start, tmp_path: Path) 
         runners = running_jobs.list_runners({"cachedir": str(tmp_path)})
         assert int(child[0]) not in [runner.pid for runner in runners]
         # The arguments of unshare contain the words, but unshare is no salt-run.
-        assert not [runner for runner in runners if "elsewhere" in runner.words]
+        assert not [runner for runner in runners if "elsewhere" in runner.command]
     finally:
         process.kill()
         process.wait(GENEROUS_S)
@@ -256,7 +258,7 @@ def test_kill_ends_a_runner_with_its_children() -> None:
     with subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout.readline() == "started\n"
 
-        running_jobs.kill(Runner((), process.pid))
+        running_jobs.kill(RunnerProcess((), process.pid))
 
         # The pipe stays open as long as the child lives.
         assert process.communicate(timeout=GENEROUS_S) == ("", None)
