@@ -1,1 +1,1 @@
-"""Requests to add nodes that arrive as Salt events, and the worker that processes them."""
+"""A queue of requests to add nodes, which arrive as Salt events, and the code that processes it."""

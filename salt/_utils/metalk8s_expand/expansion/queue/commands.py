@@ -1,4 +1,4 @@
-"""Implement ``request`` and ``work``: add a request to the queue, and process the queue."""
+"""Implement the runner functions ``request`` (queue a node) and ``work`` (add the queued nodes)."""
 
 from __future__ import annotations
 
@@ -16,12 +16,19 @@ from metalk8s_expand.expansion.queue.worker import QueueWorker
 
 
 def request(ctx: CommandContext, node: object, retry: bool = False) -> Result:
-    """Queue a request to add a node. Raises SettingsError unless the node is declared."""
+    """Queue a request to add a node. Raises SettingsError unless the pillar declares the node.
+
+    ``retry=True`` resets the count of failed attempts if the node is already queued.
+    """
     return dict(submit_request(ctx.cluster.kube, ctx.settings, node, retry is True, ctx.clock))
 
 
 def work(ctx: CommandContext) -> Result:
-    """Add the nodes whose requests are due. Return the report and the remaining requests."""
+    """Add the queued nodes to the cluster, and return the report and the remaining requests.
+
+    A request that has failed before is skipped until its retry delay has passed, or for good once
+    it has used all its attempts.
+    """
 
     def expand_nodes(names: Sequence[str], wait_s: float, select_plan: SelectPlan) -> Result:
         options = ExpandOptions(skip_failed=True, wait_s=wait_s)

@@ -1,4 +1,7 @@
-"""Detect a master configuration that loses requests or never processes them."""
+"""Detect a Salt master configuration that loses requests to add nodes, or never processes them.
+
+A reactor SLS stores each request in a queue, and a scheduled ``metalk8s_expand.work`` processes it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,11 @@ MAX_PICKUP_DELAY_S = 600.0
 
 
 def find_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list[str]:
-    """Return messages for missing reactor SLS files, and for overdue requests never attempted."""
+    """Return a message for each sign that the master does not handle events that request a node.
+
+    Either the reactor SLS file that the master is configured with is missing, or a queued request
+    has waited ten minutes without any attempt.
+    """
     problems = []
     for path, saltenv in sorted(_find_reactor_files(opts)):
         try:

@@ -1,4 +1,4 @@
-"""Render the result of the queue worker."""
+"""Render the result of ``metalk8s_expand.work``, which adds the queued nodes to the cluster."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from metalk8s_expand.runs.reports.render import render_report
 
 
 def render_requests(result: WorkerResult) -> list[Block]:
-    """Render the report of the worker's expansion, followed by the requests that remain."""
+    """Render the report of the run that added queued nodes, and the requests that remain."""
     blocks = render_report(result["report"]) if result["report"] else []
     if result["locked"]:
         message = f"Another run is active, so the requests stay queued: {result['locked']}"

@@ -1,4 +1,6 @@
-"""Define the requests in the queue, how they are stored, and when the worker retries them.
+"""Define the queued requests to add nodes, how they are stored, and when they are retried.
+
+A Salt event creates a request, and the worker (the runner function ``work``) processes it.
 
 An event can only request a node that the pillar declares; none of its other data is stored. Each
 request is one ConfigMap entry under the node's name, so duplicate events collapse into one
@@ -23,7 +25,7 @@ from metalk8s_expand.runs.journal_record import parse_timestamp
 # The ConfigMap that stores the queue.
 NAMESPACE = SYSTEM_NAMESPACE
 CONFIG_MAP_NAME = "metalk8s-expand-queue"
-# After this many attempts, a request is parked until an operator retries it.
+# After this many attempts, a request is "parked": it is ignored until an operator retries it.
 MAX_ATTEMPTS = 5
 # Retries back off for 1, 2, 4 and 8 minutes, because a host may still be booting.
 INITIAL_BACKOFF_S = 60.0
@@ -62,7 +64,7 @@ class Request:
 
     @property
     def is_parked(self) -> bool:
-        """Whether the worker has given up on the request until an operator retries it."""
+        """Whether the request has used all its attempts, and waits for an operator to retry it."""
         return self.attempts >= MAX_ATTEMPTS
 
     @property
@@ -74,16 +76,20 @@ class Request:
         return self.last + backoff_s
 
     def is_due(self, now: float) -> bool:
-        """Return whether the worker should attempt the request now."""
+        """Return whether to attempt the request now: it is new, or its retry delay has passed.
+
+        A request that has used all its attempts is never due.
+        """
         if self.is_parked:
             return False
         was_clock_set_back = now < self.last
         return self.attempts == 0 or now >= self.due_at or was_clock_set_back
 
     def start_attempt(self, now: float) -> Request:
-        """Return a copy with one more attempt.
+        """Return a copy that counts one more attempt, and marks that attempt as in progress.
 
-        The worker stores this before it starts, so that attempts which crash it also count.
+        The copy is stored before the node is deployed, so that an attempt also counts if the
+        process crashes.
         """
         return replace(self, attempts=self.attempts + 1, last=now, error=ATTEMPT_IN_PROGRESS)
 
@@ -172,7 +178,7 @@ def serialize_requests(requests: Mapping[str, Request]) -> dict[str, str]:
 
 
 def format_requests(requests: Iterable[RequestData]) -> MessageList:
-    """Describe the state of each request, below a title."""
+    """Return a titled list with one line per queued request: its node, attempts and last error."""
     messages = [
         label_with_node("request-queued", request["node"], _describe_status(request))
         for request in requests

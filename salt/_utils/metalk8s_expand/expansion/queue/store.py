@@ -91,7 +91,10 @@ def store_request(kube: Kube, node: str, retry: bool = False, *, clock: Clock) -
 def submit_request(
     kube: Kube, load_settings: Callable[[], Settings], node: object, retry: bool, clock: Clock
 ) -> SubmissionData:
-    """Validate and store a request. Raises SettingsError unless it names a declared node."""
+    """Validate a node name from a Salt event, and queue a request to add that node.
+
+    Raises SettingsError if the name is invalid, or is neither queued nor declared in the pillar.
+    """
     name = parse_node_name(node)
     # Check the queue first, so that duplicate events do not each render the pillar.
     if name not in read_requests(kube) and name not in load_settings().nodes:

@@ -1,4 +1,8 @@
-"""Process the stored requests, one expansion at a time."""
+"""Process the queue of requests to add nodes, one expansion at a time.
+
+"Worker" here means this queue consumer, not a Kubernetes worker node. A request is due if it is
+new, or if its retry delay has passed and it has attempts left.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,10 @@ class WorkerResult(TypedDict):
 
 @dataclass
 class QueueWorker:
-    """Adds the nodes of the queued requests that are due. Use one instance for each pass."""
+    """Adds the nodes whose queued requests are new or ready to be retried.
+
+    Use a new instance for each call of ``process``.
+    """
 
     kube: Kube
     leases: LeaseClient
@@ -66,9 +73,11 @@ class QueueWorker:
     _attempted: list[str] = field(default_factory=list, init=False)
 
     def process(self) -> WorkerResult:
-        """Run one expansion for all requests that are due.
+        """Add all queued nodes that are new or ready to be retried, in a single expansion.
 
-        A node's error is stored in its request. An error of the whole expansion is also raised.
+        Requests are removed once their node needs nothing more or is no longer in the pillar. A
+        node's error is stored in its request. An error of the whole expansion is stored and also
+        raised. If another run holds the lock, the result says so and the requests stay queued.
         """
         requests = read_requests(self.kube)
         if not requests:
@@ -138,10 +147,11 @@ class QueueWorker:
         return 0.0
 
     def _exclude_blocked_nodes(self, plan: Plan) -> Plan:
-        """Record an attempt for each node, and return the part of the plan to run.
+        """Count an attempt in each node's request, and return the plan without its rejected nodes.
 
-        This is called while the run holds the lock. Rejected nodes are left out, so that they do
-        not hold up the others.
+        This is called while the run holds the lock. Nodes that planning has rejected are left out
+        so that they do not hold up the others, and the reason is stored in their requests. The
+        requests of nodes that need nothing are removed.
         """
         self._remove(plan.unchanged)
         blockers = {node_plan.name: node_plan.blocker or "" for node_plan in plan.rejected}
