@@ -25,8 +25,9 @@ def restart_all(
 ) -> Task:
     """Restart the running controller managers one at a time; yield while waiting for one.
 
-    ``before_restart`` is called with the name of each master, and may raise to abort. If one does
-    not become Ready again, DeployError is raised and the remaining ones are not restarted.
+    ``before_restart`` is called with the name of each master, and may raise to abort. If a
+    controller manager does not become Ready again, DeployError is raised and the remaining ones are
+    not restarted.
     """
     for master in map(get_name, cluster.kube.nodes(roles.format_label_key(roles.MASTER))):
         restart_count = _count_restarts_if_ready(cluster.kube, master)

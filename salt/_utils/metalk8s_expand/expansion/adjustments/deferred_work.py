@@ -1,8 +1,8 @@
 """Check DaemonSet Pods and restart CoreDNS after MetalK8s has deployed nodes.
 
 A run skips the disruptive states of MetalK8s's ``deploy_node``, and this module does their work
-afterwards. The journal records that work before the deployment starts, so that a later run can
-finish it if this one is interrupted.
+afterwards, as "deferred work". The journal (the ConfigMap that records a run's progress) lists that
+work before the deployment starts, so that a later run can finish it if this one is interrupted.
 """
 
 from __future__ import annotations
@@ -37,10 +37,11 @@ API_TIMEOUT_S = 20.0
 
 
 def find_deferred_work(kube: Kube, record: JournalRecord | None) -> dict[str, list[str]]:
-    """Return the deferred work in the journal that can be done now: node names by kind of work.
+    """Return the postponed work that can be done now, such as ``{"restart-coredns": ["node-1"]}``.
 
-    As in MetalK8s's own states, a node's work is due only once the node is deployed and
-    uncordoned. The cleanup of a leftover learner is always due.
+    ``record`` is the content of the journal, the ConfigMap in which runs record their progress. As
+    in MetalK8s's own states, a node's work is due only once the node is deployed and uncordoned.
+    The cleanup of an etcd learner that a run has left behind is always due.
     """
     if record is None:
         return {}
@@ -62,7 +63,11 @@ def _is_in_service(node_obj: NodeObject | None) -> bool:
 
 @dataclass
 class DeferredWorkRunner:
-    """Carries out deferred work, and removes it from the journal when it is done."""
+    """Does the work that replaces the disruptive states skipped in MetalK8s's deployment.
+
+    It verifies DaemonSet Pods and restarts CoreDNS. Finished work is removed from the journal, the
+    ConfigMap that records a run's progress.
+    """
 
     run: RunContext
     # The notes of the run's report, which this class appends to.
@@ -108,7 +113,7 @@ class DeferredWorkRunner:
         run.journal.clear_deferred_work(RESTART_COREDNS, names)
 
     def forget_deleted_nodes(self) -> None:
-        """Drop the work for nodes that were rolled back or removed."""
+        """Remove the postponed work of nodes whose Node no longer exists from the run's journal."""
         journal = self.run.journal
         for name, kinds in journal.record.deferred.items():
             if self.run.cluster.kube.node(name) is None:
@@ -128,6 +133,10 @@ class DeferredWorkRunner:
         yield from poll_problems(wait, lambda: self._find_problems(name), self.run.clock)
 
     def _find_problems(self, name: str) -> list[str]:
+        """Return a message for each kube-system DaemonSet whose Pod is missing on this node.
+
+        If RBAC forbids listing DaemonSets, this adds a note to the report and returns no problems.
+        """
         kube = self.run.cluster.kube
         try:
             all_daemon_sets = kube.daemon_sets(SYSTEM_NAMESPACE)

@@ -1,4 +1,8 @@
-"""Render MetalK8s's deployment for the nodes of a plan, and add the safe adjustments to it."""
+"""Render MetalK8s's ``deploy_node`` SLS to decide which of its disruptions a run can avoid.
+
+The possible adjustments are to skip the state that kills the controller managers, to postpone the
+restart of CoreDNS, and to add the etcd member as a learner first.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,10 @@ UNRECOGNIZED_STATES = "its states do not match any MetalK8s version that this re
 
 @dataclass(frozen=True)
 class Inspection:
-    """Which adjustments the deployment allows, for one version and one set of roles."""
+    """Which disruptions of MetalK8s's deployment can be avoided, according to its rendered SLS.
+
+    The result holds for all nodes that have the same version and roles.
+    """
 
     # The IDs of the states that can be skipped.
     skipped: tuple[str, ...] = ()
@@ -47,12 +54,17 @@ class Inspection:
     restarts_dns: bool = False
     # Why the remaining disruptions cannot be avoided.
     reason: str = UNRECOGNIZED_STATES
-    # Whether a fault on the master prevented the inspection, so that a retry may give more.
+    # Whether a fault on the master prevented rendering the SLS, so that a retry may succeed.
     has_failed: bool = False
 
 
 def add_adjustments(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
-    """Return the plan with each node's adjustments, and warnings about remaining disruptions."""
+    """Return the plan, with how to make MetalK8s's deployment of each node less disruptive.
+
+    Each node's plan gets the states to skip or postpone, and how the node joins etcd. Disruptions
+    that cannot be avoided become warnings. A node that needs a new etcd member is rejected if a
+    fault on the master prevents rendering its SLS.
+    """
     nodes = [node_plan.node for node_plan in list_metalk8s_deployments(cluster, plan)]
     if not nodes:
         return plan
@@ -96,7 +108,10 @@ def _choose_etcd_join(
 def _inspect_nodes(
     cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
 ) -> dict[str, Inspection]:
-    """Return each node's inspection. Nodes with the same version and roles share one."""
+    """Return which disruptions of MetalK8s's deployment can be avoided, by node name.
+
+    The SLS is only inspected once for all nodes that have the same version and roles.
+    """
     if not settings.adjust_deployment:
         log.debug("not adjusting the deployment: %s", SETTING_IS_OFF)
         return {
@@ -116,6 +131,10 @@ def _inspect_nodes(
 
 
 def _inspect_node(cluster: ClusterContext, node: NodeSpec) -> Inspection:
+    """Render MetalK8s's deployment for this node, and return which disruptions can be avoided.
+
+    If the SLS cannot be read or rendered, the result allows no changes to it and says why.
+    """
     environment = saltenv.format_saltenv(node.version)
     pillar = {
         "orchestrate": {"node_name": node.name},

@@ -1,11 +1,12 @@
 """Let a node that MetalK8s deploys join etcd as a learner.
 
-MetalK8s adds a voter before its etcd runs, which costs a cluster of one member its quorum. It adds
-nothing if the peer URL is already a member, and then waits five minutes for that member to become
-healthy. So the run adds a learner first, and promotes it while the deployment runs.
+MetalK8s adds a new member as a voter before that member is running, so a single-member cluster
+loses its quorum. It adds nothing if the peer URL is already a member, and then waits five minutes
+for that member to become healthy. So the run adds a learner first, and promotes it while the
+deployment runs.
 
 Two things must not happen. A learner must not be removed while its deployment runs, because
-MetalK8s would then add the voter. And MetalK8s must not add a voter next to a learner that has not
+MetalK8s would then add the voter. And MetalK8s must not add a voter while another learner has not
 started: it leaves that learner out of the voter's configuration, which etcd then rejects.
 """
 
@@ -44,7 +45,7 @@ PROMOTION_TIMEOUT_S = 30.0
 
 
 class Learner:
-    """The learner of one node, from its addition until it is a voter or has been removed."""
+    """Manages one node's etcd learner: adds it, and then promotes it to a voter or removes it."""
 
     def __init__(
         self, run: RunContext, name: str, peer_url: str, other_addresses: Collection[str] = ()
@@ -67,11 +68,11 @@ class Learner:
         self._reasons: Sequence[str] = ()
 
     def find_member(self) -> Member | None:
-        """Return the member at this peer URL, without its health."""
+        """Return the etcd member at this node's peer URL, or None. Its health is not queried."""
         return find_by_peer_url(self._etcd.list_members(), self._peer_url)
 
     def wait_for_guard(self) -> Task:
-        """Wait until the quorum guard allows adding this member. Raises QuorumError on timeout."""
+        """Wait until etcd can add this member without risk to its quorum, or raise QuorumError."""
 
         def find_problems() -> list[str]:
             return quorum.find_add_problems(self._etcd.members(), self._name, self._peer_url)
@@ -79,7 +80,12 @@ class Learner:
         yield from poll_problems(self._build_add_wait(), find_problems, self._run.clock)
 
     def add(self) -> Task:
-        """Add the learner. Raises QuorumError if the guard or etcd keeps rejecting it."""
+        """Add the node to etcd as a learner, and retry while that is unsafe or etcd rejects it.
+
+        The learner is first recorded in the journal (the ConfigMap that records a run's progress),
+        so that a later run can clean it up. Raises QuorumError on timeout, and PreflightError if
+        MetalK8s has chosen another of the host's addresses than the one in the peer URL.
+        """
         run = self._run
         if address := self._find_other_address_in_use():
             raise PreflightError(
@@ -92,7 +98,11 @@ class Learner:
         run.progress(self._name, PROGRESS_LABEL, "added as a learner")
 
     def promote_if_ready(self) -> None:
-        """Promote the learner if it has caught up. This is rate-limited and never raises."""
+        """Promote the learner if it has caught up. This is rate-limited and never raises.
+
+        A learner that has not started is removed instead if MetalK8s turns out to deploy the node
+        at another address.
+        """
         now = self._run.clock.monotonic()
         if self.is_voter or self._is_removed or now < self._next_attempt:
             return
@@ -132,8 +142,8 @@ class Learner:
     def promote_or_remove(self) -> Generator[object, None, str | None]:
         """Promote the learner if it has started and catches up, and remove it otherwise.
 
-        No deployment of the node may be running. Return what was done, or None if there is no
-        learner. Raises QuorumError if the guard rejects the removal.
+        No deployment of the node may be running. Return a description of what was done, or None if
+        there is no learner. Raises QuorumError if the removal would be unsafe for etcd's quorum.
         """
         member = self.find_member()
         if member is None or not member.learner:
@@ -172,7 +182,8 @@ class Learner:
             return Pending((error.summary,))
 
     def _try_to_promote(self) -> bool | Pending:
-        # Check with a single request whether it has started, since the guard queries every member.
+        # First check with a single request whether the learner has started, because the safety
+        # checks in ``try_promote`` query every member.
         member = self.find_member()
         if member is None or member.name:
             return try_promote(self._etcd, self._peer_url, self._run.lock.check)
@@ -209,13 +220,19 @@ class Learner:
 
 
 class InheritedLearners:
-    """The learners of an interrupted run, whose deployments may still be waiting for them."""
+    """Promotes the etcd learners of an interrupted run, while the current run waits to start.
+
+    The interrupted run's Salt jobs may still be running, and cannot succeed without the promotion.
+    """
 
     def __init__(self) -> None:
         self._learners: dict[str, Learner] = {}
 
     def promote_if_ready(self, run: RunContext) -> None:
-        """Promote those that have caught up. This is rate-limited and never raises."""
+        """Promote each etcd learner that an earlier run has recorded, if it has caught up.
+
+        This is rate-limited and never raises.
+        """
         for name, peer_url in run.journal.record.learners.items():
             try:
                 if name not in self._learners:

@@ -24,7 +24,11 @@ DEFERRED_WORK_DESCRIPTIONS = {
 def render_adjustments(
     nodes: Sequence[NodePlanData], deferred_work: Mapping[str, Sequence[str]]
 ) -> list[Block]:
-    """Render the adjustments and the unfinished deferred work, each with the nodes it affects."""
+    """Render two plan sections: changes to MetalK8s's deployment, and work left by earlier runs.
+
+    Each line names the nodes that it affects. ``deferred_work`` has node names by kind of work,
+    such as a restart of CoreDNS. An empty section is omitted.
+    """
     nodes_by_adjustment: dict[str, list[str]] = {}
     for node in nodes:
         # Plans from release 0.1.0 do not have this key.

@@ -1,8 +1,9 @@
 """Decide from the rendered SLS how MetalK8s's deployment can run without disrupting the cluster.
 
 The deployment ends by killing every controller manager, restarts CoreDNS for each infra node, and
-adds an etcd member as a voter before that member is running. Each of these is adjusted only if this
-module recognizes the rendered states. Anything else runs unmodified.
+adds an etcd member as a voter before that member is running. A run avoids this by skipping the
+kill, restarting CoreDNS once at its end, and adding a learner first. Each of these adjustments is
+made only if this module recognizes the rendered states. Anything else runs unmodified.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ CONTROLLER_MANAGER = "kube-controller-manager"
 # An SLS that contains none of these has nothing to adjust, so it need not be rendered.
 KEYWORDS = (CONTROLLER_MANAGER, RESTART_COREDNS_STATE, REGISTER_ETCD_SLS)
 
-# The kinds of deferred work, which replace the two excluded states. The journal stores them.
+# The kinds of deferred work: what a run does later instead of the kill state and the CoreDNS
+# restart state. These values are stored in the journal, the ConfigMap that records a run's
+# progress.
 VERIFY_DAEMON_SETS = "verify-daemon-sets"
 RESTART_COREDNS = "restart-coredns"
 # A plan also lists this as deferred work if an earlier run has left a learner behind.
@@ -47,7 +50,11 @@ class EtcdJoin(StrEnum):
 
 @dataclass(frozen=True)
 class Adjustments:
-    """How one node's deployment differs from running ``deploy_node`` by hand."""
+    """How a run modifies MetalK8s's ``deploy_node`` orchestration for one node.
+
+    To protect the running cluster, it may exclude disruptive states and add the etcd member as a
+    learner first.
+    """
 
     # IDs of the states that do not run at all.
     skipped: tuple[str, ...] = ()
@@ -63,7 +70,7 @@ class Adjustments:
 
     @property
     def deferred_work(self) -> tuple[str, ...]:
-        """The kinds of work that the run has to do in place of the excluded states."""
+        """The follow-up work that replaces the excluded states, such as ``"restart-coredns"``."""
         replacements = {
             KILL_CONTROLLER_MANAGER_STATE: VERIFY_DAEMON_SETS,
             RESTART_COREDNS_STATE: RESTART_COREDNS,
@@ -89,7 +96,10 @@ def mentions_controller_manager(states: States) -> bool:
 
 
 def can_skip_kill(states: States) -> bool:
-    """Return whether the kill state only kills the controller managers, and has no dependents."""
+    """Return whether MetalK8s's state that kills the controller managers can safely be excluded.
+
+    It can if it does nothing else, and no other state depends on it.
+    """
     arguments = _get_call_arguments(states.get(KILL_CONTROLLER_MANAGER_STATE), "salt.function")
     if arguments is None or arguments.get("name") != "ps.pkill":
         return False
@@ -99,7 +109,10 @@ def can_skip_kill(states: States) -> bool:
 
 
 def can_defer_dns_restart(states: States) -> bool:
-    """Return whether the restart state only restarts CoreDNS, and has no dependents."""
+    """Return whether MetalK8s's state that restarts CoreDNS can be postponed to the end of the run.
+
+    It can if it does nothing else, and no other state depends on it.
+    """
     arguments = _get_call_arguments(states.get(RESTART_COREDNS_STATE), "module.run")
     if arguments is None:
         return False
@@ -114,10 +127,11 @@ def can_defer_dns_restart(states: States) -> bool:
 
 
 def accepts_learner(states: States, registration: States, peer_url: str) -> bool:
-    """Return whether MetalK8s's etcd registration accepts an existing learner at this peer URL.
+    """Return whether MetalK8s's deployment works if etcd already has a learner at this peer URL.
 
-    ``registration`` is the rendered ``REGISTER_ETCD_SLS``. It must ensure that the URL is in the
-    member list, which a learner satisfies, and then wait for the member to become healthy.
+    ``states`` is the rendered ``deploy_node``, and ``registration`` is the rendered SLS that it
+    calls to add the etcd member. That SLS must only ensure that the URL is in the member list,
+    which a learner satisfies, and then wait for the member to become healthy.
     """
     call = _get_call_arguments(states.get(REGISTER_ETCD_STATE), "salt.runner")
     if call is None or call.get("mods") != [REGISTER_ETCD_SLS] or len(registration) != 2:
@@ -159,7 +173,7 @@ def _merge_arguments(arguments: object) -> dict[str, Any]:
 
 
 def _is_requisite(states: States, state_id: str, name: str) -> bool:
-    """Return whether any state may depend on this one.
+    """Return whether any of ``states`` may depend on the state with this ID and name.
 
     Salt fails a state whose requisite is excluded. A requisite refers to a state by its ID or its
     name, and may be a glob.

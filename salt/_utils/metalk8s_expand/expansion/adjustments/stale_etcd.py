@@ -1,7 +1,8 @@
 """Clear the etcd Pod and data that a failed deployment has left, before adding a new member.
 
-Without a member, that Pod has been crash-looping, so the kubelet would wait up to five minutes to
-restart it. The data of a removed member would keep the new one from starting at all.
+While the node was not a member of the etcd cluster, that Pod has been crash-looping, so the kubelet
+would wait up to five minutes to restart it. The data of a removed member would keep the new one
+from starting at all.
 """
 
 from __future__ import annotations
@@ -33,16 +34,20 @@ ETCD_PATHS = ("/etc/kubernetes/manifests", clear_etcd.DATA_DIRECTORY)
 
 
 def may_have_leftovers(facts: HostFacts) -> bool:
-    """Return whether the host may have an etcd Pod or its data, according to the preflight."""
+    """Return whether an earlier deployment may have left an etcd manifest or data on the host.
+
+    ``facts`` is what the preflight checks collected from the host. If the files could not be
+    checked, the result is True.
+    """
     leftovers = facts.get("leftovers")
     return leftovers is None or any(path.startswith(ETCD_PATHS) for path in leftovers)
 
 
 def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
-    """Stop the host's etcd and move its data aside, unless the node has an etcd member.
+    """Stop the host's etcd and move its data aside over SSH, unless the node has an etcd member.
 
-    Raises QuorumError if the guard would reject the new member, DeployError if the host cannot be
-    cleared, and UnreachableError if it cannot be reached.
+    Raises QuorumError if a new member could not safely be added afterwards, DeployError if the host
+    cannot be cleared, and UnreachableError if it cannot be reached.
     """
     etcd = run.cluster.access().etcd
     peer_url = etcd_members.format_peer_url(node.address)
