@@ -24,7 +24,7 @@ MIN_DATABASE_BYTES = 100 * 2**20
 
 
 class BackgroundSnapshot:
-    """A snapshot that a child process is taking."""
+    """An etcd snapshot that a child process is taking while the run continues."""
 
     def __init__(self, run: RunContext, child: ChildCall[SnapshotReport], timeout_s: float) -> None:
         self._run = run
@@ -52,7 +52,10 @@ class BackgroundSnapshot:
 
 
 def start(run: RunContext, settings: Settings, plan: Plan) -> BackgroundSnapshot | None:
-    """Start a background snapshot, or return None if that would save no time.
+    """Start an etcd snapshot in a child process, or return None if that would save no time.
+
+    None is returned if snapshots are disabled, the database is small, or the run has nothing else
+    to do in the meantime.
 
     Raises PreflightError if the snapshot cannot be stored, so that the run changes nothing.
     """

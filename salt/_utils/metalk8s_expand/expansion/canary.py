@@ -1,6 +1,8 @@
-"""Add one node first if a batch could cut the existing nodes off from the Pod network.
+"""Deploy one node (the canary) first, to test the Pod network before many more nodes join.
 
-``nodes/pod_network.py`` explains the risk.
+MetalK8s evicts the workloads of any node that can reach Pods on fewer than half of the other nodes.
+If many new nodes joined with a broken network, the existing nodes would be that minority.
+``nodes/pod_network.py`` has the details.
 """
 
 from __future__ import annotations
@@ -27,13 +29,17 @@ POLL_INTERVAL_S = 3.0
 
 
 def deploy_nodes(expansion: Expansion, plan: Plan) -> None:
-    """Deploy the plan's nodes. If it has a canary, one new node must succeed before the rest."""
+    """Deploy the plan's nodes, starting with a single new node if ``plan.canary`` is set.
+
+    That node tests the Pod network. The other new nodes are only deployed once it has joined and
+    every Ready node reports a working Pod network.
+    """
     if plan.canary is None:
         schedule(expansion, plan)
         return
     control_plane = ControlPlaneProgress()
-    # Nodes that have already joined go first. They cannot shift the majority, and the Pod network
-    # may depend on their repair.
+    # Nodes that have already joined go first. They do not add to the number of nodes that could
+    # outnumber the existing ones, and the Pod network may depend on their repair.
     schedule(expansion, plan.without(plan.new_nodes), control_plane)
 
     remaining = list(plan.new_nodes)
@@ -51,12 +57,17 @@ def deploy_nodes(expansion: Expansion, plan: Plan) -> None:
         log.debug("deploying %s as the canary for %d more nodes", name, len(remaining))
         schedule(expansion, plan.only([name]), control_plane, streak)
         has_canary_joined = name in expansion.finished
-    # After a successful canary, start a new streak: the other hosts may still share a fault.
+    # After a successful canary, count identical failures afresh: the other hosts may still share a
+    # fault.
     schedule(expansion, plan.only(remaining), control_plane, None if has_canary_joined else streak)
 
 
 def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:
-    """Wait until every Ready node reports a working Pod network. Return an error on failure."""
+    """Wait until every Ready node reports a working Pod network. Return an error on failure.
+
+    The error is returned, not raised. None means that the network works, or that the operator has
+    requested a stop.
+    """
     run = expansion.run
     has_announced_wait = False
 
@@ -102,7 +113,10 @@ def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:
 
 
 def _hold_back(expansion: Expansion, names: list[str], error: ExpandError) -> None:
-    """Fail the first of these nodes with the error, and skip the others."""
+    """Record that these nodes are not added, because the Pod network is not known to work.
+
+    The first node gets ``error``. The others are marked as skipped, with a reference to the first.
+    """
     first, *others = names
     message = f"the Pod network is not confirmed; not adding {format_first_names(names)}"
     expansion.run.progress("", PROGRESS_LABEL, message)

@@ -1,4 +1,8 @@
-"""Implement ``plan``, ``expand`` and ``add_node``. Read ``expand`` for the phases of a run."""
+"""Implement the runner functions ``plan``, ``expand`` and ``add_node``.
+
+They compare the cluster with the declaration (the node list in the pillar), and add or repair nodes
+until the two match. Read ``expand`` for the phases of a run.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +37,9 @@ NO_TERMINAL_HINT = (
 
 
 def plan(ctx: CommandContext, request: ExpandRequest, preflight: bool = False) -> Result:
-    """Return the plan, with the first error that would stop ``expand`` from running it.
+    """Return what ``expand`` would do, and the first error that would stop it from starting.
 
-    With ``preflight``, the hosts are checked too.
+    The cluster is not changed. With ``preflight``, the hosts are also checked over SSH.
     """
     arguments.validate_flags(preflight=preflight)
     preview = preview_expansion(ctx, request, ExpandOptions(), preflight)
@@ -45,11 +49,12 @@ def plan(ctx: CommandContext, request: ExpandRequest, preflight: bool = False) -
 def expand_or_preview(
     ctx: CommandContext, request: ExpandRequest, options: ExpandOptions
 ) -> Result:
-    """Run the expansion, or only preview it if ``dry_run`` is set, and render the result.
+    """Run the expansion, or only preview it if ``options.dry_run`` is set, and render the result.
 
-    With ``confirm``, the operator is prompted before the run waits for the lock, unless there is
-    nothing to do. That raises SettingsError if there is no terminal, the plan's error if it cannot
-    run, and StoppedError if the operator declines.
+    With ``options.confirm``, the operator is shown the plan and prompted before the run waits for
+    the lock, unless there is nothing to do. In that mode, this raises SettingsError if there is no
+    terminal, StoppedError if the operator declines, and any error that would stop the plan from
+    running.
     """
     if options.dry_run:
         preview = preview_expansion(ctx, request, options, preflight=True)
@@ -73,8 +78,9 @@ def expand(
 ) -> Result:
     """Bring the requested nodes into the cluster, and return the report of the run.
 
-    ``select_plan`` can narrow the plan down; it is called while the run holds the lock. An error
-    before the first change is raised. Later errors are listed in the report.
+    The run holds a cluster-wide lock (a Lease). ``select_plan``, if given, is called under that
+    lock with the computed plan, and returns the part of it to run. An error before the first change
+    is raised. Later errors are listed in the report.
     """
     request = apply_saved_plan(ctx, request, options.digest)
     settings, names = ctx.resolve(request)
@@ -98,7 +104,8 @@ def expand(
                 ctx, request, options, settings, names, raise_if_error, run, select_plan
             )
             for name in plan.late_successes:
-                # Record the result now, because the master's job cache expires after a day.
+                # This node's deployment succeeded after the run that started it had exited. Record
+                # that in the journal now, because the master's job cache expires after a day.
                 run.journal.clear_unfinished(name)
             state_before = read_cluster_state(run.cluster)
             expansion = Expansion.create(run, settings)

@@ -1,4 +1,9 @@
-"""Complete a run after the steps of all nodes: clean up, do deferred work and verify the result."""
+"""Complete a run after the steps of all nodes: clean up, do deferred work and verify the result.
+
+Deferred work replaces the disruptive states that the run skips in MetalK8s's deployment. For
+example, CoreDNS is restarted once instead of once per node. The journal (the ConfigMap that records
+a run's progress) lists that work, and any etcd learners that have not been promoted yet.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,11 @@ def finish_run(
     already_unready: Collection[str],
     check_cluster: Callable[[], list[str]],
 ) -> list[str]:
-    """Run everything that follows the nodes' steps, and return cluster-wide problems.
+    """Clean up and check the cluster after all nodes' steps, and return cluster-wide problems.
+
+    This promotes or removes remaining etcd learners, does postponed work such as restarting
+    CoreDNS, updates the nodes' API proxies, waits for unhealthy nodes and Pods, and calls
+    ``check_cluster``.
 
     ``already_unready`` names the Pods that were not Ready before the run. The cluster has been
     changed by now, so errors become notes in the report instead of being raised.
@@ -76,7 +85,10 @@ def finish_run(
 
 
 def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
-    """Mark the nodes in ``plan.waiting`` as failed, since their recovery was not verified."""
+    """Record an error for each unhealthy node whose recovery the run was supposed to wait for.
+
+    This is called if that wait itself failed, so that the state of these nodes is unknown.
+    """
     for node_plan in plan.waiting:
         name = node_plan.name
         if name in expansion.errors or skip_if_stopped(expansion, name):
@@ -92,9 +104,10 @@ def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
 
 
 def clean_up_learners(expansion: Expansion) -> None:
-    """Promote or remove every learner in the journal whose deployment is no longer running.
+    """Promote or remove the etcd learners that this run or an earlier one has left behind.
 
-    etcd accepts no new member while it has a learner. Errors become notes in the report.
+    etcd accepts no new member while it has a learner. A learner is left alone if its node's
+    deployment is still running. Errors become notes in the report.
     """
     run = expansion.run
 
@@ -114,7 +127,11 @@ def clean_up_learners(expansion: Expansion) -> None:
 
 
 def do_deferred_work(expansion: Expansion) -> list[str]:
-    """Do the deferred work of this run and of earlier ones, and return the problems."""
+    """Do the work that replaces the states skipped in MetalK8s's deployment; return any problems.
+
+    This verifies that new nodes have their DaemonSet Pods, and restarts CoreDNS once for all new
+    infra nodes. It includes the work that earlier runs left unfinished.
+    """
     run = expansion.run
     if not run.journal.record.deferred:
         return []
@@ -138,7 +155,10 @@ def do_deferred_work(expansion: Expansion) -> list[str]:
 
 @contextmanager
 def _collect_failure(description: str, problems: list[str]) -> Iterator[None]:
-    """Append an error in the block to ``problems``, unless the error has to end the run."""
+    """Catch an ExpandError from the ``with`` block, and append its message to ``problems``.
+
+    StoppedError and LockedError are not caught, because they have to end the run.
+    """
     try:
         yield
     except (StoppedError, LockedError):
@@ -148,10 +168,11 @@ def _collect_failure(description: str, problems: list[str]) -> Iterator[None]:
 
 
 def update_stale_proxies(expansion: Expansion) -> list[str]:
-    """Update the API proxies that do not list every API server. Return notes for the report.
+    """Update each node's local API proxy if it lacks an API server. Return notes for the report.
 
-    The standalone deployment updates proxies itself, so only those that an earlier run could not
-    reach are left. Minions that did not respond in this run are skipped, to avoid another timeout.
+    MetalK8s's proxies are restarted for this. Without MetalK8s, the deployment updates the proxies
+    itself, so only those that an earlier run could not reach are left. Among those, minions that
+    did not respond in this run are skipped, to avoid another timeout.
     """
     run = expansion.run
     if run.stop_requested():

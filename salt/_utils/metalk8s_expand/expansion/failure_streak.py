@@ -1,4 +1,4 @@
-"""Stop a batch whose first deployments all fail for the same reason.
+"""Stop deploying workers if the first few deployments all fail for the same reason.
 
 The cause is then usually in the cluster or the declaration, so continuing would only leave more
 hosts half installed.
@@ -21,9 +21,10 @@ _WORD_WITH_DIGIT = re.compile(r"\w*\d\w*")
 
 
 class FailureStreak:
-    """Counts identical failures at the start of a batch.
+    """Detects that the first worker deployments of a run all fail for the same reason.
 
-    The streak is broken for good once a deployment succeeds or fails for a different reason.
+    After ``MAX_FAILURES`` such failures, the remaining workers are skipped. The detection is turned
+    off for good once a deployment succeeds or fails for a different reason.
     """
 
     def __init__(self) -> None:
@@ -34,13 +35,18 @@ class FailureStreak:
 
     @property
     def has_stopped_batch(self) -> bool:
+        """Whether so many deployments have failed identically that no further one may start."""
         return len(self._failed) >= MAX_FAILURES and not self._running and not self._is_disabled
 
     def wait_for_turn(self, name: str) -> Generator[None, None, str | None]:
-        """Wait until this node may start, then mark it as running. Or return why to skip it.
+        """Yield until the node's deployment may start, then mark it as running and return None.
 
-        During a streak, a node waits until no other deployment is running. Failures can be much
-        faster than successes, so a running deployment may still succeed and end the streak.
+        If too many deployments have failed identically, return the reason for skipping the node
+        instead.
+
+        While all results so far are identical failures, a node waits until no other deployment is
+        running. Failures can be much faster than successes, so a running deployment may still
+        succeed and show that the fault is not a general one.
         """
         while self._failed and self._running and not self._is_disabled:
             yield None
@@ -54,7 +60,7 @@ class FailureStreak:
         return None
 
     def record(self, node: NodeSpec, error: ExpandError | None) -> None:
-        """Record the outcome of a node that was admitted."""
+        """Record the end of a deployment that ``wait_for_turn`` allowed. No error means success."""
         self._running.discard(node.name)
         if error is None or isinstance(error, (StoppedError, LockLostError)):
             self._is_disabled = True

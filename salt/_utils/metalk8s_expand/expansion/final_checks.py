@@ -23,10 +23,11 @@ FINAL_CHECKS_TIMEOUT_S = 900.0
 def run_final_checks(
     expansion: Expansion, plan: Plan, names: Sequence[str] | None, probe: bool
 ) -> list[str]:
-    """Return cluster-wide problems. If ``probe`` is set, also run the smoke test.
+    """Wait for CoreDNS at the end of a run, and return cluster-wide problems.
 
-    Nothing is checked if the run was already stopped. A stop request during the checks raises
-    StoppedError.
+    If ``probe`` is set, a test Pod is also run on each selected worker, and failures are recorded
+    as errors of those nodes. Nothing is checked if the run was already stopped. A stop request
+    during the checks raises StoppedError.
     """
     run = expansion.run
     if run.stop_requested():
@@ -39,7 +40,8 @@ def run_final_checks(
         except StoppedError:
             raise
         except LockedError as error:
-            # Losing the lock is not a cluster problem, but a requested probe must not pass unrun.
+            # Losing the lock is not a cluster problem. But if the operator requested the smoke
+            # test, the run must not look successful without it.
             if probe:
                 return [f"probe=True was not completed: {error.as_problem}"]
             raise

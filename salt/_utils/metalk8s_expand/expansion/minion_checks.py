@@ -63,7 +63,7 @@ def describe_unresponsive_minions(
 
 
 def list_metalk8s_deployments(cluster: ClusterContext, plan: Plan) -> list[NodePlan]:
-    """Return the nodes that the plan deploys with MetalK8s's Salt states."""
+    """Return the plans of the nodes that the run deploys with MetalK8s's own Salt states."""
     return [
         node_plan
         for node_plan in plan.nodes

@@ -1,4 +1,4 @@
-"""Diagnose nodes that are already deployed."""
+"""Check the health of nodes that are already deployed, and decide what would repair them."""
 
 from __future__ import annotations
 
@@ -41,10 +41,11 @@ log = logging.getLogger(__name__)
 def read_unfinished_deployments(
     cluster: ClusterContext, names: Sequence[str]
 ) -> dict[str, LastDeployment]:
-    """Return the deployments of these nodes that the journal records as unfinished.
+    """Return the last deployment of each of these nodes that no run has recorded as successful.
 
-    An orchestration keeps running if its runner is killed, so it may have finished since. Its
-    result is therefore looked up in the master's job cache.
+    The journal (the ConfigMap that records a run's progress) lists these deployments. An
+    orchestration keeps running if its runner is killed, so it may have finished since. Its result
+    is therefore looked up in the master's job cache.
     """
     journal = read_journal(cluster.kube) if names else None
     unfinished_jobs = journal.unfinished if journal else {}
@@ -159,7 +160,11 @@ def _add_host_diagnosis(
     host: HostState,
     members: Sequence[Member] | None,
 ) -> NodeDiagnosis:
-    """Add a reason to deploy the node again or, failing that, a hint for the operator."""
+    """Return ``condition``, extended with what the SSH check of an unhealthy node's host has found.
+
+    If a new deployment would restore what the node has lost, ``deploy_reason`` is set. Otherwise, a
+    node that has problems gets a hint that tells the operator how to repair it.
+    """
     uses_metalk8s = cluster.uses_metalk8s(node.version)
     if deploy_reason := find_redeploy_reason(node, host, members, uses_metalk8s):
         return replace(condition, deploy_reason=deploy_reason)
@@ -186,8 +191,8 @@ def find_component_problems(
 ) -> dict[str, list[str]]:
     """Return the problems of the components that run on each node, by node name.
 
-    Label and taint drift is left out, because registration corrects it. So are problems of the etcd
-    cluster as a whole, which the cluster checks report.
+    Labels and taints that differ from the pillar are left out, because the ``register`` step
+    corrects them. So are problems of the etcd cluster as a whole, which the cluster checks report.
     """
     problems = {}
     for node in nodes:
@@ -206,7 +211,7 @@ def find_interrupted_upgrades(
     node_objects: Mapping[str, NodeObject],
     conditions: Mapping[str, NodeDiagnosis],
 ) -> dict[str, str]:
-    """Return a blocker for each deployed node on which a MetalK8s upgrade was interrupted.
+    """Return an error message, by node name, for each node whose MetalK8s upgrade was interrupted.
 
     Only nodes that the run would deploy, or that MetalK8s has left cordoned, are examined.
     """

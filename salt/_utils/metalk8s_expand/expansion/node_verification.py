@@ -1,4 +1,4 @@
-"""The ``verify`` step: wait until a node is healthy and matches its declaration."""
+"""The ``verify`` step: wait until a node is healthy and matches its entry in the pillar."""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ KILLED_COMPONENTS = ("kube-controller-manager",)
 def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
     """Wait until the node is healthy and its kubelet has renewed its Lease during this run.
 
-    ``KILLED_COMPONENTS`` may still be restarting. The run waits for them once, at its end, so that
-    they do not hold up the next node.
+    Where applicable, this first waits for the node's DaemonSet Pods and its Pod network. Raises
+    DeployError on timeout.
+
+    The controller manager is not checked, because MetalK8s's deployment may just have killed it.
+    The run waits for it once, at the end, so that it does not hold up the next node.
     """
     node_plan = expansion.plans[node.name]
     if VERIFY_DAEMON_SETS in node_plan.adjustments.deferred_work:

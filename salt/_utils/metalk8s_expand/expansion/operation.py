@@ -30,7 +30,10 @@ MINION_LOG = "/var/log/salt/minion on the node"
 
 @dataclass
 class Expansion(Operation):
-    """A running expansion. All sets and mappings are keyed by node name."""
+    """The state and results of one ``expand`` run, shared by the steps of all its nodes.
+
+    All sets and mappings are keyed by node name.
+    """
 
     orchestrations: Orchestrations = field(kw_only=True)
     # Detects whether kubelets have renewed their Leases since the run started.
@@ -41,7 +44,7 @@ class Expansion(Operation):
     prepared: set[str] = field(default_factory=set)
     # Nodes whose last step has succeeded.
     finished: set[str] = field(default_factory=set)
-    # Nodes whose API proxy this run has failed to update.
+    # Nodes whose API proxy (the local proxy to the API servers) this run has failed to update.
     stale_proxies: set[str] = field(default_factory=set)
     # The plans that have been passed to the scheduler so far.
     plans: dict[str, NodePlan] = field(default_factory=dict)
@@ -55,7 +58,12 @@ class Expansion(Operation):
 
     @classmethod
     def create(cls, run: RunContext, settings: Settings) -> Expansion:
-        """Start tracking an expansion, taking over the Nodes that an interrupted run created."""
+        """Return the initial state of an expansion.
+
+        The journal (the ConfigMap that records a run's progress) may list Nodes that an interrupted
+        run created and no kubelet has reported on. They count as created by this run, so that it
+        can delete them if their deployment fails.
+        """
         return cls(
             run,
             settings,
@@ -100,10 +108,11 @@ class Expansion(Operation):
             self.run.journal.node_finished(node.name, error.message)
 
     def record_host_checks(self, plan: Plan, hosts: PreflightResult) -> None:
-        """Add each host's SSH and preflight results to the report, and fire their step events.
+        """Add each host's SSH and preflight results to the report, and send them as Salt events.
 
-        Durations count from the start of the run. An unreachable host gets no preflight event.
-        This also sets ``skipped``, and saves the etcd nodes' facts in ``etcd_host_facts``.
+        Durations count from the start of the run. An unreachable host gets no preflight event. This
+        also sets ``skipped`` to the hosts that failed, and saves the facts that were collected from
+        etcd hosts in ``etcd_host_facts``.
         """
         progress = self.run.progress
         elapsed = progress.elapsed()

@@ -24,7 +24,7 @@ class ExpandOptions:
     skip_failed: bool = False
     # Run a smoke test Pod on each worker at the end.
     probe: bool = False
-    # Run only if the plan's digest starts with this.
+    # Run only if the plan's digest (the hash that ``plan`` prints) starts with this.
     digest: str | None = None
     # How long to wait for the lock.
     wait_s: float = 0.0
@@ -57,7 +57,11 @@ class ExpandOptions:
 
 
 def parse_digest(value: object) -> str | None:
-    """Validate the ``plan`` argument, which is a prefix of a digest or None."""
+    """Validate and return the ``plan=`` argument: the hash of a reviewed plan, or a prefix of it.
+
+    Return None if the argument was not given. Raises SettingsError unless it has 8 to 64 lowercase
+    hexadecimal digits.
+    """
     if value is None:
         return None
     digest = str(value)
@@ -76,8 +80,8 @@ def parse_digest(value: object) -> str | None:
 def format_resume_command(request: ExpandRequest, options: ExpandOptions) -> str:
     """Return the command line that resumes this run with the same options.
 
-    It omits ``plan``, because the run changes the plan, and ``confirm``, which is up to the
-    operator who runs the command.
+    Two options are omitted. ``plan=DIGEST`` would no longer match, because the run changes what is
+    left to do. ``confirm`` is up to the operator who runs the command.
     """
     common_arguments: dict[str, object] = {}
     if request.redeploy:
@@ -87,7 +91,8 @@ def format_resume_command(request: ExpandRequest, options: ExpandOptions) -> str
     if options.wait_s:
         common_arguments["wait_s"] = options.wait_s
 
-    # Only ``expand`` accepts these, and only ``add_node`` accepts an inline declaration.
+    # Only ``expand`` accepts these arguments. Only ``add_node`` accepts ``request.overrides``, the
+    # node's settings given on the command line.
     batch_arguments: dict[str, object] = {}
     if request.max_parallel is not None:
         batch_arguments["max_parallel"] = request.max_parallel

@@ -61,7 +61,8 @@ def run_orchestration(
 
     A minion applies one state job at a time, and rejects a second one before making any change. If
     that happens, for example because of a scheduled highstate, the step waits for the other job and
-    starts again. It also retries once if only the node's unpromoted etcd learner made it fail.
+    starts again. The orchestration is also retried once if it failed only because the node's etcd
+    member was still a learner.
     """
     run = expansion.run
     deadline = run.clock.monotonic() + expansion.settings.deploy_timeout
@@ -104,7 +105,11 @@ def run_orchestration(
 def _start_job(
     expansion: Expansion, node: NodeSpec, step: str, sls: str, options: Mapping[str, object]
 ) -> str:
-    """Record a new job ID in the journal and the report, start the job, and return the ID."""
+    """Start the orchestration as a Salt job, and return the job ID.
+
+    The ID is first recorded in the report and in the journal (the ConfigMap that records a run's
+    progress), so that a later run can find the job.
+    """
     run = expansion.run
     start_time = run.clock.monotonic()
     job = expansion.orchestrations.generate_job_id()
@@ -206,7 +211,10 @@ def _find_conflicting_job(problems: Sequence[str]) -> ConflictingJob | None:
 def _wait_for_conflicting_job(
     expansion: Expansion, node: NodeSpec, step: str, conflict: ConflictingJob, deadline: float
 ) -> Task:
-    """Wait for the other job to finish, and tell the operator which job it is."""
+    """Wait for the unrelated state job that keeps a minion busy, and print which job it is.
+
+    Raises LockedError if it is still running at ``deadline``.
+    """
     run = expansion.run
     minion = conflict.minion
     description = f"job {conflict.job} ({conflict.function}) on {minion}"
@@ -260,9 +268,10 @@ def _record_states(
 def _record_tolerated_failures(
     expansion: Expansion, node: NodeSpec, state: orchestration_result.State
 ) -> None:
-    """Add a note for a state that is allowed to fail on other nodes, and did.
+    """Add a note to the report about a Salt state that succeeded despite failing on other nodes.
 
-    If those nodes missed an update of their API proxy, mark them so that the next run retries it.
+    If that state updates each node's local proxy to the API servers, the nodes on which it failed
+    are also marked as outdated, so that the next run updates their proxies.
     """
     failures = "; ".join(orchestration_result.truncate_failures(state.failures))
     note = f"{state.name!r} failed on other nodes: {failures}"

@@ -1,4 +1,7 @@
-"""The plan of an expansion. ``plan`` prints this object, and ``expand`` executes it.
+"""The plan of an expansion: the ``plan`` command prints it, and ``expand`` executes it.
+
+A plan lists the steps that make each node match its declaration (its entry in the pillar). A node
+that the run cannot add or repair is rejected: it has no steps, and its ``blocker`` says why.
 
 An unhealthy node that is already deployed needs a new deployment, more time, or an operator.
 Deploying drains the node, so it is only planned for the problems that it fixes: an earlier
@@ -56,9 +59,9 @@ class NodePlan:
     hint: str | None = None
     # Whether the blocker is a mistake in the declaration, as opposed to the state of the cluster.
     is_misdeclared: bool = False
-    # Whether the node is deployed only because of ``redeploy=True``.
+    # Whether the node is deployed only because the operator passed ``redeploy=True``.
     is_requested_redeploy: bool = False
-    # How the run modifies MetalK8s's deployment of this node.
+    # Which states of MetalK8s's deployment are skipped or postponed, and how the node joins etcd.
     adjustments: Adjustments = field(default_factory=Adjustments)
 
     @property
@@ -70,12 +73,12 @@ class NodePlan:
 
     @property
     def runnable_steps(self) -> list[Step]:
-        """The steps that the scheduler runs: all but the host checks, which run beforehand."""
+        """The node's steps, except the SSH and preflight checks, which run earlier on all hosts."""
         return [planned.step for planned in self.steps if planned.step.run]
 
     @property
     def is_needed(self) -> bool:
-        """Whether the node belongs in the plan, because it has steps or is rejected."""
+        """Whether to list the node in the plan: it has steps to run, or a reason to be rejected."""
         return bool(self.steps) or self.blocker is not None
 
     @property
@@ -94,7 +97,11 @@ class NodePlan:
 
     @property
     def is_deployed_by_metalk8s(self) -> bool:
-        """Whether the run deploys the node with MetalK8s's states, which have no prepare step."""
+        """Whether the run deploys this node with MetalK8s's own Salt states.
+
+        The alternative is the standalone deployment, which this extension ships for Salt masters
+        without MetalK8s. Only that one has a ``prepare`` step, which is how the two are told apart.
+        """
         return self.has_step(StepName.DEPLOY) and not self.has_step(StepName.PREPARE)
 
     def as_dict(self) -> NodePlanData:
@@ -129,7 +136,8 @@ class Plan:
     unchanged: tuple[str, ...] = ()
     # How many workers are deployed, or control-plane hosts prepared, at a time.
     max_parallel: int = 1
-    # The declared ``max_parallel``, if the master's capacity has lowered it.
+    # The ``max_parallel`` that the operator requested. It is only set if the Salt master cannot run
+    # that many deployments at once, so that the value above was lowered.
     declared_parallel: int | None = None
     # Explains why ``max_parallel`` was lowered, and how to avoid that.
     capacity_warning: str | None = None
@@ -140,9 +148,10 @@ class Plan:
     late_successes: tuple[str, ...] = ()
     # The state of the Pod network, if MetalK8s monitors it and the plan deploys nodes.
     pod_network: PodNetworkStatus | None = None
-    # The value of the ``canary`` setting.
+    # The ``canary`` setting: whether one node may be deployed first to test the Pod network.
     allows_canary: bool = True
-    # The deferred work that earlier runs left unfinished: node names by kind of work.
+    # Follow-up work that earlier runs left unfinished, such as a restart of CoreDNS: node names by
+    # kind of work.
     deferred_work: Mapping[str, Sequence[str]] = field(default_factory=dict)
     # Risks that the run cannot avoid. They are also printed when it starts.
     warnings: tuple[str, ...] = ()
@@ -159,7 +168,7 @@ class Plan:
 
     @property
     def rejected(self) -> tuple[NodePlan, ...]:
-        """The nodes that have a blocker."""
+        """The nodes that the run refuses to change. Each one's ``blocker`` gives the reason."""
         return tuple(plan for plan in self.nodes if plan.blocker is not None)
 
     @property
@@ -179,13 +188,16 @@ class Plan:
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is nothing to change."""
+        """Whether the plan has no node to change or reject, and no work left by earlier runs."""
         has_node_work = any(plan.is_needed and not plan.only_waits for plan in self.nodes)
         return not has_node_work and not self.deferred_work
 
     @property
     def waves(self) -> list[WaveData]:
-        """The order of deployment, as it is shown to the operator."""
+        """The nodes to change in up to two groups ("waves"): control-plane nodes, then workers.
+
+        Each group says how many of its nodes are deployed at a time. This is shown to the operator.
+        """
         control_plane: WaveData = {
             "title": CONTROL_PLANE_WAVE,
             "at_once": 1,
@@ -202,11 +214,12 @@ class Plan:
 
     @property
     def workers_wait(self) -> bool:
-        """Whether the workers wait for the first control-plane node that MetalK8s deploys.
+        """Whether no worker may start until MetalK8s has deployed the first control-plane node.
 
-        Unless the member joins as a learner, MetalK8s adds a voter before its etcd is running. A
-        cluster of two voters has no quorum until then, so the API servers fail, and so would any
-        concurrent deployment. Adding a third voter does not endanger the quorum.
+        Unless the node's etcd member is first added as a learner, MetalK8s adds it as a voter
+        before it is running. If that is the second voter, etcd has no quorum until it starts, so
+        the API servers fail, and so would any concurrent deployment. Adding a third voter does not
+        endanger the quorum. Workers also wait if ``max_parallel`` is 1.
         """
         for plan in self.control_plane:
             joins_as_learner = plan.adjustments.etcd_join == EtcdJoin.LEARNER
@@ -244,9 +257,11 @@ class Plan:
 
     @property
     def new_nodes(self) -> list[str]:
-        """The names of the nodes that join the monitored Pod network, control-plane nodes first.
+        """The names of the nodes to deploy that are not Ready yet, control-plane nodes first.
 
-        This includes nodes whose earlier deployment failed before they became Ready.
+        These nodes are about to join the Pod network. They include nodes whose earlier deployment
+        failed before they became Ready. The list is empty if node-problem-detector does not monitor
+        the Pod network.
         """
         if self.pod_network is None:
             return []
@@ -258,7 +273,12 @@ class Plan:
 
     @property
     def canary(self) -> str | None:
-        """The node that joins alone, and has to reach the existing Pods before others follow."""
+        """The new node to deploy first and alone to test the Pod network, or None.
+
+        One is needed if the new nodes could outnumber the nodes whose Pod network works. If the new
+        nodes then could not reach the existing Pods, MetalK8s would treat the existing nodes as the
+        isolated ones, and evict their workloads.
+        """
         new_nodes = self.new_nodes
         if self.pod_network is None or not self.allows_canary or not new_nodes:
             return None
@@ -268,7 +288,7 @@ class Plan:
 
     @property
     def rejection(self) -> ExpandError | None:
-        """The error to raise if every node of the plan is rejected."""
+        """The error to raise if the run refuses to change every node of the plan, or else None."""
         rejected = self.rejected
         if not rejected or len(rejected) < len(self.nodes):
             return None
@@ -282,7 +302,10 @@ class Plan:
 
     @property
     def digest(self) -> str:
-        """The digest that identifies this plan; ``plan_identity`` explains what it covers."""
+        """A hash of what the plan does. ``expand plan=DIGEST`` runs only a plan that matches it.
+
+        ``plan_identity.py`` explains what the hash covers.
+        """
         return compute_digest(compute_identity(self._serialize_content()))
 
     def differences(self, before: Mapping[str, object]) -> list[str]:
@@ -310,7 +333,11 @@ class Plan:
         }
 
     def reject_nodes(self, blockers: Mapping[str, str], is_misdeclared: bool = False) -> Plan:
-        """Return a copy in which these nodes are rejected. A node keeps an earlier blocker."""
+        """Return a copy in which the nodes in ``blockers`` are rejected, and so have no steps.
+
+        ``blockers`` maps node names to the reason. A node that is already rejected keeps its first
+        reason. ``is_misdeclared`` means that the cause is a mistake in the pillar.
+        """
 
         def reject(plan: NodePlan) -> NodePlan:
             blocker = blockers.get(plan.name)
@@ -321,7 +348,11 @@ class Plan:
         return replace(self, nodes=tuple(reject(plan) for plan in self.nodes))
 
     def limit_concurrency(self, limit: int) -> Plan:
-        """Return a copy whose ``max_parallel`` is lowered until ``concurrency`` fits the limit."""
+        """Return the plan with ``max_parallel`` lowered until at most ``limit`` nodes run at once.
+
+        ``max_parallel`` never goes below 1. If it is lowered, its original value is kept in
+        ``declared_parallel``.
+        """
         if self.concurrency <= limit:
             return self
         slowest = replace(self, max_parallel=1, declared_parallel=self.max_parallel)

@@ -1,4 +1,4 @@
-"""Build the plan of an expansion from the declaration and the observed Nodes."""
+"""Build the plan of an expansion by comparing the nodes in the pillar with the Node objects."""
 
 from __future__ import annotations
 
@@ -28,11 +28,13 @@ def build_plan(
 ) -> Plan:
     """Return the plan for the named nodes, or for all declared nodes if ``names`` is None.
 
-    All mappings are keyed by node name. A deployed node that is missing from ``conditions`` counts
-    as unhealthy. ``owned`` has the fields that earlier registrations set. ``can_prepare`` returns
-    whether the deployment of a node has a separate prepare step.
+    All mappings are keyed by node name. ``conditions`` has the health diagnosis of each deployed
+    node; one that is missing counts as unhealthy. ``owned`` has the fields, such as labels and
+    taints, that this tool set on each Node earlier and may therefore remove. ``can_prepare``
+    returns whether the deployment of a node has a separate ``prepare`` step, which installs
+    software before the node joins.
 
-    Raises SettingsError if a name is not declared.
+    Raises SettingsError if a name is not declared in the pillar.
     """
     conditions = conditions or {}
     owned = owned or {}
@@ -65,7 +67,11 @@ def build_node_plan(
     owned: OwnedFields = manifest.NOTHING_OWNED,
     can_prepare: Callable[[NodeSpec], bool] = lambda node: False,
 ) -> NodePlan:
-    """Return the plan for one node. ``node_obj`` is None if the node is not registered."""
+    """Return the steps that one node needs, or the reason why the run must reject it.
+
+    ``node_obj`` is None if the Node does not exist yet. ``build_plan`` describes the other
+    arguments.
+    """
     changes = manifest.find_drift(node, node_obj or {}, owned)
     diagnosis = condition or NodeDiagnosis()
     blocker = diagnosis.blocker

@@ -38,7 +38,7 @@ class StepData(TypedDict):
 
 
 class ChangeData(TypedDict):
-    """A field in which a Node differs from its declaration."""
+    """A field in which a Node object differs from what the pillar declares for that node."""
 
     path: str
     # The current value, or None if the field is absent.
@@ -48,7 +48,10 @@ class ChangeData(TypedDict):
 
 
 class AdjustmentsData(TypedDict):
-    """How the run modifies MetalK8s's deployment of a node; see ``Adjustments``."""
+    """The states of MetalK8s's deployment that are skipped or postponed, and how etcd is joined.
+
+    This is the JSON form of ``Adjustments``, and describes one node.
+    """
 
     skipped: list[str]
     deferred: list[str]
@@ -86,12 +89,13 @@ class _RequiredWaveData(TypedDict):
 class WaveData(_RequiredWaveData, total=False):
     """A group of nodes whose deployments start in order, with at most ``at_once`` running."""
 
-    # The declared ``max_parallel``. Present only if the master's capacity has lowered it.
+    # The requested ``max_parallel``. Present only if the Salt master cannot run that many
+    # deployments at once, so that ``at_once`` is lower.
     wanted: int
 
 
 class PlanContent(TypedDict):
-    """A plan without its digest."""
+    """The JSON form of a plan, without the digest (hash) that is computed from it."""
 
     waves: list[WaveData]
     control_plane: list[NodePlanData]
@@ -100,12 +104,13 @@ class PlanContent(TypedDict):
     unchanged: list[str]
     # The node that joins alone before the others, if any.
     canary: str | None
-    # The deferred work that earlier runs left unfinished: node names by kind of work.
+    # Follow-up work that earlier runs left unfinished, such as a restart of CoreDNS: node names by
+    # kind of work.
     pending_work: dict[str, list[str]]
 
 
 class PlanData(PlanContent):
-    """A plan with the digest that identifies it."""
+    """The JSON form of a plan, with the hash that ``expand plan=DIGEST`` uses to identify it."""
 
     digest: str
 
@@ -130,7 +135,7 @@ class PreviewData(PlanData, total=False):
 
 
 class SharedChangeData(ChangeData):
-    """A change, with all the nodes that it applies to."""
+    """A change to one field of a Node object, with the names of all nodes that get this change."""
 
     nodes: list[str]
 

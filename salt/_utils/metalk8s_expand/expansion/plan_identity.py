@@ -1,12 +1,13 @@
 """Decide whether two expansion plans are the same, and describe how they differ.
 
-An operator reviews a plan and then runs it by its digest. The digest must change if the run would
-do something else, and only then. So it leaves out:
+An operator reviews a plan and then runs it by passing its digest (a hash) to ``expand``. The digest
+must change if the run would do something else, and only then. So it leaves out:
 
 - All messages. Another release may word them differently, and a failing request may give a
   different error each time.
-- Nodes that only have to recover, which count as healthy.
-- The master's capacity, which varies. The declared ``max_parallel`` is used instead.
+- The state of unhealthy nodes that the run only waits for. They count as unchanged.
+- How many deployments the Salt master can run at once, which varies. The requested ``max_parallel``
+  is used instead.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ NodeIdentity = dict[str, object]
 
 
 class PlanIdentity(TypedDict):
-    """The part of a plan from which its digest is computed."""
+    """The parts of a plan that determine what a run does. The plan's digest is a hash of them."""
 
     # The names of all selected nodes, sorted.
     nodes: list[str]
@@ -43,7 +44,11 @@ class PlanIdentity(TypedDict):
 
 
 def compute_identity(plan: PlanContent) -> PlanIdentity:
-    """Return the identity of a plan, which may have been saved by an older release."""
+    """Return the parts of a serialized plan that determine what a run does, for hashing.
+
+    Messages and other details that can vary between equivalent plans are left out. The plan may
+    have been saved by an older release.
+    """
     node_plans = [*plan.get("control_plane", ()), *plan.get("workers", ())]
     names = {node_plan["node"] for node_plan in node_plans}
     names.update(plan.get("unchanged", ()))
@@ -75,7 +80,11 @@ def describe_differences(old_plan: PlanContent, new_plan: PlanContent) -> list[s
 
 
 def _normalize_wave(wave: WaveData) -> WaveData:
-    """Return the wave as it would be on a master with unlimited capacity."""
+    """Return a group of nodes to deploy, without the effects of the Salt master's capacity limit.
+
+    ``at_once`` is reset to the concurrency that the operator requested, so that the plan's hash
+    does not depend on how many deployments the master can currently run.
+    """
     normalized = wave.copy()
     normalized["at_once"] = normalized.pop("wanted", wave["at_once"])
     # Whether the workers have to wait also depends on the master's capacity.
@@ -91,7 +100,7 @@ def _is_changed_or_rejected(node_plan: NodePlanData) -> bool:
 
 
 def _compute_node_identity(node_plan: NodePlanData) -> NodeIdentity:
-    """Return a node's declaration and planned changes, without any message."""
+    """Return a node's settings, step names and planned changes, without human-readable messages."""
     identity = {key: value for key, value in node_plan.items() if key not in MESSAGE_KEYS}
     identity["steps"] = [step["name"] for step in node_plan["steps"]]
     # The key "ssh" already has the values of these annotations, regardless of their spelling.

@@ -34,6 +34,7 @@ def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> li
 
 
 def _count_undeclared_etcd_nodes(cluster: ClusterContext, settings: Settings) -> int:
+    """Count the Nodes with the etcd role that the pillar lists neither by name nor by address."""
     # A renamed node is not declared under its old name, but it is still the same member.
     declared_addresses = {node.address for node in settings.nodes.values() if node.is_etcd}
     return sum(
@@ -64,10 +65,10 @@ def _describe_external_cordons(
 
 
 def _describe_late_failures(settings: Settings, plan: Plan) -> list[str]:
-    """Warn about deployments that failed in their last states.
+    """Return a warning for each working node whose last deployment failed just before its end.
 
-    MetalK8s uncordons the node before those states. The node is working by then, so it is not
-    drained and deployed again unless the operator requests that.
+    MetalK8s uncordons the node before it runs its last Salt states. If one of those fails, the node
+    is already working, so it is not drained and deployed again unless the operator requests that.
     """
     warnings: list[str] = []
     for name, job in plan.late_failures.items():

@@ -1,4 +1,8 @@
-"""Compute the current plan from the declaration and the cluster, without changing anything."""
+"""Compute the plan of an expansion, without changing anything.
+
+The planner compares the declaration (the node list in the pillar) with the running cluster. A node
+that the run cannot add or repair gets a blocker: a message that explains why it is rejected.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +119,10 @@ def _find_address_conflicts(
     new_nodes: Sequence[NodeSpec],
     existing_nodes: Iterable[NodeObject],
 ) -> dict[str, str]:
-    """Return a blocker for each new node whose address belongs to an existing Node."""
+    """Return an error message, by node name, for each new node whose IP another Node already has.
+
+    This may connect to the host over SSH, to tell whether it has been reinstalled.
+    """
     nodes_by_address = {}
     for existing in existing_nodes:
         for address in list_internal_ips(existing):
@@ -141,7 +148,7 @@ def _find_address_conflicts(
 
 
 def _reject_unsupported_nodes(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
-    """Reject the nodes whose version or roles this cluster cannot deploy."""
+    """Return the plan with those nodes rejected whose version or roles cannot be deployed here."""
     changing = [node_plan.node for node_plan in plan.nodes if node_plan.changes_node]
     plan = plan.reject_nodes(cluster_checks.find_version_blockers(cluster, settings, changing))
     deploying = [node_plan.node for node_plan in plan.nodes if node_plan.has_step(StepName.DEPLOY)]
@@ -151,7 +158,11 @@ def _reject_unsupported_nodes(cluster: ClusterContext, settings: Settings, plan:
 
 
 def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
-    """Add the state of the Pod network, which determines whether the plan needs a canary."""
+    """Return the plan with node-problem-detector's view of the Pod network, if MetalK8s deploys.
+
+    That view determines whether one new node (the canary) has to test the network before the others
+    are deployed. A warning is added if node-problem-detector should be reporting, but is not.
+    """
     versions = {settings.nodes[name].version for name in plan.deploying}
     if not any(cluster.uses_metalk8s(version) for version in versions):
         return plan
@@ -171,7 +182,10 @@ def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) ->
 
 
 def _add_deferred_work(cluster: ClusterContext, selected: Sequence[NodeSpec], plan: Plan) -> Plan:
-    """Add the work that earlier runs left unfinished. Only MetalK8s's deployment defers work."""
+    """Return the plan with the follow-up work that earlier runs left, such as a CoreDNS restart.
+
+    Such work only arises from deployments that use MetalK8s's own Salt states.
+    """
     versions = {node.version for node in selected}
     if not any(cluster.uses_metalk8s(version) for version in versions):
         return plan
@@ -195,7 +209,11 @@ def _limit_to_master_capacity(cluster: ClusterContext, plan: Plan) -> Plan:
 
 
 def _add_late_results(last_deployments: Mapping[str, LastDeployment], plan: Plan) -> Plan:
-    """Add the deployment results that the master's job cache has, but the journal does not."""
+    """Return the plan with the outcomes of deployments whose success no earlier run has recorded.
+
+    The outcomes come from the master's job cache. Successes go into ``late_successes``. Failures go
+    into ``late_failures``, but only for nodes that work nevertheless and need no step.
+    """
     failures = {}
     successes = []
     for name, deployment in last_deployments.items():

@@ -49,7 +49,8 @@ def preview_expansion(
 ) -> Preview:
     """Plan an expansion without taking the lock. With ``preflight``, also check its hosts.
 
-    The plan is saved, so that a later run with its digest can report what has changed.
+    The plan is saved in the master's cache under its digest (hash). If ``expand plan=DIGEST`` later
+    computes a different plan, it uses the saved one to report what has changed.
     """
     request = apply_saved_plan(ctx, request, options.digest)
     settings, names = ctx.resolve(request)
@@ -123,7 +124,11 @@ def plan_and_check(
 def apply_saved_plan(
     ctx: CommandContext, request: ExpandRequest, digest: str | None
 ) -> ExpandRequest:
-    """Fill in the request's missing arguments from the saved plan with this digest, if any."""
+    """Return the request, with omitted arguments taken from the plan that the operator reviewed.
+
+    ``digest`` is the hash, or a prefix of it, under which a preview saved that plan in the master's
+    cache. This lets ``expand plan=DIGEST`` select the same nodes without repeating the arguments.
+    """
     if digest is None:
         return request
     saved_plan = cache.load_plan(ctx.opts, digest)

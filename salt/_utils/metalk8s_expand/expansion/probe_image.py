@@ -2,7 +2,8 @@
 
 On MetalK8s, every node runs its API proxy from the Alpine build of nginx, which also has a shell
 and ``wget``. That image is already on the node, and the proxy's Pod has its exact name, whichever
-registry the version uses. The standalone deployment imports busybox on every node.
+registry the version uses. The standalone deployment (this extension's own states, for clusters
+without MetalK8s) imports busybox on every node.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ METALK8S_REGISTRY = "metalk8s-registry-from-config.invalid"
 
 
 class ProbeImages:
-    """Selects an image for each node. The ``probe_image`` setting, if given, applies to all."""
+    """Selects the container image for the smoke test's Pods on each node.
+
+    ``configured_image`` is the ``probe_image`` setting. If it is given, every node uses it.
+    """
 
     def __init__(self, cluster: ClusterContext, configured_image: str | None) -> None:
         self._cluster = cluster
@@ -48,7 +52,10 @@ class ProbeImages:
         return None
 
     def _format_utils_image(self, version: str) -> str:
-        """Return the metalk8s-utils image. It is large, but its tag is simply the version."""
+        """Return the full name of the metalk8s-utils image, the fallback for the smoke test.
+
+        The image is large, but its name can be derived from the MetalK8s version alone.
+        """
         environment = saltenv.format_saltenv(version)
         defaults = self._cluster.files.read_yaml(saltenv.LISTS_FILE, environment)
         registry = _get_nested_string(defaults, "repo", "registry_endpoint") or METALK8S_REGISTRY

@@ -39,8 +39,8 @@ def wait_for_recovery(
 ) -> list[str]:
     """Wait for the plan's unhealthy nodes, and for the Pods that its deployments have restarted.
 
-    Unless it is adjusted, MetalK8s's deployment kills a controller on every master. The Pods in
-    ``already_unready`` were down before the run, and are not waited for.
+    MetalK8s's deployment kills the controller manager on every master, unless the run skips that
+    state. The Pods in ``already_unready`` were down before the run, and are not waited for.
 
     Nodes that do not recover are recorded as failed. The Pods' remaining problems are returned.
     """
@@ -98,7 +98,11 @@ class _RecoveryMonitor:
         self.pod_problems: list[str] = []
 
     def poll(self) -> list[str]:
-        """Check everything once, and return the problems that are worth waiting for."""
+        """Check the nodes and Pods once, and return the problems that may still go away.
+
+        Nodes that have been offline for long or cannot recover by themselves are left out. The list
+        is empty once a stop has been requested, which ends the wait.
+        """
         run = self._expansion.run
         # Renewing the lock also picks up a stop request.
         run.lock.tick()

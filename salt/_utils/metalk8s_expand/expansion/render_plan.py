@@ -95,7 +95,10 @@ def render_plan(plan: PreviewData) -> list[Block]:
 
 
 def render_confirmation(plan: PreviewData) -> list[Block]:
-    """Render a plan for the confirmation prompt, which needs no command to run next."""
+    """Render a plan's nodes, steps and warnings, as shown before the operator confirms a run.
+
+    Unlike ``render_plan``, this omits the command that runs the plan, and any error that blocks it.
+    """
     nodes = [*plan["control_plane"], *plan["workers"]]
     nodes.sort(key=lambda node: ACTION_ORDER.index(get_action(node)))
     blocks = [_render_table(plan, nodes)]
@@ -159,6 +162,7 @@ def _format_address(node: NodePlanData) -> str:
 
 
 def _render_order(plan: PlanData) -> Block:
+    """Render the "Order:" line: which nodes are deployed when, and how many at a time."""
     phases = []
     if plan.get("canary"):
         phases.append(f"first {plan['canary']} alone, until it reaches the existing Pods")

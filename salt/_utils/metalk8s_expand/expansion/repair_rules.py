@@ -25,7 +25,10 @@ ETCD_WAL_DIRECTORY = "/var/lib/etcd/member/wal"
 
 @dataclass(frozen=True)
 class LastDeployment:
-    """A deployment that the journal records as started, but not as finished."""
+    """A node's most recent deployment, which a run has started but not recorded as successful.
+
+    It comes from the journal, the ConfigMap that records a run's progress.
+    """
 
     # The Salt job ID. It is ``REMOVAL_STARTED`` if a removal has started, and empty if the record
     # comes from an older release.
@@ -109,6 +112,7 @@ def find_redeploy_reason(
 
 
 def _explain_lost_member(member: Member | None, host: HostState, uses_metalk8s: bool) -> str | None:
+    """Return what is wrong with a node's etcd member if a new deployment can fix it, or None."""
     if member is not None and (member.learner or not member.name):
         return "the addition of its etcd member is unfinished"
     if uses_metalk8s:

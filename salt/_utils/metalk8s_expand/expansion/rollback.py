@@ -4,9 +4,10 @@ The rollback deletes a Node that no kubelet has reported on: nothing else would 
 blocks the controllers. It also removes an unresponsive etcd learner, which would block every other
 member from joining, and a voter that never started, which counts toward the quorum.
 
-Everything else stays for the next run to resume: installed software, an accepted key, our cordon,
-and in the standalone deployment a learner that is replicating. On MetalK8s such a learner is
-promoted, because MetalK8s's own etcd requests can fail while it exists.
+Everything else stays for the next run to resume: installed software, an accepted minion key, and
+the cordon that this tool has set. In the standalone deployment (used without MetalK8s), a learner
+that is replicating stays too. On MetalK8s such a learner is promoted, because MetalK8s's own etcd
+requests can fail while it exists.
 """
 
 from __future__ import annotations
@@ -62,10 +63,11 @@ class ActiveJob:
 
 
 def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task:
-    """Roll back a failed node and record its final state.
+    """Roll back a failed node if that is safe, and record its final state for the report.
 
-    A step can fail while its job keeps running. As long as that is possible, the Node is kept, and
-    the job stays in the journal for the next run to find.
+    A step can fail while its Salt job keeps running. If that may be the case, the Node is kept, and
+    the job stays in the journal (the ConfigMap that records a run's progress) for the next run to
+    find. Nothing is rolled back after a stop request, a timeout or the loss of the lock.
     """
     run = expansion.run
     error = expansion.errors[node.name]
@@ -185,6 +187,8 @@ def delete_unclaimed_node(run: RunContext, node: NodeSpec) -> str | None:
 
     The Node is kept if it is modified concurrently. Return a note for the report, or None if
     deletion was not attempted.
+
+    The node's manifest is first saved on the master, so that the host's address is not lost.
     """
     kube = run.cluster.kube
     node_obj = kube.node(node.name)

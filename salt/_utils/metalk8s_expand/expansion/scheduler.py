@@ -36,7 +36,7 @@ _EXHAUSTED = object()
 
 @dataclass
 class ControlPlaneProgress:
-    """How far the control-plane nodes of a run have got."""
+    """The progress of a run's control-plane nodes, which join the cluster one at a time."""
 
     # The nodes whose preparation is over, successfully or not, or that need none.
     ready: set[str] = field(default_factory=set)
@@ -54,12 +54,14 @@ def schedule(
 ) -> None:
     """Run the steps of all nodes in the plan, and record their results in ``expansion``.
 
-    Control-plane nodes join one at a time, each as soon as its host is prepared. Preparing those
-    hosts and deploying workers share ``max_parallel`` slots. The preparations get the slots first,
-    because nothing waits for a worker. If ``plan.workers_wait`` is true, no worker starts until the
-    first control-plane node has joined, because only then are two voters running.
+    Control-plane nodes join one at a time, each as soon as its host is prepared. At most
+    ``max_parallel`` host preparations and worker deployments run at once, counted together. The
+    preparations start first, because nothing waits for a worker. If ``plan.workers_wait`` is true,
+    no worker starts until the first control-plane node has joined, because only then are two etcd
+    voters running.
 
-    Pass ``progress`` and ``streak`` to continue from an earlier part of the same plan.
+    To run one plan in several calls, pass the same ``progress`` and ``streak`` to each. ``streak``
+    counts identical deployment failures, and stops further workers if there are too many.
     """
     expansion.plans.update({node_plan.name: node_plan for node_plan in plan.nodes})
     progress = progress or ControlPlaneProgress()
@@ -87,11 +89,13 @@ def schedule(
                 parallel.append(queued.pop())
             serial = advance_all(expansion, serial)
             parallel = advance_all(expansion, parallel)
-            # A learner can outlive its step, because a deployment keeps running after a timeout.
+            # Promote etcd learners here rather than in the deploy step: after that step has timed
+            # out, its Salt job keeps running and still waits for the promotion.
             for learner in expansion.learners.values():
                 learner.promote_if_ready()
             expansion.run.journal.flush_if_due()
-            # Once the batch has stopped, the queued nodes are only skipped, which needs no pause.
+            # Once repeated failures have stopped the deployments, the queued nodes are only marked
+            # as skipped, which needs no pause.
             if not streak.has_stopped_batch or not queued:
                 expansion.run.clock.sleep(TICK_S)
     _fail_nodes_without_result(expansion, plan)
@@ -106,9 +110,10 @@ def _fail_nodes_without_result(expansion: Expansion, plan: Plan) -> None:
 
 
 def advance_all(expansion: Expansion, tasks: list[Task]) -> list[Task]:
-    """Give each task one turn, and return those that are not finished.
+    """Run each task (a generator) up to its next ``yield``, and return the unfinished tasks.
 
-    An unexpected error only ends its own task, because other nodes may have jobs running.
+    An unexpected error is logged and only ends the task that raised it, because other nodes may
+    have jobs running.
     """
     unfinished = []
     for task in tasks:
@@ -123,9 +128,9 @@ def advance_all(expansion: Expansion, tasks: list[Task]) -> list[Task]:
 
 
 def run_task(run: RunContext, task: Generator[object, None, T]) -> T:
-    """Run a single task to completion, and return its result.
+    """Run a generator to completion, sleeping briefly at each ``yield``, and return its result.
 
-    Like ``schedule``, and unlike ``clock.run_polling``, this ignores the values that the task
+    Like ``schedule``, and unlike ``clock.run_polling``, this ignores the values that the generator
     yields, which may be None.
     """
     while True:
@@ -160,7 +165,8 @@ def run_control_plane(expansion: Expansion, plan: Plan, progress: ControlPlanePr
                 expansion.run.journal.node_stopped(name)
             continue
         if skip_if_stopped(expansion, name):
-            # Keep the Node. The next run finds it in the journal.
+            # Do not roll back the Node. If this run created it, the next run finds it in the
+            # journal.
             if name in expansion.prepared:
                 expansion.run.journal.node_stopped(name)
             continue
@@ -170,7 +176,10 @@ def run_control_plane(expansion: Expansion, plan: Plan, progress: ControlPlanePr
 def _join_control_plane(
     expansion: Expansion, node_plan: NodePlan, progress: ControlPlaneProgress
 ) -> Task:
-    """Run the remaining steps of a control-plane node whose turn has come."""
+    """Wait for a healthy control plane, then run the remaining steps of one control-plane node.
+
+    Whether the node has joined or failed is recorded in ``progress``.
+    """
     steps = node_plan.runnable_steps
     if node_plan.has_step(StepName.PREPARE):
         # The early steps have already run with the preparation.
@@ -188,7 +197,11 @@ def _join_control_plane(
 def prepare_control_plane_node(
     expansion: Expansion, node_plan: NodePlan, progress: ControlPlaneProgress
 ) -> Task:
-    """Run the steps that a control-plane node may run before its turn to join."""
+    """Run the steps of a control-plane node that need not wait for other nodes to finish joining.
+
+    These steps create the Node, reconnect the minion and install software. Afterwards the node is
+    added to ``progress.ready``, even if a step failed or the node was skipped.
+    """
     name = node_plan.name
     if progress.failed_node or skip_if_stopped(expansion, name):
         progress.ready.add(name)
@@ -206,7 +219,11 @@ def prepare_control_plane_node(
 
 
 def run_worker(expansion: Expansion, node_plan: NodePlan, streak: FailureStreak) -> Task:
-    """Run all steps of a worker, unless the run or the batch has been stopped."""
+    """Run all steps of a worker node, or mark it as skipped.
+
+    It is skipped if the operator has requested a stop, or if it needs a deployment and ``streak``
+    shows that the run's first deployments all failed for the same reason.
+    """
     name = node_plan.name
     is_deployment = node_plan.has_step(StepName.DEPLOY)
     if is_deployment and (reason := (yield from streak.wait_for_turn(name))):

@@ -58,9 +58,9 @@ SelectImage = Callable[[str, str], str]
 
 @dataclass(frozen=True)
 class _Probe:
-    """The test of one worker."""
+    """The smoke test of one worker: a server Pod on it, a Service, and a client Pod elsewhere."""
 
-    # Ends the names of the probe's objects. Those must be RFC 1035 labels, so it has no dots.
+    # The suffix of the Pod and Service names. Those must be RFC 1035 labels, so it has no dots.
     id: str
     worker: NodeSpec
     # The name of the node that runs the client Pod.
@@ -87,9 +87,10 @@ def probe_workers(
     timeout: float,
     clock: Clock,
 ) -> dict[str, DeployError]:
-    """Test all workers concurrently, and return the failures by node name.
+    """Test that a Pod on each worker is reachable through a Service; return failures by node name.
 
-    The Pods and Services are named after the run, and are always deleted afterwards.
+    All workers are tested concurrently. The names of the Pods and Services contain ``run_id``. All
+    Pods and Services in the test namespace are deleted afterwards, even after an error.
     """
     if kube.namespace(NAMESPACE) is None:
         kube.create("/api/v1/namespaces", NAMESPACE_MANIFEST)
@@ -112,7 +113,7 @@ def probe_workers(
 
 
 def _plan_probes(kube: Kube, workers: Sequence[NodeSpec], run_id: str) -> list[_Probe]:
-    """Pair each worker with a different Ready node, so that the request crosses the network.
+    """Choose a different Ready node for each worker's client Pod, so traffic crosses the network.
 
     The clients are spread over the nodes, because a node can only run a limited number of Pods.
     """
@@ -133,7 +134,10 @@ def _plan_probes(kube: Kube, workers: Sequence[NodeSpec], run_id: str) -> list[_
 
 
 def _can_run_client(node_obj: NodeObject) -> bool:
-    """Return whether the client Pod can run here. It skips the scheduler, so NoSchedule is fine."""
+    """Return whether the smoke test's client Pod can run on this Node.
+
+    The Pod sets ``nodeName`` and so bypasses the scheduler, which makes NoSchedule taints harmless.
+    """
     spec = node_obj.get("spec") or {}
     return not (
         health.find_ready_problems(node_obj)
@@ -239,7 +243,7 @@ def _read_phase(kube: Kube, pod_name: str) -> str | None:
 
 
 def _read_latest_warning(kube: Kube, pod: str) -> str | None:
-    """Return the Pod's latest Warning event, which may explain why it has no sandbox."""
+    """Return the Pod's latest Warning event, which may explain why it did not start, or None."""
     try:
         events = kube.list_all(EVENTS_PATH, {"fieldSelector": f"involvedObject.name={pod}"})
     except ExpandError:

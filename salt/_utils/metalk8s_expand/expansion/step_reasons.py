@@ -1,4 +1,4 @@
-"""Decide which steps a declared node needs.
+"""Decide which steps a node needs in order to match its declaration (its entry in the pillar).
 
 Each ``reason_to_*`` function returns the reason that the plan shows, or None if the step is not
 needed.
@@ -23,7 +23,7 @@ AWAITS_RECOVERY = (
 
 @dataclass(frozen=True)
 class NodeDiagnosis:
-    """The planner's diagnosis of a node. The default value describes a healthy node."""
+    """What is wrong with a node, and what would repair it. The defaults describe a healthy node."""
 
     # The node's current health problems.
     problems: tuple[str, ...] = ()
@@ -35,13 +35,13 @@ class NodeDiagnosis:
     deploy_reason: str | None = None
     # What the operator should do if the problems persist.
     hint: str | None = None
-    # Why a deployment cannot help, and which commands can.
+    # Why the run must reject the node, with the commands that can fix it instead.
     blocker: str | None = None
 
 
 @dataclass(frozen=True)
 class DeclaredNode:
-    """Everything that determines the steps of one declared node."""
+    """The observed state of a node that the pillar lists, from which its steps are selected."""
 
     # The Node in the API, or None if it is not registered.
     node_obj: NodeObject | None
@@ -55,6 +55,7 @@ class DeclaredNode:
 
 
 def reason_to_register(node: DeclaredNode) -> str | None:
+    """Return why the Node object has to be created or updated, or None if it is up to date."""
     if node.node_obj is None:
         return NO_NODE
     if not node.change_count:
@@ -70,6 +71,7 @@ def reason_to_reconnect(node: DeclaredNode) -> str | None:
 
 
 def reason_to_deploy(node: DeclaredNode) -> str | None:
+    """Return why the node has to be deployed, for the first time or again, or None."""
     if node.node_obj is None or not health.is_deployed(node.node_obj):
         return NEVER_DEPLOYED
     if node.condition is None:
@@ -89,12 +91,14 @@ def reason_to_prepare(node: DeclaredNode) -> str | None:
 
 
 def reason_to_verify(node: DeclaredNode) -> str | None:
+    """Return why the run has to wait for the node to become healthy, or None if it is healthy."""
     if node.condition is None or node.condition.problems:
         return AWAITS_RECOVERY
     return AWAITS_RECOVERY if health.find_ready_problems(node.node_obj or {}) else None
 
 
 def reason_to_uncordon(node: DeclaredNode) -> str | None:
+    """Return why the node will need uncordoning, or None unless it is this tool that cordons it."""
     if node.node_obj is None:
         return "its registration cordons it"
     return "its registration left it cordoned" if is_cordoned_by_us(node.node_obj) else None

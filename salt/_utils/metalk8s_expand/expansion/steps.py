@@ -31,7 +31,11 @@ SSH_CALL_TIMEOUT_S = 300.0
 
 
 def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task:
-    """Wait until the snapshot is saved, the control plane is healthy and etcd can add the node."""
+    """Wait until it is safe for this control-plane node to join. Raises QuorumError on timeout.
+
+    Any etcd snapshot that is being taken in the background must be saved, the control plane must be
+    healthy, and etcd must be able to add or restart the node's member without losing its quorum.
+    """
     ensure_not_terminating(expansion, node, "add")
     cluster = expansion.run.cluster
     node_plan = expansion.plans[node.name]
@@ -55,7 +59,10 @@ def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task:
 
 
 def register_node(expansion: Expansion, node: NodeSpec) -> None:
-    """Create the Node, or update it to match the declaration."""
+    """Create the Node object, or update it to match the node's entry in the pillar.
+
+    A new Node is first recorded as created by this run, so that a rollback may delete it.
+    """
     kube = expansion.run.cluster.kube
     if kube.node(node.name) is None:
         expansion.run.journal.node_created(node.name)
@@ -80,13 +87,20 @@ def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task:
 
 
 def prepare_host(expansion: Expansion, node: NodeSpec) -> Task:
-    """Run the part of the deployment that does not affect the cluster, and so can run early."""
+    """Run the orchestration that installs software on the host without joining it to the cluster.
+
+    This does not affect the cluster, so it can run while other nodes are joining.
+    """
     yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, {})
     expansion.prepared.add(node.name)
 
 
 def deploy_node(expansion: Expansion, node: NodeSpec) -> Task:
-    """Run the deployment orchestration, which joins the node to the cluster."""
+    """Run the deployment orchestration, which joins the node to the cluster.
+
+    If the plan says so, the node is first added to etcd as a learner. Follow-up work for the Salt
+    states that the run skips is recorded beforehand, so that it survives an interruption.
+    """
     journal = expansion.run.journal
     options = {"prepared": True} if node.name in expansion.prepared else {}
     adjustments = expansion.plans[node.name].adjustments
@@ -103,7 +117,12 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task:
 
 
 def _prepare_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoin) -> Task:
-    """Get etcd and the host ready for the member that MetalK8s's deployment is about to start."""
+    """Get etcd and the host ready for the member that MetalK8s's deployment is about to start.
+
+    A learner left by an earlier run is promoted or removed first. If the node then has no member,
+    this waits until etcd can safely add one, clears any old etcd Pod and data from the host, and
+    adds a learner if ``etcd_join`` requests one.
+    """
     run = expansion.run
     facts = expansion.etcd_host_facts[node.name]
     other_addresses = set(facts.get("addresses") or ()) - {node.address}

@@ -40,7 +40,11 @@ def find_error(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> Quoru
 
 
 def find_problems(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> list[str]:
-    """Return why it is unsafe to deploy these nodes now, even one at a time."""
+    """Return a message for each way in which deploying these nodes could cost etcd its quorum.
+
+    Deploying an etcd node again may restart its member. Each node is considered separately, because
+    they are deployed one at a time.
+    """
     etcd_plans = [node_plan for node_plan in node_plans if node_plan.deploys_etcd]
     if not etcd_plans:
         return []

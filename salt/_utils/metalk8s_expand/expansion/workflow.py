@@ -35,7 +35,10 @@ PLANNING_TIMEOUT_S = 3600.0
 
 
 def announce_plan(expansion: Expansion, plan: Plan, warnings: Sequence[str]) -> None:
-    """Add the unchanged nodes and all warnings to the report, and print the plan's own warnings."""
+    """Add notes about unchanged nodes and ``warnings`` to the report, and print ``plan.warnings``.
+
+    ``plan.warnings`` is the subset of ``warnings`` about risks that the run cannot avoid.
+    """
     expansion.notes += [
         label_with_node(UNCHANGED_CODE, name, "nothing to change") for name in plan.unchanged
     ]
@@ -45,9 +48,10 @@ def announce_plan(expansion: Expansion, plan: Plan, warnings: Sequence[str]) -> 
 
 
 def exclude_busy_nodes(expansion: Expansion, plan: Plan) -> Plan:
-    """Fail the nodes on which a job of an earlier run is still running, and return the rest.
+    """Return the plan without the nodes on which a Salt job of an earlier run is still running.
 
-    Other nodes are not affected, except new etcd members if that job may be adding one too.
+    An error is recorded for each excluded node. If such a job may be adding an etcd member, the
+    etcd nodes that this run would deploy are excluded too. Other nodes are not affected.
     """
     run = expansion.run
     excluded = [node_plan.name for node_plan in plan.nodes if node_plan.name in run.busy]
@@ -76,7 +80,10 @@ def exclude_busy_nodes(expansion: Expansion, plan: Plan) -> Plan:
 
 
 def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
-    """Run the preflight checks over SSH on every host that the plan will change."""
+    """Run the preflight checks over SSH on every host that the plan will change.
+
+    The results are returned, and also recorded in ``expansion``. A failed check does not raise.
+    """
     if plan.is_empty:
         return PreflightResult()
     run = expansion.run
@@ -118,7 +125,10 @@ def ensure_job_cache_has_space(run: RunContext, plan: Plan) -> None:
 
 
 def select_nodes_to_change(expansion: Expansion, plan: Plan) -> Plan:
-    """Record the rejected nodes as failed, and return the plan of the nodes to change."""
+    """Return the plan with only the nodes to change, and record an error for each rejected node.
+
+    A node is rejected if planning found a reason why the run cannot add or repair it.
+    """
     for node_plan in plan.rejected:
         error = ConflictError(
             node_plan.blocker or "", code="node-rejected", hint="see: salt-run metalk8s_expand.plan"
@@ -128,9 +138,10 @@ def select_nodes_to_change(expansion: Expansion, plan: Plan) -> Plan:
 
 
 def ensure_no_other_operation(run: RunContext, plan: Plan) -> None:
-    """Raise LockedError if another operation has started since the cluster was checked.
+    """Raise LockedError if the plan deploys nodes while another cluster operation is running.
 
-    MetalK8s's UI does not take the lock, and checking many hosts takes minutes.
+    The cluster was checked for that when planning began, but an operation may have started since:
+    MetalK8s's UI does not take this tool's lock, and checking many hosts takes minutes.
     """
     if plan.deploying:
         running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
