@@ -1,4 +1,8 @@
-"""What a step can use during a run: the cluster, the lock, the journal and the progress output."""
+"""The objects that steps use during a run (one execution of a command that adds or removes nodes).
+
+They include the cluster's clients, the progress output, the lock (a Lease that allows one run at a
+time) and the journal (the ConfigMap that records the run's progress).
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,11 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class RunContext:
-    """The active run, which holds the lock from start to finish."""
+    """The clients and state of the active run, which is adding or removing nodes.
+
+    The run holds ``lock``, the Lease that keeps other runs out, from start to finish. It records
+    its progress in ``journal``, a ConfigMap from which a later run can resume.
+    """
 
     cluster: ClusterContext
     clock: Clock
@@ -36,14 +44,16 @@ class RunContext:
     journal: JournalWriter
     # Returns the signal or user that requested a stop, or an empty string if there is no request.
     stop_requested: Callable[[], str]
-    # Gets the key "retcode" once the result is known, for the event that announces the run's end.
+    # Saving the report stores the run's exit code here, under the key "retcode". The Salt event
+    # that announces the end of the run includes that code.
     exit_code: dict[str, int] = field(default_factory=dict)
     signal: SignalFlag = field(default_factory=SignalFlag)
     # The nodes on which a job of an earlier run is still running, with a description of that job.
     busy: Mapping[str, str] = field(default_factory=dict)
     # The IDs of all jobs of earlier runs that may still be running.
     earlier_jobs: Collection[str] = ()
-    # Whether the run had to wait before it started. If so, anything read earlier may be stale.
+    # Whether the run had to wait before it started, such as for the lock. If so, anything that was
+    # read before the wait may be stale.
     waited: bool = False
 
     def ensure_step_can_start(self, step: str) -> None:
@@ -51,7 +61,10 @@ class RunContext:
         self.ensure_can_continue(f"the step {step}")
 
     def ensure_can_continue(self, next_action: str) -> None:
-        """Do the checks of ``ensure_step_can_start`` before an action that is not a step."""
+        """Raise LockLostError if the lock is lost, or StoppedError if a stop was requested.
+
+        ``next_action`` names what the run was about to do, for the message of the StoppedError.
+        """
         self.lock.check()
         self.ensure_not_stopped(f"before {next_action}")
 
@@ -67,7 +80,10 @@ class RunContext:
 
     @property
     def stoppable_clock(self) -> Clock:
-        """A clock for waits between steps. Its sleep renews the lock and honors stop requests."""
+        """A clock whose ``sleep`` renews the lock and raises StoppedError on a stop request.
+
+        Use it for waits between steps, where the run can safely stop.
+        """
         return TickingClock(self.clock, self.ensure_not_stopped)
 
     def call_or_note_failure(
@@ -92,24 +108,31 @@ class RunContext:
 
     @contextmanager
     def interruptible(self, timeout_s: float) -> Iterator[None]:
-        """Let a signal abort the block at once, and renew the lock for up to ``timeout_s``.
+        """Run a ``with`` block that a signal such as Ctrl-C may abort immediately.
 
-        The block must not start Salt jobs, and must either change nothing or undo its changes.
+        Meanwhile, a thread renews the lock for up to ``timeout_s`` seconds. The block must not
+        start Salt jobs, and must either change nothing or undo its changes.
         """
         with self.lock.renewing(timeout_s), self.signal.interruptible():
             yield
 
     def take_etcd_snapshot(self, settings: Settings) -> SnapshotReport | None:
-        """Take an etcd snapshot while a thread renews the lock. Return its entry for the report."""
+        """Save an etcd snapshot, and return a description of it for the run's report.
+
+        Return None if snapshots are disabled or the cluster has no etcd yet. Meanwhile, a thread
+        renews the lock, and a signal aborts the snapshot.
+        """
         with self.interruptible(settings.etcd_snapshot.timeout_s + COPY_TIMEOUT_S):
             return etcd_snapshot.take_etcd_snapshot(
                 self.cluster, settings, self.progress.run, self.clock, self.progress
             )
 
     def update_metalk8s_proxies(self, failed: Collection[str] = ()) -> list[str]:
-        """Update MetalK8s's API proxies to list every API server. Return notes for the report.
+        """Update the API proxy on each MetalK8s node so that it lists every API server.
 
-        No proxy is restarted just to add one of the ``failed`` nodes.
+        The proxy forwards the node's requests to the API servers, and an update restarts it.
+        ``failed`` names the nodes that failed in this run: no proxy is restarted just to add one of
+        their API servers. Return notes for the run's report.
         """
         with self.lock.renewing(metalk8s_proxies.UPDATE_TIMEOUT_S):
             return metalk8s_proxies.update_stale(
@@ -117,7 +140,10 @@ class RunContext:
             )
 
     def _confirm_proxy_restart(self, node: str) -> bool:
-        """Return whether the node's proxy may be restarted now, and announce it if so."""
+        """Return whether a node's API proxy may be restarted, and print a progress line if so.
+
+        Return False if the run was asked to stop. Raises LockLostError if the lock is lost.
+        """
         self.lock.check()
         if self.stop_requested():
             return False

@@ -1,6 +1,8 @@
-"""Build the events that a run publishes on Salt's event bus.
+"""Build the events that are sent on Salt's event bus while nodes are added or removed.
 
-Tags and payloads are part of the public interface; see docs/reference.md.
+A run (one execution of such a command) sends an event when it starts and ends, and when each step
+of a node starts and ends. Tags and payloads are part of the public interface; see
+docs/reference.md.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ Event = tuple[str, Mapping[str, Any]]
 
 
 class StepState(StrEnum):
-    """What a step event announces."""
+    """Whether the step that a Salt event describes has started, succeeded or failed."""
 
     STARTED = "started"
     DONE = "done"
@@ -39,7 +41,7 @@ class ErrorPayload(TypedDict):
 class StepPayload(TypedDict):
     """The payload of a step event."""
 
-    # The run ID. Removals use the same key.
+    # The run ID. The key has this name even if the run removes a node.
     expansion: str
     node: str
     step: str
@@ -81,7 +83,10 @@ def build_step_event(
     job: str | None = None,
     error: BaseException | None = None,
 ) -> Event:
-    """Build the event for a step that has started, succeeded or failed."""
+    """Return the tag and payload of the Salt event for a step that has started or ended.
+
+    ``run`` is the run ID, ``name`` is the step's name, and ``job`` is the ID of its Salt job.
+    """
     payload: StepPayload = {
         "expansion": run,
         "node": node,
@@ -95,7 +100,7 @@ def build_step_event(
 
 
 def build_start_event(run: str, command: str, host: str) -> Event:
-    """Build the event for a run that has acquired the lock."""
+    """Return the tag and payload of the Salt event that announces the start of a run."""
     payload: StartPayload = {"expansion": run, "doing": command[:MAX_TEXT_LENGTH], "host": host}
     return f"{TAG_PREFIX}/{run}/started", payload
 
@@ -103,7 +108,7 @@ def build_start_event(run: str, command: str, host: str) -> Event:
 def build_end_event(
     run: str, command: str, outcome: str, elapsed: float, retcode: int, error: BaseException | None
 ) -> Event:
-    """Build the event for a run that is releasing the lock."""
+    """Return the tag and payload of the Salt event that announces the end of a run."""
     payload: EndPayload = {
         "expansion": run,
         "doing": command[:MAX_TEXT_LENGTH],

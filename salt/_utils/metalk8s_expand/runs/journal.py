@@ -1,12 +1,13 @@
-"""Write the journal of a run, before each step starts and after it ends.
+"""Write the journal: the ConfigMap that records the progress of adding or removing nodes.
 
-Only the holder of the lock writes the journal. If the start of a step cannot be recorded, the step
-does not start, because a later run could not resume it. If the end of a step cannot be recorded
-right away, it is recorded together with the start of the next one.
+A run (one execution of such a command) writes it before each step starts and after the step ends.
+Only the run that holds the cluster-wide lock may do so. If the start of a step cannot be recorded,
+the step does not start, because a later run could not resume it. If the end of a step cannot be
+recorded right away, it is recorded together with the start of the next one.
 
-While many nodes are in progress, writes are batched to one per second. Changes that a later run
-could not discover by itself, such as starting a Salt job or creating a Node, are still written
-first.
+While many nodes are in progress, writes are batched to one per second. Actions that a later run
+could not discover by itself, such as starting a Salt job or creating a Node, are still recorded
+before they are taken.
 
 See ``journal_record`` for the content, and ``journal_reader`` for reading it from another process.
 """
@@ -31,7 +32,8 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# API servers restart while control-plane nodes are added. This is shorter than the lease duration.
+# Journal requests are retried, because API servers restart while control-plane nodes are added. The
+# timeout is shorter than the duration of the lock's Lease.
 RETRY_TIMEOUT_S = 20.0
 RETRY_INTERVAL_S = 1.0
 # How often batched changes are written, and how often a process that follows the run reads them.
@@ -39,9 +41,11 @@ UPDATE_INTERVAL_S = 1.0
 
 
 class JournalWriter:
-    """Maintains the journal of this run. Other processes may read it at any time.
+    """Keeps the journal (the ConfigMap that records this run's progress) up to date.
 
-    ``new`` is the initial record. It inherits whatever the previous run left unfinished.
+    Other processes may read the journal at any time. The constructor reads the previous run's
+    journal, and copies whatever that run left unfinished into ``new``, the initial content for this
+    run.
     """
 
     def __init__(self, kube: Kube, new: JournalRecord, clock: Clock) -> None:
@@ -64,9 +68,10 @@ class JournalWriter:
 
     @contextmanager
     def batch_writes(self) -> Iterator[None]:
-        """Batch the changes that a later run does not depend on, writing once a second at most.
+        """Within the ``with`` block, write routine progress to the journal once a second at most.
 
-        The block must call ``flush_if_due`` frequently.
+        Entries that a later run depends on, such as job IDs, are still written immediately. The
+        block must call ``flush_if_due`` frequently.
         """
         self._is_batching = True
         try:
@@ -77,7 +82,10 @@ class JournalWriter:
                 self.try_save()
 
     def flush_if_due(self) -> None:
-        """Write batched changes if they are due. If that fails, the next call tries again."""
+        """Write batched changes to the journal, if a second has passed since the last write.
+
+        A failure is only logged, and a later call tries again.
+        """
         if self._has_pending_changes and self._is_write_due():
             try:
                 self._write()
@@ -85,14 +93,15 @@ class JournalWriter:
                 log.info("cannot update the journal, will retry: %s", error.message)
 
     def reset(self, busy: Collection[str] = ()) -> None:
-        """Forget the steps of earlier runs, except on the ``busy`` nodes."""
+        """Delete the steps that earlier runs left in the journal, except on the ``busy`` nodes."""
         self.record = self.record.reset(busy)
         self.save()
 
     def step_started(self, node: str, step: str, destructive: bool = False) -> None:
-        """Record a step before starting it.
+        """Record in the journal that a node is about to start a step.
 
-        Raises LockLostError or UnreachableError if the step must not start.
+        A ``destructive`` step also marks the node as partly removed. Raises LockLostError or
+        UnreachableError if the journal cannot be written; the step must then not start.
         """
         self.record = self.record.step_started(node, step, self._clock.now(), destructive)
         self._write_or_batch(self.save)
@@ -103,34 +112,47 @@ class JournalWriter:
         self.save()
 
     def node_created(self, node: str) -> None:
-        """Record a Node before creating it."""
+        """Record that a Node object is about to be created, so that it can be cleaned up later."""
         self.record = self.record.node_created(node)
         self.save()
 
     def record_learner(self, node: str, peer_url: str) -> None:
-        """Record an etcd learner before adding it."""
+        """Record in the journal that a node is about to be added to etcd as a learner."""
         self.record = self.record.record_learner(node, peer_url)
         self.save()
 
     def forget_learner(self, node: str) -> None:
-        """Record that a node's learner was promoted or removed. The next write stores this."""
+        """Drop a node's etcd learner from the journal, because it was promoted or removed.
+
+        The change stays in memory until the journal is next written.
+        """
         self.record = self.record.forget_learner(node)
 
     def work_deferred(self, node: str, kinds: Collection[str]) -> None:
-        """Record work to do after a node's deployment. It is stored along with the node's job."""
+        """Record the follow-up tasks, such as restarting CoreDNS, due after a node's deployment.
+
+        They replace disruptive Salt states that the deployment skips. The change stays in memory
+        until the journal is next written, which ``job_started`` does before the deployment starts.
+        """
         self.record = self.record.work_deferred(node, kinds)
 
     def clear_deferred_work(self, kind: str, nodes: Collection[str]) -> None:
-        """Record that one kind of deferred work is done for these nodes."""
+        """Record that a follow-up task, such as restarting CoreDNS, is done for these nodes."""
         self.record = self.record.clear_deferred_work(kind, nodes)
         self._write_or_batch(self.try_save)
 
     def node_claimed(self, node: str) -> None:
-        """Record that a Node was claimed by a kubelet or deleted. The next write stores this."""
+        """Record that a new Node needs no cleanup, because a kubelet uses it or it was deleted.
+
+        The change stays in memory until the journal is next written.
+        """
         self.record = self.record.node_claimed(node)
 
     def clear_unfinished(self, node: str) -> None:
-        """Record that a node was deployed or removed. The next write stores this."""
+        """Stop listing a node as partly deployed or partly removed, because that work completed.
+
+        The change stays in memory until the journal is next written.
+        """
         self.record = self.record.clear_unfinished(node)
 
     def node_finished(self, node: str, failure: str = "") -> None:
@@ -144,7 +166,7 @@ class JournalWriter:
         self._write_or_batch(self.try_save)
 
     def log_line(self, line: LogLine) -> None:
-        """Record a progress line. The next write stores it."""
+        """Add a line of progress output to the journal, in memory until the next write."""
         self.record = self.record.log_line(line)
 
     def close(self, outcome: str) -> None:
@@ -167,7 +189,7 @@ class JournalWriter:
         self._retry(self._write)
 
     def _write_or_batch(self, write: Callable[[], None]) -> None:
-        """Call ``write`` if a write is due. Otherwise leave the change to ``flush_if_due``."""
+        """Call ``write`` now or, if batching delays it, leave the write to ``flush_if_due``."""
         self._has_pending_changes = True
         if self._is_write_due():
             write()

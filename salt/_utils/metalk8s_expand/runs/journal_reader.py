@@ -1,6 +1,7 @@
-"""Read the journal, to show or follow a run from another process.
+"""Show or follow, from another process, a run that is adding or removing nodes.
 
-The journal says what a run is doing. Only the Lease says whether the run is still alive.
+The journal (the ConfigMap that records a run's progress) says what the run is doing. Only the Lease
+that the run holds as its lock says whether the run is still alive.
 """
 
 from __future__ import annotations
@@ -60,7 +61,10 @@ class CurrentRunData(TypedDict):
 
 
 def read_journal(kube: Kube) -> JournalRecord | None:
-    """Return the journal of the active run or, if no run is active, of the last one."""
+    """Read the ConfigMap that records the progress of the active or most recent run.
+
+    Return None if the ConfigMap does not exist or its content is invalid.
+    """
     return journal_record.parse_config_map(kube.config_map(NAMESPACE, NAME))
 
 
@@ -98,7 +102,10 @@ def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> Current
 
 
 def render_current_run(data: Mapping[str, Any] | None) -> MessageList | None:
-    """Format the result of ``describe_current_run``, unless there is no run."""
+    """Format a run's status as a title and a message for each node in progress or failed.
+
+    ``data`` is the result of ``describe_current_run``. If it is None, so is the return value.
+    """
     if data is None:
         return None
     run = cast(CurrentRunData, data)
@@ -127,8 +134,9 @@ def follow_run(
 ) -> None:
     """Pass each progress line of the active run to ``print_line`` until the run ends.
 
-    ``start_display`` is called once, with a function that returns the run's latest record.
-    Raises DeadlineError if the run loses its Lease or stops renewing it.
+    The lines are polled from the journal, the ConfigMap in which the run records its progress. If a
+    run is active, ``start_display`` is called once, with a function that returns the most recently
+    read journal. Raises DeadlineError if the run loses its Lease or stops renewing it.
     """
     watch = HolderWatch()
     first = _read_live_journal(kube, leases, clock, watch)
@@ -142,7 +150,7 @@ def follow_run(
     start_display(lambda: latest)
 
     def print_new_lines() -> str | Pending:
-        """Return the closing message once the run is over."""
+        """Print any new lines. Return the final message if the run is over, or else ``Pending``."""
         nonlocal latest, printed_count, is_first_poll
         if not is_first_poll:
             record = _read_live_journal(kube, leases, clock, watch)
@@ -167,9 +175,10 @@ def follow_run(
 def _read_live_journal(
     kube: Kube, leases: LeaseClient, clock: Clock, watch: HolderWatch
 ) -> JournalRecord | None:
-    """Read the journal, waiting for the API server if necessary.
+    """Read the ConfigMap that records a run's progress, and check that the run has not died.
 
-    Raises DeadlineError if the run has not ended, but has lost its Lease or stopped renewing it.
+    Wait for the API server if necessary. Return None if there is no valid journal. Raises
+    DeadlineError if the run has not ended, but has lost its Lease or stopped renewing it.
     """
 
     def read_journal_and_lease() -> tuple[JournalRecord | None, Lease | None] | Pending:

@@ -1,11 +1,12 @@
-"""The content of the journal, and its stored format.
+"""The content and JSON format of the journal, the ConfigMap that records a run's progress.
 
-``status`` reads the journal to show a run, and after a crash the next run resumes from it. It is a
-ConfigMap in kube-system, where no kubelet can write.
+A run is one execution of a command that adds or removes nodes. ``status`` reads the journal to show
+a run, and after a crash the next run resumes from it. The ConfigMap is in kube-system, where no
+kubelet can write.
 
 The journal does not record finished work, because every run inspects the cluster afresh. It records
-what inspection cannot reveal, such as jobs that may still be running and Nodes that no kubelet has
-claimed yet.
+what inspection cannot reveal, such as Salt jobs that may still be running, and Node objects that a
+run created but no kubelet uses yet.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ DATA_KEY = "run"
 # A ConfigMap holds only 1 MiB, and every process that follows the run reads it once a second.
 MAX_LINES = 200
 MAX_LINE_LENGTH = 500
-# The report has the full reason why a node failed.
+# The reason why a node failed is truncated to this length. The run's report has the full text.
 MAX_FAILURE_LENGTH = 200
 # The API server accepts ConfigMaps of up to 1 MiB, and etcd accepts values of up to 1.5 MB.
 MAX_BYTES = 900_000
@@ -38,7 +39,8 @@ MAX_BYTES = 900_000
 MAX_TIMESTAMP = 1e12
 # Replaces the job ID in ``JournalRecord.unfinished`` once a removal starts to dismantle the node.
 REMOVAL_STARTED = "removal"
-# The destructive steps of the releases whose records have no ``unfinished``. This never changes.
+# The steps that dismantled a node in the older releases whose journals have no ``unfinished``
+# field. This set describes those releases, so it must not be updated.
 LEGACY_DESTRUCTIVE_STEPS = frozenset(
     {StepName.API_SERVER, StepName.MEMBER, StepName.RETIRE, StepName.KEY, StepName.NODE}
 )
@@ -57,7 +59,12 @@ class StepInProgress:
 
 @dataclass(frozen=True)
 class JournalRecord:
-    """The state of one run. It is immutable: each method returns an updated copy."""
+    """The content of the journal: the progress of one run, and what earlier runs left unfinished.
+
+    The journal is the ConfigMap from which an interrupted addition or removal of nodes is resumed.
+    This class is immutable and does no I/O: the methods that record something return an updated
+    copy.
+    """
 
     # The run ID.
     run: str
@@ -77,7 +84,7 @@ class JournalRecord:
     nodes: Mapping[str, StepInProgress] = field(default_factory=dict)
     # The reason for each failure, by node.
     failed: Mapping[str, str] = field(default_factory=dict)
-    # The Nodes that this run or an earlier one created, and that no kubelet has claimed yet.
+    # The Node objects that this run or an earlier one created, and that no kubelet uses yet.
     created: tuple[str, ...] = ()
     # The number of nodes that finished successfully.
     finished: int = 0
@@ -85,12 +92,14 @@ class JournalRecord:
     lines: tuple[LogLine, ...] = ()
     # The number of lines logged so far, including those that were dropped from ``lines``.
     line_count: int = 0
-    # The Salt job of each deployment that started and is not known to have succeeded, by node. It
-    # is UNDONE if a removal has started, and empty if an older release recorded the failure.
+    # The Salt job ID of each deployment that started and is not known to have succeeded, by node.
+    # The value is REMOVAL_STARTED instead if a removal has started to dismantle the node, and empty
+    # if an older release recorded the failure.
     unfinished: Mapping[str, str] = field(default_factory=dict)
     # The peer URL of each etcd learner that was added but not yet promoted or removed, by node.
     learners: Mapping[str, str] = field(default_factory=dict)
-    # The outstanding work that replaces states excluded from a deployment, by node.
+    # The outstanding follow-up tasks ("deferred work"), by node. Each replaces a disruptive Salt
+    # state that the node's deployment skipped, such as a restart of CoreDNS.
     deferred: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     @property
@@ -130,7 +139,7 @@ class JournalRecord:
         return replace(self, nodes={**self.nodes, node: step}, unfinished=unfinished)
 
     def clear_unfinished(self, node: str) -> JournalRecord:
-        """Record that a node was deployed successfully or removed."""
+        """Stop listing a node as partly deployed or partly removed, because that work completed."""
         return replace(self, unfinished=_omit_key(self.unfinished, node))
 
     def record_learner(self, node: str, peer_url: str) -> JournalRecord:
@@ -142,14 +151,17 @@ class JournalRecord:
         return replace(self, learners=_omit_key(self.learners, node))
 
     def work_deferred(self, node: str, kinds: Collection[str]) -> JournalRecord:
-        """Replace a node's deferred work with that of its new deployment."""
+        """Set the follow-up tasks, such as restarting CoreDNS, due after a node's deployment.
+
+        ``kinds`` names the tasks, and replaces any that were recorded for an earlier deployment.
+        """
         deferred = _omit_key(self.deferred, node)
         if kinds:
             deferred[node] = tuple(kinds)
         return replace(self, deferred=deferred)
 
     def clear_deferred_work(self, kind: str, nodes: Collection[str]) -> JournalRecord:
-        """Record that one kind of deferred work is done for these nodes."""
+        """Record that a follow-up task, such as restarting CoreDNS, is done for these nodes."""
         deferred = dict(self.deferred)
         for node in nodes:
             kinds = deferred.pop(node, ())
@@ -159,15 +171,15 @@ class JournalRecord:
         return replace(self, deferred=deferred)
 
     def node_created(self, node: str) -> JournalRecord:
-        """Record a new Node, which must be cleaned up if no kubelet ever claims it."""
+        """Record a newly created Node, which must be cleaned up if no kubelet ever uses it."""
         return replace(self, created=tuple(sorted({*self.created, node})))
 
     def node_claimed(self, node: str) -> JournalRecord:
-        """Record that a Node needs no cleanup, because a kubelet claimed it or it was deleted."""
+        """Record that a new Node needs no cleanup, because a kubelet uses it or it was deleted."""
         return replace(self, created=tuple(name for name in self.created if name != node))
 
     def reset(self, busy: Collection[str] = ()) -> JournalRecord:
-        """Forget the steps of earlier runs, except on the ``busy`` nodes."""
+        """Return a copy without the steps that earlier runs left, except on the ``busy`` nodes."""
         nodes = {name: step for name, step in self.nodes.items() if name in busy}
         return replace(self, nodes=nodes)
 
@@ -197,7 +209,7 @@ class JournalRecord:
         return replace(self, ended=now, outcome=outcome)
 
     def get_lines_after(self, line_count: int) -> tuple[LogLine, ...]:
-        """Return the lines logged after the first ``line_count``, as far as they are retained."""
+        """Return the progress lines after the first ``line_count``, minus any already dropped."""
         new_line_count = self.line_count - line_count
         if new_line_count <= 0:
             return ()
@@ -209,7 +221,7 @@ def _omit_key(mapping: Mapping[str, T], omitted_key: str) -> dict[str, T]:
 
 
 def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> JournalRecord:
-    """Return the record of a new run, with everything that the previous run left unfinished."""
+    """Return the initial journal of a run: ``new`` plus what the previous run left unfinished."""
     if previous is None:
         return new
     return replace(
@@ -223,10 +235,11 @@ def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> Jou
 
 
 def serialize(record: JournalRecord) -> str:
-    """Return the JSON to store in the ConfigMap.
+    """Return a run's journal as the JSON to store in its ConfigMap.
 
-    No step can start unless the record can be stored. So if it grows too large, as when thousands
-    of nodes fail, the progress lines and failure reasons are dropped and only the names remain.
+    No step can start unless the journal can be stored. So if it grows too large, as when thousands
+    of nodes fail, the progress lines and failure reasons are dropped. The names of the failed nodes
+    remain.
     """
     text = _dump_json(record)
     if len(text) > MAX_BYTES:
@@ -273,7 +286,7 @@ def parse_config_map(config_map: Mapping[str, Any] | None) -> JournalRecord | No
 
 
 def parse(text: str) -> JournalRecord | None:
-    """Parse a stored record, ignoring keys from newer releases. Return None if it is invalid."""
+    """Parse the JSON of a stored journal, ignoring unknown keys. Return None if it is invalid."""
     try:
         fields = sanitize_json(json.loads(text))
         record = _parse_fields(fields)
@@ -285,7 +298,7 @@ def parse(text: str) -> JournalRecord | None:
 
 
 def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
-    """Convert unvalidated JSON, which an administrator may have edited, into a record."""
+    """Convert the journal's JSON, which an administrator may have edited, into a JournalRecord."""
     nodes = {}
     for name, step in fields["nodes"].items():
         since = parse_timestamp(step["since"])
@@ -317,9 +330,10 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
 
 
 def _parse_lines(texts: list[str], updates: object) -> tuple[LogLine, ...]:
-    """Pair each line with its node update.
+    """Combine the stored text of each progress line with its stored ``[node, detail]`` pair.
 
-    Updates only affect the display, so a malformed one does not invalidate the record.
+    The pairs in ``updates`` only affect the live terminal display, so a malformed one is ignored.
+    If the list is missing or has the wrong length, the pairs are extracted from the texts instead.
     """
     if not isinstance(updates, list) or len(updates) != len(texts):
         return tuple(parse_legacy_line(text) for text in texts)
@@ -334,7 +348,10 @@ def _parse_lines(texts: list[str], updates: object) -> tuple[LogLine, ...]:
 
 
 def _infer_unfinished_deployments(record: JournalRecord) -> dict[str, str]:
-    """Reconstruct ``unfinished`` for a record from a release that did not store it."""
+    """Infer which nodes are partly deployed or removed, from an older release's journal.
+
+    Those releases did not store ``JournalRecord.unfinished``. Return the value for that field.
+    """
     unfinished = dict.fromkeys(record.failed, "")
     for node, step in record.nodes.items():
         if step.step == StepName.DEPLOY:

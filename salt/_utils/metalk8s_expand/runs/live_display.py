@@ -1,5 +1,6 @@
-"""Show the progress of a run as a block of lines that is redrawn in place.
+"""Show the progress of adding or removing nodes as terminal lines that are redrawn in place.
 
+The nodes and their steps mostly come from the journal, the ConfigMap that records a run's progress.
 The display has no thread of its own, because Salt forks to start a job. Instead, the run's clock
 redraws it while the run sleeps between polls.
 """
@@ -27,7 +28,7 @@ from metalk8s_expand.sanitize import escape_control_chars
 
 # Nobody reads faster than this, and the run has other work to do.
 REDRAW_INTERVAL_S = 0.2
-# What to show next to a step until it reports something itself.
+# The text to show next to a step until the step reports a progress message.
 DEFAULT_DETAILS: Mapping[str, str] = {
     StepName.CHECK_SSH: "waiting for the SSH connection",
     StepName.PREFLIGHT: "collecting host facts",
@@ -42,7 +43,11 @@ DEFAULT_DETAILS: Mapping[str, str] = {
 
 
 def open_display(stream: TextIO) -> LiveDisplay | None:
-    """Open a display on the stream, or return None if it is not a suitable terminal."""
+    """Create a live progress display on the stream.
+
+    Return None if the stream is not a terminal that can redraw lines, or if the terminal is too
+    small.
+    """
     if not can_rewrite(stream, os.environ):
         return None
     block = TerminalBlock(stream)
@@ -52,7 +57,10 @@ def open_display(stream: TextIO) -> LiveDisplay | None:
 
 
 class LiveDisplay:
-    """The live display of one run. Only the thread that opened it can draw."""
+    """A block of terminal lines, redrawn in place, that shows each node's current step.
+
+    Only the thread that created the display can draw it.
+    """
 
     def __init__(self, block: TerminalBlock, color: bool) -> None:
         # The number of nodes in the run, or 0 if it is unknown.
@@ -63,7 +71,8 @@ class LiveDisplay:
         self._pid = os.getpid()
         self._last_draw_at = -math.inf
         self._details: dict[str, str] = {}
-        # Steps known from events. The host checks are shown from here, as the journal lacks them.
+        # The steps passed to ``start_step``, by node. The SSH and preflight checks are shown from
+        # here, because the journal does not record them.
         self._announced_steps: dict[str, StepInProgress] = {}
         self._node_start_times: dict[str, float] = {}
         self._finished: dict[str, FinishedNode] = {}
@@ -73,16 +82,26 @@ class LiveDisplay:
         self._details[node] = escape_control_chars(detail)
 
     def start_step(self, node: str, step: str, now: float) -> None:
-        """Show a step, even if it is not in the journal."""
+        """Show that a node has started a step, and clear the message of its previous step.
+
+        This also works for steps that the run's journal does not record, such as preflight checks.
+        """
         self._details.pop(node, None)
         self._announced_steps[node] = StepInProgress(step, now)
 
     def end_step(self, node: str) -> None:
-        """Stop showing a node's step, unless it is in the journal."""
+        """Forget the step that was passed to ``start_step`` for this node.
+
+        The node stays on the display for as long as the run's journal lists it as in progress.
+        """
         self._announced_steps.pop(node, None)
 
     def draw(self, record: JournalRecord, now: float, force: bool = False) -> None:
-        """Redraw the display if that is due or ``force`` is set. ``now`` is the wall-clock time."""
+        """Redraw the display from ``record``, the run's progress at the wall-clock time ``now``.
+
+        Unless ``force`` is set, do nothing if the last redraw was less than ``REDRAW_INTERVAL_S``
+        ago. Calls from another thread or a forked process are ignored.
+        """
         if threading.get_ident() != self._thread_id or os.getpid() != self._pid:
             return
         if not force and abs(now - self._last_draw_at) < REDRAW_INTERVAL_S:
@@ -102,10 +121,11 @@ class LiveDisplay:
         self._block.leave()
 
     def _track_finished_nodes(self, record: JournalRecord, now: float) -> None:
-        """Work out which nodes have finished since the last frame.
+        """Add the nodes that have finished since the last redraw to ``self._finished``.
 
-        The journal only counts successful nodes. Their names are inferred from the nodes that have
-        left ``record.nodes`` without failing.
+        ``record`` names the failed nodes, but has only the number of successful ones. A node is
+        taken to have succeeded if it has disappeared from ``record.nodes`` (the nodes in progress)
+        without failing.
         """
         known_successes = sum(not node.failure for node in self._finished.values())
         new_successes = record.finished - known_successes

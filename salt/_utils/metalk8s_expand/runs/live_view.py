@@ -1,6 +1,7 @@
-"""Render a snapshot of a run for the live display: finished nodes, active nodes and a total.
+"""Format the lines of the live progress display: finished nodes, active nodes and totals.
 
-The lines are redrawn in place, so they must fit on the screen. Nodes that do not fit are counted.
+The lines are redrawn in place, so they must fit on the screen. Nodes that do not fit are summarized
+in a line such as "12 more nodes are in progress".
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class FinishedNode:
 
 @dataclass(frozen=True)
 class LiveView:
-    """A snapshot of a run."""
+    """The progress of a run at one moment, as the live terminal display shows it."""
 
     active: Sequence[ActiveNode] = ()
     # The finished nodes whose names are known, oldest first.

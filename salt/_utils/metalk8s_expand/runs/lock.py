@@ -1,12 +1,14 @@
 """The lock that lets only one run at a time change the cluster. It is a Kubernetes Lease.
 
-The run's main loop renews the Lease by calling ``Lock.tick``. There is no permanent background
-thread, for two reasons: a loop that hangs must lose the Lease, and threads do not survive the fork
-with which Salt starts a job. For long calls that do not fork, such as the preflight of many hosts,
-``Lock.renewing`` starts a thread for a limited time.
+A run is one execution of a command that adds or removes nodes. Its main loop renews the Lease by
+calling ``Lock.tick``. There is no permanent background thread, for two reasons: a loop that hangs
+must lose the Lease, and threads do not survive the fork with which Salt starts a job. For long
+calls that do not fork, such as the preflight checks of many hosts, ``Lock.renewing`` starts a
+thread for a limited time.
 
 A Lease cannot stop a former holder from acting, so every job also carries ``Lock.epoch`` as a
-fencing token; see ``standalone/fence.py``.
+fencing token: a number that increases with each holder, so that hosts can reject the jobs of former
+holders. See ``standalone/fence.py``.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ log = logging.getLogger(__name__)
 # The average interval between polls while waiting for the lock. Jitter keeps candidates that
 # started together from polling in lockstep.
 POLL_INTERVAL_S = 0.5
-# Before a change, the Lease is renewed unless the last renewal is more recent than this.
+# Before the run changes the cluster, it renews the Lease if the last renewal is older than this.
 MAX_LEASE_AGE_S = 1.0
 # How often a write is attempted if it conflicts. A waiting candidate then goes back to polling.
 MAX_WRITE_ATTEMPTS = 5
@@ -51,10 +53,11 @@ def acquire(
     duration: int = DURATION_S,
     waiting: Callable[[str], None] = lambda holder: None,
 ) -> Lock:
-    """Acquire the lock for ``claim``, waiting up to ``wait_s`` seconds, or raise LockedError.
+    """Acquire the cluster-wide lock, waiting up to ``wait_s`` seconds, or raise LockedError.
 
-    Taking over from a dead holder on another host needs a ``wait_s`` longer than the lease
-    duration. ``waiting`` is called once for each holder that we wait for, with its description.
+    ``claim`` describes this process, and is written into the lock's Lease. Taking over from a dead
+    holder on another host needs a ``wait_s`` longer than the lease duration. ``waiting`` is called
+    once for each holder that we wait for, with a description of that holder.
     """
     candidate = Candidate(leases, claim, duration, clock)
     announced_holder = ""
@@ -128,7 +131,11 @@ class Candidate:
         return None
 
     def _write_claim(self, now: float) -> RawLease | None:
-        """Write ourselves into the Lease. Return None if it was deleted since the last read."""
+        """Create or update the Lease with this process as its holder, and return the stored object.
+
+        If ``self.claim`` has no run ID, one is chosen. Return None if the Lease was deleted since
+        the last read.
+        """
         claim = self.claim
         if not claim.run:
             claim = replace(claim, run=choose_run_id(self.lease, now))
@@ -140,7 +147,10 @@ class Candidate:
 
 
 class Lock:
-    """The lock while this run holds it. Use it as a context manager to release it reliably."""
+    """The Lease that keeps other runs from changing the cluster, while this run holds it.
+
+    Use it as a context manager to release it reliably.
+    """
 
     def __init__(
         self, leases: LeaseClient, claim: LeaseHolder, lease: Lease, renewed_at: float, clock: Clock
@@ -274,7 +284,7 @@ class Lock:
             self._mark_lost_if_expired()
 
     def _mark_lost_if_expired(self) -> None:
-        """Give up the lock if, by our own clock, it was not renewed in time.
+        """Mark the lock as lost if, by this process's clock, the Lease was not renewed in time.
 
         This is final, even if the API server later accepts a renewal.
         """

@@ -1,4 +1,7 @@
-"""Identify the process that holds the lock, and determine whether it is still alive."""
+"""Identify the process that holds the cluster-wide lock (a Lease), and check that it is alive.
+
+This module also chooses the ID of each run, that is, of each command execution that takes the lock.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,9 @@ from pathlib import Path
 from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
 from metalk8s_expand.runs.lock_rules import Lease, LeaseHolder, RenewalWatch
 
-# Judging a holder from a single read means comparing the clocks of two hosts. To allow for skew,
-# it counts as dead only after this many lease durations without a renewal.
+# Deciding from a single read of the Lease whether its holder is alive means comparing the clocks of
+# two hosts. To allow for skew, the holder counts as dead only after this many lease durations
+# without a renewal.
 MAX_MISSED_DURATIONS = 3
 # A run ID is the UTC time at which the run started.
 RUN_ID_FORMAT = "%Y%m%d%H%M%S"
@@ -28,9 +32,10 @@ _EXITED_STATES = ("Z", "X")
 
 
 def describe_this_process(run: str, command: str) -> LeaseHolder:
-    """Describe this process as a candidate for the Lease.
+    """Return the identity, host and user of this process, as they are stored in the lock's Lease.
 
-    The identity has a random part, so that a later process with the same PID gets a different one.
+    ``run`` is the run ID. The identity has a random part, so that a later process with the same PID
+    gets a different one.
     """
     host = platform.node()
     identity = f"{host}_{os.getpid()}_{secrets.token_hex(4)}"
@@ -62,22 +67,31 @@ def is_alive(lease: Lease | None, now: float) -> bool:
 
 
 class HolderWatch:
-    """Detects from repeated reads that a holder is gone, without relying on the holder's clock."""
+    """Detects from repeated reads of a Lease that its holder is gone.
+
+    It does not rely on the holder's clock.
+    """
 
     def __init__(self) -> None:
         self._watch = RenewalWatch()
 
     def is_gone(self, lease: Lease, now: float, identity: str = "") -> bool:
-        """Return whether the Lease, which was just read, has no live holder besides ``identity``.
+        """Return whether the Lease is free, expired, or held by an exited process or ``identity``.
 
-        ``now`` is the time on this host's monotonic clock.
+        Call this after each read: the Lease counts as expired once these calls have seen it
+        unchanged for its whole duration. ``identity`` is the caller's own holder identity, if it
+        has one. ``now`` is the time on this host's monotonic clock.
         """
         self._watch = self._watch.observe(lease, now)
         return has_ended(lease.process) or self._watch.can_take(lease, identity, now)
 
 
 def has_ended(process_id: str) -> bool:
-    """Return whether the process in ``Lease.process`` is known to have exited."""
+    """Return whether a process is known to have exited.
+
+    ``process_id`` has the form BOOT_ID/PID_NAMESPACE/PID/START_TIME, as in ``Lease.process``.
+    Return False if it is malformed, or if the process is on another host or in another container.
+    """
     parts = process_id.split("/")
     if len(parts) != 4:
         return False

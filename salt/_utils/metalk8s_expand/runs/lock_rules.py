@@ -1,8 +1,10 @@
-"""The rules of the lock: who holds the Lease, and when a candidate may take it over.
+"""Parse and build the Lease that serves as the cluster-wide lock, and decide when it expires.
 
-The rules never compare the clocks of two hosts, and ignore the timestamps in the Lease. A candidate
-takes over once it has seen no renewal for one lease duration, by its own monotonic clock. If the
-holder was a process on the candidate's host and has exited, the candidate takes over at once.
+The lock lets only one command at a time add or remove nodes. A candidate is a process that wants
+the lock. The rules never compare the clocks of two hosts, and ignore the timestamps in the Lease. A
+candidate takes over once it has seen no renewal for one lease duration, by its own monotonic clock.
+If the holder was a process on the candidate's host and has exited, the candidate takes over at
+once.
 
 The holder measures time from just before it sent its last renewal, and stops making changes a tenth
 of the lease duration before any candidate could take over.
@@ -37,8 +39,8 @@ PROCESS_ANNOTATION = f"{ANNOTATION_PREFIX}process"
 STOP_ANNOTATION = f"{ANNOTATION_PREFIX}stop"
 
 UNKNOWN_HOST = "the holder's host"
-# 2020-01-01 UTC. A new Lease starts with the seconds since then as its epoch, so that the epoch
-# keeps increasing even if the Lease is deleted and created again.
+# 2020-01-01 UTC. The fencing token of a new Lease (``Lease.epoch``) starts at the number of seconds
+# since then, so that it keeps increasing even if the Lease is deleted and created again.
 EPOCH_ORIGIN = 1577836800
 
 
@@ -152,7 +154,7 @@ def parse_lease(stored: RawLease | None) -> Lease | None:
 
 @dataclass(frozen=True)
 class RenewalWatch:
-    """Tracks for how long a candidate has seen the Lease unchanged."""
+    """Tracks how long this process has seen the Lease unchanged, to detect that it has expired."""
 
     # Identifies the last observed state of the Lease.
     fingerprint: tuple[object, ...] = ()
@@ -175,16 +177,21 @@ class RenewalWatch:
 
 
 def has_expired(renewed_at: float, duration: float, now: float) -> bool:
-    """Return whether a holder must stop, given when it sent its last successful renewal."""
+    """Return whether the holder of the Lease has gone too long without renewing it to continue.
+
+    That is the case after 90% of ``duration``. ``renewed_at`` is when the last successful renewal
+    was sent. It and ``now`` are times on the holder's monotonic clock.
+    """
     return now - renewed_at >= SAFE_DURATION_FRACTION * duration
 
 
 def build_acquired(
     lease: Lease | None, claim: LeaseHolder, timestamp: str, now: float, duration: int
 ) -> dict[str, Any]:
-    """Build the request body that acquires the Lease for ``claim``.
+    """Build the request body that makes the process described by ``claim`` the Lease's holder.
 
-    ``now`` is in seconds since the epoch, and ``timestamp`` is the same time in the API's format.
+    ``lease`` is None if the Lease does not exist yet. ``now`` is in seconds since 1970, and
+    ``timestamp`` is the same time in the API's format.
     """
     if lease is not None and lease.holder == claim.identity:
         # An earlier request succeeded, but its response was lost.
@@ -217,9 +224,10 @@ def build_renewed(lease: Lease, timestamp: str) -> dict[str, Any]:
 
 
 def build_released(lease: Lease, timestamp: str) -> dict[str, Any]:
-    """Build the request body that releases the Lease, so that any candidate can acquire it.
+    """Build the request body that releases the Lease, so that any process can acquire it.
 
-    The epoch and the run ID are retained, so that the next holder can choose higher ones.
+    The fencing token (``leaseTransitions``) and the run ID are retained, so that the next holder
+    can choose higher ones.
     """
     spec = {"holderIdentity": None, "renewTime": timestamp}
     removed = (

@@ -1,4 +1,8 @@
-"""The progress lines that a run prints and stores in its journal."""
+"""The lines of progress output that are printed while nodes are added or removed.
+
+They are also stored in the journal (the ConfigMap that records a run's progress), so that other
+processes can follow the run.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ _LEGACY_STEP_BOUNDARY = re.compile(r"started$|done in |(?:FAILED|stopped) after 
 
 @dataclass(frozen=True)
 class NodeUpdate:
-    """What a line reports about a node, for the live display."""
+    """The node and message of a progress line, which the live terminal display shows separately."""
 
     node: str
     # The text to show next to the node's current step. Empty when a step starts or ends.
@@ -32,7 +36,11 @@ class LogLine:
 
 
 def parse_legacy_line(text: str) -> LogLine:
-    """Recover the node update from a line that an earlier release stored as text only."""
+    """Extract the node and message from a progress line that an earlier release stored as text.
+
+    For example, ``[  1.5 s] w-1 deploy: waiting`` gets ``NodeUpdate("w-1", "waiting")``. A line
+    that is not about a single node gets no ``NodeUpdate``.
+    """
     match = _LEGACY_LINE.fullmatch(text)
     if match is None or match["node"] == CLUSTER:
         return LogLine(text)

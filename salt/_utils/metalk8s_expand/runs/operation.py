@@ -1,4 +1,4 @@
-"""Run the steps of nodes and record their results. Expansions and removals both build on this."""
+"""Run each node's steps and collect the results, both when adding and when removing nodes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def build_node_error(node: str, error: Exception) -> ExpandError:
 
 @dataclass
 class Operation:
-    """One expansion or removal, and its results so far."""
+    """Runs the steps that add or remove nodes, and collects their results for the final report."""
 
     run: RunContext
     settings: Settings
@@ -78,7 +78,12 @@ class Operation:
             self.errors[node] = build_node_error(node, error)
 
     def _run_step(self, node: str, definition: Step, work: Callable[[], StepOutcome]) -> Task:
-        """Run one step. Report its start and result to the journal, terminal and event bus."""
+        """Run one step of a node by calling ``work``, and add its result to ``self.steps``.
+
+        Its start is recorded in the journal (the ConfigMap that tracks the run's progress). Its
+        start and end are also printed and sent on Salt's event bus. An exception from ``work`` is
+        re-raised.
+        """
         step = definition.name.value
         clock = self.run.clock
         progress = self.run.progress
@@ -156,7 +161,11 @@ class Operation:
 
 
 def _choose_exit_code(nodes: Sequence[NodeReport], problems: Sequence[str], stopped: bool) -> int:
-    """Return the exit code of the first failed node, of a stop, or of a failed final check."""
+    """Return the exit code of a run, which is 0 if it succeeded.
+
+    The error of the first failed node takes precedence, then a stop request, and then the
+    ``problems`` that the final cluster-wide checks found.
+    """
     retcodes = [int(node.error["retcode"]) for node in nodes if node.error]
     for retcode in retcodes:
         if retcode != StoppedError.retcode:

@@ -30,7 +30,7 @@ MINION_POLL_INTERVAL_S = 5.0
 # How long an unresponsive minion is presumed busy. If the master was killed too, minions reconnect
 # within about ten seconds (recon_max), and learn of its new session key only from its next message.
 RECONNECT_TIMEOUT_S = 30.0
-# A thread renews the lock while a query is in progress.
+# How long a query waits for minions to respond. A thread renews the lock meanwhile.
 QUERY_TIMEOUT_S = 20.0
 KILL_TIMEOUT_S = 30.0
 # A minion's response is untrusted, so its size is limited.
@@ -44,7 +44,7 @@ UNKNOWN_NODE = ""
 
 
 class JobWatch:
-    """Polls minions for their state jobs. It is the only authority on whether those have finished.
+    """Polls minions for running state jobs, since only a minion knows whether its job has finished.
 
     An unresponsive minion may still be running a job: it could be overloaded, or not yet
     reconnected to the master. After ``RECONNECT_TIMEOUT_S`` without a response it counts as idle,
@@ -81,7 +81,10 @@ class JobWatch:
         return jobs_by_node
 
     def list_possibly_busy(self) -> list[str]:
-        """Return the unresponsive minions that do not count as idle yet."""
+        """Return the minions that did not respond to the last query and may be running a job.
+
+        A minion is no longer listed once it has been unresponsive for ``RECONNECT_TIMEOUT_S``.
+        """
         cutoff = self._run.clock.monotonic() - RECONNECT_TIMEOUT_S
         nodes = []
         for node in sorted(self.unresponsive):
@@ -90,7 +93,7 @@ class JobWatch:
         return nodes
 
     def pause(self) -> Iterator[None]:
-        """Yield until the next query is due."""
+        """Wait for one polling interval, yielding so that work on other nodes can continue."""
         next_query_at = self._run.clock.monotonic() + MINION_POLL_INTERVAL_S
         while self._run.clock.monotonic() < next_query_at:
             yield
@@ -133,9 +136,10 @@ def wait_for_jobs(
 
 
 def select_etcd_nodes(kube: Kube, names: Collection[str]) -> list[str]:
-    """Return the nodes among ``names`` whose jobs may change etcd's membership.
+    """Return the nodes among ``names`` that have the etcd role, and so may change etcd's members.
 
-    A node is registered before any job starts on it, so the labels of its Node show its roles.
+    The Node object is created before any Salt job starts on a node, so its role labels are reliable
+    even if the deployment was interrupted.
     """
     if not names:
         return []
@@ -144,10 +148,11 @@ def select_etcd_nodes(kube: Kube, names: Collection[str]) -> list[str]:
 
 
 def find_membership_conflict(run: RunContext, node: str) -> LockedError | None:
-    """Return an error if a job of an earlier run may be adding another node to etcd.
+    """Return an error if an earlier run's Salt job may still be adding another node to etcd.
 
-    The quorum guard approves a change only for the members it has seen, so two changes must never
-    overlap.
+    Jobs on ``node`` itself are ignored. Return None if there is no conflict. Two membership changes
+    must never overlap, because the check that a change preserves etcd's quorum is valid only for
+    the members that existed when it ran.
     """
     other_nodes = select_etcd_nodes(run.cluster.kube, run.busy.keys() - {node})
     if not other_nodes:
@@ -166,10 +171,11 @@ def find_membership_conflict(run: RunContext, node: str) -> LockedError | None:
 
 
 def kill_jobs(run: RunContext, node: str) -> None:
-    """Kill the orchestration and the state jobs that an earlier run left on a node.
+    """Kill the orchestration and the state jobs that an earlier run left running for a node.
 
-    Raises LockedError if the orchestration survives. A state job that survives is terminated along
-    with its minion when the host is reset.
+    This precedes the node's removal. Raises LockedError if the orchestration survives. A state job
+    that survives is terminated along with its minion when the removal uninstalls the host's
+    software.
     """
     step = run.journal.record.nodes.get(node)
     run.lock.check()
@@ -208,7 +214,11 @@ def _kill_orchestration(run: RunContext, node: str, job_id: str) -> None:
 def _list_orchestrations(
     run: RunContext, nodes_by_job: Mapping[str, str], nodes: Collection[str]
 ) -> JobsByNode:
-    """List our orchestrations on this master that work on one of ``nodes`` or an unknown node."""
+    """Describe, by node, the orchestrations that this extension has running on this master.
+
+    Only those for one of ``nodes`` are included, plus, under the key ``UNKNOWN_NODE``, those whose
+    job ID is not in ``nodes_by_job``.
+    """
     jobs: dict[str, list[str]] = {}
     for runner in running_jobs.list_runners(run.cluster.opts):
         if not running_operations.is_ours(runner, set(nodes_by_job)):
@@ -238,7 +248,11 @@ def _wait_until_idle(
     deadline: float,
     skip_busy_nodes: bool,
 ) -> dict[str, str]:
-    """Poll ``list_jobs`` until it is empty. See ``wait_for_jobs`` for what a timeout does."""
+    """Poll ``list_jobs`` until it reports no running Salt jobs, and then return an empty dict.
+
+    If jobs remain at ``deadline``, raise LockedError. With ``skip_busy_nodes``, return their
+    descriptions by node instead, provided that the node of every job is known.
+    """
     announced_jobs: JobsByNode = {}
 
     def check_jobs() -> dict[str, str] | Pending:

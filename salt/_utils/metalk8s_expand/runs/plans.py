@@ -1,4 +1,9 @@
-"""What the plans of expansions and removals share: digests and rejections."""
+"""Code shared by the plans for adding and removing nodes: hashing, comparing and rejecting them.
+
+A plan lists the steps that a command would perform on each node. Its digest is a hash of its
+content. An operator who has reviewed a plan can pass the digest to the command, which then refuses
+to execute any other plan.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ SHORT_DIGEST_LENGTH = 12
 
 
 class AnyPlan(Protocol):
-    """The plan of an expansion or a removal."""
+    """The interface of a plan: the steps that a command would perform to add or remove nodes."""
 
     @property
     def digest(self) -> str:
@@ -38,7 +43,10 @@ def compute_digest(content: Mapping[str, Any]) -> str:
 def build_rejection(
     plan_command: str, error_class: type[ExpandError], node: str, problems: Sequence[str]
 ) -> ExpandError:
-    """Build the error for a plan that cannot run at all because of ``problems``."""
+    """Build the error for a plan that cannot run at all because of ``problems``.
+
+    ``plan_command`` is the command line that prints the plan. The error's hint suggests it.
+    """
     return error_class(
         "the plan is refused, so nothing was started",
         code="plan-rejected",
@@ -54,10 +62,11 @@ def find_plan_change(
     approved_plan: Mapping[str, Any] | None,
     node: str | None = None,
 ) -> ConflictError | None:
-    """Return an error if the plan differs from the one that the operator approved by its digest.
+    """Return an error if the plan differs from the one that the operator approved, or else None.
 
-    Without a ``digest``, any plan is accepted. ``approved_plan`` is the stored plan with that
-    digest, if there is one. ``node`` is the plan's node, if it has only one.
+    ``digest`` is the hash of the approved plan, or a prefix of it. If it is None, any plan is
+    accepted. ``approved_plan`` is the stored plan with that hash, if there is one, and is used to
+    list the differences. ``node`` is the plan's node, if it has only one.
     """
     if digest is None or plan.digest.startswith(digest):
         return None

@@ -1,6 +1,7 @@
-"""Report the progress of a run to the operator, the journal and the event bus.
+"""Report the progress of a command on stderr, in the journal and on Salt's event bus.
 
-Progress goes to stderr, so that stdout contains only the result. A terminal gets a live display;
+The journal is the ConfigMap from which other processes follow a run. Progress goes to stderr, so
+that stdout contains only the result. A terminal gets a live display that is redrawn in place;
 anything else gets one line per message.
 """
 
@@ -40,7 +41,8 @@ class Progress:
         self.run = format_run_id(self.started)
         # Receives every line, whether or not it is printed.
         self.listener: Callable[[LogLine], None] = lambda line: None
-        # Publishes an event. It is set only under the lock, so read-only commands send no events.
+        # Sends an event on Salt's event bus. It is set only while the command holds the lock, so
+        # read-only commands send no events.
         self.bus: Callable[[str, Mapping[str, Any]], object] = lambda tag, payload: None
         self._display: LiveDisplay | None = None
         self._get_record: Callable[[], JournalRecord | None] = lambda: None
@@ -78,7 +80,10 @@ class Progress:
         return self._clock.monotonic() - self._started_monotonic
 
     def event(self, event: Event) -> None:
-        """Publish an event on Salt's event bus."""
+        """Send an event on Salt's event bus.
+
+        This does nothing until the command has acquired the cluster-wide lock.
+        """
         tag, payload = event
         self.bus(tag, payload)
 
@@ -91,7 +96,7 @@ class Progress:
         job: str | None = None,
         error: BaseException | None = None,
     ) -> None:
-        """Publish the event for a step that has started, succeeded or failed."""
+        """Announce on Salt's event bus and the live display that a step has started or ended."""
         if self._display is not None:
             if state != StepState.STARTED:
                 self._display.end_step(node)
@@ -108,14 +113,22 @@ class Progress:
         self._print(text)
 
     def follow_line(self, line: LogLine) -> None:
-        """Show a line from the journal of a run in another process."""
+        """Show a progress line of a run in another process, as ``status follow=True`` does.
+
+        If there is a live display, a line about a node updates that node's row instead of being
+        printed.
+        """
         if self._display is None or line.update is None:
             self.line(line.text)
         else:
             self._display.set_detail(line.update.node, line.update.detail)
 
     def start_display(self, get_record: Callable[[], JournalRecord | None]) -> None:
-        """Start a live display of the record that ``get_record`` returns, if stderr supports it."""
+        """Start showing progress as lines that are redrawn in place, if stderr is a terminal.
+
+        ``get_record`` is called before each redraw, and returns the run's journal, which lists the
+        current step of each node.
+        """
         self._get_record = get_record
         if self._should_print and self._display is None:
             self._display = open_display(sys.stderr)

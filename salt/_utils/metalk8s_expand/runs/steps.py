@@ -1,6 +1,7 @@
-"""The steps that expansions and removals consist of.
+"""Define a step: one unit of the work of adding or removing a node, such as ``drain``.
 
-``expansion/step_table.py`` and ``removal/step_table.py`` list the steps of each operation.
+``expansion/step_table.py`` lists the steps that add a node, and ``removal/step_table.py`` those
+that remove one.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from metalk8s_expand.enums import StrEnum
 
 
 class StepName(StrEnum):
-    """The name of a step in plans, reports, events and the journal."""
+    """The names of the steps that add or remove a node, as shown in plans, reports and events."""
 
     # Expansion
     CHECK_SSH = "check_ssh"
@@ -38,7 +39,7 @@ class StepName(StrEnum):
     NODE = "node"
 
 
-# One SSH call serves both steps, so reports list them as one.
+# One SSH call performs both ``check_ssh`` and ``preflight``, so reports list them as one step.
 HOST_CHECKS = f"{StepName.CHECK_SSH}, {StepName.PREFLIGHT}"
 
 # A step returns a detail for the report, or None. A step that waits can instead be a generator,
@@ -48,14 +49,14 @@ StepOutcome = Generator[object, None, str | None] | str | None
 
 @dataclass(frozen=True)
 class Step:
-    """One step of an expansion or a removal."""
+    """One step of adding or removing a node: the function that does it, and when it is needed."""
 
     name: StepName
     # What is true once the step has succeeded, for the reference manual.
     purpose: str
     # Does the work. It is None for the checks that run on all hosts at once, before any change.
     run: Callable[..., StepOutcome] | None
-    # Returns why the observed node needs the step, or None if it does not.
+    # Given a node's current state, returns why the node needs the step, or None if it does not.
     reason: Callable[[Any], str | None] | None = None
     # If set, the step is also needed, for this reason, whenever another step changes the node.
     reason_if_changed: str | None = None
@@ -64,10 +65,12 @@ class Step:
     is_needed_now: Callable[..., bool] | None = None
     # Whether the step changes the node or its host.
     changes: bool = True
-    # Whether the node needs a new deployment to work again once this step has started. The journal
-    # records that, and ``run`` must call ``ensure_safe_to_continue`` right before its change.
+    # Whether the node needs a new deployment to work again once this step has started. If so, the
+    # journal (the ConfigMap that records a run's progress) marks the node as partly removed, and
+    # the ``run`` function must call ``ensure_safe_to_continue`` right before it changes anything.
     destructive: bool = False
-    # Whether a control-plane node may run the step before its turn to join.
+    # Control-plane nodes join one at a time. This says whether such a node may run the step while
+    # it is still waiting for its turn.
     early: bool = False
 
 
@@ -87,7 +90,10 @@ class PlannedStep:
 
 
 def select_steps(steps: Sequence[Step], node: object) -> tuple[PlannedStep, ...]:
-    """Return the steps that the observed node needs, in order."""
+    """Return the steps that a node needs, in order, each with the reason why.
+
+    ``node`` describes the node's current state, and is passed to each step's ``reason`` function.
+    """
     reasons = {step.name: step.reason(node) for step in steps if step.reason}
     changes_node = any(step.changes and reasons.get(step.name) for step in steps)
 

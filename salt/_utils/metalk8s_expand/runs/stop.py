@@ -1,6 +1,7 @@
-"""Ask the active run to stop after its current steps.
+"""Ask the active run (a command that adds or removes nodes) to stop after its current steps.
 
-The request is an annotation on the Lease, so it can come from any host.
+The request is an annotation on the Lease that the run holds as its lock, so it can come from any
+host.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def request_stop(
 
     Raises DeadlineError if the run does not end in time.
     """
-    # Store the request even if the holder looks dead, because its clock may just be behind.
+    # Store the request even if the last renewal seems too old: the holder's clock may be behind.
     lease = _store_request(leases, requested_by)
     if lease is not None and wait_s:
         _wait_for_release(leases, lease, wait_s, clock)
@@ -63,7 +64,11 @@ def render_stop(data: Mapping[str, Any]) -> str:
 
 
 def _store_request(leases: LeaseClient, requested_by: str) -> Lease | None:
-    """Annotate the Lease with the request and return it, or return None if nobody holds it."""
+    """Annotate the Lease with a stop request, unless it already has one.
+
+    Return the Lease as it was read before the update, or None if it is free or its holder has
+    exited.
+    """
     for _ in range(MAX_WRITE_ATTEMPTS):
         lease = lock_rules.parse_lease(leases.get())
         if lease is None or not lease.holder or has_ended(lease.process):

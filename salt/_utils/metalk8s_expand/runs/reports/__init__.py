@@ -1,1 +1,1 @@
-"""The report of a run, as data, text, HTML and a timeline."""
+"""The report of a run that added or removed nodes, as JSON, text, HTML and a timeline."""

@@ -42,7 +42,10 @@ def describe_member(member: Member) -> MemberData:
 
 
 def format_tolerance(etcd: Mapping[str, Any]) -> str:
-    """Describe how many voters etcd has, needs for a quorum, and can afford to lose."""
+    """Describe how many voters etcd has, needs for a quorum, and can afford to lose.
+
+    For example: "3 voters, 3 healthy, 2 needed: tolerates 1 further failure".
+    """
     failures = etcd["failures"]
     if failures < 0:
         tolerance = "has no quorum"

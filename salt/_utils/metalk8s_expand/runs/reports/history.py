@@ -1,4 +1,4 @@
-"""Summarize and render past runs."""
+"""Summarize past runs (commands that added or removed nodes) for ``status`` and ``health``."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ class Tier(StrEnum):
 
 @dataclass(frozen=True)
 class NodeCard:
-    """One node in a panel."""
+    """The box or dot that represents one node in the HTML report's diagram of the cluster."""
 
     name: str
     outcome: NodeOutcome
@@ -52,7 +52,7 @@ class NodeCard:
 
 @dataclass(frozen=True)
 class NodeGroup:
-    """The nodes of one tier in a panel."""
+    """The nodes under one heading, such as "Workers", in the report's diagram of the cluster."""
 
     title: Tier
     node_count: int
@@ -65,7 +65,7 @@ class NodeGroup:
 
 @dataclass(frozen=True)
 class Panel:
-    """The cluster at one point in time."""
+    """A diagram of the cluster's nodes and etcd members, either before or after the run."""
 
     title: str
     node_count: int
@@ -81,7 +81,7 @@ class Panel:
 
 @dataclass(frozen=True)
 class NodeRow:
-    """One node in the table below the panels."""
+    """One node's row in the table that compares the cluster before and after the run."""
 
     name: str
     outcome: NodeOutcome
@@ -93,7 +93,7 @@ class NodeRow:
 
 @dataclass(frozen=True)
 class ClusterSection:
-    """Everything that the template needs for the cluster section."""
+    """The template data for the report's section "The cluster before and after"."""
 
     panels: list[Panel]
     rows: list[NodeRow]
@@ -107,7 +107,11 @@ class ClusterSection:
 def build_cluster_section(
     cluster: ClusterChangeData, run_outcomes: Mapping[str, NodeOutcome]
 ) -> ClusterSection | None:
-    """Build the section, or return None if the report lacks the state before the run."""
+    """Build the template data that compares the cluster before and after a run.
+
+    ``run_outcomes`` says what the run did to each node. Return None if the report lacks the state
+    of the cluster before the run.
+    """
     before = cluster["before"]
     after = cluster["after"]
     if before is None:
@@ -130,7 +134,7 @@ def build_cluster_section(
     is_unchanged = after is not None and _is_same_state(before, after)
     panels = []
     if not is_unchanged:
-        # Removed nodes are highlighted in the first panel, and all others in the second.
+        # The "Before" panel highlights removed nodes, and the "After" panel all other outcomes.
         removed = {name: each for name, each in outcomes.items() if each is NodeOutcome.REMOVED}
         panels.append(_build_panel("Before", before, removed))
     if after is not None:
@@ -188,7 +192,10 @@ def _index_nodes(state: ClusterStateData) -> dict[str, NodeStateData]:
 
 
 def _is_same_state(before: ClusterStateData, after: ClusterStateData) -> bool:
-    """Compare two states, ignoring etcd's database sizes, which always differ."""
+    """Return whether the Nodes and etcd members are the same, ignoring etcd's database sizes.
+
+    Those sizes always differ.
+    """
     members_before = [{**member, "db_size": None} for member in before["etcd"] or ()]
     members_after = [{**member, "db_size": None} for member in after["etcd"] or ()]
     return before["nodes"] == after["nodes"] and members_before == members_after

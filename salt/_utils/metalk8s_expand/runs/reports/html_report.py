@@ -74,12 +74,12 @@ class Tile:
 
 @dataclass(frozen=True)
 class FieldDifference:
-    """One field in which Nodes differed from their declaration."""
+    """A field of the Node objects, such as a label, that differed from what the pillar declares."""
 
     # "set", "removed" or "changed".
     action: str
     path: str
-    # One element for each distinct value.
+    # One element for each distinct combination of actual and declared value.
     changes: list[ChangeData]
     successful_nodes: list[str]
     # The nodes that failed, were stopped or were skipped.
@@ -87,7 +87,7 @@ class FieldDifference:
 
 
 def render_html(data: Mapping[str, Any]) -> str:
-    """Render a report from any release as an HTML document."""
+    """Render a run's JSON report, which an earlier release may have stored, as an HTML document."""
     report = load_report(data)
     run_outcome = classify_run(report["ok"], report["retcode"])
     outcomes = classify_nodes(report)
@@ -216,7 +216,10 @@ def _group_skipped_nodes(nodes: Sequence[NodeData]) -> list[list[NodeData]]:
 
 
 def _select_notes(report: LoadedReport) -> list[str]:
-    """Return the notes, except those on unchanged and skipped nodes, which are shown elsewhere."""
+    """Return the messages for the "Notes" section, merging those that several nodes share.
+
+    Notes about unchanged and skipped nodes are omitted, because those nodes are shown elsewhere.
+    """
     redundant = {(UNCHANGED_CODE, name) for name in report["unchanged_nodes"]}
     redundant.update((SKIPPED_CODE, node["name"]) for node in report["nodes"] if node["skipped"])
     notes = [note for note in list_notes(report) if (note.code, note.node) not in redundant]
@@ -226,7 +229,10 @@ def _select_notes(report: LoadedReport) -> list[str]:
 def _group_differences(
     changes: Sequence[ChangeData], outcomes: Mapping[str, NodeOutcome]
 ) -> list[FieldDifference]:
-    """Group the differences between Nodes and their declaration by field and action."""
+    """Group the differences between Node objects and the pillar's node list for display.
+
+    Each group covers one field and one action: "set", "removed" or "changed".
+    """
     differences: dict[tuple[str, str], FieldDifference] = {}
     for change in changes:
         action = _choose_action(change)

@@ -1,4 +1,8 @@
-"""Prepare the timeline section of the HTML report."""
+"""Prepare the timeline section of the HTML report: a Gantt chart of each node's steps.
+
+Each row of the chart is called a lane. The critical path is the chain of steps that determined the
+duration of the run.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +16,10 @@ from metalk8s_expand.runs.reports.timeline import Span, find_critical_path, sele
 # The stylesheet's colors, assigned to steps in order of first appearance.
 STEP_COLORS = ("check", "blue", "teal", "amber", "violet", "green", "pink")
 
-# With more nodes than this, only the most interesting ones get a lane.
+# With more nodes than this, only a selection of nodes gets a lane.
 MAX_LANES = 40
-# Those are the nodes of the last steps on the critical path, the first failures and the slowest.
+# The selection has the nodes of the last steps on the critical path, the first nodes that failed,
+# and the slowest nodes.
 MAX_CRITICAL_LANES = 14
 MAX_FAILED_LANES = 8
 MAX_SLOWEST_LANES = 6
@@ -38,7 +43,7 @@ class Lane:
     # None for a step.
     outcome: NodeOutcome | None
     spans: list[Span]
-    # When the node finished, or how long the step took.
+    # For a node, the time from the start of the run until it finished. For a step, its duration.
     seconds: float
 
 
@@ -54,7 +59,7 @@ class ActivityChart:
 
 @dataclass(frozen=True)
 class TimelineSection:
-    """Everything that the template needs for the timeline. Times are in seconds since the start."""
+    """The template data for the report's Gantt chart. Times are seconds since the run started."""
 
     duration: float
     node_count: int
@@ -85,7 +90,10 @@ class TimelineSection:
 def build_timeline_section(
     spans: Sequence[Span], elapsed: float, outcomes: Mapping[str, NodeOutcome]
 ) -> TimelineSection | None:
-    """Build the section for a run that took ``elapsed`` seconds. Return None if it had no steps."""
+    """Build the template data for the Gantt chart of a run that took ``elapsed`` seconds.
+
+    Return None if the run had no steps.
+    """
     steps = select_step_spans(spans)
     if not steps:
         return None
@@ -146,7 +154,11 @@ def _choose_ticks(duration: float) -> list[float]:
 def _select_lane_nodes(
     spans_by_node: Mapping[str, Sequence[Span]], critical_path: Sequence[Span]
 ) -> list[str]:
-    """Select all nodes or, if there are too many, the critical, failed and slowest ones."""
+    """Return the nodes that get a row in the timeline: all of them, if there are few enough.
+
+    With more than ``MAX_LANES`` nodes, return only the last ones on the critical path, the first
+    ones that failed, and the slowest.
+    """
     if len(spans_by_node) <= MAX_LANES:
         return list(spans_by_node)
 
@@ -179,7 +191,11 @@ def _build_chart(
 
 
 def _format_color_stops(node_counts: Counter[str], colors: Mapping[str, str], peak: int) -> str:
-    """Format one column of the chart as gradient stops, with one band of color for each step."""
+    """Format one column of the stacked activity chart as the color stops of a CSS gradient.
+
+    Each step gets a band whose height is its number of nodes in ``node_counts``, relative to
+    ``peak``.
+    """
     stops = []
     bottom = 0.0
     for step_name, color in colors.items():

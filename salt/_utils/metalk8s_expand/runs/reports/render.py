@@ -193,7 +193,8 @@ def _render_node_table(nodes: Sequence[NodeData]) -> Block:
 def _measure_duration(steps: Sequence[StepData]) -> float:
     """Return the seconds from the start of the first step to the end of the last.
 
-    Adding up the durations would count orchestrations twice, as their states are listed too.
+    Adding up the durations would count some time twice, because ``steps`` lists both the steps that
+    ran an orchestration and the individual Salt states of those orchestrations.
     """
     if not steps:
         return 0.0

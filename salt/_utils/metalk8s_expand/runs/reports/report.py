@@ -1,4 +1,7 @@
-"""The results that a run collects. See ``schema`` for their JSON form."""
+"""The results of adding or removing nodes: for each step, for each node and for the whole run.
+
+See ``schema`` for their JSON form.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ def build_skip_note(node: str, reason: str) -> Problem:
 
 @dataclass(frozen=True)
 class StepResult:
-    """One finished step."""
+    """The timing and outcome of one finished step of a node, such as ``deploy``."""
 
     name: str
     # In seconds since the epoch.
@@ -64,7 +67,7 @@ class StepResult:
 
 @dataclass(frozen=True)
 class NodeReport:
-    """The result of one node."""
+    """The result of adding or removing one node: its steps, and why it failed or was skipped."""
 
     name: str
     steps: tuple[StepResult, ...] = ()

@@ -1,4 +1,4 @@
-"""The JSON form of a run's report.
+"""The JSON form of the report of a run (one execution of a command that adds or removes nodes).
 
 Commands return this form and the master stores it, so its keys are part of the public interface.
 Renderers call ``load_report``, which fills in the keys that reports of earlier releases lack.
@@ -47,7 +47,7 @@ class StepData(TypedDict):
 
 
 class NodeData(TypedDict):
-    """The result of one node."""
+    """The result of adding or removing one node, as it appears in the JSON report."""
 
     name: str
     ok: bool
@@ -63,7 +63,7 @@ class NodeData(TypedDict):
 
 
 class SnapshotData(TypedDict, total=False):
-    """The etcd snapshot taken before the first membership change."""
+    """The file and origin of the etcd snapshot that a run took before changing etcd's members."""
 
     path: str
     bytes: int
@@ -115,7 +115,7 @@ class ClusterChangeData(TypedDict):
 
 
 class ChangeData(TypedDict):
-    """A difference between the declaration and one or more Nodes."""
+    """A field whose value on one or more Node objects differed from what the pillar declares."""
 
     # The field of the Node, such as "metadata.labels[zone]".
     path: str
@@ -127,7 +127,7 @@ class ChangeData(TypedDict):
 
 
 class ReportData(TypedDict):
-    """The part of a report that every run and every release has."""
+    """The keys that every run's JSON report has, whether the run added or removed nodes."""
 
     # The run ID.
     id: str
@@ -146,12 +146,15 @@ class ReportData(TypedDict):
 
 
 class LoadedReport(ReportData):
-    """A report with the keys that commands add to it, defaulted where they are absent."""
+    """A run's report as ``load_report`` returns it, with defaults for all missing keys.
+
+    It extends ``ReportData`` with the keys that only some commands add.
+    """
 
     # The command line that repeats or resumes the run.
     command: str | None
     cluster: ClusterChangeData
-    # Expansions: the nodes that already matched their declaration.
+    # Expansions: the nodes that already matched their declaration (their entry in the pillar).
     unchanged_nodes: list[str]
     # Expansions: how the other nodes differed from their declaration.
     changes: list[ChangeData]
@@ -166,7 +169,10 @@ class LoadedReport(ReportData):
 
 
 def load_report(stored: Mapping[str, Any]) -> LoadedReport:
-    """Return a report from any release, with defaults for the keys that it lacks."""
+    """Normalize a stored report, filling in defaults for missing keys.
+
+    Keys are missing if an earlier release wrote the report, or if only another command sets them.
+    """
     ok = bool(stored.get("ok"))
     notes = _load_notes(stored)
     cluster = stored.get("cluster") or {}
@@ -195,7 +201,7 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
 
 
 def list_notes(report: ReportData) -> list[Problem]:
-    """Return the notes of a report as records."""
+    """Return a report's notes as ``Problem`` objects, which carry each note's code and node."""
     return load_problems(report["notes"], report["note_details"])
 
 
@@ -237,7 +243,10 @@ def _load_error(stored: ErrorData | None) -> ErrorData | None:
 
 
 def _parse_legacy_message(text: str) -> Problem:
-    """Recover the record of a problem or note that an earlier release stored only as text."""
+    """Extract the node and code from a message that an earlier release stored only as text.
+
+    For example, "w-1: nothing to change" has the node "w-1" and the code "node-unchanged".
+    """
     match = _LEGACY_PREFIX.match(text)
     if match is None:
         return Problem(GENERAL_CODE, text)

@@ -36,9 +36,11 @@ def read_cluster_state(cluster: ClusterContext) -> ClusterStateData | None:
 
 
 def save_report(run: RunContext, report: dict[str, Any]) -> dict[str, Any]:
-    """Save the active run's report, add the paths ``page`` and ``log`` to it, and return it.
+    """Save the active run's report on the master as HTML and JSON, and return the updated report.
 
-    If a file cannot be written, a note is added to the report instead.
+    The paths of the files are added to ``report`` under the keys ``page`` (HTML) and ``log``
+    (JSON). If a file cannot be written, a note is added instead. The report's exit code is also
+    stored in ``run.exit_code``.
     """
     opts = run.cluster.opts
     run_id = str(report["id"])

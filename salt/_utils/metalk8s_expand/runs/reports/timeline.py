@@ -49,7 +49,7 @@ class Span:
 
 
 def build_spans(report: ReportData) -> list[Span]:
-    """Return the spans of all steps and states, in the order of the report."""
+    """Return the start and duration of each step and Salt state in a report, in the same order."""
     run_start = report["started"]
     if run_start is None:
         run_start = _find_first_step_start(report["nodes"])
@@ -60,7 +60,7 @@ def build_spans(report: ReportData) -> list[Span]:
 
 
 def select_step_spans(spans: Iterable[Span]) -> list[Span]:
-    """Return the spans of steps, omitting those of states."""
+    """Return the spans of whole steps, omitting those of the Salt states within a step."""
     return [span for span in spans if not span.parent_step]
 
 
@@ -141,7 +141,7 @@ def _build_node_spans(node: NodeData, run_start: float) -> list[Span]:
 
 
 def _align_states(states: Sequence[Span], step: Span) -> list[Span]:
-    """Place states back to back, so that the last one ends with its step.
+    """Assign start times to the Salt states of a step, back to back and ending with the step.
 
     A report has the duration of each state, but not its start. If the states add up to more than
     the step, they are scaled down to fit.
@@ -157,7 +157,10 @@ def _align_states(states: Sequence[Span], step: Span) -> list[Span]:
 
 
 def build_trace(data: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a report to a trace, with one thread per node and one event per step or state."""
+    """Convert a run's report to Chrome's Trace Event Format, which Perfetto can display.
+
+    The trace has one thread per node, and one event per step or Salt state.
+    """
     report = load_report(data)
     events = [
         _build_metadata_event("process_name", RUN_THREAD, {"name": f"run {report['id']}"}),
