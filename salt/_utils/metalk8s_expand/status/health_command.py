@@ -56,10 +56,11 @@ UNREACHABLE_REASONS = (minions.NO_KEY, minions.NO_RESPONSE)
 
 
 def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
-    """Check the cluster and return a ``HealthData``.
+    """Check the cluster and its nodes against the pillar, and return a ``HealthData``.
 
-    All problems are collected into one error, which also sets the exit code. Raises
-    UnreachableError if the Kubernetes API does not respond.
+    ``nodes`` and ``profiles`` limit which nodes are checked. If there are problems, the result
+    lists them all in its ``error`` key and sets the exit code. Raises UnreachableError if the
+    Kubernetes API does not respond.
     """
     settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.settings())
     access = ctx.cluster.access()
@@ -142,7 +143,10 @@ def _read_unfinished_deployments(
     deployed_names: Collection[str],
     observed: Mapping[str, NodeObject],
 ) -> Mapping[str, str]:
-    """Return the reason for each selected node whose last deployment did not finish."""
+    """Return the selected nodes whose last deployment did not finish, each with an explanation.
+
+    Only nodes in ``deployed_names``, whose kubelet has reported its status, are considered.
+    """
     deployed = set(deployed_names)
     nodes = [node for node in selected if node.name in deployed]
     last_deployments = read_unfinished_deployments(ctx.cluster, [node.name for node in nodes])
@@ -156,7 +160,7 @@ def _check_declared_nodes(
     members: Sequence[Member] | None,
     unfinished: Mapping[str, str],
 ) -> list[str]:
-    """Compare each node with its declaration and return the problems.
+    """Check that each node exists, is healthy and matches the pillar, and return the problems.
 
     ``unfinished`` maps the names of nodes with an unfinished deployment to the reason.
     """
@@ -187,7 +191,10 @@ def _check_deployed_nodes(
     names: Sequence[str],
     observed: Mapping[str, NodeObject],
 ) -> list[str]:
-    """Check the agents and kubelets of the named nodes, and that undeclared ones are Ready."""
+    """Return the problems with the API proxy Pods, network Pods and kubelets of the named nodes.
+
+    For nodes that the pillar does not declare, also check that they are Ready.
+    """
     problems = list(verification.find_agent_problems(access, names))
     kubelet_problems = verification.find_kubelet_problems(observed[name] for name in names)
     problems += chain.from_iterable(kubelet_problems.values())
@@ -198,7 +205,10 @@ def _check_deployed_nodes(
 
 
 def _check_other_api_servers(overview: Overview, already_checked: Collection[str]) -> list[str]:
-    """Return a problem for each API server that serves no clients, except on the given nodes."""
+    """Return a problem for each API server that is missing from the ``kubernetes`` Service.
+
+    The nodes in ``already_checked`` are skipped.
+    """
     if isinstance(overview.endpoints, Unknown):
         return [f"the state of the API servers is unknown: {overview.endpoints.cause}"]
     other_nodes = [

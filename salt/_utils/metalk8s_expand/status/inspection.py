@@ -22,9 +22,10 @@ def read_nodes(ctx: CommandContext) -> dict[str, NodeObject]:
 def list_deployed_nodes(
     observed: Mapping[str, NodeObject], names: Sequence[str] | None = None
 ) -> list[str]:
-    """Return the names of the deployed Nodes, declared or not, that are not terminating.
+    """Return the names of the Nodes whose kubelet has ever reported, except those being deleted.
 
-    If ``names`` is given, only those Nodes are considered.
+    It does not matter whether the pillar declares them. If ``names`` is given, only those Nodes are
+    considered.
     """
     selected = set(observed if names is None else names)
     return [

@@ -26,7 +26,7 @@ from metalk8s_expand.status.render import render_logs
 log = logging.getLogger(__name__)
 
 MINION_FUNCTION = "metalk8s_expand_host.logs"
-# How long the script may spend reading logs on the host.
+# How long ``remote/read_logs.py`` may spend reading logs on the host.
 SCRIPT_TIMEOUT_S = 10.0
 # Extra time for the script to start and to send its output.
 SCRIPT_OVERHEAD_S = 5
@@ -36,8 +36,8 @@ MAX_LINES = 1000
 def logs(ctx: CommandContext, node: object, lines: object) -> Result:
     """Return the last lines of a node's logs as a ``LogsData``.
 
-    For a declared node, this works even if the Kubernetes API is down. Raises SettingsError if the
-    node is unknown, and UnreachableError if its host cannot be reached.
+    For a node that the pillar declares, this works even if the Kubernetes API is down. Raises
+    SettingsError if the node is unknown, and UnreachableError if its host cannot be reached.
     """
     name = parse_node_name(node)
     max_lines = arguments.parse_count("lines", lines, MAX_LINES)
@@ -63,7 +63,7 @@ def _ensure_node_exists(ctx: CommandContext, settings: Settings, name: str) -> N
 
 
 def _build_ssh_target(ctx: CommandContext, settings: Settings, name: str) -> Target:
-    """Build the SSH target from the node's declaration or, failing that, from its Node object."""
+    """Return a node's SSH connection settings, from the pillar or else from its Node object."""
     node = settings.nodes.get(name)
     if node is None:
         node_obj = ctx.cluster.kube.node(name)

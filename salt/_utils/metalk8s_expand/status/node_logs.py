@@ -99,7 +99,7 @@ class Transport(StrEnum):
 
 
 class LogPart(TypedDict):
-    """The end of one log."""
+    """The last lines of one of a node's logs, such as the kubelet's."""
 
     # The name of the log, such as "kubelet".
     part: str
@@ -119,7 +119,7 @@ class LogPart(TypedDict):
 
 
 class LogsData(TypedDict):
-    """The result of ``logs``."""
+    """The result of the ``logs`` command: the last lines of each of a node's logs."""
 
     node: str
     # The requested maximum number of lines per log.
@@ -142,7 +142,8 @@ def redact_lines(lines: Sequence[str]) -> list[str]:
         text = _WHOLE_KEY.sub(REDACTED_KEY, line)
         if _KEY_END.search(text):
             if not in_key:
-                # The key began before the first line, so its body has been passed through.
+                # The key began before the first line, so its body was taken for ordinary lines.
+                # Remove them.
                 while redacted and _KEY_BODY.search(redacted[-1]):
                     redacted.pop()
                 redacted.append(REDACTED_KEY)

@@ -1,4 +1,7 @@
-"""Summarize the state of the cluster: Nodes, etcd, API servers, DNS and the lock."""
+"""Summarize the state of the cluster: Nodes, etcd, API servers, DNS and the lock.
+
+The lock is the Lease that a command holds while it adds or removes nodes.
+"""
 
 from __future__ import annotations
 
@@ -150,7 +153,7 @@ def summarize_etcd(members: Sequence[Member] | Unknown) -> EtcdSummary:
 def summarize_api_servers(
     nodes: Iterable[NodeObject], endpoints: EndpointSlices | Unknown
 ) -> ApiServersSummary:
-    """Sort the master Nodes by whether their API server is an endpoint of its Service.
+    """Report for each master Node whether it is a ready endpoint of the ``kubernetes`` Service.
 
     An API server that stops is removed from the endpoints within about fifteen seconds.
     """
@@ -192,7 +195,7 @@ def _is_serving(pod: PodObject) -> bool:
 
 
 def summarize_lock(lease: Lease | Unknown | None, is_holder_alive: bool) -> LockSummary:
-    """Report whether a run holds the lock, and which one."""
+    """Report whether a command that adds or removes nodes holds the lock's Lease, and which one."""
     if isinstance(lease, Unknown):
         return _summarize_lock_without_holder(held=None, unknown=lease.cause)
     if lease is None or not lease.holder:

@@ -31,8 +31,9 @@ T = TypeVar("T")
 def read_overview(
     access: ClusterAccess, leases: LeaseClient, nodes: Sequence[NodeObject], now: float
 ) -> Overview:
-    """Read etcd, the API endpoints, DNS and the lock, and combine them with the given Nodes.
+    """Read the state of etcd, the API servers, CoreDNS and the lock's Lease, concurrently.
 
+    The result also includes the given Nodes. A part that cannot be read becomes an ``Unknown``.
     ``now`` is in seconds since the epoch.
     """
     kube = access.kube

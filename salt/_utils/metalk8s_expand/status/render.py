@@ -107,7 +107,7 @@ def render_health(data: HealthData) -> list[Block]:
 
 
 def render_overview(overview: OverviewData) -> Block:
-    """Render the overview as a table with one row per component."""
+    """Render the cluster's state as a table with one row per component, such as etcd or DNS."""
     rows: tuple[Row, ...] = (
         ("nodes", _describe_node_counts(overview["nodes"])),
         ("etcd", _describe_section(overview["etcd"], _describe_etcd)),
@@ -244,7 +244,7 @@ def _render_certificates(summaries: Mapping[str, ExpirySummary]) -> Block:
 
 
 def _render_configuration(configuration: ConfigurationData) -> Block:
-    """Render one line for each value, with its source, and one for each problem."""
+    """Render one line for each setting, saying where its value came from, and one per problem."""
     kubeconfig = configuration["kubeconfig"]
     context = f", context {kubeconfig['context']}" if kubeconfig["context"] else ""
     lines = [f"Kubeconfig: {kubeconfig['path']}{context}, from {kubeconfig['source']}"]

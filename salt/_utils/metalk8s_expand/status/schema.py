@@ -18,7 +18,7 @@ from metalk8s_expand.runs.reports.schema import MemberData
 class NodeState(StrEnum):
     """The state of a node, as ``status`` reports it."""
 
-    # The node is declared, but has no Node object.
+    # The pillar declares the node, but it has no Node object.
     NOT_REGISTERED = "not registered"
     # The Node object exists, but no kubelet has reported for it yet.
     NOT_DEPLOYED = "registered, not deployed"
@@ -47,7 +47,11 @@ class NodesSummary(NodeCount):
 
 
 class Section(TypedDict):
-    """A part of the overview that may be unreadable. Its other values are then None or empty."""
+    """The base of the cluster overview's sections, such as etcd or DNS, whose reading can fail.
+
+    If it failed, ``unknown`` has the reason, and the values that could not be read are None or
+    empty.
+    """
 
     # Why the section could not be read, or None if it was read.
     unknown: str | None
@@ -97,7 +101,10 @@ class DnsSummary(Section):
 
 
 class LockSummary(Section):
-    """The holder of the cluster's lock. The holder's details are None if the lock is free."""
+    """Who holds the lock, the Lease that lets only one command at a time add or remove nodes.
+
+    The holder's details are None if the lock is free.
+    """
 
     held: bool | None
     # The run ID.
@@ -151,7 +158,7 @@ class FailureFields(TypedDict, total=False):
 
 
 class StatusData(FailureFields):
-    """What ``status`` reports about the cluster, the queue and past runs."""
+    """What ``status`` reports: the cluster, its nodes, requests to add nodes, and past runs."""
 
     overview: OverviewData
     # The declared nodes, by name.
@@ -160,7 +167,7 @@ class StatusData(FailureFields):
     certificates: dict[str, ExpirySummary]
     # The Nodes that the pillar does not declare, such as the bootstrap node.
     undeclared: dict[str, NodeStatusData]
-    # The queued expansion requests, oldest first.
+    # The requests to add nodes that are waiting in the queue, oldest first.
     queue: list[RequestData]
     # The IDs of recent runs, oldest first.
     runs: list[str]
@@ -169,7 +176,11 @@ class StatusData(FailureFields):
 
 
 class KubeconfigSummary(TypedDict):
-    """The kubeconfig in use. Its client module is not imported here, because it does I/O."""
+    """The path and context of the kubeconfig in use, and the setting that selected it.
+
+    The type is defined here, rather than imported from ``clients.kubernetes.kubeconfig``, because
+    this module must not import modules that do I/O.
+    """
 
     path: str
     context: str | None

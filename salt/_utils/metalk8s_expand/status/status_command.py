@@ -1,7 +1,8 @@
-"""Implement ``status``, ``stop`` and ``trees``.
+"""Implement the commands ``status``, ``stop`` and ``trees``.
 
-``status`` reports the nodes, the active run, the queue and past runs. ``stop`` asks the active run
-to exit after its current steps. ``trees`` reports where this master loads the extension from.
+A run is one execution of a command that adds or removes nodes. ``status`` reports the nodes, the
+active run, queued requests to add nodes, and past runs. ``stop`` asks the active run to exit after
+its current steps. ``trees`` reports where this master loads the extension from.
 """
 
 from __future__ import annotations
@@ -77,7 +78,10 @@ class StatusResult(StatusData):
 
 
 def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = True) -> Result:
-    """Return a ``StatusResult``. With ``follow``, first show the active run until it finishes."""
+    """Return the state of the cluster, its nodes and recent runs as a ``StatusResult``.
+
+    With ``follow``, first show the progress of the active run until it finishes.
+    """
     arguments.validate_flags(follow=follow, certificates=with_certificates)
     kube = ctx.cluster.kube
     leases = ctx.cluster.leases()
@@ -123,11 +127,11 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
 def _read_configuration(
     ctx: CommandContext,
 ) -> tuple[Settings, ConfigurationData, SettingsError | None]:
-    """Return the effective settings, the source of each value, and any error in the declaration.
+    """Return the effective settings, the source of each value, and any error in the pillar.
 
-    An invalid declaration must not hide the state of the cluster, so its valid part is used and the
-    error is returned instead of raised. Likewise, a declared value that contradicts the cluster is
-    listed as a problem, which shows both values.
+    A mistake in the ``metalk8s_expand`` pillar must not hide the state of the cluster, so its valid
+    part is used and the error is returned instead of raised. Likewise, a pillar value that
+    contradicts the cluster's own configuration is listed as a problem, which shows both values.
     """
     declared, pillar, error = read_valid_declaration(ctx.opts)
     if error is None and PILLAR_KEY not in pillar:
@@ -203,7 +207,11 @@ def _describe_undeclared_node(node_obj: NodeObject) -> NodeStatusData:
 def _describe_registered_node(
     node_obj: NodeObject, node_roles: Sequence[str], problems: list[str], is_declared: bool
 ) -> NodeStatusData:
-    """Derive the state of a Node from its problems. A cordon is added to them."""
+    """Return the status of an existing Node: its state (such as "ready"), roles and problems.
+
+    The state is derived from ``problems``. If the Node is cordoned, that is listed as a further
+    problem.
+    """
     cordon_problems = health.find_cordon_problems(node_obj, is_declared)
     if not health.is_deployed(node_obj):
         state = NodeState.NOT_DEPLOYED
@@ -240,11 +248,17 @@ def stop(ctx: CommandContext, wait_s: float = 0) -> Result:
 
 
 def trees(ctx: CommandContext) -> Result:
-    """Return the paths of the library, its state trees, and the file roots that deploy nodes."""
+    """Report where this extension's Python library and SLS files are on the master.
+
+    The result has the path of the library, the directories of SLS files that are packaged with it
+    (None if absent), and, by saltenv, the ``file_roots`` that contain ``deploy_node.sls``. It also
+    says whether the master's pillar has the key ``metalk8s_expand``.
+    """
     library = Path(sys.modules["metalk8s_expand"].__file__ or "").resolve().parent
     packaged = library / "srv" / "salt"
     packaged_beside = library / "srv" / "beside"
-    # Salt's sync copies only the library's Python files, so the guard's SLS files may be missing.
+    # The pillar guard's SLS files keep a mistake in the node list from breaking the master's
+    # pillar. They may be missing, because Salt's sync copies only the library's Python files.
     pillar_guard = library / "pillar_guard"
     roots_by_saltenv = {}
     for saltenv, roots in (ctx.opts.get("file_roots") or {}).items():
