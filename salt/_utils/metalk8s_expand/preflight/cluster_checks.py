@@ -1,7 +1,10 @@
-"""Check the cluster before any host: health, concurrent operations, versions and saltenvs.
+"""Check that the cluster is ready for new nodes: health, other operations, versions and saltenvs.
 
-Unlike the health check after an expansion, these checks tolerate an etcd member that is down as
-long as the quorum rules do, because this run may be the one that repairs it.
+These checks run before those of the hosts. Unlike the health check after nodes have been added,
+they tolerate an etcd member that is down if the quorum rules in ``etcd/quorum.py`` allow it,
+because this run may be the one that repairs that member.
+
+A "blocker" is a message that says why a particular node cannot be deployed.
 """
 
 from __future__ import annotations
@@ -45,10 +48,15 @@ def check_cluster(
 ) -> ExpandError | None:
     """Return an error if the cluster is not ready for these nodes, otherwise None.
 
-    The error lists all problems, and the most serious one determines its class. The caller must
-    hold the lock: another run that is waiting for it does not block this one, but that run's
-    deployments do. ``ignored_jobs`` are the IDs of jobs whose nodes the caller will not touch.
-    Raises UnreachableError if the API server does not respond at all.
+    The cluster is not ready if it is unhealthy, if another orchestration is running on the Salt
+    master, or if the control plane is only partly upgraded. The error lists all problems, and the
+    most serious one determines its class. Raises UnreachableError if the API server does not
+    respond at all.
+
+    A caller that will change the cluster must hold the cluster-wide lock. Another run that is
+    merely waiting for that lock is not reported, but its node deployments are if they are still
+    running. ``ignored_jobs`` are the IDs of Salt jobs to disregard, because the caller will not
+    touch their nodes.
     """
     health_problems = find_health_problems(cluster, settings, nodes)
     operations = running_operations.list_operations(cluster, ignored_jobs)
@@ -95,7 +103,8 @@ def find_health_problems(
     etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
     addresses = collect_node_addresses(settings.nodes, etcd_nodes)
     terminating = {get_name(node) for node in etcd_nodes if termination.is_terminating(node)}
-    # Terminating Nodes, and nodes whose member has a different address, are rejected by the plan.
+    # Terminating Nodes, and nodes whose etcd member has a different address, are left out here
+    # because they are rejected when the run is planned.
     new_etcd_nodes = [
         node
         for node in nodes
@@ -114,9 +123,10 @@ def find_health_problems(
 def find_version_blockers(
     cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
 ) -> dict[str, str]:
-    """Return a message for each node whose declared version is not the cluster's, by node name.
+    """Return a message for each node whose version in the pillar is not the cluster's, by name.
 
-    Skipping the ``version`` preflight check for a node also disables this comparison.
+    Nodes for which the ``version`` preflight check is skipped are not compared. The result is empty
+    if the cluster's version is unknown.
     """
     version = cluster.version(select_control_plane(cluster)) if nodes else None
     if version is None:
@@ -144,9 +154,10 @@ def select_control_plane(cluster: ClusterContext) -> list[NodeObject]:
 
 
 def find_version_problems(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> list[str]:
-    """Return a problem if the control plane is only partly upgraded.
+    """Return one message if the control-plane Nodes have different MetalK8s versions, else none.
 
-    Any of ``nodes`` that is registered but not yet deployed is ignored: this run corrects it.
+    That indicates an unfinished upgrade. A Node that is among ``nodes`` (those being added) and is
+    not deployed yet is ignored, because this run corrects its version label.
     """
     control_plane = select_control_plane(cluster)
     version = cluster.version(control_plane)
@@ -169,7 +180,7 @@ def find_version_problems(cluster: ClusterContext, nodes: Sequence[NodeSpec]) ->
 
 
 def _build_health_hint(cluster: ClusterContext, settings: Settings) -> str:
-    """Return the hint for an unhealthy control plane, with commands for members that are down."""
+    """Return advice for an unhealthy control plane, with steps for etcd members that are down."""
     members = list_members(cluster.access()) or []
     etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
     addresses = collect_node_addresses(settings.nodes, etcd_nodes)
@@ -191,13 +202,19 @@ def _exclude_pending_members(
     settings: Settings,
     nodes: Sequence[NodeSpec],
 ) -> list[Member]:
-    """Return the members except those whose addition this run will finish or roll back."""
+    """Return the etcd members, except half-added ones that this run will finish or remove.
+
+    Those are learners left by an interrupted run, and members of ``nodes`` that were added but have
+    never started. They must not make etcd count as unhealthy.
+    """
     # This run promotes or removes the learners that an interrupted run added.
     managed_urls = {etcd_members.format_peer_url(node.address) for node in settings.nodes.values()}
     if any(member.learner for member in members):
-        # The declaration may have changed since that run, or may never have contained the node.
+        # Also consult that run's journal: the pillar may have changed since then, or may never have
+        # contained the node.
         managed_urls.update(_read_recorded_learners(cluster))
-    # MetalK8s adds voting members. If one of them has never started, this run finishes the job.
+    # MetalK8s adds members as voters right away. If such a member has never started, this run
+    # completes the deployment of its node.
     selected_urls = {etcd_members.format_peer_url(node.address) for node in nodes if node.is_etcd}
     remaining = []
     for member in members:
@@ -209,17 +226,23 @@ def _exclude_pending_members(
 
 
 def _read_recorded_learners(cluster: ClusterContext) -> Collection[str]:
-    """Return the peer URLs of the learners that earlier runs have added."""
+    """Return the peer URLs of the etcd learners that earlier runs have added.
+
+    They are read from the journal, the ConfigMap that records a run's progress.
+    """
     config_map = cluster.kube.config_map(journal_record.NAMESPACE, journal_record.NAME)
     record = journal_record.parse_config_map(config_map)
     return record.learners.values() if record else ()
 
 
 def format_minion_hints(declared: Collection[str], unresponsive: Sequence[str]) -> list[str]:
-    """Return hints for reconnecting unresponsive minions.
+    """Return advice on how to reconnect the Salt minions named in ``unresponsive``.
 
-    Only the CA minion, which signs the certificates, is essential for a deployment. Any other
-    unresponsive minion just slows it down, because MetalK8s waits for it.
+    For those in ``declared``, the names of the nodes in the pillar, the advice is to run
+    ``expand``. For the rest, it is to start salt-minion.
+
+    Only the minion that signs the cluster's certificates is essential for a deployment. Any other
+    unresponsive minion just slows the deployment down, because MetalK8s waits for it.
     """
     declared_names = [name for name in unresponsive if name in declared][:MAX_MINIONS_PER_HINT]
     other_names = [name for name in unresponsive if name not in declared][:MAX_MINIONS_PER_HINT]
@@ -235,7 +258,8 @@ def format_minion_hints(declared: Collection[str], unresponsive: Sequence[str]) 
 def find_saltenv_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str, str]:
     """Return a message for each node whose saltenv is missing or incomplete, by node name.
 
-    Salt would report this only in the job's return, after the Node has been registered.
+    A node is deployed by an orchestration SLS in the saltenv ``metalk8s-VERSION``. Without this
+    check, a missing SLS would only show when the Salt job returns, after the Node has been created.
     """
     names_by_saltenv: dict[str, list[str]] = {}
     for node in nodes:

@@ -1,7 +1,8 @@
-"""Collect facts about the existing cluster from the API server, the master's keys and its cache.
+"""Collect the facts about the existing cluster that the preflight checks need.
 
-Roles are never taken from data that minions report. MAC addresses from their grains are only used
-to detect duplicates.
+They come from the API server and from the Salt master's keys, pillar and grains cache. Minions are
+not trusted: node roles are never taken from data that they report, and the MAC addresses in their
+grains are only used to detect duplicates.
 """
 
 from __future__ import annotations
@@ -49,10 +50,11 @@ IP_ADDRESS_TYPES = ("InternalIP", "ExternalIP")
 def collect_cluster_facts(
     cluster: ClusterContext, settings: Settings, names: Iterable[str] | None = None
 ) -> ClusterFacts:
-    """Return the cluster facts, listing the Nodes only once.
+    """Collect what the preflight checks need to know about the cluster: Nodes, networks, keys.
 
-    Facts that cannot be determined are left empty, and the checks that need them report that.
-    Minion keys and saltenvs are looked up for the nodes in ``names``, by default all declared ones.
+    The Nodes are listed only once. Facts that cannot be determined are left empty, and the checks
+    that need them then report an unknown result. Minion keys and saltenvs are looked up for the
+    nodes in ``names``, by default all nodes in the pillar.
     """
     nodes = cluster.kube.nodes()
     bootstrap_node = _find_bootstrap_node(nodes)
@@ -65,7 +67,7 @@ def collect_cluster_facts(
     names = list(settings.nodes if names is None else names)
     minion_keys = Keys(cluster.opts).public_keys(names)
     saltenv_lists, unreadable_versions = _read_saltenv_lists(cluster, settings, names)
-    # The host of a terminating Node may already be reset, so new hosts need not reach it.
+    # The host of a terminating Node may already be wiped, so new hosts need not reach it.
     active_nodes = [node for node in nodes if not termination.is_terminating(node)]
     facts = ClusterFacts(
         nodes=_describe_nodes(cluster, nodes, settings.nodes),
@@ -170,10 +172,11 @@ def _describe_nodes(
 def _read_configuration(
     cluster: ClusterContext, settings: Settings, cluster_pillar: Mapping[str, Any]
 ) -> ClusterConfiguration:
-    """Return the cluster's configuration, as far as its sources can be read.
+    """Return the cluster's configuration, such as its networks. Unreadable values stay unknown.
 
-    Completed settings already contain it. That copy is preferred, because rendering a pillar with
-    thousands of nodes takes seconds.
+    The copy in ``settings.cluster`` is used if there is one, because reading it again renders the
+    pillar, which takes seconds with thousands of nodes. Missing values are filled in from
+    ``cluster_pillar``, the key ``metalk8s:cluster`` of the bootstrap node's pillar.
     """
     try:
         config = settings.cluster or read_cluster_configuration(cluster.opts)

@@ -1,4 +1,7 @@
-"""The read-only commands ``check_ssh``, ``preflight`` and ``host_keys``."""
+"""The read-only commands ``check_ssh``, ``preflight`` and ``host_keys``.
+
+They examine the hosts of the nodes that are declared in the pillar.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,7 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
 
 
 def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
-    """Run the preflight checks on the hosts and report all findings."""
+    """Check whether the selected hosts are fit to become nodes, and report every problem found."""
     settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.settings())
     result = run_host_preflight(
         ctx.cluster, settings.select_nodes(names), settings, ctx.clock, ctx.progress
@@ -64,7 +67,7 @@ def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
 
 
 def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
-    """Fetch each host's SSH host keys and compare them with the declared key."""
+    """Fetch each host's SSH host keys and compare them with the key in the pillar, if any."""
     declaration, pillar_entries = ctx.read_raw_declaration()
     settings, names = ExpandRequest.parse(nodes, profiles).resolve(declaration)
 
@@ -91,7 +94,7 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
 
 def _scan_host(node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float) -> ScannedHostData:
     """Fetch the host keys of one node. Raise UnreachableError if it presents none."""
-    # The user is needed because ssh_config may select a route by it.
+    # The user is needed because ssh_config may choose a proxy or jump host based on the user.
     target = Target(node.name, node.ssh.host.strip("[]"), node.ssh.port, node.ssh.user)
     scan = key_scan.scan(target, timeout)
     keys = scan.keys

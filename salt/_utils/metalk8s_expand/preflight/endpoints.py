@@ -33,7 +33,12 @@ def list_endpoints(
     nodes: Sequence[NodeObject],
     saltenv_lists: Iterable[SaltenvLists],
 ) -> tuple[Endpoint, ...]:
-    """Return all endpoints. ``cluster_pillar`` is the pillar ``metalk8s:cluster``."""
+    """Return the endpoints that new hosts must reach: API servers, artifact store, Salt master.
+
+    The artifact store is the HTTP server from which hosts download the cluster's software.
+    ``cluster_pillar`` is the pillar key ``metalk8s:cluster``. ``saltenv_lists`` provide the port of
+    MetalK8s's package repository, in case no other artifact store is found.
+    """
     # A new host is not to blame for an API server that is down.
     ready_nodes = [node for node in nodes if not health.find_ready_problems(node)]
     api_servers = [
@@ -63,7 +68,11 @@ def collect_role_addresses(nodes: Iterable[NodeObject], role: str) -> dict[str, 
 def _list_artifact_endpoints(
     cluster: ClusterContext, cluster_pillar: Mapping[str, Any]
 ) -> list[Endpoint]:
-    """Find the artifact store in the master's configuration, the pillar or MetalK8s's Service."""
+    """Return the endpoints of the server from which hosts download the cluster's software.
+
+    Its URL is taken from the Salt master's configuration, or else from the pillar. Without a URL,
+    MetalK8s's ``repositories`` Service is used. The list is empty if no usable address is found.
+    """
     url = read_extension_options(cluster.opts).get("artifacts")
     if not url:
         url = (cluster_pillar.get("artifacts") or {}).get("url")
@@ -87,7 +96,11 @@ def _list_artifact_endpoints(
 def _list_master_endpoints(
     cluster: ClusterContext, cluster_pillar: Mapping[str, Any], nodes: Sequence[NodeObject]
 ) -> list[Endpoint]:
-    """Find the Salt master in the pillar, in MetalK8s's Service, or on the bootstrap Node."""
+    """Return the addresses and ports at which a new minion will connect to the Salt master.
+
+    The address comes from the pillar, or else from MetalK8s's ``salt-master`` Service, or else from
+    the bootstrap Node. The list is empty if none of them has one.
+    """
     ports = [int(cluster.opts[key]) for key in ("publish_port", "ret_port")]
     address = (cluster_pillar.get("bootstrap") or {}).get("address")
     if not address:
@@ -104,7 +117,10 @@ def _list_master_endpoints(
 
 
 def _list_service_endpoints(cluster: ClusterContext, check: CheckName) -> list[Endpoint]:
-    """Return the ready endpoints of a MetalK8s Service, if it exists."""
+    """Return the ready endpoints of the MetalK8s Service that ``check`` tests connections to.
+
+    That is ``repositories`` or ``salt-master``. The list is empty if the Service does not exist.
+    """
     path = f"/apis/discovery.k8s.io/v1/namespaces/{SYSTEM_NAMESPACE}/endpointslices"
     query = {"labelSelector": f"kubernetes.io/service-name={SERVICE_NAMES[check]}"}
     endpoints = []

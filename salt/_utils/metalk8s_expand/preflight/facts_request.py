@@ -1,4 +1,7 @@
-"""Build the request that tells the probe, ``remote/host_facts.py``, which facts to gather."""
+"""Build the request that tells the script ``remote/host_facts.py`` which facts to gather.
+
+The script runs on each new host over SSH, and the preflight checks evaluate what it reports.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +32,17 @@ from metalk8s_expand.preflight.checks.packet_filter.rules import CLUSTER_CHAINS
 MAX_FSYNC_WRITES = 500
 MAX_FSYNC_DURATION_S = 3
 
-# For labs whose hosts share one machine: maps a path to the path that the probe reads instead.
-# See InspectedHost in the probe for the keys that are not paths.
+# For test labs whose hosts share one machine: maps a path to the path that the script reads
+# instead. See InspectedHost in ``remote/host_facts.py`` for the keys that are not paths.
 SourceOverrides = Mapping[str, str | float]
 
 
 class ListenRequest(TypedDict):
-    """Listen on these ports until every peer address has connected."""
+    """Tells a new host to listen on the etcd ports, to see whether other etcd nodes can connect.
+
+    The host listens on ``address`` until every address in ``peers`` has connected to each port, or
+    until the time is up.
+    """
 
     address: str
     ports: Sequence[int]
@@ -43,7 +50,7 @@ class ListenRequest(TypedDict):
 
 
 class FsyncRequest(TypedDict):
-    """Benchmark synchronous writes in a directory, limited by count and by time."""
+    """Tells a host to benchmark synchronous writes at ``path``, up to a count and a time limit."""
 
     path: str
     writes: int
@@ -51,14 +58,14 @@ class FsyncRequest(TypedDict):
 
 
 class WorkloadPathsRequest(TypedDict):
-    """Ping these addresses with packets of this size."""
+    """Tells a host to ping other nodes over the network for Pods, with packets of ``mtu`` bytes."""
 
     peers: Sequence[str]
     mtu: int
 
 
 class RepositoriesRequest(TypedDict):
-    """Test the dnf repositories."""
+    """Tells a host to test whether it can download the index of each enabled dnf repository."""
 
     # Keywords to look for in each repository's ID, name and URL.
     channels: Sequence[str]
@@ -67,7 +74,7 @@ class RepositoriesRequest(TypedDict):
 
 
 class ClusterRules(TypedDict):
-    """The firewall rules that Kubernetes manages, which the probe omits."""
+    """The firewall tables and chains that Kubernetes manages, which a host need not report."""
 
     tables: Sequence[str]
     # Prefixes of chain names.
@@ -75,15 +82,18 @@ class ClusterRules(TypedDict):
 
 
 class FactsRequest(TypedDict, total=False):
-    """The argument of the probe. A missing key skips that test or selects its default."""
+    """The JSON argument of ``remote/host_facts.py``, the script that gathers a host's facts.
+
+    A missing key skips the corresponding test or selects its default.
+    """
 
     # The node's name.
     node: str
-    # The time limit of the whole probe.
+    # The time limit of the whole script.
     seconds: float
     # The timeout of a single connection.
     timeout: float
-    # How long to listen for, and keep connecting to, other etcd members.
+    # How many seconds to listen for other etcd nodes, and to keep trying to connect to them.
     window: float
     modules: Sequence[str]
     sysctls: Sequence[str]
@@ -96,7 +106,7 @@ class FactsRequest(TypedDict, total=False):
     ports: Sequence[int]
     # (host, port) to connect to once.
     connect: Sequence[tuple[str, int]]
-    # (host, port) to keep connecting to until the window closes.
+    # (host, port) to keep trying for up to ``window`` seconds.
     retry: Sequence[tuple[str, int]]
     # Addresses whose gateway and path MTU are tested.
     paths: Sequence[str]
@@ -114,8 +124,8 @@ class FactsRequest(TypedDict, total=False):
     sources: SourceOverrides
 
 
-# The request for a host whose node is unknown. A node's saltenv may change the packages and
-# services.
+# The part of the request that does not depend on the node. ``build_request`` adapts the packages
+# and services to the node's MetalK8s version.
 DEFAULT_REQUEST: FactsRequest = {
     "modules": system.MODULES,
     "sysctls": system.SYSCTLS,
@@ -133,10 +143,11 @@ def build_request(
     new_members: Mapping[str, str] = {},
     sources: SourceOverrides | None = None,
 ) -> FactsRequest:
-    """Return the probe's request for one node.
+    """Return the request that tells ``remote/host_facts.py`` what to gather on a node's host.
 
-    ``new_members`` has the addresses of the new etcd nodes by name. They all listen at the same
-    time, so they can test their connections to each other.
+    ``new_members`` has the addresses of all new etcd nodes by name. They all listen at the same
+    time, so they can test their connections to each other. ``sources`` is for test labs: it
+    overrides what the script reads on the host, such as file paths.
     """
     endpoints = [endpoint for endpoint in cluster.endpoints if endpoint.host != node.address]
     hostnames = {endpoint.host for endpoint in endpoints if parse_address(endpoint.host) is None}
@@ -188,7 +199,7 @@ def _add_etcd_tests(
     thresholds: Thresholds,
     new_members: Mapping[str, str],
 ) -> None:
-    """Add the connections to and from the other etcd members, and the disk benchmark."""
+    """Extend ``request`` with connections to and from the etcd peers, and the disk benchmark."""
     existing = [address for name, address in cluster.etcd_peers.items() if name != node.name]
     joining = [
         address

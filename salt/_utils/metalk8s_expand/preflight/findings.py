@@ -1,7 +1,8 @@
 """Run the preflight checks on the facts of all hosts and collect the findings.
 
-As in kubeadm, every check has a name by which it can be skipped, and all checks run even if one
-fails. ``facts_request`` tells a host which facts the checks need.
+A finding is the result of a check that did not pass on a host: an error, a warning or "unknown". As
+in kubeadm, every check has a name by which it can be skipped, and all checks run even if one fails.
+The module ``facts_request`` determines which facts are gathered for the checks.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ HostOutcome = Literal["passed", "failed", "unreachable"]
 
 
 class FindingData(TypedDict):
-    """A finding as it appears in JSON output. See Finding for the keys."""
+    """The JSON form of a preflight check that did not pass on a host. See Finding for the keys."""
 
     node: str
     check: str
@@ -62,7 +63,7 @@ class PreflightData(TypedDict):
 
 @dataclass(frozen=True)
 class Finding:
-    """A check that did not pass on one host."""
+    """The result of a preflight check that did not pass on one host."""
 
     node: str
     # The name of the check.
@@ -100,7 +101,7 @@ class Finding:
 
     @property
     def as_problem(self) -> Problem:
-        """Return the finding on one line, to be listed among problems or notes."""
+        """The failed check as a one-line message, for use in a list of errors or warnings."""
         message = f"{self.check}: found {self.found}, wanted {self.wanted}; {self.remedy}"
         return Problem(self.code, message, self.node, f"node {self.node}: ")
 
@@ -120,9 +121,11 @@ def run_checks(
     hosts: Sequence[CheckContext],
     get_skipped_checks: Callable[[str], Collection[str]] = lambda node_name: (),
 ) -> list[Finding]:
-    """Run all checks on all hosts. Return the findings ordered by host, then by check.
+    """Run all preflight checks on all hosts, and return a Finding for each that does not pass.
 
-    ``get_skipped_checks`` takes a node's name and returns the names of the checks to skip.
+    The results are ordered by host, then by check. A failure is omitted if another check reports
+    its root cause. ``get_skipped_checks`` takes a node's name and returns the names of the checks
+    to skip.
     """
     index = build_index(hosts)
     findings = []
@@ -134,6 +137,10 @@ def run_checks(
 
 
 def _check_host(host: CheckContext, skipped: Collection[str]) -> list[Finding]:
+    """Run the checks on one host, unless it is already in the cluster under another node name.
+
+    In that case, this conflict is the only result.
+    """
     # Malformed facts are reported by the checks that read them.
     with suppress(AttributeError, TypeError):
         if renamed := existing_nodes.check_renamed(host):
@@ -169,7 +176,11 @@ def _run_check(host: CheckContext, name: str, check: Check) -> CheckFailure | No
 
 
 def _is_explained(failure: CheckFailure, failures: Mapping[str, CheckFailure]) -> bool:
-    """Return whether another check reports the root cause. A warning never hides an error."""
+    """Return whether ``failure`` can be omitted because another check reports its root cause.
+
+    ``failures`` has all failures of the same host by check name. An error is only omitted in favor
+    of another error; a warning or an unknown result also in favor of a warning.
+    """
     sufficient = {Severity.ERROR}
     if failure.severity != Severity.ERROR:
         sufficient.add(Severity.WARNING)
@@ -178,7 +189,7 @@ def _is_explained(failure: CheckFailure, failures: Mapping[str, CheckFailure]) -
 
 
 def find_terminating(nodes: Iterable[NodeSpec], cluster: ClusterFacts) -> dict[str, Finding]:
-    """Return a finding for each node whose Node object is being deleted, by node name."""
+    """Return a preflight error for each node whose Node object is being deleted, by node name."""
     findings = {}
     for node in nodes:
         existing = cluster.nodes.get(node.name)
@@ -195,13 +206,13 @@ def find_terminating(nodes: Iterable[NodeSpec], cluster: ClusterFacts) -> dict[s
 
 
 def select_errors(findings: Iterable[Finding]) -> list[Finding]:
-    """Return the findings that block an expansion."""
+    """Return the check results of severity "error", the only ones that keep a node from joining."""
     return [finding for finding in findings if finding.severity == Severity.ERROR]
 
 
 @dataclass(frozen=True)
 class PreflightResult:
-    """The result of checking a set of hosts."""
+    """The result of running the preflight checks on a set of hosts."""
 
     # The facts of the hosts that responded, by node name.
     facts: Mapping[str, HostFacts] = field(default_factory=dict)

@@ -1,6 +1,7 @@
 """Collect facts from the new hosts over SSH and run the preflight checks on them.
 
-The script that collects the facts, ``remote/host_facts.py``, is called the probe.
+The facts are gathered by the script ``remote/host_facts.py``, which is sent to each host and run
+there. Identifiers and messages in this module call that script "the probe".
 """
 
 from __future__ import annotations
@@ -45,6 +46,8 @@ ProgressCallback = Callable[[str, str, str], None]
 
 @dataclass(frozen=True)
 class _ProbeResponse:
+    """The facts that ``remote/host_facts.py`` gathered on one host, and when they arrived."""
+
     facts: HostFacts
     # The master's clock when the facts arrived.
     received_at: float
@@ -70,7 +73,7 @@ def run_host_preflight(
     """Collect facts from the cluster and from these nodes' hosts, and run all checks."""
     announce_hosts(progress, nodes)
     cluster_facts = collect_cluster_facts(cluster, settings, [node.name for node in nodes])
-    # No fix on the host can make a terminating Node deployable, so its host is not checked.
+    # Nothing done on the host can make a terminating Node deployable, so its host is not checked.
     terminating = findings.find_terminating(nodes, cluster_facts)
     nodes = [node for node in nodes if node.name not in terminating]
     targets = roster.build_ssh_targets(nodes, roster.build_settings(cluster.opts, settings))
@@ -85,8 +88,9 @@ def find_missing_files(
 ) -> dict[str, list[str] | UnreachableError]:
     """Return which of the given files are missing on each host, using one SSH call per host.
 
-    Both ``files`` and the result are keyed by node name. An empty directory counts as missing.
-    Lacking root privileges is an error, because the result would be wrong.
+    Both ``files`` and the result are keyed by node name. An empty directory counts as missing. A
+    host's result is an UnreachableError instead of a list if SSH fails, or if the SSH user lacks
+    root privileges, without which the list could be wrong.
     """
     sources = _read_source_overrides(cluster)
     nodes = [settings.nodes[name] for name in files]
@@ -121,11 +125,11 @@ def probe_and_check_hosts(
     minions: Minions | None = None,
     sources: Mapping[str, SourceOverrides] = {},
 ) -> PreflightResult:
-    """Run the probe on every host, using one SSH call per host, and check the facts.
+    """Gather the facts of every host, with one SSH call per host, and run the preflight checks.
 
-    While the probes run, the existing etcd nodes test their connections to the new ones.
-    Those tests are started through ``minions``.
-    ``sources`` holds the probe's overrides by node name.
+    While the fact-gathering script runs, the existing etcd nodes test their connections to the new
+    ones. That test is a Salt job started through ``minions``, and is skipped if ``minions`` is
+    None. ``sources`` is for test labs: it overrides, by node name, what the script reads on a host.
     """
     thresholds = settings.thresholds
     cluster_facts = _exclude_new_nodes(cluster_facts, nodes)
@@ -141,7 +145,7 @@ def probe_and_check_hosts(
         return _ProbeResponse(facts, received_at=clock.now())
 
     # New etcd members listen only briefly, and all of them must do so while the existing members
-    # are connecting. So they are probed first, and all at once.
+    # are connecting. So the script is started on their hosts first, and on all of them at once.
     etcd_first = sorted(targets, key=lambda target: target.name not in new_members)
     max_parallel = max(settings.ssh_parallel, len(new_members))
     log.debug("probing %d hosts, %d at a time", len(targets), max_parallel)
@@ -161,7 +165,7 @@ def _check_responses(
     connectivity: PeerConnectivity,
     settings: Settings,
 ) -> PreflightResult:
-    """Run the checks on the hosts that responded."""
+    """Run the preflight checks on the hosts that sent facts, and report the rest as unreachable."""
     unreachable = {}
     all_host_facts = {}
     for name, result in responses.items():
@@ -216,7 +220,11 @@ def _exclude_new_nodes(cluster_facts: ClusterFacts, nodes: Sequence[NodeSpec]) -
 
 
 def _read_source_overrides(cluster: ClusterContext) -> Mapping[str, SourceOverrides]:
-    """Return the master option ``metalk8s_expand:probe_sources``, which is keyed by node name."""
+    """Return overrides for what the fact-gathering script reads on each host, by node name.
+
+    They come from the master option ``metalk8s_expand:probe_sources``, which is meant for test
+    labs.
+    """
     return read_extension_options(cluster.opts).get("probe_sources") or {}
 
 
@@ -225,9 +233,10 @@ def _read_probe_script() -> str:
 
 
 def _run_probe(target: Target, script: str, request: FactsRequest, settings: Settings) -> HostFacts:
-    """Run the probe on a host and return its facts.
+    """Run the fact-gathering script on a host over SSH, and return the facts that it prints.
 
-    Raises UnreachableError if the output has no valid facts, or if it contains anything else.
+    Raises UnreachableError if stdout has no valid facts, or if it has other text as well, such as a
+    banner from the login shell.
     """
     timeout = settings.ssh_timeout + settings.thresholds.probe_timeout_s
     result = run_script(target, script, json.dumps(request), timeout)
@@ -254,7 +263,7 @@ def _run_probe(target: Target, script: str, request: FactsRequest, settings: Set
 def _diagnose_probe_failure(
     target: Target, result: CommandResult, timeout: float
 ) -> UnreachableError:
-    """Find out why the probe printed no facts, and return that as an error.
+    """Find out why the fact-gathering script printed no facts on a host, and return the error.
 
     The diagnosis needs a second SSH call, which is why it is only made after a failure.
     """

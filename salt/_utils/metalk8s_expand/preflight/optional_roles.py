@@ -11,7 +11,10 @@ from metalk8s_expand.nodes.spec import NodeSpec
 
 
 def find_role_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str, str]:
-    """Return a message for each node whose saltenv lacks one of its roles, by node name."""
+    """Return a message for each node whose saltenv lacks one of its roles, by node name.
+
+    Only optional roles such as ``registry`` are checked, since not every MetalK8s version has them.
+    """
     blockers = {}
     for node in nodes:
         saltenv_name = saltenv.format_saltenv(node.version)

@@ -1,7 +1,8 @@
 """Test whether the existing etcd members can reach the ports of new members.
 
-The members' minions connect while the probes listen on the new hosts. If a minion does not respond,
-the result for that member is unknown.
+etcd does not run on the new hosts yet, so the fact-gathering script (``remote/host_facts.py``)
+briefly listens on the etcd ports there. Meanwhile, a Salt job makes the minions of the existing
+members connect. If a minion does not respond, the result for that member is unknown.
 """
 
 from __future__ import annotations
@@ -32,7 +33,11 @@ PortResults = Mapping[str, Mapping[str, str]]
 
 @dataclass(frozen=True)
 class PeerConnectivity:
-    """The members' connection results, and the period in which all of them were connecting."""
+    """The results of the existing etcd members' attempts to connect to the new etcd hosts.
+
+    It also records the period during which all members are known to have been trying, because a
+    failure only counts if the new host was listening at the time.
+    """
 
     results: PortResults = field(default_factory=dict)
     # The latest time at which a member can have started, by the master's clock.
@@ -43,9 +48,11 @@ class PeerConnectivity:
     def get_results(
         self, address: str, listen_start: float, listen_end: float
     ) -> dict[str, dict[int, str]]:
-        """Return the results for one new host, by member and port.
+        """Return the results of connecting to the new host at ``address``, by etcd member and port.
 
-        Failures are omitted unless the members were connecting while the host was listening.
+        Each result is an error message, or an empty string for success. The host listened from
+        ``listen_start`` to ``listen_end``, by the Salt master's clock. Failures are omitted unless
+        the members were trying to connect for long enough within that period.
         """
         overlap_s = min(self.finished_at, listen_end) - max(self.started_at, listen_start)
         results: dict[str, dict[int, str]] = {}
@@ -65,11 +72,13 @@ def probe_peer_ports(
     window: float,
     clock: Clock,
 ) -> Callable[[], PeerConnectivity]:
-    """Make the members connect to these addresses for up to ``window`` seconds.
+    """Start a Salt job in which the etcd ``members`` connect to the etcd ports of ``addresses``.
 
-    The job runs in a thread so that the new hosts can be probed at the same time. Returns a
-    function that waits for the result. Do not fork before that function has returned: by then the
-    thread has exited, unless Salt hangs.
+    The members keep trying for up to ``window`` seconds. The job runs in a thread, so that the
+    caller can make the new hosts listen at the same time. Returns a function that waits for the
+    results, which are empty if there is nothing to test or the job fails.
+
+    Do not fork until that function has returned. By then the thread has exited, unless Salt hangs.
     """
     if minions is None or not members or not addresses:
         return PeerConnectivity

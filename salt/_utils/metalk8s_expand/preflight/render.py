@@ -38,7 +38,7 @@ NOT_VERIFIED = (
 
 
 def render_preflight(data: PreflightData) -> list[Block]:
-    """Render a preflight result: summary, unreachable hosts, findings, then unknown checks."""
+    """Render a preflight result: summary, unreachable hosts, errors, warnings, unknown results."""
     findings = data["findings"]
     blocks = [_render_summary(data), *render_unreachable(data["unreachable"])]
     entries = _render_findings(findings, Severity.ERROR)
@@ -118,7 +118,7 @@ def render_unreachable(errors: Mapping[str, ErrorData]) -> list[Block]:
 
 
 def _render_findings(findings: Iterable[FindingData], severity: Severity) -> list[Entry]:
-    """Render the findings of one severity, grouping hosts with the same cause."""
+    """Render the failed checks of one severity, grouping hosts that have the same problem."""
 
     def get_node_and_cause(finding: FindingData) -> tuple[str, str]:
         cause = (finding["check"], finding["found"], finding["wanted"], finding["remedy"])

@@ -70,9 +70,9 @@ class ReachableHost:
 
 @dataclass(frozen=True)
 class _ScriptOutput:
-    """The parsed output of the script."""
+    """The parsed output of the shell script that tests Python and sudo on a host."""
 
-    # Anything else on stdout, such as a banner from the login shell.
+    # Text on stdout that the script did not print, such as a banner from the login shell.
     noise: str
     # The path of Python, or empty if there is none.
     interpreter: str
@@ -88,9 +88,10 @@ class _ScriptOutput:
 def check_ssh(
     hosts: Sequence[Target], timeout: float, max_parallel: int = 32
 ) -> dict[str, ReachableHost | ExpandError]:
-    """Check the hosts in parallel. Return each host's result or error, by node name.
+    """Test in parallel whether salt-ssh will work on each host: SSH login, Python and sudo.
 
-    ``timeout`` applies to each host separately.
+    Returns each host's details or its error, by node name. ``timeout`` applies to each host
+    separately.
     """
 
     def check_host(target: Target) -> ReachableHost:
@@ -107,7 +108,11 @@ def check_ssh(
 
 
 def build_script(sudo: bool, marker: str) -> str:
-    """Return the shell script. ``marker`` separates its output from the login shell's."""
+    """Return a one-line shell script that finds Python on a host and runs it, optionally with sudo.
+
+    The script prints ``marker`` at its start and with its results, so that its output can be told
+    apart from anything that the login shell prints.
+    """
     run_python = RUN_PYTHON_WITH_SUDO if sudo else RUN_PYTHON
     statements = [
         f"echo {marker} begin",
@@ -120,7 +125,7 @@ def build_script(sudo: bool, marker: str) -> str:
 
 
 def build_noise_failure(target: Target, noise: str) -> SSHFailure:
-    """Return the failure for a login shell that writes to stdout."""
+    """Return the failure for a login shell that prints ``noise``, such as a banner, on stdout."""
     return SSHFailure(
         "shell-noise", f"the login shell of {target.user} prints on stdout: {noise[:200]!r}"
     )
@@ -153,7 +158,7 @@ def _evaluate_result(target: Target, result: CommandResult, marker: str) -> Reac
 
 
 def _parse_output(result: CommandResult, marker: str) -> _ScriptOutput | None:
-    """Parse the script's output. Return None if the script did not run."""
+    """Parse the output of the shell script from ``build_script``. Return None if it did not run."""
     variables = " ".join(rf"\[(?P<{name}>.*?)\]" for name in ("p", "s", "u", "l", "c", "v"))
     pattern = (
         rf"(?P<before>.*){marker} begin\n(?P<between>.*){marker} end {variables}\n(?P<after>.*)"

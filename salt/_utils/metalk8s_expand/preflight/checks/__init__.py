@@ -1,4 +1,7 @@
-"""The preflight checks. Each is a function of the host facts and does no I/O."""
+"""The preflight checks, which test whether a host is fit to become a node of the cluster.
+
+Each check is a function of facts that were gathered beforehand, and does no I/O.
+"""
 
 # Importing a module registers its checks.
 from metalk8s_expand.preflight.checks import (  # noqa: F401

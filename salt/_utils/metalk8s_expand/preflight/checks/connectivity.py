@@ -23,12 +23,12 @@ from metalk8s_expand.preflight.checks.context import (
 from metalk8s_expand.preflight.checks.registry import check
 
 ETCD_PORTS = (CLIENT_PORT, PEER_PORT)
-# The check that reports the root cause when the host cannot listen on a port.
+# Maps the error from listening on a port to the check that reports its root cause.
 CHECK_BY_LISTEN_ERROR = {"EADDRINUSE": CheckName.PORTS, "EADDRNOTAVAIL": CheckName.ADDRESS}
 
 
 class _Attempt(NamedTuple):
-    """One connection attempt."""
+    """One attempt to open a TCP connection to an etcd port, and its result."""
 
     description: str
     # Empty if the connection succeeded, None if the result is unknown.
@@ -73,9 +73,10 @@ def check_salt_master(host: CheckContext) -> CheckFailure | None:
 
 
 def _list_failed_connections(host: CheckContext, check_name: CheckName) -> tuple[list[str], int]:
-    """Return the failed connections to a check's endpoints, and the number of endpoints.
+    """Return a message for each unreachable endpoint of a check, and the total endpoint count.
 
-    Endpoints whose name does not resolve are left to the ``dns`` check.
+    Raises UnknownFactError if the check has no endpoints, or if no connection failed but some were
+    not tested. A hostname that does not resolve counts as not tested; the ``dns`` check reports it.
     """
     endpoints = [
         endpoint
@@ -135,7 +136,11 @@ def check_etcd_peers(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.ETCD_INBOUND)
 def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
-    """Check that every current etcd member and every other new etcd node can reach the host."""
+    """Check that every current etcd member and every other new etcd node can reach the host.
+
+    The fact-gathering script listens on the etcd ports of the host while those nodes connect to it.
+    The check is skipped if an earlier run has already deployed the node.
+    """
     if not host.node.is_etcd or host.is_resumed:
         return None
     listeners = require_fact(host.facts.get("listen"), "listen")
@@ -148,8 +153,8 @@ def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
     open_ports = [int(port) for port in listeners if port not in errors]
     attempts = []
     for (name, address), port in product(_require_members(host).items(), open_ports):
-        # If the host received the connection, it works. Otherwise rely on the member's result,
-        # which is None if the member did not respond.
+        # If the host saw the member's connection arrive, the port is reachable. Otherwise use the
+        # result that the member reported, which is None if it reported nothing.
         was_received = address in listeners[str(port)]["heard"]
         error = "" if was_received else host.inbound.get(name, {}).get(port)
         attempts.append(_Attempt(f"from {name} to {port}", error))
@@ -181,8 +186,8 @@ def _require_members(host: CheckContext) -> dict[str, str]:
 def _list_attempts_from_new_nodes(host: CheckContext, ports: Sequence[int]) -> Iterator[_Attempt]:
     """Yield the connection attempts from the other new etcd nodes to this host.
 
-    A failure is omitted if that node cannot reach a current member on the same port either. The
-    fault is then on its side, and its ``etcd-peers`` check reports it.
+    A failed attempt is omitted if the connecting node also fails to reach a current member on the
+    same port. The fault then lies with the connecting node, whose ``etcd-peers`` check reports it.
     """
     for (name, facts), port in product(host.all_host_facts.items(), ports):
         connections = facts.get("connections") or {}
@@ -197,7 +202,11 @@ def _list_attempts_from_new_nodes(host: CheckContext, ports: Sequence[int]) -> I
 
 
 def _list_failed_attempts(attempts: Sequence[_Attempt], manual_test: str) -> list[str]:
-    """Describe the failed attempts. If none failed but some are unknown, raise UnknownFactError."""
+    """Return a message for each failed connection attempt.
+
+    If none failed but some have no known result, raise UnknownFactError with ``manual_test``, which
+    tells the operator how to test the connections manually.
+    """
     failures = [f"{attempt.description}: {attempt.error}" for attempt in attempts if attempt.error]
     unknown = [attempt.description for attempt in attempts if attempt.error is None]
     if unknown and not failures:

@@ -1,7 +1,10 @@
 """The input and the result of a preflight check.
 
 A check reads the facts of its host, the facts of the cluster that the host will join, and an index
-of the identifiers and clocks of all hosts and Nodes.
+of the identifiers and clocks of all new hosts and existing Nodes.
+
+Many checks depend on how the node will be deployed: by MetalK8s's own Salt states, or by the
+"standalone deployment", the states that this project provides for a Salt master without MetalK8s.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ T = TypeVar("T")
 
 
 class Severity(StrEnum):
-    """How serious a finding is. Only an error blocks the expansion."""
+    """How serious it is that a check did not pass. Only an error keeps a node from being added."""
 
     ERROR = "error"
     WARNING = "warning"
@@ -54,19 +57,20 @@ class CheckFailure:
     # How to fix the host.
     remedy: str
     severity: Severity = Severity.ERROR
-    # Other checks that may report the root cause. If one does, this failure is omitted. If they
-    # pass or are skipped, it is reported.
+    # Other checks that may report the root cause. If one of them does, this failure is left out of
+    # the results. If they all pass or are skipped, this failure is reported.
     explained_by: tuple[CheckName, ...] = ()
-    # For a check with several distinct causes: the check's name plus a suffix. Codes are part of
-    # the public interface. The default is the check's name.
+    # The machine-readable cause, such as "swap-at-boot". A check with several distinct causes uses
+    # its name plus a suffix; None stands for the name alone. Codes are part of the public
+    # interface.
     code: str | None = None
 
 
 class UnknownFactError(Exception):
     """A check lacks a fact that it needs, so it neither passes nor fails.
 
-    ``remedy`` tells the operator how to verify the requirement manually. ``explained_by`` has the
-    same meaning as in CheckFailure.
+    ``remedy`` tells the operator how to verify the requirement manually. ``explained_by`` names
+    other checks that may report why the fact is missing; if one does, this result is not shown.
     """
 
     def __init__(
@@ -99,7 +103,7 @@ class Endpoint:
 
 @dataclass(frozen=True)
 class ExistingNode:
-    """A Node that is already registered in the cluster. Unknown values are empty."""
+    """A Node object that already exists in the cluster. Unknown values are empty."""
 
     name: str
     addresses: tuple[str, ...] = ()
@@ -109,14 +113,18 @@ class ExistingNode:
     version: str = ""
     # Whether a kubelet has ever reported this Node's status.
     deployed: bool = False
-    # Whether the Node is Ready, declared or terminating. None if that is unknown.
+    # Whether the Node is Ready, declared in the pillar or terminating. None if that is unknown.
     state: Owner | None = None
-    # The address that MetalK8s selected for the node in the workload plane.
+    # The address that MetalK8s selected for the node in the workload plane (the network for Pods).
     workload_address: str = ""
 
     @property
     def owner(self) -> Owner:
-        """The Node's state for resolving address conflicts. An unknown state counts as Ready."""
+        """The Node's state: whether it is Ready, declared in the pillar or being deleted.
+
+        The state decides whether a new host may take over the Node's address. A Node whose state is
+        unknown is treated as Ready.
+        """
         return self.state or Owner(self.name)
 
 
@@ -145,8 +153,8 @@ class ClusterFacts:
     control_plane: tuple[str, ...] = ()
     # The CIDRs of the workload plane network.
     workload_plane: tuple[str, ...] = ()
-    # The packages, services and ports that conflict with MetalK8s, by version. A version has no
-    # entry if its saltenv is not a MetalK8s saltenv.
+    # MetalK8s's host requirements (conflicting packages and services, required ports), by version.
+    # A version has no entry if its saltenv does not contain MetalK8s or could not be read.
     saltenv_lists: Mapping[str, SaltenvLists] = field(default_factory=dict)
     # Whether the cluster's kubelets are configured to start on hosts with swap.
     accepts_swap: bool = False
@@ -155,7 +163,7 @@ class ClusterFacts:
     # The bootstrap node's architecture in Go's notation, such as amd64.
     architecture: str = ""
     workload_mtu: int | None = None
-    # Whether bootstrap.yaml configures an HTTP or HTTPS proxy.
+    # Whether bootstrap.yaml, MetalK8s's configuration file, sets an HTTP or HTTPS proxy.
     has_proxy: bool = False
 
     def select_endpoints(self, check: CheckName) -> list[Endpoint]:
@@ -165,7 +173,11 @@ class ClusterFacts:
 
 @dataclass(frozen=True)
 class MachineIndex:
-    """An index of all new hosts and existing Nodes, so that checks need not compare every pair."""
+    """Look up the new hosts and existing Nodes by machine ID, product UUID, MAC or IP address.
+
+    The index lets the checks find duplicates without comparing every pair of machines. It also
+    holds the median clock skew of the new hosts.
+    """
 
     # The names of the hosts and Nodes that have an identifier, by its kind and lowercase value.
     names_by_identifier: Mapping[tuple[IdentifierKind, str], AbstractSet[str]] = field(
@@ -189,13 +201,13 @@ class MachineIndex:
 
 
 def is_real_mac(mac: str) -> bool:
-    """Return whether a MAC address is real. The loopback interface reports all zeros."""
+    """Return whether a MAC address is neither empty nor all zeros, as that of the loopback is."""
     return bool(mac.strip("0:"))
 
 
 @dataclass(frozen=True)
 class CheckContext:
-    """Everything that a check knows about one host."""
+    """The input of a preflight check: the facts of one host and of the cluster it will join."""
 
     # The node that is to be deployed on the host.
     node: NodeSpec
@@ -211,7 +223,8 @@ class CheckContext:
     thresholds: Thresholds = field(default_factory=Thresholds)
     # Built once for all hosts by ``findings.run_checks``.
     index: MachineIndex = field(default_factory=MachineIndex)
-    # The dead Node whose address this blank host has taken over. Set by ``findings.run_checks``.
+    # The dead Node, if any, whose address this host has taken over; see ``find_replaced_node``. Set
+    # by ``findings.run_checks``.
     replaced_node: ExistingNode | None = None
 
     @property
@@ -220,20 +233,28 @@ class CheckContext:
 
     @property
     def saltenv_lists(self) -> SaltenvLists | None:
-        """What conflicts with the node's MetalK8s version. None for the standalone deployment."""
+        """MetalK8s's lists of conflicting packages and services and of required ports.
+
+        They come from the saltenv of the node's version. None if MetalK8s does not deploy the node.
+        """
         return self.cluster.saltenv_lists.get(self.node.version)
 
     @property
     def uses_metalk8s(self) -> bool:
-        """Whether MetalK8s deploys this node, as opposed to the standalone deployment."""
+        """Whether MetalK8s's Salt states deploy this node.
+
+        False means the standalone deployment: the states that this project provides for a Salt
+        master without MetalK8s.
+        """
         return self.saltenv_lists is not None
 
     @property
     def is_resumed(self) -> bool:
-        """Whether an earlier run has already deployed this node on this host.
+        """Whether an earlier run has already deployed this node on this host, fully or in part.
 
-        In that case the host's minion has the node's name and trusts this master, and the files
-        from that run do not count as leftovers.
+        This is assumed if the ID of the host's minion is the node's name, unless the minion is
+        known to trust a different Salt master. The checks then do not mistake the files, packages
+        and ports of that deployment for the remains of another cluster.
         """
         trusted_key = self.facts.get("master_key")
         expected = self.cluster.master_key
@@ -253,8 +274,9 @@ class CheckContext:
     def find_duplicates(self, kind: IdentifierKind, values: Iterable[str]) -> list[str]:
         """Return the names of the other hosts and Nodes that have any of these identifiers.
 
-        The Node that this host replaces is excluded. A reinstalled host shares its hardware with
-        that Node; the ``address`` check reports it once, and removing it resolves all duplicates.
+        The dead Node that this host replaces (``replaced_node``) is excluded. A reinstalled host
+        has the same hardware identifiers as its old Node. Only the ``address`` check reports that
+        Node, because removing the Node resolves all the duplicates at once.
         """
         names = self.index.find_names(kind, values)
         names.discard(self.name)
@@ -263,7 +285,11 @@ class CheckContext:
         return sorted(names)
 
     def find_plane_addresses(self, cidrs: Iterable[str]) -> list[str]:
-        """Return the host's addresses in these networks, in MetalK8s's order of preference."""
+        """Return the host's IP addresses that lie in ``cidrs``, in MetalK8s's order of preference.
+
+        ``cidrs`` are those of the control plane or of the workload plane (the network for Pods).
+        The result follows their order, and the lowest address of each network comes first.
+        """
         host_addresses: set[ipaddress.IPv4Address | ipaddress.IPv6Address] = set()
         for interface in (self.facts.get("interfaces") or {}).values():
             host_addresses.update(map(ipaddress.ip_address, interface["addresses"]))

@@ -1,7 +1,8 @@
-"""Detect whether a host is, or replaces, an existing Node. This runs before the checks.
+"""Detect whether a supposedly new host already runs an existing Node, or replaces a dead one.
 
-The checks assume a new host. On a cluster member their advice would be destructive: delete the
-machine ID, disable the kubelet, remove its files.
+This is done before the preflight checks, which assume a new host. On a host that is part of the
+cluster, their advice would be destructive: delete the machine ID, disable the kubelet, remove the
+kubelet's files.
 """
 
 from __future__ import annotations
@@ -30,7 +31,11 @@ def check_renamed(host: CheckContext) -> CheckFailure | None:
 
 
 def find_replaced_node(host: CheckContext) -> ExistingNode | None:
-    """Return the dead Node whose address this blank host has taken over, or None."""
+    """Return the dead Node whose IP address this freshly installed host has taken over, or None.
+
+    The host must have no kubelet. The Node must have a different name, be either not Ready or
+    terminating, and be neither declared in the pillar nor the bootstrap node.
+    """
     if host.facts.get("leftovers") is None or _has_kubelet(host):
         return None
     for existing in host.index.nodes_by_address.get(host.node.address, ()):
@@ -40,7 +45,11 @@ def find_replaced_node(host: CheckContext) -> ExistingNode | None:
 
 
 def _find_node_on_host(host: CheckContext) -> ExistingNode | None:
-    """Return the Node that runs on this host. A clone has the Node's files but not its address."""
+    """Return the existing Node that runs on this host under a different name, or None.
+
+    Finding the Node's minion or kubelet on the host is not enough, because a cloned VM has them
+    too. The host must also have the Node's address or, if the Node is not Ready, its product UUID.
+    """
     for address in host.facts.get("addresses") or ():
         for existing in host.index.nodes_by_address.get(address, ()):
             if _has_installation_of(host, existing):
@@ -57,7 +66,10 @@ def _find_node_on_host(host: CheckContext) -> ExistingNode | None:
 
 
 def _has_installation_of(host: CheckContext, existing: ExistingNode) -> bool:
-    """Return whether the minion or kubelet of a differently named Node is on the host."""
+    """Return whether the host has the minion or the kubelet of the Node ``existing``.
+
+    Always False if that Node, or the host's minion, already has the name of the node being added.
+    """
     if existing.name == host.name or host.is_resumed:
         return False
     if host.facts.get("minion_id") == existing.name:

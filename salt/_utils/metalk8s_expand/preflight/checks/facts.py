@@ -1,4 +1,4 @@
-"""The facts that ``remote/host_facts.py`` reports about a host.
+"""The types of the facts that the script ``remote/host_facts.py`` gathers on a host.
 
 A fact that the script could not determine is None. Where the script reports the result of an
 attempt, such as a connection, an empty string means success and any other string is the error.
@@ -56,7 +56,7 @@ class DirectoryFacts(TypedDict, total=False):
 
 
 class ListenResult(TypedDict):
-    """The result of listening on an etcd port."""
+    """The result of briefly listening on an etcd port to see which other etcd nodes can connect."""
 
     # Why the host cannot listen, such as EADDRINUSE.
     problem: str
@@ -65,7 +65,7 @@ class ListenResult(TypedDict):
 
 
 class FsyncResult(TypedDict, total=False):
-    """The result of the disk benchmark."""
+    """The result of measuring the fdatasync latency of the disk that will hold etcd's data."""
 
     path: str
     # Why no file could be written, such as ENOSPC. The other keys are then missing.
@@ -93,9 +93,9 @@ class PathFacts(TypedDict):
 
 
 class WorkloadPathFacts(TypedDict):
-    """The network path from the host to another node in the workload plane."""
+    """The result of pinging another node over the workload plane (the network for Pods)."""
 
-    # Whether packets of the plane's MTU arrive. None if small pings get no response either.
+    # Whether packets of that network's MTU arrive. None if small pings get no response either.
     passes: bool | None
     # The result of a TCP connection, which is only attempted if pings get no response.
     problem: str
@@ -146,7 +146,7 @@ class HostFacts(TypedDict, total=False):
     product_uuid: str | None
     interfaces: dict[str, InterfaceFacts] | None
     addresses: list[str] | None
-    # The result of a route lookup for the Service network.
+    # The result of a route lookup for the Service network: empty, or the error.
     route: str | None
     cpus: int | None
     memory_mb: int | None
@@ -161,7 +161,7 @@ class HostFacts(TypedDict, total=False):
     sysctl_files: list[tuple[str, str, str]] | None
     selinux: SelinuxFacts | None
     directories: dict[str, DirectoryFacts | None] | None
-    # The requested paths that exist.
+    # Which of the requested paths exist. They are usually signs of an earlier installation.
     leftovers: list[str] | None
     minion_id: str | None
     # (file, option, value) of the options in /etc/salt/minion.d.
@@ -176,7 +176,7 @@ class HostFacts(TypedDict, total=False):
     listeners: list[tuple[str, int, str]] | None
     # The result of each outgoing connection, by "host:port".
     connections: dict[str, str | None] | None
-    # By port number.
+    # The result of listening on each etcd port, by port number.
     listen: dict[str, ListenResult] | None
     # The result of each DNS lookup, by name.
     resolve: dict[str, str | None] | None

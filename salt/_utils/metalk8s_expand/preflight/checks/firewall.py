@@ -1,6 +1,6 @@
-"""Check the host's packet filters by tracing the traffic that a node needs through the rules.
+"""Check the host's firewall by simulating how its rules treat the packets that a node needs.
 
-Neither the kubelet nor the Pods exist yet, so a real connection cannot test them.
+Neither the kubelet nor the Pods exist yet, so their traffic cannot be tested with real connections.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError, RecursionErr
 
 @dataclass(frozen=True)
 class _Obstacle:
-    """A chain that drops traffic, and the command that lists its rules."""
+    """A message about a firewall chain that may drop needed traffic, and a command to list it."""
 
     description: str
     list_command: str
@@ -95,12 +95,16 @@ def check_firewall(host: CheckContext) -> CheckFailure | None:
 
 
 def get_ip_version(address: str) -> int:
-    """Return the IP version of a node's address. Only the filters of that version matter."""
+    """Return 4 or 6, the IP version of a node's address and thus of the firewall rules to check."""
     return 6 if ":" in address else 4
 
 
 def _read_tables(host: CheckContext) -> tuple[list[Table], list[str]]:
-    """Return the host's tables, and the programs whose rules are unknown."""
+    """Parse the firewall rules that the host reported.
+
+    Returns the tables, and the backends ("nftables", "iptables-legacy") whose rules could not be
+    listed or parsed.
+    """
     listings = require_fact(host.facts.get("filters"), "filters")
     version = get_ip_version(host.node.address)
     tables: dict[str, Table] = {}
@@ -116,7 +120,8 @@ def _read_tables(host: CheckContext) -> tuple[list[Table], list[str]]:
             _require_listing(listings["iptables"]), version, is_legacy=False
         )
     except PARSE_ERRORS:
-        # nft lists the same chains, with undecidable conditions in place of the extensions.
+        # No chain is lost: nft lists those of iptables-nft too, although conditions that use
+        # iptables extensions cannot be evaluated from its output.
         translated = []
     for table in translated:
         native = tables.get(table.name, table)
@@ -139,7 +144,7 @@ def _require_listing(listing: str | None) -> str:
 def _trace_traffic(
     host: CheckContext, tables: Sequence[Table]
 ) -> tuple[list[_Obstacle], list[_Obstacle]]:
-    """Return the chains that drop needed traffic, and those that may drop it."""
+    """Return the firewall chains that certainly drop needed traffic, and those that might."""
     dropped: list[_Obstacle] = []
     possibly_dropped: list[_Obstacle] = []
     if not tables:
@@ -166,7 +171,11 @@ def _trace_traffic(
 def _trace_chain(
     table: Table, chain_name: str, traffic: Sequence[tuple[str, Packet]]
 ) -> tuple[list[str], list[str]]:
-    """Return the labels of the traffic that a chain certainly drops, and that it may drop."""
+    """Return which traffic a firewall chain certainly drops, and which it might drop.
+
+    ``traffic`` pairs each packet with a label such as "TCP 10250". Both results are lists of these
+    labels, without duplicates.
+    """
     certain = []
     possible = []
     for label, packet in traffic:
@@ -181,10 +190,12 @@ def _trace_chain(
 
 
 def _apply_calico(table: Table) -> Table:
-    """Return the table as it behaves once Calico runs.
+    """Return a firewall table as it will behave once Calico runs on the host.
 
-    Calico appends a rule to FORWARD that accepts the traffic of Pods. That overrides the policy,
-    but no earlier rule. It chooses between iptables-legacy and iptables-nft when it starts.
+    Calico appends a rule that accepts Pod traffic to the FORWARD chain of the IPv4 filter table.
+    The rule overrides the chain's policy but not its earlier rules, so it is modeled as the policy
+    ACCEPT. For iptables-legacy the policy becomes UNKNOWN, because Calico only chooses between
+    iptables-legacy and iptables-nft when it starts.
     """
     forward = table.chains.get("FORWARD")
     if table.name != "ip filter" or forward is None or forward.policy is Verdict.ACCEPT:
@@ -202,7 +213,7 @@ def _format_list_command(table: Table) -> str:
 
 
 def _list_node_traffic(host: CheckContext) -> Iterator[tuple[str, Packet]]:
-    """Yield labeled packets for connections from other nodes, and for the replies.
+    """Yield (label, packet) for connections to the kubelet and the API server, and their replies.
 
     The etcd ports are not included, because ``etcd-inbound`` tests them with real connections.
     """
@@ -239,7 +250,11 @@ def _list_node_traffic(host: CheckContext) -> Iterator[tuple[str, Packet]]:
 
 
 def _parse_clients(host: CheckContext, addresses: Sequence[str]) -> list[Range | None]:
-    """Return the other nodes among these addresses, or one unknown client if there is none."""
+    """Convert the IP addresses of the nodes that connect to this host into numeric ranges.
+
+    The host's own address and those of the other IP version are skipped. If none remains, the
+    result is ``[None]``, which stands for one client with an unknown address.
+    """
     version = get_ip_version(host.node.address)
     clients = []
     for address in dict.fromkeys(addresses):
@@ -249,7 +264,7 @@ def _parse_clients(host: CheckContext, addresses: Sequence[str]) -> list[Range |
 
 
 def _list_pod_traffic(host: CheckContext) -> Iterator[tuple[str, Packet]]:
-    """Yield the packets between a local Pod and other Pods, on this node and on others."""
+    """Yield (label, packet) for the traffic that the host must forward to and from its Pods."""
     pods = parse_network(host.cluster.pod_cidr or "")
     if host.uses_metalk8s:
         local = CALICO_INTERFACE
@@ -259,7 +274,8 @@ def _list_pod_traffic(host: CheckContext) -> Iterator[tuple[str, Packet]]:
         local = FLANNEL_INTERFACE
         uplink = _find_interface(host, host.node.address)
     directions = ((uplink, local), (local, uplink), (local, local))
-    # Rules that accept only some ports are undecidable for any port, but every cluster needs DNS.
+    # If the rules accept only some ports, the result for ANY_PORT is inconclusive. DNS is traced
+    # separately because every cluster needs it, and its single port gives a definite result.
     services = (("tcp", ANY_PORT), ("udp", ANY_PORT), ("udp", (DNS_PORT, DNS_PORT)))
     for (in_interface, out_interface), (protocol, ports), state in product(
         directions, services, TCP_FLAGS_BY_STATE

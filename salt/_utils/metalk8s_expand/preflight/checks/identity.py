@@ -1,4 +1,4 @@
-"""Check that the host is the machine that was declared, and not a clone of another one."""
+"""Check that the host is the machine that the pillar describes, and not a clone of another."""
 
 from __future__ import annotations
 

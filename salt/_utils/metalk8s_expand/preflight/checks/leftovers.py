@@ -18,14 +18,16 @@ from metalk8s_expand.preflight.checks.context import (
 from metalk8s_expand.preflight.checks.registry import check
 
 MINION_KEY = "/etc/salt/pki/minion/minion.pem"
-# The minion configuration that MetalK8s writes. The standalone deployment writes /etc/salt/minion.
+# The minion configuration that MetalK8s writes. The standalone deployment (this project's states
+# for a master without MetalK8s) writes /etc/salt/minion instead.
 METALK8S_MINION_CONFIG = "/etc/salt/minion.d/99-metalk8s.conf"
 # The minion options that the deployment sets. A file that is read later would override them.
 DEPLOYED_OPTIONS = ("id", "master", "saltenv")
 # Interfaces of other Pod networks. The host would treat their addresses as its own.
 POD_NETWORK_INTERFACES = ("cni0", "flannel.1", "kube-ipvs0")
 SYSFS_NET = "/sys/class/net/"
-# Each entry is a file, a directory that must be empty, or a pattern for the files of a directory.
+# Paths that reveal an earlier installation. Each entry is a file, a directory that must be empty,
+# or a pattern for the files of a directory.
 LEFTOVERS = (
     "/etc/kubernetes/manifests",
     "/etc/kubernetes/static-pods",
@@ -110,7 +112,11 @@ def check_minion_options(host: CheckContext) -> CheckFailure | None:
 
 
 def _is_harmless_option(host: CheckContext, path: str, option: str, value: str) -> bool:
-    """Return whether a minion option agrees with the deployment or is overridden by it."""
+    """Return whether an option in an existing minion configuration file can stay.
+
+    It can if it has the value that the new minion needs, or if MetalK8s's configuration file will
+    overwrite or override it. A ``master_finger`` also passes if the right value is unknown.
+    """
     if host.uses_metalk8s:
         # The minion reads the files in alphabetical order, and the last value wins.
         is_overridden = path < METALK8S_MINION_CONFIG and option in DEPLOYED_OPTIONS
@@ -131,7 +137,8 @@ def check_stale_node(host: CheckContext) -> CheckFailure | None:
     name. The host must also not be in the cluster under another name, and its Node must not be
     terminating; these two findings cannot be skipped.
 
-    The module ``findings`` reports those two cases, and then runs no checks on the host.
+    The last two conditions are tested by the module ``findings``, not by this function. If either
+    one fails, no checks run on the host.
     """
     node = host.cluster.nodes.get(host.name, ExistingNode(host.name))
     machine_id = host.facts.get("machine_id")
@@ -163,7 +170,10 @@ def check_stale_node(host: CheckContext) -> CheckFailure | None:
 
 
 def _find_key_conflict(host: CheckContext) -> str | None:
-    """Describe a mismatch between the host's minion key and the master's key for that name."""
+    """Describe how the host's minion key differs from the one the master has for the node's name.
+
+    Returns None if the keys match or the master has no key of that name.
+    """
     expected = host.cluster.keys.get(host.name)
     if not expected:
         return None

@@ -1,4 +1,8 @@
-"""Check that the host's interfaces can carry the traffic of the control plane and of the Pods."""
+"""Check that the host's interfaces can carry the traffic of the control plane and of the Pods.
+
+MetalK8s has two networks, or "planes", which may be the same: the control plane for Kubernetes and
+Salt, and the workload plane for Pods. Its configuration file, bootstrap.yaml, defines both.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,8 @@ def check_links(host: CheckContext) -> CheckFailure | None:
     """
     workload = host.find_plane_addresses(host.cluster.workload_plane)
     failures = list(_check_link_state(host, host.node.address, "control plane", Severity.ERROR))
-    # MetalK8s uses the first address. Calico may detect any of them.
+    # MetalK8s uses the first workload-plane address, so a problem with it is an error. The other
+    # addresses get a warning, because Calico may autodetect any of them.
     severities = {
         address: Severity.ERROR if address == workload[0] else Severity.WARNING
         for address in workload
@@ -52,13 +57,13 @@ def check_links(host: CheckContext) -> CheckFailure | None:
         return error
     if workload and _has_separate_workload_plane(host.node, host.cluster):
         try:
-            failure_on_path = _check_peers(host)
+            ping_failure = _check_peers(host)
         except UnknownFactError:
             if not failures:
                 raise
         else:
-            if failure_on_path:
-                return failure_on_path
+            if ping_failure:
+                return ping_failure
     return next(iter(failures), None)
 
 
@@ -67,14 +72,19 @@ def _find_error(failures: Iterable[CheckFailure]) -> CheckFailure | None:
 
 
 def select_peers(node: NodeSpec, cluster: ClusterFacts) -> list[str]:
-    """Return the workload-plane addresses of the Ready nodes that the host has to probe."""
+    """Return the addresses of a few Ready nodes that the new host should ping.
+
+    The pings test the workload plane (MetalK8s's network for Pods), so these are addresses in that
+    network. The list is empty if the node has no separate workload plane to test.
+    """
     if not _has_separate_workload_plane(node, cluster):
         return []
     peers = []
     for other in cluster.nodes.values():
         if not other.workload_address or not other.owner.ready or other.name == node.name:
             continue
-        # A minion reports this address, so probe it only if it is in the configured networks.
+        # The address comes from a minion's grains, which are not trusted, so ping it only if it is
+        # in the configured networks.
         if _is_in_workload_plane(other.workload_address, cluster):
             peers.append(other.workload_address)
         if len(peers) == MAX_PEERS:
@@ -83,7 +93,11 @@ def select_peers(node: NodeSpec, cluster: ClusterFacts) -> list[str]:
 
 
 def _has_separate_workload_plane(node: NodeSpec, cluster: ClusterFacts) -> bool:
-    """Return whether Pods use a network that the ``api`` and ``mtu`` checks do not cover."""
+    """Return whether the node's Pod traffic uses a different network than its declared address.
+
+    This is only possible if MetalK8s deploys the node. Such a network needs its own ping test,
+    because the ``api`` and ``mtu`` checks do not cover it.
+    """
     return node.version in cluster.saltenv_lists and not _is_in_workload_plane(
         node.address, cluster
     )
@@ -98,9 +112,10 @@ def _is_in_workload_plane(address: str, cluster: ClusterFacts) -> bool:
 
 
 def _find_interfaces(host: CheckContext, address: str) -> list[str]:
-    """Return the connected interfaces that have an address, or all of them if none is connected.
+    """Return the names of the host's interfaces that have this IP address.
 
-    An idle interface may have a copy of the address, as kube-ipvs0 does on a deployed node.
+    If any of them has a carrier, those without one are omitted: an idle interface may have a copy
+    of the address, as kube-ipvs0 does on a deployed node.
     """
     interfaces = host.require_interfaces()
     names = [name for name, interface in interfaces.items() if address in interface["addresses"]]
@@ -122,6 +137,7 @@ def _require_link_property(
 def _check_link_state(
     host: CheckContext, address: str, plane: str, severity: Severity
 ) -> Iterator[CheckFailure]:
+    """Yield a failure for each interface with this address that is down or has no carrier."""
     for name in _find_interfaces(host, address):
         label = f"{name} ({address}, {plane})"
         if not _require_link_property(host, name, "up"):
@@ -140,6 +156,7 @@ def _check_link_state(
 
 
 def _check_mtu(host: CheckContext, address: str, severity: Severity) -> Iterator[CheckFailure]:
+    """Yield a failure for each interface with this address whose MTU is too small for Pods."""
     required = host.cluster.workload_mtu
     if required is None:
         if not host.uses_metalk8s:
@@ -164,9 +181,10 @@ def _check_mtu(host: CheckContext, address: str, severity: Severity) -> Iterator
 
 
 def _check_peers(host: CheckContext) -> CheckFailure | None:
-    """Report packet loss between the host and other nodes in the workload plane.
+    """Return a failure if the host's pings do not reach other nodes over the network for Pods.
 
-    It is only an error if all peers are affected, since a single peer may itself be at fault.
+    It is an error if all pinged nodes are affected. Otherwise it is a warning, since the fault may
+    lie with the other node. Raises UnknownFactError if no node could be tested.
     """
     paths = require_fact(host.facts.get("workload_paths"), "workload_paths")
     if not paths:

@@ -20,8 +20,12 @@ Identifiers = list[tuple[IdentifierKind, str | None]]
 
 
 def build_index(hosts: Sequence[CheckContext]) -> MachineIndex:
-    """Index these hosts and the Nodes of the cluster that they will join."""
-    # All hosts normally share the same two mappings. Reading them per host would be quadratic.
+    """Index the machine IDs, UUIDs, MACs and IP addresses of these hosts and the existing Nodes.
+
+    The index also holds the median clock skew of the hosts.
+    """
+    # All hosts normally share the same ``all_host_facts`` and ``cluster`` objects. Read each object
+    # once, because reading them for every host would take quadratic time.
     shared_facts = {id(host.all_host_facts): host.all_host_facts for host in hosts}
     clusters = {id(host.cluster): host.cluster for host in hosts}
     facts_by_name: dict[str, HostFacts] = {}
@@ -75,7 +79,11 @@ def _list_node_identifiers(node: ExistingNode) -> Identifiers:
 
 
 def _compute_median_skew(hosts: Sequence[CheckContext]) -> float | None:
-    """Return the median clock skew. Of two middle values, use the one closer to the master."""
+    """Return the median offset of the hosts' clocks from the Salt master's clock, in seconds.
+
+    For an even number of hosts, this is whichever middle value is closer to zero. None if no host
+    reported its time.
+    """
     skews = []
     for host in hosts:
         with suppress(UnknownFactError, TypeError, ValueError):

@@ -1,4 +1,9 @@
-"""Check the host's addresses, routes and DNS against the cluster's networks."""
+"""Check the host's addresses, routes and DNS against the cluster's networks.
+
+Besides the Pod and Service networks, MetalK8s has two host networks, or "planes", which may be the
+same: the control plane for Kubernetes and Salt, and the workload plane for Pod traffic. A node's
+"declared" address is the one that the pillar gives for it.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +109,8 @@ def check_planes(host: CheckContext) -> CheckFailure | None:
             code="planes-no-address",
         )
     if len(control_addresses) > 1 and host.uses_metalk8s:
-        # etcd could never start at an address other than the one its learner was added with.
+        # The etcd member is added as a learner with the declared address, and could never start if
+        # MetalK8s picked another one.
         is_fatal = (
             host.node.is_etcd
             and not host.is_resumed
@@ -125,7 +131,10 @@ def check_planes(host: CheckContext) -> CheckFailure | None:
 
 
 def _predict_address(addresses: Sequence[str], cidrs: Sequence[str]) -> str | None:
-    """Return the address that MetalK8s picks: the lowest one in the first matching network."""
+    """Return which of a host's addresses MetalK8s will use in the network made of ``cidrs``.
+
+    It is the lowest address in the first CIDR that contains any, or None if no CIDR does.
+    """
     for cidr in cidrs:
         if candidates := _select_in_networks(addresses, [cidr]):
             return min(candidates, key=ipaddress.ip_address)
@@ -155,7 +164,7 @@ def _select_in_networks(addresses: Iterable[str], cidrs: Iterable[str]) -> list[
 def check_route(host: CheckContext) -> CheckFailure | None:
     """Check that the host has a route to the Service network.
 
-    The kernel looks up the route before it translates a Service address.
+    The kernel needs a route to a Service's address before kube-proxy's rules can translate it.
     """
     cidr = host.cluster.service_cidr
     if not cidr:
@@ -176,8 +185,8 @@ def check_route(host: CheckContext) -> CheckFailure | None:
 def check_subnet(host: CheckContext) -> CheckFailure | None:
     """Check that there is no router between the host and the other nodes.
 
-    The standalone deployment's Pod network routes directly to each node (host-gw). MetalK8s uses
-    tunnels, so this check does not apply to it.
+    This applies only to the standalone deployment (this project's states for a master without
+    MetalK8s), whose Pod network routes directly to each node (host-gw). MetalK8s uses tunnels.
     """
     if host.uses_metalk8s:
         return None
@@ -202,7 +211,7 @@ def check_subnet(host: CheckContext) -> CheckFailure | None:
 def check_mtu(host: CheckContext) -> CheckFailure | None:
     """Check that packets as large as the interface's MTU reach the API servers.
 
-    Otherwise connections open and then hang.
+    If large packets are lost, TCP connections open normally and then hang.
     """
     paths = require_fact(host.facts.get("paths"), "paths")
     losses = [
@@ -228,7 +237,7 @@ def check_mtu(host: CheckContext) -> CheckFailure | None:
 
 
 def _require_all_paths(paths: Mapping[str, PathFacts | None]) -> None:
-    """Raise UnknownFactError unless the host has probed its path to every API server."""
+    """Raise UnknownFactError unless the host has reported its route to every API server."""
     if not paths:
         raise UnknownFactError("the address of no API server is known", "kubectl get nodes -o wide")
     missing = [address for address, path in paths.items() if not path]
@@ -244,7 +253,8 @@ def _require_all_paths(paths: Mapping[str, PathFacts | None]) -> None:
 def check_dns(host: CheckContext) -> CheckFailure | None:
     """Check that the host can resolve the names that it needs, and that a name server responds.
 
-    CoreDNS runs on infra nodes and forwards queries for external names to their name servers.
+    A node with the infra role needs at least one name server, because CoreDNS runs there and
+    forwards queries for external names to the node's name servers.
     """
     lookups = require_fact(host.facts.get("resolve"), "resolve")
     unresolved = [

@@ -15,8 +15,8 @@ CHECKS: dict[CheckName, Check] = {}
 def check(name: CheckName) -> Callable[[Check], Check]:
     """Return a decorator that registers a function as the preflight check with this name.
 
-    The function returns None if the check passes, and raises UnknownFactError if a fact that it
-    needs is missing.
+    The function must return None if the check passes and a CheckFailure if it fails. It must raise
+    UnknownFactError if a fact that it needs is missing.
     """
 
     def register(function: Check) -> Check:

@@ -21,8 +21,8 @@ from metalk8s_expand.preflight.checks.registry import check
 
 # A repository is recognized by one of these keywords in its ID, name or URL.
 CHANNELS = ("baseos", "appstream")
-# MetalK8s installs these from the OS repositories. A host that has them may have been prepared for
-# an offline installation.
+# MetalK8s installs these from the OS repositories. A host that already has them may have been
+# prepared for an offline installation.
 OS_PACKAGES = ("yum-utils", "container-selinux")
 WANTED = "working BaseOS and AppStream repositories"
 MAX_LISTED_REPOSITORIES = 5

@@ -30,7 +30,8 @@ CONTAINERD = "/var/lib/containerd"
 KUBELET = "/var/lib/kubelet"
 ETCD = "/var/lib/etcd"
 DATA_DIRECTORIES = (CONTAINERD, KUBELET, ETCD)
-# What the standalone deployment writes outside the data directories.
+# The space needed outside the data directories by the standalone deployment (this project's states
+# for a master without MetalK8s).
 STANDALONE_FOOTPRINT = {
     "/etc": DiskUsage(10, 200),
     # Salt and the CNI plugins.
@@ -103,8 +104,8 @@ def check_memory(host: CheckContext) -> CheckFailure | None:
 def check_disk(host: CheckContext) -> CheckFailure | None:
     """Check that every file system that the deployment writes to has enough free space and inodes.
 
-    The thresholds apply to the file systems of images, Pods and etcd. The others only need
-    space for the software that the deployment installs.
+    The configurable thresholds apply to the file systems that hold images, Pods and etcd's data.
+    The other file systems only need space for the software that the deployment installs.
     """
     directories = _get_reported_directories(host)
     paths_by_mount: dict[str, list[str]] = {}
@@ -120,7 +121,8 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
         if shortage:
             shortages.append(shortage)
             requirements.append(f"{required.megabytes} MB and {required.inodes} inodes at {mount}")
-            # On a resumed host, the software may be what has used up the space.
+            # If an earlier run has already installed the software, that may be what used up the
+            # space, so a shortage outside the data directories is only a warning.
             if paths[0] in DATA_DIRECTORIES or not host.is_resumed:
                 severity = Severity.ERROR
         elif any(directories[path].get("free_mb") is None for path in paths):
@@ -142,7 +144,10 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
 
 
 def _find_shortage(directories: Mapping[str, DirectoryFacts], required: DiskUsage) -> str | None:
-    """Describe the first directory of one file system that lacks space or inodes."""
+    """Return a message if a file system has less free space or fewer inodes than required.
+
+    All ``directories`` are on that one file system. Returns None if no shortage was measured.
+    """
     for path, directory in directories.items():
         free = directory.get("free_mb")
         if free is not None and free < required.megabytes:
@@ -159,7 +164,9 @@ def _compute_required_space(host: CheckContext, paths: Sequence[str]) -> DiskUsa
     megabytes = sum(footprint[path].megabytes for path in paths if path in footprint)
     inodes = sum(footprint[path].inodes for path in paths if path in footprint)
     if any(path in DATA_DIRECTORIES for path in paths):
-        # The thresholds include the software, and an operator may lower them on a deployed host.
+        # The thresholds already allow for the software, so the larger value applies, not the sum.
+        # If the software is already installed, only the thresholds count: an operator may lower
+        # them.
         if host.is_resumed:
             megabytes = inodes = 0
         megabytes = max(megabytes, get_largest(host.thresholds.disk_mb, host.node.roles))
@@ -242,7 +249,10 @@ def _list_used_directories(host: CheckContext) -> list[str]:
 
 
 def _get_reported_directories(host: CheckContext) -> dict[str, DirectoryFacts]:
-    """Return the facts of the directories that the node uses, as far as the host reports them."""
+    """Return the file system facts of each directory that the node will write to, by path.
+
+    Directories for which the host reported nothing are omitted.
+    """
     facts = require_fact(host.facts.get("directories"), "directories")
     directories = {}
     for path in _list_used_directories(host):

@@ -1,7 +1,8 @@
 """Check for software on the host that conflicts with the deployment.
 
-A MetalK8s saltenv has its own lists of conflicting packages, services and ports. They take
-precedence over the lists in this module.
+If MetalK8s deploys the node, its saltenv has lists of conflicting packages and services and of
+required ports, which take precedence over the lists in this module. The alternative is the
+"standalone deployment", the states that this project provides for a Salt master without MetalK8s.
 """
 
 from __future__ import annotations
@@ -50,20 +51,29 @@ WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")
 
 
 def list_packages_to_query(lists: SaltenvLists | None) -> tuple[str, ...]:
-    """Return the packages that the probe looks for."""
+    """Return the conflicting packages that the fact-gathering script should look for on a host.
+
+    They come from MetalK8s's host requirements, ``lists``, or else from a built-in list.
+    """
     if lists is None or lists.packages is None:
         return PACKAGES
     return tuple(lists.packages)
 
 
 def list_services_to_query(lists: SaltenvLists | None) -> tuple[str, ...]:
-    """Return the services that the probe looks for."""
+    """Return the systemd services whose state the fact-gathering script should report.
+
+    These are the conflicting services from MetalK8s's ``lists``, if any, plus a built-in list.
+    """
     metalk8s_services = lists.services if lists else None
     return tuple(dict.fromkeys([*(metalk8s_services or ()), *SERVICES]))
 
 
 def list_ports_to_query(lists: SaltenvLists | None, node_roles: Sequence[str]) -> tuple[int, ...]:
-    """Return the ports for which the probe identifies the listening process."""
+    """Return the ports whose listening process the fact-gathering script should identify.
+
+    These are the ports that MetalK8s's ``lists`` require for the roles; none if ``lists`` is None.
+    """
     port_rules = lists.get_ports(node_roles) if lists else ()
     return tuple(dict.fromkeys(rule.port for rule in port_rules))
 
@@ -111,9 +121,11 @@ def check_packages(host: CheckContext) -> CheckFailure | None:
 
 
 def _find_missing_directories(host: CheckContext) -> CheckFailure | None:
-    """Report package directories that MetalK8s needs but does not create.
+    """Return a failure if the kubelet package is installed but one of its directories is missing.
 
-    The host reset in release 0.1.0 deleted them. The standalone deployment creates them itself.
+    MetalK8s needs these directories and does not create them, and release 0.1.0 of this project
+    deleted them when it wiped a removed node. Hosts that MetalK8s does not deploy always pass,
+    because this project's own states create the directories.
     """
     if not host.uses_metalk8s:
         return None
@@ -183,7 +195,11 @@ def check_services(host: CheckContext) -> CheckFailure | None:
 
 
 def _is_conflicting_service(host: CheckContext, name: str) -> bool:
-    """Return whether a service is a conflict that the ``packages`` check does not report."""
+    """Return whether the ``services`` check should report this service if it is active or enabled.
+
+    A service that MetalK8s rejects is always reported. Any other is exempt if the ``packages``
+    check already reports its package, or if it may be the containerd or kubelet of this deployment.
+    """
     rejected = host.saltenv_lists.services if host.saltenv_lists else None
     if rejected is not None and name in rejected:
         return True

@@ -1,4 +1,8 @@
-"""Check the host's operating system, kernel and clock."""
+"""Check the host's operating system, kernel and clock.
+
+Some requirements depend on how the node is deployed: by MetalK8s, or by the "standalone
+deployment", the states that this project provides for a Salt master without MetalK8s.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ METALK8S_SYSTEMS: Mapping[str, int] = {"rhel": 8, "rocky": 8}
 # Maps Kubernetes architecture names to the kernel's names.
 KERNEL_ARCHITECTURES = {"amd64": "x86_64", "arm64": "aarch64"}
 METALK8S_ARCHITECTURE = "x86_64"
-# The Salt minion bundles its own Python. The host's Python only has to run salt-ssh's thin.
+# The Salt minion bundles its own Python. The host's Python only has to run salt-ssh's thin archive.
 MIN_PYTHON_VERSION = (3, 9)
 # The deployment loads these kernel modules.
 MODULES = ("overlay", "br_netfilter", "nf_conntrack")

@@ -32,7 +32,7 @@ NON_TERMINATING = frozenset({
     "AUDIT", "CHECKSUM", "CLASSIFY", "CONNMARK", "CONNSECMARK", "CT", "DSCP", "HL", "LOG", "MARK",
     "NFLOG", "NOTRACK", "SECMARK", "SET", "TCPMSS", "TEE", "TOS", "TRACE", "TTL", "ULOG",
 })  # fmt: skip
-# These modules have no condition apart from their options.
+# Loading one of these match modules with -m tests nothing by itself; only its options do.
 PLAIN_MODULES = frozenset({"comment", "conntrack", "iprange", "multiport", "state", "tcp", "udp"})
 FIELDS = {
     "-s": Field.SOURCE,
@@ -52,7 +52,11 @@ FIELDS = {
 
 
 def parse_tables(text: str, version: int, is_legacy: bool) -> list[Table]:
-    """Return the tables that can filter. Raises ValueError if the text is incomplete."""
+    """Parse the output of ``iptables-save`` into tables, except ``nat``, which does not filter.
+
+    ``version`` is the IP version, 4 or 6. ``is_legacy`` says that the text comes from
+    iptables-legacy rather than iptables-nft. Raises ValueError if the text is incomplete.
+    """
     family = "ip" if version == 4 else "ip6"
     tables = []
     name = ""
@@ -146,7 +150,7 @@ def _parse_value(field: Field, text: str) -> Range | str | None:
     if field is Field.PROTOCOL:
         return parse_protocol(text)
     if field is Field.STATE:
-        # Whether a connection is translated depends on the Service that it addresses.
+        # The states SNAT and DNAT cannot be evaluated: they depend on the Service being addressed.
         return None if text.endswith("NAT") else text.lower()
     return text[:-1] + "*" if text.endswith("+") else text
 

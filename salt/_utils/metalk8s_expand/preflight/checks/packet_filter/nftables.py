@@ -37,9 +37,9 @@ VERDICTS = {
     "jump": Verdict.JUMP,
     "goto": Verdict.GOTO,
 }
-# These statements neither test a packet nor decide on it.
+# These statements neither test a packet nor accept or drop it.
 NEUTRAL_STATEMENTS = frozenset({"counter", "log", "mangle", "notrack", "flow", "ct helper", "dup"})
-# These statements end a rule early, depending on earlier traffic.
+# Whether a rule continues past one of these statements depends on earlier traffic.
 STATEFUL_STATEMENTS = frozenset({"limit", "quota", "meter", "ct count", "set"})
 FIELDS = {
     "meta iif": Field.INPUT_INTERFACE,  # codespell:ignore iif
@@ -58,12 +58,16 @@ FIELDS = {
     **{f"{header} sport": Field.SOURCE_PORT for header in ("tcp", "udp", "th")},
     **{f"{header} dport": Field.DESTINATION_PORT for header in ("tcp", "udp", "th")},
 }
-# kube-proxy and the network plugins manage these tables on a host that is deployed again.
+# kube-proxy and the network plugins manage these tables. They exist on a host that is being
+# redeployed, and are not part of the operator's firewall.
 CLUSTER_TABLES = ("kube-proxy", "flannel-ipv4", "flannel-ipv6", "calico", "cni_hostport")
 
 
 def parse_tables(text: str, version: int) -> list[Table]:
-    """Return the tables that can filter packets of this IP version."""
+    """Parse nft's JSON ruleset into the tables that can filter packets of IP ``version`` (4 or 6).
+
+    Dormant tables, and those that kube-proxy and the network plugins manage, are omitted.
+    """
     objects: defaultdict[tuple[str, str], list[tuple[str, Any]]] = defaultdict(list)
     headers = []
     for entry in json.loads(text)["nftables"]:
@@ -81,7 +85,8 @@ def parse_tables(text: str, version: int) -> list[Table]:
             continue
         if name in CLUSTER_TABLES or "dormant" in flags:
             continue
-        # Some versions of nft print garbage in place of the flag "dormant".
+        # Some versions of nft print garbage in place of the flag "dormant", so a table with an
+        # unrecognized flag may be inactive.
         always_applies = family in ip_families and flags <= {"owner", "persist"}
         chains = _parse_chains(objects[family, name])
         tables.append(Table(f"{family} {name}", chains, always_applies=always_applies))
@@ -107,12 +112,19 @@ def _parse_chains(objects: Sequence[tuple[str, Any]]) -> dict[str, Chain]:
 
 
 def _make_device_filter(devices: Any) -> Rule:
-    """Return a rule that accepts the packets of devices that an ingress chain is not bound to."""
+    """Return a rule that accepts every packet arriving on an interface other than ``devices``.
+
+    An ingress chain only sees the packets of the devices that it is bound to. Putting this rule
+    first in the chain models that.
+    """
     return Rule([Match(Field.INPUT_INTERFACE, _as_list(devices), negated=True)], Verdict.ACCEPT)
 
 
 def _parse_rule(statements: Sequence[Any], sets: Sets) -> Iterator[Rule]:
-    """Yield the rule, or one rule for each element of its verdict map."""
+    """Convert the statements of one nftables rule into Rule objects.
+
+    This usually yields one Rule. A verdict map (``vmap``) adds one for each of its elements.
+    """
     conditions: list[Condition] = []
     fallback = Verdict.CONTINUE
     for statement in statements:
@@ -167,7 +179,10 @@ def _parse_match(left: Any, operator: str, right: Any, sets: Sets) -> list[Condi
 
 
 def _format_expression(expression: Mapping[str, Any]) -> str:
-    """Return an expression in nft syntax, such as "tcp dport". A compound one has no name."""
+    """Convert a JSON expression that names a packet field to nft syntax, such as "tcp dport".
+
+    Returns an empty string for anything but a payload, meta or ct expression.
+    """
     [(kind, body)] = expression.items()
     if kind == "payload":
         return f"{body.get('protocol')} {body.get('field')}"
@@ -175,7 +190,11 @@ def _format_expression(expression: Mapping[str, Any]) -> str:
 
 
 def _match_header(header: str) -> list[Condition]:
-    """Return the condition that reading a header implies: "tcp dport" matches only TCP."""
+    """Return the conditions that a rule implies by referring to a protocol header.
+
+    For example, "tcp dport 22" matches only TCP packets, so "tcp" gives a condition on the
+    protocol. The list is empty if ``header`` is not a known protocol.
+    """
     if header in ("ip", "ip6"):
         return [Match(Field.VERSION, ["ipv4" if header == "ip" else "ipv6"])]
     return [Match(Field.PROTOCOL, [parse_protocol(header)])] if header in PROTOCOLS else []
@@ -223,7 +242,8 @@ def _parse_value(field: Field, value: Any) -> Range | str | None:
         return parse_network(str(value))
     if field is Field.PROTOCOL:
         return parse_protocol(str(value))
-    # A number where the packet has a name, or the reverse, makes the match undecidable.
+    # If the rule has a number where the packet has a name (of an interface, for example), or the
+    # reverse, the match is later treated as undecidable.
     return (value, value) if isinstance(value, int) else str(value)
 
 

@@ -1,4 +1,4 @@
-"""One model for the rules of nftables and iptables, and their evaluation.
+"""Represent nftables and iptables rules in one model, and evaluate them for a given packet.
 
 A condition is true, false or undecidable (None). The evaluation follows both branches of an
 undecidable rule, so its result is the set of all possible verdicts.
@@ -21,9 +21,9 @@ PROTOCOLS = {
     "pim": 103, "vrrp": 112, "sctp": 132, "udplite": 136,
 }  # fmt: skip
 TCP_FLAGS = frozenset({"fin", "syn", "rst", "psh", "ack", "urg"})
-# Kubernetes and its network plugins manage these chains. They exist on a host that is deployed
-# again, and they are not the operator's firewall. Flannel's chain is traced like any other,
-# because its few rules accept the traffic of Pods.
+# Kubernetes and its network plugins manage the chains with these prefixes. They exist on a host
+# that is being redeployed, and are not part of the operator's firewall. Flannel's chain is
+# evaluated like any other, because its few rules accept the traffic of Pods.
 CLUSTER_CHAINS = ("KUBE-", "cali-", "CNI-")
 
 
@@ -50,7 +50,7 @@ class Verdict(enum.Enum):
     CONTINUE = enum.auto()
     JUMP = enum.auto()
     GOTO = enum.auto()
-    # A program decides, or an extension that the parser does not know.
+    # The outcome depends on a userspace program, or on an extension that the parser does not know.
     UNKNOWN = enum.auto()
 
 
@@ -66,6 +66,8 @@ class Packet:
 
 
 class Condition(Protocol):
+    """A test that a firewall rule applies to a packet."""
+
     def test(self, packet: Packet) -> bool | None:
         """Return whether the packet matches, or None if that cannot be decided."""
 
@@ -80,7 +82,11 @@ class Undecidable:
 
 @dataclass(frozen=True)
 class Match:
-    """A condition that a field has one of these values. A name may end with the wildcard ``*``."""
+    """A firewall rule's condition that a packet field has one of the given values.
+
+    A value is a numeric range or a string. A string, such as an interface name, may end with the
+    wildcard ``*``.
+    """
 
     field: Field
     # None stands for a value that could not be parsed.
@@ -111,6 +117,8 @@ class FlagsMatch:
 
 @dataclass(frozen=True)
 class Rule:
+    """A firewall rule, whose verdict applies to the packets that meet all of its conditions."""
+
     conditions: Sequence[Condition]
     verdict: Verdict
     # The chain of a jump or goto.
@@ -119,14 +127,18 @@ class Rule:
 
 @dataclass(frozen=True)
 class Chain:
+    """A chain of firewall rules, evaluated in order."""
+
     rules: Sequence[Rule]
-    # Empty unless this is a base chain.
+    # The netfilter hook of a base chain, such as "input". Empty for other chains.
     hook: str = ""
     policy: Verdict = Verdict.ACCEPT
 
 
 @dataclass(frozen=True)
 class Table:
+    """An nftables or iptables table, with its chains by name."""
+
     # The family and the name as nft prints them, such as "ip filter".
     name: str
     chains: Mapping[str, Chain]
@@ -136,7 +148,10 @@ class Table:
 
 
 def trace(table: Table, name: str, packet: Packet) -> set[Verdict]:
-    """Return the possible verdicts of a base chain for a packet: ACCEPT, DROP or both."""
+    """Return what the base chain ``name`` may do with a packet: ACCEPT, DROP or both.
+
+    The set contains both verdicts if the outcome cannot be determined from the rules.
+    """
     verdicts = set(_Tracer(table, packet).run(name))
     if Verdict.RETURN in verdicts:
         verdicts.remove(Verdict.RETURN)
@@ -157,10 +172,12 @@ class _Tracer:
         self._results: dict[str, set[Verdict]] = {}
 
     def run(self, name: str) -> set[Verdict]:
+        """Return the possible verdicts of the chain ``name``. RETURN means that no rule decided."""
         if name.startswith(CLUSTER_CHAINS):
             return {Verdict.RETURN}
         if name not in self._results:
-            # This remains the result for a missing chain, and it ends a loop of jumps.
+            # This placeholder stops infinite recursion if chains jump in a loop. It also remains
+            # the result for a chain that does not exist.
             self._results[name] = {Verdict.UNKNOWN}
             if name in self._table.chains:
                 self._results[name] = self._run_rules(self._table.chains[name].rules)
@@ -190,6 +207,10 @@ class _Tracer:
 
 
 def _match_value(actual: Range | str | None, value: Range | str | None) -> bool | None:
+    """Return whether a packet's field matches a rule's value, or None if that cannot be decided.
+
+    It cannot if either is unknown, their types differ, or the rule covers only part of the range.
+    """
     if isinstance(actual, str) and isinstance(value, str):
         return actual.startswith(value[:-1]) if value.endswith("*") else actual == value
     if not isinstance(actual, tuple) or not isinstance(value, tuple):
@@ -201,7 +222,7 @@ def _match_value(actual: Range | str | None, value: Range | str | None) -> bool 
 
 
 def parse_network(text: str) -> Range | None:
-    """Return the range of an address or a CIDR, or None if the text is neither."""
+    """Return the first and last address of a CIDR or single IP as integers, or None if invalid."""
     try:
         network = ipaddress.ip_network(text, strict=False)
     except ValueError:
@@ -210,6 +231,9 @@ def parse_network(text: str) -> Range | None:
 
 
 def parse_protocol(text: str) -> Range | None:
-    """Return the number of a protocol, given by name or number. None if the name is unknown."""
+    """Convert an IP protocol's name or number to a range of one value: "tcp" gives (6, 6).
+
+    Returns None if the name is unknown.
+    """
     number = int(text) if text.isdecimal() else PROTOCOLS.get(text)
     return None if number is None else (number, number)
