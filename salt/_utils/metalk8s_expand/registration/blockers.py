@@ -1,4 +1,4 @@
-"""Decide whether an existing Node may be changed to match its declaration."""
+"""Decide whether an existing Node may be changed to match the node's entry in the pillar."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from metalk8s_expand.parsing.addresses import canonicalize
 def find_blocker(
     node: NodeSpec, node_obj: NodeObject, known_blocker: str | None = None
 ) -> str | None:
-    """Return why this Node must not be changed to match its declaration, or None.
+    """Return why an existing Node must not be changed to match its pillar entry, or None if it may.
 
     The bootstrap node and terminating Nodes are never changed. Neither is a deployed node whose
-    version or roles would change, or that is Ready at another address, which means that its name
-    belongs to a different host. For the address mismatch, ``known_blocker`` replaces the generic
-    message if the caller has a more specific one.
+    version or roles would change. Nor is one that is Ready at an address other than the declared
+    one, because its name then belongs to a different host. In that last case, ``known_blocker``, if
+    given, is returned instead of the generic message.
     """
     if roles.BOOTSTRAP in roles.parse_roles(get_labels(node_obj)):
         return f"{node.name} is the bootstrap node: remove it from the declaration"
@@ -35,15 +35,15 @@ def find_blocker(
 def _explain_mismatch(
     node: NodeSpec, node_obj: NodeObject, known_blocker: str | None
 ) -> str | None:
-    """Return why a deployed Node's address or roles rule out the change, or None."""
+    """Return why a deployed Node's address or roles conflict with its pillar entry, or None."""
     observed_roles = roles.parse_roles(get_labels(node_obj))
     internal_ips = list_internal_ips(node_obj)
     has_moved = (
         bool(internal_ips and node.address) and canonicalize(node.address) not in internal_ips
     )
     if has_moved and not health.find_ready_problems(node_obj):
-        # After a host moves, its Node stays Ready for a while. The caller can tell from its etcd
-        # member.
+        # After a host changes its address, its Node stays Ready for a while. The caller may have
+        # recognized that case from the node's etcd member, and then passes a better message.
         return known_blocker or (
             f"{node.name} is deployed and Ready at {', '.join(internal_ips)}, but declared at"
             f" {node.address}: correct the address, or choose another name for a new node; if its"

@@ -1,4 +1,9 @@
-"""The ``manifest``, ``register`` and ``declare`` commands: from declaration to Node, and back."""
+"""The ``manifest``, ``register`` and ``declare`` commands.
+
+``manifest`` prints the Node object for a node in the pillar, and ``register`` creates or updates
+that object. ``declare`` does the reverse: it generates the declaration (the node list in the
+pillar) from existing Nodes.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +30,17 @@ from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection
 
 
 def build_node_manifest(ctx: CommandContext, name: str, overrides: Mapping[str, Any]) -> Result:
-    """Return the Node manifest of a node that the pillar or ``overrides`` declare."""
+    """Return the Node manifest of the node ``name`` as a dictionary.
+
+    The node is either declared in the pillar or described by ``overrides``, the node settings given
+    as command arguments.
+    """
     settings = add_undeclared_node(ctx.settings(), name, overrides)
     return dict(build_manifest(settings.node(name)))
 
 
 def manifest(ctx: CommandContext, name: str, overrides: Mapping[str, Any] | None = None) -> str:
-    """Return the Node manifest as YAML."""
+    """Return the Node manifest, as YAML, of a node described by the pillar or by ``overrides``."""
     import yaml
 
     node_manifest = build_node_manifest(ctx, name, overrides or {})
@@ -44,7 +53,11 @@ def register(
     overrides: Mapping[str, Any] | None = None,
     dry_run: bool = False,
 ) -> Result:
-    """Create or patch a node's Node object, and return the changes."""
+    """Create or patch a node's Node object, and return the changes.
+
+    With ``dry_run``, nothing is written. Raises ConflictError if the existing Node must not be
+    changed, for example because the roles of a deployed node would change.
+    """
     arguments.validate_flags(dry_run=dry_run)
     settings = add_undeclared_node(ctx.settings(), name, overrides or {})
     kube = ctx.cluster.kube
@@ -61,10 +74,10 @@ def register(
 
 
 def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
-    """Generate a declaration that matches the existing Nodes. Changes nothing.
+    """Generate pillar data that declares the existing Nodes as they are. Changes nothing.
 
     Raises SettingsError for a name that matches no Node, and ConflictError if a Node that was named
-    explicitly cannot be expressed as a declaration.
+    explicitly cannot be expressed as a pillar entry.
     """
     selected = selection.parse_selection(nodes)
     requested_names = selected.nodes or ()
@@ -99,7 +112,11 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
 def _describe_observed_nodes(
     ctx: CommandContext, observation: node_registration.Observation, names: list[str]
 ) -> GeneratedPillar:
-    """Describe the named Nodes, except those that are terminating or have a corrupt record."""
+    """Generate pillar data for the named Nodes.
+
+    A Node is listed as ``undescribed`` instead if it is terminating, or if its ownership record
+    (the ConfigMap that lists the labels and taints this project has set on it) is corrupt.
+    """
     excluded = {
         name: observation.describe_record_error(name)
         for name in names
@@ -118,7 +135,10 @@ def _describe_observed_nodes(
 
 
 def render_declaration(description: GeneratedPillar, master_id: str) -> str:
-    """Render a pillar file. Comments at the top list what it does not cover."""
+    """Render generated pillar data as the text of a YAML file.
+
+    Comments at the top list the Nodes, labels and taints that the pillar cannot express.
+    """
     import yaml
 
     count = len(description.pillar["nodes"])

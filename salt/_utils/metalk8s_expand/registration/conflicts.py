@@ -16,9 +16,10 @@ T = TypeVar("T")
 
 
 def retry_on_conflict(attempt: Callable[[], T], name: str) -> T:
-    """Call ``attempt``, which reads and updates the Node ``name``, until it has no conflict.
+    """Call ``attempt``, which reads and updates the Node ``name``, and retry on ConflictError.
 
-    Raises ConflictError when the attempts run out, or immediately if the Node is terminating.
+    Returns the result of ``attempt``. Raises ConflictError when the attempts run out, or
+    immediately if the Node is terminating.
     """
     for number in range(1, MAX_ATTEMPTS + 1):
         try:

@@ -1,8 +1,10 @@
-"""Generate a declaration from existing Nodes. This is the inverse of registration.
+"""Generate a declaration (the node list in the pillar) from existing Nodes.
 
-A Node is included only if registering the generated entry would not change it. Labels and taints
-that are set by the kubelet, Kubernetes controllers, MetalK8s's deployment or this project are
-omitted.
+This is the inverse of creating Node objects from the pillar. A Node is included only if applying
+the generated entry would not change it. Labels and taints that are set automatically by the
+kubelet, Kubernetes controllers, MetalK8s's deployment or this project are omitted.
+
+A "profile" is a named set of roles, taints and labels that a node's entry can refer to.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ class GeneratedPillar:
 
 
 class _NotDescribableError(Exception):
-    """A Node cannot be expressed as a declaration. The message says why."""
+    """An existing Node cannot be expressed as a pillar entry. The message says why."""
 
 
 def describe_nodes(
@@ -84,10 +86,12 @@ def describe_nodes(
     defaults: NodeDefaults,
     cluster_version: str = "",
 ) -> GeneratedPillar:
-    """Generate a declaration for these Nodes.
+    """Generate pillar data that declares these Nodes exactly as they are.
 
-    ``owned`` has the Nodes' ownership records. ``defaults`` provides the profiles and the key
-    directory that the declaration may use. Nodes at ``cluster_version`` need no version key.
+    ``owned`` has, by Node name, the labels and taints that this project is recorded to have set.
+    ``defaults`` provides the profiles (named sets of roles, taints and labels) and the SSH key
+    directory that the entries may use. Nodes at ``cluster_version`` get no ``version`` key. A Node
+    that the pillar cannot express is listed in the result's ``undescribed``, with the reason.
     """
     entries: dict[str, EntryData] = {}
     undescribed: dict[str, str] = {}
@@ -141,7 +145,11 @@ def select_names(selection: Selection, names: Collection[str]) -> list[str]:
 def _build_entry(
     name: str, node_obj: NodeObject, owned: OwnedFields, defaults: NodeDefaults
 ) -> tuple[EntryData, tuple[str, ...]]:
-    """Return a Node's entry with every key set, and its undeclarable labels and taints."""
+    """Return a Node's pillar entry, and the labels and taints that the pillar cannot express.
+
+    The entry still includes values that equal the defaults. Raises _NotDescribableError if the
+    Node's roles, version, address or SSH annotations are missing or invalid.
+    """
     labels = get_labels(node_obj)
     node_roles = roles.parse_roles(labels)
     if problem := _find_role_problem(node_roles):
@@ -175,7 +183,7 @@ def _build_entry(
 
 
 def _find_role_problem(node_roles: tuple[str, ...]) -> str | None:
-    """Return why these roles cannot be declared, or None."""
+    """Return why a node with these roles cannot be declared in the pillar, or None if it can."""
     if roles.BOOTSTRAP in node_roles:
         return "it is the bootstrap node, which exists already and is not declared"
     if not node_roles:
@@ -203,7 +211,12 @@ def _find_address(node_obj: NodeObject, ssh: SshSpec) -> str:
 def _split_labels(
     labels: Mapping[str, str], owned: OwnedFields
 ) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Return the operator's own labels, and the unknown role labels that cannot be declared."""
+    """Return the Node labels to put in its pillar entry, and those the pillar cannot express.
+
+    The latter are the labels of unknown roles, each as "label KEY". Reserved labels and those of
+    known roles are in neither result. Nor are labels that are set automatically, unless ``owned``
+    shows that this project set them from the pillar.
+    """
     custom = {}
     undeclarable = []
     for key, value in labels.items():
@@ -220,7 +233,11 @@ def _split_labels(
 
 
 def _split_taints(node_obj: NodeObject, owned: OwnedFields) -> tuple[list[Taint], tuple[str, ...]]:
-    """Return the taints to declare, and those that cannot be declared."""
+    """Return the Node taints to put in its pillar entry, and those the pillar cannot express.
+
+    The latter are the taints of the bootstrap role, each as "taint KEY:EFFECT". Taints that
+    controllers manage are in neither result, unless ``owned`` shows that this project set them.
+    """
     declarable = []
     undeclarable = []
     for raw in (node_obj.get("spec") or {}).get("taints") or ():
@@ -239,7 +256,11 @@ def _find_profile(
     labels: Mapping[str, str],
     profiles: Mapping[str, Profile],
 ) -> Profile | None:
-    """Return the profile with these roles and taints that covers the most labels, or None."""
+    """Return the profile (a named set of roles, taints and labels) that best fits a Node, or None.
+
+    The profile must have exactly these roles and taints, and a subset of ``labels``. If several do,
+    the one with the most labels is chosen.
+    """
     matching = [
         profile
         for profile in profiles.values()
@@ -251,7 +272,10 @@ def _find_profile(
 
 
 def _describe_roles(node_roles: Iterable[str], taints: Collection[Taint]) -> EntryData:
-    """Return the ``roles`` and ``taints`` keys. A role's taint is written as the role's name."""
+    """Return the ``roles`` and ``taints`` keys of a pillar entry.
+
+    The standard taint of a role is abbreviated to the role's name, such as "infra".
+    """
     role_by_taint = {Taint(roles.format_label_key(role)): role for role in roles.DECLARABLE}
     entry: EntryData = {"roles": list(node_roles)}
     if taints:
@@ -262,7 +286,7 @@ def _describe_roles(node_roles: Iterable[str], taints: Collection[Taint]) -> Ent
 def _ensure_no_difference(
     entry: EntryData, node_obj: NodeObject, owned: OwnedFields, defaults: NodeDefaults
 ) -> None:
-    """Raise _NotDescribableError if the entry is invalid or would change the Node."""
+    """Raise _NotDescribableError if a pillar entry is invalid or would change the existing Node."""
     name = get_name(node_obj)
     declared, problems = settings.parse_with_problems(_build_declaration({name: entry}, defaults))
     if problems:
@@ -278,7 +302,11 @@ def _ensure_no_difference(
 def _build_declaration(
     entries: Mapping[str, EntryData], defaults: NodeDefaults, cluster_version: str = ""
 ) -> DeclarationData:
-    """Assemble the declaration, moving the most common values into ``defaults``."""
+    """Assemble node entries into the value of the pillar key ``metalk8s_expand``.
+
+    The most common SSH settings move from the entries to its ``defaults`` section. So does the most
+    common version, unless ``cluster_version`` is given, which nodes inherit anyway.
+    """
     built_in_ssh = {
         "port": SshSpec.port,
         "user": SshSpec.user,
@@ -318,7 +346,10 @@ def _build_declaration(
 def _describe_custom_profiles(
     entries: Iterable[EntryData], profiles: Mapping[str, Profile]
 ) -> dict[str, EntryData]:
-    """Return the definitions of the custom profiles that the entries use."""
+    """Return the pillar's ``profiles`` section for the user-defined profiles that the entries use.
+
+    A profile is a named set of roles, taints and labels.
+    """
     used = {entry.get("profile") for entry in entries}
     definitions = {}
     for name, profile in profiles.items():
@@ -332,7 +363,7 @@ def _describe_custom_profiles(
 def _omit_defaults(
     entry: EntryData, default_ssh: Mapping[str, object], default_version: str | None
 ) -> EntryData:
-    """Return a copy of the entry without the values that it would inherit anyway."""
+    """Return a copy of a node's pillar entry without the values that it would inherit anyway."""
     short = entry.copy()
     if entry["version"] == default_version:
         del short["version"]

@@ -1,8 +1,10 @@
-"""Create and patch Node objects to match the declaration, and uncordon them afterward.
+"""Create and patch Node objects to match the pillar ("register" them), and later uncordon them.
 
 A dry run and a real run make the same comparison, so the dry run shows exactly what would change.
-Labels and taints that only the ownership record identifies as ours are recorded before they are
-set, and stay recorded until they have been removed.
+
+Each Node's ownership record, a ConfigMap, lists the custom labels and taints that this project has
+set, so that they can be removed once the pillar no longer declares them. A label or taint is added
+to the record before it is set, and stays there until it has been removed from the Node.
 """
 
 from __future__ import annotations
@@ -34,46 +36,54 @@ from metalk8s_expand.registration.ownership_store import (
 
 log = logging.getLogger(__name__)
 
-# The differences between a Node and its declaration, each with ``path``, ``found`` and ``wanted``.
+# The differences between a Node and its pillar entry, each with ``path``, ``found`` and ``wanted``.
 Changes = list[Mapping[str, Any]]
 
 
 @dataclass(frozen=True)
 class Observation:
-    """Existing Nodes and their ownership records, all by node name."""
+    """Existing Nodes, and the records of which labels and taints this project has set on them.
+
+    All mappings are keyed by node name.
+    """
 
     nodes: Mapping[str, NodeObject]
-    # The labels and taints that registration has set on each Node.
+    # The labels and taints that this project has set on each Node.
     owned: Mapping[str, OwnedFields]
     # The error for each record that cannot be parsed.
     record_errors: Mapping[str, SettingsError]
 
     def describe_record_error(self, name: str) -> str:
-        """Describe what is wrong with a Node's corrupt record, and how to fix it."""
+        """Say why the record of the labels and taints we set on a Node is corrupt, and the fix."""
         error = self.record_errors[name]
         return f"{error.message}; {error.hint}"
 
 
 def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
-    """Read the named Nodes (None for all) and their ownership records.
+    """Read Nodes, and the records of which labels and taints this project has set on them.
 
-    A single Node is read directly. Otherwise one request lists all Nodes, and all are returned.
+    If ``names`` has exactly one name, only that Node is read. Otherwise all Nodes are returned.
+    Records are returned for the nodes in ``names``, or for all nodes if it is None.
     """
-    owned, damaged = read_records(kube, names, kube.config_map(*LEGACY_CONFIG_MAP))
+    owned, record_errors = read_records(kube, names, kube.config_map(*LEGACY_CONFIG_MAP))
     # Read the Nodes last. Many clients write them, and fresher data causes fewer conflicts.
     nodes = {}
     if names is None or len(names) != 1:
         nodes = {node_obj["metadata"]["name"]: node_obj for node_obj in kube.nodes()}
     elif (node_obj := kube.node(names[0])) is not None:
         nodes[names[0]] = node_obj
-    return Observation(nodes, owned, damaged)
+    return Observation(nodes, owned, record_errors)
 
 
 def register(kube: Kube, node: NodeSpec, test: bool = False) -> Changes:
-    """Create or patch the Node, and return the changes. With ``test``, only return them.
+    """Create or patch the Node object so that it matches ``node``, and return the changes.
 
-    There are no changes if the Node is up to date. Raises ConflictError if the Node is terminating,
-    if the version or roles of a deployed Node would change, or if other clients keep writing it.
+    A new Node is created cordoned. The ConfigMap that records which labels and taints this project
+    has set is updated too. With ``test``, nothing is written. The list is empty if the Node is up
+    to date.
+
+    Raises ConflictError if the Node is terminating, if the version or roles of a deployed Node
+    would change, or if other clients keep writing it.
     """
     changes, blocker = retry_on_conflict(lambda: _try_register(kube, node, test), node.name)
     # Raised outside the retry loop, because another attempt would not help.
@@ -85,7 +95,11 @@ def register(kube: Kube, node: NodeSpec, test: bool = False) -> Changes:
 
 
 def _try_register(kube: Kube, node: NodeSpec, test: bool) -> tuple[Changes, str | None]:
-    """Read, compare and write once. Return the changes, and what blocked them, if anything."""
+    """Make one attempt to create or patch the Node. With ``test``, only compare.
+
+    Returns the needed changes, and the reason why they are not allowed (None if they are). Nothing
+    is written if there is such a reason.
+    """
     shared = kube.config_map(*LEGACY_CONFIG_MAP)
     records, record_errors = read_records(kube, [node.name], shared)
     raise_if_error(record_errors.get(node.name))
@@ -118,11 +132,12 @@ def _find_patch_blocker(node: NodeSpec, node_obj: NodeObject, changes: Changes) 
 
 
 def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | None = None) -> bool:
-    """Uncordon a Node if registration cordoned it, and return whether it did.
+    """Uncordon a Node if this project cordoned it, and return whether that was the case.
 
-    Our cordon annotation and the exclude-disruption label are removed even if another client has
-    already uncordoned the Node. Raises ConflictError if the Node is terminating; ``declared`` makes
-    that error's hint more specific.
+    The annotation that marks our cordon and the exclude-disruption label, both set when the Node
+    was created, are removed even if another client has already uncordoned the Node. With ``test``,
+    nothing is written. Raises ConflictError if the Node is terminating; ``declared``, the node's
+    pillar entry, makes that error's hint more specific.
     """
 
     def attempt() -> bool:
@@ -155,7 +170,12 @@ def _apply(
     owned: OwnedFields,
     shared: JsonObject | None,
 ) -> None:
-    """Write the interim ownership record, create or patch the Node, then write the final record."""
+    """Create or patch the Node, and update the record of the labels and taints that we set on it.
+
+    The record is written before the change, listing both the old and the new labels and taints, so
+    that an interruption loses none. Afterward it is reduced to the new ones. ``owned`` is the
+    current record, and ``shared`` is the legacy ConfigMap of all records, which is migrated first.
+    """
     interim = ownership_record.build_interim_record(node, node_obj or {}, owned)
     final = ownership_record.build_final_record(node, node_obj or {}, owned)
     try:
@@ -170,8 +190,9 @@ def _apply(
         final = ownership_record.bind_to_uid(final, created)
     else:
         _patch_node(kube, node, node_obj, owned)
-    # A conflict here is harmless: either another run now holds the lock, or the record lists more
-    # than the Node has, which the next run corrects.
+    # A conflict here is harmless. Either another run has taken over the cluster-wide lock, or the
+    # record keeps listing labels or taints that the Node no longer has, which the next run
+    # corrects.
     with suppress(ConflictError):
         write_record(kube, node.name, interim, final)
 
@@ -204,9 +225,9 @@ def _build_preconditions(node_obj: NodeObject) -> dict[str, str]:
 
 
 def _ensure_node_exists(response: NodeObject | None, name: str) -> None:
-    """Raise ConflictError if a patch found the Node deleted.
+    """Raise ConflictError if the response to a patch is None, meaning that the Node was deleted.
 
-    The retry then recreates the Node, or finds nothing to uncordon.
+    The error makes the caller retry, which recreates the Node or finds nothing to uncordon.
     """
     if response is None:
         raise ConflictError(

@@ -1,12 +1,13 @@
-"""The ownership record: which labels and taints registration has set on a Node.
+"""The ownership record: which labels and taints this project has set on a Node.
 
-When a label or taint is no longer declared, registration removes it only if registration set it.
-The Node itself cannot prove that, because its kubelet may rewrite annotations and field managers.
-So each Node that needs a record has a ConfigMap of the same name, containing one line of JSON:
-``{"labels": [keys], "taints": ["key:effect"], "uid": UID of the Node}``.
+When a label or taint is no longer declared in the pillar, it is removed from the Node only if this
+project set it. That information cannot be kept on the Node itself, because its kubelet may rewrite
+annotations and field managers. So each Node that needs a record has a ConfigMap of the same name,
+containing one line of JSON: ``{"labels": [keys], "taints": ["key:effect"], "uid": UID}``.
 
 A Node that is deleted and recreated gets a new UID, and the old record no longer applies to it. The
-exception is taints that are still declared, because the kubelet registers with those on our behalf.
+exception is taints that are still declared, because the deployment configures the kubelet to set
+those when it creates the Node.
 """
 
 from __future__ import annotations
@@ -31,9 +32,11 @@ EMPTY_RECORD = "{}"
 
 
 def build_final_record(node: NodeSpec, observed: NodeObject, recorded: OwnedFields) -> OwnedFields:
-    """Return the record to store once the Node matches its declaration.
+    """Return which labels and taints to record as ours once the Node matches its pillar entry.
 
-    It omits labels and taints that someone else had already set to the declared value.
+    ``observed`` is the Node before the change, and ``recorded`` is its current record. Labels and
+    taints that someone else had already set to the declared value are omitted, so they stay on the
+    Node if they are later removed from the pillar.
     """
     owned = recorded.restrict_to(observed)
     owned_taints = recorded.taints if recorded.uid else owned.taints
@@ -61,9 +64,10 @@ def build_final_record(node: NodeSpec, observed: NodeObject, recorded: OwnedFiel
 def build_interim_record(
     node: NodeSpec, observed: NodeObject, recorded: OwnedFields
 ) -> OwnedFields:
-    """Return the record to store before changing the Node.
+    """Return which labels and taints to record as ours before the Node is changed.
 
-    It covers both the old and the new labels and taints, so that an interrupted run loses none.
+    These are both the ones already recorded and the ones about to be set, so that an interrupted
+    run loses track of none.
     """
     current = recorded.restrict_to(observed)
     final = build_final_record(node, observed, recorded)
@@ -73,7 +77,10 @@ def build_interim_record(
 
 
 def is_outdated(node: NodeSpec, observed: NodeObject, recorded: OwnedFields) -> bool:
-    """Return whether the record lists something no longer declared, or has another Node's UID."""
+    """Return whether the record of the labels and taints that we set on a Node needs rewriting.
+
+    It does if it lists one that the pillar no longer declares, or if its UID is not the Node's.
+    """
     if recorded == NOTHING_OWNED:
         return False
     declared_taints = {(taint.key, taint.effect) for taint in node.taints}
@@ -82,12 +89,15 @@ def is_outdated(node: NodeSpec, observed: NodeObject, recorded: OwnedFields) -> 
 
 
 def bind_to_uid(owned: OwnedFields, observed: NodeObject) -> OwnedFields:
-    """Return the record with the UID of the created Node."""
+    """Return a copy of the record of our labels and taints, with the UID of the Node ``observed``.
+
+    The UID ties the record to this Node, and is not known until the Node has been created.
+    """
     return _build_record(owned.labels, owned.taints, get_uid(observed))
 
 
 def serialize(owned: OwnedFields) -> str:
-    """Return the record as one line of JSON."""
+    """Return the record of the labels and taints that we set on a Node as one line of JSON."""
     if owned == NOTHING_OWNED:
         return EMPTY_RECORD
     taints = sorted(f"{key}:{effect}" for key, effect in owned.taints)
@@ -96,9 +106,10 @@ def serialize(owned: OwnedFields) -> str:
 
 
 def parse(name: str, line: str, shared: bool = False) -> OwnedFields:
-    """Parse the record of the Node ``name``. Raises SettingsError if it is corrupt.
+    """Parse the line of JSON that lists the labels and taints we set on the Node ``name``.
 
-    Set ``shared`` if the line comes from the legacy ConfigMap, so that the error points there.
+    Raises SettingsError if it is corrupt. Set ``shared`` if the line comes from the legacy
+    ConfigMap that held the records of all Nodes, so that the error names the right ConfigMap.
     """
     try:
         fields = json.loads(line)
@@ -121,7 +132,7 @@ def parse(name: str, line: str, shared: bool = False) -> OwnedFields:
 
 
 def _build_record(labels: Iterable[str], taints: Iterable[TaintIdentity], uid: str) -> OwnedFields:
-    """Build a record. Without labels and taints it is ``NOTHING_OWNED``, which has no UID."""
+    """Build an OwnedFields. Without labels and taints, return ``NOTHING_OWNED`` (no UID)."""
     record = OwnedFields(frozenset(labels), frozenset(taints), uid)
     return record if record.labels or record.taints else NOTHING_OWNED
 

@@ -1,9 +1,13 @@
-"""Store ownership records in ConfigMaps, and migrate those of the first release.
+"""Store ownership records in ConfigMaps, and migrate those of this project's first release.
 
-Each Node has its own ConfigMap, so registering a node costs the same among thousands of Nodes as
-among ten. The first release used one shared ConfigMap. The next registration that changes a Node
-migrates it: it creates the missing per-Node ConfigMaps, then empties the shared one. An interrupted
-migration loses nothing, and the next one finishes it.
+A Node's ownership record lists the labels and taints that this project has set on it; see the
+module ``ownership_record``.
+
+Each Node has its own ConfigMap, so updating a record costs the same among thousands of Nodes as
+among ten. The first release kept all records in one shared ConfigMap, the "legacy" one. It is
+migrated the next time that a Node is created or updated: the missing per-Node ConfigMaps are
+created, then the shared one is emptied. An interrupted migration loses nothing, and the next one
+finishes it.
 
 An empty record is kept until its Node is removed. Otherwise another process that is migrating at
 the same time could bring the old record back.
@@ -37,7 +41,7 @@ _READ_PURPOSE = "read what registrations have set on Nodes"
 
 
 def has_record(kube: Kube, name: str) -> bool:
-    """Return whether a Node has a record, even a corrupt one."""
+    """Return whether a Node has a record, even a corrupt one, of the labels and taints we set."""
     records, errors = read_records(kube, [name], kube.config_map(*LEGACY_CONFIG_MAP))
     return bool(records or errors)
 
@@ -45,10 +49,14 @@ def has_record(kube: Kube, name: str) -> bool:
 def read_records(
     kube: Kube, names: Sequence[str] | None, shared: JsonObject | None
 ) -> tuple[dict[str, OwnedFields], dict[str, SettingsError]]:
-    """Return the records of these Nodes (None for all), and an error for each corrupt one.
+    """Read the records of which labels and taints this project has set on the named Nodes.
 
-    ``shared`` is the legacy ConfigMap. It has to be read before the per-Node ConfigMaps: in the
-    other order, a migration between the two reads would hide a record.
+    ``names=None`` reads all records. Returns the valid records and an error for each corrupt one,
+    both by Node name.
+
+    ``shared`` is the legacy ConfigMap that held the records of all Nodes, and is used for Nodes
+    without a ConfigMap of their own. The caller must read it before this call: in the other order,
+    a migration between the two reads would hide a record.
     """
     legacy_lines = _get_data(shared)
     config_maps = _read_config_maps(kube, names)
@@ -68,7 +76,11 @@ def read_records(
 
 
 def write_record(kube: Kube, name: str, old: OwnedFields, new: OwnedFields) -> None:
-    """Replace a Node's record. Raises ConflictError if the stored record is not ``old``."""
+    """Replace the stored record of which labels and taints this project has set on a Node.
+
+    Does nothing if ``old`` equals ``new``. Raises ConflictError if the stored record is not
+    ``old``, or if other clients keep writing its ConfigMap.
+    """
     if old == new:
         return
     for _ in range(MAX_WRITE_ATTEMPTS):
@@ -94,13 +106,20 @@ def write_record(kube: Kube, name: str, old: OwnedFields, new: OwnedFields) -> N
 
 
 def delete_record(kube: Kube, name: str) -> None:
-    """Delete the record of a Node that is being removed."""
+    """Delete the ConfigMap that lists the labels and taints we set on a Node being removed.
+
+    Any records in the legacy shared ConfigMap are migrated first, so that no copy remains there.
+    """
     migrate_legacy_records(kube, kube.config_map(*LEGACY_CONFIG_MAP))
     kube.delete_config_map(NAMESPACE, name)
 
 
 def migrate_legacy_records(kube: Kube, shared: JsonObject | None) -> None:
-    """Move the records from the legacy ConfigMap ``shared`` into per-Node ConfigMaps."""
+    """Split the legacy ConfigMap ``shared`` into one ConfigMap per Node, then empty it.
+
+    Each entry records which labels and taints this project has set on one Node. Per-Node ConfigMaps
+    that already exist are left unchanged. Does nothing if ``shared`` is None or empty.
+    """
     lines = _get_data(shared)
     if shared is None or not lines:
         return
@@ -127,9 +146,9 @@ def migrate_legacy_records(kube: Kube, shared: JsonObject | None) -> None:
 
 
 def _read_config_maps(kube: Kube, names: Collection[str] | None) -> dict[str, JsonObject]:
-    """Return the ownership ConfigMaps by Node name.
+    """Return the ConfigMaps that list the labels and taints we set on each Node, by Node name.
 
-    A single name is fetched directly. Otherwise all records are returned, whatever ``names`` is.
+    If ``names`` has exactly one name, only that ConfigMap is fetched. Otherwise all are returned.
     """
     if names is None or len(names) != 1:
         config_maps = explain_forbidden(_READ_PURPOSE, lambda: kube.config_maps(NAMESPACE))
@@ -144,7 +163,11 @@ def _read_config_maps(kube: Kube, names: Collection[str] | None) -> dict[str, Js
 
 
 def _write_config_map(kube: Kube, name: str, line: str, config_map: JsonObject | None) -> None:
-    """Store a Node's record. ``config_map`` is the one that was read, or None to create it."""
+    """Write ``line``, a serialized ownership record, to the ConfigMap of the Node ``name``.
+
+    ``config_map`` is the ConfigMap as it was last read, or None to create it. The namespace is
+    created if it is missing.
+    """
     data = {KEY: line}
     if store_config_map(kube, NAMESPACE, name, data, config_map):
         return
