@@ -1,1 +1,1 @@
-"""The Kubernetes API. Runs on the Salt master."""
+"""Clients that the Salt master uses to call the Kubernetes API."""

@@ -82,7 +82,8 @@ class KubeApi:
         self._probe_retries = build_retries(BoundedRetry, MAX_CONNECTION_RETRIES, 0)
         # An eviction that a disruption budget blocks gets a 429, which must not be retried.
         self._no_retries = build_retries(BoundedRetry, 0, 0)
-        # The (method, path) pairs that have succeeded before.
+        # The (method, path) pairs that have succeeded before. A 403 for one of them is treated as
+        # temporary; see ``request``.
         self._allowed: set[tuple[str, str]] = set()
 
     @classmethod
@@ -179,9 +180,10 @@ class KubeApi:
         query: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> tuple[int, str]:
-        """Send a request without retries, and return its status code and Status message.
+        """Send a request without retries, and return its HTTP status code and the API's message.
 
-        This is for callers that need to tell more error statuses apart than ``request`` does.
+        Unlike ``request``, this does not raise for an error status, so the caller can handle each
+        status differently, such as the 429 for an eviction that a disruption budget blocks.
         """
         response = self._send(
             method, path, body, query, "application/json", self._no_retries, timeout
@@ -189,7 +191,7 @@ class KubeApi:
         return response.status, _parse_status_message(response.data)
 
     def get(self, path: str) -> JsonObject | None:
-        """Return one object, or None."""
+        """Return the object at this API path, or None if it does not exist."""
         return self.request("GET", path)
 
     def create(self, path: str, body: Mapping[str, Any]) -> JsonObject:
@@ -203,7 +205,7 @@ class KubeApi:
     def json_patch(self, path: str, patch: Sequence[Mapping[str, Any]]) -> JsonObject | None:
         """Apply a JSON Patch and return the object, or None when it does not exist.
 
-        A failed ``test`` raises ConflictError.
+        Raises ConflictError if a ``test`` operation of the patch fails.
         """
         return self.request("PATCH", path, list(patch), content_type=JSON_PATCH)
 
@@ -306,11 +308,11 @@ def _log_request(method: str, path: str, outcome: int | str, started: float) -> 
 
 
 def _is_conflict(method: str, response: Any) -> bool:
-    """Return whether another client changed the object, so that a new attempt may succeed.
+    """Return whether an error response means that another client changed the object first.
 
-    Besides 409, the API returns 422 for a patch whose ``test`` fails or whose UID belongs to
-    another object. An invalid object also gets a 422, but that response names the invalid
-    fields.
+    A new attempt may then succeed. Besides 409, the API returns 422 for a patch whose ``test``
+    operation fails or whose UID belongs to another object. An invalid object also gets a 422, but
+    that response names the invalid fields.
     """
     if response.status != 422 or method != "PATCH":
         return bool(response.status == 409)
@@ -336,9 +338,10 @@ def _parse_json(text: bytes) -> JsonObject:
 
 
 def _parse_status_message(data: bytes) -> str:
-    """Return the message of a Status response, followed by any causes that it does not mention.
+    """Return the error message in the body of an API response, which is a ``Status`` object.
 
-    For a rejected eviction, only the causes name the disruption budget.
+    Entries of ``details.causes`` are appended unless the message already contains them: for a
+    rejected eviction, only they name the disruption budget. Any other body is returned as text.
     """
     text = data.decode("utf-8", "replace")
     try:

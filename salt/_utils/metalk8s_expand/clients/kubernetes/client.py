@@ -44,7 +44,11 @@ class Kube(KubeApi):
             self._listed_nodes = outer_cache
 
     def nodes(self, selector: str = "") -> list[NodeObject]:
-        """Return all Nodes, or those that match a label selector, trimmed as in ``node``."""
+        """Return all Nodes, or those that match a label selector.
+
+        To save memory, the Nodes lack ``status.images`` and most of ``managedFields``. Inside a
+        ``cache_node_lists`` block, the API is queried only once for each selector.
+        """
         cached = {} if self._listed_nodes is None else self._listed_nodes
         if selector not in cached:
             query = {"labelSelector": selector} if selector else None
@@ -54,12 +58,16 @@ class Kube(KubeApi):
         return list(cached[selector])
 
     def cordoned_nodes(self) -> list[NodeObject]:
-        """Return the cordoned Nodes, trimmed as in ``node``."""
+        """Return the cordoned Nodes, without ``status.images`` and most of ``managedFields``."""
         nodes = self.list_all(NODES_PATH, {"fieldSelector": "spec.unschedulable=true"}, _trim_node)
         return cast("list[NodeObject]", nodes)
 
     def node(self, name: str) -> NodeObject | None:
-        """Return a Node without its images, and with only the field manager that cordoned it."""
+        """Return a Node without its largest fields, or None if it does not exist.
+
+        ``status.images`` is removed. Of ``managedFields``, only the entries that show who cordoned
+        the Node are kept.
+        """
         node_obj = self.get(f"{NODES_PATH}/{name}")
         if node_obj is not None:
             _trim_node(node_obj)
@@ -186,7 +194,11 @@ def _trim_pod(pod: JsonObject) -> None:
 
 
 def _trim_node(node: JsonObject) -> None:
-    """Remove the large fields that no caller reads, but keep track of who cordoned the Node."""
+    """Remove ``status.images`` and ``managedFields`` from a Node in place, to save memory.
+
+    A cordoned Node keeps the ``managedFields`` entries for ``spec.unschedulable``, which show who
+    cordoned it and when.
+    """
     status = node.get("status") or {}
     status.pop("images", None)
     metadata = node.get("metadata") or {}
@@ -210,9 +222,10 @@ def _is_cordon_manager(entry: ManagedFieldsEntry) -> bool:
 
 
 def explain_forbidden(what: str, ask: Callable[[], Result]) -> Result:
-    """Call ``ask``, and turn a 403 into an error that explains how to grant the permission.
+    """Return the result of ``ask``, a function that calls the API, with a clearer error for a 403.
 
-    ``what`` completes the sentence "the master may not ...".
+    The new error tells the operator how to grant the missing RBAC permission. ``what`` names the
+    denied action, and completes the sentence "the master may not ...".
     """
     try:
         return ask()

@@ -42,10 +42,10 @@ class Kubeconfig:
 
 
 def find_kubeconfig(opts: Mapping[str, Any]) -> Kubeconfig:
-    """Return the kubeconfig that the master's configuration selects.
+    """Return the kubeconfig that the Salt master's configuration selects.
 
-    This extension's option takes precedence over ``kubernetes.kubeconfig``, which MetalK8s sets
-    for Salt's Kubernetes modules:
+    The first choice is the option ``metalk8s_expand:kubeconfig``, and the last is ``DEFAULT_PATH``.
+    In between comes ``kubernetes.kubeconfig``, which MetalK8s sets for Salt's Kubernetes modules:
     https://docs.saltproject.io/en/latest/ref/modules/all/salt.modules.kubernetesmod.html
     """
     options = read_extension_options(opts)

@@ -1,4 +1,4 @@
-"""Read and write the Lease that serves as the lock of a run."""
+"""Read and write the Lease that lets only one command at a time add or remove nodes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from metalk8s_expand.clients.kubernetes.metadata import LEASE_NAME, LEASE_NAMESP
 
 
 class LeaseClient:
-    """A client for the Lease that only one run can hold at a time.
+    """A client for the Lease that lets only one command at a time add or remove nodes.
 
     Every write is a compare-and-swap, and raises ConflictError if another process wrote first.
     """
@@ -21,13 +21,20 @@ class LeaseClient:
         self._lease_path = f"{self._collection_path}/{LEASE_NAME}"
 
     def get(self) -> JsonObject | None:
-        """Return the current Lease. Omitting the resourceVersion makes this a quorum read."""
+        """Return the Lease, or None if it does not exist.
+
+        The request has no resourceVersion, so the API server returns the latest state from etcd and
+        never a stale one from its cache.
+        """
         return self._kube.request("GET", self._lease_path)
 
     def create(self, body: Mapping[str, Any]) -> JsonObject | None:
-        """Create the Lease if it does not exist."""
+        """Create the Lease and return it. Raises ConflictError if it already exists."""
         return self._kube.request("POST", self._collection_path, body)
 
     def update(self, body: Mapping[str, Any]) -> JsonObject | None:
-        """Replace the Lease at the resourceVersion in ``body``. Return None if it was deleted."""
+        """Replace the Lease and return it, or return None if it has been deleted.
+
+        Raises ConflictError if the resourceVersion in ``body`` is out of date.
+        """
         return self._kube.request("PUT", self._lease_path, body)

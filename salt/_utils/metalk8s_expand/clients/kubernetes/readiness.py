@@ -28,7 +28,7 @@ MAX_OPEN_SOCKETS = 500
 
 
 def find_api_problems(kube: Kube) -> list[str]:
-    """Return why the API behind this client is not ready, or an empty list."""
+    """Request ``/readyz`` with this client, and return why the API is not ready, or ``[]``."""
     status, text = kube.get_text("/readyz")
     return [] if status == 200 else [f"the API answers /readyz with {status}: {text[:200]}"]
 
@@ -36,8 +36,8 @@ def find_api_problems(kube: Kube) -> list[str]:
 def find_api_server_problems(address: str, authority: str) -> list[str]:
     """Return why the API server at this address is not ready, or an empty list.
 
-    The request bypasses the local proxy, which could forward it to a different API server.
-    ``authority`` is the path of the cluster's CA certificate.
+    The request goes directly to ``address``. The load-balancing proxy that runs on each node could
+    forward it to a different API server. ``authority`` is the path of the cluster's CA certificate.
     """
     endpoint = join_host_port(address, API_PORT)
     try:
@@ -58,13 +58,14 @@ def find_api_server_problems(address: str, authority: str) -> list[str]:
 
 
 def find_unreachable_kubelets(addresses: Mapping[str, str]) -> dict[str, str]:
-    """Connect to each kubelet's port, and return the failures by node name.
+    """Open a TCP connection to each kubelet, and return the reason for each failure by node name.
+
+    ``addresses`` maps node names to IP addresses. A Node can report any string as its address, so
+    host names are reported as failures instead of being resolved.
 
     The Salt master runs on a node with an API server, so this tests the route that the API server
     uses for ``kubectl logs`` and ``kubectl exec``. Going through the API instead would require
     permissions equivalent to an administrator's.
-
-    A Node can report any string as its address, so host names are rejected instead of resolved.
     """
     problems = {}
     for name, address in addresses.items():

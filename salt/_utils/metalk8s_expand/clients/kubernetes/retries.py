@@ -19,21 +19,22 @@ log = logging.getLogger(__name__)
 # With backoff, these retries take about six seconds. That is long enough for a proxy in front of
 # the API servers to fail over.
 MAX_CONNECTION_RETRIES = 4
-# A run renews its lock through the same client, so the total wait for a busy server must stay far
-# below the duration of the Lease.
+# A command that adds or removes nodes holds a Lease as a lock, and renews it through the same
+# client. The total wait for a busy server must therefore stay far below the Lease's duration.
 MAX_BUSY_RETRIES = 5
 MAX_BACKOFF_S = 3.0
 BACKOFF_FACTOR_S = 0.4
 # A server may accept connections and never respond. No retry starts after this time, so that even
-# the last attempt finishes before the run loses its lock.
+# the last attempt finishes before that Lease expires.
 RETRY_TIMEOUT_S = 15.0
 TOO_MANY_REQUESTS = 429
 UNAVAILABLE = 503
 
 
 class BoundedRetry(urllib3.Retry):  # type: ignore[misc]
-    """A retry policy that waits at most ``MAX_BACKOFF_S``, whatever the server requests.
+    """A retry policy that limits both the pause between attempts and the total time.
 
+    A pause lasts at most ``MAX_BACKOFF_S``, even if the server's Retry-After header asks for more.
     No retry starts later than ``RETRY_TIMEOUT_S`` after the call to ``start``.
     """
 
@@ -80,14 +81,18 @@ class BoundedRetry(urllib3.Retry):  # type: ignore[misc]
 
 
 class ReadRetry(BoundedRetry):
-    """Retries a read while the server is busy."""
+    """The retry policy for GET requests: retry after status 429 or 503."""
 
     def is_retry(self, method: str, status_code: int, has_retry_after: bool = False) -> bool:
         return status_code in (TOO_MANY_REQUESTS, UNAVAILABLE)
 
 
 class WriteRetry(BoundedRetry):
-    """Retries a write only if the busy server has not started to process it."""
+    """The retry policy for writes: retry after status 429 or 503 only if it has Retry-After.
+
+    That header means that the server has not started to process the request, so the write cannot be
+    applied twice.
+    """
 
     def is_retry(self, method: str, status_code: int, has_retry_after: bool = False) -> bool:
         return has_retry_after and status_code in (TOO_MANY_REQUESTS, UNAVAILABLE)

@@ -87,7 +87,7 @@ class NodeStatus(TypedDict, total=False):
 
 
 class NodeObject(ApiObject, total=False):
-    """A Node in the API. ``nodes.spec.NodeSpec`` is what the operator declares for it."""
+    """A Node as the API returns it, unlike ``NodeSpec``, which is a node's entry in the pillar."""
 
     spec: NodeObjectSpec
     status: NodeStatus
