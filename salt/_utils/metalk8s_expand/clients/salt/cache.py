@@ -1,4 +1,9 @@
-"""Store reports, plans and declared host keys in the master's cache directory."""
+"""Store this extension's files on the Salt master, mostly in the master's cache directory.
+
+The main ones are reports, which record what one run of a command such as ``expand`` did, and plans,
+which list the steps that a command would take on each node. Other modules store small files here
+too, such as the SSH host keys from the pillar.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +23,11 @@ log = logging.getLogger(__name__)
 
 
 DIRECTORY_NAME = "metalk8s_expand"
-# Plans are stored so that a later run can compare itself with one. With thousands of nodes, each
-# takes several megabytes.
+# Plans are stored so that a later run can show how its own plan differs from the one that the
+# operator reviewed. With thousands of nodes, each takes several megabytes.
 MAX_STORED_PLANS = 10
-# Reports accumulate because events also trigger runs, and a large cluster's take megabytes each.
+# Reports accumulate because Salt events can also start runs, and in a large cluster each report
+# takes megabytes.
 DEFAULT_MAX_STORED_REPORTS = 200
 # Longer reports are compressed. The steps of a thousand nodes take four megabytes.
 MAX_UNCOMPRESSED_REPORT_LENGTH = 1_000_000
@@ -42,7 +48,11 @@ def ensure_directory(opts: Mapping[str, Any]) -> Path:
 
 
 def save_report(opts: Mapping[str, Any], report: Mapping[str, Any]) -> Path:
-    """Store a report as JSON, prune the oldest reports, and return its path."""
+    """Store the report of a run as JSON, delete the oldest reports, and return the new path.
+
+    A large report is compressed with gzip. The master option ``metalk8s_expand:keep_reports`` sets
+    how many reports are kept.
+    """
     text = json.dumps(report, separators=(",", ":"), sort_keys=True, default=str)
     file = ensure_directory(opts) / f"report-{report['id']}.json"
     if len(text) > MAX_UNCOMPRESSED_REPORT_LENGTH:
@@ -84,12 +94,12 @@ def save_html_report(opts: Mapping[str, Any], run: str, page: str) -> Path:
 
 
 def list_reports(opts: Mapping[str, Any]) -> list[Path]:
-    """Return the stored reports, oldest first."""
+    """Return the paths of the stored JSON reports, oldest first."""
     return sorted(ensure_directory(opts).glob("report-*.json*"))
 
 
 def index_reports(opts: Mapping[str, Any]) -> dict[str, Path]:
-    """Return the stored reports by run ID, oldest first."""
+    """Map the ID of each run with a stored JSON report to that report's path, oldest first."""
     reports = {}
     for path in list_reports(opts):
         run_id = path.name.partition(".")[0].removeprefix("report-")
@@ -108,7 +118,11 @@ def load_report(path: Path) -> dict[str, Any] | None:
 
 
 def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any]) -> Path:
-    """Store a plan under its digest, prune the oldest plans, and return its path."""
+    """Store a plan (the intended steps for each node) as JSON, and return the file's path.
+
+    The file is named after ``plan["digest"]``, the hash that identifies the plan. Only the newest
+    ``MAX_STORED_PLANS`` plans are kept.
+    """
     path = _write(
         ensure_directory(opts) / f"plan-{plan['digest']}.json",
         json.dumps(plan, sort_keys=True, default=str),
@@ -124,7 +138,11 @@ def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any]) -> Path:
 
 
 def load_plan(opts: Mapping[str, Any], digest: str) -> dict[str, Any] | None:
-    """Return the stored plan whose digest has this prefix, or None unless exactly one matches."""
+    """Return the plan that ``save_plan`` stored under this digest, the hash that identifies it.
+
+    ``digest`` may be abbreviated, like a Git commit ID. Returns None if no plan or several plans
+    match, or if the file is unreadable.
+    """
     if not digest.isalnum():
         return None
     matches = list(ensure_directory(opts).glob(f"plan-{digest}*.json"))
@@ -133,9 +151,10 @@ def load_plan(opts: Mapping[str, Any], digest: str) -> dict[str, Any] | None:
 
 
 def locate_configuration_directory(opts: Mapping[str, Any]) -> Path:
-    """Create and return our private directory next to the master's configuration.
+    """Create ``metalk8s-expand/`` next to the master's configuration file, and return its path.
 
-    Unlike the cache, it survives a restart.
+    The directory is accessible only to its owner. It is for files that must survive a restart of
+    the master, which the cache directory may not.
     """
     directory = Path(opts.get("conf_file") or "/etc/salt/master").parent / "metalk8s-expand"
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -1,4 +1,7 @@
-"""Estimate how many concurrent deployments and connected minions the Salt master can handle."""
+"""Estimate how many concurrent deployments and connected minions the Salt master can handle.
+
+A deployment is the orchestration that installs one node. Each runs in a process on the master.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ _HARD_OPEN_FILE_LIMIT = re.compile(r"^Max open files\s+\S+\s+(\d+)", re.MULTILIN
 
 @dataclass(frozen=True)
 class Limit:
-    """A limit on the number of concurrent deployments."""
+    """How many nodes the Salt master can deploy at once, given one resource such as its memory."""
 
     # The maximum number of deployments.
     maximum: int
@@ -41,7 +44,11 @@ class Limit:
 
 
 def find_deployment_limit(opts: Mapping[str, Any], desired: int) -> Limit | None:
-    """Return the tightest limit if it is below ``desired`` concurrent deployments, or None."""
+    """Check whether the Salt master can deploy ``desired`` nodes at the same time.
+
+    Returns None if it can. Otherwise, returns the lowest of the limits that its worker threads, its
+    memory and its CPU cores impose.
+    """
     import psutil
 
     limits = [
@@ -103,9 +110,10 @@ def find_open_file_problems(
 
 
 def _read_hard_open_file_limit(opts: Mapping[str, Any], proc: str) -> int | None:
-    """Return the limit of the running master, or None if it is unknown.
+    """Return the hard limit on open files of the running Salt master, or None if it is unknown.
 
-    Any user can read this file, whereas psutil's ``rlimit`` needs privileges over the process.
+    This reads ``/proc/PID/limits``, which any user can do, whereas psutil's ``rlimit`` needs
+    privileges over the process.
     """
     try:
         pid = int(Path(str(opts["pidfile"])).read_text(encoding="ascii"))

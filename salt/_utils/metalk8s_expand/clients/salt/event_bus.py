@@ -1,4 +1,4 @@
-"""Publish events on the Salt master's event bus."""
+"""Send events on the Salt master's event bus."""
 
 from __future__ import annotations
 
@@ -15,20 +15,24 @@ BACKOFF_S = 30.0
 
 
 class EventBus:
-    """Publishes the events that let other programs follow a run."""
+    """Sends events on Salt's event bus, so that other programs can follow a command's progress."""
 
     def __init__(self, opts: Mapping[str, Any]) -> None:
         self._opts = dict(opts)
         self._suspended_until = 0.0
 
     def fire(self, tag: str, payload: Mapping[str, Any]) -> bool:
-        """Send an event and return whether the bus accepted it. Never raises."""
+        """Send an event and return whether the bus accepted it. Never raises.
+
+        After a failure, further events are dropped for ``BACKOFF_S`` seconds.
+        """
         if time.monotonic() < self._suspended_until:
             return False
         import salt.utils.event
 
         try:
-            # A run may outlive the master process, so each event uses a new connection.
+            # The master may restart while a command is running, so each event uses a new
+            # connection.
             with salt.utils.event.get_master_event(
                 self._opts, self._opts["sock_dir"], listen=False
             ) as event:

@@ -40,8 +40,9 @@ class FileServer:
             return bool(self._server.find_file(path, saltenv).get("path"))
 
     def read_yaml(self, path: str, saltenv: str) -> Any:
-        """Parse a YAML file. Return None if it is missing; raise UnreachableError if it is
-        invalid.
+        """Parse a YAML file of a saltenv, or return None if the file is missing.
+
+        Raises UnreachableError if the file is not valid YAML.
         """
         import yaml
 
@@ -52,9 +53,10 @@ class FileServer:
             )
 
     def files(self, directory: str, saltenv: str) -> dict[str, Path]:
-        """Map each file below a directory to its local path, sorted by path in the saltenv.
+        """Map the ``salt://`` path of each file below a directory to its path on the master's disk.
 
-        Compiled Python files are skipped, as in Salt's own module synchronization.
+        The keys have no ``salt://`` prefix, and are sorted. Compiled Python files are skipped, as
+        in Salt's own module synchronization.
         """
         with _translate_errors():
             paths = self._server.file_list({"saltenv": saltenv, "prefix": directory})
@@ -89,6 +91,7 @@ class FileServer:
 
 @contextmanager
 def _translate_errors() -> Iterator[None]:
+    """Turn any exception in this block into an UnreachableError about the file server."""
     try:
         yield
     # Each backend can raise any exception of the library behind it.

@@ -30,9 +30,11 @@ class Keys:
         self._opts = dict(opts)
 
     def public_key(self, minion: str) -> tuple[str, str] | None:
-        """Return the directory (such as ``minions_pre``) and the PEM of a minion's key, or None.
+        """Return the state and the PEM text of a minion's key, or None if the master has no key.
 
-        Key files are read directly, because Salt would list all keys to find one.
+        The state is the name of Salt's key directory, such as ``minions`` for an accepted key or
+        ``minions_pre`` for a pending one. Key files are read directly, because Salt would list all
+        keys to find one.
         """
         if self._stores_files():
             return self._read_key_file(minion)
@@ -42,9 +44,10 @@ class Keys:
         return None
 
     def public_keys(self, minions: Iterable[str]) -> dict[str, str]:
-        """Return the PEM of each of these minions that has a key, in any state.
+        """Map each of these minions to the PEM text of its key, whether accepted or not.
 
-        If a minion has several keys, the accepted one takes precedence.
+        Minions without a key are omitted. If a minion has several keys, the accepted one takes
+        precedence.
         """
         requested = set(minions)
         if self._stores_files():
@@ -65,7 +68,7 @@ class Keys:
         return public_keys_by_name
 
     def accept(self, minion: str) -> bool:
-        """Accept a minion's pending key, and return whether it then reads back as accepted."""
+        """Accept a minion's pending key, and return whether the master then has it as accepted."""
         log.debug("accepting the pending key of minion %s", sanitize(minion))
         self._open_key_manager().accept(match=minion)
         key = self.public_key(minion)
@@ -117,7 +120,7 @@ class Keys:
         return []
 
     def _read_key_file(self, minion: str) -> tuple[str, str] | None:
-        """Return (directory, PEM) of the key file with this name, or None."""
+        """Return the directory name and the PEM text of a minion's key file, or None."""
         if "/" in minion or minion.startswith("."):
             return None
         for directory in KEY_DIRECTORIES:
@@ -141,5 +144,8 @@ class Keys:
 
 
 def _get_first_key(key: Any) -> str:
-    """Return the first key: Salt 3008 keeps a list of all denied keys of one name."""
+    """Return ``key`` as a string, or its first element if it is a list.
+
+    Salt 3008 returns a list for denied keys, because one minion name can have several.
+    """
     return str(key[0] if isinstance(key, (list, tuple)) and key else key)

@@ -1,8 +1,9 @@
 """The master's grains, collected only if a pillar file uses them.
 
 Collecting grains took 0.2 s of CPU time and about 1 s in total on a loaded two-core host, and it
-blocks on name resolution. Every command compiles the master's pillar, and so does our external
-pillar while it serves minions, yet most pillar files use no grain other than ``id``.
+blocks on name resolution. That cost would be paid often: every command of this extension compiles
+the master's pillar, and so does its external pillar module whenever a minion requests a pillar. Yet
+most pillar files use no grain other than ``id``.
 """
 
 from __future__ import annotations
@@ -12,16 +13,21 @@ from typing import Any
 
 
 class MasterGrains(dict[str, Any]):
-    """A dictionary that calls ``collect`` on the first access to anything but ``id``."""
+    """A dictionary of the Salt master's grains that loads them only when they are needed.
+
+    At first it contains only ``id``. The first access to any other grain calls ``collect``, which
+    is slow, to load the rest.
+    """
 
     def __init__(self, master_id: str, collect: Callable[[], Mapping[str, Any]]) -> None:
         super().__init__(id=master_id)
         self._collect: Callable[[], Mapping[str, Any]] | None = collect
-        # Before the first file is rendered, each of Salt's loaders counts or copies the grains.
-        # That must not trigger the collection.
+        # The caller sets this when Salt starts to render pillar files. Until then, each of Salt's
+        # loaders counts or copies the grains, which must not trigger the collection.
         self.is_rendering = False
 
     def _load(self, key: object = None) -> None:
+        """Collect all grains, unless that has been done or the requested ``key`` is present."""
         if self._collect is not None and not super().__contains__(key):
             collect = self._collect
             self._collect = None

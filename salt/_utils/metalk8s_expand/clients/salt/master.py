@@ -21,7 +21,10 @@ def read_master_key(opts: Mapping[str, Any]) -> str:
 
 
 def read_master_finger(opts: Mapping[str, Any]) -> str:
-    """Return the ``master_finger`` of this master, or an empty string if its key is unreadable."""
+    """Return the fingerprint of the master's public key, or "" if the key is unreadable.
+
+    The format is that of the minion option ``master_finger``.
+    """
     import salt.utils.crypt
 
     try:
@@ -31,9 +34,10 @@ def read_master_finger(opts: Mapping[str, Any]) -> str:
 
 
 def get_configured_id(opts: Mapping[str, Any]) -> str:
-    """Return the master's pillar ID from its configuration file.
+    """Read the master's configuration file, and return the ID that its pillar is compiled for.
 
-    Use this where ``opts["id"]`` is a minion's ID, as it is while a minion's pillar is compiled.
+    The ID ends in ``_master``. Use this instead of ``get_pillar_id`` where ``opts["id"]`` is a
+    minion's ID, as it is while a minion's pillar is compiled.
     """
     import salt.config
 
@@ -41,10 +45,10 @@ def get_configured_id(opts: Mapping[str, Any]) -> str:
 
 
 def get_pillar_id(opts: Mapping[str, Any]) -> str:
-    """Return the ID for which Salt compiles the master's pillar.
+    """Return the ID for which Salt compiles the master's pillar, such as ``bootstrap_master``.
 
-    It always ends in ``_master``, although salt-ssh and the master's configuration omit the
-    suffix.
+    This is ``opts["id"]``, with the suffix ``_master`` added if it is missing, as it is in the
+    options of salt-ssh and in the master's configuration file.
     """
     name = str(opts["id"])
     return name if name.endswith(MASTER_SUFFIX) else name + MASTER_SUFFIX

@@ -17,7 +17,7 @@ from metalk8s_expand.sanitize import sanitize, sanitize_json
 log = logging.getLogger(__name__)
 
 # After RESPONSE_TIMEOUT_S, Salt asks the minions that have not returned whether the job is still
-# running. It keeps waiting for those that confirm this within RUNNING_S.
+# running. It keeps waiting for those that confirm this within GATHER_JOB_TIMEOUT_S.
 RESPONSE_TIMEOUT_S = 5
 GATHER_JOB_TIMEOUT_S = 5
 # Salt itself would wait forever for a hanging job, as long as the minion reports it as running.
@@ -70,16 +70,14 @@ class Minions:
         arguments: Sequence[Any],
         limit_s: float = JOB_TIMEOUT_S,
     ) -> dict[str, Any]:
-        """Run a function on those of the minions that have an accepted key. Return results by
-        minion.
+        """Run a Salt execution function on these minions, and return the results by minion name.
 
-        A minion that does not return has no entry. A result may be one of Salt's error strings.
-        Control characters in results are escaped.
+        A minion that has no accepted key or does not return has no entry. A result may be one of
+        Salt's error strings. Control characters in results are escaped.
 
-        Salt gives up on an unresponsive minion after a few seconds, so the call takes about as
-        long as the function does, and never more than ``limit_s`` seconds. A job that hangs
-        keeps running on its minion. Raises UnreachableError if the master cannot publish the
-        job.
+        Salt gives up on an unresponsive minion after a few seconds, so the call takes about as long
+        as the function does, and never more than ``limit_s`` seconds. A job that hangs keeps
+        running on its minion. Raises UnreachableError if the master cannot publish the job.
         """
         import salt.client
         import salt.exceptions
@@ -137,7 +135,10 @@ class Minions:
         return dict(sanitize_json(returns))
 
     def grains(self, minions: Iterable[str]) -> Iterator[tuple[str, Mapping[str, Any]]]:
-        """Yield each minion's cached grains. They are untrusted: a minion can report anything."""
+        """Yield (name, grains) for each of these minions whose grains are in the master's cache.
+
+        No minion is contacted. The grains are untrusted: a minion can report anything.
+        """
         import salt.cache
 
         if not self._opts.get("minion_data_cache", False):
@@ -163,9 +164,10 @@ def _build_publish_error(minions: Sequence[str], exc: Exception) -> UnreachableE
 
 
 def find_unreachable_minions(minions: Minions, names: Sequence[str]) -> dict[str, str]:
-    """Return the reason for each of these minions that the master cannot reach.
+    """Ping these minions, and map the name of each unreachable one to the reason.
 
-    Raises UnreachableError if the master cannot publish a job.
+    The reason is either that it has no accepted key or that it does not respond. Raises
+    UnreachableError if the master cannot publish a job.
     """
     accepted = minions.accepted(names)
     reasons = {name: NO_KEY for name in names if name not in accepted}
@@ -174,9 +176,10 @@ def find_unreachable_minions(minions: Minions, names: Sequence[str]) -> dict[str
 
 
 def find_unresponsive_minions(minions: Minions, names: Sequence[str]) -> list[str]:
-    """Return those of these accepted minions that do not respond to a ping.
+    """Return the names of the minions that respond to neither of two pings.
 
-    Minions are pinged in batches. A batch takes about ten seconds if one of its minions is down.
+    The minions should have accepted keys. They are pinged in batches, and a batch takes about ten
+    seconds if one of its minions is down.
     """
     unresponsive = list(names)
     for _ in range(MAX_PING_ATTEMPTS):

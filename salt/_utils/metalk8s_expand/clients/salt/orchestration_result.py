@@ -68,7 +68,10 @@ class State:
 
 
 def parse_state_event(data: object) -> str:
-    """Return the sanitized name of the state that fired an event, or "" for other events."""
+    """Return the state's name from the event that Salt fires when an orchestration state starts.
+
+    ``data`` is the event's payload. The name is made safe to print. Returns "" if there is none.
+    """
     name = data.get("name") if isinstance(data, Mapping) else None
     return sanitize(name) if isinstance(name, str) else ""
 
@@ -81,7 +84,11 @@ def parse_states(job_return: object) -> tuple[State, ...]:
 
 
 def find_problems(job_return: object) -> list[str]:
-    """Describe each failed state of an orchestration, or its return if that has no states."""
+    """Return one message for each failure in the result of an orchestration, or ``[]`` on success.
+
+    States that were skipped because a requisite failed are left out. A result without any states,
+    such as a rendering error, is a failure, and so is a nonzero return code.
+    """
     states = parse_states(job_return)
     if not states:
         summary = summarize_return(_join_if_list(_unwrap(job_return)))
@@ -99,7 +106,11 @@ def find_problems(job_return: object) -> list[str]:
 
 
 def find_replaced_members(job_return: object) -> list[str]:
-    """Return a note for each etcd member that a deployment replaced because it lost its data."""
+    """Return a message for each etcd member that an orchestration removed and added again.
+
+    The states that deploy a node do this if the node's etcd member has lost its data, and record it
+    under ``removed`` in their changes. ``job_return`` is the result of the orchestration.
+    """
     notes: list[str] = []
     for _, raw_state in _iterate_states(_unwrap(job_return)):
         changes = _as_mapping(raw_state.get("changes"))
@@ -116,9 +127,10 @@ def find_replaced_members(job_return: object) -> list[str]:
 
 
 def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the failures in a job's returns, which are keyed by minion.
+    """Yield a line such as ``on w-1, state 'x': REASON`` for each failure in a job's results.
 
-    These are errors only if the state itself failed, since a state may tolerate failing minions.
+    ``returns`` maps minion names to their results. The orchestration state that started the job may
+    tolerate failing minions, so these lines are errors only if that state failed too.
     """
     for name, minion_return in returns.items():
         minion = sanitize(name)
@@ -140,7 +152,10 @@ def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[str]:
 
 
 def truncate_failures(failures: Sequence[str]) -> list[str]:
-    """Keep the first few failures and count the rest, since a state may fail on every node."""
+    """Keep the first few messages and replace the rest with "and N more".
+
+    A state may fail on every node of a large cluster, with one message for each.
+    """
     truncated = list(failures[:MAX_FIRST_NAMES])
     if len(failures) > MAX_FIRST_NAMES:
         truncated.append(f"and {len(failures) - MAX_FIRST_NAMES} more")
@@ -148,11 +163,11 @@ def truncate_failures(failures: Sequence[str]) -> list[str]:
 
 
 def summarize_return(value: object) -> str:
-    """Reduce the return of a job or a minion to one sanitized line.
+    """Reduce the result of a Salt job, often a long error text, to one line that is safe to print.
 
     A traceback is reduced to its exception and message. The source excerpt that Salt appends is
     dropped, as are the warnings that newer Python versions print first. Newlines may already be
-    escaped, as they are in the results of ``Minions.ask``.
+    escaped, as they are in the results of ``Minions.run_job``.
     """
     text = PYTHON_WARNING.sub("", str(value).replace("\\n", "\n"))
     lines = text.partition("\n---")[0].strip().splitlines()
@@ -168,7 +183,10 @@ def summarize_return(value: object) -> str:
 
 
 def _unwrap(job_return: object) -> object:
-    """Return the result of an orchestration's only minion, which is the master itself."""
+    """Strip the wrapper ``{"data": {MASTER_ID: ...}}`` from the result of an orchestration.
+
+    What remains is the results of its states, or Salt's error messages.
+    """
     data = job_return.get("data", job_return) if isinstance(job_return, Mapping) else job_return
     if isinstance(data, Mapping) and len(data) == 1:
         return next(iter(data.values()))
@@ -182,6 +200,10 @@ def _iterate_states(state_return: object) -> Iterator[tuple[str, _RawState]]:
 
 
 def _parse_state(key: str, raw_state: _RawState) -> State:
+    """Convert Salt's result for one orchestration state into a ``State``.
+
+    The state counts as failed if Salt says so, or if the runner that it called returned a failure.
+    """
     # The key has the form MODULE_|-ID_|-NAME_|-FUNCTION.
     key_parts = key.split("_|-")
     default_name = key_parts[1] if len(key_parts) > 1 else key
@@ -193,7 +215,8 @@ def _parse_state(key: str, raw_state: _RawState) -> State:
 
     ok = raw_state["result"] is not False and not runner_failures
     if ok:
-        # What a function or runner returned is just output, unless Salt replaced it with False.
+        # The return value of an execution function is arbitrary output, and must not be parsed for
+        # failures. Only False counts, which Salt substitutes for a minion that failed.
         if key_parts[0] == "salt" and "out" not in changes:
             minion_returns = {
                 minion: value for minion, value in minion_returns.items() if value is False
@@ -219,10 +242,11 @@ def _parse_state(key: str, raw_state: _RawState) -> State:
 
 
 def _get_minion_returns(changes: Mapping[str, object], comment: str) -> Mapping[str, object]:
-    """Return a state's results by minion.
+    """Extract what each minion returned from the ``changes`` of an orchestration state.
 
-    Salt's own states put them under ``ret``. MetalK8s's state for running functions over SSH puts
-    them directly in ``changes``, and names the failed minions in its comment.
+    Salt's own states put the results under ``ret``. MetalK8s's state for running functions over SSH
+    puts them directly in ``changes``; for that state, only the minions that ``comment`` names as
+    failed are returned.
     """
     if "ret" in changes:
         return _as_mapping(changes["ret"])

@@ -35,9 +35,10 @@ SHARED_CACHE_DIRECTORIES = {"accumulator": 0o777, "proc": 0o777, "context": 0o70
 
 
 def ensure_job_cache_has_space(opts: Mapping[str, Any]) -> None:
-    """Raise SettingsError if the master cannot store the result of a job.
+    """Raise SettingsError if the master's job cache has no room for the result of a job.
 
-    Without its result, a successful deployment is indistinguishable from one that was killed.
+    Without a stored result, an orchestration that succeeded is indistinguishable from one that was
+    killed. This writes a temporary file to find out, and checks only the ``local_cache`` returner.
     """
     if opts["master_job_cache"] != "local_cache":
         return
@@ -58,15 +59,15 @@ def ensure_job_cache_has_space(opts: Mapping[str, Any]) -> None:
 class Orchestrations:
     """Runs ``state.orchestrate`` jobs, each in a separate process that outlives this one.
 
-    Not thread-safe: Salt forks to start a job. ``declared`` is the number of nodes in the
-    pillar. If it is large, each orchestration sees only its own node's entry; see
-    ``PillarOverlay``.
+    Not thread-safe: Salt forks to start a job. ``declared`` is the number of nodes that are listed
+    in the pillar under ``metalk8s_expand:nodes``. If it is large, each orchestration gets a pillar
+    that lists only the node it deploys, which is faster to compile; see ``PillarOverlay``.
     """
 
     def __init__(self, opts: Mapping[str, Any], declared: int = 0) -> None:
-        # Results are read from the master's job cache, so it must be enabled and not be delegated
-        # to minions, which an orchestration does not have. A cached pillar may lack the new node
-        # and, on Salt 3006, lacks the arguments of the orchestration.
+        # Results are read from the master's job cache, so that must be enabled. ``ext_job_cache``
+        # would leave storing them to minions, but an orchestration runs on the master. A cached
+        # pillar may lack the new node and, on Salt 3006, lacks the orchestration's arguments.
         self._opts = {**opts, "job_cache": True, "ext_job_cache": "", "pillar_cache": False}
         self._overlay = PillarOverlay(opts, declared)
         self._last_polled: dict[str, float] = {}
@@ -158,7 +159,7 @@ class Orchestrations:
         return self._events.pop_started(jid)
 
     def forget_states(self, jid: str) -> None:
-        """Stop following the states of a job."""
+        """Stop recording the names that ``pop_started_states`` would return for this job."""
         self._events.forget(jid)
 
     def is_running(self, jid: str) -> bool:
@@ -168,7 +169,11 @@ class Orchestrations:
         )
 
     def is_dead(self, jid: str) -> bool:
-        """Return whether the job's process has disappeared without leaving a result."""
+        """Return whether the job's process has disappeared without leaving a result.
+
+        Call this repeatedly. It returns True only after the process has been missing for
+        ``DEAD_JOB_GRACE_S``, because the result may still be on its way to the job cache.
+        """
         now = time.monotonic()
         if now - self._last_scan > PROCESS_SCAN_INTERVAL_S:
             self._last_scan = now

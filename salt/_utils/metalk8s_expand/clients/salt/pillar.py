@@ -1,4 +1,8 @@
-"""Compile the Salt master's own pillar, which contains the declared nodes."""
+"""Compile the Salt master's own pillar, and explain any mistakes in its files.
+
+That pillar contains the declaration: the nodes that the operator wants in the cluster and their
+settings, under the key ``metalk8s_expand``.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,10 @@ def read_declared_pillar(opts: Mapping[str, Any]) -> Any:
 
 
 def read_master_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> dict[str, Any]:
-    """Return the data of ``compile_pillar``. Raises SettingsError if there are any problems."""
+    """Compile the master's pillar without external pillars, and return its data.
+
+    Raises SettingsError if a pillar file has a mistake. See ``compile_pillar`` for ``master_id``.
+    """
     compiled = compile_pillar(opts, master_id)
     if compiled.error:
         raise compiled.error
@@ -62,10 +69,13 @@ def read_master_pillar(opts: Mapping[str, Any], master_id: str | None = None) ->
 
 
 def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> CompiledPillar:
-    """Compile the pillar that ``state.orchestrate`` sees, without external pillars.
+    """Compile the master's pillar as ``state.orchestrate`` sees it, but without external pillars.
 
-    External pillars are skipped because this extension's external pillar calls this function.
-    That caller passes ``master_id``, since its ``opts`` are those of a minion.
+    Mistakes in pillar files are returned in the result instead of being raised.
+
+    External pillars are skipped because this extension's external pillar module calls this
+    function, which would recurse. That module passes the master's ID as ``master_id``, since its
+    ``opts`` are those of a minion.
     """
     name = master_id or get_pillar_id(opts)
     pillar_opts = _build_pillar_opts(opts, name)
@@ -96,7 +106,8 @@ def _build_pillar_opts(opts: Mapping[str, Any], master_id: str) -> dict[str, Any
             # The errors of a pillar that is already in the options would carry over.
             "pillar": {},
             "pillarenv": None,
-            # The guard would hide the mistakes that our commands have to report.
+            # Omit the pillar guard, an extra pillar root that filters out broken files so that they
+            # cannot block other orchestrations. Our commands have to report those files.
             "pillar_roots": isolation.remove_guard(opts["pillar_roots"]),
             "pillar_safe_render_error": False,
         }

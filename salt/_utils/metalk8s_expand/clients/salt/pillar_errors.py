@@ -25,7 +25,10 @@ _SHAPE_ERROR = re.compile(
 def explain_error(
     error: str, files: Mapping[Path, PillarFile], opts: Mapping[str, Any]
 ) -> list[str]:
-    """Return the problems behind one entry of the pillar's ``_errors``."""
+    """Translate one entry of the pillar's ``_errors`` into messages that name the faulty file.
+
+    ``files`` are the pillar files that Salt tried to render.
+    """
     if error == TOP_SHAPE_ERROR or error.startswith("No matching pillar environment"):
         cause = f"is not a valid top file: write base: {{{opts['id']}: [{PILLAR_KEY}]}}"
         return _explain_top_error(cause, opts)
@@ -37,7 +40,11 @@ def explain_error(
 
 
 def explain_missing_key(files: Mapping[Path, PillarFile], opts: Mapping[str, Any]) -> list[str]:
-    """Return why a pillar without errors has no declaration, if a single file is to blame."""
+    """Explain why a pillar that compiled without errors lacks the key ``metalk8s_expand``.
+
+    Two causes are recognized: ``metalk8s_expand.sls`` has only other top-level keys, or the
+    operator has not created a ``top.sls``. Otherwise, the list is empty.
+    """
     for path, file in files.items():
         if file.sls == PILLAR_KEY and file.content:
             first_keys = ", ".join(map(str, list(file.content)[:3]))
@@ -53,7 +60,10 @@ def explain_missing_key(files: Mapping[Path, PillarFile], opts: Mapping[str, Any
 
 
 def _explain_top_error(cause: str, opts: Mapping[str, Any]) -> list[str]:
-    """Find the broken top file. Salt's message names neither the file nor its saltenv."""
+    """Return messages that name the broken pillar top file, which Salt's own error does not.
+
+    ``cause`` is the description to use if no top file has an encoding or syntax mistake.
+    """
     top_files = []
     problems = []
     for roots in opts["pillar_roots"].values():

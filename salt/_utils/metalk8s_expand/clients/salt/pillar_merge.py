@@ -1,4 +1,8 @@
-"""Find mistakes in pillar files that render without errors but merge into the wrong declaration."""
+"""Find mistakes in pillar files that render without errors, but lose or mix up data when merged.
+
+Only the declaration is checked: the operator's nodes and settings under the pillar key
+``metalk8s_expand``, which may be spread over many files.
+"""
 
 from __future__ import annotations
 
@@ -29,10 +33,11 @@ class PillarFile:
 
     @property
     def declaration(self) -> Any:
-        """The value of ``metalk8s_expand``, or None if the file does not have that key.
+        """The file's value for the key ``metalk8s_expand``, or None if it lacks that key.
 
-        If the value is empty, this is the list of top-level keys instead: the declaration may have
-        ended up there through wrong indentation.
+        If the value is empty, this is the list of the file's top-level keys instead: what was meant
+        to be under ``metalk8s_expand`` may have ended up at the top level through wrong
+        indentation.
         """
         content = _as_mapping(self.content)
         if PILLAR_KEY not in content:
@@ -43,7 +48,12 @@ class PillarFile:
 def find_merge_problems(
     files: Mapping[Path, PillarFile], pillar: Mapping[str, Any]
 ) -> list[InvalidField | str]:
-    """Compare the individual files with each other and with the merged pillar."""
+    """Return the mistakes in the ``metalk8s_expand`` pillar files that Salt accepts silently.
+
+    These are a node that two files define differently, a ``nodes`` key that is not indented, an
+    empty key that erases another file's data, and Unicode characters that look like spaces.
+    ``pillar`` is the result of merging ``files``.
+    """
     contents = {path: file.content for path, file in files.items() if file.declaration is not None}
     return [
         *_find_conflicting_nodes(files),
@@ -54,9 +64,10 @@ def find_merge_problems(
 
 
 def _find_conflicting_nodes(files: Mapping[Path, PillarFile]) -> Iterator[InvalidField]:
-    """Yield each node that two files declare with an address and with different values.
+    """Yield an error for each node that two pillar files define with conflicting values.
 
-    Salt would merge the entries, so one of the hosts would never be added or would get wrong roles.
+    Only entries with an ``address`` count; one without is a deliberate override. Salt would merge
+    the two entries, so one of the hosts would never be added or would get the wrong roles.
     """
     entries_by_name: dict[str, list[tuple[Path, Any]]] = {}
     for path, file in files.items():
@@ -100,7 +111,11 @@ def _find_misplaced_nodes(contents: Mapping[Path, Any], pillar: Mapping[str, Any
 def _find_overwriting_empty_keys(
     contents: Mapping[Path, Any], pillar: Mapping[str, Any]
 ) -> Iterator[str]:
-    """Yield each key without a value that made Salt discard what another file has under it."""
+    """Yield a message for each empty key, such as a bare ``nodes:``, that erased other data.
+
+    YAML reads such a key as None. When Salt merges the pillar files, that None replaces whatever an
+    earlier file has under the same key.
+    """
     files_by_empty_key: dict[KeyPath, list[Path]] = {}
     for path, content in contents.items():
         for keys, value in _walk(content[PILLAR_KEY], (PILLAR_KEY,)):
@@ -120,7 +135,7 @@ def _find_overwriting_empty_keys(
 
 
 def _find_unicode_spaces(files: Mapping[Path, PillarFile]) -> Iterator[str]:
-    """Yield the lines of a declaration that contain a Unicode look-alike of a space."""
+    """Yield messages for ``metalk8s_expand`` files with a space look-alike, such as U+00A0."""
     for path, file in files.items():
         if file.declaration is None:
             continue

@@ -1,4 +1,7 @@
-"""Give an orchestration a pillar that declares only its own node, which is faster to compile."""
+"""Speed up the orchestration that deploys a node by hiding all other nodes from its pillar.
+
+This concerns only the declaration: the operator's list of nodes under ``metalk8s_expand:nodes``.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +28,16 @@ STUB_TEMPLATE = "#!jinja|json\n{{{{ opts['{option}'][{number}] }}}}\n"
 
 
 class PillarOverlay:
-    """Pillar roots in which an orchestration sees only its own node's declaration.
+    """Overrides ``pillar_roots`` so that ``metalk8s_expand:nodes`` lists only the node to deploy.
 
-    Every orchestration compiles the master's pillar, and MetalK8s's deployment passes that
-    pillar on to further jobs. With thousands of declared nodes, this costs more than all of the
-    master's other work. ``declared`` is the number of nodes; if it is small, the overlay does
+    Every orchestration compiles the master's pillar, and MetalK8s's deployment passes that pillar
+    on to further jobs. With thousands of nodes in it, this costs more than all of the master's
+    other work. ``declared`` is the number of nodes in the pillar; if it is small, the overlay does
     nothing.
 
     Salt reads each pillar file from the first root that has it. The overlay therefore prepends a
-    root with a stub for each file that contains only declarations. Other files and external
-    pillars are unaffected.
+    root with a small replacement (a stub) for each file that lists nodes and has no top-level key
+    besides ``metalk8s_expand``. Other files and external pillars are unaffected.
     """
 
     def __init__(self, opts: Mapping[str, Any], declared: int) -> None:
@@ -46,7 +49,12 @@ class PillarOverlay:
         self._roots: dict[str, list[str]] = {}
 
     def options(self, node: str) -> dict[str, Any]:
-        """Return the master options to override for an orchestration of this node."""
+        """Return master options that make the pillar list only this node, or ``{}``.
+
+        The result is empty if the overlay is disabled or no pillar file can be replaced. Unless it
+        is disabled, the first call writes the replacement pillar files to the master's cache
+        directory, as does any call after one of the original files has changed.
+        """
         if not self._is_enabled:
             return {}
         if self._versions is None or _read_file_versions(self._versions) != self._versions:
@@ -61,7 +69,7 @@ class PillarOverlay:
         return {"pillar_roots": self._roots, DECLARATIONS_OPTION: texts}
 
     def _reload(self) -> None:
-        """Compile the pillar, and write a stub for each file that can be replaced."""
+        """Compile the pillar, and write a replacement for each file that only declares nodes."""
         compiled = compile_pillar(self._opts)
         self._versions = _read_file_versions(compiled.files)
         replaceable = {}
@@ -75,7 +83,11 @@ class PillarOverlay:
 
 
 def _has_only_declarations(content: Any) -> bool:
-    """Return whether a file declares nodes, has no other top-level key, and survives JSON."""
+    """Return whether a pillar file has ``metalk8s_expand:nodes`` and no other top-level key.
+
+    Its data must also be unchanged by a round trip through JSON, the format of the file that
+    replaces it.
+    """
     if not isinstance(content, Mapping) or content.keys() != {PILLAR_KEY}:
         return False
     declared = content[PILLAR_KEY]
@@ -88,8 +100,13 @@ def _has_only_declarations(content: Any) -> bool:
 
 
 def _create_overlay_roots(opts: Mapping[str, Any], files: Sequence[Path]) -> dict[str, list[str]]:
-    """Write stubs for these files, and return the pillar roots with the stubs' root first."""
-    # The guard would hide the files to replace. They are known to render, so it is not needed.
+    """Write a stub for each of these pillar files, and return ``pillar_roots`` that prefer them.
+
+    A stub has the same relative path as the original, and renders the JSON text that it finds in
+    the master option ``DECLARATIONS_OPTION``.
+    """
+    # The pillar guard, an extra root that filters out broken pillar files, would hide the files to
+    # replace. They are known to render, so it is not needed.
     pillar_roots = remove_guard(opts["pillar_roots"])
     stubs = []
     for saltenv, roots in pillar_roots.items():

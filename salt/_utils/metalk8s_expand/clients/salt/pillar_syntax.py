@@ -23,7 +23,10 @@ _MARKDOWN_FENCE = re.compile(r"\s*(```|~~~)[\w ]*\r?$")
 
 
 def find_file_problems(path: Path) -> list[str]:
-    """Return the mistakes in a file, many of which are invisible in an editor."""
+    """Return a message for each encoding, whitespace or YAML syntax mistake in a pillar file.
+
+    Many of these mistakes, such as a no-break space, are invisible in an editor.
+    """
     try:
         data = path.read_bytes()
     except OSError as error:

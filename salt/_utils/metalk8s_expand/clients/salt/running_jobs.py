@@ -37,14 +37,17 @@ class RunnerProcess:
     job: str = ""
 
     def runs_job(self, job: str) -> bool:
-        """Return whether this process runs the job, according to its job file or its title."""
+        """Return whether this process runs the Salt job with this ID.
+
+        The ID is taken from the job's file in Salt's ``proc`` directory, or from the process title.
+        """
         return self.job == job or any(f"jid={job})" in word for word in self.command)
 
 
 def list_runners(opts: Mapping[str, Any], proc: str = "/proc") -> list[RunnerProcess]:
-    """Return the running runners, except for this process and its ancestors.
+    """Return the processes that are executing a Salt runner, except this one and its ancestors.
 
-    A job may have several processes with the same title. Only the lowest PID is returned.
+    If a job has several processes, only the one with the lowest PID is returned.
     """
     runners_by_pid: dict[int, RunnerProcess] = {}
     for runner in (*_scan_command_lines(proc), *_scan_job_files(opts)):
@@ -86,6 +89,7 @@ def _list_own_pids() -> set[int]:
 
 
 def _scan_job_files(opts: Mapping[str, Any]) -> Iterator[RunnerProcess]:
+    """Yield the runner jobs that Salt records as running in its ``proc`` cache directory."""
     import salt.utils.master
 
     for job in salt.utils.master.get_running_jobs(dict(opts)):
@@ -101,11 +105,12 @@ def _scan_job_files(opts: Mapping[str, Any]) -> Iterator[RunnerProcess]:
 
 
 def _is_pid_reused(pid: int, function: str, jid: str, job_file: Path) -> bool:
-    """Return whether the PID in a job file now belongs to an unrelated process.
+    """Return whether the PID that Salt recorded for a running job belongs to another process.
 
-    PIDs start over in a new container, and Salt only checks that the PID belongs to some Salt
-    process. The PID counts as reused if the process started after the file was written and
-    its title has neither the job ID nor the function.
+    ``job_file`` is Salt's record of the job, which may outlive the job's process. PIDs start over
+    in a new container, and Salt only checks that the PID belongs to some Salt process. The PID
+    counts as reused if the process started after the file was written and its command line has
+    neither the job ID nor the function.
     """
     import psutil
 
@@ -131,7 +136,7 @@ def _flatten_arguments(value: object) -> Iterator[str]:
 
 
 def _scan_command_lines(proc: str) -> Iterator[RunnerProcess]:
-    """Yield the runners among the processes of our PID namespace.
+    """Yield the runner processes in our PID namespace, recognized by their command lines.
 
     Processes in a container on this host belong to another master. psutil does not expose
     namespaces, so this reads /proc directly.
@@ -150,6 +155,7 @@ def _scan_command_lines(proc: str) -> Iterator[RunnerProcess]:
 
 
 def _parse_command_line(command_line: str, pid: int) -> RunnerProcess | None:
+    """Parse the command line of ``salt-run`` or of a job that the master forked, or return None."""
     words = command_line.split()
     if words and os.path.basename(words[0]).startswith("python"):
         # Skip the interpreter and its options.

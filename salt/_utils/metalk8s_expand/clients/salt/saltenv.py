@@ -1,7 +1,11 @@
-"""The saltenv and SLS names that MetalK8s and this project share, and a saltenv's host checks.
+"""The names of saltenvs and SLS that this project uses, and a saltenv's requirements for hosts.
+
+Nodes are deployed either by MetalK8s's states or, on a master without MetalK8s, by this project's
+own (the standalone deployment). Both use saltenvs named ``metalk8s-VERSION``.
 
 MetalK8s's deployment stops if a host has a conflicting package or service, or if a required port is
-in use. Those lists are in the saltenv, and the preflight checks hosts against the same ones.
+in use. It takes these lists from a file in the saltenv. Our preflight checks read the same file, to
+find such problems before a deployment starts.
 """
 
 from __future__ import annotations
@@ -14,7 +18,8 @@ from typing import Any
 # Takes an SLS name and a saltenv, and returns whether the file server has that SLS.
 SlsLookup = Callable[[str, str], bool]
 
-# The SLS that points a node's local proxy at all API servers: ours, and MetalK8s's.
+# The SLS that configures a node's local load balancer with the addresses of all API servers. The
+# first is the standalone deployment's, the second is MetalK8s's.
 APISERVER_PROXY = "metalk8s.roles.node.apiserver_proxy"
 METALK8S_PROXY = "metalk8s.kubernetes.apiserver-proxy"
 # Deploys a node.
@@ -25,14 +30,16 @@ RENEWAL = "metalk8s.orchestrate.renew_certificates"
 METALK8S_RENEWAL = "metalk8s.orchestrate.certs.renew"
 # Prepares hosts before they join the cluster. MetalK8s has no equivalent.
 PREPARATION = "metalk8s.orchestrate.prepare_node"
-# These MetalK8s SLS update objects that list nodes. Older versions lack the second.
+# These MetalK8s SLS update Kubernetes objects that contain lists of nodes, and so go stale when
+# nodes are added or removed. Older versions of MetalK8s lack the second.
 CONTROL_PLANE_INGRESS = "metalk8s.addons.nginx-ingress-control-plane.deployed"
 PROBLEM_DETECTOR_PEERS = "metalk8s.addons.node-problem-detector.deployed.wp-monitor"
 # These MetalK8s orchestrations restart the API servers, so we only suggest them in a report.
 CHANGE_INGRESS_ADDRESS = "metalk8s.orchestrate.update-control-plane-ingress-ip"
 API_SERVERS = "metalk8s.orchestrate.apiserver"
 PREFIX = "metalk8s-"
-# The file with the host checks, relative to the root of the saltenv.
+# The file that lists conflicting packages, conflicting services and required ports, relative to the
+# root of the saltenv.
 LISTS_FILE = "metalk8s/defaults.yaml"
 # In that file, this role applies to every node.
 EVERY_NODE = "node"
@@ -46,17 +53,19 @@ def format_saltenv(version: str) -> str:
 
 
 def uses_metalk8s(has: SlsLookup, name: str) -> bool:
-    """Return whether a saltenv deploys with MetalK8s's states rather than our standalone ones.
+    """Return whether the saltenv ``name`` contains MetalK8s's states for deploying a node.
 
-    Both have ``ORCHESTRATION``, but only the standalone states have ``RENEWAL``.
-    ``ClusterContext`` caches the result for the duration of a command.
+    The alternative is the states that this project ships for masters without MetalK8s. Both have
+    the ``deploy_node`` orchestration, but only ours have ``renew_certificates``. ``has(sls,
+    saltenv)`` returns whether an SLS exists. ``ClusterContext`` caches the result for the duration
+    of a command.
     """
     return has(ORCHESTRATION, name) and not has(RENEWAL, name)
 
 
 @dataclass(frozen=True)
 class ListedPort:
-    """A TCP port on which only certain processes may listen."""
+    """A TCP port that a node needs, and the processes that may already be listening on it."""
 
     # An IP address, one of ``NODE_ADDRESS_PLACEHOLDERS``, or empty for all addresses.
     address: str
@@ -65,13 +74,17 @@ class ListedPort:
     expected: tuple[str, ...] = ()
 
     def permits(self, process: str) -> bool:
-        """Return whether this process may listen. An unknown process (empty name) may not."""
+        """Return whether a process of this name may listen on the port. False for an empty name."""
         return bool(process) and any(re.match(pattern, process) for pattern in self.expected)
 
 
 @dataclass(frozen=True)
 class SaltenvLists:
-    """A saltenv's host requirements. ``packages`` and ``services`` are None if it has no list."""
+    """What a saltenv requires of a host: no conflicting packages or services, and free ports.
+
+    The values come from the saltenv's ``metalk8s/defaults.yaml``. ``packages`` and ``services`` are
+    None if that file does not list them.
+    """
 
     # The conflicting versions of each package. An empty tuple means all versions.
     packages: Mapping[str, tuple[str, ...]] | None = None
@@ -91,7 +104,11 @@ class SaltenvLists:
 
 
 def parse_lists(document: Any) -> SaltenvLists:
-    """Extract the host checks from the parsed ``LISTS_FILE``, ignoring malformed values."""
+    """Extract conflicting packages and services, and required ports, from MetalK8s's defaults.
+
+    ``document`` is the parsed ``metalk8s/defaults.yaml`` of a saltenv. Malformed values are
+    ignored.
+    """
     values = _as_mapping(document)
     repository = _as_mapping(values.get("repo"))
     networks = _as_mapping(values.get("networks"))
@@ -107,7 +124,11 @@ def parse_lists(document: Any) -> SaltenvLists:
 
 
 def _parse_packages(value: Any) -> dict[str, tuple[str, ...]] | None:
-    """Return versions by package, from a name, a list of names, or a mapping to versions."""
+    """Map each conflicting package to its conflicting versions, where ``()`` means all versions.
+
+    ``value`` is a package name, a list of names, or a mapping from names to versions. For anything
+    else, this returns None.
+    """
     if isinstance(value, Mapping):
         return {str(name): _parse_names(versions) or () for name, versions in value.items()}
     names = _parse_names(value)

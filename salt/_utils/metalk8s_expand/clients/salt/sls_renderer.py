@@ -36,9 +36,10 @@ class SlsRenderer:
     def render(self, sls: str, runner_results: Mapping[str, object]) -> dict[str, Any]:
         """Return the states of an orchestration by ID. Raises DeployError if rendering fails.
 
-        ``runner_results`` maps runner functions to the values that the template receives in
-        place of a real call. The real functions would wait for every minion, and do not know
-        about nodes that are not deployed yet.
+        If the SLS calls ``saltutil.runner`` from Jinja, no runner is executed. The call returns the
+        value that ``runner_results`` has for that runner function, or fails if there is none. The
+        real runners would wait for every minion, and do not know about nodes that are not deployed
+        yet.
         """
         self._runner_results = runner_results
         log.debug("Salt: rendering %s in %s", sls, self._saltenv)
@@ -62,10 +63,10 @@ class SlsRenderer:
 def open_renderer(
     opts: Mapping[str, Any], saltenv: str, pillar: Mapping[str, Any]
 ) -> Iterator[SlsRenderer]:
-    """Compile the master's pillar, merge ``pillar`` into it, and yield a renderer.
+    """Compile the master's pillar, merge ``pillar`` into it, and yield an ``SlsRenderer``.
 
-    Raises UnreachableError if Salt or the pillar fails. That does not imply a problem with any
-    SLS.
+    Raises UnreachableError if Salt cannot be set up or the pillar has errors. Unlike the
+    DeployError from ``SlsRenderer.render``, this does not mean that an SLS is broken.
     """
     import salt.config
     import salt.state

@@ -23,9 +23,10 @@ READ_TIMEOUT_S = 0.02
 
 
 class StateEvents:
-    """Collects the names of orchestration states as they start. Used only to display progress.
+    """Reads Salt's event bus to learn which states of running orchestrations have started.
 
-    Call ``close`` before forking, or the child process would share the connection.
+    This is used only to display progress. Call ``close`` before forking, or the child process would
+    share the connection to the bus.
     """
 
     def __init__(self, opts: Mapping[str, Any]) -> None:
@@ -36,11 +37,15 @@ class StateEvents:
         self._started_states: dict[str, list[str]] = {}
 
     def expect(self, jid: str) -> None:
-        """Start collecting the states of a job that is about to be launched."""
+        """Start recording which states of this orchestration job start. Call it before the job."""
         self._started_states.setdefault(jid, [])
 
     def pop_started(self, jid: str) -> list[str]:
-        """Return the states of a job that have started since the last call. Never raises."""
+        """Return the names of a job's states that have started since the last call.
+
+        Never raises: if the event bus cannot be read, a warning is logged and no more events are
+        read.
+        """
         if self._is_enabled and time.monotonic() - self._last_poll >= POLL_INTERVAL_S:
             self._last_poll = time.monotonic()
             try:
@@ -57,13 +62,13 @@ class StateEvents:
         return names
 
     def forget(self, jid: str) -> None:
-        """Stop collecting the states of a job. The connection closes after the last job."""
+        """Stop recording the states of a job, and disconnect from the bus if no job remains."""
         self._started_states.pop(jid, None)
         if not self._started_states:
             self.close()
 
     def close(self) -> None:
-        """Close the connection. The next poll reopens it."""
+        """Disconnect from the event bus. A later ``pop_started`` connects again."""
         bus, self._bus = self._bus, None
         if bus is not None:
             try:
