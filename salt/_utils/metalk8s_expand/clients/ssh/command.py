@@ -28,8 +28,9 @@ from metalk8s_expand.sanitize import sanitize
 
 log = logging.getLogger(__name__)
 
-# The connect timeout of the first attempt. A host that sends no banner in this time releases its
-# process slot, and its port is probed with a socket instead.
+# The connect timeout of the first attempt. If a host sends no SSH banner in this time, ssh exits so
+# that another host's ssh can start (see ``process``), and we wait for the banner with a plain
+# socket instead.
 RETRY_WINDOW_S = 2.0
 # Other phases of a login can be slow, but sshd sends its banner promptly or not at all. We wait for
 # it for half the timeout, up to this limit, so that an unresponsive host at the end of a long list
@@ -61,11 +62,12 @@ class CommandResult:
 def run(
     target: Target, command: Sequence[str], stdin: str = "", timeout: float = 10.0
 ) -> CommandResult:
-    """Run a command on a host. It must be idempotent: it is retried if the banner arrives late.
+    """Run a command on a host over SSH, and return its exit code and output.
 
-    Takes at most ``timeout`` seconds, plus a few more to diagnose a failure. Raises
-    UnreachableError with a ``cause`` if the connection or the login fails, or if the command
-    times out.
+    The command must be idempotent, because it is retried if sshd is slow to send its banner. The
+    call takes at most ``timeout`` seconds, plus a few more to diagnose a failure. Raises
+    UnreachableError with a ``cause`` if the connection or the login fails, or if the command times
+    out.
     """
     arguments = ["sudo", "-n", "--", *command] if target.sudo else command
     try:
@@ -77,6 +79,7 @@ def run(
 
 
 def _run(target: Target, command: str, stdin: str, timeout: float) -> CommandResult:
+    """Run a shell command over SSH, retry once if sshd is slow, and diagnose any failure."""
     budget = TimeBudget(timeout)
     connect_timeout = min(RETRY_WINDOW_S, timeout)
     result = _attempt(target, command, stdin, budget, connect_timeout)
@@ -118,7 +121,12 @@ def _retry_through_proxy(
     timeout: float,
     banner_is_late: bool,
 ) -> CommandResult:
-    """Retry the command if the proxy may just be slow. Otherwise, raise the diagnosed error."""
+    """Handle a failed SSH attempt on a host that is behind ProxyJump or ProxyCommand.
+
+    ``first`` is the result of that attempt. If it timed out waiting for sshd's banner, the proxy
+    may just be slow, so the command is run again and its result is returned. If it failed for
+    another reason, or the retry fails too, this raises UnreachableError with the diagnosed cause.
+    """
     target = diagnosis.target
     # The proxy setting is not logged: a ProxyCommand may contain credentials.
     log.debug("SSH to %s: tracing the login through its proxy", sanitize(target.name))
@@ -194,17 +202,22 @@ def _diagnose_killed_process(result: ProcessResult, timeout: float) -> SSHFailur
 
 
 def run_script(target: Target, source: str, argument: str, timeout: float) -> CommandResult:
-    """Run Python source code on a host, with ``argument`` as its only argument.
+    """Run Python source code on a host over SSH, with ``argument`` as its only argument.
 
-    Timeouts and errors are the same as for ``run``.
+    The source is passed on standard input, so no file is copied to the host. Timeouts and errors
+    are the same as for ``run``.
     """
     arguments = ["/bin/sh", "-c", build_python_launcher(target.sudo), "sh", argument]
-    # sudo runs only the Python, as in salt-ssh: sudoers may permit nothing else.
+    # As in salt-ssh, only the Python interpreter runs under sudo, not the shell that starts it:
+    # sudoers may permit nothing else.
     return run(replace(target, sudo=False), arguments, stdin=source, timeout=timeout)
 
 
 def format_check_hint(node: str) -> str:
-    """Return a hint to run ``check_ssh`` for a node that may be missing from the pillar."""
+    """Return an error hint that suggests diagnosing SSH access with the ``check_ssh`` command.
+
+    That command needs the node's pillar entry, so the hint also says to add one if it is missing.
+    """
     command = format_command("check_ssh", node)
     return f"declare the node if the pillar lacks it; find out why with: {command}"
 
@@ -212,10 +225,10 @@ def format_check_hint(node: str) -> str:
 def build_no_output_error(
     node: str, what: str, result: CommandResult, hint: str = ""
 ) -> UnreachableError:
-    """Build the error for a script that did not print the expected result.
+    """Build the error for a script that ran on a node over SSH but did not print its result.
 
-    The message starts with ``what``, followed by the exit code and the end of the output. The
-    default hint suggests ``check_ssh``.
+    ``what`` describes the script. The message is "WHAT ended with EXIT_CODE", followed by the end
+    of the output. The default hint suggests the ``check_ssh`` command.
     """
     output = result.stderr.strip() or result.stdout.strip() or "no output"
     return UnreachableError(
@@ -228,9 +241,10 @@ def build_no_output_error(
 
 
 def build_python_launcher(sudo: bool) -> str:
-    """Return a shell command that selects the host's Python and runs it.
+    """Return a shell command that runs a Python script from standard input on a remote host.
 
-    It is a single line without single quotes or "!", so any login shell passes it to sh
+    It uses ``python3``, or RHEL's ``platform-python`` if ``python3`` is missing or too old. The
+    command is a single line without single quotes or "!", so any login shell passes it to sh
     unchanged.
     """
     is_usable = f'python3 -ISc "{PYTHON_VERSION_CHECK}" 2>/dev/null'

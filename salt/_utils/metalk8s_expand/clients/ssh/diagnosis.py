@@ -46,7 +46,11 @@ def describe_proxy(config: Mapping[str, str]) -> str:
 def build_error(
     target: Target, failure: SSHFailure, *other_failures: SSHFailure, output: str = ""
 ) -> UnreachableError:
-    """Build the error for a diagnosed failure, quoting OpenSSH's ``output``."""
+    """Build the UnreachableError for a diagnosed SSH failure, with a hint on how to fix it.
+
+    The message quotes ``output``, which is what OpenSSH printed. Any ``other_failures`` of the same
+    host are listed below it.
+    """
     log.debug("SSH to %s failed: %s", sanitize(target.name), failure.cause)
     message = f"SSH to {target.description}: {failure.message}"
     lines = [line.strip() for line in output.splitlines() if line.strip()]
@@ -81,9 +85,11 @@ class LoginDiagnosis:
     config: dict[str, str] = field(default_factory=dict)
 
     def diagnose_network(self, seconds: float) -> SSHFailure | None:
-        """Return why no SSH banner arrives within ``seconds``.
+        """Connect to the SSH port, and return why sshd sends no banner within ``seconds``.
 
-        Returns None if it does arrive, or if the host is behind a proxy and cannot be probed.
+        Returns None if the banner arrives, or if the host is behind a proxy and cannot be tested
+        this way. Also stores OpenSSH's effective options in ``config``, which the other checks
+        need.
         """
         result = run([*self.target.build_ssh_command(), "-G", "--", self.target.host], self.budget)
         if result.returncode == SSH_ERROR_EXIT_CODE:
@@ -98,7 +104,10 @@ class LoginDiagnosis:
             return probe_port(host, port, family, min(seconds, self.budget.left))
 
     def diagnose_login(self) -> SSHFailure:
-        """Return why a direct login failed even though sshd responds."""
+        """Return why a login without a proxy failed even though sshd responds.
+
+        This checks the host key, then the master's private key file, and finally logs in again.
+        """
         # The configuration is empty if ``ssh -G`` timed out.
         if self.config and (failure := host_keys.find_host_key_problem(self.config, self.budget)):
             return failure
@@ -132,10 +141,11 @@ class LoginDiagnosis:
         return find_private_key_problem(path, self.budget) if path else None
 
     def describe_session(self, returncode: int) -> SSHFailure:
-        """Classify an SSH failure after a test login was accepted.
+        """Explain why an SSH command failed, given that sshd then accepted a test login.
 
-        ``returncode`` is the exit code of ``ssh HOST true``. Zero suggests a lost connection;
-        anything else means that the account cannot run commands.
+        ``returncode`` is the exit code of that test, ``ssh HOST true``. Zero suggests that the
+        original command lost its connection; anything else means that the account cannot run
+        commands.
         """
         if returncode == 0:
             return SSHFailure(

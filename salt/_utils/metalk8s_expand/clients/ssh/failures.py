@@ -56,7 +56,7 @@ HINTS = {
         " service"
     ),
     "command-time-out": "log in by hand and find out what hangs: python3 or sudo",
-    # Only for a login through a proxy that did not reach the host's sshd.
+    # Used only if a login through a proxy did not reach the host's sshd.
     "ssh-failed": (
         "check that the host and the proxy are running: ssh -v -p {port} {user}@{host}; if {host}"
         " needs no proxy, remove it from the master's ssh configuration"

@@ -123,7 +123,11 @@ class Rejection:
 def describe_rejection(
     config: Mapping[str, str], rejection: Rejection, budget: TimeBudget
 ) -> SSHFailure:
-    """Return the failure for a host whose keys cannot be scanned because it is behind a proxy."""
+    """Explain why OpenSSH rejected a host key: it is revoked, has changed, or is unknown.
+
+    This relies on ``rejection``, which comes from OpenSSH's log, because ``ssh-keyscan`` cannot
+    reach a host behind a proxy. ``config`` is the output of ``ssh -G`` for the host.
+    """
     offered = f"{rejection.fingerprint} ({rejection.kind})" if rejection.kind else "another key"
     if rejection.revoked:
         return SSHFailure("host-key-revoked", f"the host offers a revoked key: {offered}")
@@ -181,10 +185,10 @@ def _list_known_hosts_files(config: Mapping[str, str]) -> list[str]:
 def _read_known_keys(
     config: Mapping[str, str], budget: TimeBudget
 ) -> tuple[KeysByType, set[str], bool]:
-    """Return the host's known keys, its revoked keys, and whether the known keys are complete.
+    """Look a host up in known_hosts, and return (trusted keys, revoked keys, is complete).
 
-    They are incomplete if a certificate authority is trusted for the host, or if the lookup
-    timed out.
+    The last value is False if OpenSSH might also accept keys that are not listed: a certificate
+    authority is trusted for the host, or the lookup timed out.
     """
     known: KeysByType = {}
     revoked: set[str] = set()
@@ -219,7 +223,10 @@ def _scan(config: Mapping[str, str], kinds: list[str], budget: TimeBudget) -> Ke
 
 
 def parse_keys(text: str) -> KeysByType:
-    """Return the keys in the output of ``ssh-keyscan`` or a known_hosts file without markers."""
+    """Return the keys by type from the output of ``ssh-keyscan`` or from a known_hosts file.
+
+    Lines that start with ``@revoked`` or ``@cert-authority`` are not supported.
+    """
     offered: KeysByType = {}
     for line in text.splitlines():
         fields = line.split()

@@ -1,8 +1,8 @@
-"""Fetch a host's keys over the same route that a login would take.
+"""Fetch a host's public SSH keys over the same network route that a login would take.
 
-``ssh-keyscan`` ignores OpenSSH's configuration. If that sets a proxy or a source address,
-``ssh`` itself connects instead and saves the key to a temporary file, without offering any
-credentials.
+Normally this uses ``ssh-keyscan``, but that ignores OpenSSH's configuration. If the configuration
+sets a proxy or a source address, ``ssh`` itself connects instead and saves the key to a temporary
+file, without offering any credentials.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ SCAN_OPTIONS = (
 
 @dataclass(frozen=True)
 class Scan:
-    """The unverified keys of a host, ed25519 first, and where they were fetched."""
+    """The unverified SSH host keys that a host offered, ed25519 first, and its address and port."""
 
     host: str
     port: int
@@ -52,9 +52,10 @@ class Scan:
 
 
 def scan(target: Target, timeout: float) -> Scan:
-    """Return the keys that the host offers within ``timeout`` seconds.
+    """Fetch the public SSH host keys that the host offers within ``timeout`` seconds.
 
-    Raises UnreachableError if OpenSSH is missing or rejects its configuration.
+    The result has no keys if the host does not respond. Raises UnreachableError if OpenSSH is
+    missing or rejects its configuration.
     """
     try:
         return _scan(target, TimeBudget(timeout))

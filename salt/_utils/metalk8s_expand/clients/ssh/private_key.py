@@ -1,4 +1,4 @@
-"""Check the master's private SSH key file. None of this needs a connection."""
+"""Check the private key file that the master uses for SSH logins, without contacting any host."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Run child processes with limits on time and output, for one host or for many in parallel.
+"""Run programs such as ``ssh`` with limits on time and output, for one host or many in parallel.
 
-Each host has its own thread, so unresponsive hosts do not delay the others. Processes are limited
-by slots, because each needs several megabytes of memory and a lot of CPU time:
+Each host has its own thread, so unresponsive hosts do not delay the others. The number of processes
+is limited, because each needs several megabytes of memory and a lot of CPU time. Before it starts a
+process, a thread must acquire a slot, which is one unit of a semaphore:
 
 * There are ``max_parallel`` regular slots. A host holds one only while its process is running.
 * If a host sends no SSH banner within two seconds, its process exits. The thread then watches the
@@ -38,7 +39,7 @@ log = logging.getLogger(__name__)
 
 
 class Named(Protocol):
-    """An object whose name identifies its result."""
+    """Any object with a ``name``, which ``run_on_all`` uses as the key for that host's result."""
 
     @property
     def name(self) -> str: ...
@@ -60,7 +61,8 @@ TICK_S = 1.0
 # Called about once a second with the elapsed time. Returns whether the process may continue.
 Tick = Callable[[float], bool]
 
-# Threads for unresponsive hosts. If there are more such hosts, the others have to wait too.
+# How many threads to start beyond ``max_parallel``, so that unresponsive hosts do not occupy them
+# all. If more hosts than this are unresponsive, the healthy ones have to wait too.
 MAX_EXTRA_THREADS = 512
 # A process moves to an overflow slot after this time.
 HANGS_S = 3.0
@@ -85,10 +87,11 @@ def run_program(
     timeout: float = 10.0,
     tick: Tick = lambda elapsed: True,
 ) -> ProcessResult:
-    """Run a program to completion.
+    """Run a program on the master, and return its exit code and output.
 
-    The program is killed after ``timeout`` seconds, if it prints too much, or if ``tick``
-    returns False. Raises FileNotFoundError if it does not exist.
+    The program is killed after ``timeout`` seconds, if it prints too much, or if ``tick`` returns
+    False; the exit code is then None. ``tick`` is called about once a second with the elapsed time.
+    Raises FileNotFoundError if the program does not exist.
     """
     if which(arguments[0]) is None:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])
@@ -208,14 +211,18 @@ def run_on_all(
 
 
 class TimeBudget:
-    """The seconds that remain for one host. Time spent waiting for a slot does not count."""
+    """A timeout that all SSH operations on one host share; ``left`` is the remaining seconds.
+
+    Only the time inside ``spent`` blocks counts, so a host loses none while it waits for the
+    ``ssh`` processes of other hosts to finish.
+    """
 
     def __init__(self, seconds: float) -> None:
         self.left = seconds
 
     @contextmanager
     def spent(self) -> Iterator[None]:
-        """Charge the duration of this block to the budget."""
+        """Subtract the time that this block takes from the remaining seconds."""
         started = time.monotonic()
         try:
             yield
@@ -223,19 +230,26 @@ class TimeBudget:
             self.left = max(0.0, self.left - (time.monotonic() - started))
 
     def at_least(self, seconds: float) -> None:
-        """Extend the budget to ``seconds``, so that a host that timed out can be diagnosed."""
+        """Ensure that at least ``seconds`` remain, to allow time for diagnosing a timeout."""
         self.left = max(self.left, seconds)
 
 
 def run(arguments: Sequence[str], budget: TimeBudget, stdin: str = "") -> ProcessResult:
-    """Run a program within a host's time budget. Inside ``run_on_all``, wait for a slot first."""
+    """Run a program with the time left in ``budget`` as its timeout, and deduct the time it takes.
+
+    Inside ``run_on_all``, this first waits until the limit on concurrent processes allows another.
+    """
     slots = _current_slots.get() or _Slots(1)
     with slots.acquire() as tick, budget.spent():
         return run_program(arguments, stdin, budget.left, tick)
 
 
 class _Slots:
-    """Limits the number of concurrent processes, with separate slots for those that hang."""
+    """Limits the number of concurrent processes with two semaphores of ``max_parallel`` each.
+
+    A process starts under the regular semaphore. After ``HANGS_S`` seconds, it moves to the
+    overflow semaphore if that has room, so that hanging hosts do not hold up the healthy ones.
+    """
 
     def __init__(self, max_parallel: int) -> None:
         self._regular = Semaphore(max_parallel)
@@ -244,10 +258,11 @@ class _Slots:
 
     @contextmanager
     def acquire(self) -> Iterator[Tick]:
-        """Wait for a slot, and hold it for the duration of the block.
+        """Wait until another process may start, and count it as running during this block.
 
-        The block must call the yielded function about once a second, so that a hanging process
-        can move to an overflow slot.
+        The block must call the yielded function about once a second with the elapsed time, so that
+        a hanging process can move to the overflow semaphore. That function returns False after
+        ``close``, which means that the process must be killed.
         """
         held = self._regular
 

@@ -1,11 +1,11 @@
-"""Diagnose a failed login through ProxyJump or ProxyCommand.
+"""Diagnose a failed SSH login through ProxyJump or ProxyCommand.
 
-The master cannot probe a port or scan host keys behind a proxy, so OpenSSH's debug log shows how
-far the login got. That log goes to its own file: a jump host's ssh prints the same messages about
-its own login on standard error.
+The master cannot probe a port or scan host keys behind a proxy, so we read OpenSSH's debug log to
+see how far the login got. That log is written to a separate file, because a jump host's ssh prints
+the same messages about its own login on standard error.
 
-The cause is ``ssh-failed`` only if the target's sshd was not reached. A removal takes every other
-cause as proof that the host is running.
+The cause is ``ssh-failed`` only if the target's sshd was not reached. This matters when a node is
+removed: ``remove_node`` takes every other cause from here as proof that the host is running.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ PERMISSION_DENIED = "Permission denied ("
 
 @dataclass(frozen=True)
 class TracedLogin:
-    """The result of one ssh process, and its log without the proxy's output."""
+    """The result of an ``ssh`` process that ran with debug logging, and that debug log.
+
+    ``log`` covers only the login to the target host. The proxy's messages are in ``result.stderr``.
+    """
 
     result: ProcessResult
     log: str
@@ -55,7 +58,10 @@ class TracedLogin:
 
 
 def trace_login(diagnosis: LoginDiagnosis, command: str, stdin: str = "") -> TracedLogin:
-    """Run a command on the target with debug logging, within the host's remaining time."""
+    """Run a command over SSH with OpenSSH's debug logging, and return the result and the log.
+
+    ``diagnosis`` provides the host and the time that is left for it.
+    """
     target = diagnosis.target
     budget = diagnosis.budget
     openssh = target.build_ssh_command("LogLevel=DEBUG", connect_timeout=budget.left)
@@ -66,7 +72,11 @@ def trace_login(diagnosis: LoginDiagnosis, command: str, stdin: str = "") -> Tra
 
 
 def diagnose(diagnosis: LoginDiagnosis, first: ProcessResult, login: TracedLogin) -> SSHFailure:
-    """Return why the login failed. ``first`` is the first attempt, which has no debug log."""
+    """Return why an SSH login through a proxy failed, based on two attempts.
+
+    ``first`` is the original attempt, which has no debug log. ``login`` is the second attempt,
+    which has one.
+    """
     if not login.reached_sshd:
         return _diagnose_first_attempt(diagnosis, first) or _describe_proxy_failure(
             diagnosis, login
@@ -77,7 +87,10 @@ def diagnose(diagnosis: LoginDiagnosis, first: ProcessResult, login: TracedLogin
 def _diagnose_response(
     diagnosis: LoginDiagnosis, first: ProcessResult, login: TracedLogin
 ) -> SSHFailure:
-    """Return the cause that a direct login to this sshd would have."""
+    """Return why a login failed after it got through the proxy and reached the host's sshd.
+
+    The possible causes are the same as for a login without a proxy.
+    """
     if HOST_KEY_REJECTED in login.log:
         return _describe_host_key(diagnosis, login.log)
     if (
@@ -100,9 +113,10 @@ def _diagnose_response(
 
 
 def _diagnose_first_attempt(diagnosis: LoginDiagnosis, first: ProcessResult) -> SSHFailure | None:
-    """Return the cause if the first attempt reached sshd, although the next one did not.
+    """Return why the first login failed if its output shows that it reached sshd, or else None.
 
-    A host may block a client after one failed login, as fail2ban and PerSourcePenalties do.
+    This is for when the second login, with debug logging, did not reach sshd. A host may block a
+    client after one failed login, as fail2ban and PerSourcePenalties do.
     """
     if first.stdout:
         return SSHFailure("connection-lost", "the connection was closed while the command ran")

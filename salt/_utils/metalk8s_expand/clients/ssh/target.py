@@ -21,7 +21,7 @@ SALT_SSH_OPTIONS = (
 
 @dataclass(frozen=True)
 class Target:
-    """The connection settings of a host in the roster."""
+    """The SSH connection settings of one host, as in an entry of a salt-ssh roster."""
 
     name: str
     host: str
@@ -54,7 +54,11 @@ class Target:
         return f"{self.user}@{self.host} port {self.port}"
 
     def build_ssh_command(self, *first: str, connect_timeout: float = 10.0) -> list[str]:
-        """Return the ``ssh`` command line up to the host. Options in ``first`` take precedence."""
+        """Return ``ssh`` and its options; the caller appends the host name and the remote command.
+
+        ``first`` are extra options, such as ``LogLevel=DEBUG``, that take precedence over all
+        others.
+        """
         options = [
             *first,
             *FORCED_OPTIONS,

@@ -18,7 +18,7 @@ Version = tuple[int, ...]
 
 @dataclass(frozen=True)
 class PythonRequirement:
-    """The Python versions that one library in the thin supports."""
+    """The Python versions that one library in salt-ssh's thin archive supports."""
 
     name: str
     version: str
@@ -30,7 +30,7 @@ class PythonRequirement:
 
 
 def find_unsupported_libraries(python: Version) -> list[PythonRequirement]:
-    """Return the libraries in the thin that cannot run on this Python version."""
+    """Return the libraries in salt-ssh's thin archive that cannot run on this Python version."""
     if python[:2] >= sys.version_info[:2]:
         return []
     from packaging.specifiers import SpecifierSet
@@ -44,14 +44,14 @@ def find_unsupported_libraries(python: Version) -> list[PythonRequirement]:
 
 
 def find_minimum_python() -> Version:
-    """Return the oldest Python 3 version that can run the whole thin."""
+    """Return the oldest Python 3 version that all libraries in salt-ssh's thin archive support."""
     minors = range(sys.version_info[1] + 1)
     return next((3, minor) for minor in minors if not find_unsupported_libraries((3, minor, 99)))
 
 
 @cache
 def read_python_requirements() -> tuple[PythonRequirement, ...]:
-    """Return the requirement of each library in the thin that declares one."""
+    """Return the ``Requires-Python`` of each library in salt-ssh's thin archive that has one."""
     from importlib import metadata
 
     import salt.utils.thin
