@@ -1,1 +1,4 @@
-"""Clients for Kubernetes, Salt, SSH and the local host. They contain no cluster policy."""
+"""Clients for Kubernetes, Salt, SSH and the local host.
+
+They only talk to these systems. Other packages decide what to change in the cluster.
+"""

@@ -27,9 +27,10 @@ PARENT_POLL_INTERVAL_S = 0.5
 
 
 class ChildCall(Generic[Result]):
-    """A function call that runs in a forked process.
+    """A function call that runs in a forked process, which starts when this object is created.
 
-    The function must not use connections that the parent process has opened.
+    The function must not use connections that the parent process has opened. Its return value is
+    sent back through a pipe, so it must be picklable.
     """
 
     def __init__(self, function: Callable[[], Result]) -> None:
@@ -42,6 +43,7 @@ class ChildCall(Generic[Result]):
         log.debug("started child process %s", self._pid)
 
     def is_done(self) -> bool:
+        """Return whether the child has finished or died, so that ``result`` will not block."""
         return self._receiver.poll()
 
     def result(self) -> Result:
@@ -61,7 +63,7 @@ class ChildCall(Generic[Result]):
         return outcome
 
     def cancel(self) -> None:
-        """Stop the child if it is still running."""
+        """Kill the child process if it is still running, and discard its result."""
         pid = self._pid
         self._pid = None
         if pid is not None:
@@ -72,6 +74,7 @@ class ChildCall(Generic[Result]):
 
 
 def _run_child(function: Callable[[], object], sender: Connection, parent_pid: int) -> NoReturn:
+    """Call ``function`` in the forked child, send its result or error to the parent, and exit."""
     try:
         # Ctrl-C reaches the whole process group, and the parent decides what it means.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -85,11 +88,13 @@ def _run_child(function: Callable[[], object], sender: Connection, parent_pid: i
             outcome = ExpandError(f"unexpected {type(error).__name__}: {error}", hint=INTERNAL_HINT)
         sender.send(outcome)
     finally:
-        # The child must not run the parent's cleanup, such as the release of its lock.
+        # Exit without unwinding the stack. The child must not run the cleanup code that it
+        # inherited, which would, for example, release a lock that the parent still needs.
         os._exit(0)
 
 
 def _exit_with_parent(parent_pid: int) -> None:
+    """Block until the parent process has died, then exit this child process."""
     while os.getppid() == parent_pid:
         time.sleep(PARENT_POLL_INTERVAL_S)
     os._exit(1)

@@ -1,4 +1,4 @@
-"""Replaceable clocks, and helpers that poll or retry with a timeout."""
+"""Clocks that tests can replace, and helpers that poll or retry with a timeout."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class Wait:
 
 @dataclass(frozen=True)
 class Pending:
-    """Returned by an attempt to signal that it must be repeated."""
+    """Returned by a polled function to say "not yet", so that ``poll`` calls it again."""
 
     # Why the condition is not met yet.
     reasons: Sequence[str]
@@ -123,7 +123,11 @@ def poll(
 def poll_problems(
     wait: Wait, problems: Callable[[], Sequence[str]], clock: Clock
 ) -> Generator[float, None, float]:
-    """Poll ``problems`` until it returns none, and return the elapsed seconds. See ``poll``."""
+    """Poll ``problems`` until it returns an empty list, and return the elapsed seconds.
+
+    ``problems`` returns the reasons why the awaited condition is not met yet. Like ``poll``, this
+    generator yields the seconds to pause between attempts and raises ``wait.error`` on timeout.
+    """
     started = clock.monotonic()
 
     def check() -> float | Pending:
@@ -134,10 +138,11 @@ def poll_problems(
 
 
 def wait_until(wait: Wait, problems: Callable[[], Sequence[str]], clock: Clock) -> float:
-    """Block until ``problems`` returns none, and return the elapsed seconds.
+    """Block until ``problems`` returns an empty list, and return the elapsed seconds.
 
-    ``problems`` must be read-only. A retryable ExpandError counts as a problem. On timeout,
-    raises ``wait.error`` with the most recent problems.
+    ``problems`` returns the reasons why the awaited condition is not met yet, such as "Node w-1 is
+    not Ready", and must not change anything. If it raises a retryable ExpandError, that counts as
+    one such reason. On timeout, raises ``wait.error`` with the most recent reasons.
     """
     return run_polling(poll_problems(wait, problems, clock), clock)
 
@@ -145,16 +150,18 @@ def wait_until(wait: Wait, problems: Callable[[], Sequence[str]], clock: Clock) 
 def poll_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> Result:
     """Block until ``attempt`` returns something other than Pending, and return that value.
 
-    Any exception aborts the wait, so the attempt can safely renew the lock and report progress.
+    Raises ``wait.error`` on timeout. Unlike in ``retry_until``, every exception from ``attempt``
+    ends the wait, even a retryable one. ``attempt`` can therefore also do work whose failure must
+    not be ignored, such as renewing a lock or recording progress.
     """
     return run_polling(poll(wait, attempt, clock), clock)
 
 
 def retry_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> Result:
-    """Like ``poll_until``, but treat a retryable ExpandError as Pending.
+    """Call ``attempt`` until it neither returns Pending nor raises a retryable ExpandError.
 
-    An attempt that makes a change must read the current state first: if a response was lost, the
-    change may already have been applied.
+    Returns its result, or raises ``wait.error`` on timeout. An attempt that makes a change must
+    read the current state first: if a response was lost, the change may already have been applied.
     """
 
     def attempt_once() -> Result | Pending:
@@ -173,9 +180,9 @@ def retry_on_conflict(
 ) -> Result:
     """Retry ``attempt`` after conflicts and connection errors, for up to ``patience`` seconds.
 
-    The attempt must read the current state first: if a response was lost, the change may already
-    have been applied. A permanent error is raised immediately, and the last retryable one on
-    timeout.
+    ``pause`` returns the seconds to sleep between attempts. The attempt must read the current state
+    first: if a response was lost, the change may already have been applied. A permanent error is
+    raised immediately, and the last retryable one on timeout.
     """
 
     def attempt_once() -> Result | Pending:
@@ -191,9 +198,10 @@ def retry_on_conflict(
 
 
 def collect_problems(problems: Callable[[], Sequence[str]]) -> tuple[str, ...]:
-    """Call ``problems`` once.
+    """Call ``problems`` once, and return its messages about why a condition is not met yet.
 
-    A retryable ExpandError, such as from a restarting API server, is returned as a problem.
+    If it raises a retryable ExpandError, for example because the API server is restarting, the
+    error's summary is returned as the only message. Other errors propagate.
     """
     try:
         return tuple(problems())

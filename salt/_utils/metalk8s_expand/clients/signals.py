@@ -1,4 +1,8 @@
-"""Defer SIGINT and SIGTERM until a run is between two steps, and ignore SIGHUP."""
+"""Let a command that adds or removes nodes stop at a safe point after SIGINT or SIGTERM.
+
+The first signal only sets a flag, which the command checks between two of its steps. A second
+signal raises KeyboardInterrupt. SIGHUP is ignored.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +21,10 @@ IGNORED_SIGNALS = (signal.SIGHUP,)
 
 
 class SignalFlag:
-    """Records whether a signal has asked the run to stop.
+    """Records whether SIGINT or SIGTERM has arrived, so that a command can stop at a safe point.
 
-    ``acknowledge`` is called with the signal's name from inside the signal handler.
+    ``acknowledge`` is called with the name of the first signal from inside the signal handler, for
+    example to tell the operator that the command will stop.
     """
 
     def __init__(self, acknowledge: Callable[[str], object] = lambda name: None) -> None:
@@ -61,7 +66,11 @@ class SignalFlag:
 def handle_signals(
     acknowledge: Callable[[str], object] = lambda name: None,
 ) -> Iterator[SignalFlag]:
-    """Install the signal handlers for this block. Does nothing outside the main thread."""
+    """Within this block, record SIGINT and SIGTERM in the yielded flag, and ignore SIGHUP.
+
+    The previous handlers are restored afterwards. Outside the main thread, Python cannot install
+    handlers, so the flag is never set.
+    """
     flag = SignalFlag(acknowledge)
     if threading.current_thread() is not threading.main_thread():
         yield flag
