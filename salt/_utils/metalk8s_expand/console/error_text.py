@@ -23,7 +23,11 @@ from metalk8s_expand.problems import Problem, load_problems
 
 
 def render_error(error: Mapping[str, Any], title: str = "Error") -> list[Block]:
-    """Render an error's message, problems and next steps. Similar problems are listed once."""
+    """Render an error for the terminal: its message, its list of problems, and what to do next.
+
+    ``error`` is an ExpandError in its JSON form. Problems that differ only in node names and
+    numbers are merged into one line.
+    """
     node_prefix = f"node {error['node']}: " if error.get("node") else ""
     headline = build_paragraph(Segment(f"{title}: ", "bad"), node_prefix, get_error_message(error))
     blocks = [Block(headline)]
@@ -40,18 +44,27 @@ def render_error(error: Mapping[str, Any], title: str = "Error") -> list[Block]:
 
 
 def get_error_message(error: Mapping[str, Any]) -> str:
-    """Return an error's message, or its full text if an earlier release stored only that."""
+    """Return the ``message`` of an error in JSON form, or its ``text`` if that is missing.
+
+    Reports that an earlier release stored have only ``text``.
+    """
     return str(error.get("message") or error.get("text"))
 
 
 def list_problems(error: Mapping[str, Any]) -> list[Problem]:
-    """Return an error's problems as records of one line each."""
+    """Return the individual problems that an error in JSON form lists, as ``Problem`` objects.
+
+    Each is one line of text, with its code and node from ``problem_details`` if the error has that.
+    """
     lines = format_problems(error.get("problems") or ())
     return load_problems(lines, error.get("problem_details"))
 
 
 def format_problems(problems: Sequence[InvalidFieldData | str]) -> list[str]:
-    """Format each of an error's problems as one line."""
+    """Format each entry of an error's ``problems`` as one line.
+
+    A string is kept as it is. An invalid field becomes ``PATH: MESSAGE (found VALUE); REMEDY``.
+    """
     lines = []
     for problem in problems:
         if isinstance(problem, Mapping):

@@ -27,7 +27,7 @@ def format_count(count: int, singular: str, plural: str = "") -> str:
 
 
 def format_seconds_range(values: Sequence[float]) -> str:
-    """Format the range of several durations as ``1.2 to 3.4``, or as one number if they agree."""
+    """Format the shortest and longest duration as ``1.2 to 3.4``, or as ``1.2`` if equal."""
     minimum = f"{min(values):.1f}"
     maximum = f"{max(values):.1f}"
     if minimum == maximum:

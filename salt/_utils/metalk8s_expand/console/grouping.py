@@ -44,7 +44,10 @@ class _CauseGroup(Generic[T]):
 
 
 def format_group_label(names: Collection[str], longest: int, noun: str = " nodes") -> str:
-    """Format node names in about ``longest`` characters, followed by their count if above one."""
+    """Format node names as a label such as ``w-[1-20] (20 nodes)``, or ``w-1`` for a single node.
+
+    The names are cut to about ``longest`` characters. ``noun`` is the text that follows the count.
+    """
     label = format_names(list(names), longest)
     if len(names) > 1:
         label += f" ({len(names)}{noun})"
@@ -54,10 +57,11 @@ def format_group_label(names: Collection[str], longest: int, noun: str = " nodes
 def group_rows(
     entries: Collection[T], describe: Callable[[T], tuple[str, Hashable]]
 ) -> list[tuple[str, list[T]]]:
-    """Group entries into table rows. Return (label, entries) pairs.
+    """Group per-node entries so that similar nodes share a table row; return (label, entries).
 
-    ``describe`` returns an entry's node name and a key; entries with equal keys share a row. With
-    at most ``MAX_UNGROUPED`` entries, every node has its own row.
+    There is one such pair for each row, and its label names the row's nodes, such as ``w-[1-20]
+    (20)``. ``describe`` returns an entry's node name and a key; entries with equal keys share a
+    row. With at most ``MAX_UNGROUPED`` entries, every node has its own row.
     """
     one_row_per_node = len(entries) <= MAX_UNGROUPED
     names: dict[Hashable, list[str]] = {}
@@ -74,10 +78,12 @@ def group_rows(
 def group_by_cause(
     entries: Iterable[T], describe: Callable[[T], tuple[str, str]], longest: int = MAX_LABEL_LENGTH
 ) -> list[tuple[str, list[T]]]:
-    """Group entries whose messages differ only in names and numbers. Return (label, entries) pairs.
+    """Group entries whose messages differ only in node names and numbers.
 
-    ``describe`` returns an entry's node name and message. Callers print only the first message of a
-    group, so if the messages are not identical, the label names the first node as an example.
+    ``describe`` returns an entry's node name and message. The result has a (label, entries) pair
+    for each group, where the label names the nodes: ``w-[1-20] (20 nodes)``. Callers print only the
+    first message of a group, so if the messages are not identical, the label ends with "such as
+    w-1".
     """
     groups: dict[str, _CauseGroup[T]] = {}
     for entry in entries:
@@ -98,11 +104,14 @@ def group_by_cause(
 
 
 def group_messages(messages: Iterable[str], known: Collection[str] = ()) -> list[str]:
-    """Merge messages such as ``node w-1: timed out`` that share a cause into one line each.
+    """Merge messages that differ only in node names and numbers into one line each.
 
-    Only a ``Problem`` can be about a node. If its prefix is just the name, without the word "node",
-    that name must be one of the ``known`` ones. A message that resembles no other is returned
-    unchanged.
+    For example, ``node w-1: timed out`` and ``node w-2: timed out`` become ``w-1, w-2 (2 nodes):
+    timed out``. A message that resembles no other is returned unchanged.
+
+    Node names are not parsed from the text: they come from messages that are ``Problem`` objects,
+    which have a ``node`` field. If such a message starts with the bare name (``w-1: timed out``),
+    it is merged with those of other nodes only if that name is in ``known``.
     """
 
     def describe(problem: Problem) -> tuple[str, str]:
@@ -123,7 +132,11 @@ def group_messages(messages: Iterable[str], known: Collection[str] = ()) -> list
 
 
 def build_message_block(listing: MessageList, noun: str, known: Collection[str] = ()) -> Block:
-    """Render messages as a list below their title, merging similar ones."""
+    """Render messages as a bulleted list below their title, merging similar ones.
+
+    ``noun`` is used if the list has to be cut short, as in "and 5 more problems". ``known`` is a
+    list of node names; see ``group_messages``.
+    """
     lines = group_messages(listing.messages, known)
     return build_list_block(build_paragraph(listing.title), lines, noun)
 
@@ -139,7 +152,11 @@ def render_warnings(
 
 
 def _get_node_and_cause(problem: Problem, known: Collection[str]) -> tuple[str, str]:
-    """Return the node and the message of a record, or no node and its whole text."""
+    """Split a message such as ``node w-1: timed out`` into ``("w-1", "timed out")``.
+
+    Returns "" and the whole text if the message does not begin by naming a node, or if it begins
+    with a bare name that is not in ``known``.
+    """
     if not problem.node or not problem.prefix:
         return "", str(problem)
     has_name_only = problem.prefix in (f"{problem.node}: ", f"{problem.node} ")

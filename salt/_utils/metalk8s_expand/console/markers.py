@@ -1,4 +1,4 @@
-"""The kinds of change that a plan lists, with their symbols and styles."""
+"""What ``plan`` can show for a node (add, change, ...), and the symbol and color of each."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ ADDED = "add"
 CHANGED = "change"
 REFUSED = "REFUSED"
 UNCHANGED = "unchanged"
-# The node is not healthy, and the expansion waits until it is.
+# The node needs no change but is not healthy, so ``expand`` only waits until it is.
 WAITING = "wait"
 SYMBOLS = {ADDED: "+", CHANGED: "~", REFUSED: "!", UNCHANGED: " ", WAITING: "?"}
 STYLES: Mapping[str, Style] = {

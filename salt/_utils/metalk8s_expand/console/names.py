@@ -55,7 +55,7 @@ def compress_names(names: Iterable[str]) -> list[str]:
 
 
 def format_names(names: Sequence[str], longest: int = 200) -> str:
-    """Join a few names with commas, or compress many into ranges.
+    """Format names for one line: ``w-1, w-2`` for a few, or ranges such as ``w-[1-20]`` for many.
 
     Ranges that do not fit in ``longest`` characters are replaced with "and N more".
     """
@@ -74,7 +74,7 @@ def format_names(names: Sequence[str], longest: int = 200) -> str:
 
 
 def format_first_names(names: Sequence[str]) -> str:
-    """Join the first few names with commas, and count the rest."""
+    """Join the first few names with commas, and replace the rest with "and N more"."""
     return _join_with_remainder(names[:MAX_FIRST_NAMES], len(names))
 
 

@@ -14,7 +14,8 @@ log = logging.getLogger(__name__)
 
 # The start of each warning to hide, by logger. Salt 3008 leaves these objects open and warns about
 # them at the end of every ``salt-run``: https://github.com/saltstack/salt/issues/70174. Only
-# ``SaltRun.run`` could close them. The last is its event bus connection when the master is down.
+# ``SaltRun.run`` could close them. The last entry is about the event bus connection of
+# ``salt-run``, and appears when the master is down.
 RESOURCE_WARNINGS = {
     "salt.runner": "unclosed Runner ",
     "salt.minion": "unclosed MasterMinion ",
@@ -70,7 +71,7 @@ def _reject_resource_warning(record: logging.LogRecord) -> bool:
 
 
 def uses_default_outputter(opts: Mapping[str, Any]) -> bool:
-    """Return whether the operator wants our text output, having selected no other with --out."""
+    """Return whether to print this extension's text format: ``--out`` selects no other format."""
     return opts.get("output") in (None, "", OUTPUTTER)
 
 
@@ -79,8 +80,9 @@ def build_printable_result(
 ) -> dict[str, Any]:
     """Return the keys to add to a runner's result so that ``salt-run`` prints ``content``.
 
-    The text is stored under ``key``. If our outputter is installed, ``outputter`` selects it and
-    ``styles`` tells it which parts of the text to color; see ``locate_styles``.
+    The plain text is stored under ``key``. If this extension's Salt outputter module is installed,
+    the key ``outputter`` selects it, and ``styles`` tells it which parts of the text to color; see
+    ``locate_styles``.
     """
     # An upgrade may have synced the runner and the library, but not yet the outputter.
     has_outputter = _load_outputter(opts) is not None
@@ -96,7 +98,11 @@ def build_printable_result(
 
 
 def render_with_colors(opts: Mapping[str, Any], content: Sequence[Block], width: int) -> str:
-    """Render ``content`` in the outputter's colors, for printing before the runner returns."""
+    """Render ``content`` as text with ANSI colors, to be printed while a runner is still running.
+
+    The colors come from this extension's Salt outputter, as they do for the runner's final result.
+    The text is plain if colors are disabled or the outputter cannot be loaded.
+    """
     lines = lay_out(content, width)
     # Salt sets ``color`` only after the runner has returned, and looks only at standard output.
     outputter = _load_outputter({**opts, "color": not opts.get("no_color")})

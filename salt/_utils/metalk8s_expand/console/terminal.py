@@ -75,7 +75,7 @@ class TerminalBlock:
             self._current_lines = []
 
     def leave(self) -> None:
-        """Leave the current lines on the terminal as ordinary text."""
+        """Stop updating the block, and leave its lines on the terminal as ordinary text."""
         self._current_lines = []
         for handler in self._log_handlers:
             handler.removeFilter(self._erase_before_log)
@@ -116,7 +116,7 @@ class OperatorTerminal:
         return TerminalBlock(sys.stderr).size.columns
 
     def find_prompt_blocker(self) -> str:
-        """Return why the operator cannot be prompted, or an empty string if they can."""
+        """Return why the operator cannot be prompted, or "" if stdin and stderr are terminals."""
         if not _is_terminal(sys.stdin):
             return "standard input is not a terminal"
         if not _is_terminal(sys.stderr):

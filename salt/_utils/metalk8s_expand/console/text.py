@@ -1,7 +1,8 @@
 """Lay out documents of paragraphs, lists and tables for a terminal.
 
-A renderer describes its output as a list of ``Block``. ``lay_out`` wraps the blocks to the
-terminal's width and shortens long lists, and the outputter turns the styles into colors.
+Each command describes its output as a document, which is a list of ``Block``. ``lay_out`` wraps the
+blocks to the terminal's width and shortens long lists. The extension's Salt outputter then turns
+the styles into colors.
 """
 
 from __future__ import annotations
@@ -64,9 +65,10 @@ Entry = tuple[Paragraph, ...]
 
 @dataclass(frozen=True)
 class Block:
-    """An optional title followed by a table or a list.
+    """One section of terminal output: an optional title, followed by a table or a list.
 
-    Put the most important rows or entries first: a long document loses the last ones.
+    Put the most important rows or entries first: if the output is too long, the last ones are
+    omitted.
     """
 
     title: Paragraph | None = None
@@ -120,10 +122,10 @@ def build_list_block(title: Paragraph | None, items: Iterable[str], noun: str = 
 def lay_out(
     document: Document, width: int = DEFAULT_WIDTH, height: int | None = MAX_HEIGHT
 ) -> list[Line]:
-    """Wrap a document to ``width`` columns and shorten it to ``height`` lines.
+    """Wrap a document to ``width`` columns and shorten it to ``height`` lines, unless that is None.
 
-    To shorten it, the last entries of the longest blocks are replaced with a count. Titles and the
-    first entry of each block always remain, even if they exceed ``height``.
+    To shorten it, the last rows or list entries of the longest blocks are replaced with "and N
+    more". Titles and the first entry of each block always remain, even if they exceed ``height``.
     """
     width = max(width, MIN_WIDTH)
     blocks = [_wrap_block(block, width) for block in document]
@@ -150,7 +152,10 @@ def render_text(
 
 
 def locate_styles(lines: Iterable[Line]) -> list[tuple[int, int, int, str]]:
-    """Return (line number, start column, end column, style) for each styled segment."""
+    """Return (line number, start column, end column, style) for each styled piece of text.
+
+    This lets a runner return plain text, which the Salt outputter can still color.
+    """
     ranges: list[tuple[int, int, int, str]] = []
     for line_number, line in enumerate(lines):
         start = 0
@@ -203,7 +208,10 @@ def _join_blocks(blocks: Iterable[_WrappedBlock], max_block_lines: int | None) -
 
 
 def _shorten_entries(wrapped: _WrappedBlock, max_lines: int) -> list[Line]:
-    """Return the entries that fit in ``max_lines`` lines, at least one, and count the rest."""
+    """Return the lines of as many of a block's rows or list entries as fit in ``max_lines``.
+
+    The first is always included. If any are omitted, a last line says how many.
+    """
     lines: list[Line] = []
     for index, entry in enumerate(wrapped.entries):
         entry_lines = entry
