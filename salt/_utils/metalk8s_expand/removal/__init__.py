@@ -1,1 +1,1 @@
-"""Remove a node from the cluster. ``commands.remove_node`` shows the order of a run."""
+"""Remove a node from the cluster. Start reading at ``remove_node`` in ``commands.py``."""

@@ -1,6 +1,8 @@
-"""Find the blockers of a removal: the reasons to reject it before anything is changed.
+"""Find the blockers of a node's removal: the reasons to reject it before anything is changed.
 
-All blockers are reported together. Their messages are part of the plan's digest.
+They are derived from the node's inventory (what was found about the node in Kubernetes, in etcd, on
+the Salt master and on its host). All blockers are reported together. Their messages are part of the
+plan's digest, the hash that identifies a plan.
 """
 
 from __future__ import annotations
@@ -30,7 +32,10 @@ VOLUME_RESOURCE = "volumes.storage.metalk8s.scality.com"
 
 
 class BlockerCode(StrEnum):
-    """The kinds of blocker, most serious first. The values are part of the JSON output."""
+    """The kinds of reason to refuse a node's removal, most serious first.
+
+    The values are part of the JSON output.
+    """
 
     OTHER_OPERATION = "other-operation"
     QUORUM = "quorum"
@@ -48,7 +53,7 @@ class BlockerCode(StrEnum):
 
 @dataclass(frozen=True)
 class Blocker:
-    """A reason to reject the removal."""
+    """A reason to refuse the removal of a node before anything is changed."""
 
     code: BlockerCode
     message: str
@@ -82,7 +87,7 @@ def find_blockers(
 
 
 def _find_indispensable_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
-    """Yield a blocker if the node runs the Salt master or holds the CA."""
+    """Yield a reason to refuse the removal if the node runs the Salt master or holds the CA."""
     name = inventory.name
     report = inventory.host_report
     has_ca_key = report is not None and report.has_ca_key
@@ -105,6 +110,7 @@ def find_guard_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
 
 
 def _find_etcd_problems(inventory: NodeInventory) -> list[str]:
+    """Return the reasons why etcd's current state makes it unsafe to remove the node."""
     if inventory.member:
         return quorum.find_remove_problems(inventory.members, inventory.member.id)
     # While an alarm is active, etcd accepts none of the removal's writes.
@@ -121,10 +127,11 @@ def _find_etcd_problems(inventory: NodeInventory) -> list[str]:
 
 
 def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Blocker]:
-    """Yield a blocker unless the node's host can be reset or is certainly off.
+    """Yield a reason to refuse the removal unless the host can be wiped or is known to be off.
 
-    The advice depends on the state of the host, not on ``force``. That way it never sends the
-    operator back and forth between running with and without ``force``.
+    ``force`` is the operator's statement that the host is permanently off. It is refused if there
+    is evidence to the contrary. The advice in the message depends on the state of the host, not on
+    ``force``, so it never sends the operator back and forth between running with and without it.
     """
     host = inventory.host
     # Exit code 4 tells programs that the host was needed and could not be reached.
@@ -161,7 +168,7 @@ def _describe_failed_login(inventory: NodeInventory) -> str:
         f"a machine answers at its address, and may be its host: {inventory.host.failure}."
         f" {_suggest_how_to_reach(inventory)}; or switch it off, and then use force=True"
     )
-    # The operator has to delete the address from every source that discovery reads.
+    # The operator has to delete the address from every place where a removal looks it up.
     actions = []
     if inventory.declared:
         actions.append("delete the node from the declaration")
@@ -177,7 +184,7 @@ def _describe_failed_login(inventory: NodeInventory) -> str:
 
 
 def _describe_host_problem(inventory: NodeInventory) -> str:
-    """Explain why the machine at the node's address cannot be reset as this node."""
+    """Explain why the machine at the node's address cannot be reached or confirmed as this node."""
     if inventory.host.report is None:
         reasons = (inventory.host_mismatch, inventory.host.failure)
         return "; ".join(reason for reason in reasons if reason)
@@ -186,7 +193,7 @@ def _describe_host_problem(inventory: NodeInventory) -> str:
 
 
 def _suggest_how_to_reach(inventory: NodeInventory) -> str:
-    """Tell the operator how to let the removal reach and identify the node's host."""
+    """Return advice on what to fix so that the removal can log in to the right host over SSH."""
     report = inventory.host_report
     if report is not None and report.names:
         return "If you have changed the machine ID, restart the kubelet"
@@ -209,11 +216,11 @@ def _suggest_how_to_reach(inventory: NodeInventory) -> str:
 def _find_pod_blockers(
     inventory: NodeInventory, force: bool, allowed: AllowedLosses
 ) -> Iterator[Blocker]:
-    """Yield a blocker for each Pod that the drain may not evict without the operator's consent."""
+    """Yield a reason to refuse the removal for each Pod or data loss that ``allowed`` forbids."""
     if not inventory.node or inventory.is_blank:
         return
-    # force skips the drain. But it is rejected for a host that responds, so in that case report
-    # what a retry without it will run into.
+    # With ``force`` there is no drain, so the Pods do not matter. But ``force`` is rejected if the
+    # host responds over SSH. In that case, report the Pods that would block a retry without it.
     if force and inventory.host_report is None:
         return
     for obstacle in find_obstacles(inventory.pods, allowed, inventory.local_claims):
@@ -221,8 +228,9 @@ def _find_pod_blockers(
 
 
 def _find_volume_blockers(inventory: NodeInventory, allowed: AllowedLosses) -> Iterator[Blocker]:
-    """Yield blockers for storage that would become unavailable without the node."""
-    # An operator Volume and its PersistentVolume share a name, and volumes=True covers both.
+    """Yield reasons to refuse the removal because volumes would be unavailable without the node."""
+    # A Volume of MetalK8s's storage operator has the same name as its PersistentVolume, and
+    # ``volumes=True`` covers both.
     pinned = [volume for volume in inventory.pinned_volumes if volume.name not in inventory.volumes]
     if pinned and not allowed.delete_local_volumes:
         labels = [f"{volume.name} (claim {'/'.join(volume.claim)})" for volume in pinned]

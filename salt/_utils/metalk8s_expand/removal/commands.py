@@ -1,8 +1,11 @@
 """The ``remove_node`` command. Start reading at the function ``remove_node``.
 
-A removal discovers the node, builds a plan, rejects it if there are blockers, runs the steps and
-writes a report. Each step reads the current state before it changes anything. The cluster's state
-is the only record of progress, so the next run detects the steps that an interrupted run completed.
+A removal inspects the node, builds a plan, and rejects the plan if it has blockers (reasons not to
+remove the node, such as a loss of etcd's quorum). Otherwise it runs the plan's steps and writes a
+report.
+
+Each step reads the current state before it changes anything. Completed steps are not looked up in a
+saved list: after an interruption, the next run detects them from the state of the cluster.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ log = logging.getLogger(__name__)
 # How long to wait for earlier runs' jobs on the node before killing them. A hung job must not
 # prevent the removal.
 JOBS_TIMEOUT_S = 60.0
-# The time limit for the reads that precede the first change.
+# The time limit for inspecting the cluster and the node, before anything is changed.
 PLANNING_TIMEOUT_S = 1800.0
 # The time limit for updating the other nodes after the removal.
 CLEANUP_TIMEOUT_S = 900.0
@@ -58,7 +61,9 @@ def remove_or_preview(
 ) -> Result:
     """Validate the runner's arguments and remove the node, or only show the plan if ``dry_run``.
 
-    With ``confirm``, prompt the operator first, before waiting for the lock.
+    ``wait_s`` is how long to wait for the lock that lets only one run change the cluster at a time.
+    With ``confirm``, the operator is prompted before that wait. For ``options``, see
+    ``parse_options``.
     """
     name, removal_options, lock_wait_s, _ = arguments.parse_all(
         lambda: parse_node_name(node),
@@ -78,10 +83,11 @@ def remove_or_preview(
 
 
 def confirm_removal(ctx: CommandContext, node: str, options: RemovalOptions) -> RemovalPlan:
-    """Show the plan, prompt the operator unless there is nothing to do, and return the plan.
+    """Show the plan for removing a node, prompt the operator to confirm it, and return the plan.
 
-    Raises SettingsError if there is no terminal, the plan's error if it has blockers, and
-    StoppedError if the operator declines.
+    There is no prompt if there is nothing to do. Raises SettingsError if there is no terminal,
+    ``RemovalPlan.rejection`` if the node may not be removed, and StoppedError if the operator
+    declines.
     """
     preview_command = options.format_command(node, dry_run=True)
     ctx.ensure_can_prompt(
@@ -101,10 +107,12 @@ def remove_node(
     wait_s: float = 0.0,
     confirmed_plan: RemovalPlan | None = None,
 ) -> Result:
-    """Remove one node from the cluster, and return the run's report.
+    """Remove one node from the cluster, and save and return the run's report.
 
-    An error before the first change is raised; a later one is recorded in the report. If the
-    current plan differs from ``confirmed_plan``, the removal is rejected with ConflictError.
+    The run holds the cluster-wide lock, for which it waits up to ``wait_s`` seconds. An error
+    before the first change is raised; a later one is recorded in the report. ``confirmed_plan`` is
+    the plan that the operator approved at the prompt. If the current plan differs from it, the
+    removal is rejected with ConflictError.
     """
     settings = ctx.settings()
     command = f"remove_node {node}"
@@ -121,12 +129,13 @@ def remove_node(
         # Plan. Nothing is changed yet.
         with run.interruptible(PLANNING_TIMEOUT_S):
             if run.waited:
-                # The operator may have changed the declaration while we waited for the lock.
+                # The operator may have edited the pillar while we waited for the lock.
                 settings = ctx.settings()
             state_before = read_cluster_state(run.cluster)
         removal = _prepare_removal(run, settings, node, options, confirmed_plan)
         if node in run.busy:
-            # The job keeps changing the node, and perhaps etcd, until it is killed. So plan again.
+            # A Salt job of an earlier run is still running on the node. It keeps changing the node,
+            # and perhaps etcd, until it is killed, so plan again afterward.
             orphaned_jobs.kill_jobs(run, node)
             removal = _prepare_removal(run, settings, node, options, confirmed_plan)
             removal.notes.append(f"the removal stopped a job of an earlier run: {run.busy[node]}")
@@ -171,10 +180,11 @@ def remove_node(
 
 
 def _may_have_etcd_role(ctx: CommandContext, settings: Settings, name: str) -> bool:
+    """Return whether the node may have an etcd member, judging by the pillar and its Node."""
     if name in settings.nodes and settings.nodes[name].is_etcd:
         return True
     node = ctx.cluster.kube.node(name)
-    # Without a Node, only discovery can tell whether the node has left a member behind.
+    # Without a Node, assume so: only a later query to etcd can tell whether a member is left.
     return node is None or roles.format_label_key(roles.ETCD) in get_labels(node)
 
 
@@ -200,7 +210,12 @@ def _prepare_removal(
 
 
 def _run_steps(removal: Removal) -> NodeReport:
-    """Run the steps in order until one fails, record the outcome in the journal, and return it."""
+    """Run the removal's steps in order until one fails, and return the node's result.
+
+    The result is also written to the journal (the ConfigMap that records a run's progress). After a
+    success in which the host was reached, any file in which an earlier run saved the host's address
+    is deleted.
+    """
     name = removal.name
     # run_steps yields so that an expansion can interleave nodes. A removal has only one node.
     for _ in removal.run_steps(name, _select_steps_to_run(removal), removal):

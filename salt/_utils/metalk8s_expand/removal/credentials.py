@@ -1,6 +1,7 @@
-"""The credentials that stay on the host of a node removed with ``force``.
+"""Describe the credentials that stay on the host of a node removed with ``force=True``.
 
-The removal does not contact such a host, so it cannot wipe it.
+With ``force``, the operator states that the host is permanently off. The removal cannot wipe such a
+host, so its certificates and keys stay on its disk.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from metalk8s_expand.certificates import signing_policies
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import roles
 
-# Privileges of a certificate's holder that go beyond the identity of this node.
+# What someone who obtains a certificate can do with it, by certificate name. Only privileges that
+# go beyond identifying as this node are listed.
 CERTIFICATE_PRIVILEGES: Mapping[str, str] = {
     "kubelet-client": "it may register the Node again and read the data for this node",
     "etcd-server": "it may read and write all of etcd",

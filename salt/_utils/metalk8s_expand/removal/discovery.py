@@ -1,4 +1,8 @@
-"""Build a node's inventory by querying the Kubernetes API, etcd, the Salt master and its host."""
+"""Find out everything about a node that is to be removed.
+
+This module queries the Kubernetes API, etcd, the Salt master and the node's host, and changes
+nothing. The result is the node's inventory (``NodeInventory``), from which the removal is planned.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,12 @@ REMOVED_NODE_KEY = "removed"
 def discover_node(
     cluster: ClusterContext, settings: Settings, name: str, clock: Clock
 ) -> NodeInventory:
-    """Return a node's inventory. Raises UnreachableError if the API or etcd does not respond."""
+    """Collect what Kubernetes, etcd, the Salt master and the host know about a node.
+
+    If SSH does not confirm that the machine at the node's address is this node, the call also waits
+    to see whether the kubelet still renews its Lease. Raises UnreachableError if the Kubernetes API
+    or etcd does not respond.
+    """
     kube = cluster.kube
     nodes = kube.nodes()
     node = _find_node(nodes, name)
@@ -98,7 +107,8 @@ def discover_node(
         error = predict_failure(settings.etcd_snapshot, inventory.members)
         if error:
             inventory = replace(inventory, snapshot_problem=f"{error.message}: {error.hint}")
-    # Watching the kubelet takes time, and a host that identifies itself is reset either way.
+    # Waiting for a Lease renewal takes time, so skip it if SSH has confirmed that the machine is
+    # this node. Such a host is wiped whether or not its kubelet is alive.
     if not inventory.is_identified:
         kubelet = KubeletMonitor(kube, name, clock)
         log.debug("the host of %s is not identified: watching its kubelet's Lease", sanitize(name))
@@ -109,7 +119,7 @@ def discover_node(
 
 
 def refresh_control_plane(cluster: ClusterContext, inventory: NodeInventory) -> NodeInventory:
-    """Return a copy of the inventory with up-to-date API servers and etcd members."""
+    """Return a copy of ``inventory`` with the etcd members and other Ready masters read again."""
     name = inventory.name
     etcd = connect_to_remaining_members(cluster, name)
     masters = cluster.kube.nodes(roles.format_label_key(roles.MASTER))
@@ -123,7 +133,8 @@ def connect_to_remaining_members(
     """Return an etcd client whose endpoints exclude the member of the node that is being removed.
 
     That member's responses cannot be trusted once it has left the cluster. If no other Node runs
-    etcd, fall back to the cluster's regular client.
+    etcd, fall back to the cluster's regular client. Return None if no etcd endpoint is known at
+    all.
     """
     if nodes is None:
         nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
@@ -132,7 +143,7 @@ def connect_to_remaining_members(
 
 
 def list_other_masters(nodes: Sequence[NodeObject], name: str) -> tuple[str, ...]:
-    """Return the other Nodes with an API server that are Ready and not being deleted."""
+    """Return the names of the Ready master Nodes, except ``name`` and those being deleted."""
     return tuple(
         get_name(node)
         for node in nodes
@@ -149,7 +160,11 @@ def find_local_claims(
     pods: Iterable[PodObject],
     nodes: Sequence[NodeObject] | None = None,
 ) -> frozenset[Claim]:
-    """Return the claims of these Pods whose data cannot follow them to another node."""
+    """Return the PersistentVolumeClaims of ``pods`` whose data cannot leave the node ``name``.
+
+    Their volumes are local or hostPath volumes, or have a node affinity that matches no other Node.
+    Pods that a drain does not evict are ignored.
+    """
     claims: set[Claim] = set()
     for pod in select_pods_to_evict(pods):
         claims.update(list_claims(pod))
@@ -164,7 +179,11 @@ def find_local_claims(
 def _add_pinned_volumes(
     kube: Kube, inventory: NodeInventory, nodes: Sequence[NodeObject]
 ) -> NodeInventory:
-    """Add the volumes that only this node can serve, including those that no Pod is using."""
+    """Return ``inventory`` with the bound PersistentVolumes that only this node can mount.
+
+    This includes volumes that no Pod is using. If RBAC forbids listing PersistentVolumes, a warning
+    is added instead.
+    """
     try:
         volumes = list_persistent_volumes(kube)
     except UnreachableError as error:
@@ -179,7 +198,11 @@ def _add_pinned_volumes(
 def _add_registry(
     kube: Kube, inventory: NodeInventory, nodes: Sequence[NodeObject]
 ) -> NodeInventory:
-    """Add the node's registry archives, which may still exist after its role label is removed."""
+    """Return ``inventory`` with the node's part in MetalK8s's image registry filled in.
+
+    The node's archives (its NodeSolutionArchive objects) are listed even if it lacks the registry
+    role's label, because they may still exist after the label is removed.
+    """
     label = roles.format_label_key(roles.REGISTRY)
     registry_nodes = [get_name(node) for node in nodes if label in get_labels(node)]
     name = inventory.name
@@ -203,7 +226,7 @@ def _find_node(nodes: Iterable[NodeObject], name: str) -> NodeObject | None:
 
 
 def _find_key_directory(cluster: ClusterContext, name: str) -> str | None:
-    """Return the directory of the master's PKI that contains the minion's key, if any."""
+    """Return the Salt master's key directory that holds this minion's key, or None."""
     key = cluster.keys().public_key(name)
     return key[0] if key else None
 
@@ -211,6 +234,7 @@ def _find_key_directory(cluster: ClusterContext, name: str) -> str | None:
 def _find_pinned(
     volumes: Collection[PersistentVolumeObject], name: str, nodes: Sequence[NodeObject]
 ) -> list[PinnedVolume]:
+    """Return the bound volumes that only the node ``name`` can mount, even if its Node is gone."""
     node = _find_node(nodes, name)
     other_nodes = [other for other in nodes if other is not node]
     return find_pinned(volumes, node or infer_deleted_node(name, volumes), other_nodes)
@@ -221,14 +245,16 @@ def _find_contact(
 ) -> NodeSpec | None:
     """Return the node's address and SSH settings, or None if they are unknown.
 
-    They come from the pillar, else from the Node, else from what an earlier run has saved.
+    They come from the node's entry in the pillar, else from the Node object, else from the file
+    that an earlier run saved on the Salt master when it deleted the Node without wiping the host.
     """
     if name in settings.nodes:
         return settings.nodes[name]
     contact = _parse_contact(node) or _parse_contact(former_hosts.load_manifest(cluster.opts, name))
     if contact is None:
         return None
-    # After a rename or a reinstallation, another declaration has the current SSH settings.
+    # After a rename or a reinstallation, the pillar lists the same host under another node name.
+    # That entry has the current SSH settings.
     for declared in settings.nodes.values():
         if (declared.ssh.host, declared.ssh.port) == (contact.ssh.host, contact.ssh.port):
             return replace(contact, ssh=declared.ssh)
@@ -236,6 +262,7 @@ def _find_contact(
 
 
 def _parse_contact(node: NodeObject | None) -> NodeSpec | None:
+    """Return the address and SSH settings recorded in a Node object, or None if it is unusable."""
     try:
         return infer_spec(node) if node else None
     except SettingsError:
@@ -243,7 +270,11 @@ def _parse_contact(node: NodeObject | None) -> NodeSpec | None:
 
 
 def _was_removed(cluster: ClusterContext, name: str) -> bool:
-    """Return whether an earlier run has removed this node, even if it could not report so."""
+    """Return whether an earlier run has removed this node, or at least started to.
+
+    The evidence is either the journal (the ConfigMap that records a run's progress) or a report
+    that a successful removal has saved on the Salt master.
+    """
     # A run that was killed, or that timed out on a finalizer, may still have deleted the Node.
     record = read_journal(cluster.kube)
     if record and record.unfinished.get(name) == REMOVAL_STARTED:

@@ -27,9 +27,10 @@ ETCD_LOG = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nod
 
 
 def transfer_leadership(removal: Removal) -> str:
-    """Transfer etcd leadership to the most up-to-date other voter, which avoids an election.
+    """If the node's etcd member is the leader, make the most up-to-date other voter the leader.
 
-    Raises QuorumError if no other voter can become the leader.
+    This avoids an election when the member is removed. Return a summary for the report. Raises
+    QuorumError if no other voter can become the leader.
     """
     etcd = removal.connect_to_etcd()
     was_requested = False
@@ -69,7 +70,10 @@ def has_member(removal: Removal) -> bool:
 
 
 def remove_member(removal: Removal) -> str:
-    """Remove the node's etcd member. Raises QuorumError if the others would have no quorum."""
+    """Save an etcd snapshot, remove the node's etcd member, and return a summary for the report.
+
+    Raises QuorumError if the remaining members would have no quorum.
+    """
     if read_member(removal) is None:
         return NOTHING_TO_DO
     save_snapshot(removal)
@@ -109,7 +113,7 @@ def remove_member(removal: Removal) -> str:
 
 
 def read_member(removal: Removal) -> Member | None:
-    """Query etcd for the node's member, retrying on temporary errors."""
+    """Return the node's current etcd member, or None if it has none. Retries temporary errors."""
     wait = _build_wait(
         removal, "an etcd member to respond", CHECK_TIMEOUT_S, code="etcd-unreachable"
     )
@@ -118,7 +122,11 @@ def read_member(removal: Removal) -> Member | None:
 
 
 def ensure_no_member(removal: Removal) -> None:
-    """Raise QuorumError if etcd may still rely on the data that the reset is about to wipe."""
+    """Check that the node's host has no etcd member, so that its etcd data can be wiped.
+
+    A member that was added during the removal and matches no other node counts too, because it may
+    be on this host. Raises QuorumError if such a member is still there after ``CHECK_TIMEOUT_S``.
+    """
     known_ids = {member.id for member in removal.inventory.members}
 
     def attempt() -> bool | Pending:
@@ -142,7 +150,7 @@ def ensure_no_member(removal: Removal) -> None:
 
 
 def save_snapshot(removal: Removal) -> None:
-    """Take the run's etcd snapshot, unless an earlier step has already taken it."""
+    """Save an etcd snapshot as a backup, unless an earlier step of this removal has done so."""
     if removal.snapshot is not None:
         return
     try:

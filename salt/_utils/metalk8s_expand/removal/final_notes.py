@@ -1,4 +1,7 @@
-"""Finish a removal, and tell the operator what remains to be done."""
+"""Update the API proxies after a node's removal, and tell the operator what remains to be done.
+
+An API proxy is the local load balancer through which a node reaches the API servers.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,11 @@ from metalk8s_expand.runs.steps import StepName
 
 
 def build_final_notes(removal: Removal, result: NodeReport) -> list[str]:
-    """Update the API proxies if a master was removed, and return notes for the operator."""
+    """Return the closing notes of a removal's report, and update the API proxies if needed.
+
+    Each node reaches the API servers through a local proxy. If a master was removed, this function
+    takes it out of those proxies, which may restart them.
+    """
     name = removal.name
     plan = removal.plan
     if plan.is_empty:
@@ -61,10 +68,11 @@ def _describe_failed_removal(removal: Removal, result: NodeReport) -> str:
 
 
 def _update_standalone_proxies(removal: Removal) -> list[str]:
-    """Remove the node from the API proxies of standalone nodes. Return notes if any still list it.
+    """Take the removed master out of the API server proxies on nodes deployed without MetalK8s.
 
-    This is best effort, because the proxies skip unhealthy servers. They also list every server
-    that the pillar declares.
+    Return notes if any proxy may still list it. This is best effort, because the proxies skip
+    unhealthy servers. Nothing is updated while the node is still in the pillar, because the proxies
+    list every master that the pillar has.
     """
     cluster = removal.run.cluster
     name = removal.name

@@ -1,4 +1,7 @@
-"""Inspect or reset a node's host by running ``remote/reset_host.py`` in a single SSH call."""
+"""Inspect or reset a node's host by running ``remote/reset_host.py`` in a single SSH call.
+
+To reset a host is to stop the cluster's services on it and wipe their files.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ from metalk8s_expand.sanitize import sanitize, sanitize_json
 
 log = logging.getLogger(__name__)
 
-# The script's modes. This one inspects the host and changes nothing.
+# The modes of ``remote/reset_host.py``. This one inspects the host and changes nothing.
 INSPECT = "look"
 # Stops the API server.
 STOP_API_SERVER = "withdraw"
@@ -57,7 +60,11 @@ NO_RESPONSE_CAUSES = (
 
 
 class InspectionResponse(TypedDict, total=False):
-    """The script's response to an inspection. ``HostReport`` documents the fields."""
+    """The JSON that ``remote/reset_host.py`` prints after inspecting a host.
+
+    ``HostReport`` documents the fields. There, ``authority`` is called ``has_ca_key``, and
+    ``traces`` is called ``cluster_paths``.
+    """
 
     machine_id: str
     names: list[str]
@@ -70,7 +77,7 @@ class InspectionResponse(TypedDict, total=False):
 
 
 class ChangeResponse(TypedDict):
-    """The script's response in the modes that change the host."""
+    """The JSON that ``remote/reset_host.py`` prints after a request to change a host."""
 
     changes: list[str]
     # What the script deliberately left in place.
@@ -105,7 +112,11 @@ def build_target(cluster: ClusterContext, settings: Settings, node: NodeSpec) ->
 def inspect_host(
     cluster: ClusterContext, settings: Settings, node: NodeSpec | None
 ) -> HostInventory:
-    """Inspect a node's host. An SSH failure is part of the result, not an error."""
+    """Find out over SSH which node a host is, and which parts of the cluster are on it.
+
+    An SSH failure, or an unknown address (``node`` is None), is described in the result instead of
+    being raised.
+    """
     if node is None:
         return HostInventory(failure="neither the pillar nor a Node has its address")
     try:
@@ -122,7 +133,7 @@ def inspect_host(
 
 
 def parse_host_report(response: InspectionResponse) -> HostReport:
-    """Convert the script's response to an inspection into a ``HostReport``."""
+    """Convert the JSON from an inspection by ``remote/reset_host.py`` into a ``HostReport``."""
     return HostReport(
         machine_id=response.get("machine_id", ""),
         names=tuple(response.get("names", ())),
@@ -138,9 +149,13 @@ def parse_host_report(response: InspectionResponse) -> HostReport:
 def apply_action(
     cluster: ClusterContext, settings: Settings, node: NodeSpec, mode: str, epoch: int | None
 ) -> tuple[list[str], list[str]]:
-    """Change the host. Return what was changed, and what was deliberately left in place.
+    """Stop the API server on a node's host, or wipe the host, depending on ``mode``.
 
-    Raises ConflictError if the script rejects the request, and DeployError if it partly fails.
+    ``mode`` is ``STOP_API_SERVER`` or ``RESET``. ``epoch`` is the fencing token of this run's lock,
+    with which the host rejects requests from older runs. Return two lists of messages: what was
+    changed, and what was deliberately left in place.
+
+    Raises ConflictError if the host rejects the request, and DeployError if some changes fail.
     """
     try:
         response = cast("ChangeResponse", run_action(cluster, settings, node, mode, epoch))
@@ -171,10 +186,11 @@ def apply_action(
 def run_action(
     cluster: ClusterContext, settings: Settings, node: NodeSpec, mode: str, epoch: int | None = None
 ) -> Mapping[str, object]:
-    """Run the script once, and return its validated and sanitized response.
+    """Run ``remote/reset_host.py`` on a host, and return its validated and sanitized response.
 
-    ``epoch`` is the lock's fencing token, with which the host rejects requests from older runs.
-    Raises UnreachableError if there is no valid response.
+    ``mode`` is ``INSPECT``, ``STOP_API_SERVER`` or ``RESET``. ``epoch`` is the fencing token of
+    this run's lock, with which the host rejects requests from older runs. Raises UnreachableError
+    if there is no valid response.
     """
     script_timeout_s = SCRIPT_TIMEOUTS_S[mode]
     request = {
@@ -222,8 +238,8 @@ def run_action(
 def _read_pod_networks(cluster: ClusterContext, settings: Settings) -> list[str]:
     """Return the cluster's Pod CIDR as a list, which is empty if the CIDR is unknown.
 
-    The script uses it to tell routes to Pods from the host's own routes. On a host with flannel,
-    the script can also read it locally.
+    ``remote/reset_host.py`` uses the CIDR to tell routes to Pods from the host's other routes. On a
+    host with flannel, that script can also read the CIDR locally.
     """
     if settings.pod_cidr:
         return [settings.pod_cidr]

@@ -1,4 +1,9 @@
-"""The inventory of a node to remove: its roles, Node, etcd member, minion key, Pods and host."""
+"""The inventory of a node to remove: everything that was found out about it.
+
+It covers the node's roles, Node object, etcd member, minion key, Pods, volumes and host.
+``discovery.py`` collects it, and the removal is planned from it. A node is "declared" if the pillar
+has an entry for it.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +63,7 @@ class HostInventory:
 
 @dataclass(frozen=True)
 class NodeInventory:
-    """Everything that the cluster, the Salt master and the host know about one node."""
+    """Everything that the cluster, the Salt master and the host know about a node to be removed."""
 
     name: str
     # The node's entry in the pillar.
@@ -67,7 +72,8 @@ class NodeInventory:
     node: NodeObject | None = None
     # All members of the etcd cluster, including this node's.
     members: tuple[Member, ...] = ()
-    # For every other node: its declared address (or ""), followed by those its kubelet reports.
+    # For every other node, by name: its address in the pillar (or ""), followed by the addresses
+    # that its kubelet reports.
     other_addresses: Mapping[str, Sequence[str]] = field(default_factory=dict)
     # The member ID of the etcd leader, or 0 if there is none.
     leader_id: int = 0
@@ -78,25 +84,27 @@ class NodeInventory:
     # The file in which an earlier run saved those settings, if there is one.
     contact_file: str | None = None
     host: HostInventory = field(default_factory=HostInventory)
-    # Whether the kubelet renewed its Lease during discovery. Only checked if the host has not
-    # identified itself as this node.
+    # Whether the kubelet renewed its Lease while this inventory was collected. Only checked if SSH
+    # did not confirm that the host is this node (see ``is_identified``).
     kubelet_is_alive: bool = False
     # The last Lease renewal seen during that check.
     last_renewal: str = ""
     # The Pods that are bound to the node.
     pods: tuple[PodObject, ...] = ()
-    # The claims of those Pods whose volumes are on the node's disks.
+    # The PersistentVolumeClaims of those Pods whose volumes are on the node's disks.
     local_claims: Collection[Claim] = frozenset()
-    # The bound PersistentVolumes that no other node can serve.
+    # The bound PersistentVolumes that no other node can mount.
     pinned_volumes: tuple[PinnedVolume, ...] = ()
     # The names of the MetalK8s storage operator's Volumes on the node's disks.
     volumes: tuple[str, ...] = ()
-    # The names of the node's registry archives, or None if the master may not list them.
+    # The names of the node's NodeSolutionArchives, which belong to MetalK8s's image registry. None
+    # if RBAC forbids listing them.
     archives: tuple[str, ...] | None = ()
     # Whether this is the only Node with the registry role.
     is_last_registry: bool = False
     # The names of the other Ready Nodes that run an API server.
     other_masters: tuple[str, ...] = ()
+    # Whether a ConfigMap lists the labels and taints that this extension has set on the Node.
     has_ownership_record: bool = False
     # Whether an earlier run removed a node with this name.
     was_removed: bool = False
@@ -109,12 +117,16 @@ class NodeInventory:
     host_abandoned: bool = False
     # Why no snapshot can be saved before the node's etcd member is removed.
     snapshot_problem: str | None = None
-    # Warnings from discovery, such as checks that it had to skip.
+    # Warnings from collecting this inventory, such as checks that had to be skipped.
     warnings: tuple[str, ...] = ()
 
     @property
     def exists(self) -> bool:
-        """Whether the node has a Node, an etcd member, a minion key or an ownership record."""
+        """Whether any part of the node is left in the cluster or on the Salt master.
+
+        That is a Node object, an etcd member, a minion key, or the ConfigMap that lists the labels
+        and taints that this extension has set on the Node.
+        """
         return bool(self.node or self.member or self.key_directory or self.has_ownership_record)
 
     @property
@@ -124,7 +136,7 @@ class NodeInventory:
 
     @property
     def roles(self) -> tuple[str, ...]:
-        """The union of the roles from the Node's labels, the declaration and the etcd member."""
+        """All roles of the node, from its Node labels, the pillar and its etcd membership."""
         node_roles = set(roles.parse_roles(get_labels(self.node or {})))
         for spec in (self.declared, self.contact):
             if spec:
@@ -147,7 +159,11 @@ class NodeInventory:
 
     @property
     def addresses(self) -> dict[str, Sequence[str]]:
-        """The addresses of all nodes including this one, in the format of ``other_addresses``."""
+        """The addresses of all nodes including this one, by node name.
+
+        Each list starts with the node's address in the pillar (or ""), followed by the addresses
+        that its kubelet reports.
+        """
         declared = self.declared.address if self.declared else ""
         reported = list_internal_ips(self.node or {})
         if self.contact and not self.declared:
@@ -157,7 +173,8 @@ class NodeInventory:
         for name, addresses in self.other_addresses.items():
             other_declared, *other_reported = addresses
             is_only_declared = not other_reported and name not in member_names
-            # A declaration at this node's address is a rename, which must not hide the member.
+            # A node that exists only in the pillar, at this node's address, is this host under a
+            # new name. Leave it out, or this node's etcd member would seem to belong to it.
             is_rename = is_only_declared and other_declared in reported
             if not is_rename:
                 addresses_by_node[name] = addresses
@@ -173,7 +190,7 @@ class NodeInventory:
 
     @property
     def unclaimed_members(self) -> list[Member]:
-        """The etcd members that match no other node, either by address or by name."""
+        """The etcd members whose address and name match none of the cluster's other nodes."""
         unclaimed = find_unclaimed(self.members, self.other_addresses)
         return [member for member in unclaimed if member.name not in self.other_addresses]
 
@@ -186,7 +203,10 @@ class NodeInventory:
 
     @property
     def host_report(self) -> HostReport | None:
-        """The report of this node's host. None without a report, or if another machine sent it."""
+        """What the SSH inspection found on the node's host.
+
+        None if the inspection failed, or if the machine at the node's address is a different one.
+        """
         return None if self.host_mismatch else self.host.report
 
     @property
@@ -197,7 +217,7 @@ class NodeInventory:
 
     @property
     def is_blank(self) -> bool:
-        """Whether the host reports no cluster services, files or containers.
+        """Whether the host was inspected and has no cluster services, files or containers.
 
         In that case its Pods are gone, even if the API still lists them.
         """
@@ -221,7 +241,11 @@ class NodeInventory:
 
     @property
     def signs_of_life(self) -> list[str]:
-        """The evidence that the node is running, regardless of which machine has its address."""
+        """Phrases that describe why the node is known to be running; empty if nothing shows that.
+
+        They come from the kubelet's Lease and etcd's health, so they do not depend on SSH reaching
+        the right machine.
+        """
         signs = []
         if self.kubelet_is_alive:
             signs.append("its kubelet renews its Lease")
@@ -231,7 +255,7 @@ class NodeInventory:
 
     @property
     def machine_id_conflict(self) -> str | None:
-        """A message if the inspected machine's ID differs from the one the kubelet reports."""
+        """A message if /etc/machine-id on the host differs from the Node's machineID, else None."""
         if self.node is None or self.host.report is None:
             return None
         status = self.node.get("status") or {}
@@ -247,13 +271,13 @@ class NodeInventory:
 
     @property
     def host_mismatch(self) -> str | None:
-        """Why the machine at the node's address is not its host, or None if it may be."""
+        """Why the machine at the node's address cannot be this node, or None if it may be."""
         if self.host.report is None:
             return self._find_mismatch_without_login()
         return self._find_mismatch_in_report(self.host.report)
 
     def _find_mismatch_in_report(self, report: HostReport) -> str | None:
-        """Return how a machine's report contradicts what the cluster knows about this node."""
+        """Return why the machine inspected over SSH cannot be this node, or None if it may be."""
         other_names = [name for name in report.names if name != self.name]
         if other_names:
             return f"the host at its address is {', '.join(other_names)}"
@@ -269,7 +293,10 @@ class NodeInventory:
         return self._find_mismatch_of_unnamed_host(report)
 
     def _find_mismatch_of_unnamed_host(self, report: HostReport) -> str | None:
-        """Return why a machine without a node name cannot be this node's host after a reset."""
+        """Return why a machine with no configured node name cannot be this node, or None.
+
+        A wipe removes the name, so such a machine may be this node's host after an earlier wipe.
+        """
         if self.machine_id_conflict:
             return self.machine_id_conflict
         if report.cluster_paths:
@@ -286,12 +313,13 @@ class NodeInventory:
         return None
 
     def _find_mismatch_without_login(self) -> str | None:
-        """Return why a machine that rejects the login is not this node's host, if that is known."""
+        """Return why a machine that SSH could not inspect cannot be this node, or None."""
         if self.host.has_new_host_key:
             return "the machine at its address has another SSH host key"
         if not self.host.responds or self.contact is None:
             return None
-        # A declaration alone proves nothing, because the operator may have renamed the node.
+        # Only addresses that a kubelet reports count. Another name at this address in the pillar
+        # proves nothing, because the operator may have renamed the node.
         for name, (_declared, *reported) in self.other_addresses.items():
             if self.contact.address in reported:
                 return f"its address now belongs to Node {name}"

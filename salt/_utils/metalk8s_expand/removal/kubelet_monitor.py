@@ -19,7 +19,11 @@ POLL_INTERVAL_S = 1.0
 
 
 class KubeletMonitor:
-    """Watches the Lease of one kubelet, across repeated calls of ``is_dead``."""
+    """Detects a dead kubelet by polling its node Lease for renewals.
+
+    Each call of ``is_dead`` is one poll. The monitor remembers for how long the Lease has not
+    changed.
+    """
 
     def __init__(self, kube: Kube, name: str, clock: Clock) -> None:
         self._kube = kube
@@ -31,7 +35,12 @@ class KubeletMonitor:
         self.last_renewal = ""
 
     def is_dead(self) -> bool:
-        """Read the Lease, and return whether it has gone unrenewed for long enough."""
+        """Poll the kubelet's Lease once, and return whether the kubelet counts as dead.
+
+        It does once repeated calls have seen no renewal for ``RENEWAL_TIMEOUT_S``, or for
+        ``LEASE_DURATION_S`` if the Node is still Ready. A kubelet without a Lease counts as dead
+        immediately, unless its Node is Ready.
+        """
         try:
             renewal = read_renewal(self._kube, self._name)
             node = self._kube.node(self._name)
@@ -48,7 +57,7 @@ class KubeletMonitor:
         self._last_poll = now
         if not renewal and not is_ready:
             return True
-        # Overrule a Ready condition no sooner than the node controller would.
+        # If the Node is still Ready, wait as long as Kubernetes' node controller would.
         timeout = LEASE_DURATION_S if is_ready else RENEWAL_TIMEOUT_S
         return now - self._unchanged_since >= timeout
 

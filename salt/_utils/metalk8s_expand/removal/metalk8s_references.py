@@ -1,8 +1,9 @@
-"""Remove what MetalK8s still records about nodes that no longer exist, or report it.
+"""Update the Kubernetes objects in which MetalK8s still lists removed nodes, or report them.
 
-MetalK8s writes lists of nodes when it deploys one, and has no procedure that shortens them. This
-module compares each list with the existing Nodes and runs MetalK8s's own SLS where they differ. It
-needs no record of the removal, so repeating an interrupted removal completes the cleanup.
+When MetalK8s deploys a node, it adds the node to objects such as the control-plane ingress Service.
+It has no procedure that takes a node out again. This module compares each of these objects with the
+existing Nodes and, where they differ, runs the MetalK8s SLS that rewrites the object. That does not
+depend on knowing which node was removed, so repeating an interrupted removal completes the cleanup.
 """
 
 from __future__ import annotations
@@ -71,7 +72,10 @@ def find_stale_ingress_addresses(kube: Kube, settings: Settings) -> list[str]:
 
 
 def find_stale_peers(kube: Kube, _settings: Settings) -> list[str]:
-    """Return the names in node-problem-detector's peers map that belong to no Node."""
+    """Return the node names in node-problem-detector's ``npd-wp-peers`` that have no Node.
+
+    MetalK8s lists the cluster's nodes in that ConfigMap, one per line.
+    """
     config_map = explain_forbidden(
         "read the peers of node-problem-detector",
         lambda: kube.config_map(PEERS_NAMESPACE, PEERS_CONFIG_MAP),
@@ -125,7 +129,11 @@ def find_ingress_address_warnings(cluster: ClusterContext, node: NodeInventory) 
 
 
 def clean_up(run: RunContext, settings: Settings, node: NodeInventory) -> list[str]:
-    """Update MetalK8s's lists of nodes after a removal. Return notes for the report.
+    """Take removed nodes out of the Kubernetes objects in which MetalK8s lists nodes.
+
+    The objects are those in ``NODE_LISTS``, and each is rewritten by a MetalK8s orchestration.
+    Return notes for the report, including one if API servers still have the node as an etcd
+    endpoint. Nothing is done in a cluster that MetalK8s does not deploy.
 
     No other thread may run during the call, because Salt forks to start an orchestration.
     """
@@ -152,7 +160,10 @@ def _find_released_addresses(node: NodeInventory) -> set[str]:
 def _update_list(
     run: RunContext, settings: Settings, node_list: NodeList, version: str
 ) -> list[str]:
-    """Rewrite one list if it has stale entries, and verify the result. Return notes."""
+    """Run the SLS that rewrites a Kubernetes object, if that object still lists removed nodes.
+
+    Return notes for the report that say whether this worked, or none if it was not needed.
+    """
     kube = run.cluster.kube
     command = _format_command(node_list.sls, version)
     try:
@@ -183,10 +194,10 @@ def _update_list(
 
 
 def _find_upgrade_problems(kube: Kube, version: str) -> list[str]:
-    """Return a problem if an upgrade or downgrade is unfinished.
+    """Return a message if some Nodes are not at ``version``, as in an unfinished upgrade.
 
-    Each SLS deploys its add-on in the version of its saltenv, which would disturb the order of the
-    upgrade.
+    The orchestrations that update MetalK8s's lists of nodes must not run then. Each also deploys an
+    add-on in the version of its saltenv, which would disturb the order of the upgrade or downgrade.
     """
     outdated_nodes = [
         get_name(node)
@@ -225,9 +236,10 @@ def _orchestrate(run: RunContext, sls: str, version: str) -> list[str]:
 def _describe_stale_etcd_endpoints(
     kube: Kube, name: str, addresses: Collection[str], version: str
 ) -> list[str]:
-    """Return a note about API servers that still have the node among their etcd endpoints.
+    """Return a note if API servers still have the removed node in their ``--etcd-servers`` flag.
 
-    Changing the flag restarts every API server, so the operator chooses the time.
+    The flag is not updated here. That would restart every API server, so the operator chooses the
+    time.
     """
     try:
         pods = kube.list_all(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
@@ -261,7 +273,10 @@ def _parse_etcd_hosts(pod: PodObject) -> list[str]:
 
 
 def _read_ingress_addresses(kube: Kube) -> list[str]:
-    """Return the external IPs of the control-plane ingress, the ingress address first."""
+    """Return the external IPs of the control-plane ingress Service; none if it does not exist.
+
+    The first one is the address at which users reach the ingress.
+    """
     service = explain_forbidden(
         "read the control-plane ingress Service", lambda: kube.get(INGRESS_SERVICE)
     )

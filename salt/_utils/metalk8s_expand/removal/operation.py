@@ -20,9 +20,9 @@ NOTHING_TO_DO = "already done"
 
 @dataclass
 class Removal(Operation):
-    """The removal of one node."""
+    """The state of one node's removal while it runs. Every step function receives it."""
 
-    # The node's inventory at the start of the run.
+    # What was known about the node at the start of the run.
     inventory: NodeInventory = field(kw_only=True)
     options: RemovalOptions = field(kw_only=True)
     plan: RemovalPlan = field(kw_only=True)
@@ -36,7 +36,7 @@ class Removal(Operation):
         return self.plan.name
 
     def connect_to_etcd(self) -> Etcd:
-        """Return a client for the etcd members of the other nodes."""
+        """Return an etcd client for the remaining nodes. Raises QuorumError without an endpoint."""
         etcd = discovery.connect_to_remaining_members(self.run.cluster, self.name)
         if etcd is None:
             raise QuorumError(
@@ -45,13 +45,13 @@ class Removal(Operation):
         return etcd
 
     def find_member(self, members: Sequence[Member]) -> Member | None:
-        """Return the member that belongs to the node, if there is one."""
+        """Return the etcd member that belongs to the node being removed, or None."""
         return find_by_node(members, self.name, self.inventory.addresses)
 
     def report_wait(self, step: str, reason: str) -> None:
-        """Report what a step is waiting for, unless that is unchanged.
+        """Show the operator what a step is waiting for, unless the same reason was just shown.
 
-        This also renews the lock, and raises StoppedError if a stop was requested.
+        This also renews the run's lock, and raises StoppedError if a stop was requested.
         """
         self.run.ensure_not_stopped()
         if reason != self._last_progress:

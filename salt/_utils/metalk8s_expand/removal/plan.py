@@ -24,7 +24,10 @@ class StepData(TypedDict):
 
 
 class ToleranceChangeData(TypedDict):
-    """etcd's fault tolerance with and without the node's member: see ``compute_tolerance``."""
+    """How many member failures etcd can survive, before and after the node's member is removed.
+
+    Each value is a result of ``etcd.quorum.compute_tolerance``.
+    """
 
     before: Mapping[str, object]
     after: Mapping[str, object]
@@ -47,10 +50,10 @@ class RemovalPlanData(TypedDict):
 
     node: str
     roles: list[str]
-    # Whether the host is permanently off, and so is not contacted.
+    # Whether the operator has stated that the host is permanently off, so that it is not wiped.
     given_up: bool
     steps: list[StepData]
-    # The message of each blocker.
+    # The message of each blocker (a reason to refuse the removal).
     refused: list[str]
     guard: GuardData | None
     digest: str
@@ -66,13 +69,13 @@ class RemovalPlanData(TypedDict):
 class RemovalOptions:
     """The arguments of ``remove_node`` that control how the node is removed."""
 
-    # The operator confirms that the host is permanently off.
+    # The operator confirms that the host is permanently off, so it is neither drained nor wiped.
     force: bool = False
     allowed: AllowedLosses = field(default_factory=AllowedLosses)
     drain_timeout_s: float = 600.0
 
     def format_command(self, node: str, **overrides: object) -> str:
-        """Return the command line that removes a node with these options.
+        """Return the ``remove_node`` command line that removes ``node`` with these options.
 
         ``overrides`` add or replace arguments. An override of False or 0 omits the argument.
         """
@@ -90,7 +93,7 @@ class RemovalOptions:
 
 @dataclass(frozen=True)
 class RemovalPlan:
-    """The steps that remove a node, or the reasons why it cannot be removed."""
+    """The steps that remove a node, or the reasons why it cannot be removed (its blockers)."""
 
     # The name of the node.
     name: str
@@ -98,9 +101,10 @@ class RemovalPlan:
     # The steps in order. There are none if the removal is blocked or the node is already gone.
     steps: tuple[PlannedStep, ...] = ()
     blockers: tuple[Blocker, ...] = ()
-    # Whether the host is permanently off, so that the run does not contact it.
+    # Whether the operator has stated, with ``force``, that the host is permanently off. The run
+    # then neither drains the node nor wipes its host.
     host_abandoned: bool = False
-    # None if the node is already gone.
+    # Whether etcd and the API keep working without the node. None if the node is already gone.
     guard: GuardData | None = None
     options: RemovalOptions = field(default_factory=RemovalOptions)
     warnings: tuple[str, ...] = ()
@@ -116,19 +120,21 @@ class RemovalPlan:
         return not self.steps and not self.blockers
 
     def format_command(self, **overrides: bool) -> str:
-        """Return the command line of this removal, with some flags set or cleared."""
+        """Return this plan's ``remove_node`` command line, with the given flags set or cleared."""
         return self.options.format_command(self.name, **overrides)
 
     @property
     def shown_by(self) -> str:
-        """The command line that displays this plan."""
+        """The ``remove_node`` command line, with ``dry_run=True``, that displays this plan."""
         return self.format_command(dry_run=True)
 
     @property
     def next_command(self) -> str | None:
-        """The command line that overrides all blockers.
+        """The ``remove_node`` command line that would go ahead although this plan is refused.
 
-        None if there are no blockers, or if one of them cannot be overridden.
+        It has the arguments that override every blocker (reason for the refusal), such as
+        ``delete_emptydir_data=True``. None if there are no blockers, or if one of them cannot be
+        overridden.
         """
         if not self.blockers:
             return None
@@ -141,7 +147,10 @@ class RemovalPlan:
 
     @property
     def rejection(self) -> ExpandError | None:
-        """An error that lists all blockers, if any. The most serious one determines its class."""
+        """The error that lists every reason to refuse the removal, or None if there is none.
+
+        The most serious reason determines the class of the error.
+        """
         if not self.blockers:
             return None
         severity_order = list(BlockerCode)
@@ -153,7 +162,10 @@ class RemovalPlan:
         return error
 
     def differences(self, before: Mapping[str, Any]) -> list[str]:
-        """Return one message for each difference from an earlier result of ``as_dict``."""
+        """Describe how this plan differs from an earlier one, with one message per difference.
+
+        ``before`` is the result of the earlier plan's ``as_dict``.
+        """
         messages = []
         old_roles = ", ".join(before["roles"]) or "none"
         new_roles = ", ".join(self.roles) or "none"
@@ -178,10 +190,10 @@ class RemovalPlan:
 
     @property
     def digest(self) -> str:
-        """The digest that identifies this plan.
+        """A hash of the plan's content, used to detect that a plan has changed since it was shown.
 
-        It omits the reason of the ``retire`` step, which counts what is on the host: containers
-        come and go by themselves.
+        It omits the reason given for the step that wipes the host (``retire``). That text includes
+        the number of containers on the host, which can change at any time.
         """
         steps = []
         for step in self.steps:

@@ -1,4 +1,4 @@
-"""Build the plan of a removal from the node's inventory."""
+"""Build the plan of a removal from the node's inventory (what was found out about the node)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ from metalk8s_expand.sanitize import sanitize
 
 
 def build_removal_plan(inventory: NodeInventory, options: RemovalOptions) -> RemovalPlan:
-    """Return the plan: either the blockers of the removal, or its steps and warnings."""
+    """Plan a node's removal from what is known about the node, without any I/O.
+
+    The plan has either blockers (reasons to refuse the removal), or steps and warnings.
+    """
     blockers = tuple(find_blockers(inventory, options.force, options.allowed))
     inventory = replace(inventory, host_abandoned=options.force and not inventory.is_blank)
     steps: tuple[PlannedStep, ...] = ()

@@ -34,9 +34,9 @@ QUORUM_TIMEOUT_S = 900.0
 def discover_and_plan(
     cluster: ClusterContext, settings: Settings, name: str, options: RemovalOptions, clock: Clock
 ) -> tuple[NodeInventory, RemovalPlan]:
-    """Return the node's inventory and the plan to remove it.
+    """Inspect a node, and return what was found along with the plan to remove the node.
 
-    A failed quorum check is retried, so that a leader election does not block the removal.
+    A failed etcd quorum check is retried, so that a leader election does not block the removal.
     """
     inventory = discovery.discover_node(cluster, settings, name, clock)
     attempts = 0
@@ -73,7 +73,11 @@ def discover_and_plan(
 def preview(
     cluster: ClusterContext, settings: Settings, node: str, options: RemovalOptions, clock: Clock
 ) -> RemovalPlan:
-    """Return the plan with everything that would stop the removal now. Nothing is changed."""
+    """Plan a node's removal for a dry run or a confirmation prompt, without changing anything.
+
+    The plan also reports what would stop the removal if it started now: a running MetalK8s
+    orchestration, or Pods that would hold up the drain.
+    """
     inventory, plan = discover_and_plan(cluster, settings, node, options, clock)
     ignored_jobs = _find_harmless_jobs(cluster, plan, clock)
     operations = running_operations.list_operations(cluster, ignored_jobs)
@@ -88,7 +92,11 @@ def preview(
 
 
 def _find_harmless_jobs(cluster: ClusterContext, plan: RemovalPlan, clock: Clock) -> set[str]:
-    """Return the IDs of this extension's Salt jobs that would not prevent the removal."""
+    """Return the IDs of this extension's Salt jobs that would not prevent the removal.
+
+    The candidates are the jobs of the current or last run, as listed in the journal (the ConfigMap
+    that records a run's progress).
+    """
     kube = cluster.kube
     record = read_journal(kube)
     if record is None:

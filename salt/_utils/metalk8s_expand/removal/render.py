@@ -18,7 +18,11 @@ from metalk8s_expand.runs.reports.cluster_state import format_tolerance
 
 
 def render_removal_plan(plan: RemovalPlanData) -> list[Block]:
-    """Render a plan's blockers, guard result, steps, blocked Pods, warnings and summary."""
+    """Render the plan of a node's removal as blocks of text for the terminal.
+
+    The output shows any reasons why the removal is refused, whether the cluster keeps working
+    without the node, the steps, the Pods that would hold up the drain, the warnings and a summary.
+    """
     digest = plan["digest"][:SHORT_DIGEST_LENGTH]
     blocks = [build_text_block(Segment(f"Removal of {plan['node']}", "title"), f", plan {digest}")]
     if not plan["steps"] and not plan["refused"]:
@@ -52,7 +56,11 @@ def _render_blockers(messages: list[str]) -> Block:
 
 
 def _render_guard(guard: GuardData) -> Block:
-    """Render the guard's result. Its problems are omitted, because they are also blockers."""
+    """Render whether the cluster works without the node, and how etcd's fault tolerance changes.
+
+    The problems that this check found are omitted, because the plan already lists them among the
+    reasons to refuse the removal.
+    """
     result = Segment("agrees", "good") if guard["agrees"] else Segment("refuses", "bad")
     tolerance = guard["etcd"]
     if tolerance:

@@ -20,7 +20,8 @@ CHECK_TIMEOUT_S = 30.0
 def guard_cluster(removal: Removal) -> str:
     """Check that the Kubernetes API and etcd will keep working without the node.
 
-    The check is retried, so a transient failure does not stop the removal.
+    The check is retried, so a transient failure does not stop the removal. Return a summary for the
+    report, or raise QuorumError if the check still fails after ``CHECK_TIMEOUT_S``.
     """
     wait = Wait(
         "the rest of the cluster to work without it",
@@ -41,7 +42,11 @@ def guard_cluster(removal: Removal) -> str:
 
 
 def ensure_safe_to_continue(removal: Removal) -> None:
-    """Raise if the lock is lost, another operation has started, or a dead node has come back."""
+    """Raise an error if it is no longer safe to run the next destructive step of the removal.
+
+    That is the case if this run has lost the cluster-wide lock, if a MetalK8s orchestration such as
+    an upgrade has started, or if the node's kubelet was presumed dead but has renewed its Lease.
+    """
     run = removal.run
     run.lock.check()
     # MetalK8s's user interface and upgrade script do not take our lock.

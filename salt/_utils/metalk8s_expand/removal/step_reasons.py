@@ -1,7 +1,11 @@
 """Decide which steps the removal of a node needs.
 
-Each ``reason_to_*`` function returns the reason that the plan shows, or None if the step is not
-needed. The reasons are part of the plan's digest, so rewording one changes the digest.
+Each ``reason_to_*`` function examines the node's inventory (what was found about the node in
+Kubernetes, in etcd, on the Salt master and on its host). It returns the reason that the plan shows
+for the step, or None if the step is not needed.
+
+The reasons are part of the plan's digest, the hash that identifies a plan. Rewording a reason
+therefore changes the digest.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ from metalk8s_expand.removal.inventory import NodeInventory
 
 
 def reason_to_leave_registry(inventory: NodeInventory) -> str | None:
+    """Return why the node must be taken out of MetalK8s's image registry, or None."""
     if inventory.has_registry_label:
         return "it has the role registry"
     # An interrupted removal may already have removed the label.
@@ -26,6 +31,11 @@ def reason_to_cordon(inventory: NodeInventory) -> str | None:
 
 
 def reason_to_drain(inventory: NodeInventory) -> str | None:
+    """Return why the node must be drained, or None if it cannot be running any Pods.
+
+    That is the case if there is no Node object, if the host is permanently off, or if nothing of
+    the cluster is left on the host.
+    """
     if not inventory.node or inventory.host_abandoned or inventory.is_blank:
         return None
     pods = select_pods_to_evict(inventory.pods)
@@ -40,6 +50,7 @@ def reason_to_transfer_leadership(inventory: NodeInventory) -> str | None:
 
 
 def reason_to_stop_api_server(inventory: NodeInventory) -> str | None:
+    """Return a reason if the node's host is reachable and has an API server, else None."""
     report = inventory.host_report
     if inventory.host_abandoned or report is None or not report.has_api_server:
         return None
@@ -52,6 +63,7 @@ def reason_to_remove_member(inventory: NodeInventory) -> str | None:
 
 
 def reason_to_reset_host(inventory: NodeInventory) -> str | None:
+    """Return a summary of what must be wiped from the host, or None if no wipe is planned."""
     return None if inventory.host_abandoned else inventory.host_contents
 
 

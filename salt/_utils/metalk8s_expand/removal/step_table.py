@@ -1,10 +1,13 @@
-"""The steps of a removal, in order.
+"""The steps of a node's removal, in the order in which they run.
 
 Each component is removed before the ones it depends on. The Node is deleted last: while it exists,
 the removal is known to be unfinished, and no StatefulSet starts a second copy of a Pod.
 
 The cluster can change while a removal runs, so a step may do the work of another: ``reset_host``
 drains the Node again if it was uncordoned, and deletes the minion key before it wipes the host.
+
+The ownership record, which the last step deletes, is the ConfigMap that lists the labels and taints
+that this extension has set on the Node.
 """
 
 from __future__ import annotations

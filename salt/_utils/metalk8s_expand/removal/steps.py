@@ -1,4 +1,4 @@
-"""The removal steps that change the host, the minion key and the Node.
+"""The removal steps that change the node's host, or delete its minion key or its Node object.
 
 Each step reads the current state, checks its preconditions again, and returns a summary of what it
 did for the report. ``step_table.py`` lists these steps along with those from other modules.
@@ -28,7 +28,11 @@ NODE_DELETION_TIMEOUT_S = 20.0
 
 
 def stop_api_server(removal: Removal) -> str:
-    """Stop the node's API server, after checking that its etcd member can be removed next."""
+    """Stop the node's API server, after checking that the cluster keeps working without the node.
+
+    If the node's etcd member is to be removed next, an etcd snapshot is saved first. Return a
+    summary for the report.
+    """
     if removal.plan.has_step(StepName.MEMBER):
         etcd_steps.save_snapshot(removal)
     guard_cluster(removal)
@@ -37,10 +41,11 @@ def stop_api_server(removal: Removal) -> str:
 
 
 def reset_host(removal: Removal) -> str:
-    """Stop the cluster's services on the host and wipe their files.
+    """Stop the cluster's services on the host, wipe their files, and return a summary.
 
-    The minion key is deleted from the master before it is wiped from the host. Otherwise, after an
-    interruption, ``expand`` would take the remaining key for that of a different host.
+    The Node is drained again if it was uncordoned. The minion key is deleted from the Salt master
+    before it is wiped from the host. Otherwise an interruption could leave the key only on the
+    master, and a later ``expand`` would conclude that it belongs to a different host.
     """
     # If the Node was uncordoned after the drain, it may have received Pods again.
     if cordon_node(removal) != NOTHING_TO_DO:
@@ -80,9 +85,11 @@ def has_node(removal: Removal) -> bool:
 
 
 def delete_node(removal: Removal) -> str:
-    """Delete the ownership record and the Node.
+    """Delete the Node object and its ownership record, and wait until the Node is gone.
 
-    The record is deleted first, because no later run would look for it without the Node.
+    The ownership record is the ConfigMap that lists the labels and taints that this extension has
+    set on the Node. It is deleted first, because no later run would look for it without the Node.
+    If the host is permanently off, its address is saved on the Salt master for a later wipe.
     """
     kube = removal.run.cluster.kube
     name = removal.name
@@ -126,7 +133,11 @@ def _wait_for_deletion(removal: Removal, uid: str) -> None:
 
 
 def _change_host(removal: Removal, mode: str) -> str:
-    """Run the reset script on the host while renewing the lock. Return a summary of its changes."""
+    """Run ``remote/reset_host.py`` on the node's host, and return a summary of its changes.
+
+    ``mode`` is ``host_reset.STOP_API_SERVER`` or ``host_reset.RESET``. The run's lock is renewed in
+    the background meanwhile. Anything that the script leaves in place is noted in the report.
+    """
     run = removal.run
     contact = removal.inventory.contact
     assert contact is not None, "steps that change a host are only planned if it has responded"

@@ -54,9 +54,10 @@ def list_pods(kube: Kube, node: str) -> list[PodObject]:
 
 
 def evict(kube: Kube, pod: PodObject, dry_run: bool = False) -> EvictionResult:
-    """Request the eviction of a Pod, provided its UID still matches. A failure is not raised.
+    """Request the eviction of a Pod, and return the API server's response instead of raising.
 
-    A dry run consults disruption budgets and admission webhooks, but changes nothing.
+    The request only applies to the Pod with this UID, not to a replacement with the same name. A
+    dry run consults disruption budgets and admission webhooks, but changes nothing.
     """
     metadata = pod["metadata"]
     name = metadata["name"]
@@ -87,10 +88,12 @@ def evict_all(
     dry_run: bool = False,
     may_continue: Callable[[], bool] = lambda: True,
 ) -> list[EvictionResult]:
-    """Evict Pods in parallel, so that a slow webhook does not delay the others.
+    """Request the eviction of these Pods, and return the results in the same order.
 
+    The requests are sent in parallel, so that a slow webhook for one Pod does not delay the rest.
     ``may_continue`` is called before the first request and while requests are pending. Once it
-    returns False or raises, no further request is sent.
+    returns False or raises, no further request is sent. The result for a Pod whose request has not
+    completed by then is ``UNFINISHED``.
     """
     pool = futures.ThreadPoolExecutor(MAX_PARALLEL_EVICTIONS, thread_name_prefix="evict")
     try:
@@ -127,7 +130,7 @@ def list_attachments(kube: Kube, node: str) -> list[str]:
 
 
 def list_storage_volumes(kube: Kube, node: str) -> list[str]:
-    """Return the names of the storage operator's Volumes on the disks of a Node, sorted.
+    """Return the sorted names of the Volume objects of MetalK8s's storage operator on a Node.
 
     A cluster without the operator has none. Raises UnreachableError if the request fails.
     """
@@ -172,7 +175,7 @@ def get_bound_volumes(kube: Kube, claims: Collection[Claim]) -> dict[Claim, Pers
 
 
 def cordon(kube: Kube, name: str, uid: str, annotations: Mapping[str, str]) -> None:
-    """Cordon the Node with this UID. Raises ConflictError when the Node is gone."""
+    """Cordon and annotate the Node with this UID. Raises ConflictError if the Node is gone."""
     patch = {
         "metadata": {"uid": uid, "annotations": dict(annotations)},
         "spec": {"unschedulable": True},

@@ -46,7 +46,7 @@ class BlockedPod:
     # The Pod as namespace/name.
     pod: str
     cause: Cause
-    # The cause in words, with the API server's message if there is one.
+    # A description of the cause, with the API server's message if there is one.
     detail: str
     # What the operator can do about it.
     hint: str
@@ -64,7 +64,7 @@ class BlockedPod:
 
 
 def explain_rejection(pod: PodObject, status: int | None, message: str) -> BlockedPod:
-    """Explain a failed eviction. ``status`` is None if the API server did not respond.
+    """Explain why a Pod's eviction failed. ``status`` is the HTTP status, or None without one.
 
     The status alone does not identify the cause: a webhook may choose any status, and 500 stands
     for overlapping budgets, an unreachable webhook and an etcd election alike.
@@ -107,7 +107,10 @@ def _classify_rejection(message: str) -> Cause:
 
 
 def explain_termination(pod: PodObject, grace_left_s: float) -> BlockedPod:
-    """Explain why a terminating Pod still exists. ``grace_left_s`` is negative if it is overdue."""
+    """Explain why a terminating Pod still exists, and what the operator can do about it.
+
+    ``grace_left_s`` is the time left in the Pod's grace period, and is negative once that is over.
+    """
     metadata = pod["metadata"]
     # The kubelet sets the grace period to zero once the containers have stopped.
     has_stopped = metadata.get("deletionGracePeriodSeconds") == 0 or has_finished(pod)

@@ -1,4 +1,4 @@
-"""Rules of a drain: which Pods to evict, and which only with the operator's consent.
+"""Decide which Pods a drain evicts, and which of them need the operator's consent first.
 
 The rules are those of ``kubectl drain``. Static Pods stop with their host, and a DaemonSet would
 recreate its Pod, so a drain ignores both. The eviction of a Pod that has no controller, or that
@@ -28,7 +28,10 @@ FINISHED_PHASES = ("Succeeded", "Failed")
 
 @dataclass(frozen=True)
 class AllowedLosses:
-    """The losses that the operator accepts. Each field is an argument of ``remove_node``."""
+    """The kinds of Pod and data loss that the operator accepts when removing a node.
+
+    Each field is an argument of ``remove_node``.
+    """
 
     # Evict Pods that have emptyDir volumes.
     delete_emptydir_data: bool = False
@@ -53,7 +56,7 @@ class Obstacle:
 
 
 def select_pods_to_evict(pods: Iterable[PodObject]) -> list[PodObject]:
-    """Return the Pods that a drain must evict: all but mirror Pods and live DaemonSet Pods."""
+    """Return the Pods that a drain must evict: all but mirror and unfinished DaemonSet Pods."""
     return [pod for pod in pods if _must_be_evicted(pod)]
 
 
@@ -67,9 +70,11 @@ def _must_be_evicted(pod: PodObject) -> bool:
 def find_obstacles(
     pods: Iterable[PodObject], allowed: AllowedLosses, local_claims: Collection[Claim] = ()
 ) -> list[Obstacle]:
-    """Return the reasons why these Pods may not be evicted. Terminating Pods are skipped.
+    """Return one entry for each loss that evicting ``pods`` would cause and ``allowed`` forbids.
 
-    ``local_claims`` are the claims whose volumes are on this node's disks.
+    The possible losses are a Pod without a controller, emptyDir data, and a volume on the node's
+    disks. ``local_claims`` are the PersistentVolumeClaims of such volumes. Pods that are already
+    terminating are skipped.
     """
     obstacles = []
     for pod in select_pods_to_evict(pods):

@@ -63,7 +63,11 @@ class PodsRefusedError(ConflictError):
 
 
 def cordon_node(removal: Removal) -> str:
-    """Cordon the Node and annotate it, so that a later ``expand`` knows it may uncordon it."""
+    """Cordon the Node, and return a summary for the report.
+
+    An annotation records that this extension set the cordon, so that the ``expand`` command may
+    uncordon the Node if it is added again. A Node that is already cordoned is left unchanged.
+    """
     kube = removal.run.cluster.kube
     node = kube.node(removal.name)
     if node is None or is_cordoned(node):
@@ -75,8 +79,10 @@ def cordon_node(removal: Removal) -> str:
 def drain_node(removal: Removal) -> str:
     """Evict the node's Pods, wait until they are gone, and then for their volumes to detach.
 
-    Raises DeadlineError with the remaining Pods and what blocks them, DeployError when waiting is
-    useless, and PodsRefusedError when a Pod has appeared that may not be evicted.
+    Return a summary for the report. Raises DeadlineError on a timeout, with the remaining Pods and
+    what blocks them. Raises DeployError if overlapping disruption budgets make all remaining
+    evictions impossible, and PodsRefusedError if a Pod has appeared whose loss the operator has not
+    accepted.
     """
     drain = _Drain(removal)
     wait = Wait(
@@ -93,7 +99,7 @@ def drain_node(removal: Removal) -> str:
         removal.blocked_pods = drain.blocked
         raise
     removal.notes += drain.describe_remaining_pods()
-    # Without a kubelet nothing unmounts the volumes before the reset does.
+    # If the kubelet could not stop some Pods, their volumes stay mounted until the host is wiped.
     if not drain.abandoned:
         _wait_for_volumes(removal)
     evicted_count = len(drain.selected) - len(drain.abandoned)
@@ -122,7 +128,8 @@ def predict_blocked_pods(
         if prediction:
             slow.append(prediction)
 
-    # The drain does not wait for a dead kubelet, nor beyond the grace period on a broken node.
+    # The drain does not wait for Pods to terminate if the kubelet is dead. If the Node is not
+    # Ready, it only waits until their grace period is over.
     if not slow or not KubeletMonitor(kube, inventory.name, clock).wait_for_renewal():
         return rejected
     if health.find_ready_problems(inventory.node or {}):
@@ -141,11 +148,12 @@ def _predict_termination(pod: PodObject, timeout_s: float, now: float) -> Blocke
 
 
 class _Drain:
-    """The progress of one drain. Pods are tracked by UID, because a replacement may reuse a name.
+    """The state of one node's drain, which ``advance`` moves forward one poll at a time.
 
     Like kubectl, the drain evicts the Pods that it finds after the cordon and ignores replacements
     that tolerate the cordon, which would come back forever. Unlike kubectl, it selects Pods a
-    second time, because the scheduler may have bound one just before it saw the cordon.
+    second time, because the scheduler may have bound one just before it saw the cordon. Pods are
+    tracked by UID, because a replacement may reuse a name.
     """
 
     def __init__(self, removal: Removal) -> None:
@@ -163,20 +171,24 @@ class _Drain:
         self._pods: list[PodObject] = []
         # The Pods to evict, by UID.
         self.selected: dict[str, PodObject] = {}
-        # The UIDs of terminating Pods that the kubelet cannot stop. The reset of the host will.
+        # The UIDs of terminating Pods that the kubelet cannot stop. The drain does not wait for
+        # them; they are killed when the host is wiped.
         self.abandoned: set[str] = set()
         # The selected Pods that were still on the node at the last poll, with the cause.
         self.blocked: list[BlockedPod] = []
 
     def advance(self) -> bool | Pending:
-        """Poll the Pods once and send the evictions that are due. Return True when all are gone."""
+        """List the node's Pods once, and request or retry their evictions as needed.
+
+        Return True when the drain is complete, or ``Pending`` with the reasons why Pods remain.
+        """
         self._removal.run.ensure_not_stopped()
         self._refresh_pods()
         self._abandon_unstoppable_pods()
         while self._selections_left and not self._get_pending_pods():
             self._select_new_pods()
             if self._selections_left and not self._get_pending_pods():
-                # The node is empty. Give a binding that is under way the time to arrive.
+                # The node is empty. Wait briefly, in case the scheduler is binding a Pod right now.
                 self._clock.sleep(POLL_INTERVAL_S)
                 self._refresh_pods()
         pending = self._get_pending_pods()
@@ -201,7 +213,7 @@ class _Drain:
         return Pending(problems)
 
     def describe_remaining_pods(self) -> list[str]:
-        """Return notes about the Pods that the drain leaves to the reset of the host."""
+        """Return notes about the Pods that outlast the drain, and stop when the host is wiped."""
         name = self._removal.name
         notes = []
         if self.abandoned:
@@ -223,7 +235,7 @@ class _Drain:
         self._pods = select_pods_to_evict(list_pods(self._kube, self._removal.name))
 
     def _get_pending_pods(self) -> list[PodObject]:
-        """Return the selected Pods that the drain is still waiting for."""
+        """Return the Pods selected for eviction that the drain is still waiting for."""
         awaited = self.selected.keys() - self.abandoned
         return [pod for pod in self._pods if get_pod_identity(pod) in awaited]
 
@@ -250,7 +262,11 @@ class _Drain:
         self._next_eviction = self._clock.monotonic()
 
     def _abandon_unstoppable_pods(self) -> None:
-        """Stop waiting for Pods whose termination a broken node will never confirm."""
+        """Stop waiting for terminating Pods that the kubelet will never report as stopped.
+
+        These are all terminating Pods if the kubelet is dead, and those well past their grace
+        period if the Node is not Ready.
+        """
         terminating = [pod for pod in self._get_pending_pods() if is_terminating(pod)]
         if not terminating:
             return
@@ -272,6 +288,7 @@ class _Drain:
             self.abandoned.update(get_pod_identity(pod) for pod in overdue)
 
     def _evict_if_due(self, pods: Sequence[PodObject]) -> None:
+        """Request evictions and record any rejections, unless it is too early for a retry."""
         if not pods or self._clock.monotonic() < self._next_eviction:
             return
         results = evict_all(self._kube, pods, may_continue=self._may_evict)
@@ -286,7 +303,10 @@ class _Drain:
                 self._rejections[uid] = blocked
 
     def _may_evict(self) -> bool:
-        """Return whether there is time left. Raise after a stop request or the loss of the lock."""
+        """Return whether the drain's timeout has not expired yet.
+
+        Raises an error if the operator has asked the run to stop, or if the run has lost its lock.
+        """
         self._removal.run.lock.check()
         self._removal.run.ensure_not_stopped()
         return self._clock.monotonic() < self._deadline

@@ -46,7 +46,7 @@ class PersistentVolumeObject(ApiObject, total=False):
 
 @dataclass(frozen=True)
 class PinnedVolume:
-    """A bound PersistentVolume that only one node can serve."""
+    """A bound PersistentVolume whose node affinity matches only one node."""
 
     name: str
     claim_namespace: str
@@ -87,8 +87,9 @@ def find_pinned(
 def infer_deleted_node(name: str, volumes: Iterable[PersistentVolumeObject]) -> NodeObject:
     """Rebuild a minimal object for a deleted Node, to match against the volumes' node affinity.
 
-    Local storage drivers put the node's name in a driver-specific label. The labels are gone,
-    so every affinity key whose values include ``name`` is assumed to have been one.
+    Local storage drivers put the node's name in a driver-specific label, and select that label in a
+    volume's affinity. The Node's labels are gone, so every affinity key whose values include
+    ``name`` is assumed to have been one of its labels.
     """
     labels = {}
     for volume in volumes:

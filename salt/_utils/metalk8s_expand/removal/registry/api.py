@@ -1,4 +1,8 @@
-"""List the archives and agent Pods that MetalK8s's registry operator runs on one node."""
+"""List the objects of MetalK8s's container image registry that belong to one node.
+
+These are the NodeSolutionArchives, one for each image archive that the node stores, and the Pods of
+the agent that manages them.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +17,11 @@ AGENT_APP_NAME = "metalk8s-registry-node-agent"
 
 
 def list_archives(kube: Kube, node: str) -> tuple[str, ...] | None:
-    """Return the sorted names of a node's NodeSolutionArchives, or None without the permission.
+    """Return the sorted names of the image registry's NodeSolutionArchive objects for a node.
 
-    A cluster without the operator has none. The API has one object per archive and registry node,
-    so the request stays small in a large cluster.
+    Return None if RBAC forbids listing them. A cluster without MetalK8s's registry operator has
+    none. The objects of all nodes are fetched, but there is only one per archive and registry node,
+    so the response stays small in a large cluster.
     """
     try:
         archives = kube.list_all(ARCHIVES)
@@ -34,7 +39,7 @@ def list_archives(kube: Kube, node: str) -> tuple[str, ...] | None:
 
 
 def list_agents(kube: Kube, node: str) -> list[str]:
-    """Return the names of the registry agent's Pods on a node."""
+    """Return the names of the ``metalk8s-registry-node-agent`` Pods on a node."""
     pods = list_pods(kube, node)
     return [
         get_name(pod)

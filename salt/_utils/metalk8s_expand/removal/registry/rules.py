@@ -1,4 +1,8 @@
-"""Rules and warnings for removing a node that is part of MetalK8s's registry."""
+"""Rules and warnings for removing a node that is part of MetalK8s's container image registry.
+
+Such a node has "archives": NodeSolutionArchive objects, one for each image archive that it stores.
+Their deletion only completes when the registry's agent Pod on that node removes their finalizers.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +16,16 @@ from metalk8s_expand.sanitize import sanitize
 
 
 def can_agent_run(node: NodeObject | None, host_is_gone: bool) -> bool:
-    """Return whether the registry agent of a node may still release its archives."""
+    """Return whether the image registry's agent Pod can still run on a node.
+
+    That takes a Ready Node whose host is neither off nor wiped. Only a running agent removes the
+    finalizers of the node's NodeSolutionArchives.
+    """
     return node is not None and not host_is_gone and not health.find_ready_problems(node)
 
 
 def format_cleanup_commands(archives: Sequence[str]) -> str:
-    """Return the commands that delete archive objects without their agent."""
+    """Return kubectl commands that delete these NodeSolutionArchives and clear their finalizers."""
     objects = shlex.join(["nodesolutionarchives", *map(sanitize, archives)])
     return (
         f"kubectl delete {objects} --wait=false;"
@@ -26,7 +34,7 @@ def format_cleanup_commands(archives: Sequence[str]) -> str:
 
 
 def describe_orphaned_archives(node: str, archives: Sequence[str]) -> str:
-    """Explain how to delete archives whose agent can no longer remove their finalizers."""
+    """Return advice on deleting NodeSolutionArchives whose finalizers no agent will remove."""
     commands = format_cleanup_commands(archives)
     return (
         f"the registry agent of {node} cannot release its archives, and the registry operator"
@@ -35,7 +43,11 @@ def describe_orphaned_archives(node: str, archives: Sequence[str]) -> str:
 
 
 def find_registry_warnings(inventory: NodeInventory) -> Iterator[str]:
-    """Yield warnings about how the removal affects the registry, and about archives it orphans."""
+    """Yield warnings about how removing the node affects MetalK8s's container image registry.
+
+    There is one if this is the last registry node, and one if the node's NodeSolutionArchives will
+    be left behind because the agent that removes their finalizers cannot run.
+    """
     name = inventory.name
     if inventory.is_last_registry:
         yield (

@@ -1,7 +1,8 @@
-"""Take a node out of MetalK8s's registry while its agent still runs.
+"""Take a node out of MetalK8s's container image registry while its registry agent still runs.
 
-Without the role's label, the registry operator deletes the node's NodeSolutionArchives. Only the
-node's own agent removes their finalizers, so they would stay forever after a drain or a reset.
+When a Node loses the registry role's label, the registry operator deletes the node's archives (its
+NodeSolutionArchive objects). Only the agent Pod on that node removes their finalizers, so they
+would stay forever once the node is drained or wiped.
 """
 
 from __future__ import annotations
@@ -22,7 +23,11 @@ POLL_INTERVAL_S = 2.0
 
 
 def leave_registry(removal: Removal) -> str:
-    """Remove the role's label, and wait until the agent has released the node's archives."""
+    """Remove the Node's registry role label, and wait until its NodeSolutionArchives are gone.
+
+    If the registry's agent cannot run on the node, they stay, and the report gets a note on how to
+    delete them. Return a summary for the report.
+    """
     outcomes = []
     if _remove_label(removal):
         outcomes.append("label removed")
@@ -52,7 +57,7 @@ def _remove_label(removal: Removal) -> bool:
 
 
 def _wait_for_agent(removal: Removal) -> None:
-    """Wait until nothing is left for the agent to do, or until it cannot run."""
+    """Wait until the node's NodeSolutionArchives are gone, or its registry agent cannot run."""
     kube = removal.run.cluster.kube
     name = removal.name
     host_is_gone = removal.plan.host_abandoned or removal.inventory.is_blank
@@ -65,7 +70,8 @@ def _wait_for_agent(removal: Removal) -> None:
             return []
         archives = list_archives(kube, name)
         if archives is None:
-            # The operator deletes the agent once the archives are gone.
+            # RBAC forbids listing the archives, so watch the agent's Pod instead. The registry
+            # operator deletes it once the archives are gone.
             return [f"Pod {pod} still runs" for pod in list_agents(kube, name)]
         return [f"NodeSolutionArchive {archive} still exists" for archive in archives]
 
