@@ -1,12 +1,13 @@
-"""Clear the etcd Pod and data that a failed deployment has left on this host.
+"""Stop the etcd that a failed attempt to add this node has left behind, and move its data aside.
 
-This script is sent over SSH, and runs on Python 3.6 with the standard library only. Its argument
-is the node's peer URL, which no member of the cluster may be using. It prints one line of JSON.
+This script is sent over SSH, and runs on Python 3.6 with the standard library only. Its argument is
+the node's etcd peer URL, which no member of the cluster may be using. It prints one line of JSON.
 """
 
 import sys
 
-# The script must not leave bytecode on the host. The master also imports it, and may cache that.
+# Do not write bytecode on the host. The Salt master also imports this file, and must keep caching
+# its bytecode.
 if __name__ == "__main__":
     sys.dont_write_bytecode = True
 
@@ -29,11 +30,11 @@ COMMAND_TIMEOUT_S = 30.0
 
 
 class ClearError(Exception):
-    """The host cannot be cleared safely."""
+    """The leftover etcd on this host cannot be stopped safely, so its data is not touched."""
 
 
 def is_etcd_running(peer_url: str) -> bool:
-    """Return whether a process has this peer URL on its command line."""
+    """Return whether a process on this host advertises this etcd peer URL on its command line."""
     flag = PEER_URL_FLAG + peer_url
     for path in glob.glob(COMMAND_LINES_GLOB):
         try:
@@ -46,7 +47,10 @@ def is_etcd_running(peer_url: str) -> bool:
 
 
 def remove_manifest(peer_url: str) -> bool:
-    """Remove etcd's static Pod manifest, and return whether there was one."""
+    """Remove etcd's static Pod manifest, and return whether there was one.
+
+    Raises ClearError if the manifest has a different peer URL.
+    """
     if not os.path.exists(MANIFEST):
         return False
     with open(MANIFEST, encoding="utf-8", errors="replace") as stream:
@@ -69,7 +73,10 @@ def wait_for_exit(peer_url: str) -> None:
 
 
 def clear(peer_url: str) -> "list[str]":
-    """Stop etcd and move its data aside. Return the changes."""
+    """Stop this host's etcd Pod, move its data to a backup directory, and restart the kubelet.
+
+    Return a description of each change. Nothing is done if there is neither a manifest nor data.
+    """
     changes = []
     if remove_manifest(peer_url):
         changes.append("removed " + MANIFEST)

@@ -1,14 +1,14 @@
-"""The preflight probe: gather facts about this host and print them as JSON.
+"""Gather facts about this host and print them as JSON, for the checks before it joins a cluster.
 
-The script changes nothing and leaves no files behind. The master pipes it to ``python3 -`` in a
-single SSH call, so it must remain one file, use only the standard library, and run on Python 3.6
+The script changes nothing and leaves no files behind. The Salt master pipes it to ``python3 -`` in
+a single SSH call, so it must remain one file, use only the standard library, and run on Python 3.6
 and later.
 
-Its only argument is the request as JSON (``FactsRequest`` in ``preflight/facts_request.py``). The
-output is described by ``HostFacts`` in ``preflight/checks/facts.py``. Each fact is gathered
-independently: one that cannot be determined is null, and a call that hangs is abandoned at the
-deadline. Functions that attempt something, such as a connection, return an empty string for
-success, because None means "unknown".
+Its only argument is the request as JSON (``FactsRequest`` in ``preflight/facts_request.py``), which
+names the kernel modules, ports, packages and so on to examine. The output is described by
+``HostFacts`` in ``preflight/checks/facts.py``. Each fact is gathered independently: one that cannot
+be determined is null, and a call that hangs is abandoned at the deadline. Functions that attempt
+something, such as a connection, return an empty string for success, because None means "unknown".
 """
 
 import sys
@@ -35,7 +35,8 @@ MARK = "metalk8s-expand-probe:"
 
 # The upper limit, in seconds, for how long connect_all keeps retrying.
 MAX_WINDOW_S = 60
-# In seconds: the whole probe, a single connection, and the etcd listening window.
+# The time limits, in seconds, for the whole script, for a single connection, and for testing the
+# connections to and from etcd peers.
 DEFAULT_TIMEOUTS = {"seconds": 20, "timeout": 3, "window": 10}
 # Slow facts finish this long before the deadline, so that their partial results are reported.
 DEADLINE_MARGIN_S = 0.2
@@ -168,11 +169,12 @@ ERROR_DESCRIPTIONS = {
 
 
 class InspectedHost:
-    """Access to this host's files, together with the request and its deadline.
+    """The context for gathering facts: this host's files, the JSON request and its deadline.
 
-    The request's ``sources`` exist for labs whose hosts share one kernel. A key that is a path
-    redirects reads of that path. ``architecture`` overrides the machine type, ``clock`` shifts the
-    clock, and ``fsync`` delays each write of the disk benchmark; the last two are in seconds.
+    The request's ``sources`` are overrides for test environments whose hosts share one kernel. A
+    key that is a path redirects reads of that path. ``architecture`` overrides the machine type,
+    ``clock`` shifts the clock, and ``fsync`` delays each write of the disk benchmark; the last two
+    are in seconds.
     """
 
     def __init__(self, request):
@@ -182,7 +184,10 @@ class InspectedHost:
         self.deadline = self.started + self.request["seconds"]
 
     def redirect(self, path):
-        """Return the path to read instead of this one. The longest matching source wins."""
+        """Return ``path``, or its replacement if the request overrides it for testing.
+
+        An override of a directory applies to everything below it. The longest match wins.
+        """
         matches = [key for key in self.sources if path == key or path.startswith(key + "/")]
         if not matches:
             return path
@@ -216,11 +221,11 @@ class InspectedHost:
             return []
 
     def get_requested(self, key):
-        """Return a list from the request, or an empty list if the key is missing."""
+        """Return the list under ``key`` in the script's JSON request, or [] if it is missing."""
         return self.request.get(key) or []
 
     def compute_deadline(self, seconds):
-        """Return the time ``seconds`` after the probe started, capped by the probe's deadline."""
+        """Return the monotonic time ``seconds`` after the script started, within its time limit."""
         return min(self.started + seconds, self.deadline - DEADLINE_MARGIN_S)
 
 
@@ -414,7 +419,10 @@ def read_sysctls(host):
 
 
 def read_sysctl_files(host):
-    """Return [file, key, value] for each requested sysctl that is set at boot, in that order."""
+    """Return [file, key, value] for each sysctl.d line that sets one of the requested sysctls.
+
+    The entries are in the order in which they are applied at boot.
+    """
     path_by_name: dict[str, str] = {}
     for directory in reversed(SYSCTL_DIRECTORIES):
         for name in host.list_directory(directory):
@@ -586,9 +594,10 @@ def read_process_name(host, pid):
 
 
 def probe_route(host):
-    """Return why there is no route to the requested address, or an empty string if there is one.
+    """Return why there is no route to ``request["route"]``, or an empty string if there is one.
 
-    Connecting a datagram socket queries the routing table without sending anything.
+    Return None if the request has no such address. Connecting a datagram socket queries the routing
+    table without sending anything.
     """
     address = host.request.get("route")
     if not address:
@@ -602,9 +611,11 @@ def probe_route(host):
 
 
 def probe_paths(host):
-    """Return the gateway, the MTU and whether packets of that size arrive, for each address.
+    """Test the network path to each address in ``request["paths"]``, and return results by address.
 
-    The result is None for an address that has no route or whose test does not finish in time.
+    Each result has the route's ``gateway``, the outgoing interface's ``mtu``, and ``passes``:
+    whether pings of that size arrive. The result is None for an address that has no route or whose
+    test does not finish in time.
     """
 
     def probe(address):
@@ -616,9 +627,12 @@ def probe_paths(host):
 
 
 def probe_workload_plane(host):
-    """Return for each peer whether packets of the workload plane's MTU arrive.
+    """Test whether full-size packets reach other nodes on the network that carries Pod traffic.
 
-    If the peer does not respond to ping, ``problem`` is the result of a TCP connection.
+    MetalK8s calls that network the workload plane. The addresses and the MTU to test are in
+    ``request["workload_paths"]``. The result has an entry for each address, in which ``passes``
+    says whether pings of that size arrive. If a node does not respond to ping at all, ``passes`` is
+    None, and ``problem`` is the error, if any, of a TCP connection to Calico's BGP port.
     """
     request = host.request.get("workload_paths") or {"peers": []}
 
@@ -632,7 +646,7 @@ def probe_workload_plane(host):
 
 
 def probe_packet_size(address, size):
-    """Return whether packets of this size arrive, or None if small ones get no response either."""
+    """Return whether pings of this size reach an address, or None if small ones fail too."""
     if not call_or_none(ping, address, 0):
         return None
     # Try twice: a router may reject the first large packet and report its MTU to the kernel.
@@ -709,10 +723,12 @@ def compute_checksum(data):
 
 
 def read_firewall_rules(host):
-    """Return the rule listing of each firewall backend, or None where it cannot be read.
+    """Return the firewall rules of nftables, iptables-nft and iptables-legacy, as text.
 
-    nft also lists the rules of iptables-nft, but without the options of their extensions. The
-    cluster's own rules are left out: on a deployed node, their number grows with the cluster.
+    A listing that cannot be read is None, as is the whole result if the request names no IP
+    version. nft also lists the rules of iptables-nft, but without the options of their extensions,
+    so iptables-nft is only queried if those matter or nft fails. The rules that Kubernetes manages
+    are left out: on a deployed node, their number grows with the cluster.
     """
     version = host.request.get("filters")
     if not version:
@@ -728,7 +744,11 @@ def read_firewall_rules(host):
 
 
 def save_legacy_iptables(host, prefix):
-    """Return the rules of iptables-legacy. The kernel lists the tables that are in use."""
+    """Return the rules of iptables-legacy, without writing anything.
+
+    ``prefix`` is "ip" or "ip6". Return an empty string if the kernel has no legacy table in use,
+    and None if the rules cannot be listed.
+    """
     if not host.read(f"/proc/net/{prefix}_tables_names"):
         return ""
     return dump_iptables(host, prefix, "legacy") or None
@@ -753,7 +773,10 @@ def dump_iptables(host, prefix, backend):
 
 
 def read_iptables(host, program):
-    """Return the output of iptables-save without the table nat and the cluster's own rules."""
+    """Run an iptables-save program, and return its output, or None if that is too large.
+
+    The nat table and the rules that Kubernetes manages are left out.
+    """
     prefixes = tuple("-A " + chain for chain in get_cluster_rules(host)["chains"])
     lines = []
     is_nat = False
@@ -766,7 +789,7 @@ def read_iptables(host, program):
 
 
 def read_nftables(host):
-    """Return nft's JSON ruleset without the cluster's own rules, or None if it is too large."""
+    """Return nft's JSON ruleset without Kubernetes' rules, or None if it is too large."""
     cluster_rules = get_cluster_rules(host)
     ruleset = json.loads(read_output(["nft", "--json", "--stateless", "list", "ruleset"]))
     entries = []
@@ -780,12 +803,15 @@ def read_nftables(host):
 
 
 def get_cluster_rules(host):
-    """Return the tables and the prefixes of the chains that Kubernetes manages."""
+    """Return the firewall tables and chain name prefixes that belong to Kubernetes.
+
+    The Salt master supplies them in the request.
+    """
     return host.request.get("cluster_rules") or {"tables": [], "chains": []}
 
 
 def limit_rules(text):
-    """Return a rule listing, or None if it is too large to send."""
+    """Return a listing of firewall rules unchanged, or None if it is too large to send."""
     return text if len(text) <= MAX_RULES_LENGTH else None
 
 
@@ -827,16 +853,18 @@ def get_errno_name(error):
 
 
 def join_host_port(target):
-    """Format (host, port) as ``host:port``, with brackets around IPv6, as the checks expect."""
+    """Format (host, port) as ``host:port``, with brackets around an IPv6 address."""
     template = "[{}]:{}" if ":" in target[0] else "{}:{}"
     return template.format(*target)
 
 
 def probe_connections(host):
-    """Connect to the requested targets in parallel, and return each result by ``host:port``.
+    """Test TCP connections to the requested targets in parallel.
 
-    The targets in ``retry`` are other new etcd nodes. They listen only while their own probe runs,
-    so they are retried until the window closes.
+    Return the error, or an empty string on success, by ``host:port``. The targets in
+    ``request["connect"]`` are tried once. Those in ``request["retry"]`` are other etcd nodes that
+    are about to join. They listen only while this script runs on them too, so they are retried for
+    ``request["window"]`` seconds.
     """
     timeout = host.request["timeout"]
     window = host.request["window"]
@@ -858,8 +886,9 @@ def probe_connections(host):
 def connect_all(targets, window):
     """Connect to each (address, port) in parallel, retrying for up to ``window`` seconds.
 
-    Returns the error, or an empty string on success, by ``host:port``. The minions of existing
-    etcd members call this through the execution module.
+    Returns the error, or an empty string on success, by ``host:port``. The minions of existing etcd
+    members call this through the execution module ``metalk8s_expand_host``, to test that they can
+    reach a new etcd node.
     """
     deadline = time.monotonic() + max(0, min(float(window), MAX_WINDOW_S))
     tasks = {}
@@ -871,11 +900,12 @@ def connect_all(targets, window):
 
 
 def listen_for_peers(host):
-    """Listen on the etcd ports until every peer has connected to each, or the window closes.
+    """Test that the future etcd peers can reach this host, by listening on the etcd ports.
 
-    Returns, for each port, any error from listening and the addresses that connected. The result
-    is empty if an earlier run has already installed this node's minion, because etcd may start on
-    these ports at any moment.
+    Listening ends when every peer has connected to every port, or after ``request["window"]``
+    seconds. Returns, for each port, any error from listening and the addresses that connected, or
+    None if the test was not requested. The result is empty if an earlier run has already installed
+    this node's minion, because etcd may start on these ports at any moment.
     """
     request = host.request.get("listen")
     if not request:
@@ -916,7 +946,11 @@ def open_server(address, port):
 
 
 def record_clients(clients_by_server, peers, deadline):
-    """Add each client's address to its server's list, until all lists have all peers."""
+    """Accept connections until every address in ``peers`` has connected to every socket.
+
+    ``clients_by_server`` maps each listening socket to a list, to which the addresses of its
+    clients are appended. The function also returns at the deadline.
+    """
     while not all(peers.issubset(clients) for clients in clients_by_server.values()):
         remaining = deadline - time.monotonic()
         if remaining <= 0:
@@ -943,7 +977,10 @@ def get_address_family(address):
 
 
 def resolve_names(host):
-    """Look up each requested name. Return the error, an empty string, or None after a timeout."""
+    """Resolve the requested hostnames in parallel, and return the outcome by name.
+
+    The outcome is an empty string on success, else the error, or None after a timeout.
+    """
 
     def look_up(name):
         try:
@@ -1093,7 +1130,10 @@ def open_temporary_file(directory):
 
 
 def time_writes(host, descriptor, max_writes, max_seconds):
-    """Write and sync into preallocated space, as etcd does. Return each duration in seconds."""
+    """Time repeated writes and syncs to an open file, and return each duration in seconds.
+
+    Like etcd, this writes into preallocated space.
+    """
     block = bytes(WAL_WRITE_BYTES)
     simulated_delay = host.sources.get("fsync")
     os.posix_fallocate(descriptor, 0, len(block) * max_writes)
@@ -1120,7 +1160,11 @@ def list_installed_packages(host):
 
 
 def find_missing_directories(host):
-    """Return the PACKAGE_DIRECTORIES that do not exist although their package is installed."""
+    """Return the directories that an installed package should have created but that are missing.
+
+    Only those in ``PACKAGE_DIRECTORIES`` are checked. Return None if one is missing and the host
+    has no package database.
+    """
     missing = {}
     for package, directory in PACKAGE_DIRECTORIES.items():
         if not host.exists(directory):
@@ -1227,9 +1271,10 @@ def find_program(name):
 
 
 def find_leftovers(host):
-    """Return the requested paths that are files or non-empty directories.
+    """Return the paths that show remains of an earlier installation on this host.
 
-    A path that ends in ``/*`` expands to every entry of that directory.
+    These are the paths in ``request["leftovers"]`` that are files or non-empty directories. A path
+    that ends in ``/*`` expands to every entry of that directory.
     """
     paths: list[str] = []
     for path in host.get_requested("leftovers"):
@@ -1246,7 +1291,7 @@ def find_leftovers(host):
 
 
 class RepositoryUnavailable(Exception):
-    """A repository cannot be read. ``is_certain`` is false if dnf might succeed anyway."""
+    """A dnf repository cannot be read. ``is_certain`` is false if dnf might succeed anyway."""
 
     def __init__(self, problem, is_certain):
         super().__init__(problem)
@@ -1255,7 +1300,11 @@ class RepositoryUnavailable(Exception):
 
 
 def probe_repositories(host):
-    """Return the state of each enabled OS repository. URLs may hold secrets and are left out."""
+    """Test whether each enabled dnf repository can be reached, and describe the host's dnf setup.
+
+    ``RepositoryFacts`` in ``preflight/checks/facts.py`` documents the result. URLs may hold secrets
+    and are left out. Return None if there are more than ``MAX_REPOSITORIES``.
+    """
     request = host.request.get("repositories")
     if not request:
         return {"has_dnf": False, "enabled": [], "plugins": [], "is_prepared": False}
@@ -1293,7 +1342,7 @@ def probe_repositories(host):
 
 
 def read_repositories(host):
-    """Return the options of each enabled repository that is not MetalK8s's own, by ID."""
+    """Return the options of each enabled dnf repository by ID, except those of MetalK8s."""
     main = read_ini(host, "/etc/dnf/dnf.conf").get("main", {})
     variables = read_dnf_variables(host)
 
@@ -1335,6 +1384,7 @@ def read_ini(host, path):
 
 
 def read_dnf_variables(host):
+    """Return the variables that dnf substitutes in repository options, such as ``releasever``."""
     variables = {"arch": get_architecture(host), "basearch": get_architecture(host)}
     release = read_os_release(host)
     if release and release["version"]:
@@ -1346,7 +1396,10 @@ def read_dnf_variables(host):
 
 
 def list_active_dnf_plugins(host, repositories):
-    """Return the enabled plugins that may add repositories or change requests, as in a cloud."""
+    """Return the enabled dnf plugins that may add repositories or modify dnf's HTTP requests.
+
+    Cloud images often have such plugins. With one, dnf may succeed where this script fails.
+    """
     plugins = []
     for file_name in host.list_directory("/etc/dnf/plugins"):
         name, extension = os.path.splitext(file_name)
@@ -1373,7 +1426,7 @@ def split_list(text):
 
 
 def probe_repository(options, timeout):
-    """Try to download a repository's index from its mirrors.
+    """Try to download a dnf repository's index (repomd.xml) from its mirrors.
 
     Returns the error, or an empty string on success, and whether dnf is certain to get the same
     result.
@@ -1412,7 +1465,10 @@ def parse_mirrors(text):
 
 
 def download(url, options, timeout):
-    """Return the beginning of a document, requested as dnf would. Raises RepositoryUnavailable."""
+    """Return the first 64 KiB of a URL, fetched with the ``options`` of a dnf repository.
+
+    Raises RepositoryUnavailable if that fails.
+    """
     import ssl
     import urllib.error
 
@@ -1447,7 +1503,7 @@ def download(url, options, timeout):
 
 
 def open_url(url, options, timeout):
-    """Open a URL with the proxy, the credentials and the TLS options of a repository."""
+    """Open a URL with the proxy, the credentials and the TLS options of a dnf repository."""
     import base64
     import urllib.parse
     import urllib.request
@@ -1494,6 +1550,7 @@ def select_proxies(options):
 
 
 def create_tls_context(options):
+    """Return an SSL context with the CA, client certificate and checks of a dnf repository."""
     import ssl
 
     context = ssl.create_default_context(cafile=options.get("sslcacert") or None)
@@ -1619,7 +1676,10 @@ FACTS_SCHEMA = {
 
 
 def gather_facts(request):
-    """Gather all facts within ``request["seconds"]``."""
+    """Return all facts about this host by name, within ``request["seconds"]``.
+
+    A fact that could not be determined in that time is None.
+    """
     host = InspectedHost(request)
     quick_facts = dict.fromkeys(QUICK_FACTS, None)
     # Read the ports before this script starts listening itself.

@@ -96,7 +96,11 @@ DEPLOYMENT_DROP_INS = ("09-standalone.conf", "10-metalk8s.conf", "50-metalk8s.co
 
 
 def build_part(name, source, lines=(), truncated=False, problem=None):
-    """Return the response for one log. For its keys, see ``status.node_logs.LogPart``."""
+    """Return the JSON object that describes one log in the output; see ``LogPart`` for its keys.
+
+    ``source`` is the file or command that the lines came from, and ``problem`` says why there are
+    none. ``LogPart`` is defined in ``status/node_logs.py``.
+    """
     return {
         "part": name,
         "source": source,
@@ -124,7 +128,7 @@ def tail_bytes(data, max_lines, starts_midway):
 
 
 def read_log_file(name, path):
-    """Return the end of a log file, or the reason why it cannot be read."""
+    """Return a log's output entry, with the last lines of a file or why they cannot be read."""
     try:
         with open(path, "rb") as stream:
             size = stream.seek(0, os.SEEK_END)
@@ -137,7 +141,7 @@ def read_log_file(name, path):
 
 
 def resolve_path(request, path):
-    """Return the path to read instead of ``path``, if the request's ``sources`` overrides it."""
+    """Return ``path``, or the replacement that ``request["sources"]`` maps it to for testing."""
     overrides = request.get("sources") or {}
     return overrides.get(path, path)
 
@@ -148,7 +152,7 @@ def read_minion_log(request):
 
 
 def read_journal(unit, request):
-    """Read the journal of a systemd unit."""
+    """Return the end of a systemd unit's journal, as a list with one ``build_part`` entry."""
     command = ["journalctl", "--unit", unit, "--no-pager", "--output", "short-iso"]
     command += ["--lines", str(MAX_READ_LINES)]
     source = "journalctl --unit " + unit
@@ -222,9 +226,10 @@ def list_directory(path):
 
 
 def diagnose_unit(unit, timeout_s):
-    """Return lines that explain why a unit is not running, and whether it has failed.
+    """Return lines that explain why a systemd unit is not running, and whether it has failed.
 
-    There are no lines if the unit is running, or if the host does not use systemd.
+    There are no lines if the unit is running, or if the host does not use systemd. A unit that is
+    starting is watched for a few seconds first.
     """
     deadline = time.monotonic() + min(SETTLE_TIME_S, timeout_s / 3)
     properties, failed_commands = query_unit(unit, timeout_s)
@@ -283,7 +288,10 @@ def query_unit(unit, timeout_s):
 
 
 def is_starting(properties):
-    """Return whether it is too early to assess a unit, which looks healthy between crashes."""
+    """Return whether a systemd unit is starting, or has restarted too recently to be judged.
+
+    A unit in a crash loop looks healthy for a moment after each restart.
+    """
     active_state = properties.get("ActiveState")
     if active_state != "active":
         return active_state == "activating" and properties.get("SubState") != "auto-restart"
@@ -303,7 +311,7 @@ def summarize_unit(unit, properties):
 
 
 def list_local_drop_ins(properties):
-    """Return the unit's drop-ins that come from neither the distribution nor the deployment."""
+    """Return a systemd unit's drop-in files, except those from the OS or the node's deployment."""
     return [
         path
         for path in properties.get("DropInPaths", "").split()
@@ -316,13 +324,14 @@ def list_local_drop_ins(properties):
 
 
 def shorten_part(part, request, only_warnings):
-    """Fold the repeated lines of a log and trim it to the requested size, in place.
+    """Collapse a log's repeated lines and trim it to the request's limits, modifying ``part``.
 
-    With ``only_warnings``, also drop informational records.
+    ``part`` is a result of ``build_part``. With ``only_warnings``, informational and debug records
+    are dropped too.
     """
     lines = part["lines"]
     if any(PRIVATE_KEY_MARKER in line for line in lines):
-        # The receiver needs every line of a private key in order to redact it.
+        # The Salt master needs every line of a private key in order to redact it.
         counted = [(line, 1) for line in lines]
     else:
         if only_warnings:
@@ -395,10 +404,11 @@ def fold_repeats(lines):
 
 
 def find_cycles(keys):
-    """Return a (repeated, period) pair for each index of ``keys``.
+    """Find the blocks of ``keys`` that repeat back to back, as the lines of a crash loop do.
 
-    Starting at that index, ``repeated`` keys each occur again ``period`` keys later. A cycle counts
-    only if it repeats in full at least once. Where none starts, the pair is (0, 1).
+    Return a (repeated, period) pair for each index. Starting at that index, ``repeated`` keys each
+    occur again ``period`` keys later. For example, the first pair for a, b, a, b, a, b is (4, 2). A
+    block counts only if it repeats in full at least once. Where none starts, the pair is (0, 1).
     """
     cycles = [(0, 1)] * len(keys)
     if len(set(keys)) == len(keys):
@@ -416,9 +426,10 @@ def find_cycles(keys):
 
 
 def read_concurrently(request):
-    """Read all logs and diagnose all units, giving up after ``request["seconds"]``.
+    """Read the node's logs and check their systemd units in parallel, within the time limit.
 
-    Return a list of (log name, parts) pairs, and the results of ``diagnose_unit`` by log name.
+    Return a list of (log name, list of ``build_part`` entries) pairs, and the results of
+    ``diagnose_unit`` by log name. The time limit is ``request["seconds"]``.
     """
     readers = [
         ("minion", lambda: read_minion_log(request)),
@@ -454,10 +465,11 @@ def read_concurrently(request):
 
 
 def collect_logs(request):
-    """Return the end of every log, within ``request["seconds"]``.
+    """Return the last lines of the minion, kubelet, containerd and static Pod logs.
 
-    A log that cannot be read in time is returned with a problem instead of lines. If a unit has
-    failed, the other logs are reduced to their warnings and errors.
+    Each log is an entry from ``build_part``. One that cannot be read within ``request["seconds"]``
+    has an error message instead of lines. If a systemd unit has failed, the other logs are reduced
+    to their warnings and errors.
     """
     request = dict(DEFAULT_REQUEST, **request)
     parts_by_log, diagnoses = read_concurrently(request)

@@ -37,8 +37,8 @@ import time
 MARK = "metalk8s-expand-retire:"
 
 CA_KEY = "/etc/kubernetes/pki/ca.key"
-# The epoch of the newest run that has changed this host. The wipe keeps this file, because a blank
-# host must also reject jobs from an older run.
+# Holds the epoch of the newest run that has changed this host; see ``advance_epoch``. The wipe
+# keeps this file, because a wiped host must also reject jobs from an older run.
 EPOCH_FILE = "/etc/metalk8s/expand-epoch"
 # Serializes the calls that change this host.
 LOCK_FILE = "/run/metalk8s-expand-retire.lock"
@@ -67,8 +67,9 @@ IMAGE_CACHE_UNITS = (
     "containerd-image-preload-boot.service",
     "containerd-image-preload.service",
 )
-# A host that is not a node may have these paths too, such as a backup for a bootstrap restore. They
-# do not prove that the host was a node, and are only wiped on a host that has the node's name.
+# A host that is not a node may have these paths too, such as a backup from which a bootstrap node
+# is to be restored. They do not prove that the host was a node, and are only wiped on a host whose
+# kubelet or minion is configured with the node's name.
 AMBIGUOUS_PATHS = (
     BACKUPS,
     "/var/lib/image-cache",
@@ -77,7 +78,8 @@ AMBIGUOUS_PATHS = (
     "/etc/containerd/certs.d",
     "/etc/metalk8s/crypt",
     "/run/fluent-bit",
-    # salt-ssh leaves the pillar here. A master's pillar has sa.key and the encryption key.
+    # salt-ssh leaves the pillar here. On a control-plane node, that includes sa.key and the key
+    # that encrypts Secrets.
     "/var/tmp/.*_??????_salt",
 )
 # Files that the role states of this project or of MetalK8s, or the programs they run, create on a
@@ -219,13 +221,13 @@ DEFAULT_REQUEST = {
     "mode": "look",
     # The name of the node that the master expects on this host.
     "node": "",
-    # The fencing token of the run's lock.
+    # The fencing token of the run's lock: a number that grows with each run that takes the lock.
     "epoch": None,
     # The public key of the Salt master that sends the request.
     "master_key": "",
     # The cluster's Pod CIDRs, which the host may not know.
     "pod_networks": (),
-    # A directory that stands in for /.
+    # A directory to use instead of /, for tests.
     "root": "",
     # The time limit for all waits together.
     "seconds": 60,
@@ -235,11 +237,15 @@ DEFAULT_REQUEST = {
 
 
 class RequestRejectedError(Exception):
-    """The request must not change this host."""
+    """The script refuses to change this host, for example because it is a different node."""
 
 
 class Host:
-    """Access to this host's files, commands and processes, and the record of what was changed."""
+    """Access to this host's files, commands and processes, for one request from the Salt master.
+
+    It also collects the messages for the response: what was changed, what was deliberately left in
+    place, and what failed.
+    """
 
     def __init__(self, request):
         self.request = dict(DEFAULT_REQUEST, **request)
@@ -254,11 +260,11 @@ class Host:
         self._package_paths = None
 
     def add_root(self, path):
-        """Return the location of a host path in the file system that this process sees."""
+        """Prefix an absolute path with ``self.root``, which is empty except in tests."""
         return self.root + path
 
     def strip_root(self, path):
-        """Reverse ``add_root``."""
+        """Remove the ``self.root`` prefix that ``add_root`` has added to a path."""
         return path[len(self.root) :]
 
     def read(self, path):
@@ -277,9 +283,10 @@ class Host:
         return [self.strip_root(path) for path in sorted(glob.glob(self.add_root(pattern)))]
 
     def is_owned_by_package(self, path: str) -> bool:
-        """Return whether an installed RPM or Debian package owns a path at or below ``PATHS``.
+        """Return whether an installed RPM or Debian package owns a path that is to be wiped.
 
-        Pass the result of ``resolve_parent``, which resolves symlinks in parent directories.
+        Only paths at or below those in ``PATHS`` are known. Symlinks in the parent directories of
+        ``path`` must already be resolved, as ``resolve_parent`` does.
         """
         # Listing the files of all packages takes seconds, so it happens only when needed.
         if self._package_paths is None:
@@ -290,8 +297,8 @@ class Host:
         """Run a program, and return its exit code and output.
 
         On success the output is only stdout, since a program may print warnings on stderr at any
-        time. On failure it is the error message. A missing program and a timeout have exit codes
-        of their own.
+        time. On failure it is the error message. As in a shell, the exit code is 127 for a missing
+        program and 124 for a timeout.
         """
         try:
             process = subprocess.run(  # noqa: UP022 - Python 3.6 has no capture_output
@@ -346,7 +353,10 @@ class Host:
         return pids
 
     def wait_until(self, condition, timeout_s):
-        """Poll a condition. Return False if this timeout or that of the request expires first."""
+        """Poll until ``condition()`` is true, and return whether that happened in time.
+
+        The wait ends after ``timeout_s``, or earlier if the script's overall time limit expires.
+        """
         deadline = min(time.monotonic() + timeout_s, self.deadline)
         while not condition():
             if time.monotonic() >= deadline:
@@ -397,14 +407,17 @@ def read_node_names(host):
 
 
 def find_cluster_paths(host):
-    """Return the paths that show this host was a node, and from which a wipe would remove files."""
+    """Return the cluster's paths that still have content here, showing that the host was a node."""
     mounts = read_mount_points(host)
     existing = [path for path in expand_paths(host, include_ambiguous=False) if host.exists(path)]
     return [path for path in existing if has_content(host, resolve_parent(host, path), mounts)]
 
 
 def expand_paths(host, include_ambiguous: bool):
-    """Return ``PATHS`` with each pattern replaced by the paths that match it."""
+    """Return the paths to wipe: ``PATHS``, with each glob pattern replaced by its matches.
+
+    ``include_ambiguous`` includes the paths that a host may have without ever having been a node.
+    """
     paths = []
     for path in PATHS:
         if path in AMBIGUOUS_PATHS and not include_ambiguous:
@@ -417,19 +430,20 @@ def expand_paths(host, include_ambiguous: bool):
 
 
 def resolve_parent(host, path):
-    """Return a path as the kernel reports it, with symlinks resolved in all but its last part."""
+    """Return a path with the symlinks in its parent directories resolved, as in the mount table."""
     parent, name = os.path.split(host.add_root(path))
     return os.path.join(os.path.realpath(parent), name)
 
 
 def read_package_paths(host: Host):
-    """Return the paths at or below ``PATHS`` that an installed RPM or Debian package owns."""
+    """Return the paths that an RPM or Debian package owns, among those to be wiped (``PATHS``)."""
     code, output = host.run("rpm", "--query", "--all", "--list")
     owned = output.splitlines()
     if code == EXIT_NOT_FOUND:
         owned = []
     elif code:
-        # The RPM database is unreadable. This is the one directory that MetalK8s cannot do without.
+        # The RPM database is unreadable. Keep at least the one package directory that MetalK8s
+        # needs in order to deploy this host again.
         owned = [MANIFESTS]
     for file_list in host.glob(DPKG_FILE_LISTS):
         owned += host.read(file_list).splitlines()
@@ -437,7 +451,7 @@ def read_package_paths(host: Host):
 
 
 def has_content(host, path, mounts):
-    """Return whether a wipe would remove anything at or below a path.
+    """Return whether wiping a path would delete anything at or below it.
 
     Mounts do not count, nor do the empty directories that a wipe may keep: mount points,
     ``DATA_DIRECTORIES`` and those of packages. A newly created file system counts as empty.
@@ -456,7 +470,10 @@ def has_content(host, path, mounts):
 
 
 def is_link_to_empty_disk(host, path, mounts):
-    """Return whether a path is a data directory that the operator has linked to an empty one."""
+    """Return whether a data directory, such as /var/lib/etcd, is a symlink to an empty directory.
+
+    An operator creates such a link to keep the data on a separate disk, so a wipe leaves it alone.
+    """
     if not (path.endswith(DATA_DIRECTORIES) and os.path.islink(path)):
         return False
     target = os.path.realpath(path)
@@ -479,12 +496,12 @@ def is_empty_directory(path):
 
 
 def read_mount_points(host):
-    """Return the set of all mount points, as paths below ``host.root``."""
+    """Return all mount points as a set, prefixed with ``host.root`` (empty outside tests)."""
     return {ensure_root(host, point) for point in host.list_mounts()}
 
 
 def ensure_root(host, point):
-    """Prefix a mount point with ``host.root``, unless it already starts with it."""
+    """Prefix a mount point with ``host.root`` (empty outside tests), unless it already has it."""
     if host.root and point.startswith(host.root):
         return point
     return host.add_root(point)
@@ -493,8 +510,8 @@ def ensure_root(host, point):
 def find_missing_mount(host, path, record_file):
     """Return a mount point at or above ``path`` that should be mounted but is not.
 
-    The expected mount points come from ``record_file`` and /etc/fstab. Return an empty string if
-    none is missing.
+    The expected mount points are those in /etc/fstab, and the one whose path is stored in the file
+    ``record_file``. Return an empty string if none is missing.
     """
     expected_points = [host.read(record_file)]
     for line in host.read("/etc/fstab").splitlines():
@@ -550,7 +567,12 @@ def list_containers(host, *filters):
 
 
 def validate_request(host):
-    """Reject a request for the CA's host, for another node's host, or from an outdated run."""
+    """Raise RequestRejectedError unless the Salt master's request may change this host.
+
+    The request is rejected if the host has the CA's private key, if it is a different node or
+    belongs to another cluster, or if a newer run has already changed it. If the request is
+    accepted, its fencing token is stored on the host; see ``advance_epoch``.
+    """
     node = host.request["node"]
     if host.exists(CA_KEY):
         raise RequestRejectedError(
@@ -578,9 +600,12 @@ def validate_request(host):
 
 
 def advance_epoch(host):
-    """Record the request's epoch, or reject the request if a newer run has changed this host.
+    """Store the request's epoch on this host, or raise RequestRejectedError if it is outdated.
 
-    ``standalone/fence.py`` does the same for minion jobs. A manual call has no epoch, and passes.
+    The epoch is a fencing token: a number that grows with each run that takes the cluster-wide
+    lock. Comparing it keeps a run that has lost the lock from changing a host after a newer run
+    has. ``standalone/fence.py`` does the same for minion jobs. A manual call has no epoch, and is
+    accepted.
     """
     epoch = host.request["epoch"]
     if epoch is None:
@@ -678,12 +703,16 @@ def list_running_containers(host):
     return {row[0] for row in rows if len(row) > 2 and row[2] in ("RUNNING", "PAUSED", "PAUSING")}
 
 
-# Resetting the host
+# Resetting the host: stopping the cluster's services and wiping their files
 
 
 def reset(host):
-    """Reset the host, in an order in which no remaining component restarts a removed one."""
-    # These come from files that the wipe removes.
+    """Stop the cluster's services and containers on this host, and remove its network and files.
+
+    The order ensures that nothing still running can restart what was already stopped. The outcome
+    is recorded in ``host.changes``, ``host.left`` and ``host.failed``.
+    """
+    # Read these first, because they come from files that the wipe removes.
     networks = read_pod_networks(host)
     uses_calico = host.exists(CALICO_CONFIG)
     is_node = bool(read_node_names(host))
@@ -742,7 +771,10 @@ def stop_service(host, name):
 
 
 def is_cluster_process(cgroups, command_line):
-    """Return whether a process belongs to a Pod, or to a service whose children can outlive it."""
+    """Return whether a process belongs to a Pod, a containerd shim or a node's systemd service.
+
+    The services, such as the kubelet, are included because their child processes can outlive them.
+    """
     program, _, _ = command_line.partition(" ")
     if "containerd-shim" in program and "k8s.io" in command_line:
         return True
@@ -1006,11 +1038,12 @@ def is_cluster_rule(line):
     return bool(RULE_PATTERN.search(line) or PORTMAP_RULE_PATTERN.search(line))
 
 
-# Removing a stale Pod network from a host that is joining. The minion imports these functions.
+# Removing a stale Pod network from a host that is joining. These functions do not run over SSH:
+# ``standalone/kubelet.py`` imports them on the minion.
 
 
 def find_stale_interfaces(host, pod_cidr):
-    """Return the interfaces that an earlier Node or cluster has left on this host.
+    """Return the Pod network interfaces that an earlier Node or cluster has left on this host.
 
     ``pod_cidr`` is this node's Pod network, or empty if it is unknown. Without a kubelet, all Pod
     network interfaces are stale. With one, only the bridge's addresses can reveal a stale network:
@@ -1035,7 +1068,11 @@ def read_bridge_addresses(host):
 
 
 def remove_stale_network(host, pod_cidr):
-    """Remove the Pod network that an earlier Node or cluster has left in the kernel."""
+    """Remove the Pod network that an earlier Node or cluster has left in the kernel.
+
+    Without a kubelet, its interfaces, routes and firewall rules are removed. With a kubelet, the
+    Pods are restarted if their bridge has an address outside ``pod_cidr``, the node's current CIDR.
+    """
     if not is_running_or_enabled(host, "kubelet"):
         networks = read_pod_networks(host)
         remove_pod_network(host, networks)
@@ -1046,7 +1083,11 @@ def remove_stale_network(host, pod_cidr):
 
 
 def restart_pod_network(host, network):
-    """Kill flannel and the Pods that have an address, so that they restart in the new network."""
+    """Move this host's Pods to the Pod CIDR ``network`` by killing them, so that they restart.
+
+    The CNI bridge is deleted, and flannel is killed too if it still uses another subnet. Pods on
+    the host network are otherwise left running.
+    """
 
     def is_pod_process(cgroups, _command_line):
         return "kubepods" in cgroups
@@ -1145,7 +1186,11 @@ def replace_lines(host, path, lines):
 
 
 def wipe_cluster_files(host, include_ambiguous: bool):
-    """Wipe ``PATHS``, and reload systemd if they include unit files."""
+    """Delete the cluster's files (``PATHS``), and reload systemd if they include unit files.
+
+    ``include_ambiguous`` includes the paths that a host may have without ever having been a node.
+    After any failure, the files that identify the node are kept, so that a retry recognizes it.
+    """
     paths = expand_paths(host, include_ambiguous)
     has_units = any(path.startswith("/etc/systemd/") and host.exists(path) for path in paths)
     for path in paths:
@@ -1162,7 +1207,7 @@ def wipe_cluster_files(host, include_ambiguous: bool):
 
 
 def is_needed_for_retry(host, path):
-    """Return whether a path has to stay after a failure, so that the next call can continue."""
+    """Return whether a path must survive a partly failed wipe, so that a retry can finish it."""
     if path in IDENTITY_FILES:
         return True
     # The next call can only find the mounts below a symlink through that symlink.
@@ -1216,7 +1261,11 @@ class FileRemover:
             self.remove_entry(path, os.rmdir)
 
     def remove_entry(self, path, remove, parent_fd=None):
-        """Remove one entry with ``os.unlink`` or ``os.rmdir``, and record any failure."""
+        """Delete a file or an empty directory, unless it is a mount point.
+
+        ``remove`` is ``os.unlink`` or ``os.rmdir``. With ``parent_fd``, the entry is looked up in
+        that open directory. A failure is added to ``host.failed`` instead of being raised.
+        """
         if path in self._mounts:
             self._host.left.append(f"{path} is a mount point")
             return
@@ -1245,6 +1294,7 @@ class FileRemover:
             os.close(descriptor)
 
     def _remove_child(self, parent_fd, parent_device, path):
+        """Recursively remove one entry of an open directory, unless it is a mount point."""
         if is_empty_lost_and_found(path, self._mounts):
             return
         name = os.path.basename(path)
@@ -1272,7 +1322,11 @@ ACTIONS = {"withdraw": stop_api_server, "retire": reset}
 
 
 def handle_request(host):
-    """Run the requested mode and return the response. ``removal/host_reset.py`` describes it."""
+    """Inspect the host, stop its API server or wipe it, as ``host.request["mode"]`` selects.
+
+    Return the response for the Salt master; ``removal/host_reset.py`` documents its format. The
+    modes that change the host take a file lock, so that only one of them runs at a time.
+    """
     mode = host.request["mode"]
     if mode == "look":
         return inspect_host(host)
