@@ -60,19 +60,21 @@ class Etcd:
     ) -> None:
         self.urls = tuple(urls)
         self.timeout = timeout
-        # A cache for members(). Clients that are given the same list query etcd only once.
+        # A cache for members(), disabled if None. Etcd objects that share the same list query etcd
+        # only once between them.
         self.member_cache: list[Member] | None = None
         self._credentials = credentials or Credentials()
         self._context: ssl.SSLContext | None = None
-        # The cluster that members() last described, or 0. The caller's decisions are based on that
-        # result, so changes are sent only to endpoints of the same cluster.
+        # The ID of the etcd cluster that members() last queried, or 0. The caller's decisions are
+        # based on that result, so changes are sent only to endpoints of the same cluster.
         self._cluster_id = 0
 
     def members(self) -> list[Member]:
         """Return all members with their health. ``healthy`` is None for an unresponsive member.
 
-        Every voter is also asked for its own member list. A voter is unhealthy if its list differs
-        from the first one received, or if it belongs to another cluster.
+        This fetches the member list from one endpoint and then queries every member. A voter counts
+        as unhealthy if it reports a different member list, or if it belongs to another cluster. If
+        ``member_cache`` is filled, its contents are returned without any request.
         """
         if self.member_cache:
             return list(self.member_cache)
@@ -95,7 +97,8 @@ class Etcd:
     def without(self, peer_url: str) -> Etcd:
         """Return a client that does not use the member at this peer URL as an endpoint.
 
-        A member that is still copying the database accepts connections but does not respond.
+        Use this while a member joins: as long as it is copying the database, it accepts connections
+        but does not respond, so each request to it would have to time out.
         """
         excluded_url = format_client_url(urlsplit(peer_url).hostname or "")
         urls = [url for url in self.urls if url != excluded_url]
@@ -131,7 +134,7 @@ class Etcd:
         self._post(url, "/v3/kv/range", {"key": base64.b64encode(b"health").decode()})
 
     def leader(self) -> int:
-        """Return the leader's ID according to the first voter that has a leader, or 0."""
+        """Return the leader's member ID as the first voter that knows one reports it, or else 0."""
         for member in self._fetch_member_list().members:
             if member.learner or not member.client_url:
                 continue
@@ -176,7 +179,11 @@ class Etcd:
         return self._request_any(MEMBER_LIST_PATH, SERIALIZABLE_READ, responses.parse_member_list)
 
     def _fetch_status(self, member: Member, reference: MemberList) -> Member:
-        """Query one member's health, and check that it agrees with the ``reference`` list."""
+        """Query one member and return a copy of ``member`` with its health filled in.
+
+        The member is marked unhealthy if it reports another cluster ID or other members than
+        ``reference``. If the query fails, its health stays unknown and ``error`` says why.
+        """
         url = member.client_url
         if not url:
             return replace(member, error="it has not started: it has no client URL")
@@ -231,7 +238,10 @@ class Etcd:
         )
 
     def _ensure_same_cluster(self, url: str) -> None:
-        """Raise UnreachableError if the endpoint is in another cluster, as after a restore."""
+        """Raise UnreachableError if this endpoint's cluster ID is not the one ``members`` last saw.
+
+        That can happen after etcd has been restored from a snapshot, for example.
+        """
         if not self._cluster_id:
             return
         cluster_id = self._request(url, STATUS_PATH, {}, responses.parse_cluster_id)

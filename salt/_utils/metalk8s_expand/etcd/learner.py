@@ -1,11 +1,14 @@
-"""Add and promote etcd learners under the quorum guard, in MetalK8s and standalone clusters.
+"""Add and promote etcd learners, but only when ``etcd.quorum`` finds the change safe.
+
+The same code serves MetalK8s clusters and clusters that this project deploys without MetalK8s.
 
 Each function makes one attempt, and returns ``Pending`` if the caller should retry. Every attempt
 starts by reading the members: an earlier run may have been killed at any point, and etcd may have
 applied a change whose response was lost.
 
 ``before_change`` is called immediately before the change is sent to etcd. It should raise if the
-run is no longer allowed to make the change, for example because it has lost the lock.
+caller is no longer allowed to make the change, for example because it has lost the cluster-wide
+lock that keeps two commands from changing the cluster at once.
 """
 
 from __future__ import annotations
@@ -25,7 +28,12 @@ GUARD_HINT = "make every etcd member healthy, then run the same command again"
 def try_add(
     etcd: Etcd, name: str, peer_url: str, before_change: Callable[[], object]
 ) -> bool | Pending:
-    """Add a learner if it is safe. Return True once a member has this peer URL."""
+    """Make one attempt to add an etcd learner at this peer URL.
+
+    Return True if the learner was added or a member already has this peer URL. Return ``Pending``
+    with the reasons if the change would risk quorum or etcd rejects it; the caller should retry.
+    ``before_change`` is called just before the request is sent, and may raise to prevent it.
+    """
     members = etcd.members()
     if find_by_peer_url(members, peer_url) is not None:
         return True
@@ -47,9 +55,14 @@ def try_promote(
     max_lag: int = quorum.MAX_LAG,
     validate: Callable[[Sequence[Member], Member], object] = lambda members, member: None,
 ) -> bool | Pending:
-    """Promote a learner if it is safe. Return True once etcd lists it as a started voter.
+    """Make one attempt to promote the etcd learner at this peer URL to a voter.
 
-    ``validate`` is called with all members and the learner. It should raise if a retry is useless.
+    Return True once etcd reports the member as a started voter. Otherwise return ``Pending`` with
+    the reasons, even if the promotion has just been requested; the caller should retry.
+
+    ``before_change`` is called just before the request is sent, and may raise to prevent it.
+    ``validate`` is called on each attempt with all members and the member to promote. It should
+    raise if retrying cannot succeed.
     """
     members = etcd.members()
     member = find_by_peer_url(members, peer_url)

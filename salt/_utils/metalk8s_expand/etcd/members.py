@@ -12,8 +12,9 @@ PEER_PORT = 2380
 # The page of the documentation that explains how to recover from an alarm.
 ALARM_GUIDE = "docs/troubleshooting.md"
 
-# The addresses of all known nodes, by node name. The first entry is the declared address, or "" for
-# an undeclared node. The remaining entries are the addresses that the node's kubelet reports.
+# The addresses of all known nodes, by node name. The first entry is the address declared in the
+# pillar, or "" for a node that is not in the pillar. The remaining entries are the addresses that
+# the node's kubelet reports.
 NodeAddresses = Mapping[str, Sequence[str]]
 
 
@@ -25,7 +26,8 @@ class Alarm:
     member_id: int
     # The alarm type, such as NOSPACE.
     kind: str
-    # Where to read about recovery. The client resolves this to the installed copy of the page.
+    # The documentation page about recovery. For an alarm that was read from etcd, this is the path
+    # of the copy that is installed on this master, if there is one.
     guide: str = field(default=ALARM_GUIDE, compare=False)
 
 
@@ -85,9 +87,12 @@ def find_by_peer_url(members: Iterable[Member], url: str) -> Member | None:
 def find_by_node(members: Sequence[Member], name: str, addresses: NodeAddresses) -> Member | None:
     """Return the etcd member that belongs to the node ``name``, or None.
 
-    Members are matched mainly by peer URL, because a member can have any name and has none until
-    it starts. Addresses can be wrong too: an operator may mistype one or rename a node in the
-    pillar, and a kubelet may report another node's address. The rules are, in order:
+    ``addresses`` maps each node's name to its address in the pillar (the declared address),
+    followed by the addresses that its kubelet reports.
+
+    Members are matched mainly by peer URL, because a member can have any name and has none until it
+    starts. Addresses can be wrong too: an operator may mistype one or rename a node in the pillar,
+    and a kubelet may report another node's address. The rules are, in order:
 
     1. A member whose name and address both match what another node reports is never returned.
     2. The member at the node's declared address.
@@ -132,7 +137,10 @@ def find_unclaimed(members: Iterable[Member], addresses: NodeAddresses) -> list[
 
 
 def _find_confirmed_owner(member: Member, addresses: NodeAddresses) -> str | None:
-    """Return the node that has the member's name and reports its address, if there is one."""
+    """Return the name of the node that certainly runs this etcd member, or None.
+
+    That is the node with the member's name, provided its kubelet reports the member's address.
+    """
     reported_addresses = addresses.get(member.name, ())[1:]
     if any(format_peer_url(address) in member.peer_urls for address in reported_addresses):
         return member.name

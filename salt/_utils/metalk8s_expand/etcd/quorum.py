@@ -1,8 +1,12 @@
-"""The quorum guard: decide from the members' status whether a membership change is safe.
+"""Decide from the status of etcd's members whether a membership change would risk quorum.
 
-The rule is the one that Cluster API uses: healthy voters ≥ ⌊projected voters / 2⌋ + 1, where a new
-member counts as a voter that is not healthy yet. The only exception is growing from one voter to
-two, because otherwise no cluster could ever grow. A member of unknown health counts as unhealthy.
+The rest of the project calls these checks "the quorum guard". A voter is a member that is not a
+learner.
+
+The rule is the one that Cluster API uses: healthy voters ≥ ⌊voters after the change / 2⌋ + 1, where
+a new member counts as a voter that is not healthy yet. The only exception is growing from one voter
+to two, because otherwise no cluster could ever grow. A member of unknown health counts as
+unhealthy.
 
 Each ``find_*_problems`` function returns messages for the operator, and none if the check passes.
 """
@@ -46,9 +50,11 @@ class FaultTolerance(TypedDict):
 
 
 def format_replace_commands(name: str, add_command: str | None = None) -> str:
-    """Return the commands that replace a node's member: remove the node, then add it again.
+    """Return the shell commands that replace a node's etcd member, for use in error messages.
 
-    Pass ``add_command`` for a node that is not in the pillar, which ``expand`` cannot add.
+    The commands remove the node and then add it again. By default, the second command is
+    ``expand``, which can add only nodes that are listed in the pillar. For any other node, pass the
+    command line that adds it as ``add_command``.
     """
     add_command = add_command or format_command("expand", name)
     return f"{format_command('remove_node', name)}, then {add_command}"
@@ -75,9 +81,9 @@ def compute_tolerance(members: Sequence[Member]) -> FaultTolerance:
 
 
 def compute_lag(members: Iterable[Member], member: Member) -> int | None:
-    """Return by how many log entries a member trails the most advanced healthy voter.
+    """Return by how many Raft log entries a member trails the most advanced healthy voter.
 
-    Return None if either index is unknown.
+    Return None if the member, or every healthy voter, has not reported its position in the log.
     """
     indexes = [
         voter.raft_index for voter in list_healthy_voters(members) if voter.raft_index is not None
@@ -88,7 +94,7 @@ def compute_lag(members: Iterable[Member], member: Member) -> int | None:
 
 
 def find_add_problems(members: Sequence[Member], name: str, peer_url: str) -> list[str]:
-    """Check whether a member with this name and peer URL can be added safely.
+    """Return the reasons why adding an etcd member with this name and peer URL is unsafe, if any.
 
     An existing learner at the same peer URL is not a problem: an interrupted run added it.
     """
@@ -104,9 +110,10 @@ def find_add_problems(members: Sequence[Member], name: str, peer_url: str) -> li
 def find_promote_problems(
     members: Sequence[Member], learner_id: int, max_lag: int = MAX_LAG
 ) -> list[str]:
-    """Check whether a learner can be promoted safely.
+    """Return the reasons why promoting this learner to a voter is unsafe, if any.
 
-    A member that is already a voter passes: the response to its promotion may have been lost.
+    ``max_lag`` is the number of Raft log entries by which the learner may trail. A member that is
+    already a voter passes the check: the response to its promotion may have been lost.
     """
     learner = _find_by_id(members, learner_id)
     if learner is None:
@@ -123,7 +130,7 @@ def find_promote_problems(
 
 
 def find_remove_problems(members: Sequence[Member], member_id: int) -> list[str]:
-    """Check whether a member can be removed safely.
+    """Return the reasons why removing this etcd member is unsafe, if any.
 
     While another member is still joining, only a learner or an unstarted member may be removed,
     which allows a failed addition to be cleaned up. A member that reports a different cluster ID
@@ -142,7 +149,7 @@ def find_remove_problems(members: Sequence[Member], member_id: int) -> list[str]
 
 
 def find_restart_problems(members: Sequence[Member], member: Member) -> list[str]:
-    """Check whether the cluster keeps its quorum while this member restarts."""
+    """Return a message if etcd would lose quorum while this member restarts, or else nothing."""
     healthy_voters = list_healthy_voters(members)
     voters = len(list_voters(members))
     needed = compute_quorum(voters)
@@ -209,9 +216,11 @@ def find_health_problems(members: Sequence[Member]) -> list[str]:
 
 
 def find_steady_state_problems(members: Sequence[Member]) -> list[str]:
-    """Check the cluster before a run that does not change its membership.
+    """Check that etcd is healthy enough for a command that neither adds nor removes members.
 
-    A minority of voters may be down, because the run may be the one that repairs them.
+    Return a message for each alarm and each member that has not finished joining, and for mixed
+    cluster IDs or lost quorum. A minority of voters may be down, because the command may be about
+    to repair them.
     """
     problems = find_cluster_problems(members)
     for member in members:
@@ -288,6 +297,7 @@ def _find_shrink_problems(
 
 
 def _find_unfinished_additions(members: Iterable[Member]) -> list[str]:
+    """Return a message for each member that is still a learner or has never started."""
     problems = []
     for member in members:
         if _is_joining(member):

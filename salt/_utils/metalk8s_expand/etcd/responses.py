@@ -68,7 +68,7 @@ class MemberList:
 
     @property
     def identities(self) -> set[tuple[int, bool]]:
-        """The ID of each member, and whether it is a learner."""
+        """The set of ``(member ID, is learner)`` pairs, for comparing two member lists."""
         return {(member.id, member.learner) for member in self.members}
 
 

@@ -1,10 +1,11 @@
-"""Take an etcd snapshot before a run makes its first membership change.
+"""Take an etcd snapshot before a command first adds or removes an etcd member.
 
-The snapshot is the operator's last resort for restoring the cluster. One that cannot be restored
-is worthless, so the run stops before the change unless a snapshot was both saved and verified.
+The snapshot is the operator's last resort for restoring the cluster. One that cannot be restored is
+worthless, so the command stops before the change unless a snapshot was both saved and verified. A
+"run" is one execution of such a command, and saves at most one snapshot.
 
-These functions may run in a forked child process. They open their own connections, keep no global
-state and leave no threads running.
+These functions may run in a forked child process. They open new connections, keep no global state
+and leave no threads running.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ ProgressCallback = Callable[[str, str, str], object]
 
 
 class _OptionalReportFields(TypedDict, total=False):
-    # Present if the copy is on the root file system because its mount is missing.
+    # Present if the second copy was written to the root file system, which suggests that nothing is
+    # mounted at the ``copy_to`` directory.
     warning: str
 
 
@@ -53,7 +55,8 @@ class SnapshotReport(_OptionalReportFields):
     sha256: str
     # The revision of the last write that the snapshot contains.
     revision: int
-    # The member that it was downloaded from. Empty if the run reused the snapshot it took earlier.
+    # The name of the etcd member that provided the snapshot. Empty if the file had already been
+    # saved earlier in the same run.
     member: str
     # The path of the second copy, if ``copy_to`` is set.
     copied_to: str | None
@@ -64,7 +67,12 @@ def ignore_progress(node: str, step: str, message: str) -> None:
 
 
 def predict_failure(settings: SnapshotSettings, members: Sequence[Member]) -> PreflightError | None:
-    """Check the snapshot directories without changing them, and return the first error."""
+    """Return the error that storing an etcd snapshot would raise, without writing anything.
+
+    This checks the permissions and the free space of the snapshot directory and of the directory
+    for the second copy. Return None if they are usable, if snapshots are disabled, or if no member
+    reports its cluster ID or its database size.
+    """
     cluster_ids = [member.cluster_id for member in members if member.cluster_id is not None]
     size = snapshot_policy.estimate_size(members)
     if not settings.enabled or not cluster_ids or size is None:
@@ -94,12 +102,13 @@ def take_snapshot(
     clock: Clock,
     progress: ProgressCallback = ignore_progress,
 ) -> SnapshotReport:
-    """Save and verify a snapshot, copy it if configured, and delete expired ones.
+    """Save and verify an etcd snapshot, copy it if configured, and delete expired snapshots.
 
-    If this run has already saved a valid snapshot, that one is reused.
+    ``run_id`` identifies this execution of the command and is part of the file name. If a valid
+    snapshot with that name already exists, it is reused.
 
-    Raises PreflightError if the snapshot cannot be stored, UnreachableError if no member provides
-    a valid one, and QuorumError if etcd has an alarm or its members are not a single cluster.
+    Raises PreflightError if the snapshot cannot be stored, UnreachableError if no member provides a
+    valid one, and QuorumError if etcd has an alarm or its members are not a single cluster.
     """
     members = etcd.members()
     problems = quorum.find_cluster_problems(members)
@@ -154,7 +163,10 @@ class _Download:
     progress: ProgressCallback
 
     def try_members(self, sources: Sequence[Member]) -> tuple[VerifiedSnapshot, str]:
-        """Return the first snapshot that passes verification, and the name of its member."""
+        """Download a snapshot from each member in turn until one is saved and passes verification.
+
+        Return the snapshot and that member's name. Raises UnreachableError if all members fail.
+        """
         path = self.storage.path(self.file_name)
         problems = []
         for member in sources:
@@ -244,7 +256,11 @@ def _verify_existing(storage: SnapshotDirectory, name: str) -> VerifiedSnapshot 
 def _ensure_snapshot_would_fit(
     storage: SnapshotDirectory, cluster_id: int, size: int, spare: int
 ) -> None:
-    """Raise PreflightError unless a snapshot can be written once partial files are deleted."""
+    """Raise PreflightError unless ``size`` bytes can be written with ``spare`` bytes left free.
+
+    Incomplete files from interrupted downloads count as free space, because they are deleted before
+    a snapshot is written.
+    """
     storage.ensure_writable()
     partial_files = snapshot_policy.select_partial_files(storage.list_names(), cluster_id)
     _ensure_free_space(storage, size, spare, reclaimable=storage.total_size(partial_files))
@@ -285,7 +301,10 @@ def _copy_snapshot(
     cluster_id: int,
     progress: ProgressCallback,
 ) -> tuple[Path, str | None]:
-    """Copy a snapshot to ``copy_to`` and verify the copy. Return its path and any warning."""
+    """Copy a snapshot to the ``copy_to`` directory, verify the copy, and delete expired copies.
+
+    Return the path of the copy, and a warning if the directory's file system seems to be unmounted.
+    """
     earlier = snapshot_policy.select_expired(storage.list_names(), cluster_id, keep=1, newest=name)
     destination, warning = _open_copy_directory(storage, settings, earlier)
     destination.remove(snapshot_policy.select_partial_files(destination.list_names(), cluster_id))
@@ -301,9 +320,12 @@ def _copy_snapshot(
 def _open_copy_directory(
     storage: SnapshotDirectory, settings: SnapshotSettings, earlier: Sequence[str]
 ) -> tuple[SnapshotDirectory, str | None]:
-    """Validate the ``copy_to`` directory. Return it, with a warning if its mount is missing.
+    """Validate and return the directory for the second copy of a snapshot, with a warning or None.
 
-    ``earlier`` lists the snapshot files of earlier runs, oldest first.
+    Raises PreflightError if the directory, ``settings.copy_to``, is inaccessible or on the same
+    file system as ``storage``. It also raises if the directory should be a mount but is on the root
+    file system. That last case is only a warning if the previous snapshot was copied there too.
+    ``earlier`` lists the file names of the previous snapshots, oldest first.
     """
     destination = SnapshotDirectory(settings.copy_to or "", "copy_to")
     destination.prepare(create=False)

@@ -13,7 +13,8 @@ from metalk8s_expand.errors import ConflictError
 
 HASH_BYTES = 32
 CHUNK_BYTES = 1024 * 1024
-# Page sizes are a multiple of this, so etcd's tools recognize a file with a hash by its length.
+# Page sizes are a multiple of this. So a file that ends with a hash is exactly HASH_BYTES longer
+# than such a multiple, which is also how etcd's tools detect the hash.
 SECTOR_BYTES = 512
 MAGIC = 0xED0CDAED
 VERSION = 2
@@ -115,7 +116,10 @@ class _Element(NamedTuple):
 
 
 class _Database:
-    """A minimal bbolt reader. It reads only the pages on the path to the last revision."""
+    """A minimal reader of bbolt, etcd's database format, that only finds the latest revision.
+
+    It reads just the pages of the B+ tree that lead to the last key.
+    """
 
     def __init__(self, stream: BinaryIO, size: int) -> None:
         self._stream = stream
@@ -145,6 +149,7 @@ class _Database:
         return int(revision)
 
     def _read_meta(self, offset: int) -> _Meta:
+        """Read and validate the bbolt meta page that starts at this byte offset."""
         checksum_offset = _PAGE_HEADER.size + _META.size
         page = self._read(offset, checksum_offset + _META_CHECKSUM.size)
         _, flags, _, _ = _PAGE_HEADER.unpack_from(page)

@@ -34,7 +34,8 @@ class SnapshotDirectory:
 
     def __init__(self, directory: str, setting: str) -> None:
         self.directory = Path(directory)
-        # The key under etcd_snapshot in the pillar that configures this directory, for hints.
+        # The key under etcd_snapshot in the pillar that configures this directory. Error messages
+        # name it.
         self.setting = setting
 
     def prepare(self, create: bool) -> None:

@@ -28,11 +28,12 @@ _MAX_LINE_BYTES = 4 * 1024 * 1024
 
 
 def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[bytes]:
-    """Stream the snapshot of the member at this URL. The last chunk is its SHA-256.
+    """Stream the snapshot of the etcd member at this URL. The last chunk is the snapshot's SHA-256.
 
     Raises UnreachableError if the stream is interrupted, is malformed, or takes longer than
-    ``timeout`` seconds. The caller must then discard what it has received. Otherwise it must still
-    verify the hash, which is the only proof that the snapshot is complete.
+    ``timeout`` seconds. The caller must then discard what it has received. Even after a successful
+    download, the caller must verify the hash, which is the only proof that the snapshot is
+    complete.
     """
     log.debug("etcd: POST %s%s", escape_control_chars(url), SNAPSHOT_PATH)
     deadline = clock.monotonic() + timeout

@@ -34,11 +34,11 @@ _MAX_VARINT_BYTES = 10
 
 
 def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[bytes]:
-    """Stream the snapshot of the member at this URL. The last chunk is its SHA-256.
+    """Stream the snapshot of the etcd member at this URL. The last chunk is the snapshot's SHA-256.
 
-    Raises UnreachableError when the stream is incomplete, is malformed, or takes longer than
-    ``timeout`` seconds. The caller must then discard what it has received. Otherwise it must still
-    verify the hash.
+    Raises UnreachableError if the stream is incomplete, is malformed, or takes longer than
+    ``timeout`` seconds. The caller must then discard what it has received. Even after a successful
+    download, the caller must verify the hash.
     """
     log.debug("etcd: gRPC call %s%s", escape_control_chars(url), METHOD)
     deadline = clock.monotonic() + timeout
@@ -58,10 +58,10 @@ def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[byt
 
 
 def _extract_blobs(messages: Iterator[bytes]) -> Iterator[bytes]:
-    """Yield the data of each message.
+    """Yield the snapshot bytes that each encoded SnapshotResponse message carries.
 
-    etcd counts the remaining bytes of the database down to zero, then sends the hash in a message
-    of its own. A stream that ends in any other way is a failed call.
+    etcd counts the remaining bytes of the database down to zero, then sends the hash in a separate
+    message. Raises ProtocolError if the stream ends in any other way, which means the call failed.
     """
     database_complete = False
     hash_received = False

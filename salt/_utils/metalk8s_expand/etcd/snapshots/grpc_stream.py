@@ -93,6 +93,7 @@ class _Call:
         self._consumed_bytes = 0
 
     def send_request(self, authority: str, method: str) -> None:
+        """Send the HTTP/2 connection preface and settings, then an empty gRPC request."""
         settings = (
             _SETTING.pack(_ENABLE_PUSH, 0)
             + _SETTING.pack(_INITIAL_WINDOW_SIZE, WINDOW_BYTES)
@@ -141,7 +142,7 @@ class _Call:
             raise ProtocolError(f"the server aborted the call with {_Frame(kind).name}")
 
     def _consume(self, count: int) -> None:
-        """Return used flow-control credit to the server, in large steps."""
+        """Count received bytes, and extend the server's flow-control window once half is used."""
         self._consumed_bytes += count
         if self._consumed_bytes >= WINDOW_BYTES // 2:
             self._extend_window(_CONNECTION, self._consumed_bytes)
@@ -175,7 +176,7 @@ class _Call:
 
 
 def _split_messages(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the messages of a response body; their boundaries are independent of its frames."""
+    """Yield the gRPC messages in a response body. A message may span several HTTP/2 frames."""
     pending = bytearray()
     for chunk in chunks:
         pending += chunk

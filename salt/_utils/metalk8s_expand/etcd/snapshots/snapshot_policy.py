@@ -1,4 +1,4 @@
-"""The settings of etcd snapshots, and the rules for their source, file name and retention."""
+"""Settings and rules for etcd snapshots: which member provides one, file names and retention."""
 
 from __future__ import annotations
 
@@ -66,9 +66,10 @@ def parse_settings(reader: Reader) -> SnapshotSettings:
 
 
 def format_snapshot_name(cluster_id: int, run_id: str) -> str:
-    """Return the file name of a run's snapshot.
+    """Return a snapshot's file name, ``etcd-CLUSTER_ID-RUN_ID.db``.
 
-    The name contains the cluster ID, because several clusters may copy to the same directory.
+    ``run_id`` identifies the execution of the command that takes the snapshot. The name contains
+    the cluster ID because several clusters may copy their snapshots to the same directory.
     """
     return f"etcd-{cluster_id:016x}-{run_id}.db"
 
