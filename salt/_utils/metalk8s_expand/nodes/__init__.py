@@ -1,1 +1,1 @@
-"""Declared nodes and their Node objects: roles, manifests, health and heartbeats."""
+"""Nodes as listed in the pillar, and their Node objects: roles, manifests, health, heartbeats."""

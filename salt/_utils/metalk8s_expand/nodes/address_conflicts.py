@@ -1,7 +1,8 @@
-"""Hints for a new node whose host or address already belongs to a Node with another name.
+"""Advice for the operator when a new node's host or address belongs to a differently named Node.
 
 There are two common causes: the node was renamed in the pillar, or a freshly installed host has
-taken over the address of a dead node. The plan and the preflight share these hints.
+taken over the address of a dead node. Planning and the preflight checks of hosts can both detect
+the conflict, and use this module to give the same advice.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from metalk8s_expand.nodes.spec import NodeSpec
 
 @dataclass(frozen=True)
 class Termination:
-    """The message for a Node that is being deleted."""
+    """The text that tells the operator that a Node is being deleted, and how to finish that."""
 
     # Says that the Node is terminating, and names its finalizers.
     problem: str
@@ -31,7 +32,7 @@ class Termination:
 
 @dataclass(frozen=True)
 class Owner:
-    """The existing Node that the host or the address belongs to."""
+    """The existing Node that already has the host or the address intended for a new node."""
 
     name: str
     ready: bool = True
@@ -44,6 +45,7 @@ class Owner:
 
     @classmethod
     def from_node(cls, node_obj: NodeObject, declared_names: Collection[str]) -> Owner:
+        """Describe a Node object. ``declared_names`` are the names of all nodes in the pillar."""
         deletion = None
         if termination.is_terminating(node_obj):
             deletion = Termination(termination.describe(node_obj), termination.advise(node_obj))
@@ -57,14 +59,22 @@ class Owner:
 
     @property
     def may_be_replaced(self) -> bool:
-        """Whether a freshly installed host at this Node's address can be taken as its successor."""
+        """Whether this Node may be a dead one whose address a new host has taken over.
+
+        This is true if it is not Ready or is being deleted, unless it is the bootstrap node or is
+        still listed in the pillar.
+        """
         if self.bootstrap or self.declared:
             return False
         return not self.ready or self.termination is not None
 
 
 def advise_rename(node: NodeSpec, owner: Owner, has_moved: bool = False) -> str:
-    """Return the hint for a host that already runs as ``owner``, possibly at a new address."""
+    """Tell the operator what to do if the new node's host is already in the cluster as ``owner``.
+
+    A node cannot be renamed in place, so the usual advice is to remove it and add it again.
+    ``has_moved`` means that the host's address has changed since it joined as ``owner``.
+    """
     if owner.bootstrap:
         return f"{owner.name} is the bootstrap node: correct the address of {node.name}"
     if has_moved:
@@ -84,7 +94,7 @@ def advise_rename(node: NodeSpec, owner: Owner, has_moved: bool = False) -> str:
 
 
 def advise_replacement(node: NodeSpec, owner: Owner) -> str:
-    """Return the hint for a freshly installed host at the address of a dead node."""
+    """Tell the operator how to remove the dead Node ``owner``, whose address ``node`` reuses."""
     if owner.termination:
         return f"{owner.termination}; then run {node.command()}"
     return (
@@ -95,9 +105,10 @@ def advise_replacement(node: NodeSpec, owner: Owner) -> str:
 
 
 def explain_conflict(node: NodeSpec, owner: Owner, is_blank: bool | None) -> str:
-    """Explain the address conflict that keeps the node out of the plan, and how to resolve it.
+    """Return a message that says that ``node`` has the address of ``owner``, and how to fix that.
 
-    ``is_blank`` says whether the host is freshly installed. It is None if it was not inspected.
+    ``is_blank`` is True if the host at that address has none of the cluster's software installed,
+    False if it has some, and None if the host was not inspected.
     """
     conflict = f"the address {node.address} of {node.name} belongs to Node {owner.name}"
     if owner.declared and not owner.termination:

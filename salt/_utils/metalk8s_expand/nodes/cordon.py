@@ -21,7 +21,10 @@ def is_cordoned(node_obj: NodeObject) -> bool:
 
 
 def has_our_cordon_mark(node_obj: NodeObject) -> bool:
-    """Return whether the Node has our cordon annotation, which outlasts ``kubectl uncordon``."""
+    """Return whether the Node has the annotation that this project sets when it cordons a Node.
+
+    The Node may be schedulable anyway, because ``kubectl uncordon`` does not remove the annotation.
+    """
     return get_annotations(node_obj).get(CORDON_ANNOTATION) == "true"
 
 
@@ -63,6 +66,7 @@ def describe_external_cordon(node_obj: NodeObject) -> str | None:
 
 
 def _describe_manager(manager: str) -> str:
+    """Return a readable name for a field manager, such as "kubectl cordon" for "kubectl-cordon"."""
     if manager == METALK8S_MANAGER:
         return "MetalK8s's deployment"
     if manager.partition("-")[0] == "kubectl":

@@ -36,13 +36,13 @@ STATIC_PODS: Mapping[str, tuple[str, ...]] = {
 AGENT_LABEL = "k8s-app"
 # On MetalK8s, they are the proxy to the API servers and the Pod network.
 METALK8S_AGENTS = ("apiserver-proxy", "calico-node")
-# The standalone deployment writes the CNI configuration itself, so a Node can be Ready while
-# flannel is failing.
+# On clusters without MetalK8s, this project's states write the CNI configuration themselves, so a
+# Node can be Ready while flannel is failing.
 AGENTS = (*METALK8S_AGENTS, "flannel")
 AGENT_SELECTOR = f"{AGENT_LABEL} in ({','.join(AGENTS)})"
 # A Node with one of these conditions stays Ready, but no new Pods are scheduled on it.
 BLOCKING_CONDITIONS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")
-# What these checks cannot establish without starting a Pod.
+# Tells the operator what these checks leave untested, because it would take starting a Pod.
 UNTESTED_NOTE = (
     "whether the nodes start new Pods; test it on workers with"
     f" {format_command('expand', probe=True)}"
@@ -57,9 +57,10 @@ def is_deployed(node_obj: NodeObject) -> bool:
 
 
 def find_node_problems(node: NodeSpec, node_obj: NodeObject | None) -> list[str]:
-    """Check that the Node is Ready and has the declared roles, labels and taints.
+    """Check that the Node is Ready and has the roles, labels and taints that ``node`` declares.
 
-    Only the labels and taints that this project owns are compared.
+    Labels and taints that others have added to the Node are ignored. ``node_obj`` is None if the
+    Node does not exist, which is reported as a problem.
     """
     if node_obj is None:
         return [describe_node("node-not-registered", node.name, "is not registered")]

@@ -33,10 +33,11 @@ Heartbeats = Mapping[str, Heartbeat]
 
 
 def restore_heartbeat(name: str, renewed: str) -> Heartbeats:
-    """Rebuild one kubelet's heartbeat from a saved renewTime, which is "" if it had no Lease.
+    """Build a ``{name: Heartbeat}`` mapping from a saved renewTime of one kubelet's Lease.
 
-    The result has only the ``renewed`` field, so it is useful only as a baseline for
-    ``find_unrenewed``.
+    ``renewed`` is "" if the kubelet had no Lease, and the mapping is then empty. Only the
+    ``renewed`` field of the Heartbeat is meaningful, so the result is useful only as the baseline
+    for ``find_unrenewed``.
     """
     if not renewed:
         return {}
@@ -57,9 +58,11 @@ def find_overdue(heartbeats: Heartbeats, names: Iterable[str]) -> set[str]:
 def find_stale(
     heartbeats: Heartbeats, names: Iterable[str], max_age_s: float, now: float
 ) -> set[str]:
-    """Return the nodes whose Lease trails the newest one by more than ``max_age_s``.
+    """Return the nodes whose Lease was last renewed more than ``max_age_s`` seconds ago.
 
-    The newest renewal is capped at ``now``, the master's time, because a host's clock may be fast.
+    The age is measured from the newest renewal of any kubelet. If that is later than ``now``, the
+    master's time, ``now`` is used instead, because a host's clock may be fast. Nodes without a
+    Lease are not returned.
     """
     cutoff = min(now, _find_newest_renewal(heartbeats))
     return {
@@ -81,6 +84,7 @@ def find_unrenewed(baseline: Heartbeats, current: Heartbeats, names: Iterable[st
 
 
 def describe_missing_renewal(name: str, heartbeats: Heartbeats) -> str:
+    """Return a message that says that a node's kubelet has no Lease or has stopped renewing it."""
     heartbeat = heartbeats.get(name)
     if heartbeat is None:
         message = "is not Ready: its kubelet has no Lease in kube-node-lease"

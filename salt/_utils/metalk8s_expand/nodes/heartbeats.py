@@ -58,7 +58,7 @@ def list_heartbeats(kube: Kube) -> dict[str, Heartbeat]:
 
 
 def get_heartbeat(kube: Kube, name: str) -> dict[str, Heartbeat]:
-    """Like ``list_heartbeats``, but read only one node's Lease. The result is empty without it."""
+    """Read one kubelet's Lease and return ``{name: last renewal}``, or ``{}`` without a Lease."""
     lease = explain_forbidden(PERMISSION, lambda: kube.get(f"{LEASES_PATH}/{name}"))
     heartbeat = _parse_heartbeat(lease) if lease else None
     return {name: heartbeat} if heartbeat else {}
@@ -87,7 +87,7 @@ class HeartbeatWatch:
     """Detects running kubelets by comparing their Leases with an earlier reading."""
 
     kube: Kube
-    # The baseline: the heartbeats at the time the watch started.
+    # The last renewal of each kubelet's Lease at the time the watch started, by node name.
     baseline: Heartbeats
 
     def find_problems(self, name: str) -> list[str]:
@@ -144,15 +144,16 @@ class HeartbeatWatch:
 
 
 def watch_heartbeats(kube: Kube) -> HeartbeatWatch:
-    """Start watching all kubelets, with their current Leases as the baseline."""
+    """Read all kubelets' Leases, and return an object that detects which are renewed afterward."""
     return HeartbeatWatch(kube, list_heartbeats(kube))
 
 
 def watch_kubelet(kube: Kube, name: str, renewed: str | None = None) -> HeartbeatWatch:
-    """Start watching one kubelet.
+    """Return an object that detects whether one kubelet renews its Lease.
 
-    The baseline is its current Lease, or else ``renewed``, an earlier result of ``read_renewal``.
-    If that is "", the kubelet had no Lease, and creating one counts as a renewal.
+    By default, the Lease is read now and only later renewals count. To count renewals since an
+    earlier time, pass the result of ``read_renewal`` from that time as ``renewed``. If that is "",
+    the kubelet had no Lease, and creating one counts as a renewal.
     """
     if renewed is None:
         return HeartbeatWatch(kube, get_heartbeat(kube, name))

@@ -1,9 +1,11 @@
-"""Build the Node object for a declared node, and the smallest patch for an existing Node.
+"""Build the Node object for a node in the pillar, and the smallest patch for an existing Node.
 
-Registration changes only the fields that this project owns:
+A node's "declaration" is its desired state from the pillar (a ``NodeSpec``), and "registration"
+means creating or updating its Node object to match. Registration changes only the fields that this
+project owns:
 
 - always: the SSH annotations, the version label, and the labels and NoSchedule taints of the core
-  roles;
+  roles (``roles.CORE``);
 - any other label or taint that is declared;
 - any label or taint that an earlier registration set (see ``OwnedFields``), so that it is removed
   once it is no longer declared.
@@ -52,19 +54,24 @@ _ROLE_TAINTS = frozenset((taint.key, taint.effect) for taint in roles.build_tain
 
 @dataclass(frozen=True)
 class OwnedFields:
-    """The custom labels and taints that earlier registrations set on one Node.
+    """The custom labels and taints that this project has previously set on one Node.
 
-    The fields that this project always owns, such as role labels, are not recorded.
+    They are recorded so that they can be removed from the Node once they are removed from the
+    pillar, without touching labels and taints that others have set. The fields that this project
+    always manages, such as role labels, are not recorded.
     """
 
     # Label keys.
     labels: frozenset[str] = frozenset()
     taints: frozenset[TaintIdentity] = frozenset()
-    # The Node's UID. Empty if the registration was interrupted while it was creating the Node.
+    # The Node's UID. Empty if the command that was creating the Node was interrupted.
     uid: str = ""
 
     def restrict_to(self, node_obj: NodeObject) -> OwnedFields:
-        """Return this record, or an empty one if it describes an earlier Node of the same name."""
+        """Return ``self`` if it was recorded for this Node, or else an empty ``OwnedFields``.
+
+        The labels and taints may have been recorded for a deleted Node that had the same name.
+        """
         is_same_node = get_uid(node_obj) == self.uid if self.uid else is_created_by_us(node_obj)
         return self if is_same_node else NOTHING_OWNED
 
@@ -74,7 +81,7 @@ NOTHING_OWNED = OwnedFields()
 
 @dataclass(frozen=True)
 class Change:
-    """One field in which a Node differs from its declaration."""
+    """One label, annotation or taint in which a Node differs from what the pillar declares."""
 
     # For example "metadata.labels[KEY]" or "spec.taints[KEY:EFFECT]".
     path: str
@@ -94,7 +101,10 @@ class Change:
 
 
 def build_manifest(node: NodeSpec) -> NodeObject:
-    """Build the Node that MetalK8s's template describes. kubectl accepts it as YAML or JSON."""
+    """Build a node's Node manifest, with the same fields as MetalK8s's template for new Nodes.
+
+    These are the name, labels, taints and SSH annotations. kubectl accepts it as YAML or JSON.
+    """
     node_obj: NodeObject = {
         "apiVersion": "v1",
         "kind": "Node",
@@ -110,11 +120,12 @@ def build_manifest(node: NodeSpec) -> NodeObject:
 
 
 def build_registration(node: NodeSpec) -> NodeObject:
-    """Build the manifest, plus the fields that make the Node safe until its kubelet runs.
+    """Build the Node object to create in the API before the node is deployed.
 
-    The Node is cordoned, marked as created by this project and excluded from disruption counts. It
-    also gets the fields that a kubelet sets on registration, because a kubelet that is already
-    running does not register again.
+    This is the result of ``build_manifest``, plus the fields that make the Node safe until its
+    kubelet runs: it is cordoned, marked as created by this project, and excluded from the node
+    controller's count of unhealthy Nodes. It also gets the fields that a kubelet sets when it
+    creates its Node, because a kubelet that is already running does not register again.
     """
     node_obj = build_manifest(node)
     metadata = node_obj["metadata"]
@@ -138,7 +149,11 @@ def build_desired_labels(node: NodeSpec) -> dict[str, str]:
 def find_drift(
     node: NodeSpec, node_obj: NodeObject, owned: OwnedFields = NOTHING_OWNED
 ) -> tuple[Change, ...]:
-    """Compare a Node with its declaration, considering only the fields that this project owns."""
+    """Return the labels, annotations and taints in which a Node differs from the desired ``node``.
+
+    Fields that others have set are ignored. ``owned`` lists the custom labels and taints that this
+    project set earlier, which count as differences if ``node`` no longer has them.
+    """
     owned = owned.restrict_to(node_obj)
     changes = []
     annotations = get_annotations(node_obj)
@@ -154,7 +169,11 @@ def find_drift(
 def build_merge_patch(
     node: NodeSpec, node_obj: NodeObject, owned: OwnedFields = NOTHING_OWNED
 ) -> dict[str, Any] | None:
-    """Build a JSON merge patch for the annotations and labels. Return None if they match."""
+    """Build a JSON merge patch that gives a Node the annotations and labels of ``node``.
+
+    Return None if it already has them. Labels in ``owned``, which this project set earlier, are
+    removed if ``node`` no longer has them.
+    """
     metadata = {}
     if annotations := _diff_annotations(node, node_obj):
         metadata["annotations"] = annotations
@@ -166,7 +185,10 @@ def build_merge_patch(
 def build_taints_patch(
     node: NodeSpec, node_obj: NodeObject, owned: OwnedFields = NOTHING_OWNED
 ) -> list[dict[str, Any]] | None:
-    """Build a JSON Patch for the taints. Return None if they match.
+    """Build a JSON Patch that gives a Node the taints of ``node``. Return None if it has them.
+
+    Taints that others have set are kept. Those in ``owned``, which this project set earlier, are
+    removed if ``node`` no longer has them.
 
     Taints are one atomic list that controllers also write to. The patch therefore first tests that
     the list is unchanged, where null means that the Node has no taints.
@@ -203,6 +225,7 @@ def _diff_labels(node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> _U
 
 
 def _diff_annotations(node: NodeSpec, node_obj: NodeObject) -> _Updates:
+    """Return the SSH annotations to change on the Node. A value of None removes the annotation."""
     current = get_annotations(node_obj)
     desired = ssh_annotations.build_annotations(node.ssh, node.name)
     differences = _diff_mapping(current, desired, removable=_SSH_ANNOTATIONS)
@@ -225,7 +248,10 @@ def _diff_annotations(node: NodeSpec, node_obj: NodeObject) -> _Updates:
 def _diff_mapping(
     current: Mapping[str, str], desired: Mapping[str, str], removable: frozenset[str]
 ) -> _Updates:
-    """Return the updates that apply ``desired`` and delete leftover keys in ``removable``."""
+    """Return the changes that make ``current`` contain ``desired``, in the form of a merge patch.
+
+    A key that is not in ``desired`` is deleted (mapped to None) only if it is in ``removable``.
+    """
     updates: _Updates = {key: value for key, value in desired.items() if current.get(key) != value}
     for key in sorted(removable):
         if key in current and key not in desired:
@@ -234,6 +260,7 @@ def _diff_mapping(
 
 
 def _diff_taints(node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> list[Change]:
+    """Return the taints to add, change or remove, among those that this project manages."""
     desired = _index_declared_taints(node)
     current = {}
     for taint in _get_taints(node_obj) or ():

@@ -16,7 +16,7 @@ PANIC_EXIT_CODE = 2
 
 
 def describe_address_change(member: Member, node: NodeSpec) -> str:
-    """Explain that the member is not at the node's declared address, and how to replace it."""
+    """Explain that a node's etcd member is not at the node's address in the pillar, and the fix."""
     return (
         f"the etcd member of {node.name}, {member.display_name}, is not at {node.address}, the"
         " declared address: if the host has got this address, replace the member:"

@@ -1,4 +1,4 @@
-"""Read the addresses that Nodes report."""
+"""Read the IP addresses that kubelets report in the status of their Nodes."""
 
 from __future__ import annotations
 
@@ -30,9 +30,10 @@ def get_internal_ip(node_obj: NodeObject) -> str:
 def collect_node_addresses(
     declared: Mapping[str, NodeSpec], nodes: Iterable[NodeObject]
 ) -> dict[str, list[str]]:
-    """Return each node's addresses in the form that ``etcd.members.find_by_node`` expects.
+    """Return all known addresses of each node by name, for matching nodes with etcd members.
 
-    The first is the declared address, or "" for an undeclared node. The reported ones follow.
+    Each list starts with the node's address in the pillar (``declared``), or "" if it is not in the
+    pillar. The InternalIPs of its Node follow. ``etcd.members.find_by_node`` expects this form.
     """
     addresses = {name: [node.address] for name, node in declared.items()}
     for node_obj in nodes:

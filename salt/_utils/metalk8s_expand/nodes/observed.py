@@ -1,4 +1,4 @@
-"""Infer the spec of a node that the pillar does not declare from its Node object."""
+"""Build a NodeSpec from an existing Node object, for a node that is not listed in the pillar."""
 
 from __future__ import annotations
 

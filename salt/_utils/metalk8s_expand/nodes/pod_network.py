@@ -1,8 +1,9 @@
 """Interpret what MetalK8s's node-problem-detector reports about the Pod network.
 
-It sets a condition on each node that can reach Pods on fewer than half of the other nodes, and a
-minute later the node gets a NoExecute taint. If a large batch cannot reach the existing nodes, the
-existing nodes are the ones in the minority, and their workloads are evicted.
+The detector sets a condition on each node that can reach Pods on fewer than half of the other
+nodes, and a minute later the node gets a NoExecute taint. This makes adding many nodes at once
+risky: if the new nodes cannot reach the existing ones and outnumber them, it is the existing nodes
+that are tainted, and their workloads are evicted.
 """
 
 from __future__ import annotations
@@ -21,24 +22,31 @@ TAINT = "node.scality.com/workload-plane-unreachable"
 
 @dataclass(frozen=True)
 class PodNetworkStatus:
-    """The Pod network between the Ready nodes of a cluster that monitors it."""
+    """Which Ready nodes have a working Pod network, according to node-problem-detector."""
 
     # The names of the nodes that report a working Pod network.
     connected: frozenset[str]
-    # Why each other node does not count as connected, by name.
+    # For each remaining Ready node, by name: what is wrong, or that it has not reported yet.
     problems: Mapping[str, str]
 
     def includes(self, name: str) -> bool:
-        """Return whether this node was among the Ready nodes that were observed."""
+        """Return whether this node was Ready when the status was read, and so is covered by it."""
         return name in self.connected or name in self.problems
 
     def is_outnumbered_by(self, new_nodes: int) -> bool:
-        """Return whether the connected nodes would be a minority if all new nodes were isolated."""
+        """Return whether adding this many nodes could leave the working nodes in the minority.
+
+        This assumes the worst case, in which no new node can reach the existing Pod network.
+        node-problem-detector would then taint the working nodes, and their Pods would be evicted.
+        """
         return new_nodes + len(self.problems) > len(self.connected)
 
 
 def observe(ready_nodes: Iterable[NodeObject]) -> PodNetworkStatus | None:
-    """Return the state of the Pod network, or None if nothing monitors it."""
+    """Return which of these Nodes report a working Pod network in their conditions.
+
+    Return None if no Node has the PodNetworkUnavailable condition, so nothing monitors the network.
+    """
     nodes = list(ready_nodes)
     if not any(map(has_network_condition, nodes)):
         return None
@@ -75,7 +83,7 @@ def find_problems(node: NodeObject) -> list[str]:
     problems: list[str] = []
     condition = _find_condition(node)
     if condition is not None and condition.get("status") != "False":
-        # An isolated node often reports Unknown, because it cannot reach DNS to find its peers.
+        # An isolated node often reports Unknown, because it needs DNS to find the other nodes.
         message = (
             f"has {CONDITION}={sanitize(condition.get('status'))}:"
             f" {sanitize(condition.get('message') or 'no reason given')}; check its workload-plane"

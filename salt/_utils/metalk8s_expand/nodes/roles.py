@@ -21,9 +21,11 @@ CORE = (BOOTSTRAP, MASTER, ETCD, INFRA, NODE)
 # label that was set by hand is preserved.
 OPTIONAL = (REGISTRY,)
 KNOWN = (*CORE, *OPTIONAL)
-# MetalK8s assigns these itself. With such a label, a node would install a second CA, for example.
+# Roles that only MetalK8s itself may assign. A node with the label of the ``ca`` role, for example,
+# would install a second CA.
 INTERNAL = ("ca", "minion")
-# The bootstrap node exists before any expansion and is unique, so a pillar cannot declare it.
+# The roles that a node in the pillar may have. The bootstrap node is unique and exists before any
+# node is added, so its role is not among them.
 DECLARABLE = (MASTER, ETCD, INFRA, NODE, *OPTIONAL)
 NO_SCHEDULE = "NoSchedule"
 EFFECTS = (NO_SCHEDULE, "PreferNoSchedule", "NoExecute")
@@ -45,7 +47,7 @@ class Taint:
 
 @dataclass(frozen=True)
 class Profile:
-    """A named combination of roles, taints and labels."""
+    """A named set of roles, taints and labels, such as "worker", for nodes in the pillar."""
 
     name: str
     roles: tuple[str, ...]
@@ -72,14 +74,18 @@ def parse_roles(labels: Mapping[str, object]) -> tuple[str, ...]:
 
 
 def select_core_roles(roles: Iterable[str]) -> frozenset[str]:
-    """Return the core roles among these. They cannot change once a node is deployed."""
+    """Return the roles that cannot change once a node is deployed, from among the given ones.
+
+    These core roles are bootstrap, master, etcd, infra and node.
+    """
     return frozenset(roles).intersection(CORE)
 
 
 def is_core_role_key(key: object) -> bool:
-    """Return whether the label or taint key belongs to a core role.
+    """Return whether a label or taint key is ``node-role.kubernetes.io/ROLE`` for a core role.
 
-    ``node-role.kubernetes.io/gpu``, for example, does not: the user manages it.
+    The core roles are bootstrap, master, etcd, infra and node, and this project manages their
+    labels and taints. Other keys, such as ``node-role.kubernetes.io/gpu``, are left to the user.
     """
     return key in _CORE_KEYS
 
@@ -94,7 +100,8 @@ PROFILES: Mapping[str, Profile] = {
         Profile("control-plane", (MASTER, ETCD), build_taints((MASTER, ETCD))),
         Profile("infra", (INFRA,), build_taints((INFRA,))),
         Profile("worker", (NODE,)),
-        # With infra, "worker" means untainted. MetalK8s does not add the node role then.
+        # In combination with infra, "worker" only means that the node has no taint. MetalK8s does
+        # not give such a node the ``node`` role.
         Profile("worker-infra", (INFRA,)),
         Profile("control-plane-infra", (MASTER, ETCD, INFRA), build_taints((INFRA,))),
         Profile("control-plane-worker", (MASTER, ETCD, NODE)),

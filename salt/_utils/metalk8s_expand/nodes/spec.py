@@ -29,7 +29,10 @@ class SshSpec:
 
 @dataclass(frozen=True)
 class NodeSpec:
-    """A node as declared in the pillar or by the arguments of ``add_node``."""
+    """The desired state of one node: its version, roles, taints, labels and how to reach it.
+
+    The operator declares these values in the pillar or as arguments of the runner ``add_node``.
+    """
 
     name: str
     # The MetalK8s version, which selects the saltenv that deploys the node.
@@ -41,7 +44,7 @@ class NodeSpec:
     ssh: SshSpec = field(default_factory=lambda: SshSpec(""))
     # The node's IP address on the control-plane network.
     address: str = ""
-    # The name of the profile that the node was declared with, if any.
+    # The name of the node's profile (a named set of roles, taints and labels), if it has one.
     profile: str | None = None
     # The ``add_node`` arguments that declared the node. Empty if the pillar declares it.
     arguments: Mapping[str, object] = field(default_factory=dict, compare=False)
@@ -59,13 +62,14 @@ class NodeSpec:
         return MASTER in self.roles
 
     def command(self, **options: object) -> str:
-        """Return the command line that adds or repairs this node, for use in hints.
+        """Return the ``salt-run`` command that adds or repairs this node, for error messages.
 
-        ``expand`` handles only nodes in the pillar, so other nodes need ``add_node``.
+        That is ``expand NAME`` for a node in the pillar. For any other node, it is ``add_node``
+        with the original arguments. ``options`` are appended as keyword arguments.
         """
         function = "add_node" if self.arguments else "expand"
         return format_command(function, self.name, **self.arguments, **options)
 
     def replace_commands(self) -> str:
-        """Return the command lines that replace this node's etcd member, for use in hints."""
+        """Return the commands that remove and re-add this node, which replaces its etcd member."""
         return format_replace_commands(self.name, self.command())

@@ -1,6 +1,7 @@
-"""Write and parse the SSH annotations of a Node.
+"""Write and parse the Node annotations that tell the Salt master how to reach a host over SSH.
 
-The manifest and the roster share this module, so that they cannot disagree.
+The code that builds Node manifests and the salt-ssh roster that reads them share this module, so
+that they cannot disagree.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ USER = f"{PREFIX}ssh-user"
 KEY_PATH = f"{PREFIX}ssh-key-path"
 SUDO = f"{PREFIX}ssh-sudo"
 HOST_KEY = f"{PREFIX}ssh-host-key"
-# This project owns all of them: a registration removes each one that is not declared.
+# This project manages all of these annotations. When it updates a Node, it removes any that the
+# node's SSH settings do not call for.
 KEYS = (HOST, PORT, USER, KEY_PATH, SUDO, HOST_KEY)
 
 # The parser and the default of each annotation whose value can be spelled in several ways.

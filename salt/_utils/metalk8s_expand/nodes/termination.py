@@ -1,6 +1,6 @@
-"""Recognize a terminating Node: one that was deleted, and that a finalizer keeps in the API.
+"""Recognize a terminating Node: one that has been deleted but is held back by a finalizer.
 
-A deletion cannot be undone. Such a Node may be Ready, and still disappears as soon as its last
+A deletion cannot be undone. Such a Node may be Ready, but it disappears as soon as its last
 finalizer is removed, so nothing is deployed to it and it is never reported as healthy.
 """
 
@@ -16,7 +16,7 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.problems import Problem, describe_node
 from metalk8s_expand.sanitize import sanitize
 
-# The node's state in ``status`` and in reports.
+# The state that the ``status`` command and reports show for such a node.
 STATE = "terminating"
 # The ``cause`` of an error about a terminating Node.
 CAUSE = "node-terminating"
@@ -43,7 +43,11 @@ def describe(node_obj: NodeObject) -> Problem:
 
 
 def advise(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
-    """Return how to finish the deletion, and how to add the node again if it is declared."""
+    """Return advice for the operator on how to finish deleting a terminating Node.
+
+    If ``declared``, the node's desired configuration, is given, the advice includes the command
+    that adds the node again. For the bootstrap node, the advice is to save and recreate the Node.
+    """
     name = get_name(node_obj)
     if roles.format_label_key(roles.BOOTSTRAP) in get_labels(node_obj):
         # remove_node rejects this node, and the cluster needs its labels and annotations.
@@ -90,5 +94,5 @@ def build_error(
 
 
 def is_cause_of(error: ExpandError | None) -> bool:
-    """Return whether an operation failed because its Node is terminating."""
+    """Return whether this error was raised because a Node is terminating (being deleted)."""
     return error is not None and error.cause == CAUSE

@@ -1,8 +1,8 @@
-"""Prevent an expansion from interfering with a MetalK8s upgrade.
+"""Keep the deployment of nodes from interfering with a MetalK8s upgrade.
 
-The version label selects the saltenv from which every later state run configures the node. Only an
-upgrade may change it on a deployed node, because only an upgrade installs that version in the right
-order.
+A Node's version label selects the saltenv from which every later state run configures the node.
+Only an upgrade may change it on a deployed node, because only an upgrade installs that version in
+the right order.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def format_upgrade_command(version: str) -> str:
 
 
 def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> str | None:
-    """Return a message if the declaration would change a deployed Node's version label.
+    """Return an error message if ``node.version`` differs from a deployed Node's version label.
 
     Return None if the label is missing or already matches, or if the Node is not deployed yet.
     """
@@ -44,11 +44,12 @@ def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> str | None:
 def explain_interrupted_upgrade(
     node: NodeSpec, node_obj: NodeObject, control_plane: Iterable[NodeObject]
 ) -> str | None:
-    """Return a message if a MetalK8s upgrade was interrupted at this deployed Node.
+    """Return a message if a MetalK8s upgrade was interrupted at this deployed Node, or else None.
 
     Such a Node already has the new version label, so it resembles a Node whose first deployment is
-    unfinished. The difference is that it ran another version before. Older MetalK8s releases do not
-    record that version, so the kubelet version is compared with the ``control_plane`` Nodes.
+    unfinished. The difference is that it ran another version before, which newer MetalK8s releases
+    record in an annotation. Without that annotation, an upgrade is assumed if the Node's kubelet
+    version differs from that of any deployed ``control_plane`` Node.
     """
     annotations = get_annotations(node_obj)
     target = annotations.get(manifest.IN_PROGRESS_ANNOTATION) or node.version
