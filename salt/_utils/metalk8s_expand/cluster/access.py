@@ -1,4 +1,4 @@
-"""Build the Kubernetes and etcd clients that verification uses."""
+"""Bundle the Kubernetes and etcd clients that are needed to check the health of a cluster."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ class ClusterAccess:
 def build_access(
     kube: Kube, nodes: Sequence[NodeObject], credentials: Credentials | None = None
 ) -> ClusterAccess:
-    """Build the clients. Each of these Nodes with the etcd role and an address is an endpoint."""
+    """Bundle ``kube`` with an etcd client whose endpoints are the etcd Nodes among ``nodes``.
+
+    Nodes without an InternalIP are skipped. If no endpoint remains, the etcd client is None.
+    """
     etcd_urls = []
     for node_obj in nodes:
         if roles.format_label_key(roles.ETCD) not in get_labels(node_obj):

@@ -1,4 +1,4 @@
-"""The master's configuration and its clients, as one object that commands pass around."""
+"""The Salt master's configuration and the cluster's clients, as one object to pass around."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ VERSION_ANNOTATION = "metalk8s.scality.com/cluster-version"
 
 @dataclass(frozen=True)
 class ClusterContext:
-    """The entry point to a cluster: its declaration, and clients for Kubernetes, etcd and Salt."""
+    """Access to a cluster: its settings in the pillar, and Kubernetes, etcd and Salt clients."""
 
     # The Salt master's configuration.
     opts: Mapping[str, Any]
@@ -63,7 +63,7 @@ class ClusterContext:
         return cls(opts, find_kubeconfig(opts).connect())
 
     def settings(self) -> Settings:
-        """Return the pillar's declaration, with omitted values taken from the cluster."""
+        """Return the ``metalk8s_expand`` pillar, parsed, with omitted values from the cluster."""
         return read_complete_declaration(self.opts, self.version)
 
     def node(self, name: str) -> NodeSpec:
@@ -127,14 +127,15 @@ class ClusterContext:
         return FileServer(self.opts)
 
     def uses_metalk8s(self, version: str) -> bool:
-        """Return whether nodes of this version are deployed by MetalK8s, not the standalone states.
+        """Return whether the saltenv of this version deploys nodes with MetalK8s's Salt states.
 
-        Raises UnreachableError if the master's file server cannot be read.
+        False means that it does not, as on a master without MetalK8s, where this project's states
+        deploy the nodes. Raises UnreachableError if the master's file server cannot be read.
         """
         return saltenv.uses_metalk8s(self.files.has_sls, saltenv.format_saltenv(version))
 
     def leases(self) -> LeaseClient:
-        """Return a client for the Lease that keeps two runs from overlapping."""
+        """Return a client for the Lease that lets only one command change the cluster at a time."""
         return LeaseClient(self.kube)
 
     def minions(self) -> Minions:
@@ -153,10 +154,11 @@ class ClusterContext:
 
     @contextmanager
     def cache_reads(self) -> Iterator[None]:
-        """Cache Node lists and etcd's members for the duration of the block.
+        """Cache Node lists and etcd's members for the duration of the ``with`` block.
 
         This saves seconds per query if an etcd member hangs. The block must not change Nodes or
-        members, or wait for them to change. The quorum guard queries etcd again before each change.
+        members, or wait for them to change. Decisions made from cached data cannot endanger etcd's
+        quorum, because the members are queried again before each membership change.
         """
         self._member_caches.append([])
         try:

@@ -1,4 +1,4 @@
-"""Take a snapshot of this cluster's etcd, if the declaration enables snapshots."""
+"""Take a snapshot of this cluster's etcd, if snapshots are enabled in the pillar."""
 
 from __future__ import annotations
 

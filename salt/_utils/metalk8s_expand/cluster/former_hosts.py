@@ -1,7 +1,8 @@
 """Remember how to reach a host whose Node was deleted although the host was not wiped.
 
-A rollback and a forced removal both do that. Unless the node is declared, its Node was the only
-record of its address, which ``remove_node`` needs to wipe the host later.
+This happens when a failed deployment is rolled back, and when a node is removed by force. Unless
+the node is listed in the pillar, its Node was the only record of its address, which ``remove_node``
+needs to wipe the host later. So the Node's manifest is saved in the master's cache.
 """
 
 from __future__ import annotations
@@ -22,7 +23,11 @@ log = logging.getLogger(__name__)
 
 
 def save_manifest(opts: Mapping[str, Any], node: NodeSpec) -> None:
-    """Save a node's manifest. A failure is only logged: the operator can declare the node later."""
+    """Save a node's manifest, which includes its SSH settings, in the master's cache.
+
+    A failure is only logged: the operator can still supply the address by adding the node to the
+    pillar.
+    """
     path = locate_manifest(opts, node.name)
     content = json.dumps(manifest.build_manifest(node))
     try:
@@ -32,7 +37,7 @@ def save_manifest(opts: Mapping[str, Any], node: NodeSpec) -> None:
 
 
 def load_manifest(opts: Mapping[str, Any], name: str) -> NodeObject | None:
-    """Return the saved manifest of a node, or None if there is none."""
+    """Return the manifest that was saved when this node's Node was deleted, or None."""
     return cast("NodeObject | None", cache.load_report(locate_manifest(opts, name)))
 
 
@@ -43,5 +48,5 @@ def delete_manifest(opts: Mapping[str, Any], name: str) -> None:
 
 
 def locate_manifest(opts: Mapping[str, Any], name: str) -> Path:
-    """Return the path of a node's file, which may not exist."""
+    """Return the path in the master's cache for a deleted Node's manifest. It may not exist."""
     return cache.locate_directory(opts) / "former-hosts" / f"{name}.json"

@@ -1,12 +1,13 @@
 """Keep the list of API servers in each of MetalK8s's API proxies up to date.
 
-MetalK8s writes a proxy's list only when it deploys the node. Nodes that were deployed before the
-second API server would therefore lose API access when the first one fails. Each run compares the
-lists with the existing API servers, and applies MetalK8s's own state where they differ.
+Every node reaches the Kubernetes API through a local proxy, which has a fixed list of API servers.
+MetalK8s writes that list only when it deploys the node. Nodes that were deployed before the second
+API server would therefore lose API access when the first one fails. This module compares the lists
+with the existing API servers, and applies MetalK8s's Salt state for the proxy where they differ.
 
 That state restarts the proxy, which cuts the node off from the API for a moment. Proxies are
-therefore restarted one at a time, within a time budget. This is best effort: the next run
-compares the lists again.
+therefore restarted one at a time, within a time budget. This is best effort: the next run (such as
+the next ``expand``) compares the lists again.
 """
 
 from __future__ import annotations
@@ -57,7 +58,11 @@ RestartGuard = Callable[[str], bool]
 def update_stale(
     cluster: ClusterContext, clock: Clock, may_restart: RestartGuard, failed: Collection[str] = ()
 ) -> list[str]:
-    """Call ``update`` and return notes for the report. An error becomes a note too."""
+    """Restart the API proxies whose list of API servers is outdated, and describe the outcome.
+
+    Return messages for the command's report. This is ``update``, with the same arguments, except
+    that an ExpandError is returned as a message instead of being raised.
+    """
     try:
         result = update(cluster, clock, may_restart, failed)
     except ExpandError as error:
@@ -78,11 +83,14 @@ def update_stale(
 def update(
     cluster: ClusterContext, clock: Clock, may_restart: RestartGuard, failed: Collection[str] = ()
 ) -> ProxyUpdate:
-    """Reconfigure and restart the proxies whose list of API servers is outdated.
+    """Reconfigure and restart the nodes' local API proxies whose list of API servers is outdated.
 
-    If ``may_restart`` returns False, the remaining proxies stay stale. If it raises, the update is
-    aborted. A proxy may list an API server that is not ready or is on a ``failed`` node, but it is
-    not restarted just to add one.
+    ``may_restart`` is called with the node's name before each restart. If it returns False, the
+    remaining proxies stay outdated. If it raises, the update is aborted. ``failed`` names the nodes
+    whose deployment has failed. A proxy may list an API server that is on such a node or is not
+    ready, but it is not restarted just to add one.
+
+    Nodes whose proxy is still outdated afterward get a label, and updated Nodes lose it.
 
     Raises UnreachableError if the Salt master or the API is unavailable.
     """
@@ -108,7 +116,8 @@ def update(
 
     outdated = {name for name, servers in servers_by_node.items() if not is_current(servers)}
     marked = {name for name, node_obj in nodes.items() if STALE_PROXY_LABEL in get_labels(node_obj)}
-    # A marked node may have a current configuration file but a proxy that has not restarted.
+    # A Node with the stale label may have a current configuration file that its proxy has not
+    # loaded.
     to_restart = sorted(outdated | (marked & servers_by_node.keys()), key=restart_order)
     log.debug("API proxies: %s of %s need a restart", len(to_restart), len(nodes))
     returns = _restart_proxies(
@@ -132,7 +141,7 @@ def update(
 
 
 def _list_metalk8s_nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
-    """Return the Nodes that run MetalK8s's proxy, by name."""
+    """Return the Nodes that MetalK8s deploys, and that therefore run its API proxy, by name."""
     nodes = {}
     for env in cluster.files.saltenvs():
         version = env.removeprefix(saltenv.PREFIX)
@@ -184,10 +193,11 @@ def _read_proxy_servers(client: Minions, names: Sequence[str]) -> dict[str, froz
 
 
 def _rank_by_role(node_obj: NodeObject) -> int:
-    """Order restarts by role: API servers, then the bootstrap node, then all other nodes.
+    """Return a sort key that orders the restarts of API proxies by the node's role, lowest first.
 
-    The run reaches the API through the bootstrap node's proxy, so the state is tried out on other
-    nodes first.
+    Nodes with an API server come before all other nodes. Within its group, the bootstrap node comes
+    last: this process reaches the API through that node's proxy, so the restart is tried out on
+    other nodes first.
     """
     rank = 0 if _has_role(node_obj, roles.MASTER) else 2
     if _has_role(node_obj, roles.BOOTSTRAP):
@@ -198,9 +208,11 @@ def _rank_by_role(node_obj: NodeObject) -> int:
 def _restart_proxies(
     cluster: ClusterContext, nodes: NodesByName, clock: Clock, may_restart: RestartGuard
 ) -> dict[str, object]:
-    """Apply MetalK8s's proxy state to one node at a time.
+    """Reconfigure and restart the API proxies of these nodes, one at a time, with MetalK8s's state.
 
-    Return the job return of each node that was attempted, or None if its minion did not respond.
+    Stop when the time budget is used up, after ``MAX_FAILURES`` failures, or when ``may_restart``
+    returns False. The bootstrap node is skipped after any failure. Return the job return of each
+    attempted node by name, with None for a minion that did not respond.
     """
     client = minions.Minions(cluster.opts)
     returns: dict[str, object] = {}
@@ -231,10 +243,11 @@ def _restart_proxies(
 
 
 def _may_have_broken_proxy(job_return: object) -> bool:
-    """Return whether a state failed or the minion did not respond.
+    """Return whether a job that restarts a node's API proxy may have left that proxy broken.
 
-    A string or a list is an error from before the first state ran, such as a concurrent state run,
-    so the proxy is untouched.
+    That is the case if a state failed or the minion did not respond (``job_return`` is None). A
+    string or a list is an error from before the first state ran, such as a concurrent state run, so
+    the proxy is untouched.
     """
     if job_return is None:
         return True

@@ -57,7 +57,10 @@ def read_fingerprint(target: Target) -> str:
 
 
 def predict_change(keys: Keys, name: str) -> str | None:
-    """Describe what ``accept`` would change, for test=True. Return None if nothing."""
+    """Describe what accepting this minion's key would change, for a state run with test=True.
+
+    Return None if the master has already accepted a key for this name.
+    """
     stored_key = keys.public_key(name)
     if stored_key is not None and stored_key[0] == ACCEPTED:
         return None
@@ -69,8 +72,10 @@ def accept(
 ) -> dict[str, str]:
     """Wait for the minion's key, verify it over SSH, accept it, and wait for the minion to respond.
 
-    Return the ``changes`` of the Salt state. Raises ConflictError if the key on the master is not
-    the host's, which means that it belongs to an impostor or to an earlier installation.
+    The minion is restarted once if its key does not arrive. Return ``{"accepted": FINGERPRINT}``,
+    or ``{}`` if the key was already accepted, for use as the ``changes`` of a Salt state. Raises
+    ConflictError if the key on the master is not the host's, which means that it belongs to an
+    impostor or to an earlier installation.
 
     The key is accepted again on each attempt until the minion responds. A master that is handling
     the minion's next request at that moment may write it back as pending (seen with Salt 3008.3).

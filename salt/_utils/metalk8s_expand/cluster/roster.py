@@ -1,8 +1,8 @@
-"""Build the salt-ssh roster: declared nodes from the pillar, other Nodes from their annotations.
+"""Build the salt-ssh roster from the nodes in the pillar and the annotations of all other Nodes.
 
-A Node with unusable SSH settings is left out and does not affect the others. If it is targeted by
-its exact name, however, that is an error: given an empty roster, salt-ssh would connect to any
-host of that name with default credentials.
+A Node with unusable SSH settings is left out of the roster, and the remaining Nodes can still be
+reached. If it is targeted by its exact name, however, that is an error: given an empty roster,
+salt-ssh would connect to any host of that name with default credentials.
 """
 
 from __future__ import annotations
@@ -128,7 +128,12 @@ def build_entries(
 def _fetch_nodes(
     connect: Callable[[], Kube], declared: Settings, literal_names: Sequence[str]
 ) -> list[NodeObject]:
-    """Fetch the Nodes that a target may need: none, a single one, or all of them."""
+    """Fetch the Node objects that are needed to resolve a Salt target, with at most one query.
+
+    ``literal_names`` are the exact names in the target, and empty for a pattern. Nothing is fetched
+    if all of them are in the pillar. If just one is not, only that Node is fetched. Otherwise all
+    Nodes are listed.
+    """
     undeclared = [name for name in literal_names if name not in declared.nodes]
     if literal_names and not undeclared:
         return []
@@ -201,9 +206,11 @@ def build_ssh_targets(nodes: Iterable[NodeSpec], access: RosterSettings) -> list
 
 
 def build_entry(name: str, ssh: SshSpec, access: RosterSettings) -> RosterEntry:
-    """Return the roster entry of one host, and write its declared host key to the cache.
+    """Return the salt-ssh roster entry of one host.
 
-    A changed host key is always rejected. An unknown one is rejected unless the pillar allows it.
+    If the pillar gives the host's public SSH key, it is also written to a file in the master's
+    cache, for OpenSSH to read. With this entry, SSH always rejects a changed host key, and rejects
+    an unknown one unless the pillar's host key policy accepts new keys.
     """
     entry: RosterEntry = {
         "host": ssh.host,
@@ -221,10 +228,11 @@ def build_entry(name: str, ssh: SshSpec, access: RosterSettings) -> RosterEntry:
 
 
 def _build_host_key_options(name: str, ssh: SshSpec, access: RosterSettings) -> list[str]:
-    """Return the OpenSSH options that verify the host key. A declared key is written to a file.
+    """Return the OpenSSH options that verify the host's key.
 
-    OpenSSH uses the first value of an option, and Salt may already have set UserKnownHostsFile.
-    A declared key is therefore passed in GlobalKnownHostsFile.
+    If the pillar gives the key (``ssh.host_key``), it is written to a file that is passed as
+    GlobalKnownHostsFile. UserKnownHostsFile would not do: OpenSSH uses the first value of an
+    option, and Salt may already have set that one.
     """
     if not ssh.host_key:
         strict = f"StrictHostKeyChecking={STRICT_HOST_KEY_CHECKING[access.host_keys]}"
@@ -248,8 +256,9 @@ def _build_host_key_options(name: str, ssh: SshSpec, access: RosterSettings) -> 
 def find_host_key_warnings(opts: Mapping[str, Any], nodes: Iterable[NodeSpec] = ()) -> list[str]:
     """Return a warning for each master option that stops salt-ssh from verifying host keys.
 
-    These options override the roster. There is no warning if all of ``nodes`` declare a host key,
-    because the preflight verifies those keys before salt-ssh connects.
+    These options override the roster. There is no warning if the pillar gives a host key for each
+    of ``nodes``, because this project's preflight checks verify those keys before salt-ssh
+    connects.
     """
     declared = list(nodes)
     if declared and all(node.ssh.host_key for node in declared):

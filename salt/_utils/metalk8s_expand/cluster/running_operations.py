@@ -37,9 +37,10 @@ HINT = (
 
 
 def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ()) -> list[str]:
-    """Describe the orchestrations running on this master, except the caller's own.
+    """Describe the MetalK8s orchestrations that are running on this master, one message for each.
 
-    ``ignored_jobs`` are the IDs of jobs that the caller already knows about.
+    This includes orchestrations left by earlier commands of this extension, and those whose SLS
+    cannot be determined. The calling process and the job IDs in ``ignored_jobs`` are left out.
     """
     descriptions = []
     for runner in running_jobs.list_runners(cluster.opts):
@@ -63,14 +64,21 @@ def ensure_none_running(
     ignored_jobs: Collection[str] = (),
     consequence: str = DEFAULT_CONSEQUENCE,
 ) -> None:
-    """Raise LockedError if an orchestration other than ``ignored_jobs`` is running."""
+    """Raise LockedError if a MetalK8s orchestration, such as an upgrade, is running on this master.
+
+    The job IDs in ``ignored_jobs`` do not count. ``consequence`` completes the error message:
+    "another operation runs on this cluster, so ...".
+    """
     raise_if_error(build_error(list_operations(cluster, ignored_jobs), consequence))
 
 
 def build_error(
     running: Sequence[str], consequence: str = DEFAULT_CONSEQUENCE
 ) -> LockedError | None:
-    """Build the error for a result of ``list_operations``. Return None if nothing is running."""
+    """Build the error that reports other running orchestrations, or return None if there are none.
+
+    ``running`` holds their descriptions, from ``list_operations``.
+    """
     if not running:
         return None
     message = f"another operation runs on this cluster, so {consequence}"
@@ -78,9 +86,10 @@ def build_error(
 
 
 def is_ours(runner: RunnerProcess, journal_jobs: Collection[str]) -> bool:
-    """Return whether an ``expand`` run started this orchestration.
+    """Return whether this extension started the orchestration that this runner process executes.
 
-    ``journal_jobs`` are the job IDs in that run's journal.
+    ``journal_jobs`` are the IDs of the Salt jobs that the extension has recorded as started in its
+    journal (the ConfigMap that tracks the progress of a command).
     """
     if _identify_operation(runner) == EARLIER_RUN_DESCRIPTION:
         return True
@@ -96,9 +105,11 @@ def _list_deploying_nodes(cluster: ClusterContext) -> list[str]:
 
 
 def _identify_operation(runner: RunnerProcess) -> str | None:
-    """Return the SLS or a description of a runner's orchestration, or None if it is unrelated.
+    """Work out from a runner process's command line which orchestration it is executing.
 
-    The result omits the runner's arguments, because they may include pillar data.
+    Return the name of a MetalK8s SLS, or a general description if the orchestration comes from this
+    extension or its SLS is unknown. Return None for any other process. The result omits the
+    runner's arguments, because they may include pillar data.
     """
     words = [word.removeprefix("mods=") for word in runner.command]
     sls = next((word for word in words if word.startswith(METALK8S_SLS_PREFIX)), None)
@@ -108,5 +119,5 @@ def _identify_operation(runner: RunnerProcess) -> str | None:
         return None
     if any(word.startswith("metalk8s_expand.") for word in words):
         return EARLIER_RUN_DESCRIPTION
-    # If there are further words, they name an SLS that has nothing to do with MetalK8s.
+    # Any further arguments name an SLS that has nothing to do with MetalK8s.
     return UNKNOWN_SLS_DESCRIPTION if len(words) == 1 else None

@@ -21,7 +21,10 @@ RolesByNode: TypeAlias = Mapping[str, tuple[str, ...]]
 
 
 def list_literal_names(tgt: Target, tgt_type: str) -> tuple[str, ...]:
-    """Return the names that the target spells out. The result is empty for a pattern or a group."""
+    """Return the exact node names in a Salt target, such as ``("a", "b")`` for the list "a,b".
+
+    The result is empty for a glob with wildcards, a regular expression or a nodegroup.
+    """
     if tgt_type == "list":
         return tuple(dict.fromkeys(_split_names(tgt)))
     if tgt_type == "glob" and isinstance(tgt, str) and not _GLOB_CHARACTERS.search(tgt):
@@ -32,9 +35,10 @@ def list_literal_names(tgt: Target, tgt_type: str) -> tuple[str, ...]:
 def match_target(
     tgt: Target, tgt_type: str, roles_by_node: RolesByNode, nodegroups: Mapping[str, Any]
 ) -> list[str]:
-    """Return the names that a target selects. Literal names are returned even if they are unknown.
+    """Return the names of the nodes that a Salt target selects.
 
-    Raises SettingsError if the target is invalid.
+    Patterns and nodegroups are matched against the nodes in ``roles_by_node``. Exact names are
+    returned even if no such node is known. Raises SettingsError if the target is invalid.
     """
     literal_names = list_literal_names(tgt, tgt_type)
     if tgt_type == "list" or literal_names:

@@ -1,8 +1,12 @@
-"""Update the API proxies of a standalone cluster, and track the nodes whose proxy is stale.
+"""Update the nodes' API proxies in a standalone cluster, and track those that are stale.
+
+A standalone cluster is one that this project's Salt states deploy, without MetalK8s. Every node
+reaches the Kubernetes API through a local proxy, which is stale if its list of API servers is
+outdated.
 
 Updates are best effort, and take a single job no matter how many minions are down. A stale proxy
 still works: it uses the API servers that it knows, and skips any that were removed. A Node that
-could not be updated gets a label, so that the next run finds it with one request.
+could not be updated gets a label, so that the next command finds it with one request.
 
 MetalK8s's proxies need a restart instead. See ``metalk8s_proxies``.
 """
@@ -41,11 +45,11 @@ RESPONSE_TIMEOUT_S = 30.0
 
 @dataclass(frozen=True)
 class ProxyUpdate:
-    """The result of updating API proxies."""
+    """The result of updating the list of API servers in the nodes' local API proxies."""
 
     # The nodes whose proxy was updated.
     updated: tuple[str, ...] = ()
-    # The nodes whose proxy is still stale.
+    # The nodes whose proxy still has, or may have, an outdated list.
     stale: tuple[str, ...] = ()
     # The job returns of the stale nodes, by name. None if a minion did not respond.
     job_returns: Mapping[str, Any] = field(default_factory=dict, compare=False)
@@ -54,10 +58,11 @@ class ProxyUpdate:
 def update(
     cluster: ClusterContext, nodes: Sequence[NodeObject], unresponsive: Container[str] = ()
 ) -> ProxyUpdate:
-    """Update the proxies of these Nodes, with one job per version.
+    """Update the list of API servers in these Nodes' local proxies, with one Salt job per version.
 
-    Nodes that are not Ready or are listed in ``unresponsive`` are not contacted and count as stale.
-    Stale Nodes get the stale label and updated Nodes lose it. Terminating Nodes are skipped.
+    Nodes that are not Ready or are listed in ``unresponsive`` are not contacted. They count as
+    stale, as do Nodes whose update fails. Stale Nodes get a label so that a later command retries
+    them, and updated Nodes lose that label. Terminating Nodes are skipped.
 
     Raises UnreachableError if the Salt master or the API is unavailable.
     """
@@ -98,7 +103,7 @@ def update(
 def select_standalone_nodes(
     cluster: ClusterContext, nodes: Iterable[NodeObject]
 ) -> list[NodeObject]:
-    """Return the Nodes that run the standalone deployment's proxy instead of MetalK8s's."""
+    """Return the Nodes whose API proxy is deployed by this project's states, not by MetalK8s's."""
     return [
         node_obj
         for node_obj in nodes
@@ -107,17 +112,19 @@ def select_standalone_nodes(
 
 
 def announce_api_server(cluster: ClusterContext, new_node: NodeSpec) -> ProxyUpdate:
-    """Add a new API server to the proxies of all other deployed Nodes.
+    """Add a new API server to the local API proxies of all other deployed Nodes.
 
-    Proxies list declared API servers in advance, so many need no update. The minions are therefore
-    queried first, which is much faster than a state run. Raises the same errors as ``update``.
+    A proxy lists every API server in the pillar, even one that is not deployed yet, so many proxies
+    need no update. The minions are therefore first queried for their current lists, which is much
+    faster than a state run. Raises UnreachableError if the Salt master or the API is unavailable.
     """
     to_update = {
         get_name(node_obj): node_obj
         for node_obj in cluster.kube.nodes()
         if get_name(node_obj) != new_node.name and health.is_deployed(node_obj)
     }
-    # Marked Nodes are always updated: after a failed reload, only the file lists the server.
+    # Nodes with the stale label are always updated: after a failed reload, the configuration file
+    # lists the server, but the running proxy does not use it.
     queried = [
         name
         for name, node_obj in to_update.items()
@@ -135,12 +142,15 @@ def announce_api_server(cluster: ClusterContext, new_node: NodeSpec) -> ProxyUpd
 
 
 def mark_stale(kube: Kube, names: Iterable[str]) -> None:
-    """Label these Nodes so that the next run updates their proxies. Missing Nodes are ignored."""
+    """Label these Nodes as having an outdated API proxy, so that a later command updates it.
+
+    Nodes that do not exist are ignored.
+    """
     _set_stale_label(kube, names, "true")
 
 
 def unmark_stale(kube: Kube, names: Iterable[str]) -> None:
-    """Remove the label that ``mark_stale`` sets. Missing Nodes are ignored."""
+    """Remove the label that marks a Node's API proxy as outdated. Missing Nodes are ignored."""
     _set_stale_label(kube, names, None)
 
 
@@ -158,9 +168,10 @@ def _set_stale_label(kube: Kube, names: Iterable[str], value: str | None) -> Non
 
 
 def update_stale(cluster: ClusterContext, excluded: Container[str] = ()) -> list[str]:
-    """Update the proxies of the Nodes with the stale label, except the ``excluded`` names.
+    """Retry updating the API proxies of the Nodes that are labeled as having an outdated one.
 
-    Return notes for the report. An error becomes a note too.
+    Nodes named in ``excluded`` and Nodes deployed by MetalK8s are skipped. Return messages about
+    the outcome for the command's report. An ExpandError is returned as a message instead of raised.
     """
     try:
         marked = cluster.kube.nodes(STALE_PROXY_LABEL)
@@ -178,7 +189,7 @@ def update_stale(cluster: ClusterContext, excluded: Container[str] = ()) -> list
 
 
 def describe_stale(names: Sequence[str]) -> str:
-    """Return the report's note about nodes whose proxy is stale."""
+    """Return a message that says that these nodes' proxies have an outdated list of API servers."""
     return (
         f"the API proxies of {format_first_names(names)} lack the current list of API servers:"
         " they use the reachable ones; the next expand updates the proxies whose minions respond"

@@ -2,6 +2,9 @@
 
 Each ``find_*_problems`` function returns messages for the operator, and none if the check passes.
 The rules themselves are in ``nodes.health``, ``nodes.member_health`` and ``etcd.quorum``.
+
+A node's "declaration" is its desired state from the pillar (a ``NodeSpec``). "Agent Pods" are the
+Pods that every node needs: the local proxy to the API servers, and the Pod network plugin.
 """
 
 from __future__ import annotations
@@ -49,15 +52,20 @@ def find_node_problems(
     observed: NodeObject | None = None,
     later: Collection[str] = (),
 ) -> list[str]:
-    """Check that a node is healthy and matches its declaration. A failed query is a problem too.
+    """Check that a node is healthy and has the roles, labels and taints of ``node``.
+
+    Return a message for each problem. A failed query of etcd or of the node's API server is
+    reported as a problem too.
 
     A caller that verifies many nodes can pass what it has already fetched:
 
     - With ``members``, etcd's alarms are not reported. The caller must report them once.
-    - With ``observed``, the Node object, the agent Pods and the kubelet's port are not checked. The
-      caller must use ``find_agent_problems`` and ``find_kubelet_problems`` for all nodes together.
+    - With ``observed`` (the Node object), the API proxy and network Pods and the kubelet's port are
+      not checked. The caller must call ``find_agent_problems`` and ``find_kubelet_problems`` once
+      for all nodes.
 
-    ``later`` names components whose static Pod must exist but may still be restarting.
+    ``later`` names components, such as "kube-scheduler", whose static Pod must exist but need not
+    be Ready yet, because it may still be restarting.
 
     Raises ConflictError if the Node is terminating, because waiting will not make it healthy.
     """
@@ -77,7 +85,9 @@ def find_local_problems(
 ) -> list[str]:
     """Check that a Node is Ready and that its control-plane components are running.
 
-    This ignores drift from the declaration, and problems of the etcd cluster as a whole.
+    Unlike ``find_node_problems``, this does not compare labels and taints with the pillar, and does
+    not check that all etcd members report the same cluster ID. etcd's alarms are reported only if
+    ``members`` is None.
     """
     problems = health.find_ready_problems(node_obj)
     return problems + _find_component_problems(access, node, members, check_cluster_id=False)
@@ -123,7 +133,7 @@ def find_agent_problems(access: ClusterAccess, names: Sequence[str]) -> list[str
 def find_running_problems(access: ClusterAccess, name: str) -> list[str]:
     """Check that a Node is Ready and runs the components that its role labels call for.
 
-    The declaration is not consulted. Raises ConflictError if the Node is terminating.
+    The node need not be listed in the pillar. Raises ConflictError if the Node is terminating.
     """
     node_obj = access.kube.node(name)
     termination.ensure_not_terminating(node_obj, "verify")
@@ -134,10 +144,11 @@ def find_running_problems(access: ClusterAccess, name: str) -> list[str]:
 
 
 def find_restarting_pods(kube: Kube, besides: Collection[str] = ()) -> dict[str, list[str]]:
-    """Find the static Pods and agent Pods that are not Ready on Ready nodes with an API server.
+    """Find essential Pods that are not Ready on the Ready Nodes that have the master role.
 
+    This covers the control plane's static Pods and the "agents": the API proxy and network Pods.
     ``besides`` names nodes to skip, because the caller checks them itself. Return the problems by
-    Pod name. The agent Pods of one node share the key "agents of NODE".
+    Pod name. The agents of one node share the key "agents of NODE".
     """
     problems = {}
     for node_obj in kube.nodes(roles.format_label_key(roles.MASTER)):
@@ -183,10 +194,13 @@ def find_addon_problems(
 def wait_until_healthy(
     access: ClusterAccess, node: NodeSpec, timeout: float, clock: Clock, renewed: str | None = None
 ) -> float:
-    """Wait until the node is healthy and matches its declaration. Return the elapsed seconds.
+    """Wait until the node is healthy and has the roles, labels and taints of ``node``.
 
-    The kubelet must also renew its Lease during the wait, or have renewed it since the renewTime
-    ``renewed``. Raises DeployError with the remaining problems after ``timeout`` seconds.
+    The kubelet must also prove that it is running by renewing its Lease during the wait. If
+    ``renewed``, an earlier renewTime of that Lease, is given, any renewal since then counts.
+
+    Return the elapsed seconds. Raises DeployError with the remaining problems after ``timeout``
+    seconds.
     """
     watch = watch_kubelet(access.kube, node.name, renewed)
     return wait_until(
@@ -197,7 +211,11 @@ def wait_until_healthy(
 
 
 def wait_until_running(access: ClusterAccess, name: str, timeout: float, clock: Clock) -> float:
-    """Like ``wait_until_healthy``, but go by the Node's role labels instead of a declaration."""
+    """Wait until a Node is Ready, renews its Lease, and runs the components of its role labels.
+
+    Unlike ``wait_until_healthy``, this compares nothing with the pillar. Return the elapsed
+    seconds. Raises DeployError with the remaining problems after ``timeout`` seconds.
+    """
     watch = watch_kubelet(access.kube, name)
     return wait_until(
         _build_wait("the node to become healthy", timeout, name),
@@ -303,7 +321,7 @@ def _find_component_problems(
     restarting_components: Collection[str] = (),
     check_cluster_id: bool = True,
 ) -> list[str]:
-    """Check the node's static Pods, etcd member and API server, as far as its roles have them."""
+    """Check the static Pods, the etcd member and the API server that the node's roles call for."""
     problems: list[str] = []
     if node.is_control_plane:
         pods = access.kube.list_system_pods(node.name)
