@@ -73,7 +73,10 @@ def parse_count(name: str, value: object, maximum: int) -> int:
 
 
 def validate_flags(**flags: object) -> None:
-    """Raise SettingsError unless every flag is a boolean. A quoted ``no`` must not mean true."""
+    """Raise SettingsError unless every keyword argument is a boolean.
+
+    Otherwise a string from the command line, such as a quoted ``"no"``, would count as true.
+    """
     problems = find_flag_problems(flags)
     if not problems:
         return

@@ -1,7 +1,10 @@
 """The dependencies of a runner command: the master's options, the cluster, the clock and output.
 
-Commands that change the cluster also use ``exclusive_run``, which adds the lock, the journal,
-signal handling and events.
+"The declaration" is the operator's configuration in the pillar under ``metalk8s_expand``, which
+lists the nodes that the cluster should have.
+
+Commands that change the cluster also use ``exclusive_run``, which adds the cluster-wide lock, the
+journal (the ConfigMap that records the command's progress), signal handling and Salt events.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ YES = "yes"
 
 @dataclass(frozen=True)
 class CommandContext:
-    """The dependencies of one call of a runner function."""
+    """What one call of a runner function uses: master options, clients, clock and terminal."""
 
     # The Salt master's configuration.
     opts: Mapping[str, Any]
@@ -68,21 +71,27 @@ class CommandContext:
 
     @cached_property
     def cluster(self) -> ClusterContext:
-        """Return the cluster. It connects on first use, so pillar errors need no API server."""
+        """Return the cluster's clients, which are created on first use.
+
+        That way, mistakes in the pillar can be reported even if the API server is unreachable.
+        """
         return self.connect(self.opts)
 
     def declaration(self) -> Settings:
-        """Return the parsed declaration without the cluster's defaults. Makes no API request."""
+        """Parse the ``metalk8s_expand`` pillar without making any Kubernetes API request.
+
+        Unlike ``settings``, this does not fill in omitted values from the cluster.
+        """
         return self.read_raw_declaration()[0]
 
     def read_raw_declaration(self) -> tuple[Settings, dict[str, Any]]:
-        """Return the parsed declaration, and the raw pillar entry of each node by name."""
+        """Return the parsed ``metalk8s_expand`` pillar, and each node's unparsed entry by name."""
         return read_raw_declaration(self.opts)
 
     def settings(self) -> Settings:
-        """Return the declaration, with omitted values filled in from the cluster.
+        """Parse the ``metalk8s_expand`` pillar, and fill in omitted values from the cluster.
 
-        Raises SettingsError if the declaration is invalid or contradicts the cluster.
+        Raises SettingsError if the pillar is invalid or contradicts the cluster.
         """
         # The lambda delays connecting, so that mistakes in the declaration are reported first.
         declared = read_complete_declaration(self.opts, lambda: self.cluster.version())  # noqa: PLW0108
@@ -90,7 +99,10 @@ class CommandContext:
         return declared
 
     def resolve(self, request: ExpandRequest) -> tuple[Settings, tuple[str, ...] | None]:
-        """Return the settings for a request and the selected node names (None for all)."""
+        """Apply a command's arguments to the settings from the pillar.
+
+        Return the resulting settings and the names of the selected nodes (None for all).
+        """
         settings, names = request.resolve(self.settings())
         ensure_families_supported(self._is_deployed_by_metalk8s, settings)
         return settings, names
@@ -120,11 +132,10 @@ class CommandContext:
             )
 
     def ask(self, command: str, plan: Sequence[Block]) -> None:
-        """Show the plan and prompt for confirmation. Raise StoppedError unless the reply is
-        ``yes``.
+        """Show the plan on the terminal, and raise StoppedError unless the operator types "yes".
 
-        Call this before acquiring the lock, because the operator may walk away. The time spent at
-        the prompt does not count toward the run's duration.
+        Call this before acquiring the cluster-wide lock, because the operator may walk away. The
+        time spent at the prompt does not count toward the command's reported duration.
         """
         width = min(self.operator.columns, terminal.MAX_WIDTH)
         text = render_with_colors(self.opts, plan, width)

@@ -1,4 +1,9 @@
-"""Start a run that changes the cluster: acquire the lock, open the journal, and close both."""
+"""Set up and tear down a run: one execution of a command that changes the cluster.
+
+A run holds the lock, a Kubernetes Lease that keeps other runs out. It records its progress in the
+journal, a ConfigMap from which the next run learns which Salt jobs may still be running if this one
+is killed.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,8 @@ from metalk8s_expand.runs.progress import Progress
 
 log = logging.getLogger(__name__)
 
-# If starting the run takes longer than this, the declaration is read again under the lock.
+# If starting the run takes longer than this, the pillar may have changed in the meantime, so the
+# command reads it again while it holds the lock.
 MAX_DECLARATION_AGE_S = 0.2
 # How long a job left by an earlier run may hold up the other nodes, counted from the job's start.
 BUSY_NODE_TIMEOUT_S = 600.0
@@ -42,7 +48,11 @@ def exclusive_run(
     changes_members: bool = False,
     while_waiting: Callable[[RunContext], None] = lambda run: None,
 ) -> Iterator[RunContext]:
-    """Hold the cluster-wide lock for one run, so that no other run changes the cluster meanwhile.
+    """Hold the cluster-wide lock for one command, so that no other changes the cluster meanwhile.
+
+    Yields the context of this run (one execution of ``command``). Also handles stop signals, opens
+    and closes the journal (the ConfigMap that records the run's progress), and sends start and end
+    events on Salt's event bus.
 
     Waits up to ``wait_s`` for the lock. Then waits up to ``jobs_timeout_s`` for Salt jobs that
     earlier runs left on ``nodes``, calling ``while_waiting`` twice a second. With
@@ -51,7 +61,7 @@ def exclusive_run(
     etcd nodes.
 
     Raises LockedError if a wait times out, StoppedError if a signal interrupts it, and QuorumError
-    if etcd has an active alarm, in which case even the Lease could not be written.
+    if etcd has an active alarm, in which case not even the lock's Lease could be written.
     """
     verification.ensure_no_alarm(ctx.cluster.access())
     progress = ctx.progress
@@ -116,13 +126,17 @@ class _StopNotice:
     is_announced: bool = field(default=False, init=False)
 
     def announce_once(self, requester: str) -> str:
-        """Announce a new stop request from the Lease, if any, and return ``requester``."""
+        """Tell the operator that the run will stop, unless that has already been announced.
+
+        ``requester`` is whoever requested the stop through the lock's Lease, or "" if nobody did,
+        in which case nothing is printed. It is returned unchanged.
+        """
         if requester and not self.is_announced:
             self.announce(requester)
         return requester
 
     def announce(self, requester: str) -> None:
-        """Print which steps will finish before the run stops, and how to follow them."""
+        """Print who requested the stop, and which steps will finish before the run ends."""
         self.is_announced = True
         active_steps = ", ".join(self.list_active_steps())
         message = f"{requester}: the run ends now"
@@ -138,10 +152,15 @@ class _StopNotice:
 def _wait_for_earlier_jobs(
     run: RunContext, nodes: Collection[str], timeout_s: float, skip_busy_nodes: bool
 ) -> dict[str, str]:
-    """Wait for jobs that earlier runs left on these nodes. Return those still running, by node.
+    """Wait for Salt jobs that interrupted earlier commands left running on these nodes.
 
-    If only some of the nodes have such a job, they must not hold up the rest for long: the wait is
-    shortened, and the run then continues without them.
+    Return a description of each job that is still running, by node name. If only some of the nodes
+    have such a job, they must not hold up the rest for long: the wait is shortened, and the run
+    then continues without them. Otherwise a timeout raises LockedError, unless ``skip_busy_nodes``
+    is set.
+
+    Afterward, the unfinished steps of the nodes that are now idle are deleted from the journal (the
+    ConfigMap that records progress).
     """
     unfinished_steps = run.journal.record.nodes
     start_times = [step.since for name, step in unfinished_steps.items() if name in nodes]
@@ -165,7 +184,10 @@ def _wait_for_earlier_jobs(
 
 
 def _publish_end(run: RunContext, command: str, outcome: str, error: BaseException | None) -> None:
-    """Publish the run's end event, with the exit code of its report if it has one."""
+    """Send an event on Salt's event bus that says that the run has ended, with its exit code.
+
+    The code is that of the command's result if there is one, and otherwise that of ``error``.
+    """
     progress = run.progress
     retcode = run.exit_code.get("retcode")
     if retcode is None:
@@ -175,7 +197,10 @@ def _publish_end(run: RunContext, command: str, outcome: str, error: BaseExcepti
 
 
 def _acquire_lock(ctx: CommandContext, command: str, wait_s: float, signal: SignalFlag) -> Lock:
-    """Acquire the Lease, which only one run holds at a time."""
+    """Acquire the cluster-wide lock, a Kubernetes Lease, waiting up to ``wait_s`` seconds for it.
+
+    Raises StoppedError if a signal arrives during the wait.
+    """
 
     def ensure_no_signal() -> None:
         if signal.name:

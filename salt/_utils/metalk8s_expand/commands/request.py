@@ -1,4 +1,8 @@
-"""Parse which nodes a command applies to."""
+"""Parse the arguments that select the nodes for a command and override settings for one call.
+
+Every plan that is shown to the operator can be saved with these arguments, under its digest (an ID
+derived from its contents). A later command that is given the digest restores them from there.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,10 @@ from metalk8s_expand.errors import SettingsError
 
 
 class SavedRequest(TypedDict):
-    """The part of a saved plan that records the request."""
+    """The arguments that a plan was made with, as stored in the saved plan.
+
+    They let a later command execute that plan without the operator repeating them.
+    """
 
     # The selected node names, or None for all declared nodes.
     asked: tuple[str, ...] | None
@@ -26,16 +33,17 @@ class SavedRequest(TypedDict):
 
 @dataclass(frozen=True)
 class ExpandRequest:
-    """The nodes and per-run settings that a caller requests for a plan or an expansion."""
+    """The parsed arguments of a command that plans or adds nodes: node selection and options."""
 
     selection: Selection = field(default_factory=Selection)
-    # The declaration of the one selected node, if it comes from arguments instead of the pillar.
+    # The settings of the one selected node, such as its address and profile, if they come from the
+    # command's arguments instead of the pillar.
     overrides: Mapping[str, Any] = field(default_factory=dict)
-    # Overrides the declared ``max_parallel`` for this run. It is validated by ``resolve``.
+    # Overrides the pillar's ``max_parallel`` for this call. It is validated by ``resolve``.
     max_parallel: object = None
-    # Whether to deploy nodes even if they already match their declaration.
+    # Whether to deploy nodes again even if they are already up to date.
     redeploy: bool = False
-    # The saved plan that the caller refers to by digest, if any.
+    # The previously saved plan whose digest (ID) the caller has passed, if any.
     saved: Mapping[str, Any] | None = field(default=None, compare=False)
 
     @classmethod
@@ -69,10 +77,10 @@ class ExpandRequest:
         return replace(self, redeploy=bool(redeploy))
 
     def with_saved_plan(self, saved: Mapping[str, Any] | None) -> ExpandRequest:
-        """Return a copy in which omitted arguments are taken from a saved plan.
+        """Return a copy in which omitted arguments are those that a saved plan was made with.
 
-        If the caller selects no nodes, use the node names that the plan saved. Its globs are not
-        evaluated again.
+        If the caller selects no nodes, the node names stored in the plan are used. Globs that
+        selected those nodes are not evaluated again. If ``saved`` is None, return ``self``.
         """
         if saved is None:
             return self
@@ -86,7 +94,10 @@ class ExpandRequest:
         return replace(request, redeploy=redeploy, saved=saved)
 
     def resolve(self, declared: Settings) -> tuple[Settings, tuple[str, ...] | None]:
-        """Return the settings for this request and the selected node names (None for all)."""
+        """Apply this request's arguments to ``declared``, the settings from the pillar.
+
+        Return the resulting settings and the names of the selected nodes (None for all).
+        """
         resolved = add_undeclared_node(declared, self.selection.single, self.overrides)
         resolved = settings.with_max_parallel(resolved, self.max_parallel)
         return resolved, self.selection.resolve(resolved)
@@ -116,7 +127,12 @@ def parse_node_name(node: object) -> str:
 def add_undeclared_node(
     declared: Settings, name: str | None, overrides: Mapping[str, Any]
 ) -> Settings:
-    """Add the node that ``overrides`` declare to the settings. Without overrides, do nothing."""
+    """Return the pillar's settings plus a node that is described by command-line arguments.
+
+    ``overrides`` are those arguments, such as ``profile``. If there are none, ``declared`` is
+    returned unchanged. Raises SettingsError if there are some but ``name`` is None, which means
+    that the caller did not select exactly one node.
+    """
     if not overrides:
         return declared
     if name is None:
