@@ -1,10 +1,11 @@
 """Translate the library's results and errors into what Salt expects from each kind of plugin.
 
-Runners need the most care. Salt reports a TypeError as "invalid arguments" and counts it as a
-success. It also detects failure in two ways: the returned ``retcode`` becomes the exit code of
-salt-run, while the one in ``__context__`` decides the result in an orchestration. Every public
-runner function goes through this module so that the two agree. A result must not contain the key
-``data``, which Salt would interpret as state results.
+Runners need the most care. Salt reports a runner's TypeError as "invalid arguments" and counts the
+call as a success. Salt also detects failure in two ways: the ``retcode`` key of the result becomes
+the exit code of salt-run, while ``__context__["retcode"]`` decides whether the call succeeded
+inside an orchestration. Every public runner function goes through this module so that the two
+values agree. A result must not contain the key ``data``, which Salt would interpret as state
+results.
 """
 
 from __future__ import annotations
@@ -58,13 +59,14 @@ class StateResult(TypedDict):
 def runner_boundary(
     get_context: ContextGetter, get_opts: OptsGetter = dict
 ) -> Callable[[Callable[P, R]], Callable[P, R | dict[str, Any]]]:
-    """Return a decorator for public runner functions.
+    """Return a decorator that gives a runner function uniform error handling and exit codes.
 
     Use it as ``@runner_boundary(lambda: __context__, lambda: __opts__)``. The arguments are
     functions because Salt's loader injects the dunders only after it has executed the module.
 
-    The decorated function returns its own result, or ``{"retcode": n, "error": {...}}`` if it
-    raises. On a terminal, the error is rendered as text.
+    The decorated function returns its usual result, or ``{"retcode": n, "error": {...}}`` if it
+    raises. In both cases, the exit code is also stored in ``__context__["retcode"]``. When an
+    operator calls it with ``salt-run``, the error is rendered as text.
     """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R | dict[str, Any]]:
@@ -119,7 +121,10 @@ def prints_for_terminal(opts: Mapping[str, Any]) -> bool:
 
 
 def is_called_by_operator(opts: Mapping[str, Any]) -> bool:
-    """Return whether one of our runner functions was called directly with ``salt-run``."""
+    """Return whether the command line is ``salt-run metalk8s_expand.FUNCTION``.
+
+    This is False if an orchestration, a reactor or Salt's API called the runner function.
+    """
     # ``fun`` is the function on the command line. If it is an orchestration, the orchestration
     # consumes the results of the runners that it calls.
     typed_function = str(opts.get("fun") or FUNCTION_PREFIX)
@@ -192,11 +197,12 @@ def build_failure_result(error: ExpandError) -> dict[str, int | ErrorData]:
 def _reject_null_arguments(
     opts: Mapping[str, Any], name: str, signature: inspect.Signature
 ) -> None:
-    """Raise SettingsError for each argument that is null on the command line of ``salt-run``.
+    """Raise SettingsError if any argument on the command line of ``salt-run`` is ``null``.
 
-    ``jq`` prints ``null`` for a missing key. Salt turns it into None, which selects the default:
-    ``plan=null`` would skip the digest check, and ``nodes=null`` would select every node. Programs
-    pass None deliberately, so only the command line is checked.
+    This protects shell scripts: ``jq`` prints ``null`` for a missing key, and Salt turns that into
+    None, which selects the argument's default. ``plan=null`` would skip the check that the plan is
+    still the one that the operator reviewed, and ``nodes=null`` would select every node. Python
+    callers pass None deliberately, so only the command line is checked.
     """
     if not is_salt_run(opts) or opts.get("fun") != FUNCTION_PREFIX + name:
         return

@@ -1,4 +1,8 @@
-"""The library's exceptions. The class of an exception determines the exit code."""
+"""The library's exceptions. The class of an exception determines the exit code of ``salt-run``.
+
+"The declaration" is the operator's configuration in the pillar under ``metalk8s_expand``, which
+lists the nodes that the cluster should have.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ MAX_PROBLEMS = 100
 
 
 class InvalidFieldData(TypedDict):
-    """A mistake in the declaration, as it appears in JSON output."""
+    """One invalid pillar value or argument (an ``InvalidField``), as it appears in JSON output."""
 
     path: str
     value: object
@@ -40,7 +44,7 @@ class ErrorData(TypedDict):
     node: str | None
     # What the operator should do next.
     hint: str | None
-    # Where to find kwargs detail.
+    # Which log file or command shows more detail.
     log: str | None
     # The ID of the Salt job that failed.
     job: str | None
@@ -52,7 +56,10 @@ class ErrorData(TypedDict):
 
 
 def _make_safe_to_print(value: object) -> object:
-    """Return a rejected value unchanged, or as a redacted and truncated string if necessary."""
+    """Return an invalid input value in a form that an error message may quote.
+
+    A value that contains a secret or is too long becomes a redacted or truncated string.
+    """
     if isinstance(value, int):
         value = sanitize_json(value)
     text = value if isinstance(value, str) else repr(value)
@@ -65,7 +72,10 @@ def _make_safe_to_print(value: object) -> object:
 
 @dataclass(frozen=True)
 class InvalidField:
-    """One mistake in the declaration or in the arguments. Secrets are redacted on creation."""
+    """One invalid value in the pillar or in a command's arguments, and how to fix it.
+
+    Secrets in the fields are redacted when the object is created.
+    """
 
     # The colon-separated pillar path, or the name of the argument.
     path: str
@@ -162,7 +172,7 @@ class ExpandError(Exception):
 
     @property
     def as_problem(self) -> Problem:
-        """Return the whole error on one line, to be listed among another error's problems."""
+        """Return the whole error as a one-line message, to include in another error or a note."""
         message = "; ".join([self.summary, *self._format_details()])
         return Problem(self.code, message, self.node, self._prefix)
 

@@ -21,8 +21,9 @@ _SHELL_SPECIAL = re.compile(r'["$`\\!]')
 def format_command(function: str, *args: object, **kwargs: object) -> str:
     """Return the ``salt-run`` command that calls a runner function with these arguments.
 
-    Each argument is quoted so that it survives both the shell and Salt's YAML parsing. Keyword
-    arguments that are None are omitted.
+    For example, ``format_command("expand", "w-1", redeploy=True)`` returns
+    ``salt-run metalk8s_expand.expand w-1 redeploy=True``. Each argument is quoted so that it
+    survives both the shell and Salt's YAML parsing. Keyword arguments that are None are omitted.
     """
     words = [_format_yaml_value(value) for value in args]
     for name, value in kwargs.items():
@@ -39,6 +40,7 @@ def _quote_for_shell(word: str) -> str:
 
 
 def _format_yaml_value(value: object) -> str:
+    """Return the text that Salt's command-line parser reads back as this value."""
     if isinstance(value, str):
         if _YAML_PLAIN_STRING.fullmatch(value) and not _YAML_NON_STRING.fullmatch(value):
             return value

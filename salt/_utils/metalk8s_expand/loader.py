@@ -35,9 +35,13 @@ def plugin_directories() -> dict[str, list[str]]:
 def detect_mixed_installation(plugin_file: str, extension_modules: str = "") -> str | None:
     """Return an error message if a plugin and the library come from different installations.
 
-    A plugin's ``__virtual__`` passes its ``__file__``, and must not load if it gets a message.
-    Pass the master's ``extension_modules`` directory to also detect a synced copy next to the pip
-    package, whose plugins of other kinds Salt may be using.
+    The extension can be installed with pip or synced from Salt's file server
+    (``saltutil.sync_all``), and the two copies may have different versions. Return None if no mix
+    is found.
+
+    A plugin's ``__virtual__`` passes its ``__file__``, and must not load if it gets a message. Pass
+    the master's ``extension_modules`` directory to also detect a synced copy when the calling
+    plugin comes from the pip package: Salt may be loading other kinds of plugins from that copy.
     """
     library = Path(__file__).resolve().parent
     plugins = Path(plugin_file).resolve().parent.parent

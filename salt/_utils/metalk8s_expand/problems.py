@@ -1,7 +1,10 @@
-"""Messages that carry a code and the node they are about: problems, notes and warnings.
+"""Messages for the operator that also carry a machine-readable code and a node name.
 
-In JSON, a list of messages such as ``notes`` has a companion such as ``note_details``, with one
-entry for each message, in the same order.
+The class ``Problem`` is used for all of them: problems, which make a command fail, and notes and
+warnings, which only inform.
+
+In JSON output, a list of message texts such as ``notes`` is accompanied by a list such as
+``note_details``, which has the code and the node of each message, in the same order.
 """
 
 from __future__ import annotations
@@ -19,17 +22,17 @@ class ProblemData(TypedDict):
 
     code: str
     node: str | None
-    # The text without the words that introduce the node, such as "node w-1: ".
+    # The text without the prefix that names the node, such as "node w-1: ".
     message: str
 
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Problem(str):
-    """A message for the operator, with the fields that programs and renderers need.
+    """A message for the operator, with a machine-readable code and the node that it is about.
 
-    It is also a string, ``prefix + message``, so that one list can hold both records and plain
-    messages. String operations return plain strings; use ``extend`` or ``transform`` to keep the
-    fields. Convert it with ``str`` before returning it to Salt, which expects plain types.
+    A Problem is also a string, ``prefix + message``, so that one list can hold both Problems and
+    plain strings. String operations return plain strings; use ``extend`` or ``transform`` to keep
+    the fields. Convert it with ``str`` before returning it to Salt, which expects plain types.
     """
 
     # Identifies the cause. Codes are part of the public interface.
@@ -37,9 +40,9 @@ class Problem(str):
     message: str
     # The node that the message is about, if it is about exactly one.
     node: str | None = None
-    # The words that introduce the node, such as "node w-1: " or "Node w-1 ". When renderers merge
-    # the messages of several nodes, they replace it with the list of names. It is empty if the
-    # message names the node elsewhere.
+    # The start of the text, which names the node, such as "node w-1: " or "Node w-1 ". When the
+    # terminal output merges identical messages about several nodes, it replaces the prefix with the
+    # list of names. The prefix is empty if the message names the node elsewhere.
     prefix: str = ""
 
     def __new__(cls, code: str, message: str, node: str | None = None, prefix: str = "") -> Problem:
@@ -54,7 +57,10 @@ class Problem(str):
         return Problem(self.code, self.message + text, self.node, self.prefix)
 
     def transform(self, function: Callable[[str], str]) -> Problem:
-        """Return a copy whose text and node have been escaped, truncated or redacted."""
+        """Return a copy with ``function`` applied to the text and to the node name.
+
+        Use this to escape, truncate or redact a message without losing its fields.
+        """
         # Limits and secrets apply to the text as a whole, not to each part.
         text = function(str(self))
         prefix = function(self.prefix)
@@ -86,24 +92,27 @@ def label_with_node(code: str, name: str, message: str) -> Problem:
 
 
 def to_problem(message: str) -> Problem:
-    """Return a record unchanged, or wrap a plain message in one with the general code."""
+    """Return a ``Problem`` unchanged, or wrap a plain string in one with the code "general"."""
     if isinstance(message, Problem):
         return message
     return Problem(GENERAL_CODE, message)
 
 
 def serialize_texts(messages: Iterable[str]) -> list[str]:
-    """Return the messages as plain strings, for a key such as ``notes``."""
+    """Return the messages as plain strings, for a list such as ``notes`` in JSON output."""
     return [str(message) for message in messages]
 
 
 def serialize_details(messages: Iterable[str]) -> list[ProblemData]:
-    """Return the details of the messages, for a key such as ``note_details``."""
+    """Return each message's code, node and text, for a JSON list such as ``note_details``."""
     return [to_problem(message).as_dict() for message in messages]
 
 
 def load_problems(texts: Sequence[str], details: Sequence[ProblemData] | None) -> list[Problem]:
-    """Rebuild records from their JSON form. Without details, they all get the general code."""
+    """Rebuild ``Problem`` objects from the output of ``serialize_texts`` and ``serialize_details``.
+
+    If ``details`` is missing or differs in length from ``texts``, all get the code "general".
+    """
     if details is None or len(details) != len(texts):
         return [to_problem(text) for text in texts]
     problems = []

@@ -32,22 +32,23 @@ _USER_AND_PASSWORD = re.compile(r"(?<![\w.-])([\w.-]+:)(?!//)[^\s@]{1,200}(?=@)"
 
 
 def redact_keys(text: str) -> str:
-    """Return the text without private keys, with or without their PEM markers."""
+    """Replace private keys in the text with a placeholder, even if they lack the PEM markers."""
     text = _PRIVATE_KEY.sub(REDACTED_KEY, text)
     return _ENCODED_LINES.sub(_redact_encoded_lines, text)
 
 
 def redact_value(text: str) -> str:
-    """Return a rejected value with private keys and passwords redacted.
+    """Redact private keys and passwords in an invalid input value that an error will quote.
 
-    Do not use this on whole messages: in ``node token: …``, the node's name would look like a
-    secret's label.
+    Do not use this on whole messages: a message about a node named "token" starts with
+    ``node token: …``, which would be mistaken for a secret and redacted.
     """
     text = _NAMED_SECRET.sub(rf"\1{REDACTED}", redact_keys(text))
     return _USER_AND_PASSWORD.sub(rf"\1{REDACTED}", text)
 
 
 def _redact_encoded_lines(match: re.Match[str]) -> str:
+    """Return a placeholder for matched base64 text, unless it is a digest, path or public key."""
     text = match[0]
     first_line = text[:64]
     # Hexadecimal digests have one case only, and paths have many slashes.

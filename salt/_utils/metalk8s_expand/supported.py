@@ -13,7 +13,7 @@ FIXED_SALT = {3006: (3006, 12), 3007: (3007, 4)}
 
 
 def describe_vulnerability(salt_version: "tuple[int, ...]" = ()) -> "str | None":
-    """Return a warning if this Salt release is affected by CVE-2024-38822.
+    """Return a warning if this Salt release is affected by CVE-2024-38822, or else None.
 
     ``salt_version`` is a tuple such as ``(3006, 9)``. It defaults to the running version.
     """
