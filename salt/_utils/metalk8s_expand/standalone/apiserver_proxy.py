@@ -1,4 +1,4 @@
-"""Read the backends of this host's API server proxy."""
+"""Read the backends of the proxy through which this host reaches the Kubernetes API servers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ _SERVER = re.compile(r"^\s*server (\S+) (\S+)\s*$", re.MULTILINE)
 
 
 def read_servers(path: str = CONFIGURATION) -> dict[str, str]:
-    """Return ``address:port`` of each API server by node name, or nothing if there is no proxy."""
+    """Return ``address:port`` by node name for each API server in the proxy's configuration file.
+
+    Return {} if the file cannot be read, as on a host without the proxy.
+    """
     try:
         text = Path(path).read_text(encoding="utf-8")
     except OSError:

@@ -1,4 +1,8 @@
-"""Install archives and container images from the cluster's artifact store on this host."""
+"""Install archives and container images from the cluster's artifact store on this host.
+
+The artifact store is the HTTP server from which nodes download these files. The pillar has its URL
+and the checksum of each file.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +67,7 @@ def unpack(
 
 
 def predict_unpack(name: str, sha256: str, cache: str = minion_script.CACHE) -> str | None:
-    """Describe the change that ``unpack`` would make, or return None if there is none."""
+    """Return a message for test=True if the archive would be unpacked, or None if it already is."""
     unpacked_sha256 = minion_script.read_marker(f"{cache}/{name}.unpacked")  # type: ignore[no-untyped-call]
     return None if unpacked_sha256 == sha256 else f"{name} would be unpacked"
 
@@ -90,7 +94,7 @@ def find_missing_images(images: Sequence[Image]) -> list[Image]:
 
 
 def import_images(images: Sequence[Image]) -> list[str]:
-    """Import images into containerd, which can unpack several at once. Return their references.
+    """Download images and import them into containerd in parallel. Return the image names.
 
     Raise a single DeployError that lists every image that failed.
     """

@@ -1,6 +1,8 @@
-"""The ``metalk8s:cluster`` key of the master's pillar, which describes a standalone cluster.
+"""Types and accessors for the cluster description, ``metalk8s:cluster`` in the master's pillar.
 
-The types list only the keys that the library reads. The role states use more.
+On a Salt master without MetalK8s, the operator uses this key to describe the bootstrap node, the
+networks and the download server. The types list only the keys that the library reads. The SLS files
+in ``salt/roles`` use more.
 """
 
 from __future__ import annotations
@@ -38,6 +40,8 @@ class ArtifactStore(TypedDict, total=False):
 
 
 class ClusterDescription(TypedDict, total=False):
+    """The pillar key ``metalk8s:cluster``: cluster-wide settings on a master without MetalK8s."""
+
     bootstrap: BootstrapNode
     networks: Networks
     artifacts: ArtifactStore
@@ -51,7 +55,7 @@ def get_master_address(cluster: ClusterDescription) -> str:
 
 
 def list_no_proxy_hosts(cluster: ClusterDescription) -> list[str]:
-    """Return the hosts that a minion must reach directly: the master and the artifact store.
+    """Return the hosts to reach without an HTTP proxy: the Salt master and the download server.
 
     IPv6 addresses have no brackets, because Salt compares them with the host name of a parsed URL.
     """

@@ -42,14 +42,17 @@ class MemberFiles:
         return self._wal_directory.is_dir() and any(self._wal_directory.iterdir())
 
     def read_identity(self) -> MemberIdentity | None:
-        """Return the member and cluster that the data belongs to, or None if that is unknown."""
+        """Return the member and cluster IDs in the write-ahead log, or None if it is unreadable."""
         for path in sorted(self._wal_directory.glob("*.wal")):
             with suppress(OSError, ValueError, LookupError, TypeError), path.open("rb") as stream:
                 return etcd_wal.parse_identity(stream.read(etcd_wal.HEADER_BYTES))
         return None
 
     def find_missing_mount(self) -> str | None:
-        """Return the mount point that should hold the data but is not mounted, if there is one."""
+        """Return the mount point that should hold etcd's data but is not mounted, or None.
+
+        The expected mount points come from /etc/fstab and from ``record_mount``.
+        """
         host = reset_host.Host({})  # type: ignore[no-untyped-call]
         mount_point: str = reset_host.find_missing_mount(  # type: ignore[no-untyped-call]
             host, os.path.realpath(self.data), str(self._mount_record)
@@ -57,7 +60,10 @@ class MemberFiles:
         return mount_point or None
 
     def record_mount(self) -> None:
-        """Store the data directory's mount point, so that ``find_missing_mount`` can check it."""
+        """Write the data directory's mount point to a file next to etcd's configuration.
+
+        ``find_missing_mount`` reads it to tell an unmounted disk from lost data.
+        """
         mount_point = Path(os.path.realpath(self.data))
         while not mount_point.is_mount():
             mount_point = mount_point.parent
@@ -77,7 +83,10 @@ class MemberFiles:
             return probe.connect_ex((self._address, PEER_PORT)) == 0
 
     def set_aside(self) -> str | None:
-        """Move the data to a backup directory. Return its path, or None if there is no data."""
+        """Move etcd's ``member`` directory into ``stale-TIMESTAMP`` in the data directory.
+
+        Return the path of that backup directory, or None if there is no data.
+        """
         member_directory = self.data / "member"
         if not member_directory.exists():
             return None

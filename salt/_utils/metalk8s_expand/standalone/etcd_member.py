@@ -1,11 +1,12 @@
 """Make this host a voting etcd member: add it as a learner, then promote it.
 
-The quorum guard must allow both changes. Two further rules apply before every change:
+The quorum guard (``etcd/quorum.py``, which checks that etcd keeps its quorum) must allow both
+changes. Two further rules apply before every change:
 
 * Query the member list again. A previous run may have been killed at any point, and the response
   to an add or promote request may have been lost although etcd carried it out.
-* Check the fencing epoch. This run may have been suspended at any point, and a newer run may hold
-  the lock by now.
+* Check that no newer run has worked on this host (see ``fence.py``). This run may have been
+  suspended at any point, and a newer run may hold the cluster-wide lock by now.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ InitialClusterState = Literal["new", "existing"]
 
 @dataclass(frozen=True)
 class DesiredMember:
-    """The etcd member that this host should run."""
+    """The etcd member that this host should run, and the limits for adding and promoting it."""
 
     name: str
     peer_url: str
@@ -71,7 +72,9 @@ class DesiredMember:
 
 
 def build_desired_member(name: str, address: str, **options: Any) -> DesiredMember:
-    """Return the member for a node, with the certificate paths of MetalK8s's expansion guide.
+    """Return the settings of the etcd member that should run on the node with this name and IP.
+
+    The certificate paths are those of MetalK8s's cluster expansion guide.
 
     ``options`` set the optional fields of DesiredMember.
     """
@@ -92,7 +95,10 @@ def build_desired_member(name: str, address: str, **options: Any) -> DesiredMemb
 
 
 def predict_changes(etcd: Etcd, files: MemberFiles, desired: DesiredMember) -> list[str]:
-    """Describe what ``add_learner`` and ``promote_learner`` would do, for test=True."""
+    """Describe what ``add_learner`` and ``promote_learner`` would change, for Salt's test=True.
+
+    Return an empty list if this host's etcd member needs no change.
+    """
     if desired.new_cluster and not etcd.urls:
         change = f"start a new etcd cluster with {desired.name} as its only member"
         return [] if files.has_config() else [change]
@@ -110,9 +116,14 @@ def predict_changes(etcd: Etcd, files: MemberFiles, desired: DesiredMember) -> l
 
 
 def add_learner(etcd: Etcd, files: MemberFiles, desired: DesiredMember, clock: Clock) -> Changes:
-    """Add this host to the cluster as a learner unless it is a member, and configure etcd.
+    """Add this host to etcd as a learner unless it is a member, and write etcd's configuration.
 
-    Raise QuorumError if the quorum guard still rejects the addition after ``desired.timeout``.
+    A member that has lost its data is removed and added again. Before an addition, the local etcd
+    is stopped and any old data is moved to a backup directory. If no endpoint is known and
+    ``desired.new_cluster`` is set, a new one-member cluster is configured instead.
+
+    Return the ``changes`` for the Salt state. Raise QuorumError if the addition would still
+    endanger etcd's quorum after ``desired.timeout`` seconds.
     """
     if not etcd.urls:
         if desired.new_cluster:
@@ -158,13 +169,17 @@ def promote_learner(
     clock: Clock,
     server: LocalServer | None = None,
 ) -> Changes:
-    """Wait until the member has started and caught up, promote it, and seal its configuration.
+    """Wait until this host's etcd learner has started and caught up, and promote it to a voter.
+
+    Also rewrite etcd's configuration so that it cannot start with an empty data directory, and
+    record that directory's mount point. Return the ``changes`` for the Salt state.
 
     Pass ``server`` if the kubelet manages the etcd process. A learner whose startup stalls is then
     restarted once.
 
-    A learner that never starts is removed again, because it would block every later addition. It is
-    kept if a newer run is active, which may be about to start it.
+    Raise QuorumError on timeout. A learner that never started is then removed again, because it
+    would block every later addition. It is kept if a newer run has worked on this host, since that
+    run may be about to start it.
     """
     previous_config = files.read_config()
     started_at = clock.monotonic()
@@ -224,7 +239,7 @@ def _has_lost_data(member: Member, files: MemberFiles) -> bool:
 def _validate_data(
     desired: DesiredMember, members: Sequence[Member], member: Member, files: MemberFiles
 ) -> None:
-    """Raise DeployError if the data belongs to another member, or may be on an unmounted disk.
+    """Raise DeployError if the local etcd data is another member's, or may be on an unmounted disk.
 
     In both cases, only the operator can tell whether the member's data is really lost.
     """
@@ -242,6 +257,7 @@ def _validate_data(
 
 
 def _find_data_problem(members: Sequence[Member], member: Member, files: MemberFiles) -> str | None:
+    """Return why the local data directory cannot be trusted to be ``member``'s, or None."""
     if not _has_started(member):
         return None
     if not files.has_data():
@@ -275,7 +291,11 @@ def _find_cluster_id(members: Sequence[Member], excluding: Member) -> int | None
 def _remove_member_without_data(
     etcd: Etcd, files: MemberFiles, desired: DesiredMember, member: Member, clock: Clock
 ) -> None:
-    """Remove this host's member from the cluster. Raise QuorumError if the guard rejects that."""
+    """Stop the local etcd, whose data is lost, and remove its member from the cluster.
+
+    Whatever is left of its data is moved to a backup directory. Raise QuorumError, before any
+    change, if the removal would endanger etcd's quorum.
+    """
     problems = quorum.find_remove_problems(etcd.members(), member.id)
     if problems:
         raise QuorumError(
@@ -292,6 +312,7 @@ def _remove_member_without_data(
 
 
 def _stop_local_etcd(files: MemberFiles, desired: DesiredMember, clock: Clock) -> None:
+    """Delete etcd's static Pod manifest, and wait until its peer port is closed."""
     desired.check_fence()
     had_manifest = files.remove_manifest()
     if not had_manifest and not files.is_listening():
@@ -314,13 +335,14 @@ def _set_data_aside(files: MemberFiles, desired: DesiredMember) -> str | None:
 def _add_new_learner(
     etcd: Etcd, files: MemberFiles, desired: DesiredMember, clock: Clock
 ) -> Changes:
+    """Add this host as an etcd learner once that is safe, moving any old data away first."""
     elapsed_s = wait_until(
         _build_addition_wait(desired, desired.timeout),
         lambda: quorum.find_add_problems(etcd.members(), desired.name, desired.peer_url),
         clock,
     )
-    # The order matters. A rejection by the guard must leave the host unchanged, and the old data
-    # must be gone before the member is added, or etcd would start with it.
+    # The order matters. A rejection by the quorum check must leave the host unchanged, and the old
+    # data must be gone before the member is added, or etcd would start with it.
     _stop_local_etcd(files, desired, clock)
     backup = _set_data_aside(files, desired)
     log.debug("Adding %r as an etcd learner at %r", desired.name, desired.peer_url)
@@ -349,8 +371,8 @@ def _build_addition_wait(desired: DesiredMember, timeout_s: float) -> Wait:
 
 def _try_promote(etcd: Etcd, files: MemberFiles, desired: DesiredMember) -> bool | Pending:
     def before_promotion() -> None:
-        # Seal first. Otherwise a run that is killed in between would leave a voter that etcd could
-        # start on a wiped disk.
+        # Write the configuration that forbids a start without data first. Otherwise a run that is
+        # killed in between would leave a voter that etcd could start on a wiped disk.
         _seal(files, desired)
         desired.check_fence()
 
@@ -361,7 +383,11 @@ def _try_promote(etcd: Etcd, files: MemberFiles, desired: DesiredMember) -> bool
 
 
 def _remove_unstarted_learner(etcd: Etcd, desired: DesiredMember) -> None:
-    """Remove the learner if it never started. A failure here must not hide the original error."""
+    """Remove this host's learner from etcd if it never started.
+
+    This is cleanup after a failed promotion, so a conflict or an unreachable etcd is ignored: it
+    must not hide the original error.
+    """
     with suppress(ConflictError, UnreachableError):
         member = find_by_peer_url(etcd.members(), desired.peer_url)
         if member is not None and member.learner and not _has_started(member):
@@ -396,7 +422,7 @@ def _configure_first_member(files: MemberFiles, desired: DesiredMember) -> Chang
 def _configure_to_join(
     members: Sequence[Member], files: MemberFiles, desired: DesiredMember
 ) -> None:
-    """Configure etcd to join the cluster of these members."""
+    """Write the local etcd's configuration file so that it joins the cluster of ``members``."""
     started_members = [member for member in members if _has_started(member) and member.peer_urls]
     if not started_members:
         raise DeadlineError(
@@ -419,7 +445,7 @@ def _configure_to_join(
 def _seal(files: MemberFiles, desired: DesiredMember) -> None:
     """Configure etcd so that it cannot start with an empty data directory.
 
-    The sealed configuration lists the member as the only one of an ``existing`` cluster. etcd
+    The new configuration lists the member as the only one of an ``existing`` cluster. etcd
     ignores that while it has data, and refuses to start when it has none. Otherwise the kubelet
     would start the member on a wiped disk under its old ID, and acknowledged writes could be lost.
     """

@@ -71,7 +71,10 @@ class LocalServer:
         return parse_startup_status(body.decode(errors="replace"))
 
     def terminate(self) -> bool:
-        """Send SIGTERM to the process, which the kubelet then restarts. Return whether it ran."""
+        """Send SIGTERM to the local etcd, which the kubelet then restarts.
+
+        Return False if no such process was running.
+        """
         was_running = False
         for process_directory in PROC.glob("[0-9]*"):
             # The process may exit at any time.

@@ -1,9 +1,10 @@
-"""Fencing: prevent a run that has lost the lock from changing a host.
+"""Fencing: prevent a run that has lost the cluster-wide lock from changing a host.
 
-The Lease alone cannot guarantee this. A suspended run resumes where it stopped, and the Salt jobs
-that it started continue without it. Each job therefore carries the fencing epoch of its run, and
-each holder of the lock has a higher epoch than all previous holders. A host stores the highest
-epoch that it has seen, and rejects jobs with a lower one.
+A run is one invocation of a command such as ``expand``. Its lock is a Kubernetes Lease, which alone
+cannot guarantee this: a suspended run resumes where it stopped, and the Salt jobs that it started
+continue without it. Each job therefore carries the epoch of its run, a fencing token that is higher
+for each new holder of the lock. A host stores the highest epoch that it has seen, and rejects jobs
+with a lower one.
 
 A job without an epoch was started manually. That is the operator's decision, so it is allowed.
 """
@@ -38,15 +39,22 @@ class EpochChange(TypedDict):
 
 
 class FenceChanges(TypedDict, total=False):
-    """The Salt state changes of a fencing check. Empty if the stored epoch stays the same."""
+    """A Salt state's ``changes`` after ``check_fencing_epoch``.
+
+    Holds the old and the new epoch (fencing token) stored on the host. Empty if it stays the same.
+    """
 
     epoch: EpochChange
 
 
 def check_fencing_epoch(path: str, epoch: object, test: bool = False) -> FenceChanges:
-    """Check that a job with this epoch may change the host, and store the epoch in ``path``.
+    """Reject a Salt job from an outdated run, and otherwise store the job's epoch in ``path``.
 
-    With ``test``, nothing is stored. Raise LockLostError if a newer run has worked on this host.
+    The epoch is a fencing token: a number that grows with each new holder of the cluster-wide lock.
+    Raise LockLostError if ``path`` holds a higher one, which means that a newer run has worked on
+    this host. A job whose ``epoch`` is None was started manually and is always allowed.
+
+    Return the old and the new epoch, or {} if nothing changes. With ``test``, nothing is stored.
     """
     if epoch is None:
         return {}
@@ -79,7 +87,11 @@ def _is_decimal(text: str) -> bool:
 
 
 def _compare_epoch(path: Path, job_epoch: int) -> FenceChanges:
-    """Return the change that storing ``job_epoch`` makes. Raise LockLostError if it is stale."""
+    """Compare a job's epoch (fencing token) with the one stored in ``path``, without writing.
+
+    Return the old and the new value if the job's is higher or none is stored, and {} if they are
+    equal. Raise LockLostError if the job's is lower.
+    """
     stored_epoch = read_epoch(path)
     if stored_epoch is not None and stored_epoch > job_epoch:
         raise LockLostError(
@@ -101,7 +113,9 @@ def _compare_epoch(path: Path, job_epoch: int) -> FenceChanges:
 
 @contextmanager
 def lock_file(path: Path) -> Iterator[None]:
-    """Hold an exclusive lock on the directory of the epoch file, and sync the directory afterwards.
+    """Hold an exclusive ``flock`` on the directory of ``path``, and fsync the directory afterward.
+
+    This serializes the jobs that read and update the file. The directory is created if necessary.
 
     Raise DeployError if the lock is not released in time, or on a file system error.
     """
@@ -139,7 +153,10 @@ def lock_file(path: Path) -> Iterator[None]:
 
 
 def read_epoch(path: Path) -> int | None:
-    """Return the stored epoch, or None if there is none. Raise ConflictError if it is corrupt."""
+    """Return the highest epoch (fencing token) that this host has seen, as stored in ``path``.
+
+    Return None if the file does not exist. Raise ConflictError if it does not contain a number.
+    """
     try:
         text = path.read_text(encoding="ascii", errors="replace").strip()
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Wait for this host's kubelet to register, and remove a stale Pod network before it joins.
+"""Wait for this host's Node to be Ready, and remove Pod networking left by an earlier cluster.
 
 API requests use only the standard library, so that they work on a newly installed minion.
 """
@@ -111,7 +111,8 @@ def remove_stale_pod_network(
     """Remove the interfaces, routes and rules that a previous Node or cluster left on this host.
 
     ``network`` is the cluster's Pod CIDR, and ``root`` is a prefix for all paths on the host.
-    Return the state's changes. With ``test``, only list the interfaces that would be removed.
+    Return the ``changes`` for the Salt state, which are empty if nothing was stale. With ``test``,
+    only list the interfaces that would be removed. Raise DeployError if the removal fails.
     """
     host: Any = reset_host.Host({"pod_networks": [network], "root": root})  # type: ignore[no-untyped-call]
     node_cidr = ""

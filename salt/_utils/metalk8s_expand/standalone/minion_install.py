@@ -72,14 +72,14 @@ class Archive(TypedDict):
 
 
 class ManagedFile(TypedDict):
-    """A file that the script writes on the host."""
+    """The content and permissions of a file that ``minion_script.install`` writes on the host."""
 
     content: str
     mode: int
 
 
 class InstallRequest(TypedDict):
-    """The input of ``minion_script.install``."""
+    """What the master sends over SSH to ``minion_script.install``, which installs a minion."""
 
     # The archive that contains Salt.
     archive: Archive
@@ -90,7 +90,7 @@ class InstallRequest(TypedDict):
 
 
 class _ScriptResponse(TypedDict, total=False):
-    """The result of ``minion_script.install``."""
+    """What ``minion_script.install`` reports back to the master after installing a minion."""
 
     # The minion's public key in PEM format.
     public_key: str
@@ -113,7 +113,8 @@ def build_request(
     saltenv.
     """
     file_server = FileServer(opts)
-    # One option per line: preflight and node removal search for the ``id`` line, as people do.
+    # One option per line: the preflight checks and node removal find the minion's ID by searching
+    # this file for the ``id`` line, as an operator would.
     options = [f"{key}: {json.dumps(value)}\n" for key, value in sorted(configuration.items())]
     unit_content = file_server.text(unit, saltenv)
     return {
@@ -154,8 +155,9 @@ def ensure_minion_running(
 ) -> dict[str, str]:
     """Install the minion, accept its key, start it and wait until it responds.
 
-    Return the state's changes. Raise UnreachableError if the host does not respond over SSH,
-    ConflictError if the master has a different key for this minion ID, and DeployError otherwise.
+    Return the ``changes`` for the Salt state. Raise UnreachableError if the host does not respond
+    over SSH, ConflictError if the master has a different key for this minion ID, and DeployError
+    for any other failure.
     """
     keys = Keys(opts)
     minions = Minions(opts)
@@ -174,7 +176,10 @@ def ensure_minion_running(
 def _run_minion_script(
     target: Target, mode: str, request: Mapping[str, object], timeout_s: float
 ) -> _ScriptResponse:
-    """Run ``minion_script`` on the host in the mode ``install`` or ``start``."""
+    """Send ``minion_script.py`` to the host over SSH, run it, and return its parsed JSON result.
+
+    ``mode`` is ``install`` or ``start``. Raise DeployError if the script reports an error.
+    """
     log.debug("Running the minion installer on %r in mode %s", target.name, mode)
     script = Path(minion_script.__file__).read_text(encoding="utf-8")
     source = f"import json\nREQUEST = json.loads({json.dumps(request)!r})\n{script}"

@@ -65,7 +65,7 @@ class InstallError(Exception):
 
 
 def main(mode, request):
-    """Run the mode ``install`` or ``start``, and print its result."""
+    """Install or start the minion, as ``mode`` says, and print the result or the error as JSON."""
     os.environ["PATH"] = os.environ.get("PATH", "") + ":/usr/local/sbin:/usr/sbin:/sbin"
     try:
         if os.geteuid() != 0:
@@ -83,9 +83,11 @@ def main(mode, request):
 
 
 def install(request):
-    """Install the minion, its configuration, the master's key and the modules.
+    """Install Salt, the minion's configuration, the master's key and the extension modules.
 
-    Return the public key, the changes, and whether the minion must be started or restarted.
+    ``request`` is a ``minion_install.InstallRequest``. The minion's key pair is generated if it is
+    missing, but the minion is not started. Return ``public_key``, ``changed`` (the files and
+    archives written) and ``start`` (whether the minion must be started or restarted).
     """
     changed = []
     restart_was_pending = os.path.exists(get_restart_marker())
@@ -114,7 +116,7 @@ def install(request):
 
 
 def start():
-    """Start the minion, or restart one whose files have changed."""
+    """Enable and restart the minion's systemd unit, and delete the "restart needed" marker file."""
     run_command(["systemctl", "daemon-reload"])
     run_command(["systemctl", "enable", "--quiet", UNIT])
     run_command(["systemctl", "restart", UNIT])
@@ -229,7 +231,8 @@ def unpack(url, sha256, name, root="/", cache=CACHE):
 def extract(url, sha256, directory):
     """Extract a tar archive while downloading it, then verify its checksum."""
     argv = ["tar", "--extract", "--no-same-owner", "--preserve-permissions", "--file", "-"]
-    # Not a pipe, which would fill up after a few hundred warnings and block tar.
+    # Collect tar's stderr in a file. A pipe would fill up after a few hundred warnings and block
+    # tar.
     with tempfile.TemporaryFile() as stderr:
         tar = subprocess.Popen(
             [*argv, "--directory", directory], stdin=subprocess.PIPE, stderr=stderr
@@ -254,7 +257,7 @@ def extract(url, sha256, directory):
 def download(url, write_chunk):
     """Pass the content of a URL to ``write_chunk`` piece by piece, and return its SHA-256.
 
-    HTTP proxies are bypassed, because the artifact store is part of the cluster.
+    HTTP proxies are bypassed, because the download server is part of the cluster.
     """
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     digest = hashlib.sha256()

@@ -1,6 +1,7 @@
 """Build the external pillar of a minion: its roles, its secrets and the control plane's addresses.
 
-The pillar of the CA minion also contains the signing policies for all nodes.
+This is used on a Salt master without MetalK8s. The pillar of the CA minion, which signs the
+cluster's certificates, also contains the signing policies for all nodes.
 """
 
 from __future__ import annotations
@@ -52,7 +53,9 @@ class NodeAddressData(TypedDict):
 
 
 class ApiServerData(NodeAddressData):
-    # ``host:port``, for the configuration of the API proxy.
+    """The node name and address of one API server, as listed in a minion's pillar."""
+
+    # ``host:port``, for the configuration of each node's local proxy to the API servers.
     endpoint: str
 
 
@@ -60,7 +63,8 @@ class NodeData(TypedDict, total=False):
     """The ``metalk8s`` key of a minion's pillar."""
 
     node: HostData
-    # The path of each certificate without the file extension, by purpose.
+    # The path of each certificate without the file extension, by purpose (the certificate's name,
+    # such as ``kubelet-client``).
     certificates: dict[str, str]
     certificate_contents: dict[str, CertificateContents]
     # The minion that signs certificates.
@@ -90,10 +94,13 @@ class NodePillar(TypedDict, total=False):
 def compile_pillar(
     opts: Mapping[str, Any], minion: str, master_id: str | None, kubeconfig: str
 ) -> NodePillar:
-    """Return the external pillar of a minion. See ``_pillar/metalk8s_expand.py`` for the arguments.
+    """Return the external pillar of a minion, or {} if it is not a node of the cluster.
+
+    ``master_id`` is the ID of the master's pillar, by default from the master's configuration.
+    ``kubeconfig`` is used to list the Nodes, whose addresses are saved in the master's cache.
 
     ``metalk8s:cluster`` is read from the master's pillar, because a minion can override its own.
-    An error in the declaration of one node does not affect the pillars of the others.
+    An error in one node's entry there does not affect the pillars of the other nodes.
     """
     master = master_id or get_configured_id(opts)
     if minion == master:
@@ -195,7 +202,10 @@ def omit_api_data(pillar: NodePillar, api_error: str) -> NodePillar:
 
 
 def _list_nodes(minion: str, kubeconfig: str) -> tuple[list[NodeObject], str | None]:
-    """Return the registered Nodes, and an error message if the API is unreachable."""
+    """Return the Node objects and None, or no Nodes and an error message if the API is down.
+
+    A missing kubeconfig gives no Nodes and no error. ``minion`` is used only for logging.
+    """
     if not Path(kubeconfig).exists():
         return [], None
     try:
@@ -219,6 +229,7 @@ def _describe_api_server(host: PillarHost) -> ApiServerData:
 def _build_policies(
     cluster: ClusterDescription, hosts: Iterable[PillarHost]
 ) -> dict[str, dict[str, object]]:
+    """Return Salt's x509 signing policies, by name, for all hosts that have an address."""
     # Fractions of a day are allowed, for certificates that are valid for minutes in tests.
     days_valid = float(cluster.get("certificate_days", 365))
     # Backdate certificates, in case a host's clock is set back after signing. Rounding down to
@@ -234,6 +245,7 @@ def _build_policies(
 
 
 def _build_subject(cluster: ClusterDescription, host: PillarHost) -> signing_policies.Subject:
+    """Return the names and addresses that go into a host's certificates."""
     networks = cluster["networks"]
     # The ``kubernetes`` Service has the first address of the Service network.
     service_address = str(next(ipaddress.ip_network(networks["service"]).hosts()))

@@ -1,4 +1,7 @@
-"""Collect the data that the orchestration SLS files need at render time."""
+"""Collect the cluster data that the SLS files in ``salt/orchestrate`` need in their Jinja.
+
+Those orchestrations deploy nodes and renew certificates on a Salt master without MetalK8s.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,10 @@ _CONTROL_PLANE_LABELS = frozenset(
 
 
 class MinionData(TypedDict, total=False):
-    """How to install a node's minion. Empty if the cluster has no artifact store."""
+    """How to install a node's Salt minion.
+
+    Empty if the cluster has no artifact store, the HTTP server from which nodes download Salt.
+    """
 
     # The archive that contains Salt.
     archive: Archive
@@ -48,7 +54,8 @@ class DeploymentData(TypedDict):
     minion: MinionData
     # When the kubelet last renewed its Lease. Empty if it has none.
     heartbeat: str
-    # The nodes whose API proxy must be updated. Only the SLS files of earlier versions use this.
+    # The Ready nodes, whose local proxy for the API servers must be told about this node. Empty
+    # unless this node runs an API server. Only the SLS files of earlier versions use this.
     proxies: list[str]
 
 
@@ -68,7 +75,11 @@ class RenewalData(TypedDict):
 def build_deployment_data(
     cluster: ClusterContext, name: str, description: ClusterDescription
 ) -> DeploymentData:
-    """Return the data for deploying the node with this name."""
+    """Return the values that the ``prepare_node`` and ``deploy_node`` SLS need for node ``name``.
+
+    Reads the Nodes and the node's Lease from the API. ``description`` is ``metalk8s:cluster`` from
+    the master's pillar. Raise SettingsError if no Node has the bootstrap role.
+    """
     node = cluster.node(name)
     nodes = cluster.kube.nodes()
     last_heartbeat = read_renewal(cluster.kube, name)
@@ -120,6 +131,7 @@ def build_renewal_data(cluster: ClusterContext, name: str | None = None) -> Rene
 
 
 def _build_minion_data(name: str, description: ClusterDescription) -> MinionData:
+    """Return the Salt archive and minion options for a node, or {} if no server offers archives."""
     artifacts = description.get("artifacts")
     if not artifacts:
         return {}

@@ -1,8 +1,8 @@
 """Determine the roles and the address of every host, for use in pillars and certificates.
 
-Roles come from the declaration. For an undeclared node, they come from the role labels of its Node
-object, which the NodeRestriction admission plugin protects. They never come from grains or
-annotations, which a host can write itself.
+Roles come from the declaration (the node list in the master's pillar). For a node that is not
+listed there, they come from the role labels of its Node object, which the NodeRestriction admission
+plugin protects. They never come from grains or annotations, which a host can write itself.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class HostData(TypedDict):
 
 @dataclass(frozen=True)
 class PillarHost:
-    """A host of the cluster, whether it is declared or only registered as a Node."""
+    """A host of the cluster, known from the master's pillar or only from its Node object."""
 
     name: str
     # The IP address. Empty if it is unknown or cannot be trusted.
@@ -65,9 +65,10 @@ def collect_hosts(
     registered: Sequence[NodeObject],
     known_addresses: Mapping[str, str] | None = None,
 ) -> dict[str, PillarHost]:
-    """Return every known host by name.
+    """Merge the bootstrap node, the pillar's node list and the Node objects into hosts by name.
 
-    A declared node takes precedence over the Node object of the same name. It also takes precedence
+    ``declared`` are the nodes in the pillar, and ``registered`` the Node objects in the API. A
+    declared node takes precedence over the Node object of the same name. It also takes precedence
     over a bootstrap node of the same name, unless both have the same address.
 
     ``known_addresses`` is the result of ``load_known_addresses``. If two undeclared Nodes claim the
@@ -90,7 +91,7 @@ def collect_hosts(
 
 
 def parse_bootstrap_host(cluster: ClusterDescription) -> PillarHost:
-    """Return the bootstrap node as the cluster description defines it."""
+    """Return the bootstrap node as the pillar key ``metalk8s:cluster:bootstrap`` defines it."""
     bootstrap = cluster["bootstrap"]
     taints = roles.build_taints(bootstrap.get("taints") or ())
     return PillarHost(
@@ -102,7 +103,10 @@ def parse_bootstrap_host(cluster: ClusterDescription) -> PillarHost:
 
 
 def load_known_addresses(opts: Mapping[str, Any]) -> dict[str, str]:
-    """Return the address of each Node by UID, as of the last pillar that the master compiled."""
+    """Return the IP address of each Node by UID, as last saved in the Salt master's cache.
+
+    The file is updated when the master compiles a minion's pillar. Return {} if it is unreadable.
+    """
     try:
         path = cache.locate_directory(opts) / _KNOWN_ADDRESSES_FILE
         known_addresses = json.loads(path.read_text(encoding="utf-8"))
@@ -117,7 +121,11 @@ def save_known_addresses(
     registered: Sequence[NodeObject],
     hosts: Mapping[str, PillarHost],
 ) -> None:
-    """Store the address of each registered Node. A Node that has none keeps its previous one."""
+    """Save the IP address of each Node by UID in the Salt master's cache, if any has changed.
+
+    If two Nodes later claim the same address, this tells which one had it first. A Node without an
+    address in ``hosts`` keeps the one in ``previous``. A write error is only logged.
+    """
     if not registered:
         return
     current = {}
@@ -142,10 +150,10 @@ def _collect_undeclared_hosts(
     trusted_hosts: Iterable[PillarHost],
     known_addresses: Mapping[str, str],
 ) -> dict[str, PillarHost]:
-    """Return the hosts of undeclared Nodes by name, without addresses that cannot be trusted.
+    """Return a host for each Node object that the pillar does not list, by name.
 
-    A kubelet reports its own address, which ends up in its certificates. An address is therefore
-    dropped if it belongs to another host, or to the Pod or Service network.
+    A kubelet reports its own address, which ends up in its certificates. The address is therefore
+    left empty if it belongs to another host, or to the Pod or Service network.
     """
     hosts = [_parse_node(node_obj) for node_obj in nodes]
     claims = {host.name: _parse_routable_address(host.address) for host in hosts}

@@ -12,10 +12,11 @@ API_SERVER_MANIFEST = "/etc/kubernetes/manifests/kube-apiserver.yaml"
 
 
 def read_existing(directory: str, files: Mapping[str, str]) -> dict[str, str]:
-    """Read files below a directory. ``files`` maps each key of the result to a relative path.
+    """Return the text of several files below ``directory``, skipping missing and empty ones.
 
-    Missing and empty files are skipped. Otherwise a node would overwrite its intact copy with an
-    empty one.
+    ``files`` maps each key of the result to a relative path: ``{"sa_key": "pki/sa.key"}`` gives
+    ``{"sa_key": CONTENT}``. The contents are distributed to nodes through the pillar, so an empty
+    file would make a node overwrite its intact copy.
     """
     contents = {}
     for key, name in files.items():

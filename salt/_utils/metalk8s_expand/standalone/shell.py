@@ -1,4 +1,4 @@
-"""Run the shell commands of the role states on this host."""
+"""Run shell commands on this host, for the ``metalk8s_expand_host`` Salt states."""
 
 from __future__ import annotations
 
