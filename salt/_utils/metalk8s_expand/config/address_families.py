@@ -17,7 +17,7 @@ def ensure_families_supported(uses_metalk8s: Callable[[str], bool], declared: Se
     it builds etcd and API server URLs without brackets.
 
     ``uses_metalk8s`` tells whether a version is deployed by MetalK8s's own states. It is called
-    only if the declaration uses IPv6.
+    only if the nodes or networks in ``declared`` use IPv6.
     """
     problems = [
         *_find_ipv6_addresses(uses_metalk8s, declared),

@@ -1,4 +1,7 @@
-"""The names of the preflight checks, which operators use to skip them."""
+"""The names of the preflight checks, which test a host before it is added to the cluster.
+
+Operators use these names to skip checks.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,10 @@ from metalk8s_expand.enums import StrEnum
 
 
 class CheckName(StrEnum):
-    """A preflight check. Checks run, and their findings are reported, in this order."""
+    """The name of a preflight check, which tests a host before it is added to the cluster.
+
+    Checks run, and their results are reported, in this order.
+    """
 
     OS = "os"
     ARCHITECTURE = "architecture"

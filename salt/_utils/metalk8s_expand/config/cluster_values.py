@@ -1,7 +1,8 @@
 """Parse the cluster's own configuration, and remember where each value came from.
 
-MetalK8s stores it in the BootstrapConfiguration file and also serves it in the pillar. A standalone
-master describes its cluster in the pillar key ``metalk8s:cluster``.
+The configuration consists of the networks, HTTP proxies, CA minion and version. MetalK8s stores it
+in the BootstrapConfiguration file and also serves it in the pillar. A Salt master without MetalK8s
+describes its cluster in the pillar key ``metalk8s:cluster``.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class SourcedValue:
 
 @dataclass(frozen=True)
 class ClusterConfiguration:
-    """What is known about the cluster's configuration."""
+    """The cluster's networks, HTTP proxies, CA minion and version, each with its origin."""
 
     # Indexed by the constants in ``KEYS``; unknown values are absent. Networks are canonical CIDRs,
     # and proxy URLs have their credentials masked.
@@ -87,6 +88,7 @@ class ClusterConfiguration:
         return ClusterConfiguration(ordered, (*self.problems, *other.problems))
 
     def with_value(self, key: str, value: SourcedValue) -> ClusterConfiguration:
+        """Return a copy in which ``key`` is set to ``value``."""
         return ClusterConfiguration({key: value}).with_fallback(self)
 
     def as_dict(self) -> dict[str, SourcedValueData]:
@@ -142,7 +144,10 @@ def parse_description(cluster: Mapping[str, Any], minion: str) -> ClusterConfigu
 
 
 class _SourceReader:
-    """Collects the values of one source. A malformed value is skipped and recorded as a problem."""
+    """Collects the cluster's configuration values from one file or pillar.
+
+    A malformed value is skipped and described in ``problems``.
+    """
 
     def __init__(self, source: str) -> None:
         self.source = source
@@ -162,7 +167,9 @@ class _SourceReader:
         return {}
 
     def read_networks(self, document: Mapping[str, Any], keys: Mapping[str, str]) -> None:
-        """Read networks. ``keys`` maps their names in the document to our keys.
+        """Store the CIDRs under ``networks`` in the document.
+
+        ``keys`` maps each network's name in the document to the key under which it is stored.
 
         A network is a CIDR, a list of CIDRs, or a mapping that has either under ``cidr``.
         """
@@ -174,7 +181,7 @@ class _SourceReader:
             self._read(key, f"networks:{name}", cidrs, _parse_cidr)
 
     def read_mtu(self, document: Mapping[str, Any], name: str) -> bool:
-        """Read the MTU of the workload plane. Return whether the document sets one."""
+        """Store the workload network's MTU, ``networks:NAME:mtu``. Return whether it is set."""
         networks = document.get("networks")
         plane = networks.get(name) if isinstance(networks, Mapping) else None
         mtu = plane.get("mtu") if isinstance(plane, Mapping) else None
@@ -190,9 +197,10 @@ class _SourceReader:
         self._read(key, key, value, _parse_string)
 
     def _read(self, key: str, path: str, value: object, parse: Callable[[object], str]) -> None:
-        """Store a value, or a list of values without duplicates, under ``key``.
+        """Parse a value, or each element of a list, and store the distinct results under ``key``.
 
-        ``parse`` raises a ValueError that says what it expected.
+        None is ignored. If ``parse`` raises ValueError, whose text must say what was expected, a
+        problem is recorded for ``path`` instead.
         """
         if value is None:
             return

@@ -1,4 +1,8 @@
-"""Fill in what the declaration omits from the cluster's own configuration."""
+"""Fill in settings that the operator omitted, using the cluster's own configuration.
+
+The settings are those of the declaration (the pillar key ``metalk8s_expand``). The cluster provides
+the version, the Pod and Service networks, and the CA minion.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +34,13 @@ def complete_settings(
     cluster: ClusterConfiguration,
     read_version: Callable[[], SourcedValue | None],
 ) -> Settings:
-    """Fill in omitted values from the cluster's configuration, and validate the result.
+    """Return the pillar's settings with the omitted version and networks taken from the cluster.
 
-    ``read_version`` gets the cluster's version from the API. It is not called if the declaration
-    has a default version.
+    ``read_version`` gets the cluster's version from the API. It is not called if the pillar sets a
+    default version.
 
-    Raises SettingsError if the declaration contradicts the cluster, or a node has no version.
+    Raises SettingsError if a network in the pillar differs from the cluster's, or if a node has no
+    version or an address that conflicts with the cluster's networks.
     """
     contradictions = list(find_contradictions(declared, cluster))
     raise_problems(
@@ -59,7 +64,10 @@ def complete_settings(
 
 
 def fill_defaults(declared: Settings, cluster: ClusterConfiguration) -> Settings:
-    """Fill in omitted values from the cluster's configuration, without validating them."""
+    """Return the settings with the cluster's CA minion, and its version and networks if omitted.
+
+    Unlike ``complete_settings``, this does not validate the result.
+    """
     version = declared.defaults.version or cluster.single(cluster_values.VERSION)
     return dataclasses.replace(
         declared,
@@ -75,7 +83,7 @@ def fill_defaults(declared: Settings, cluster: ClusterConfiguration) -> Settings
 
 
 def list_declared_values(declared: Settings) -> ClusterConfiguration:
-    """Return the cluster-wide values that the declaration sets: the networks and the version."""
+    """Return the networks and default version that the operator's pillar sets, with their paths."""
     values = {}
     for name, _, key in NETWORKS:
         cidr = getattr(declared, name)
@@ -90,7 +98,7 @@ def list_declared_values(declared: Settings) -> ClusterConfiguration:
 def find_contradictions(
     declared: Settings, cluster: ClusterConfiguration
 ) -> Iterator[InvalidField]:
-    """Yield a problem for each declared network that differs from the cluster's."""
+    """Yield a problem if the pillar's Pod or Service network differs from the cluster's."""
     for name, label, key in NETWORKS:
         declared_cidr = getattr(declared, name)
         actual = cluster.values.get(key)

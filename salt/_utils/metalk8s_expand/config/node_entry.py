@@ -1,4 +1,7 @@
-"""Parse node entries, profiles and defaults, including their roles, taints and labels."""
+"""Parse the ``nodes``, ``profiles`` and ``defaults`` of the pillar key ``metalk8s_expand``.
+
+A profile is a named set of roles, taints and labels that a node entry can refer to.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +89,7 @@ def _parse_taint(value: object) -> Taint:
 
 
 def _parse_custom_label_key(value: object) -> str:
-    """Parse the key of a label that the operator may set."""
+    """Parse the key of an operator-defined Node label, rejecting role labels and reserved ones."""
     key = scalars.label_key(value)
     if key in roles.format_label_keys((roles.BOOTSTRAP, *roles.INTERNAL)):
         raise scalars.InvalidValueError(
@@ -108,7 +111,7 @@ def _parse_custom_label_key(value: object) -> str:
 
 
 def _parse_custom_profile_name(value: object) -> str:
-    """Parse a profile name that no built-in profile uses."""
+    """Parse the name of an operator-defined profile, rejecting the names of built-in profiles."""
     if value == roles.BOOTSTRAP or value in PROFILES:
         raise scalars.InvalidValueError("is the name of a built-in profile", "choose another name")
     return scalars.node_name(value)
@@ -116,7 +119,10 @@ def _parse_custom_profile_name(value: object) -> str:
 
 @dataclass(frozen=True)
 class NodeDefaults:
-    """The parts of the declaration that node entries refer to or inherit."""
+    """The pillar settings that node entries inherit or refer to: profiles, version and SSH options.
+
+    A profile is a named set of roles, taints and labels.
+    """
 
     # The built-in and custom profiles, by name.
     profiles: Mapping[str, Profile] = field(default_factory=lambda: PROFILES)
@@ -190,12 +196,16 @@ def parse_node(
 
 
 def parse_skipped_checks(preflight: Reader) -> tuple[str, ...]:
-    """Return the check names under the key ``skip``."""
+    """Return the check names that a ``preflight`` section of the pillar lists under ``skip``."""
     return preflight.take_list("skip", _parse_check_name)
 
 
 def _resolve_profile(reader: Reader, defaults: NodeDefaults) -> Profile:
-    """Return the node's profile. Roles and taints set on the node form an unnamed profile."""
+    """Return the roles, taints and labels that a node entry gets from its profile.
+
+    The entry may name a profile, inherit the default one, or set ``roles`` and ``taints`` itself,
+    which gives a profile with an empty name. Mistakes are recorded in ``reader``.
+    """
     inline_roles = _parse_roles(reader, required="roles" in reader)
     inline_profile = Profile("", inline_roles, _parse_taints(reader))
     name = reader.take("profile", _build_name_parser("profile", defaults.profiles), None)

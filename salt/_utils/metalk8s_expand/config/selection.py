@@ -1,6 +1,6 @@
-"""Select declared nodes by name, glob and profile.
+"""Select nodes from the pillar's node list ("declared" nodes) by name, glob and profile.
 
-A selection that matches no node is an error.
+A profile is a named set of roles, taints and labels. A selection that matches no node is an error.
 """
 
 from __future__ import annotations
@@ -32,7 +32,11 @@ MAX_LISTED_NODES = 20
 
 @dataclass(frozen=True)
 class Selection:
-    """The ``nodes`` and ``profiles`` arguments of a command. A node must match both."""
+    """The nodes that a command should act on, from its ``nodes`` and ``profiles`` arguments.
+
+    A profile is a named set of roles, taints and labels. If both arguments are given, a node must
+    match both.
+    """
 
     # Node names and globs, or None for any node.
     nodes: tuple[str, ...] | None = None
@@ -41,14 +45,17 @@ class Selection:
 
     @property
     def single(self) -> str | None:
-        """Return the name if the selection is exactly one literal name, declared or not."""
+        """Return the node name if exactly one was given, with no glob or profile, else None.
+
+        The name is not checked against the pillar.
+        """
         if self.profiles is not None or self.nodes is None or len(self.nodes) != 1:
             return None
         [name] = self.nodes
         return None if is_glob(name) else name
 
     def resolve(self, declared: Settings) -> tuple[str, ...] | None:
-        """Return the selected names in declaration order, or None if nothing narrows the selection.
+        """Return the names of the matching nodes in pillar order, or None if no filter was given.
 
         Raises SettingsError that lists every name, glob and profile that matches no node.
         """
@@ -66,7 +73,7 @@ class Selection:
         return _filter_by_profile(names, self.profiles, declared)
 
     def arguments(self) -> dict[str, str]:
-        """Return the selection as the arguments of a runner function."""
+        """Return the runner arguments that give this selection, such as ``{"nodes": "a,b"}``."""
         arguments = {NODES: self.nodes, PROFILES: self.profiles}
         return {key: ",".join(names) for key, names in arguments.items() if names is not None}
 
@@ -150,6 +157,7 @@ def match_names(patterns: Sequence[str] | None, names: Iterable[str]) -> list[st
 
 
 def _find_unmatched_patterns(patterns: Sequence[str], declared: Settings) -> list[InvalidField]:
+    """Return a problem for each name or glob that matches no node in the pillar."""
     path = f"{PILLAR}:nodes"
     unknown = [name for name in patterns if not is_glob(name) and name not in declared.nodes]
     hints = suggest_names(unknown, declared.nodes)
@@ -164,6 +172,7 @@ def _find_unmatched_patterns(patterns: Sequence[str], declared: Settings) -> lis
 
 
 def _find_unused_profiles(profiles: Sequence[str], declared: Settings) -> list[InvalidField]:
+    """Return a problem for each profile that is unknown, or that no node in the pillar has."""
     used = dict.fromkeys(node.profile for node in declared.nodes.values() if node.profile)
     problems = []
     for profile in profiles:

@@ -1,6 +1,8 @@
-"""Parse the operator's declaration strictly, returning valid settings or reporting all problems.
+"""Parse the declaration strictly, returning valid settings or reporting all problems.
 
-``completion`` then fills in omitted values from the cluster's own configuration.
+The declaration is what the operator writes under the pillar key ``metalk8s_expand``: the list of
+nodes and the settings for adding them. ``completion.py`` then fills in omitted values from the
+cluster's own configuration.
 """
 
 from __future__ import annotations
@@ -46,7 +48,10 @@ HOST_KEYS_ACCEPT_NEW = "accept-new"
 
 @dataclass(frozen=True)
 class Settings:
-    """The parsed declaration. pillar/metalk8s_expand.schema.json describes each key in full."""
+    """The parsed declaration: the nodes and options under the pillar key ``metalk8s_expand``.
+
+    pillar/metalk8s_expand.schema.json describes each key in full.
+    """
 
     # The nodes by name, in declaration order. Until ``complete_settings`` has run, a node's version
     # is empty unless the declaration sets one.
@@ -56,15 +61,17 @@ class Settings:
     max_parallel: int = 10
     # Seconds allowed for deploying one node.
     deploy_timeout: int = 1800
-    # Whether to suppress the disruptive parts of MetalK8s's deploy_node orchestration.
+    # Whether to skip or replace the states of MetalK8s's deploy_node orchestration that would
+    # disrupt the running cluster.
     adjust_deployment: bool = True
-    # Whether one node joins first when the new nodes outnumber the existing ones.
+    # Whether one node joins alone, as a test of the Pod network, before the remaining new nodes.
+    # This applies when the new nodes outnumber the existing ones.
     canary: bool = True
     # Seconds allowed for one SSH connection.
     ssh_timeout: int = 10
     # How many hosts are contacted over SSH at a time.
     ssh_parallel: int = 32
-    # KNOWN or ACCEPT_NEW.
+    # How to treat an unknown SSH host key: HOST_KEYS_KNOWN or HOST_KEYS_ACCEPT_NEW.
     host_keys: str = HOST_KEYS_KNOWN
     pod_cidr: str | None = None
     service_cidr: str | None = None
@@ -72,7 +79,8 @@ class Settings:
     ca_minion: str = ""
     # The cluster's configuration according to the master's files. Set by ``complete_settings``.
     cluster: ClusterConfiguration | None = None
-    # The image for the Pods of ``probe=True``, or None for one that is already on the nodes.
+    # The image of the test Pods that the argument ``probe=True`` starts, or None to use an image
+    # that is already on the nodes.
     probe_image: str | None = None
     # The preflight checks to skip on all nodes.
     skip: tuple[str, ...] = ()
@@ -92,7 +100,7 @@ class Settings:
         return frozenset((*self.skip, *self.node_skip.get(name, ())))
 
     def node(self, name: str) -> NodeSpec:
-        """Return a declared node. Raises SettingsError if it is not declared."""
+        """Return the node of this name. Raises SettingsError if the pillar does not list it."""
         return self.select_nodes([name])[0]
 
     def select_nodes(self, names: Iterable[str] | None) -> list[NodeSpec]:
@@ -131,7 +139,7 @@ def parse(pillar: object) -> Settings:
 
 
 def parse_valid_nodes(pillar: object) -> tuple[Settings, Problems]:
-    """Parse the declaration and drop the nodes that are invalid. Also return all problems.
+    """Parse the pillar key ``metalk8s_expand``, drop invalid nodes, and also return all problems.
 
     This is for commands that must work despite a mistake in the pillar, since one bad entry says
     nothing about the others. Two nodes with the same address are both dropped.
@@ -152,7 +160,10 @@ def parse_valid_nodes(pillar: object) -> tuple[Settings, Problems]:
 
 
 def parse_with_problems(pillar: object) -> tuple[Settings, Problems]:
-    """Return the settings and all problems. Invalid values are replaced with defaults."""
+    """Parse the pillar key ``metalk8s_expand``, and return the settings and all problems found.
+
+    Nothing is raised: invalid values are replaced with defaults.
+    """
     problems: Problems = []
     reader = Reader(pillar, PILLAR, problems)
     defaults = parse_defaults(reader)
@@ -202,7 +213,7 @@ def parse_with_problems(pillar: object) -> tuple[Settings, Problems]:
 
 
 def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) -> Settings:
-    """Return the settings with an additional node that is declared by command arguments.
+    """Return the settings plus a node that ``add_node`` defines through command-line arguments.
 
     ``overrides`` has the same keys as a node entry in the pillar, and None values are ignored. If
     the pillar already declares the node, passing any override raises SettingsError.
@@ -238,7 +249,10 @@ def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) ->
 
 
 def with_max_parallel(settings: Settings, value: object) -> Settings:
-    """Return the settings with ``max_parallel`` overridden for one run, unless it is None."""
+    """Return the settings with ``max_parallel`` set to ``value``, or unchanged if that is None.
+
+    ``value`` is a command-line argument. Raises SettingsError unless it is an integer in range.
+    """
     if value is None:
         return settings
     problems: Problems = []
@@ -249,9 +263,9 @@ def with_max_parallel(settings: Settings, value: object) -> Settings:
 
 
 def warn_about_even_members(existing_members: int, settings: Settings) -> str | None:
-    """Return a warning if the expansion leaves etcd with an even number of members.
+    """Return a warning if adding the pillar's etcd nodes gives an even member count, else None.
 
-    ``existing_members`` counts the members that the pillar does not declare.
+    ``existing_members`` counts the current etcd members that the pillar does not list.
     """
     declared = sum(node.is_etcd for node in settings.nodes.values())
     total = existing_members + declared
@@ -281,7 +295,11 @@ def _parse_networks(reader: Reader) -> tuple[str | None, str | None]:
 def _validate_addresses(
     settings: Settings, path: str, names: Iterable[str], problems: Problems
 ) -> None:
-    """Check that the named nodes have unique addresses outside the cluster's networks."""
+    """Append a problem for each named node whose address or SSH endpoint is not usable.
+
+    Both must be unique. The address must also be outside the Pod and Service networks, and of the
+    same IP family.
+    """
     names_to_check = set(names)
     node_addresses = {name: node.address for name, node in settings.nodes.items()}
     # An SSH host that equals the node's address is already covered by the address check.
@@ -303,7 +321,7 @@ def _validate_addresses(
 
 
 def find_network_problems(settings: Settings, path: str, node: NodeSpec) -> Iterator[InvalidField]:
-    """Yield a problem if the node's address is in a cluster network or of a different family."""
+    """Yield problems if a node's IP is in the Pod or Service network, or of another IP family."""
     for label, network in (("Pod", settings.pod_cidr), ("Service", settings.service_cidr)):
         if not network or not node.address:
             continue

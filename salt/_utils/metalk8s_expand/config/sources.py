@@ -1,7 +1,10 @@
 """Read the declaration and the cluster's configuration from the Salt master.
 
-A value comes from the first of these sources that has it: MetalK8s's pillar for the master, the
-BootstrapConfiguration, and ``metalk8s:cluster`` in the pillar of a master without MetalK8s.
+The declaration is the operator's node list and settings under the pillar key ``metalk8s_expand``.
+
+Each value of the cluster's configuration comes from the first of these that has it: MetalK8s's
+pillar for the master, the BootstrapConfiguration file, and ``metalk8s:cluster`` in the pillar of a
+master without MetalK8s.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ def read_cluster_configuration(
 
 
 def _locate_bootstrap_file(opts: Mapping[str, Any]) -> str:
-    """Return the path that MetalK8s's external pillar is configured with, or the default."""
+    """Return the BootstrapConfiguration's path from the ``ext_pillar`` option, or the default."""
     for entry in opts.get("ext_pillar") or ():
         argument = entry.get(EXT_PILLAR) if isinstance(entry, Mapping) else None
         if isinstance(argument, Mapping):
@@ -66,7 +69,10 @@ def _locate_bootstrap_file(opts: Mapping[str, Any]) -> str:
 
 
 def _read_bootstrap_file(path: str) -> ClusterConfiguration:
-    """Read a BootstrapConfiguration. A missing or empty file is not a problem."""
+    """Read the cluster's configuration from MetalK8s's BootstrapConfiguration file.
+
+    A missing or empty file gives an empty result. Other failures are listed in its ``problems``.
+    """
     import yaml
 
     log.debug("Reading the BootstrapConfiguration from %s", sanitize(path))
@@ -93,9 +99,10 @@ def _describe_unreadable_file(path: str, reason: object) -> ClusterConfiguration
 
 
 def read_raw_declaration(opts: Mapping[str, Any]) -> tuple[Settings, dict[str, Any]]:
-    """Return the parsed declaration, and the raw pillar entry of each node by name.
+    """Return the parsed pillar key ``metalk8s_expand``, and each node's unparsed entry by name.
 
-    Raises SettingsError if the declaration is missing or invalid.
+    Omitted values are not filled in from the cluster. Raises SettingsError if the key is missing or
+    invalid.
     """
     pillar = read_master_pillar(opts)
     declared = _parse_declaration(pillar, opts)
@@ -106,9 +113,10 @@ def read_raw_declaration(opts: Mapping[str, Any]) -> tuple[Settings, dict[str, A
 def read_valid_declaration(
     opts: Mapping[str, Any], master_id: str | None = None
 ) -> tuple[Settings, Mapping[str, Any], SettingsError | None]:
-    """Return the valid part of the declaration, the master's pillar, and any error in either.
+    """Read the pillar key ``metalk8s_expand``, leaving out invalid nodes instead of raising.
 
-    This is for commands that must work despite a mistake in the pillar.
+    Return the settings, the master's whole pillar, and the error from rendering or parsing it (None
+    if there is none). This is for commands that must work despite a mistake in the pillar.
     """
     compiled = compile_pillar(opts, master_id)
     valid, problems = settings.parse_valid_nodes(compiled.data.get(PILLAR_KEY))
@@ -116,7 +124,7 @@ def read_valid_declaration(
 
 
 def build_missing_declaration_error(opts: Mapping[str, Any]) -> SettingsError:
-    """Return the error for a pillar that has no declaration."""
+    """Return the error to raise if the master's pillar lacks the key ``metalk8s_expand``."""
     return SettingsError(
         f"the pillar of {get_pillar_id(opts)} has no key {PILLAR_KEY}",
         code="declaration-missing",
@@ -127,10 +135,11 @@ def build_missing_declaration_error(opts: Mapping[str, Any]) -> SettingsError:
 def read_complete_declaration(
     opts: Mapping[str, Any], read_version: Callable[[], SourcedValue | None]
 ) -> Settings:
-    """Return the declaration, with omitted values filled in from the cluster.
+    """Return the settings under the pillar key ``metalk8s_expand``, with the cluster's defaults.
 
-    ``read_version`` gets the cluster's version from the API. Raises SettingsError if the
-    declaration is missing, is invalid or contradicts the cluster.
+    An omitted version or network is filled in from the cluster's own configuration.
+    ``read_version`` gets the cluster's version from the API. Raises SettingsError if the key is
+    missing, is invalid or contradicts the cluster.
     """
     pillar = read_master_pillar(opts)
     declared = _parse_declaration(pillar, opts)

@@ -1,4 +1,7 @@
-"""The preflight thresholds and timeouts that an operator can set, with their defaults."""
+"""The preflight thresholds and timeouts that an operator can set, with their defaults.
+
+Preflight is the set of checks that a host must pass before it is added to the cluster.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ MAX_SIZE = 1_000_000_000
 
 
 def _define_threshold(default: int, minimum: int, maximum: int, description: str) -> int:
-    """Define a field that the pillar may set to a number in this range."""
+    """Return a dataclass field for a number that the pillar may set within this range."""
     return field(
         default=default, metadata={"range": (minimum, maximum), "description": description}
     )
@@ -23,7 +26,10 @@ def _define_threshold(default: int, minimum: int, maximum: int, description: str
 def _define_role_threshold(
     defaults: Mapping[str, int], minimum: int, maximum: int, description: str
 ) -> Mapping[str, int]:
-    """Define a field with one number per role. A node must meet the largest among its roles."""
+    """Return a dataclass field for a threshold that has one number per node role.
+
+    A node with several roles must meet the largest of their numbers.
+    """
     return field(
         default_factory=lambda: dict(defaults),
         metadata={"range": (minimum, maximum), "description": description},
@@ -32,9 +38,10 @@ def _define_role_threshold(
 
 @dataclass(frozen=True)
 class Thresholds:
-    """The values under ``preflight:thresholds``. Each name ends with its unit.
+    """The limits for the preflight checks of a host, from ``preflight:thresholds`` in the pillar.
 
-    ``docs/generate.py`` copies them into the schema, the example pillar and the reference.
+    Each name ends with its unit. ``docs/generate.py`` copies the fields into the JSON schema, the
+    example pillar and the reference documentation.
     """
 
     clock_skew_s: int = _define_threshold(
@@ -137,7 +144,8 @@ def _validate_consistency(thresholds: Thresholds, reader: Reader) -> None:
             "is smaller than fsync_warning_ms",
             f"write at least {thresholds.fsync_warning_ms}, the value of fsync_warning_ms",
         )
-    # The probe must finish waiting early enough to send its response in time.
+    # The fact-gathering script on the host must stop waiting for connections early enough to send
+    # its response within ``probe_timeout_s``.
     for key in ("connect_timeout_s", "etcd_window_s"):
         timeout_s = getattr(thresholds, key)
         if timeout_s >= thresholds.probe_timeout_s:
