@@ -42,7 +42,7 @@ def collect_certificates(
 
 
 def summarize_expiry(certificates_by_node: CertificatesByNode) -> dict[str, ExpirySummary]:
-    """Return, for each node, the certificate that expires first or why it is unknown."""
+    """Return, for each node, the certificate that expires first, or why that is not known."""
     return {
         name: _summarize_node(name, certificates)
         for name, certificates in certificates_by_node.items()

@@ -10,7 +10,10 @@ from metalk8s_expand.parsing.schema import Schema, find_schema_error
 
 
 class KeyStatus(StrEnum):
-    """The state of a certificate's private key. The values are part of the public interface."""
+    """Whether a certificate's private key exists, is readable and matches the certificate.
+
+    The values appear in command output, so they are part of the public interface.
+    """
 
     MATCHES = "fits"
     MISMATCH = "is another's"
@@ -65,7 +68,9 @@ _READABLE_SCHEMA: Schema = {
 
 
 def find_format_error(response: Mapping[str, object]) -> str | None:
-    """Return why a minion's response is not a mapping of valid entries, or None if it is.
+    """Return why a minion's certificate report is malformed, or None if it is valid.
+
+    A valid report maps certificate names to ``CertificateEntry`` values.
 
     A minion can return anything, and one malformed response must not abort the check of the other
     nodes.

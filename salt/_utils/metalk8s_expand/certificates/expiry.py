@@ -43,7 +43,7 @@ _KNOWN_PURPOSES = {
     *_CA_PURPOSES,
     *_KUBECONFIG_PURPOSES,
 }
-# Every deployed node has one of these: the first if it is standalone, the second on MetalK8s.
+# Every deployed node has one of these: the first without MetalK8s, the second with it.
 _KUBELET_CLIENT_PURPOSES = ("kubelet-client", files.KUBELET_KUBECONFIG)
 # MetalK8s renews these kubeconfigs together with its other certificates.
 _METALK8S_KUBECONFIG_PATHS = {f"/etc/{name}" for name in files.METALK8S_KUBECONFIGS.values()}
@@ -65,7 +65,7 @@ class ExpirySummary(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class Renewal:
-    """What is needed to tell an operator how to renew a certificate of this cluster."""
+    """The facts about a cluster that are needed to tell an operator how to renew a certificate."""
 
     # The saltenv of the cluster's version.
     saltenv: str = "metalk8s-VERSION"
@@ -108,7 +108,7 @@ class ExpiryThresholds:
 
 
 def parse_expiry_thresholds(reader: Reader) -> ExpiryThresholds:
-    """Parse the ``certificates`` section of the settings. ``reader`` collects any errors."""
+    """Parse the pillar's ``metalk8s_expand:certificates``. ``reader`` collects any errors."""
     defaults = ExpiryThresholds()
     parse_days = scalars.integer(0, MAX_THRESHOLD_DAYS)
     error_days = reader.take("error_days", parse_days, defaults.error)
@@ -125,7 +125,7 @@ def parse_expiry_thresholds(reader: Reader) -> ExpiryThresholds:
 def find_first_to_expire(certificates: NodeCertificates) -> ExpirySummary | None:
     """Return the certificate that expires first, or None if none could be read.
 
-    CA certificates count; certificates of unknown purpose do not.
+    CA certificates count. Unrecognized files, such as old copies in the PKI directory, do not.
     """
     candidates = [
         (entry["seconds_left"], purpose)
@@ -143,7 +143,10 @@ def find_first_to_expire(certificates: NodeCertificates) -> ExpirySummary | None
 
 
 def describe_unread(node: str, certificates: NodeCertificates) -> list[str]:
-    """Return a message for each certificate of a node that is unreadable or was not reported."""
+    """Return a message for each unreadable certificate of a node.
+
+    There is also a message if the node did not report its kubelet's client certificate.
+    """
     messages = [
         f"{entry['path']}: {entry['error']}"
         for entry in _select_known(certificates).values()
@@ -157,7 +160,11 @@ def describe_unread(node: str, certificates: NodeCertificates) -> list[str]:
 def find_problems(
     certificates_by_node: CertificatesByNode, limits: ExpiryThresholds, renewal: Renewal = Renewal()
 ) -> list[str]:
-    """Return a message for each certificate problem, including nodes that could not be queried."""
+    """Return a message for each certificate problem that is an error rather than a warning.
+
+    These are: fewer than ``limits.error`` days left, an unreadable file, a missing or wrong key, a
+    port that does not serve the certificate on disk, and a node that could not be queried.
+    """
     problems = []
     for node, certificates in _drop_duplicate_master(certificates_by_node).items():
         if isinstance(certificates, str):
@@ -171,7 +178,10 @@ def find_problems(
 def find_warnings(
     certificates_by_node: CertificatesByNode, limits: ExpiryThresholds, renewal: Renewal = Renewal()
 ) -> list[str]:
-    """Return a message for each certificate that is between the warning and error thresholds."""
+    """Return a warning for each certificate that expires soon, but not soon enough to be an error.
+
+    Such a certificate has at least ``limits.error`` but fewer than ``limits.warning`` days left.
+    """
     warnings = []
     for node, certificates in _drop_duplicate_master(certificates_by_node).items():
         if isinstance(certificates, str):

@@ -1,6 +1,8 @@
 """Inspect this host's certificates, and restart the kubelet if it still serves an old one.
 
 Renewing a file is not enough: a process keeps using the old certificate until it reloads the file.
+
+Certificates are keyed by "purpose", a name such as ``kubelet-server`` or ``admin.conf``.
 """
 
 from __future__ import annotations
@@ -45,9 +47,11 @@ def inspect_certificates(
     *,
     clock: Clock,
 ) -> dict[str, CertificateEntry]:
-    """Return all certificates that this host has or should have, by purpose.
+    """Return the details of all certificates that this host has or should have.
 
-    A certificate of unknown purpose is listed under its path.
+    The result is keyed by purpose, a name such as ``kubelet-server``, or by path for a certificate
+    that has no known name. For server certificates, this also connects to the local TLS port to
+    see which certificate it serves.
 
     ``expected`` maps each purpose to a path without the file extension. ``address`` is the node's
     address. ``directory`` is the PKI directory; kubeconfigs and MetalK8s's other certificates are
@@ -76,10 +80,11 @@ def inspect_certificates(
 def inspect_master_certificate(
     kubeconfig: str, context: str | None, clock: Clock
 ) -> dict[str, dict[str, CertificateEntry]]:
-    """Return the client certificate of the Salt master's kubeconfig, under the name ``MASTER``.
+    """Return the details of the client certificate in the Salt master's kubeconfig.
 
-    The result is empty if there is no such certificate, or if it is in the PKI directory, which the
-    master's node reports itself.
+    The result has the form ``{MASTER: {KUBECONFIG: entry}}``, so that it can be merged with the
+    certificates of the nodes. It is empty if there is no such certificate, or if the file is in
+    ``/etc/kubernetes/pki``, whose certificates the minion on the master's node already reports.
     """
     now = clock.now()
     try:
@@ -104,7 +109,8 @@ def reload_certificates(
     """Restart the kubelet if necessary, then wait until every port serves its current certificate.
 
     ``inspect`` returns the host's certificates, and ``restart`` restarts a systemd unit. Return the
-    state's changes. Raise DeployError with the remaining problems after ``timeout`` seconds.
+    ``changes`` for the Salt state; with ``test``, do nothing else. Raise DeployError with the
+    remaining problems after ``timeout`` seconds.
     """
     entries = inspect()
     stale_units = [
@@ -133,7 +139,10 @@ def reload_certificates(
 
 
 def _find_certificate_files(pki_directory: Path, etc_directory: Path) -> dict[str, str]:
-    """Return the paths of the existing certificates by purpose, without the file extension."""
+    """Find this host's ``.crt`` files, and return their paths without the extension.
+
+    The key is the certificate's name, such as ``etcd-peer``, or its path if it has no known name.
+    """
     paths = {}
     if Path(f"{signing_policies.SALT_API_PATH}.crt").exists():
         paths[signing_policies.SALT_API] = signing_policies.SALT_API_PATH
@@ -188,7 +197,7 @@ def _inspect_kubeconfigs(
     for kubeconfig_purpose, name in files.KUBECONFIGS.items():
         kubeconfig_entries = _inspect_kubeconfig(kubeconfig_purpose, etc_directory / name, now)
         for purpose, entry in kubeconfig_entries.items():
-            # The standalone deployment's kubeconfigs refer to files in the PKI directory.
+            # On a node deployed without MetalK8s, kubeconfigs refer to files in the PKI directory.
             if entry["path"] in reported_paths:
                 continue
             # MetalK8s's kubeconfigs embed a copy of the CA certificate.
@@ -247,7 +256,7 @@ def _find_listening_addresses(ports: Iterable[int]) -> dict[int, list[str]]:
 
 
 def _select_address(listening_addresses: list[str], node_address: str) -> str:
-    """Return the address at which to probe a port, preferring the node's own.
+    """Return the address at which to connect to a local port, preferring the node's IP.
 
     Loopback is not always an option: MetalK8s's processes listen on the node's address only.
     """
@@ -259,6 +268,7 @@ def _select_address(listening_addresses: list[str], node_address: str) -> str:
 
 
 def _probe_port(address: str, port: int, pki_directory: Path) -> ServedCertificate:
+    """Return the serial number and expiry of the certificate that a port serves, or the error."""
     client = pki_directory / "etcd" / "healthcheck-client"
     client_files = (client.with_suffix(".crt"), client.with_suffix(".key"))
     try:

@@ -43,7 +43,11 @@ class Credentials:
         return chain[0] if chain else None
 
     def read_authority(self) -> StoredCertificate | None:
-        """Return the CA that expires last. During a CA rotation, the old one is also listed."""
+        """Return the cluster's CA certificate, or None if the kubeconfig has none.
+
+        During a CA rotation, both the old and the new CA are listed. The one that expires last is
+        returned.
+        """
         bundle = self._read_certificates(self.cluster, "certificate-authority")
         return max(bundle, key=lambda stored: stored.certificate.not_after, default=None)
 

@@ -2,6 +2,9 @@
 
 A request through the Salt master costs seconds of CPU time on three hosts. A node therefore
 requests all of its certificates at once, and sends no request while they are up to date.
+
+The CA minion is the minion that holds the CA keys. Certificates are keyed by "purpose", a name such
+as ``kubelet-client``.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ Sign = Callable[[Mapping[str, str]], Mapping[str, str]]
 
 
 class SigningResponse(TypedDict):
-    """The result of ``metalk8s_expand_ca.sign``."""
+    """The CA minion's reply to a signing request: the result of ``metalk8s_expand_ca.sign``."""
 
     # The certificates in PEM format, by purpose.
     signed: dict[str, str]
@@ -53,9 +56,11 @@ def find_due_certificates(
     days_remaining: float,
     directory: str = signing_policies.PKI,
 ) -> dict[str, str]:
-    """Return the certificates that need to be signed, as a mapping of purpose to reason.
+    """Return which of this host's certificates must be issued or renewed, and why.
 
-    ``paths`` have no file extension. ``directory`` contains the CA certificates.
+    ``paths``, ``contents`` and the result are keyed by certificate name, as in ``{"apiserver": "it
+    does not exist"}``. ``paths`` have no file extension, and ``contents`` is what each certificate
+    must contain. ``directory`` contains the CA certificates.
     """
     authorities = {contents[purpose]["authority"] for purpose in paths}
     key_ids = {name: _read_key_id(Path(directory) / f"{name}.crt") for name in authorities}
@@ -95,7 +100,10 @@ def find_reason_to_sign(
 
 
 def renew(paths: Mapping[str, str], reasons: Mapping[str, str], sign: Sign) -> dict[str, str]:
-    """Request and write the certificate for each purpose in ``reasons``, and return ``reasons``.
+    """Have the CA sign the certificates named in ``reasons``, and write them and their keys.
+
+    ``reasons`` is the result of ``find_due_certificates``. A copy is returned, as the ``changes``
+    for the Salt state. ``paths`` gives each certificate's path without the file extension.
 
     A missing or unreadable private key is replaced with a new one. Private keys never leave this
     host. Nothing is written unless the CA signs every certificate. Raise DeployError if a returned
@@ -169,8 +177,9 @@ def sign_all(
     """Sign the certificates that a minion requested. This runs on the CA minion.
 
     ``sign_one`` receives the name of a signing policy and a public key. The policy name is built
-    from the requester's ID, so a minion cannot use another node's policy. Only valid PEM public
-    keys are passed on.
+    from the requester's ID, so a minion cannot use another node's policy. ``public_keys`` is
+    untrusted input that should map certificate names to keys. Only valid PEM public keys are passed
+    to ``sign_one``.
     """
     if not isinstance(public_keys, Mapping):
         return {"signed": {}, "refused": {"request": "it is not a mapping of purposes to keys"}}

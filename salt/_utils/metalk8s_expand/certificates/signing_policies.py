@@ -4,6 +4,8 @@ A requester must control nothing but its public key. x509_v2 takes any argument 
 policy omits from the requester, so the policies set all of them, and set the forbidden ones to
 None. Otherwise x509_v2 would copy the extensions of a CSR, ``copypath`` would write to the CA's
 disk, and a requester could add ``O=system:masters`` to a subject that has no organization.
+
+A certificate's "purpose" is its name, such as ``kubelet-client`` or ``etcd-peer``.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ _FORBIDDEN_ARGUMENTS = (
 
 @dataclass(frozen=True)
 class Purpose:
-    """The template for one kind of certificate."""
+    """The CA, subject and usage of one kind of certificate, such as ``kubelet-client``."""
 
     # The CA that signs it: one of AUTHORITIES.
     ca: str
@@ -78,7 +80,10 @@ class Subject:
 
 
 class CertificateContents(TypedDict):
-    """What a certificate must contain. A node compares its files with this."""
+    """The CA, subject and alternative names that a certificate must have.
+
+    A node compares its certificate files with this to decide whether to request new ones.
+    """
 
     # The CA that signs it: one of AUTHORITIES.
     authority: str
@@ -116,8 +121,8 @@ _PURPOSES_BY_ROLE: Mapping[str, Mapping[str, Purpose]] = {
     },
 }
 
-# The path of each certificate and its key, without the extensions .crt and .key. The role states
-# repeat these paths, and a test checks that they agree.
+# The path of each certificate and its key, without the extensions .crt and .key. The SLS files in
+# salt/roles repeat these paths, and a test checks that they agree.
 PATHS: Mapping[str, str] = {
     **{name: f"{PKI}/{name}" for name in _COMMON_PURPOSES},
     **{
@@ -139,7 +144,10 @@ PORTS: Mapping[str, int] = {
 
 
 def list_purposes(node_roles: Sequence[str]) -> dict[str, Purpose]:
-    """Return the certificates that a node with these roles needs and may request."""
+    """Return the certificates that a node with these roles needs and may request.
+
+    The result maps each certificate's name, such as ``etcd-peer``, to its template.
+    """
     purposes = dict(_COMMON_PURPOSES)
     for role in node_roles:
         purposes.update(_PURPOSES_BY_ROLE.get(role, {}))
@@ -147,12 +155,15 @@ def list_purposes(node_roles: Sequence[str]) -> dict[str, Purpose]:
 
 
 def list_paths(node_roles: Sequence[str]) -> dict[str, str]:
-    """Return the certificate paths of a node with these roles by purpose, without extensions."""
+    """Return the path, without ``.crt`` or ``.key``, of each certificate that these roles need.
+
+    For example: ``{"kubelet-client": "/etc/kubernetes/pki/kubelet-client", ...}``.
+    """
     return {purpose: PATHS[purpose] for purpose in list_purposes(node_roles)}
 
 
 def describe_certificates(subject: Subject) -> dict[str, CertificateContents]:
-    """Return what each certificate of a node must contain, by purpose."""
+    """Return the CA, subject and alternative names of each of a node's certificates, by name."""
     return {
         name: {
             "authority": purpose.ca,
@@ -164,7 +175,7 @@ def describe_certificates(subject: Subject) -> dict[str, CertificateContents]:
 
 
 def format_policy_name(node: str, purpose: str) -> str:
-    """Return the name of the signing policy.
+    """Return the signing policy name for one certificate, such as ``worker-1/kubelet-client``.
 
     The name is unique because a node name cannot contain a slash.
     """
@@ -202,11 +213,13 @@ def build_policies(
 
 
 def _list_alternative_names(subject: Subject, purpose: Purpose) -> list[str] | None:
+    """Return a certificate's subject alternative names, or None if it must have none."""
     if not purpose.names:
         return None
     names = [subject.name]
     addresses = [subject.address]
-    # The API proxy listens on 127.0.0.1, so clients must not trust a kubelet at that address.
+    # Each node's proxy to the API servers listens on 127.0.0.1. A kubelet's certificate must not be
+    # valid for that address, or clients would trust the kubelet as an API server.
     if purpose.subject != _KUBELET_SUBJECT:
         names.append("localhost")
         addresses.append("127.0.0.1")
