@@ -57,7 +57,7 @@ def get_family(host: str) -> str:
 
 
 def find_family_problem(address: str, network_label: str, network: str) -> str | None:
-    """Return a message if a node's address and a cluster network differ in IP family.
+    """Return a message if a node's address and a cluster network differ in IP family, else None.
 
     ``network_label`` is "Pod" or "Service". An API server does not start on an address of a
     different family than the Service network, and kube-proxy only serves the family of its node's

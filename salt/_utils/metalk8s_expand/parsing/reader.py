@@ -1,4 +1,4 @@
-"""Read a mapping from the declaration key by key, collecting every problem with its path."""
+"""Parse a mapping from the pillar key by key, collecting every problem with its pillar path."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Problems = list[InvalidField]
 
 
 class Reader:
-    """Parses the values of one mapping. Problems are appended to ``problems``, not raised.
+    """Parses one mapping of the pillar. Mistakes are appended to ``problems``, not raised.
 
     Call ``take``, ``take_list`` or ``section`` for every supported key, then ``finish`` to report
     the remaining keys as unknown.
@@ -44,11 +44,11 @@ class Reader:
         return f"{self.path}:{key}"
 
     def add_problem(self, path: str, value: object, message: str, hint: str) -> None:
-        """Record a problem at any path."""
+        """Record that ``value`` is invalid. ``path`` is a full pillar path, such as ``a:b:c``."""
         self.problems.append(InvalidField(path, value, message, hint))
 
     def reject(self, key: str, message: str, hint: str) -> None:
-        """Record a problem with a key of this mapping, which may be absent."""
+        """Record a problem with a key of this mapping, even if the key is absent."""
         self.add_problem(self.get_path(key), self._mapping.get(key), message, hint)
 
     def take(self, key: str, parse: Callable[[object], T], default: D) -> T | D:
@@ -101,10 +101,11 @@ class Reader:
         return tuple(value for value in parsed if value is not None)
 
     def finish(self) -> None:
-        """Report each key that was not read as unknown."""
+        """Record an "unknown key" problem for each key that no other method has read."""
         for key in self._mapping:
             if key not in self._supported_keys:
-                # Without a space after the colon, YAML makes a password part of the key.
+                # YAML reads ``password:secret``, without a space after the colon, as a single
+                # string, so a key may contain a secret.
                 safe_key = redact_value(key) if isinstance(key, str) else key
                 hint = suggest(safe_key, sorted(self._supported_keys))
                 self.add_problem(self.get_path(safe_key), safe_key, "is an unknown key", hint)

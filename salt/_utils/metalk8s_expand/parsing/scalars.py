@@ -33,8 +33,8 @@ _FALSE = ("false", "no", "off")
 # The kubelet writes its name to the label kubernetes.io/hostname, and a label's value has at most
 # 63 characters.
 MAX_NAME_LENGTH = 63
-# Certificates and resolvers already use these names: the certificate of a node with such a name
-# would be valid for the API server too.
+# A node's name goes into its certificates. The API server's certificate has these names too, so the
+# certificate of a node with such a name would be valid for the API server.
 RESERVED_NAMES = ("kubernetes", "localhost")
 
 
@@ -103,7 +103,7 @@ def integer(low: int, high: int) -> Callable[[object], int]:
 
 
 def find_word(value: object, words: Iterable[str]) -> str | None:
-    """Return the one of ``words`` that equals the value, ignoring case, or None."""
+    """Return the element of ``words`` that equals ``value``, ignoring case, or None."""
     if not isinstance(value, str):
         return None
     return next((word for word in words if word.lower() == value.lower()), None)
@@ -125,14 +125,14 @@ port = integer(1, 65535)
 
 
 def port_text(value: object) -> int:
-    """Parse a port from a string, since values of annotations are strings."""
+    """Parse a port number given as a string, as it is in a Kubernetes annotation."""
     if not isinstance(value, str) or not re.fullmatch(r"[0-9]{1,5}", value):
         raise InvalidValueError("is not a port", "write a number from 1 to 65535")
     return port(int(value))
 
 
 def node_name(value: object) -> str:
-    """Parse a node name as the kubelet registers it: RFC 1123 in lower case, 63 characters."""
+    """Parse a node name: lowercase RFC 1123, at most 63 characters, and not a reserved name."""
     _reject_yaml_conversion(value, "a node name")
     if (
         not isinstance(value, str)
@@ -269,9 +269,10 @@ def _is_complete_key(key_type: str, encoded: str) -> bool:
 
 
 def key_path(directory: str) -> Callable[[object], str]:
-    """Return a parser that accepts only private key paths inside a directory.
+    """Return a parser that accepts only paths of SSH private keys inside ``directory``.
 
-    A kubelet can rewrite its Node's annotations, so it must not be able to point at any other file.
+    The path may come from a Node annotation, which the node's kubelet can rewrite. A kubelet must
+    not be able to make the master use any other file.
     """
 
     def parse(value: object) -> str:

@@ -80,7 +80,10 @@ def _find_first_error(children: Iterable[tuple[object, Schema, str]]) -> str:
 
 
 def _has_type(value: object, expected: type) -> bool:
-    """Check the type. An integer is a valid float; booleans, NaN and huge numbers are neither."""
+    """Return whether a JSON value has the expected type.
+
+    An integer is accepted as a float. Booleans, NaN and huge numbers are not accepted as numbers.
+    """
     if expected not in (int, float):
         return isinstance(value, expected)
     if isinstance(value, bool) or not isinstance(value, (int, expected)):
@@ -89,7 +92,10 @@ def _has_type(value: object, expected: type) -> bool:
 
 
 def _abbreviate(value: object) -> str:
-    """Return a short form of a value. Formatting a huge number or a deep list would be too slow."""
+    """Return a short description of a value for an error message.
+
+    A huge number or a container is not formatted, because that could be too slow.
+    """
     if isinstance(value, int) and not -MAX_INTEGER < value < MAX_INTEGER:
         return "a number of too many digits"
     if isinstance(value, (str, int, float)):

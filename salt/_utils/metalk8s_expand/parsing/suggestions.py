@@ -16,7 +16,11 @@ MAX_SUGGESTIONS = 10
 
 
 def suggest(word: object, known: Iterable[str]) -> str:
-    """Return a hint that names the closest known word, if any, and lists the known words."""
+    """Return a hint for a mistyped word, such as ``did you mean etcd? known: etcd, master``.
+
+    The question is omitted if no known word is close. For ``key:value`` with a known key, the hint
+    points out the missing space instead.
+    """
     choices = list(known)
     name, colon, value = str(word).partition(":")
     if colon and value and name in choices:
@@ -28,7 +32,10 @@ def suggest(word: object, known: Iterable[str]) -> str:
 
 
 def suggest_names(unknown: Iterable[str], known: Collection[str]) -> dict[str, str]:
-    """Return a hint for each unknown name. After ``MAX_SUGGESTIONS`` names, the hints are empty."""
+    """Return a "did you mean" hint for each unknown name.
+
+    To limit the cost, all names after the first ``MAX_SUGGESTIONS`` get an empty hint.
+    """
     return {
         name: suggest(name, known) if index < MAX_SUGGESTIONS else ""
         for index, name in enumerate(unknown)
