@@ -3,9 +3,12 @@
 One file that does not render puts ``_errors`` into the pillar, and Salt then refuses to run any
 orchestration, including MetalK8s's upgrades and certificate renewal.
 
-This directory precedes the operator's in ``pillar_roots``, so Salt finds its ``top.sls`` and
-``metalk8s_expand.sls`` first. They render the operator's files and pass on what is safe. Our own
-commands leave this directory out, and so see every mistake.
+This directory, the pillar guard, precedes the operator's in ``pillar_roots``, so Salt finds the
+guard's ``top.sls`` and ``metalk8s_expand.sls`` first. They render the operator's files and pass on
+what is safe. The ``metalk8s_expand`` runner compiles the pillar without this directory, and so sees
+and reports every mistake.
+
+"The declaration" is the operator's node list and settings under the pillar key ``metalk8s_expand``.
 
 The SLS files load this module by its path, and it imports nothing else of the library: a sync may
 remove the library at any time, for example during an upgrade of MetalK8s.
@@ -30,7 +33,7 @@ BASE = "base"
 # MetalK8s and Salt read these keys. A mistake in a declaration's indentation or first line can
 # produce them, which would override the cluster's own configuration.
 RESERVED_KEYS = ("_errors", "certificates", "metalk8s", "networks")
-# These loggers quote the lines around a mistake, which may contain a pasted secret.
+# These Salt loggers quote the lines around a render error, which may contain a pasted secret.
 QUOTING_LOGGERS = ("salt.pillar", "salt.utils.templates")
 # Aliases may expand a document to this many values, or by this factor if that is more.
 MAX_VALUES = 100_000
@@ -41,12 +44,15 @@ _ANCHOR = re.compile(r"&[\w-]")
 
 
 def is_guard(root: str) -> bool:
-    """Return whether a pillar root is this directory, of any installation."""
+    """Return whether a pillar root is a ``metalk8s_expand/pillar_guard`` directory.
+
+    Only the end of the path is compared, so it matches wherever the library is installed.
+    """
     return Path(root).parts[-2:] == (PILLAR_KEY, "pillar_guard")
 
 
 def remove_guard(pillar_roots: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:
-    """Return the pillar roots as they would be without the guard."""
+    """Return a copy of Salt's ``pillar_roots`` option without any ``pillar_guard`` directory."""
     return {
         saltenv: [root for root in roots if not is_guard(root)]
         for saltenv, roots in pillar_roots.items()
@@ -54,14 +60,20 @@ def remove_guard(pillar_roots: Mapping[str, Sequence[str]]) -> dict[str, list[st
 
 
 def render_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
-    """Return the valid part of the operator's top file, with the guard's SLS for the master."""
+    """Render the operator's pillar top file, and return its well-formed entries.
+
+    A top file that does not render counts as empty. For the master's pillar, the ``base`` entries
+    are replaced with one SLS, ``metalk8s_expand_isolated``, which renders the operator's files
+    through ``render_pillar``. Missing SLS files of other saltenvs are ignored.
+    """
     try:
         top = _read_top(opts, functions)
     except Exception as error:
         log.warning("the pillar's top file is ignored: it raised %s", type(error).__name__)
         top = {}
     if str(opts["id"]).endswith(MASTER_SUFFIX):
-        # The declaration may have been listed under one of MetalK8s's saltenvs, which lacks it.
+        # The operator may have listed the declaration's SLS under one of MetalK8s's saltenvs, where
+        # that file does not exist.
         for targets in top.values():
             for target, sls_entries in targets.items():
                 targets[target] = [*sls_entries, {"ignore_missing": True}]
@@ -72,12 +84,15 @@ def render_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
 def render_pillar(
     opts: Mapping[str, Any], grains: Any, pillar: Any, functions: Any
 ) -> dict[str, Any]:
-    """Render the operator's pillar files. If any of them fails, omit the declaration.
+    """Render the operator's pillar files and return their data, without passing errors to Salt.
+
+    If any file fails to render, log a warning and also omit the key ``metalk8s_expand``.
 
     ``pillar`` is what Salt has compiled so far: with ``ext_pillar_first``, the external pillar.
     """
     try:
-        # Salt binds this option to the shared functions, so MetalK8s's own files read it too.
+        # Salt exposes ``opts["pillar"]`` to the execution functions, which all pillar files share,
+        # so MetalK8s's own files read it too.
         data, errors = _compile_operator_pillar({**opts, "pillar": dict(pillar)}, grains, functions)
     except Exception as error:
         data, errors = {}, [type(error).__name__]
@@ -99,12 +114,16 @@ def _list_operator_roots(opts: Mapping[str, Any]) -> list[str]:
 
 
 def _is_top_guarded(opts: Mapping[str, Any]) -> bool:
-    """Return whether Salt reads the guard's top file, and not that of an earlier root."""
+    """Return whether the first ``top.sls`` in the ``base`` pillar roots is ``pillar_guard``'s.
+
+    Salt reads only that one. If an earlier root has a top file, ``render_top`` is never called.
+    """
     roots = opts["pillar_roots"][BASE]
     return is_guard(next(root for root in roots if (Path(root) / "top.sls").is_file()))
 
 
 def _read_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
+    """Render the operator's top file, and drop unknown saltenvs and malformed entries."""
     import salt.loader
     import salt.template
 
@@ -140,7 +159,10 @@ def _read_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
 def _compile_operator_pillar(
     opts: Mapping[str, Any], grains: Any, functions: Any
 ) -> tuple[dict[str, Any], list[str]]:
-    """Compile the operator's pillar roots on their own. Return the data and the errors."""
+    """Compile only the operator's pillar roots, without external pillars.
+
+    Return the pillar data and Salt's render errors.
+    """
     import salt.pillar
 
     class IsolatedPillar(salt.pillar.Pillar):  # type: ignore[misc]
@@ -160,7 +182,7 @@ def _compile_operator_pillar(
             top, errors = compiler.get_top()
             matches = compiler.top_matches(top)
         else:
-            # Salt renders the other entries of that top file itself.
+            # Salt reads the operator's top file directly, and renders its other entries itself.
             errors = []
             matches = {BASE: [PILLAR_KEY]}
         data, errors = compiler.render_pillar(matches, errors)
@@ -168,7 +190,7 @@ def _compile_operator_pillar(
 
 
 def _drop_reserved_keys(content: dict[str, Any]) -> None:
-    """Remove top-level keys that would override MetalK8s's or Salt's own."""
+    """Remove from a rendered SLS, in place, the top-level keys that belong to MetalK8s or Salt."""
     for key in RESERVED_KEYS:
         value = content.get(key)
         # A master without MetalK8s describes its cluster in metalk8s:cluster.
@@ -199,7 +221,7 @@ def suppress_render_error_logs() -> Iterator[None]:
 
 
 class BoundedRenderers:
-    """Wraps Salt's renderers so that the YAML renderer rejects aliases that expand too far."""
+    """Wraps Salt's renderers to reject YAML with recursive or hugely expanding aliases."""
 
     def __init__(self, renderers: Any) -> None:
         self._renderers = renderers
@@ -223,7 +245,8 @@ class BoundedRenderers:
 def check_aliases(text: str) -> None:
     """Raise ValueError if the aliases of a YAML document are recursive or expand too far.
 
-    A few hundred bytes can stand for billions of values, which every reader would then visit.
+    A few hundred bytes can stand for billions of values (a "billion laughs" document), which all
+    code that copies or walks the pillar would then visit.
     """
     import yaml
 
