@@ -1,5 +1,5 @@
 """
-Build Node manifests, register Nodes and check SSH access, from Jinja or ``salt.cmd`` on the master.
+Build Node manifests, create Nodes and check SSH access, from Jinja or ``salt.cmd`` on the master.
 
 These are the runner functions of the same names, but they always return data. They read the
 master's pillar, so pillar files cannot call them.
@@ -40,12 +40,12 @@ def _context():
 
 def manifest(node, **kwargs):
     """
-    Return a node's Node manifest as a mapping.
+    Return the manifest of a node's Kubernetes Node object as a mapping.
 
     node
         Name of the node.
     kwargs
-        The node's declaration, if it is not in the pillar: ``profile``, ``address``, ``ssh``, …
+        The node's settings, if the pillar does not list it: ``profile``, ``address``, ``ssh``, …
 
     CLI Example:
 
@@ -71,7 +71,7 @@ def manifest(node, **kwargs):
 
 def register(node, dry_run=False, **kwargs):
     """
-    Create a node's Node object, cordoned, or patch the fields that differ from the declaration.
+    Create a node's Node object, cordoned, or patch the fields that differ from its pillar entry.
 
     Returns ``node`` and ``changes``, which is empty if the Node is up to date.
 
@@ -83,7 +83,7 @@ def register(node, dry_run=False, **kwargs):
     dry_run
         Return the changes without making them.
     kwargs
-        The node's declaration, if it is not in the pillar: ``profile``, ``address``, ``ssh``, …
+        The node's settings, if the pillar does not list it: ``profile``, ``address``, ``ssh``, …
 
     CLI Example:
 
@@ -103,7 +103,7 @@ def register(node, dry_run=False, **kwargs):
 
 def check_ssh(nodes=None, profiles=None):
     """
-    Check, in parallel, that salt-ssh can use the hosts of declared nodes.
+    Check, in parallel, that salt-ssh can use the hosts of the nodes that the pillar declares.
 
     Returns ``reached`` and ``unreachable`` (both by node), ``warnings`` and ``retcode``. An
     unreachable host sets ``retcode`` to 4 instead of raising, so that a template can react to it.

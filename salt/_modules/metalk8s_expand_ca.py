@@ -20,7 +20,8 @@ def sign(public_keys, **kwargs):
     anything that the policy for the node and purpose does not allow.
 
     public_keys
-        Public key of each certificate as PEM, by purpose.
+        Public key of each certificate as PEM, by purpose (the certificate's name, such as
+        ``kubelet-client``).
 
     Returns ``signed``, with the certificates in PEM format, and ``refused``, with the reason for
     each rejection. Both are keyed by purpose. If there is no requester, as in a direct call from

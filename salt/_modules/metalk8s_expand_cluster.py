@@ -1,5 +1,7 @@
 """
 Provide the cluster data that the orchestration SLS files need at render time.
+
+These are the orchestrations for a Salt master without MetalK8s.
 """
 
 from metalk8s_expand.cluster.context import ClusterContext
@@ -20,13 +22,13 @@ def node(name):
     Return the data of one node that ``metalk8s.orchestrate.deploy_node`` needs.
 
     name
-        Name of a node, declared or registered.
+        Name of a node that is listed in the pillar or has a Node object.
 
     Returns ``ca_server`` (the minion that signs certificates), ``roles`` (the role SLS to apply in
     addition to the common ones), ``heartbeat`` (when the kubelet last renewed its Lease, or empty),
     ``minion`` and ``proxies``.
 
-    ``minion`` is derived from the cluster description in the master's pillar. It contains
+    ``minion`` is derived from ``metalk8s:cluster`` in the master's pillar. It contains
     ``archive`` (the ``url`` and ``sha256`` of Salt's archive) and ``configuration`` (the minion's
     options). ``proxies`` lists the nodes whose API proxy must be updated for a new API server. Only
     the SLS files of earlier versions use it.

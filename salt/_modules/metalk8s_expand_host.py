@@ -1,6 +1,6 @@
 """
-Inspect a host that has a minion. These functions run the same code that preflight sends over SSH to
-hosts without one.
+Inspect a host that has a minion. These functions run the same code that the preflight checks send
+over SSH to hosts that have no minion yet.
 
 The module needs the library on the minion (synced, or installed by pip), so it is not available
 over salt-ssh.
@@ -24,7 +24,8 @@ def __virtual__():
 
 def probe(request=None):
     """
-    Gather facts about the host. Nothing is changed.
+    Gather the facts about this host that the preflight checks evaluate. They include its operating
+    system, memory and ports in use. Nothing is changed.
 
     request
         Facts to gather, as ``build_request`` in ``preflight/facts_request.py`` returns them. By
@@ -100,8 +101,10 @@ def certificates():
     The pillar's ``metalk8s:certificates`` lists the expected certificates. Additional ones are
     returned too.
 
-    Returns one entry per certificate, keyed by purpose, or by path if the purpose is unknown. An
-    entry has ``path``, ``subject``, ``issuer``, ``serial``, ``not_before``, ``not_after``,
+    Returns one entry per certificate, keyed by purpose (a name such as ``kubelet-client``), or by
+    path if the purpose is unknown.
+
+    An entry has ``path``, ``subject``, ``issuer``, ``serial``, ``not_before``, ``not_after``,
     ``seconds_left`` (by this host's clock) and ``key`` (``fits``, ``is missing``, ``is another's``
     or ``cannot be read``). If a port serves the certificate, the entry also has ``served``, with
     ``port``, ``serial`` and ``not_after``. The entry of an unreadable certificate has only ``path``
@@ -121,7 +124,7 @@ def certificates():
 
 def apiserver_proxy():
     """
-    Return the API servers that the API proxy of this host lists. Nothing is changed.
+    Return the backends of this host's local proxy to the API servers. Nothing is changed.
 
     Returns ``address:port`` by node name. The result is empty if the host has no such proxy.
 

@@ -31,7 +31,8 @@ ANSI_CODES = {
 
 def output(data, **kwargs):
     """
-    Return the text of a result. A result without text is left to Salt's default outputter.
+    Return the text of a runner result, in color if that is enabled. For a result without text,
+    raise KeyError, which makes Salt use its default outputter.
 
     data
         The runner's result: ``text`` or ``error``, and ``styles``, a list of spans. Each span has a

@@ -1,6 +1,7 @@
 """External pillar that gives each node its roles, addresses and the secrets that its roles need.
 
-The CA minion also receives the signing policies.
+It is for a Salt master without MetalK8s. The minion that holds the CAs also receives the x509
+signing policies of all nodes.
 
 .. code-block:: yaml
 
@@ -9,9 +10,9 @@ The CA minion also receives the signing policies.
           master_id: bootstrap_master
           kubeconfig: /etc/salt/metalk8s-expand.kubeconfig
 
-The cluster description (``metalk8s:cluster``) and the declared nodes come from the pillar of
-``master_id``, and the registered Nodes come from the API. The minion's own pillar is never read,
-because a minion can override it.
+The cluster description (``metalk8s:cluster``) and the node list (``metalk8s_expand:nodes``) come
+from the pillar of ``master_id``, and the Node objects come from the API. The minion's own pillar is
+never read, because a minion can override it.
 """
 
 from metalk8s_expand.loader import detect_mixed_installation
@@ -33,9 +34,9 @@ def ext_pillar(minion_id, pillar, master_id=None, kubeconfig="/etc/kubernetes/ad
         derived from the master's configuration.
 
     kubeconfig
-        Kubeconfig that permits reading Nodes. While the file is missing, the bootstrap node is the
-        only node. If the API is unreachable, the pillar contains the error as
-        ``metalk8s:api_error`` and the data for renewing certificates, but nothing about other
-        nodes.
+        Kubeconfig that permits reading Nodes. While the file is missing, the cluster is assumed to
+        have no Node objects. If the API is unreachable, the pillar contains the error as
+        ``metalk8s:api_error`` and the data for renewing certificates, but no list of API servers
+        or etcd members.
     """
     return compile_pillar(__opts__, minion_id, master_id, kubeconfig)

@@ -18,7 +18,7 @@ def __virtual__():
 
 def expanded(name, dry_run=False, **kwargs):
     """
-    Ensure that every declared node, or each selected one, is added and verified.
+    Ensure that every node in the pillar, or each selected one, is in the cluster and healthy.
 
     The changes list the steps that modified each node, and the comment contains the report. If the
     run fails or is rejected, the state fails with the reasons.
@@ -43,7 +43,8 @@ def expanded(name, dry_run=False, **kwargs):
 
 def added(name, dry_run=False, **kwargs):
     """
-    Ensure that one node is added and verified. The result is the same as for ``expanded``.
+    Ensure that one node has been added to the cluster and is healthy. The changes and the comment
+    are the same as for ``expanded``.
 
     name
         Name of a node that the pillar declares.

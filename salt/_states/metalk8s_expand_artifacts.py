@@ -1,5 +1,5 @@
 """
-Install archives and container images from the cluster's artifact store.
+Install archives and container images from the artifact store, the cluster's HTTP download server.
 """
 
 from metalk8s_expand.boundary import state_boundary

@@ -26,7 +26,8 @@ def signed(name, certificates, contents, ca_server=None, days_remaining=30):
     name
         An arbitrary label. It is only displayed.
     certificates
-        Path of each certificate without the file extension, by purpose.
+        Path of each certificate without the file extension, by purpose (the certificate's name,
+        such as ``kubelet-client``).
     contents
         What each certificate must contain, by purpose: ``subject``, ``names`` and ``authority``.
         The last is the path of the CA below ``/etc/kubernetes/pki``, without the file extension.
@@ -65,7 +66,8 @@ def served(name, certificates, address, timeout=120):
     name
         An arbitrary label. It is only displayed.
     certificates
-        Path of each certificate without the file extension, by purpose.
+        Path of each certificate without the file extension, by purpose (the certificate's name,
+        such as ``kubelet-server``).
     address
         The node's address.
     timeout

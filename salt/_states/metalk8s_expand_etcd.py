@@ -1,8 +1,9 @@
 """
 Make the node on which these states run a member of the etcd cluster.
 
-The states enforce the quorum guard themselves, so a manual deployment is as safe as one by the
-runner. They also check the fencing epoch before each change, which can come minutes into the job.
+The states check themselves that a change leaves etcd its quorum, so a manual deployment is as safe
+as one by the runner. Before each change, which can come minutes into the job, they also check that
+no newer run of the runner has worked on this host.
 """
 
 from metalk8s_expand.boundary import state_boundary
@@ -29,8 +30,8 @@ def __virtual__():
 @state_boundary
 def member_added(name, address, endpoints, new_cluster=False, timeout=60, epoch=None):
     """
-    Ensure that the etcd cluster has this member. A new host is added as a learner if the quorum
-    guard permits it.
+    Ensure that the etcd cluster has this member. A new host is added as a learner, provided that
+    this does not endanger etcd's quorum.
 
     name
         Name of the member, which is the name of the node.
@@ -44,10 +45,10 @@ def member_added(name, address, endpoints, new_cluster=False, timeout=60, epoch=
     timeout
         Seconds to wait until the cluster accepts the addition.
     epoch
-        Fencing epoch of the run that started the job; see ``metalk8s_expand_fence.admitted``.
+        Fencing token of the run that started the job; see ``metalk8s_expand_fence.admitted``.
         Omit it for a job that is started manually.
 
-    Fails without starting anything if the quorum guard rejects the addition, or if a newer run has
+    Fails without starting anything if the addition would endanger quorum, or if a newer run has
     already changed this host.
     """
     fence_changes = _check_fence(epoch)
@@ -70,9 +71,9 @@ def member_added(name, address, endpoints, new_cluster=False, timeout=60, epoch=
 @state_boundary
 def member_promoted(name, address, endpoints, timeout=120, epoch=None):
     """
-    Ensure that the member is a voter. The state waits for the learner to start, and promotes it if
-    the quorum guard permits it. It then seals the configuration, so that etcd cannot start with an
-    empty data directory. A learner whose startup stalls is restarted once.
+    Ensure that the etcd member is a voter. The state waits for the learner to start, and promotes
+    it provided that this does not endanger quorum. It also rewrites the configuration so that etcd
+    cannot start with an empty data directory. A learner whose startup stalls is restarted once.
 
     name, address, endpoints, epoch
         As for ``member_added``.

@@ -1,5 +1,7 @@
 """
-Prevent the jobs of a run that has lost the lock from changing this host.
+Prevent the Salt jobs of a run that has lost the cluster-wide lock from changing this host.
+
+A run is one invocation of a runner function such as ``metalk8s_expand.expand``.
 """
 
 from metalk8s_expand.boundary import state_boundary
@@ -17,13 +19,15 @@ def __virtual__():
 @state_boundary
 def admitted(name, epoch=None, path=fence.PATH):
     """
-    Ensure that no newer run has worked on this host. States that change the host require this one.
+    Fail if this host has already run a job of a newer ``metalk8s_expand`` run. Otherwise store this
+    job's epoch. States that change the host require this one.
 
     name
         An arbitrary label. It is only displayed.
     epoch
-        Fencing epoch of the run that started the job, from ``orchestrate:epoch`` in the pillar. A
-        job without an epoch was started manually, and is always allowed.
+        Fencing token of the run that started the job, from ``orchestrate:epoch`` in the pillar: a
+        number that grows with each new holder of the cluster-wide lock. A job without an epoch was
+        started manually, and is always allowed.
     path
         File on the host that stores the highest epoch seen so far.
 

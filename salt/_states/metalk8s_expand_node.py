@@ -1,5 +1,5 @@
 """
-Register, verify and uncordon Nodes. An orchestration applies these states on the master.
+Create, verify and uncordon Node objects. An orchestration applies these states on the master.
 """
 
 from metalk8s_expand.boundary import state_boundary
@@ -20,8 +20,8 @@ def __virtual__():
 @state_boundary
 def registered(name):
     """
-    Ensure that the Node object matches the declaration in the pillar. A new Node is created
-    cordoned.
+    Ensure that the Node object exists and matches the node's entry in the pillar. A new Node is
+    created cordoned.
 
     name
         Name of a node that the pillar declares.
@@ -36,11 +36,12 @@ def registered(name):
 @state_boundary
 def verified(name, timeout=300, heartbeat=None):
     """
-    Wait until the node matches its declaration and is healthy: the Node is Ready, its kubelet is
-    alive, its static Pods are running, its etcd member is a voter and its API server responds.
+    Wait until the node matches its entry in the pillar and is healthy: the Node is Ready, its
+    kubelet is alive, its static Pods are running, its etcd member is a voter and its API server
+    responds.
 
     name
-        Name of a node, declared or registered.
+        Name of a node that is listed in the pillar or has a Node object.
     timeout
         Seconds to wait. The state then fails and lists the remaining problems.
     heartbeat
@@ -60,8 +61,8 @@ def verified(name, timeout=300, heartbeat=None):
 @state_boundary
 def well(name, timeout=180):
     """
-    Wait until the node is healthy, regardless of its declaration: the Node is Ready, its static
-    Pods are running, its etcd member is a voter and its API server responds.
+    Wait until the node is healthy, without comparing it with the pillar: the Node is Ready, its
+    static Pods are running, its etcd member is a voter and its API server responds.
 
     name
         Name of a registered node.
@@ -78,7 +79,8 @@ def well(name, timeout=180):
 @state_boundary
 def known_to_proxies(name):
     """
-    Add this node's API server to the API proxies of all other deployed nodes.
+    Add this node's API server to the API proxies of all other deployed nodes. An API proxy is the
+    local load balancer through which a node reaches the API servers.
 
     Only proxies that do not list it yet are changed. The update is best effort, because a proxy
     that lacks one API server still uses the others. The state never fails, and takes at most about
