@@ -1,9 +1,12 @@
-"""Placeholders for the runner's functions, for processes that lack the synced runner.
+"""Placeholders that let salt-api find the functions of the ``metalk8s_expand`` runner.
 
-salt-api looks a function up in its own container before it passes the call to the master, and
-MetalK8s does not mount the synced runners there. The installer adds this file to ``runner_dirs``.
+salt-api checks that a runner function exists in its container before it passes a call to the
+master. The real runner is in the master's module cache, where ``saltutil.sync_all`` copies it, and
+MetalK8s does not mount that cache in the salt-api container. The installer therefore adds the
+directory of this file to ``runner_dirs``.
+
 Salt prefers a synced runner of the same name, so the master runs a placeholder only after a sync
-has removed the extension.
+has removed the real runner. The placeholder then returns an error that says how to restore it.
 """
 
 from __future__ import annotations
@@ -39,7 +42,11 @@ __context__: dict[str, Any]
 
 
 def _describe_missing_runner(function: str) -> dict[str, Any]:
-    """Return an error with the keys of ``ExpandError.as_dict``, which cannot be imported here."""
+    """Return the error that a placeholder reports when the master lacks the real runner.
+
+    It has the same keys as the real runner's errors (see ``ExpandError.as_dict`` in the extension's
+    library, which cannot be imported here).
+    """
     message = f"{function}: a sync has removed metalk8s-expand from the master; nothing was changed"
     hint = f"on the bootstrap host, run {Path(__file__).parents[1] / 'install'}"
     code = "extension-not-synced"
@@ -62,7 +69,7 @@ def _describe_missing_runner(function: str) -> dict[str, Any]:
 
 def _make_placeholder(function: str) -> Callable[..., dict[str, Any]]:
     def placeholder(*args: Any, **kwargs: Any) -> dict[str, Any]:
-        """Report that the extension is not synced, and how to restore it."""
+        """Fail with an error that says that the real runner is missing, and how to restore it."""
         __context__["retcode"] = RETCODE  # noqa: F821
         return {"retcode": RETCODE, "error": _describe_missing_runner(function)}
 

@@ -29,8 +29,8 @@ SINGLE_FILES = {
     "pillar/metalk8s_expand.schema.json": "pillar/metalk8s_expand.schema.json",
 }
 PLUGIN_DIRECTORIES = ("_modules", "_output", "_roster", "_runners", "_states", "_utils")
-# The directories of salt/ that the archive ships, and the path at which Salt serves each. The rest
-# of salt/ is for a master without MetalK8s, or uses names that MetalK8s has: see docs/design.md.
+# The directories of salt/ that the archive ships, and the salt:// path of each. The rest of salt/
+# is for a master without MetalK8s, or has the same salt:// paths as files of MetalK8s.
 SALT_DIRECTORIES = {
     **{name: name for name in PLUGIN_DIRECTORIES},
     "metalk8s_expand": "metalk8s_expand",
@@ -45,7 +45,7 @@ MAX_TAR_NAME_BYTES = 100
 
 
 def read_version(root: Path) -> str:
-    """Return the library's ``__version__``."""
+    """Return the project's version, as read from the sources in the repository at ``root``."""
     text = (root / "salt/_utils/metalk8s_expand/__init__.py").read_text(encoding="utf-8")
     match = re.search(r'^__version__ = "([^"]+)"', text, re.MULTILINE)
     if not match:
@@ -68,7 +68,10 @@ def collect_files(root: Path) -> dict[str, bytes]:
 
 
 def _find_salt_files(salt_root: Path) -> Iterator[tuple[str, Path]]:
-    """Yield the served path and the source path of each Salt file that the archive ships."""
+    """Yield the ``salt://`` path and the path on disk of each Salt file that the archive ships.
+
+    For example, ``salt_root/reactor/x.sls`` has the ``salt://`` path ``metalk8s/reactor/x.sls``.
+    """
     for directory, served_directory in SALT_DIRECTORIES.items():
         source_directory = salt_root / directory
         for path in sorted(source_directory.rglob("*")):
@@ -109,7 +112,10 @@ def pack_archive(root: Path, files: Mapping[str, bytes]) -> bytes:
 
 
 def _pack_tar_header(path: str, size: int, mode: int) -> bytes:
-    """Return a file's ustar header. The one that tarfile writes varies between Python versions."""
+    """Return the 512-byte ustar header for a regular file.
+
+    The ``tarfile`` module is not used, because its headers vary between Python versions.
+    """
     # Leading directories that do not fit in the name field go in the prefix field.
     prefix = ""
     name = path

@@ -7,9 +7,9 @@ MetalK8s's own scripts, it queries and restarts the Salt master through ``crictl
 Start reading at ``install.py`` and ``uninstall.py``. Both follow two rules:
 
 * Every check runs before the first change, so a rejected run leaves the host as it was.
-* A run may be killed at any point, and the next run completes it. ``record.py`` makes this
-  possible.
+* A run may be killed at any point, and the next run completes it, because unfinished work is
+  noted in installed.json (see ``record.py``).
 
-Import modules at the top of a file only: an installed copy deletes its own files when it
-uninstalls.
+Import modules at the top of a file only. When the installed copy of the installer runs with
+``--uninstall``, it deletes its own source files, so a later import would fail.
 """

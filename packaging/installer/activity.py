@@ -23,7 +23,10 @@ _READINESS_PROBE = "event.send"
 
 
 def check_master_idle(host: Host) -> None:
-    """Raise InstallError if runners or jobs are active. Runners die with the container."""
+    """Raise InstallError if Salt runners or jobs are still active after a few seconds of polling.
+
+    Call this before restarting the master: stopping its container kills the runners in it.
+    """
     activities: List[str] = []
     for _ in range(MAX_IDLE_POLLS):
         activities = _list_runner_processes(host) + _list_active_jobs(host)
@@ -39,7 +42,7 @@ def check_master_idle(host: Host) -> None:
 
 
 def _list_runner_processes(host: Host) -> List[str]:
-    """Describe each runner process in the salt-master Pod."""
+    """Return a one-line description of each process that runs a Salt runner on the master."""
     master_namespace = find_master_pid_namespace(host)
     descriptions = []
     for pid in host.list_directory("/proc"):
@@ -57,7 +60,7 @@ def _list_runner_processes(host: Host) -> List[str]:
 
 
 def _list_active_jobs(host: Host) -> List[str]:
-    """Describe each job that is running on a minion."""
+    """Return a line for each job that is running on a minion; none if the query fails."""
     jobs = try_runner(host, "jobs.active")
     if not isinstance(jobs, dict):
         return []
@@ -69,7 +72,11 @@ def _list_active_jobs(host: Host) -> List[str]:
 
 
 def _describe_runner(command_line: str) -> Optional[str]:
-    """Describe the runner that a process is executing, or return None if it is not a runner."""
+    """Return the Salt runner function that a process is executing, judging by its command line.
+
+    The result is for display, such as ``state.orchestrate metalk8s.orchestrate.upgrade``. salt-ssh
+    counts as a runner. Return None for any other process, and for the master's readiness probe.
+    """
     forked_runners = _FORKED_RUNNER.findall(command_line)
     if forked_runners:
         # A title starts with the title of the parent, which may itself be a runner.

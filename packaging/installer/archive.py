@@ -1,4 +1,4 @@
-"""Read and verify the extracted archive."""
+"""Read the extracted release archive that is to be installed, and verify its checksums."""
 
 from typing import Dict, NamedTuple
 
@@ -8,19 +8,19 @@ from .output import format_list
 
 
 class Archive(NamedTuple):
-    """An extracted archive whose files match its checksums."""
+    """The extracted release archive of metalk8s-expand, verified against its checksums."""
 
     # The directory that contains ``install``.
     directory: str
     version: str
-    # The name of the installed copy: VERSION-DIGEST. Two builds of one version that differ in
-    # content are therefore installed in different directories.
+    # The name of the directory that the archive is copied to: VERSION-DIGEST. Two builds of one
+    # version that differ in content are therefore installed in different directories.
     tree_name: str
     # The SHA-256 digest of every file, by its path relative to ``directory``.
     digests: Dict[str, str]
 
     def read_file(self, name: str) -> bytes:
-        """Return the content of a file in the archive."""
+        """Return the content of a file in the archive, or empty bytes if it is missing."""
         return Host(self.directory).read_bytes("/" + name) or b""
 
 

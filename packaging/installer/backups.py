@@ -1,4 +1,4 @@
-"""Protect files that were modified outside the installer."""
+"""Refuse to replace files that were modified outside the installer, or back them up first."""
 
 import os
 from typing import Sequence
@@ -32,7 +32,11 @@ def back_up_file(host: Host, path: str) -> None:
 
 
 def _choose_backup_path(host: Host, path: str, data: bytes) -> str:
-    """Return an unused backup path, or that of an identical backup, such as a killed run's."""
+    """Return the path at which to back up the file ``path``, whose content is ``data``.
+
+    An existing backup with the same content, such as one left by a killed installer, is reused. One
+    with other content is never overwritten: a numeric suffix is added instead.
+    """
     first_choice = paths.BACKUP_DIR + "/" + path.strip("/").replace("/", "+")
     candidate = first_choice
     number = 1

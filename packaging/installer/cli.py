@@ -36,9 +36,10 @@ exit codes:
 def main(
     argv: Sequence[str], archive_directory: str, create_host: Callable[[str], Host] = Host
 ) -> int:
-    """Run the command for the archive in ``archive_directory``, and return the exit code.
+    """Install or uninstall the extension as ``argv`` requests, and return the exit code.
 
-    ``create_host`` is called with the root directory, and provides files, commands and the clock.
+    ``archive_directory`` contains the extracted release archive. ``create_host`` is called with the
+    value of ``--root``, and returns the object that accesses files, commands and the clock.
     """
     arguments = _parse_arguments(argv)
     options = Options(

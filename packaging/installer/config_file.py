@@ -18,7 +18,11 @@ HEADER = (
 
 
 def check_file_roots(master: Master) -> None:
-    """Raise InstallError if the extension cannot be added to the master's ``file_roots``."""
+    """Raise InstallError if the extension cannot be added to the master's ``file_roots``.
+
+    That is the case if there is no saltenv of a supported MetalK8s version, or if a configuration
+    file other than the installer's already lists the installation directory.
+    """
     if not master.list_supported_saltenvs():
         saltenvs = ", ".join(sorted(master.file_roots)) or "none"
         raise InstallError(
@@ -41,7 +45,10 @@ def check_file_roots(master: Master) -> None:
 
 
 def render_config(archive: Archive, master: Master) -> bytes:
-    """Return the content of the configuration file."""
+    """Return the content of the file in master.d that makes the Salt master load the extension.
+
+    It adds the extension's directories to ``file_roots``, ``pillar_roots`` and ``runner_dirs``.
+    """
     salt_tree = paths.get_tree_path(archive.tree_name, "salt")
     pillar_guard = paths.get_tree_path(archive.tree_name, paths.PILLAR_GUARD)
     api_runners = paths.get_tree_path(archive.tree_name, paths.API_RUNNERS)
@@ -67,9 +74,12 @@ def render_saltenv(saltenv: str, directories: Sequence[str]) -> List[str]:
 def check_merged_config(
     host: Host, archive: Archive, master: Master, config: bytes, operator_settings: bytes
 ) -> None:
-    """Raise InstallError unless Salt would merge the new files into the intended ``file_roots``.
+    """Raise InstallError unless the new master.d files would give the intended ``file_roots``.
 
-    Every saltenv must keep its directories, and each supported one must list ours after them.
+    ``config`` is the generated configuration file, and ``operator_settings`` is the file for
+    settings that an operator added, or empty. Salt reads both from a temporary copy of its
+    configuration. Every saltenv must keep its directories, and those of supported MetalK8s versions
+    must list the extension's directory after them.
     """
     new_files = {paths.CONFIG_FILE: config}
     if operator_settings:

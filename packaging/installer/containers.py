@@ -38,7 +38,7 @@ def list_master_containers(host: Host) -> List[str]:
 
 
 def list_api_containers(host: Host) -> Set[str]:
-    """Return the IDs of the running salt-api containers, which never include the master's."""
+    """Return the IDs of the running salt-api containers, excluding any salt-master container."""
     container_ids = set(_query_containers(host, "salt-api").stdout.split())
     return container_ids - set(list_master_containers(host))
 

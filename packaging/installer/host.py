@@ -27,7 +27,10 @@ class CommandResult(NamedTuple):
 
 
 class Host:
-    """The host that the installer runs on. All paths are resolved under ``root``."""
+    """Access to the files, commands and clock of the machine that the installer runs on.
+
+    File paths are absolute, and are prefixed with ``root`` if one is given, as in a chroot.
+    """
 
     def __init__(self, root: str = "") -> None:
         self._root = root.rstrip("/")

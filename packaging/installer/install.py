@@ -16,7 +16,12 @@ from .status import report_status
 
 
 def install(host: Host, options: Options, archive_directory: str) -> ExitCode:
-    """Bring the host in line with the archive in the given directory."""
+    """Install or upgrade the extension from the release archive in ``archive_directory``.
+
+    This may restart the Salt master and salt-api, and sync modules to the master and the minions.
+    With ``options.dry_run``, only print the changes. Return the exit code, which is FAILED if the
+    installed extension does not pass the final status check.
+    """
     archive = read_archive(archive_directory)
     requirements.check_bootstrap_host(host)
     container_id = find_master_container(host, ExitCode.REQUIREMENTS_NOT_MET)
@@ -49,6 +54,7 @@ def install(host: Host, options: Options, archive_directory: str) -> ExitCode:
 def _apply_plan(
     host: Host, options: Options, archive: Archive, master: Master, record: Record, plan: Plan
 ) -> None:
+    """Write the files, restart and sync Salt as needed, and remove files of other versions."""
     record = _write_files(host, archive, master, record, plan)
 
     if plan.needs_master_restart:
@@ -73,7 +79,11 @@ def _apply_plan(
 def _write_files(
     host: Host, archive: Archive, master: Master, record: Record, plan: Plan
 ) -> Record:
-    """Write the tree, the configuration and the pillar. Return the updated record."""
+    """Copy the archive's files, and write the master's configuration file and the pillar.
+
+    Files that were modified outside the installer are backed up first. Return ``record`` (the
+    content of installed.json) with the new files and any pending restart added.
+    """
     for path in plan.modified_files:
         back_up_file(host, path)
 

@@ -23,10 +23,13 @@ Roots = Dict[str, List[str]]
 
 
 class Master(NamedTuple):
-    """The master's settings, without those in the installer's configuration file."""
+    """The Salt master's settings that the installer needs.
+
+    They are read as if the configuration file that the installer generates did not exist.
+    """
 
     file_roots: Roots
-    # The ID that the pillar top file must target.
+    # The master's ``id`` option, which the pillar top file must target.
     id: str
     # The directory that the master syncs its modules to.
     extension_modules: str

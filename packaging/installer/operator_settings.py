@@ -1,8 +1,10 @@
 """Preserve the settings that an operator added to the generated configuration file.
 
-When --overwrite replaces that file, these settings move to a file of their own. The host may have
-no YAML parser, so the file is split into top-level sections by indentation. It is decoded as
-Latin-1, which maps each byte to one character and so preserves text in any encoding.
+The installer generates a file in master.d (``paths.CONFIG_FILE``). When --overwrite replaces an
+edited version of it, the added settings move to a separate file (``paths.SETTINGS_FILE``).
+
+The host may have no YAML parser, so files are split into top-level sections by indentation. They
+are decoded as Latin-1, which maps each byte to one character and so preserves text in any encoding.
 """
 
 import codecs
@@ -28,9 +30,11 @@ _MANAGED_PREFIXES = (paths.INSTALL_DIR + "/", paths.PILLAR_DIR, "/srv/scality/")
 
 
 def extract_operator_settings(host: Host, master: Master) -> bytes:
-    """Return the new content of the settings file, or empty bytes if there is nothing to move.
+    """Return the new content of the master.d file that preserves an operator's custom settings.
 
-    It is the current content, plus what the operator added to the generated configuration file.
+    The result is the current content of that file (``paths.SETTINGS_FILE``), plus the settings that
+    the operator added to the installer's generated file. It is empty if the operator added none.
+    Raise InstallError if the two files set the same option differently.
     """
     sections = _split_sections(host, paths.CONFIG_FILE)
     with preview_config(host, {}) as config_dir:
@@ -64,9 +68,10 @@ def extract_operator_settings(host: Host, master: Master) -> bytes:
 
 
 def _render_added_roots(host: Host, option: str, other_roots: Roots) -> Optional[str]:
-    """Return a YAML section with the operator's entries in a roots option, or None.
+    """Return, as YAML, the directories that an operator added to the generated master.d file.
 
-    ``other_roots`` is the value that the option has without the generated file.
+    ``option`` is ``file_roots`` or ``pillar_roots``, and ``other_roots`` is the value that the
+    option has without the generated file. Return None if the operator added no directory.
     """
     lines: List[str] = []
     for saltenv, directories in sorted(read_roots(host, option).items()):
@@ -84,7 +89,10 @@ def _render_added_roots(host: Host, option: str, other_roots: Roots) -> Optional
 
 
 def _render_added_runner_dirs(host: Host) -> Optional[str]:
-    """Return a YAML section with the operator's entries in ``runner_dirs``, or None."""
+    """Return, as YAML, the ``runner_dirs`` that an operator added to the generated master.d file.
+
+    Return None if the operator added none.
+    """
     with preview_config(host, {}) as config_dir:
         other_directories = read_option(host, "runner_dirs", config_dir) or []
     added = [

@@ -14,19 +14,22 @@ SETTINGS_FILE = MASTER_D + "/zz-metalk8s-expand-settings.conf"
 # A temporary configuration directory, used to try out a change before making it.
 PREVIEW_DIR = SALT_DIR + "/.metalk8s-expand-preview"
 
-# The container mounts /etc/salt and /var/cache/salt from the host, and the latter is a cache.
+# The master's container mounts /etc/salt and /var/cache/salt from the host. The extension is
+# installed in the former, because a cache may be cleared.
 INSTALL_DIR = SALT_DIR + "/metalk8s-expand"
 RECORD_FILE = INSTALL_DIR + "/installed.json"
 BACKUP_DIR = INSTALL_DIR + "/saved"
-# Holds a directory while it is being built or deleted, so that either looks atomic.
+# A directory has this name while it is being built or deleted, so that it appears at or disappears
+# from its real path atomically.
 STAGING_DIR = INSTALL_DIR + "/.incoming"
 
 # MetalK8s's backup covers all of /etc/metalk8s and nothing under /etc/salt.
 PILLAR_DIR = "/etc/metalk8s/metalk8s-expand"
-# That backup fails on an empty directory and skips hidden ones, so PILLAR_DIR is built here.
+# That backup fails on an empty directory but skips hidden ones, so the pillar directory is filled
+# under this hidden name and then renamed to PILLAR_DIR.
 PILLAR_STAGING_DIR = "/etc/metalk8s/.metalk8s-expand"
-# Earlier versions kept the pillar here, and operators and their scripts rely on the path. It is
-# now a symlink to PILLAR_DIR.
+# A symlink to PILLAR_DIR. Installations by earlier versions have the pillar directory itself here,
+# and operators and their scripts rely on the path.
 PILLAR_LINK = INSTALL_DIR + "/pillar"
 PILLAR_LINK_TARGET = "../../metalk8s/metalk8s-expand"
 
@@ -39,8 +42,9 @@ BOOTSTRAP_CONFIG = "/etc/metalk8s/bootstrap.yaml"
 MASTER_MANIFEST = "/etc/kubernetes/manifests/salt-master.yaml"
 KUBECONFIG = "/etc/kubernetes/admin.conf"
 
-# Relative to the archive: the directory that precedes the declaration in pillar_roots, so that a
-# mistake in the declaration cannot break the master's pillar.
+# Relative to the archive: the "pillar guard". This directory comes before the operator's pillar
+# directory in pillar_roots, and its files render the operator's files and catch their errors. A
+# mistake in the list of nodes therefore cannot break the rest of the master's pillar.
 PILLAR_GUARD = "salt/_utils/metalk8s_expand/pillar_guard"
 # Relative to the archive: the placeholders through which salt-api finds the runner's functions.
 API_RUNNERS = "api"
@@ -50,11 +54,17 @@ _TREE_NAME = re.compile(r"\d[0-9A-Za-z.+-]*-[0-9a-f]{12}")
 
 
 def get_tree_path(tree_name: str, relative_path: str = "") -> str:
-    """Return the path of an installed tree, or of a file in it."""
+    """Return the path of an installed copy of the release archive, or of a file in that copy.
+
+    ``tree_name`` is the name of the copy's directory, in the form VERSION-DIGEST.
+    """
     return "/".join(part for part in (INSTALL_DIR, tree_name, relative_path) if part)
 
 
 def find_tree_name(installed_path: str) -> Optional[str]:
-    """Return the name of the tree that contains an installed file, or None if it is in no tree."""
+    """Return the name (VERSION-DIGEST) of the installed copy of the archive that contains a file.
+
+    Return None for a file outside any such copy, such as the master's configuration file.
+    """
     match = _TREE_NAME.match(installed_path[len(INSTALL_DIR) + 1 :])
     return match.group(0) if match else None

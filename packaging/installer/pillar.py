@@ -1,7 +1,12 @@
 """Create, migrate and remove the pillar directory in which operators declare their nodes.
 
-The directory lives where MetalK8s's backup includes it. Once the declaration exists, it belongs to
-the operator, and the installer never overwrites it.
+The directory contains a top file and the "declaration": the pillar file that lists the nodes to add
+to the cluster. Once the declaration exists, it belongs to the operator, and the installer never
+overwrites it.
+
+The directory is ``paths.PILLAR_DIR``, under /etc/metalk8s, so that MetalK8s's backup includes it.
+Earlier versions use ``paths.PILLAR_LINK``, under /etc/salt. A pillar at that legacy path is moved
+if possible, and replaced by a symlink.
 """
 
 import json
@@ -30,17 +35,21 @@ _GENERATED_TOP = re.compile(r'base:\n  "[^"\n]*":\n    - metalk8s_expand\n')
 
 
 def render_top_entry(master: Master) -> str:
-    """Return the top file lines that assign the declaration to the master and to no minion."""
+    """Return the top file lines that give the ``metalk8s_expand`` pillar to the master alone."""
     return f"  {json.dumps(master.id)}:\n    - metalk8s_expand\n"
 
 
 def find_pillar_directory(host: Host) -> str:
-    """Return the directory of the installed pillar: the old one if it could not be migrated."""
+    """Return the directory that holds the extension's pillar files.
+
+    That is the directory under /etc/metalk8s, unless it is missing or empty. Then it is the legacy
+    path under /etc/salt, where a pillar stays if it cannot be moved.
+    """
     return paths.PILLAR_DIR if host.list_directory(paths.PILLAR_DIR) else paths.PILLAR_LINK
 
 
 def plan_pillar(host: Host, master: Master) -> List[str]:
-    """Describe each change that ``set_up_pillar`` would make."""
+    """Return a line of text for each change that is needed to set up the pillar directory."""
     changes = []
     if _should_migrate(host):
         changes.append(f"move {paths.PILLAR_LINK} to {paths.PILLAR_DIR}")
@@ -53,7 +62,11 @@ def plan_pillar(host: Host, master: Master) -> List[str]:
 
 
 def set_up_pillar(host: Host, master: Master) -> None:
-    """Migrate an earlier version's pillar, write missing files, and link the old path."""
+    """Create the extension's pillar directory, or complete an existing one.
+
+    Move a pillar from the legacy path under /etc/salt if possible, write the top file and an empty
+    node list if they are missing, and make the legacy path a symlink to the directory.
+    """
     host.remove_recursively(paths.PILLAR_STAGING_DIR)
     if _should_migrate(host):
         _migrate(host)
@@ -96,13 +109,14 @@ def remove_pillar(host: Host) -> None:
 
 
 def _is_generated(name: str, text: str) -> bool:
+    """Return whether a pillar file still has the text that the installer wrote."""
     if name == DECLARATION_FILE:
         return text == EMPTY_DECLARATION
     return bool(_GENERATED_TOP.fullmatch(text))
 
 
 def _choose_target_directory(host: Host) -> str:
-    """Return the pillar directory, or the old one if only that has files."""
+    """Return where to write pillar files: ``PILLAR_DIR``, unless only the legacy path has any."""
     if host.list_directory(paths.PILLAR_DIR) or not host.list_directory(paths.PILLAR_LINK):
         return paths.PILLAR_DIR
     return paths.PILLAR_LINK
@@ -122,9 +136,9 @@ def _render_missing_files(host: Host, master: Master, directory: str) -> Dict[st
 
 
 def _should_migrate(host: Host) -> bool:
-    """Return whether the old path holds a pillar that can be moved to the new one.
+    """Return whether a pillar at the legacy path under /etc/salt can move to /etc/metalk8s.
 
-    Raise InstallError if both paths hold a pillar and the two differ.
+    Raise InstallError if both locations hold a pillar and the two differ.
     """
     old_files = _hash_directory(host, paths.PILLAR_LINK)
     if not old_files:
@@ -162,13 +176,17 @@ def _is_movable(host: Host, directory: str) -> bool:
 
 
 def _migrate(host: Host) -> None:
-    """Move the pillar from the old path to the new one, which may be on another file system."""
+    """Move the pillar directory from its legacy path under /etc/salt to /etc/metalk8s.
+
+    The files are copied and then deleted, because the two may be on different file systems.
+    """
     print_info(f"moving {paths.PILLAR_LINK} to {paths.PILLAR_DIR}")
     if not _hash_directory(host, paths.PILLAR_DIR):
         for name in _hash_directory(host, paths.PILLAR_LINK):
             _copy_file(host, f"{paths.PILLAR_LINK}/{name}", f"{paths.PILLAR_STAGING_DIR}/{name}")
         host.move(paths.PILLAR_STAGING_DIR, paths.PILLAR_DIR)
-    # Rename before deleting: a half-deleted directory would look like a second declaration.
+    # Rename before deleting: after a crash, a half-deleted directory would look like a second
+    # pillar that conflicts with the moved one.
     host.remove_recursively(paths.STAGING_DIR)
     host.move(paths.PILLAR_LINK, paths.STAGING_DIR)
     host.remove_recursively(paths.STAGING_DIR)

@@ -18,7 +18,7 @@ from .tree import list_files_to_copy
 
 
 class Plan(NamedTuple):
-    """The desired state of the host, and the changes that lead to it."""
+    """The files that an installation must leave on the host, and the steps that it needs."""
 
     # The desired content of the configuration file.
     config: bytes
@@ -36,9 +36,10 @@ class Plan(NamedTuple):
     needs_config_write: bool
     needs_master_restart: bool
     needs_master_sync: bool
-    # Includes the restart of salt-api.
+    # Whether to restart salt-api and sync the minions.
     needs_minion_sync: bool
-    # This can be the only change: if the record was lost, or a run was killed just before its end.
+    # Whether installed.json must be rewritten. This can be the only change: if that file was lost,
+    # or if the installer was killed just before it finished.
     needs_record_update: bool
 
 
@@ -50,7 +51,12 @@ def build_plan(
     record: Record,
     container_id: str,
 ) -> Plan:
-    """Return the plan for installing an archive. ``container_id`` is the running master's."""
+    """Compare the host with the release archive, and return the changes needed to install it.
+
+    ``record`` is the content of installed.json, and ``container_id`` is the ID of the running
+    salt-master container. Raise InstallError if a file that was modified outside the installer
+    would be replaced without --overwrite.
+    """
     config = render_config(archive, master)
     is_config_outdated = host.read_bytes(paths.CONFIG_FILE) != config
     desired_digests = _collect_desired_digests(archive, config)

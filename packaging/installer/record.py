@@ -13,21 +13,25 @@ from .host import Host
 
 
 class Record(NamedTuple):
-    """The content of installed.json."""
+    """The content of installed.json: which files the installer wrote, and what is left to do."""
 
-    # The name of the tree that was installed last.
+    # The directory name (VERSION-DIGEST) of the most recently installed copy of the archive.
     tree_name: str
-    # The digests that the installer has written, by path. While a file is being replaced, both its
-    # old and its new digest are listed.
+    # The SHA-256 digests of the content that the installer has written, by path. While a file is
+    # being replaced, both its old and its new digest are listed.
     files: Dict[str, List[str]]
-    # The ID of a salt-master container that predates the current configuration, or empty.
+    # The ID of a salt-master container that was started before the configuration changed, and so
+    # must be restarted. Empty if no restart is pending.
     stale_container_id: str
     # Whether the minions still have to be synced. If so, salt-api may also still need its restart.
     minion_sync_pending: bool
 
 
 def read_record(host: Host) -> Record:
-    """Return the record, which is empty if nothing is installed. Raise if it is corrupt."""
+    """Return the content of installed.json, the installer's list of files and unfinished work.
+
+    The record is empty if nothing is installed. Raise InstallError if the file is corrupt.
+    """
     text = host.read_text(paths.RECORD_FILE)
     if text is None:
         return Record(tree_name="", files={}, stale_container_id="", minion_sync_pending=False)
@@ -35,7 +39,8 @@ def read_record(host: Host) -> Record:
         stored = json.loads(text)
         files = {}
         for path, digests in stored["files"].items():
-            # Earlier versions also listed the pillar files, which are now recognized by content.
+            # Skip the pillar files that earlier versions of the installer list. Whether those were
+            # edited is decided from their text instead.
             if not path.startswith(paths.PILLAR_LINK + "/"):
                 files[path] = [str(digest) for digest in digests]
         return Record(
@@ -51,7 +56,7 @@ def read_record(host: Host) -> Record:
 
 
 def write_record(host: Host, record: Record) -> None:
-    """Store the record. Other versions of the installer read it too, so the keys are fixed."""
+    """Write installed.json. Other installer versions read it, so its keys must not change."""
     stored = {
         "tree": record.tree_name,
         "files": record.files,
@@ -63,7 +68,11 @@ def write_record(host: Host, record: Record) -> None:
 
 
 def add_files(record: Record, new_digests: Dict[str, str]) -> Record:
-    """Return a record that also accepts the given digest for each path."""
+    """Return a copy of ``record`` that also lists these files as written by the installer.
+
+    ``new_digests`` maps paths to SHA-256 digests. A path keeps its earlier digests, so that neither
+    its old nor its new content is mistaken for an operator's edit.
+    """
     files = {path: list(digests) for path, digests in record.files.items()}
     for path, digest in new_digests.items():
         accepted = files.setdefault(path, [])
@@ -75,7 +84,11 @@ def add_files(record: Record, new_digests: Dict[str, str]) -> Record:
 def build_final_record(
     host: Host, record: Record, tree_name: str, desired_digests: Dict[str, str]
 ) -> Record:
-    """Return the record of a finished installation: its files, and older ones that still exist."""
+    """Return what installed.json must contain once the installation has finished.
+
+    It lists the files in ``desired_digests``, plus those in ``record`` that still exist, and has no
+    pending restart or sync.
+    """
     files = {}
     for path, digests in record.files.items():
         digest = host.hash_file(path)

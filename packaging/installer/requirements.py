@@ -81,7 +81,10 @@ def _find_version_problem(
 
 
 def check_no_other_installation(host: Host, master: Master, record: Record) -> None:
-    """Raise InstallError if the master has the extension from elsewhere, such as the wheel."""
+    """Raise InstallError if the master has a copy of the extension that is not the installer's.
+
+    An example is a wheel that was installed with pip in the master's image.
+    """
     if record.files or list_synced_entry_points(host, master):
         return
     # For an unknown function, some Salt versions print a string and exit with 0.

@@ -13,9 +13,10 @@ _TIMEOUT_HINT = "see crictl ps --all and crictl logs, then run the same command 
 
 
 def record_pending_restart(host: Host, record: Record) -> Record:
-    """Record that the running master needs a restart and the minions need a sync.
+    """Note in installed.json that the running master needs a restart and the minions a sync.
 
-    Call this before changing the configuration, so that both still happen if the run is killed.
+    Call this before changing the configuration, so that the next run of the installer does both if
+    this one is killed. Return the updated record.
     """
     updated = record._replace(
         stale_container_id=containers.find_master_container(host), minion_sync_pending=True
@@ -26,7 +27,10 @@ def record_pending_restart(host: Host, record: Record) -> Record:
 
 
 def restart_master(host: Host, record: Record, timeout_s: int) -> Record:
-    """Stop the master's container and wait for its replacement. Return the updated record."""
+    """Stop the master's container, and wait until the kubelet's replacement responds.
+
+    The restart is noted as pending in installed.json until then. Return the updated record.
+    """
     # Even a container that started in the meantime may have missed the last file we wrote.
     record = record_pending_restart(host, record)
     print_info("restarting the Salt master")

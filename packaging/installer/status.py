@@ -15,7 +15,11 @@ STATUS_TIMEOUT_S = 300
 
 
 def report_status(host: Host, master: Master) -> ExitCode:
-    """Print ``metalk8s_expand.status`` and any pillar problem. Return the installer's exit code."""
+    """Check a finished installation, print the results, and return the installer's exit code.
+
+    Return FAILED if ``salt-run metalk8s_expand.status`` fails, or if the master's pillar lacks the
+    ``metalk8s_expand`` key.
+    """
     command = ["salt-run", "--log-level=quiet", "metalk8s_expand.status"]
     result = run_in_master(host, command, STATUS_TIMEOUT_S)
     output = result.stdout or result.stderr
@@ -38,7 +42,10 @@ def report_status(host: Host, master: Master) -> ExitCode:
 
 
 def _find_pillar_problem(host: Host, master: Master) -> Optional[str]:
-    """Return an explanation if the master's pillar lacks the declaration, or else None."""
+    """Return a message with the fix if the master's pillar lacks the ``metalk8s_expand`` key.
+
+    Return None if the key is there, or if the master cannot be queried.
+    """
     trees = try_runner(host, "metalk8s_expand.trees")
     if not isinstance(trees, dict) or trees.get("declared", True):
         return None
@@ -50,7 +57,11 @@ def _find_pillar_problem(host: Host, master: Master) -> Optional[str]:
 
 
 def _find_effective_top_file(host: Host) -> str:
-    """Return the first pillar top file of saltenv base, other than the pillar guard's."""
+    """Return the path of the pillar top file that an operator must edit for saltenv base.
+
+    That is the first one in ``pillar_roots``, not counting the extension's wrapper in
+    ``paths.PILLAR_GUARD``, which only renders the real one. Return "top.sls" if there is none.
+    """
     for directory in read_roots(host, "pillar_roots").get("base", []):
         path = f"{directory}/{TOP_FILE}"
         if host.has_file(path) and not directory.endswith(paths.PILLAR_GUARD):

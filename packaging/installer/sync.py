@@ -39,7 +39,7 @@ def choose_master_saltenv(master: Master) -> str:
 
 
 def list_outdated_modules(host: Host, archive: Archive, master: Master) -> List[str]:
-    """Return the paths of the master's synced modules that are missing or unlike the archive's."""
+    """Return paths in the master's module cache that are missing or differ from the archive."""
     outdated = []
     for name, digest in sorted(archive.digests.items()):
         # Salt syncs salt/_runners/x.py to <extension_modules>/runners/x.py.
@@ -61,7 +61,11 @@ def list_synced_entry_points(host: Host, master: Master) -> List[str]:
 
 
 def sync_master(host: Host, master: Master, list_wrong_files: Callable[[], List[str]]) -> None:
-    """Sync the master's modules, and retry while ``list_wrong_files`` returns any paths."""
+    """Run ``saltutil.sync_all`` on the master, and verify the result.
+
+    ``list_wrong_files`` returns the files that the sync should have updated or removed, but did
+    not. While there are any, the sync is repeated. Raise InstallError after three attempts.
+    """
     saltenv = choose_master_saltenv(master)
     wrong_files: List[str] = []
     for delay_s in MASTER_SYNC_DELAYS_S:
@@ -81,9 +85,10 @@ def sync_master(host: Host, master: Master, list_wrong_files: Callable[[], List[
 
 
 def sync_minions(host: Host, master: Master, record: Record) -> Record:
-    """Sync each minion from the saltenv of its version. Return the updated record.
+    """Run ``saltutil.sync_all`` on each minion, from the saltenv of its MetalK8s version.
 
-    An unresponsive minion is not an error, because MetalK8s syncs it later.
+    An unresponsive minion is not an error, because MetalK8s syncs it later. Afterward, mark the
+    sync as done in installed.json, and return the updated record.
     """
     for saltenv in master.list_supported_saltenvs():
         minions = _list_nodes(host, saltenv)
@@ -95,7 +100,10 @@ def sync_minions(host: Host, master: Master, record: Record) -> Record:
 
 
 def _list_nodes(host: Host, saltenv: str) -> List[str]:
-    """Return the Nodes that run a saltenv's MetalK8s version. On failure, print a note."""
+    """Return the names of the Nodes that are labeled with a saltenv's MetalK8s version.
+
+    If kubectl fails, print a note and return an empty list.
+    """
     version = saltenv[len(SALTENV_PREFIX) :]
     command = [
         "kubectl", f"--kubeconfig={paths.KUBECONFIG}", "get", "nodes",
@@ -110,6 +118,7 @@ def _list_nodes(host: Host, saltenv: str) -> List[str]:
 
 
 def _sync_saltenv_minions(host: Host, saltenv: str, minions: List[str]) -> None:
+    """Sync the minions from a saltenv, with retries. Print a note about any that still fail."""
     print_info(f"syncing the minions of {saltenv}")
     remaining = minions
     for _ in range(MAX_MINION_SYNC_ATTEMPTS):

@@ -1,4 +1,7 @@
-"""Copy the archive into the installation directory, and remove installed files."""
+"""Copy the release archive into the installation directory, and remove installed files.
+
+Each installed copy of an archive is called a "tree", and has a directory named VERSION-DIGEST.
+"""
 
 import os
 from typing import List, Sequence, Set
@@ -11,7 +14,7 @@ from .record import Record, select_unmodified
 
 
 def list_files_to_copy(host: Host, archive: Archive) -> List[str]:
-    """Return the archive's files that are missing from its installed tree, or differ there."""
+    """Return the archive's files that are missing from its installed copy, or differ there."""
     return [
         name
         for name, digest in sorted(archive.digests.items())
@@ -20,7 +23,10 @@ def list_files_to_copy(host: Host, archive: Archive) -> List[str]:
 
 
 def copy_tree(host: Host, archive: Archive) -> None:
-    """Install the archive's files. A new tree appears either complete or not at all."""
+    """Copy the archive's files to their directory on the host, or repair an existing copy.
+
+    A new directory appears either complete or not at all.
+    """
     tree_path = paths.get_tree_path(archive.tree_name)
     print_info(f"writing {tree_path}")
     host.remove_recursively(paths.STAGING_DIR)
@@ -39,7 +45,10 @@ def _copy_files(host: Host, archive: Archive, names: Sequence[str], directory: s
 
 
 def remove_unmodified_files(host: Host, record: Record, candidates: Sequence[str]) -> None:
-    """Remove those of the given files that are unmodified, and directories that become empty."""
+    """Remove the ``candidates`` that still have the content that the installer wrote.
+
+    ``record`` has the digests of that content. Directories that become empty are removed too.
+    """
     for path in select_unmodified(host, record, candidates):
         host.remove_file(path)
     host.remove_recursively(paths.STAGING_DIR)
@@ -47,13 +56,14 @@ def remove_unmodified_files(host: Host, record: Record, candidates: Sequence[str
     # Consider every candidate: a killed run may have removed a file but not its directory.
     directories = _collect_parent_directories(candidates)
     for directory in sorted(directories, key=len, reverse=True):
-        # Salt runs the pillar guard and the API placeholders in place, which leaves bytecode.
+        # Salt runs some files (paths.PILLAR_GUARD and paths.API_RUNNERS) directly from the
+        # installed copy, which leaves bytecode there.
         host.remove_recursively(directory + "/__pycache__")
         host.remove_directory_if_empty(directory)
 
 
 def _collect_parent_directories(files: Sequence[str]) -> Set[str]:
-    """Return the files' ancestors inside the installation directory, except for the pillar."""
+    """Return the directories below ``INSTALL_DIR`` that contain the files, except the pillar's."""
     directories = set()
     for path in files:
         parent = os.path.dirname(path)

@@ -17,7 +17,12 @@ from .requirements import check_bootstrap_host
 
 
 def uninstall(host: Host, options: Options) -> ExitCode:
-    """Remove the files that the record lists, and sync the extension off master and minions."""
+    """Remove the extension from the Salt master and the minions, and return the exit code.
+
+    This deletes the unmodified files that installed.json lists, restarts the master and salt-api,
+    and runs ``saltutil.sync_all`` so that Salt drops its cached copies of the extension's modules.
+    With ``options.dry_run``, only print the changes.
+    """
     record = read_record(host)
     if not record.files:
         host.remove_directory_if_empty(paths.INSTALL_DIR)
@@ -83,7 +88,7 @@ def _describe_changes(host: Host, record: Record, needs_restart: bool) -> List[s
 
 
 def _remove_files(host: Host, record: Record) -> None:
-    """Remove the installed files, and report what is kept."""
+    """Remove the installed files that nobody has modified, and print which files are kept."""
     recorded_files = sorted(record.files)
     modified_files = select_modified(host, record, recorded_files)
     tree.remove_unmodified_files(host, record, recorded_files)

@@ -30,7 +30,7 @@ _UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_DNS, "metalk8s-expand")
 
 @dataclass(frozen=True)
 class Project:
-    """The project metadata that the SBOMs of all artifacts share."""
+    """The project metadata that goes into every software bill of materials (SBOM)."""
 
     name: str
     version: str

@@ -55,7 +55,7 @@ def read_files(wheel_path: Path) -> dict[str, bytes]:
 
 
 def parse_metadata(files: dict[str, bytes]) -> Metadata:
-    """Return the metadata among a wheel's files. Raise ReleaseError if it is invalid."""
+    """Parse the METADATA file among a wheel's files. Raise ReleaseError if it is invalid."""
     [metadata_path] = [name for name in files if name.endswith(".dist-info/METADATA")]
     try:
         return Metadata.from_email(files[metadata_path], validate=True)
