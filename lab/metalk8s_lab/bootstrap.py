@@ -1,7 +1,12 @@
-"""Turn the first host into a MetalK8s bootstrap node.
+"""Turn the lab's first host into a MetalK8s bootstrap node.
 
 The host runs the Salt master with the same mounts and configuration as in MetalK8s. It becomes the
-first node of the cluster through the same role states that deploy every other node.
+first node of the cluster through the same role states (``salt/roles``) that deploy every other
+node.
+
+The lab does not contain MetalK8s itself. By default, this project's deployment states take the
+place of MetalK8s's. With ``LAB_TREE=134``, they are combined with the "imitation": the states in
+``lab/metalk8s_134``, which behave like those of MetalK8s 134.
 """
 
 from __future__ import annotations
@@ -22,12 +27,13 @@ from metalk8s_lab.topology import BOOTSTRAP, NETWORKS, NON_WORKER_NODES, SUBNETS
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 FILES = REPOSITORY / "lab" / "files"
-# The imitation of MetalK8s 134's Salt tree, for LAB_TREE=134.
+# States and modules that imitate those of MetalK8s 134, for LAB_TREE=134.
 IMITATION_TREE = REPOSITORY / "lab" / "metalk8s_134"
 ROSTER_MODULE = "_roster/kubernetes_nodes.py"
 VERSION = "134.0.0"
 SALTENV = f"metalk8s-{VERSION}"
-# MetalK8s's archive. The master's container mounts its salt and pillar directories read-only.
+# Where MetalK8s keeps the files of a release. The master's container mounts the salt and pillar
+# directories in it read-only.
 ARCHIVE = f"/srv/scality/{SALTENV}"
 METALK8S_TREE = f"{ARCHIVE}/salt"
 # Where an operator installs the extension. Nothing else that the container mounts survives an
@@ -38,8 +44,8 @@ SALT_COMMANDS = ("salt", "salt-cp", "salt-key", "salt-run", "salt-ssh")
 CONTAINER_SCRIPT = "/usr/local/sbin/salt-master-container"
 # ``salt-master-container restart`` copies this manifest to the kubelet's directory.
 PREPARED_MANIFEST = "/etc/kubernetes/static-pods/salt-master.yaml"
-# The directories of salt/ that are served below metalk8s/. The wheel and the synced installation
-# use the same mapping (see the architecture documentation).
+# The directories of salt/ that are served below salt://metalk8s/. Their URLs are the same whether
+# the extension is installed from the wheel or synced from file_roots.
 SERVED_PATHS = {name: f"metalk8s/{name}" for name in ("orchestrate", "reactor", "roles")}
 # The directories of salt/ that replace parts of MetalK8s, and therefore go into its tree.
 METALK8S_DIRECTORIES = ("orchestrate", "roles")
@@ -58,8 +64,8 @@ CONFIG_FILES = {
 DECLARATION = "metalk8s_expand.sls"
 # This file is written last, so that the next ``up`` repeats an interrupted provisioning.
 PROVISIONED_MARKER = "/var/lib/metalk8s-provisioned"
-# With the wheel, minions sync these directories from ``MINIONS_TREE``. The other trees are served
-# from the master's site-packages.
+# If the master has the extension as a wheel, minions sync these directories from ``MINIONS_TREE``.
+# The SLS files are then served from the master's site-packages.
 MINION_DIRECTORIES = ("_modules", "_states", "_utils")
 MINIONS_TREE = f"{EXTENSION_DIR}/minions"
 # MetalK8s reads the addresses of nodes from the mine.
@@ -71,13 +77,13 @@ MINE_CONFIG = """mine_functions:
     - mine_function: grains.get
     - metalk8s:workload_plane_ip
 """
-# Replacements that remove the promotion of the etcd learner from our master role. In the imitation,
-# the orchestration registers a voting member instead, as MetalK8s does.
+# Text replacements that remove the promotion of the etcd learner from salt/roles/master. The
+# imitation's orchestration adds the node as a voting etcd member instead, as MetalK8s does.
 MASTER_ROLE_PATCHES = (
     ('{"metalk8s_expand_etcd": "Promote the etcd member"}', '{"sls": "metalk8s.roles.etcd"}'),
     ("set starts_early = is_joining_control_plane", "set starts_early = False"),
 )
-# Our API server proxy, which the imitation replaces with an SLS at another path.
+# This project's SLS for the API server proxy. The imitation has one at another path instead.
 API_PROXY_SLS = "node/apiserver_proxy.sls"
 PROBLEM_DETECTOR_SLS = "metalk8s.addons.node-problem-detector.deployed.chart"
 IMITATION_EXT_PILLARS = """  - metalk8s: /etc/metalk8s/bootstrap.yaml
@@ -117,14 +123,18 @@ def provision(lab: Lab) -> None:
 
 
 def is_provisioned(lab: Lab, fingerprint: str) -> bool:
-    """Return whether the bootstrap host was fully provisioned with this fingerprint."""
+    """Return whether the bootstrap host was fully provisioned from the current inputs.
+
+    ``fingerprint`` is the digest of those inputs (source files, settings and built programs). It is
+    compared with the one that the last complete provisioning stored on the host.
+    """
     script = f'test "$(cat {PROVISIONED_MARKER})" = "$1"'
     result = lab.exec(BOOTSTRAP, ["sh", "-c", script, "same", fingerprint], check=False)
     return result.returncode == 0
 
 
 def compute_fingerprint(lab: Lab) -> str:
-    """Return a digest of all inputs whose change requires provisioning the host again."""
+    """Return a digest of the files and settings from which the bootstrap host is provisioned."""
     digest = hashlib.sha256((lab.artifacts / "artifacts.json").read_bytes())
     digest.update(f"{lab.settings.install} {lab.settings.tree}".encode())
     digest.update(lab.settings.family.encode())
@@ -137,7 +147,7 @@ def compute_fingerprint(lab: Lab) -> str:
 
 
 def install_salt(lab: Lab) -> None:
-    """Unpack the master's Salt environment, unless the host already has this build."""
+    """Unpack Salt's virtualenv at /opt/salt on the bootstrap host, unless it is up to date."""
     checksum = artifacts.read_index(lab.artifacts)["salt-master.tar"]["sha256"]
     script = (
         'test "$(cat /opt/salt/.sha256 2>/dev/null)" = "$1" && exit 0; '
@@ -148,10 +158,11 @@ def install_salt(lab: Lab) -> None:
 
 
 def install_trees(lab: Lab) -> None:
-    """Split the repository's salt/ directory into three trees and copy them to the host.
+    """Copy the repository's salt/ directory to the bootstrap host, as three Salt file roots.
 
-    The deployment states go where MetalK8s has its own, and the extension goes where an operator
-    would install it. The third tree has only the modules that minions need, for use with the wheel.
+    The states that deploy a node go where MetalK8s keeps its states, and the extension goes where
+    an operator would install it. The third directory has only the modules that minions need. It is
+    served when the master has the extension as a wheel.
     """
     salt = REPOSITORY / "salt"
     with tempfile.TemporaryDirectory() as scratch:
@@ -174,7 +185,11 @@ def install_trees(lab: Lab) -> None:
 
 
 def _overlay_imitation(tree: Path) -> None:
-    """Replace our orchestrations in ``tree`` with the imitation's, and adapt our roles to it."""
+    """Modify the Salt file root ``tree`` so that it deploys nodes as MetalK8s 134 does.
+
+    Replace this project's orchestrations with the files in ``lab/metalk8s_134``, which imitate
+    MetalK8s's, and patch this project's role states to work with them.
+    """
     roles = tree / SERVED_PATHS["roles"]
     shutil.rmtree(tree / SERVED_PATHS["orchestrate"])
     (roles / API_PROXY_SLS).unlink()
@@ -215,9 +230,10 @@ def configure(lab: Lab) -> None:
 
 
 def render_declaration(lab: Lab) -> str:
-    """Return the pillar file that declares the first four blank hosts as nodes.
+    """Return the initial ``metalk8s_expand`` pillar file, which lists four hosts as nodes to add.
 
-    In a dual-stack lab, SSH uses the address outside the cluster network.
+    These are cp-1, cp-2, infra-1 and worker-1. In a dual-stack lab, SSH uses their IPv4 addresses,
+    which are outside the cluster network.
     """
     text = (FILES / DECLARATION).read_text()
     for host in list_hosts(len(NON_WORKER_NODES) + 1, lab.settings.family):
@@ -253,7 +269,8 @@ def render_template(lab: Lab, filename: str) -> str:
 def render_extension_config(lab: Lab) -> str:
     """Return the master configuration that an operator adds to enable the extension.
 
-    With the wheel, it omits the trees from which a sync would overwrite the master's own modules.
+    If the extension is installed as a wheel, ``file_roots`` leaves out its master-side plugins,
+    because ``saltutil.sync_all`` would install copies that override those of the wheel.
     """
     if lab.settings.install == "wheel":
         python = salt_python.get_library_directory_name(lab.settings.salt_version)
@@ -266,8 +283,8 @@ def render_extension_config(lab: Lab) -> str:
         # Salt appends these roots to those in MetalK8s's configuration file.
         "file_roots": {SALTENV: file_roots},
         "pillar_roots": {"base": [f"{package}/pillar_guard", f"{EXTENSION_DIR}/pillar"]},
-        # Our roles request all certificates of a node in one call. MetalK8s's roles request them
-        # one by one, with a function that its own configuration already allows.
+        # This project's role states request all certificates of a node in one call. MetalK8s's
+        # request them one by one, with a function that MetalK8s's configuration already allows.
         "peer": {".*": ["metalk8s_expand_ca.sign"]},
     }
     return json.dumps(config, indent=1)
@@ -333,7 +350,7 @@ def render_cluster_pillar(lab: Lab) -> str:
 
 
 def render_known_hosts(lab: Lab) -> str:
-    """Return a known_hosts file for all hosts, as an operator would record on installing them."""
+    """Return an SSH known_hosts file with the host key of every host in the lab."""
     lines = []
     for host in lab.hosts:
         key_file = lab.settings.state / "identity" / host.name / "ssh_host_ed25519_key.pub"
@@ -344,7 +361,10 @@ def render_known_hosts(lab: Lab) -> str:
 
 
 def apply_roles(lab: Lab) -> None:
-    """Apply the bootstrap role without a master. Raise ``LabError`` if any state fails."""
+    """Deploy the first node by applying ``metalk8s.roles.bootstrap`` with ``salt-call --local``.
+
+    Raise ``LabError`` if any state fails.
+    """
     # If an API server is installed, the pillar queries it. It may still be starting after a boot.
     wait_for_api = (
         "test -e /etc/kubernetes/manifests/kube-apiserver.yaml || exit 0; "
@@ -375,9 +395,10 @@ def apply_roles(lab: Lab) -> None:
 
 
 def import_image(lab: Lab) -> None:
-    """Import the Salt master's image as soon as containerd responds.
+    """Import the Salt master's image on the bootstrap host as soon as containerd responds.
 
-    This runs concurrently with the role states, because the import takes longer than they do.
+    This runs concurrently with the Salt states that deploy the node, because the import takes
+    longer than they do.
     """
     _, checksum = _describe_master_image(lab)
     archive = "/srv/artifacts/images/salt-master.tar"
@@ -448,7 +469,7 @@ exit 1
 
 
 def _write_if_missing(lab: Lab, path: str, content: str) -> None:
-    """Write a file unless it exists: the operator may have edited it."""
+    """Write a file on the bootstrap host, unless it exists: the user may have edited it."""
     if lab.exec(BOOTSTRAP, ["test", "-e", path], check=False).returncode:
         lab.write_file(BOOTSTRAP, path, content)
 

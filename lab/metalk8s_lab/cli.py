@@ -124,7 +124,7 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _announce_build(lab: Lab) -> None:
-    """Warn that the first start is slower than later ones."""
+    """Tell the user to expect a slow start if the lab's programs are not in the cache yet."""
     if not lab.is_built():
         print_progress(
             "The lab has to download and build its programs first. That takes a few minutes, and"

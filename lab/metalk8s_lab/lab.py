@@ -23,7 +23,7 @@ ARTIFACTS_ON_BOOTSTRAP = "/srv/artifacts"
 
 
 class HostStatus(TypedDict):
-    """One host in the output of ``lab status``."""
+    """The name, address and process ID of one host, as ``lab status`` reports them."""
 
     name: str
     address: str
@@ -47,7 +47,7 @@ class LabStatus(TypedDict):
 
 
 class _SavedLayout(TypedDict, total=False):
-    """The content of lab.json."""
+    """The content of lab.json, which stores the size and address family of an existing lab."""
 
     # The number of hosts, not counting the bootstrap host.
     nodes: int
@@ -56,15 +56,16 @@ class _SavedLayout(TypedDict, total=False):
 
 
 class Lab:
-    """The hosts of a lab and the operations on them.
+    """A test environment of several hosts, which run as containers on this machine.
 
-    Callers must hold the lock from ``lock.py`` while they modify the lab.
+    The methods start, stop and snapshot the hosts, and run commands in them. Callers must hold the
+    lock from ``lock.py`` while they modify the lab.
     """
 
     def __init__(self, settings: Settings) -> None:
-        """Load the lab's saved layout without changing anything on the machine.
+        """Read the lab's address family from lab.json, without changing anything on the machine.
 
-        An existing lab keeps the address family that it was created with.
+        An existing lab keeps the family that it was created with, regardless of ``settings``.
         """
         self._requested_family = settings.family
         self.settings = settings
@@ -94,9 +95,10 @@ class Lab:
 
     @property
     def artifacts(self) -> Path:
-        """The artifacts directory on this machine, which is built on first use.
+        """The directory on this machine with the archives and images that the hosts install.
 
-        The bootstrap host mounts it at ``ARTIFACTS_ON_BOOTSTRAP``.
+        It is built on first use, which takes minutes. The bootstrap host mounts it at
+        ``ARTIFACTS_ON_BOOTSTRAP``.
         """
         return artifacts.build(self.settings)
 
@@ -141,11 +143,14 @@ class Lab:
     # The commands.
 
     def is_built(self) -> bool:
-        """Return whether the artifacts are already in the cache."""
+        """Return whether the archives and images that the hosts install are already cached."""
         return artifacts.get_cache_path(self.settings).exists()
 
     def build(self) -> Path:
-        """Build the artifacts and the hosts' base system, and return the artifacts directory."""
+        """Build the hosts' base system and the archives and images that they install.
+
+        Cached results are reused. Return the directory of the archives and images.
+        """
         directory = self.artifacts
         # Cached artifacts do not imply that the hosts' system is still in the cache.
         rootfs.build(self.settings)
@@ -192,7 +197,7 @@ class Lab:
         self._stop([find_host(self.hosts, name).name])
 
     def kill(self, name: str) -> None:
-        """Crash a host."""
+        """Simulate a crash of a host by killing all its processes. Its disk is kept."""
         host.kill(self.settings, find_host(self.hosts, name).name)
 
     def reset(self, name: str) -> None:
@@ -252,7 +257,10 @@ class Lab:
         return int(self._read_layout().get("nodes", DEFAULT_NODES))
 
     def _validate_family(self) -> None:
-        """Reject a change of the address family. The default, ipv4, counts as unspecified."""
+        """Raise ``LabError`` if ``LAB_FAMILY`` differs from the existing lab's address family.
+
+        ``ipv4`` is always accepted, because it is also the value when the variable is not set.
+        """
         if self._requested_family not in (self.settings.family, "ipv4"):
             raise LabError(
                 f"this lab has {self.settings.family} addresses, but LAB_FAMILY is"

@@ -42,11 +42,14 @@ def for_each(function: Callable[[Item], Result], items: Iterable[Item]) -> list[
 
 
 def run_all(*tasks: Callable[[], Result]) -> list[Result]:
-    """Run the tasks in parallel, with the error handling of ``for_each``."""
+    """Call the functions in parallel, and return their results in order.
+
+    A failure does not stop the other calls. Their errors are raised together at the end.
+    """
     return for_each(lambda task: task(), tasks)
 
 
 def raise_if_interrupted() -> None:
-    """Stop the calling task if the user has pressed Ctrl-C."""
+    """Raise ``KeyboardInterrupt`` in the calling thread if the user has pressed Ctrl-C."""
     if _interrupted.is_set():
         raise KeyboardInterrupt

@@ -12,7 +12,7 @@ from metalk8s_lab.parallel import raise_if_interrupted
 
 @dataclass(frozen=True)
 class Registry:
-    """A source of packages."""
+    """A place that the lab downloads packages from, such as PyPI, for use in error messages."""
 
     name: str
     # What the user can do if this registry cannot be reached.

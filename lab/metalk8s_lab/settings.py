@@ -33,7 +33,8 @@ class Settings:
     prebuilt: Path | None
     # How the Salt master gets this project: "synced" from file_roots, or as a "wheel" in its image.
     install: str = "synced"
-    # Which states deploy a node: this project's ("own"), or the imitation of MetalK8s ("134").
+    # Which Salt states deploy a node: this project's ("own"), or those in lab/metalk8s_134, which
+    # imitate MetalK8s 134 ("134").
     tree: str = "own"
     # The address family: "ipv4", "ipv6", or "dual" for an IPv6 cluster on dual-stack hosts.
     family: str = "ipv4"
@@ -52,7 +53,7 @@ class Settings:
 
     @property
     def disk(self) -> Path:
-        """The file system that stores the hosts' disks and the snapshots. It supports reflinks."""
+        """The directory for the hosts' disks and snapshots, on a file system with reflinks."""
         return self.state / "disk"
 
     @property

@@ -69,7 +69,10 @@ class Host:
 
 
 def _list_node_names(count: int) -> list[str]:
-    """Return the names of ``count`` blank hosts: ``NON_WORKER_NODES`` first, then workers."""
+    """Return the names of the ``count`` hosts that a lab has in addition to the bootstrap host.
+
+    For example, 5 gives cp-1, cp-2, infra-1, worker-1 and worker-2.
+    """
     if not 0 <= count <= MAX_NODES:
         raise LabError(f"invalid number of nodes {count}: expected 0 to {MAX_NODES}")
     workers = [f"worker-{number}" for number in range(1, count - len(NON_WORKER_NODES) + 1)]
@@ -77,9 +80,10 @@ def _list_node_names(count: int) -> list[str]:
 
 
 def list_hosts(count: int, family: str = "ipv4") -> list[Host]:
-    """Return the bootstrap host and ``count`` blank hosts with their addresses.
+    """Return the bootstrap host and ``count`` other hosts, with their names and addresses.
 
-    ``family`` is a key of ``SUBNETS``. The addresses of a host end with the same digits.
+    ``family`` is "ipv4", "ipv6" or "dual". The addresses of a dual-stack host end with the same
+    digits, such as 10.200.0.11 and fd00:200::11.
     """
     hosts = []
     for number, name in enumerate([BOOTSTRAP, *_list_node_names(count)], _FIRST_HOST_NUMBER):

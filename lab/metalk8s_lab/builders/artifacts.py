@@ -1,6 +1,6 @@
-"""Pack the archives and images for the hosts, with their checksums, into one directory.
+"""Pack the "artifacts": the tar archives of programs and the images that the hosts install.
 
-Any HTTP server can serve that directory.
+They go into one directory together with their checksums. Any HTTP server can serve that directory.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _CLIENT_PROGRAMS = ("kubectl", "etcdctl", "crictl")
 
 
 class Artifact(TypedDict, total=False):
-    """The description of one archive in artifacts.json."""
+    """The checksum and size of one archive that the hosts install, as listed in artifacts.json."""
 
     sha256: str
     # The size in bytes.
@@ -33,7 +33,7 @@ class Artifact(TypedDict, total=False):
 
 
 def get_cache_path(settings: Settings) -> Path:
-    """Return the directory of the artifacts, which exists only once they are built."""
+    """Return the cache directory for the hosts' archives and images. It may not exist yet."""
     sources = _hash_sources()
     key = digest(
         rootfs.compute_cache_key(),
@@ -46,7 +46,7 @@ def get_cache_path(settings: Settings) -> Path:
 
 
 def build(settings: Settings) -> Path:
-    """Return the directory with all artifacts, building it if it is not in the cache."""
+    """Return the directory with the archives and images for the hosts, building it if needed."""
     path = get_cache_path(settings)
     if path.exists():
         return path
@@ -60,7 +60,10 @@ def _hash_sources() -> list[str]:
 
 
 def _install_packages(settings: Settings) -> None:
-    """Build the hosts' base system, then everything that is installed in a copy of it."""
+    """Build the hosts' base system, then the Salt master's image and the programs from Debian.
+
+    The latter two are made by installing packages in temporary copies of the base system.
+    """
     rootfs.build(settings)
     run_all(lambda: _build_master_image(settings), lambda: debs.build(settings))
 

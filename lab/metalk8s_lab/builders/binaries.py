@@ -1,7 +1,7 @@
-"""Collect the programs of a cluster.
+"""Collect the executables that a cluster needs, such as kubelet, etcd and CoreDNS.
 
-A program in ``KUBERNETES_BINARIES`` takes precedence. The others are downloaded from conda-forge
-or, where it has no suitable version, compiled.
+A program in the directory that the environment variable ``KUBERNETES_BINARIES`` names takes
+precedence. The others are downloaded from conda-forge or, if it has no suitable version, compiled.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def collect(settings: Settings, programs: Collection[str] = CLUSTER_PROGRAMS) ->
 
 
 def _find_provided(settings: Settings, programs: Collection[str]) -> dict[str, Path]:
-    """Return those programs that the user provides in ``KUBERNETES_BINARIES``."""
+    """Return the path of each of ``programs`` that is in the ``KUBERNETES_BINARIES`` directory."""
     directory = settings.prebuilt
     if directory is None:
         return {}

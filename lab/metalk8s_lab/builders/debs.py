@@ -31,7 +31,7 @@ NODE_PROGRAMS = {
 NGINX_STREAM = "/usr/lib/nginx/modules/ngx_stream_module.so"
 # Maps each output directory to the programs that are copied there with their libraries.
 _IMAGE_PROGRAMS = {
-    # Tools of the hosts' own system that some images need too.
+    # Tools from the hosts' base system that some container images need too.
     "image": ("/usr/sbin/nft", "/usr/sbin/xtables-nft-multi"),
     "nginx": ("/usr/sbin/nginx", NGINX_STREAM),
 }
@@ -55,10 +55,11 @@ def compute_cache_key() -> str:
 
 
 def build(settings: Settings) -> Path:
-    """Return the directory of extracted files, building it if it is not in the cache.
+    """Return a directory with programs from Debian packages, building it if it is not cached.
 
-    It contains four trees to unpack at / (``node``, ``image``, ``nginx`` and ``libc``), the
-    program ``busybox``, and the file ``applets``, which lists busybox's commands.
+    It contains four directory trees to unpack at /: ``node`` (the container runtime, CNI plugins
+    and HAProxy), ``image`` (nftables and iptables for container images), ``nginx`` and ``libc``. It
+    also has the program ``busybox``, and the file ``applets``, which lists busybox's commands.
     """
     return get_or_build(
         settings.cache / "debs" / compute_cache_key(),

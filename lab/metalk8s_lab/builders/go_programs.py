@@ -1,4 +1,7 @@
-"""Compile the programs that no registry has in a suitable version. go.sum pins their sources."""
+"""Compile the Go programs, such as etcd, that cannot be downloaded in a suitable version.
+
+The go.sum files below lab/binaries pin their sources.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ _RECIPE_VERSION = 1
 
 @dataclass(frozen=True)
 class Module:
-    """A directory below lab/binaries with a go.mod."""
+    """A Go module below lab/binaries, and the programs to compile from it."""
 
     name: str
     # The Go package of each program.
@@ -58,7 +61,7 @@ class Module:
 
     @property
     def directory(self) -> Path:
-        """The directory of its go.mod."""
+        """The directory that contains the module's go.mod."""
         return LAB_DIR / "binaries" / self.name
 
 
@@ -88,7 +91,10 @@ def compute_cache_key(programs: set[str]) -> str:
 
 
 def build(settings: Settings, programs: set[str]) -> dict[str, Path]:
-    """Return the paths of those programs that the lab compiles; compile them if needed."""
+    """Compile the requested Go programs unless they are cached, and return their paths by name.
+
+    Names that are not in ``MODULES`` are ignored.
+    """
     paths: dict[str, Path] = {}
     for module in _select_modules(programs):
         directory = _build_module(settings, module)
@@ -97,7 +103,7 @@ def build(settings: Settings, programs: set[str]) -> dict[str, Path]:
 
 
 def _select_modules(programs: set[str]) -> list[Module]:
-    """Return the modules that contain any of these programs, without their other programs."""
+    """Return the Go modules that provide any of ``programs``, each reduced to those programs."""
     modules = []
     for module in MODULES:
         packages = {name: path for name, path in module.packages.items() if name in programs}
@@ -140,9 +146,10 @@ def _compile(go: Path, module: Module, output: Path) -> None:
 
 
 def _write_flanneld_overlay(go: Path, module: Module, scratch: Path) -> Path:
-    """Write an overlay that adds a copy of flanneld with fewer imports to our module.
+    """Write a file for ``go build -overlay`` that adds a trimmed copy of flanneld to ``module``.
 
-    Go does not allow an overlay to replace files in the module cache.
+    The copy has fewer imports than the original. It is added as a new package because Go does not
+    allow an overlay to replace files in the module cache. Return the path of the overlay file.
     """
     _run_go(go, module, ["mod", "download", _FLANNEL])
     flannel = Path(_run_go(go, module, ["list", "-m", "-f", "{{.Dir}}", _FLANNEL]).strip())
@@ -162,9 +169,11 @@ def _write_flanneld_overlay(go: Path, module: Module, scratch: Path) -> Path:
 
 
 def _reduce_imports(source: str) -> str:
-    """Return flannel's source with only the host-gw backend and our small Kubernetes client.
+    """Rewrite the imports of a flannel source file, so that there is less to compile.
 
-    The lab uses no other backend. The others would need a C compiler and a large cloud SDK.
+    client-go's clientset is replaced with the lab's minimal ``nodeclient`` package, and all
+    backends except host-gw are dropped. The lab does not use them, and they would need a C compiler
+    and a large cloud SDK.
     """
     for original, replacement in _IMPORT_REPLACEMENTS.items():
         source = source.replace(original, replacement)
@@ -173,7 +182,7 @@ def _reduce_imports(source: str) -> str:
 
 def _run_go(go: Path, module: Module, arguments: list[str], **variables: str) -> str:
     environment = {**golang.make_environment(go), **variables}
-    # Go can use every core at any time, but the other build steps use one core each and depend on
-    # each other. They go first, so that no core is idle at the end of the build.
+    # Run Go at low priority. It can use every core at any time, whereas the other build steps use
+    # one core each and depend on each other. If they finish first, no core is idle at the end.
     command = ["nice", str(go), *arguments]
     return run(command, cwd=module.directory, env=environment, timeout=_TIMEOUT_S).stdout

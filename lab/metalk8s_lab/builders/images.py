@@ -69,9 +69,10 @@ def define_salt_master_image(files: Sequence[Entry]) -> Image:
 
 
 def define_cluster_images(programs: dict[str, Path], debian: Path) -> list[Image]:
-    """Return all images except the Salt master's.
+    """Return the definitions of all container images except the Salt master's.
 
-    ``programs`` is the result of ``binaries.collect``, and ``debian`` that of ``debs.build``.
+    ``programs`` maps the name of each executable, such as ``etcd``, to its path. ``debian`` is the
+    directory of files that ``debs.build`` extracted from Debian packages.
     """
     tools = _list_merged_usr_entries(debian / "image")
     # The programs from conda-forge need libc, and so may any from KUBERNETES_BINARIES.
@@ -129,7 +130,10 @@ def _define_kubernetes_image(
 
 
 def _define_nginx_image(debian: Path) -> Image:
-    """Return the image for MetalK8s's API proxy. As in Alpine, its busybox lacks ``httpd``."""
+    """Return the nginx image, which MetalK8s runs on nodes as a proxy for the API servers.
+
+    It includes a few busybox commands. As in the Alpine-based image, ``httpd`` is not among them.
+    """
     directories = [Entry(name) for name in ("var/log/nginx", "var/lib/nginx")]
     applets = ("sh", "cat", "mkdir", "seq", "sleep", "wget")
     tools = [
@@ -145,7 +149,10 @@ def _make_program_entry(path: str, source: Path) -> Entry:
 
 
 def _list_merged_usr_entries(directory: Path) -> list[Entry]:
-    """Return a directory's files, plus the merged-/usr links that lead to the dynamic linker."""
+    """Return archive entries for a directory's files, plus symlinks such as ``lib -> usr/lib``.
+
+    Programs need those symlinks to find the dynamic linker, which is stored below /usr.
+    """
     links = [Entry(name, link=f"usr/{name}") for name in ("bin", "sbin", "lib", "lib64")]
     return [
         *(

@@ -19,7 +19,7 @@ _PIP_SETUP_LOCK = threading.Lock()
 
 @dataclass(frozen=True)
 class Wheel:
-    """A package without dependencies, pinned to one version."""
+    """A PyPI package without dependencies, pinned to one version and its checksums."""
 
     name: str
     version: str

@@ -73,7 +73,7 @@ def _pip_install(system: chroot.Chroot, settings: Settings, requirement: str) ->
 
 
 def _list_files(system: chroot.Chroot, *, with_pip: bool) -> set[tarball.Entry]:
-    """Return the files of the environment that belong in an archive."""
+    """Return an archive entry for each file of Salt's virtualenv that the hosts need."""
     return set(
         tarball.walk_tree(system.root / _VENV, _VENV, lambda path: _is_needed(path, with_pip))
     )
@@ -82,7 +82,8 @@ def _list_files(system: chroot.Chroot, *, with_pip: bool) -> set[tarball.Entry]:
 def _compile(system: chroot.Chroot, files: set[tarball.Entry]) -> None:
     """Compile the Python files to bytecode, so that the hosts do not have to.
 
-    The sources never change, so the bytecode is unchecked. That halves the reads at startup.
+    The sources never change, so the bytecode is marked as ``unchecked-hash``: Python loads it
+    without checking the source file. That halves the reads at startup.
     """
     sources = sorted(f"/{file.name}\n" for file in files if file.name.endswith(".py"))
     (system.root / "sources.txt").write_text("".join(sources))

@@ -64,7 +64,10 @@ def collect_entries(settings: Settings, salt_archive: Path) -> Iterator[list[Ent
 
 
 def _collect_debian_entries(system: Path) -> list[Entry]:
-    """Return the files of ``PACKAGES`` and their dependencies, and the generated files."""
+    """Return archive entries for the files of ``PACKAGES`` and their dependencies in ``system``.
+
+    Python bytecode and ``_GENERATED_FILES``, which no Debian package lists, are included too.
+    """
     paths = set(_GENERATED_FILES)
     for package in resolve_dependencies(system, PACKAGES):
         paths.update(_list_package_files(system, package))
@@ -98,7 +101,11 @@ def _make_entry(system: Path, name: str) -> Entry | None:
 
 
 def resolve_dependencies(system: Path, packages: Sequence[str]) -> list[str]:
-    """Return the packages and their transitive dependencies, as far as they are installed."""
+    """Return the Debian packages and their transitive dependencies, sorted by name.
+
+    Packages that are not installed in the root file system ``system``, or are in
+    ``_EXCLUDED_PACKAGES``, are left out.
+    """
     dependencies = _parse_dpkg_status((system / "var/lib/dpkg/status").read_text())
     resolved: set[str] = set()
     pending = list(packages)

@@ -46,7 +46,11 @@ def _needs_older_python(salt_version: str) -> bool:
 
 
 def list_cache_inputs(salt_version: str) -> list[object]:
-    """Return the values that the bundled interpreter, if any, adds to the cache key."""
+    """Return the values that identify the older Python that is bundled with this Salt version.
+
+    They are part of the cache key of Salt's virtualenv. The list is empty if this version runs on
+    the hosts' Python.
+    """
     if not _needs_older_python(salt_version):
         return []
     return [_OLDER_VERSION, _SUITE, _MIRROR, _PACKAGES, _UNPACK_SCRIPT]

@@ -29,7 +29,7 @@ class Entry:
 
 
 def write(target: Path, entries: Iterable[Entry]) -> None:
-    """Write an archive and add the missing parent directories.
+    """Write a tar archive of the entries, adding entries for any missing parent directories.
 
     Raise ``ValueError`` if two entries have the same name.
     """

@@ -22,7 +22,11 @@ _OFFLINE = ("--no-index", "--no-deps")
 
 
 def build(settings: Settings, artifacts: Path) -> Path:
-    """Return the directory with the image archive for the working tree, building it if needed."""
+    """Return the directory with a Salt master image that has this project installed as a wheel.
+
+    The wheel is built from the current working tree, unless the image is cached. ``artifacts`` is
+    the directory that contains the regular image.
+    """
     path = settings.cache / "wheel" / compute_cache_key(artifacts)
     return get_or_build(
         path,

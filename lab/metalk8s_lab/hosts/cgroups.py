@@ -53,7 +53,10 @@ def _find_hierarchy(controllers: str) -> Path | None:
 
 
 def _strip_host_group(path: str) -> str:
-    """Cut off a cgroup path before the first host's cgroup, and return it as a relative path."""
+    """Return the part of a cgroup path above any lab host's cgroup, as a relative path.
+
+    For example, ``/user.slice/metalk8s-lab-cp-1/payload`` gives ``user.slice``.
+    """
     parts: list[str] = []
     for part in path.strip("/").split("/"):
         if part.startswith(_PREFIX):
@@ -137,8 +140,8 @@ def _walk_groups(host: str) -> Iterator[Path]:
 def remove(host: str, timeout: float = 10) -> None:
     """Remove the host's cgroups from every hierarchy.
 
-    Kill the host's processes first. Raise ``LabError`` if any cgroup is still in use after
-    ``timeout`` seconds.
+    The caller must have killed the host's processes. Raise ``LabError`` if any cgroup is still in
+    use after ``timeout`` seconds.
     """
     deadline = time.monotonic() + timeout
     while groups := find(host):

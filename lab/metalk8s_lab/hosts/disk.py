@@ -29,7 +29,7 @@ _IMAGE_SIZE_BYTES = 60 * 1024**3
 
 
 class SnapshotMetadata(TypedDict):
-    """The content of a snapshot's snapshot.json."""
+    """The description of a snapshot of the hosts' disks, as stored in its snapshot.json."""
 
     # The number of hosts in the lab, not counting the bootstrap host.
     nodes: int
@@ -92,7 +92,10 @@ def attach(settings: Settings) -> None:
 
 
 def detach(settings: Settings) -> None:
-    """Unmount every host's root and the XFS image, even if an earlier command mounted them."""
+    """Unmount every host's root file system, and the XFS image that stores the hosts' disks.
+
+    This includes mounts that an earlier ``lab`` command made.
+    """
     unmount_below(settings.mounts)
     unmount_below(settings.disk)
 

@@ -35,7 +35,7 @@ _JOIN_CGROUPS_SCRIPT = (
 
 
 def leader(name: str) -> int | None:
-    """Return the machine-wide process ID of the host's init, or None if the host is stopped."""
+    """Return the PID of the host's init on this machine, or None if the host is stopped."""
     for pid in cgroups.list_pids(name):
         try:
             status = Path(f"/proc/{pid}/status").read_text()
@@ -49,7 +49,10 @@ def leader(name: str) -> int | None:
 
 
 def reset_disk(settings: Settings, host: Host, system: Path) -> None:
-    """Give a stopped host an empty disk. It keeps its name, address, keys and machine ID."""
+    """Discard everything that a stopped host has written, leaving the base system ``system``.
+
+    The host keeps its name, addresses, SSH keys and machine ID.
+    """
     disk.unmount_root(settings, host.name)
     disk.discard(settings, disk.get_host_directory(settings, host.name))
     identity.install(settings, host, disk.mount_root(settings, host.name, system))
@@ -82,7 +85,10 @@ def launch(settings: Settings, host: Host, system: Path, binds: Sequence[str] = 
 
 
 def _wrap_in_cgroups(command: Sequence[str], procs_files: Sequence[Path]) -> list[str]:
-    """Return a command line that joins the cgroups of these files and then runs ``command``."""
+    """Return a command line that moves itself into some cgroups and then runs ``command``.
+
+    ``procs_files`` are the ``cgroup.procs`` files of those cgroups.
+    """
     paths = [str(file) for file in procs_files]
     return ["/bin/sh", "-c", _JOIN_CGROUPS_SCRIPT, "join", str(len(paths)), *paths, *command]
 

@@ -35,7 +35,7 @@ def _ensure_identity(settings: Settings, host: Host) -> Path:
 
 
 def install(settings: Settings, host: Host, root: Path) -> None:
-    """Write the host's identity into its root file system.
+    """Write the host's name, machine ID, addresses and SSH keys into its file system at ``root``.
 
     Also authorize the Salt master's SSH key for the accounts root and ``deploy``.
     """

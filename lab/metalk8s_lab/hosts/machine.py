@@ -119,10 +119,10 @@ def check_root() -> None:
 
 
 def raise_inotify_limit(limit: Path = Path("/proc/sys/fs/inotify/max_user_instances")) -> None:
-    """Raise the limit on inotify instances to at least 4096, so that all hosts can watch files.
+    """Increase the kernel's limit on inotify instances to at least 4096, for the whole machine.
 
-    Each host's systemd, kubelet and containerd use inotify, and they all count against the limit
-    of this machine's root user. With the kernel's default of 128, a second lab does not boot.
+    Each host's systemd, kubelet and containerd use inotify, and they all count against the limit of
+    this machine's root user. With the kernel's default of 128, a second lab does not boot.
     """
     if int(limit.read_text()) < _MIN_INOTIFY_INSTANCES:
         limit.write_text(str(_MIN_INOTIFY_INSTANCES))

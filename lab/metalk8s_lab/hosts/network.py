@@ -17,14 +17,17 @@ ENTER = ["nsenter", f"--net={NAMESPACE_FILE}"]
 
 
 def exists() -> bool:
-    """Return whether the namespace works; a crash can leave its file without a namespace."""
+    """Return whether the lab's network namespace exists and has its bridge.
+
+    Checking for its file in /run/netns is not enough, because a crash can leave the file behind.
+    """
     return NAMESPACE_FILE.exists() and succeeds([*ENTER, "ip", "link", "show", BRIDGE])
 
 
 def create(family: str) -> None:
-    """Create the namespace and its bridge unless they exist.
+    """Create the lab's network namespace and its bridge, unless they exist.
 
-    ``family`` is a key of ``topology.SUBNETS``.
+    ``family`` is "ipv4", "ipv6" or "dual", and determines the bridge's addresses.
     """
     if exists():
         return
