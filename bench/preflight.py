@@ -17,7 +17,7 @@ from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.nodes.roles import PROFILES
 from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.preflight.checks.context import ClusterFacts, Endpoint
-from metalk8s_expand.preflight.hosts import probe_and_check_hosts
+from metalk8s_expand.preflight.hosts import gather_facts_and_check_hosts
 from metalk8s_expand.preflight.ssh import ReachableHost, check_ssh
 
 HOST_COUNT = 100
@@ -58,7 +58,7 @@ def _run_preflight(hosts: SimulatedHosts, targets: Sequence[Target]) -> None:
     settings = Settings(
         {node.name: node for node in nodes}, ssh_timeout=int(DEADLINE_S), ssh_parallel=PARALLELISM
     )
-    results = probe_and_check_hosts(
+    results = gather_facts_and_check_hosts(
         nodes,
         settings,
         ClusterFacts(endpoints=endpoints),

@@ -124,7 +124,7 @@ metalk8s_expand:
       connect_timeout_s: 3
       # Seconds that a new etcd host listens for the other members in the check `etcd-inbound`.
       etcd_window_s: 10
-      # Timeout in seconds for probing one host. Must exceed `connect_timeout_s` and `etcd_window_s`.
+      # Timeout in seconds for the facts of one host. Must exceed `connect_timeout_s` and `etcd_window_s`.
       probe_timeout_s: 20
 
   # An etcd snapshot is taken before a run first adds or removes a member.

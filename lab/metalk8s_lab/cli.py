@@ -162,7 +162,7 @@ def _exec(lab: Lab, node: str, argv: list[str]) -> int:
     if not argv:
         raise LabError("exec needs a command: lab exec NODE -- CMD…")
     machine.check_root()
-    command = host.exec_argv(find_host(lab.hosts, node).name, argv)
+    command = host.build_exec_command(find_host(lab.hosts, node).name, argv)
     sys.stdout.flush()
     os.execvp(command[0], command)
 

@@ -128,7 +128,7 @@ class Lab:
         pack = ["tar", "-C", str(source), *options, "-cf", "-", "."]
         with subprocess.Popen(pack, stdout=subprocess.PIPE) as tar:
             unpack = subprocess.run(
-                host.exec_argv(name, ["tar", "-C", target, "--no-same-owner", "-xf", "-"]),
+                host.build_exec_command(name, ["tar", "-C", target, "--no-same-owner", "-xf", "-"]),
                 stdin=tar.stdout,
                 stderr=subprocess.PIPE,
                 timeout=300,
@@ -210,7 +210,7 @@ class Lab:
 
     def snapshot(self, name: str) -> None:
         """Save the disks of all hosts as a snapshot. Running hosts are stopped and restarted."""
-        running_hosts = [lab_host for lab_host in self.hosts if host.leader(lab_host.name)]
+        running_hosts = [lab_host for lab_host in self.hosts if host.find_init_pid(lab_host.name)]
         self._prepare_disk_and_network()
         self._stop_all()
         with report_step(f"snapshot {name}"):
@@ -319,7 +319,7 @@ class Lab:
 
     def _stop_all(self) -> None:
         names = self._list_all_host_names()
-        if any(host.leader(name) for name in names):
+        if any(host.find_init_pid(name) for name in names):
             with report_step("stopping all hosts"):
                 self._stop(names)
         else:
@@ -337,5 +337,5 @@ class Lab:
 
 
 def _read_host_status(lab_host: Host) -> HostStatus:
-    pid = host.leader(lab_host.name)
+    pid = host.find_init_pid(lab_host.name)
     return HostStatus(name=lab_host.name, address=str(lab_host.address), pid=pid)

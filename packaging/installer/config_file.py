@@ -83,7 +83,7 @@ def check_merged_config(
     """
     new_files = {paths.CONFIG_FILE: config}
     if operator_settings:
-        new_files[paths.SETTINGS_FILE] = operator_settings
+        new_files[paths.OPERATOR_SETTINGS_FILE] = operator_settings
     with preview_config(host, new_files) as config_dir:
         merged_roots = read_roots(host, "file_roots", config_dir)
 

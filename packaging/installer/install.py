@@ -100,8 +100,10 @@ def _write_files(
         record = restart.record_pending_restart(host, record)
         # Save the operator's settings before replacing the file that they come from.
         if plan.operator_settings:
-            print_info(f"writing {paths.SETTINGS_FILE}, with your settings from the replaced file")
-            host.write_file(paths.SETTINGS_FILE, plan.operator_settings, 0o600)
+            print_info(
+                f"writing {paths.OPERATOR_SETTINGS_FILE}, with your settings from the replaced file"
+            )
+            host.write_file(paths.OPERATOR_SETTINGS_FILE, plan.operator_settings, 0o600)
         print_info(f"writing {paths.CONFIG_FILE}")
         host.write_file(paths.CONFIG_FILE, plan.config)
     if plan.pillar_changes:

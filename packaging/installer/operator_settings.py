@@ -1,7 +1,7 @@
 """Preserve the settings that an operator added to the generated configuration file.
 
 The installer generates a file in master.d (``paths.CONFIG_FILE``). When --overwrite replaces an
-edited version of it, the added settings move to a separate file (``paths.SETTINGS_FILE``).
+edited version of it, the added settings move to a separate file (``paths.OPERATOR_SETTINGS_FILE``).
 
 The host may have no YAML parser, so files are split into top-level sections by indentation. They
 are decoded as Latin-1, which maps each byte to one character and so preserves text in any encoding.
@@ -32,9 +32,9 @@ _MANAGED_PREFIXES = (paths.INSTALL_DIR + "/", paths.PILLAR_DIR, "/srv/scality/")
 def extract_operator_settings(host: Host, master: Master) -> bytes:
     """Return the new content of the master.d file that preserves an operator's custom settings.
 
-    The result is the current content of that file (``paths.SETTINGS_FILE``), plus the settings that
-    the operator added to the installer's generated file. It is empty if the operator added none.
-    Raise InstallError if the two files set the same option differently.
+    The result is the current content of that file (``paths.OPERATOR_SETTINGS_FILE``), plus the
+    settings that the operator added to the installer's generated file. It is empty if the operator
+    added none. Raise InstallError if the two files set the same option differently.
     """
     sections = _split_sections(host, paths.CONFIG_FILE)
     with preview_config(host, {}) as config_dir:
@@ -51,15 +51,16 @@ def extract_operator_settings(host: Host, master: Master) -> bytes:
         if section:
             sections[option] = section
 
-    existing = _split_sections(host, paths.SETTINGS_FILE)
+    existing = _split_sections(host, paths.OPERATOR_SETTINGS_FILE)
     conflicts = [
         key for key in sorted(sections) if key in existing and existing[key] != sections[key]
     ]
     if conflicts:
         raise InstallError(
             ExitCode.CONFLICT,
-            f"{paths.SETTINGS_FILE} and {paths.CONFIG_FILE} both set {format_list(conflicts)}: "
-            "keep the correct value in the first file only; nothing was changed",
+            f"{paths.OPERATOR_SETTINGS_FILE} and {paths.CONFIG_FILE} both set"
+            f" {format_list(conflicts)}: keep the correct value in the first file only; nothing was"
+            " changed",
         )
     if not sections:
         return b""

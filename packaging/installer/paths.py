@@ -10,7 +10,7 @@ MASTER_D = SALT_DIR + "/master.d"
 CONFIG_FILE = MASTER_D + "/zz-metalk8s-expand.conf"
 # Receives the settings that an operator added to CONFIG_FILE. Salt reads it after MetalK8s's files
 # and before CONFIG_FILE.
-SETTINGS_FILE = MASTER_D + "/zz-metalk8s-expand-settings.conf"
+OPERATOR_SETTINGS_FILE = MASTER_D + "/zz-metalk8s-expand-settings.conf"
 # A temporary configuration directory, used to try out a change before making it.
 PREVIEW_DIR = SALT_DIR + "/.metalk8s-expand-preview"
 

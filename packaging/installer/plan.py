@@ -126,7 +126,7 @@ def _describe_file_changes(plan: Plan, archive: Archive) -> List[str]:
         lines.append(f"would write {paths.get_tree_path(archive.tree_name)}")
     if plan.operator_settings:
         lines.append(
-            f"would write {paths.SETTINGS_FILE}, with your settings from the replaced file"
+            f"would write {paths.OPERATOR_SETTINGS_FILE}, with your settings from the replaced file"
         )
     for change in plan.pillar_changes:
         lines.append(f"would {change}")

@@ -101,8 +101,8 @@ def _remove_files(host: Host, record: Record) -> None:
     print_info("metalk8s-expand is uninstalled")
     for path in modified_files + modified_pillar_files:
         print_info(f"kept: {path} was modified outside the installer")
-    if host.has_file(paths.SETTINGS_FILE):
-        print_info(f"kept: {paths.SETTINGS_FILE} contains your settings")
+    if host.has_file(paths.OPERATOR_SETTINGS_FILE):
+        print_info(f"kept: {paths.OPERATOR_SETTINGS_FILE} contains your settings")
     for directory in (paths.INSTALL_DIR, paths.DATA_DIR):
         entries = set(host.list_directory(directory))
         if entries - {os.path.basename(paths.PILLAR_LINK)}:

@@ -92,7 +92,7 @@ def get(*words: str) -> Any:
 
 def argv(host: str, command: Sequence[str]) -> list[str]:
     """Return the command line that runs a command in a host."""
-    return list(machine.exec_argv(host, command))
+    return list(machine.build_exec_command(host, command))
 
 
 def inside(command: Sequence[str]) -> list[str]:
@@ -118,7 +118,7 @@ def outside(script: str, stdin: str | None = None, check: bool = True) -> str:
 
 
 def is_up(host: str) -> bool:
-    return machine.leader(host) is not None
+    return machine.find_init_pid(host) is not None
 
 
 def crash(host: str) -> None:

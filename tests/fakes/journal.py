@@ -38,8 +38,8 @@ class FakeJournal:
     def node_created(self, node: str) -> None:
         self.written.append(("node_created", node))
 
-    def node_claimed(self, node: str) -> None:
-        self.written.append(("node_claimed", node))
+    def forget_created_node(self, node: str) -> None:
+        self.written.append(("forget_created_node", node))
 
     def clear_unfinished(self, node: str) -> None:
         self.written.append(("clear_unfinished", node))

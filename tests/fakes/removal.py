@@ -33,7 +33,7 @@ def removal_of(etcd: Any, name: str, admit: Callable[[], None] = _allow_change) 
         notes=[],
         settings=None,
         snapshot=None,
-        inventory=SimpleNamespace(is_identified=True),
+        inventory=SimpleNamespace(is_host_confirmed=True),
         connect_to_etcd=lambda: etcd,
         find_member=find_member,
     )

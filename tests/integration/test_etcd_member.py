@@ -247,7 +247,7 @@ def test_run_killed_before_promotion_is_resumed(single: list[Host]) -> None:
 
 @pytest.mark.full
 def test_run_killed_before_seal_is_resumed(single: list[Host]) -> None:
-    assert_the_next_run_finishes(single, etcd_member, "_seal")
+    assert_the_next_run_finishes(single, etcd_member, "_forbid_start_without_data")
 
 
 @pytest.mark.full

@@ -34,7 +34,7 @@ _JOIN_CGROUPS_SCRIPT = (
 )
 
 
-def leader(name: str) -> int | None:
+def find_init_pid(name: str) -> int | None:
     """Return the PID of the host's init on this machine, or None if the host is stopped."""
     for pid in cgroups.list_pids(name):
         try:
@@ -64,7 +64,7 @@ def launch(settings: Settings, host: Host, system: Path, binds: Sequence[str] = 
     ``system`` is the base system for a host that has no disk yet. ``binds`` are read-only bind
     mounts in the form ``SOURCE:TARGET``.
     """
-    if leader(host.name):
+    if find_init_pid(host.name):
         return
     clean_up(settings, host.name)
     if not disk.get_host_directory(settings, host.name).is_dir():
@@ -133,19 +133,19 @@ def wait_until_ready(settings: Settings, host: Host) -> None:
 
 def _is_ready(host: Host) -> bool:
     """Return whether the host is running and sends an SSH banner."""
-    if not leader(host.name):
+    if not find_init_pid(host.name):
         return False
     probe = f"exec 3<>/dev/tcp/{host.address}/22 && read -r -t 2 line <&3 && [[ $line == SSH-* ]]"
     return succeeds([*network.ENTER, "timeout", "5", "bash", "-c", probe])
 
 
-def exec_argv(name: str, argv: Sequence[str]) -> list[str]:
+def build_exec_command(name: str, argv: Sequence[str]) -> list[str]:
     """Return a command line that runs ``argv`` as root inside a running host.
 
     The command receives SIGTERM when the caller dies, so that killing ``lab exec`` leaves no
     orphan. Raise ``LabError`` if the host is not running.
     """
-    pid = leader(name)
+    pid = find_init_pid(name)
     if pid is None:
         raise LabError(f"{name} is not running; start it: ./lab/lab start {name}")
     environment = {**_ENVIRONMENT, "TERM": os.environ.get("TERM", "dumb"), "HOSTNAME": name}
@@ -194,7 +194,7 @@ def execute(
 
     If ``check`` is true and the command fails, raise a ``LabError`` that includes the output.
     """
-    result = run(exec_argv(name, argv), input=input, timeout=timeout, check=False)
+    result = run(build_exec_command(name, argv), input=input, timeout=timeout, check=False)
     if check and result.returncode != 0:
         output = (result.stdout + result.stderr).strip()[-3000:]
         raise LabError(f"{name}: {shlex.join(argv)}: exit code {result.returncode}\n{output}")
@@ -204,7 +204,7 @@ def execute(
 def stop(settings: Settings, name: str) -> bool:
     """Power off the host, or kill it after 30 seconds. Return whether it shut down cleanly."""
     is_clean_shutdown = True
-    pid = leader(name)
+    pid = find_init_pid(name)
     if pid is not None:
         _send_signal(pid, _POWER_OFF_SIGNAL)
         is_clean_shutdown = _wait_for_exit(name, _STOP_TIMEOUT_S)
@@ -214,7 +214,7 @@ def stop(settings: Settings, name: str) -> bool:
 
 def kill(settings: Settings, name: str) -> None:
     """Simulate a crash by killing all processes of the host with SIGKILL."""
-    pid = leader(name)
+    pid = find_init_pid(name)
     if pid is None:
         raise LabError(f"{name} is not running")
     _send_signal(pid, signal.SIGKILL)

@@ -62,7 +62,7 @@ class Facts:
     # The free space for the state or for the cache, whichever is less.
     free_disk_bytes: int
     # Whether the cache already contains built artifacts.
-    is_cache_full: bool
+    has_cached_artifacts: bool
     # Whether hosts of this lab are already using the memory that it needs.
     is_lab_running: bool
     # The keys of ``_KERNEL_OPTIONS`` that the kernel does not support.
@@ -91,7 +91,9 @@ def find_problems(facts: Facts) -> list[str]:
         )
 
     free_disk_gib = facts.free_disk_bytes / _GIB
-    min_disk_gib = _MIN_DISK_GIB_FULL_CACHE if facts.is_cache_full else _MIN_DISK_GIB_EMPTY_CACHE
+    min_disk_gib = (
+        _MIN_DISK_GIB_FULL_CACHE if facts.has_cached_artifacts else _MIN_DISK_GIB_EMPTY_CACHE
+    )
     if free_disk_gib < min_disk_gib:
         problems.append(
             f"{free_disk_gib:.1f} GiB of disk are free, {min_disk_gib} are needed: free up space,"
@@ -187,7 +189,7 @@ def _collect_facts(settings: Settings) -> Facts:
         has_apt=shutil.which("apt-get", path=_get_search_path()) is not None,
         free_memory_bytes=_read_available_memory() if is_linux else 0,
         free_disk_bytes=min(_read_free_space(settings.state), _read_free_space(settings.cache)),
-        is_cache_full=any((settings.cache / "artifacts").glob("[!.]*")),
+        has_cached_artifacts=any((settings.cache / "artifacts").glob("[!.]*")),
         is_lab_running=is_linux and bool(cgroups.list_host_names()),
         missing_kernel_features=tuple(missing_features),
     )

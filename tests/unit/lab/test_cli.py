@@ -38,7 +38,7 @@ def test_unknown_host_fails_with_a_message(monkeypatch, tmp_path, capsys):
 
 def test_status_as_json_lists_the_hosts(monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("METALK8S_LAB_STATE", str(tmp_path))
-    with mock.patch.object(host, "leader", return_value=None):
+    with mock.patch.object(host, "find_init_pid", return_value=None):
         (tmp_path / "lab.json").write_text('{"nodes": 1}')
         assert cli.main(["status", "--json"]) == 0
         hosts = json.loads(capsys.readouterr().out)["hosts"]
@@ -50,7 +50,7 @@ def test_status_as_json_lists_the_hosts(monkeypatch, tmp_path, capsys):
 
 def test_lab_keeps_the_family_of_its_first_start(monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("METALK8S_LAB_STATE", str(tmp_path))
-    with mock.patch.object(host, "leader", return_value=None):
+    with mock.patch.object(host, "find_init_pid", return_value=None):
         (tmp_path / "lab.json").write_text('{"nodes": 0, "family": "ipv6"}')
         assert cli.main(["status", "--json"]) == 0
         assert json.loads(capsys.readouterr().out)["hosts"][0]["address"] == "fd00:200::10"

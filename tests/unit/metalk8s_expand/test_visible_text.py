@@ -130,7 +130,7 @@ def test_stderr_of_preflight_is_escaped(sshd: Sshd) -> None:
     response = command.run(target, ["true"])
     # Even if the other checks of SSH find nothing.
     with mock.patch.object(hosts.ssh, "check_ssh", lambda *_: {target.name: None}):
-        error = hosts._diagnose_probe_failure(target, response, 10.0)
+        error = hosts._diagnose_script_failure(target, response, 10.0)
         assert r"\x1b[2J\x1b]0;owned\x07\nforged" in error.message
         assert is_clean(error.message)
 

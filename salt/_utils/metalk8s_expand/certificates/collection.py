@@ -55,7 +55,7 @@ def _summarize_node(name: str, certificates: NodeCertificates | str) -> ExpirySu
     summary = expiry.find_first_to_expire(certificates)
     if summary is None:
         return {"unknown": "it has no readable certificate"}
-    if reasons := expiry.describe_unread(name, certificates):
+    if reasons := expiry.describe_unreadable(name, certificates):
         summary["unknown"] = "; ".join(reasons)
     return summary
 

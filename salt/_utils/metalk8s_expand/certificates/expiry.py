@@ -142,7 +142,7 @@ def find_first_to_expire(certificates: NodeCertificates) -> ExpirySummary | None
     }
 
 
-def describe_unread(node: str, certificates: NodeCertificates) -> list[str]:
+def describe_unreadable(node: str, certificates: NodeCertificates) -> list[str]:
     """Return a message for each unreadable certificate of a node.
 
     There is also a message if the node did not report its kubelet's client certificate.

@@ -51,7 +51,7 @@ _FORBIDDEN_ARGUMENTS = (
 
 
 @dataclass(frozen=True)
-class Purpose:
+class CertificateTemplate:
     """The CA, subject and usage of one kind of certificate, such as ``kubelet-client``."""
 
     # The CA that signs it: one of AUTHORITIES.
@@ -94,30 +94,36 @@ class CertificateContents(TypedDict):
 
 
 _KUBELET_SUBJECT = "O=system:nodes,CN=system:node:{name}"
-_COMMON_PURPOSES: Mapping[str, Purpose] = {
-    "kubelet-client": Purpose(KUBERNETES, _KUBELET_SUBJECT, CLIENT),
-    "kubelet-server": Purpose(KUBERNETES, _KUBELET_SUBJECT, SERVER, names=True),
+_COMMON_PURPOSES: Mapping[str, CertificateTemplate] = {
+    "kubelet-client": CertificateTemplate(KUBERNETES, _KUBELET_SUBJECT, CLIENT),
+    "kubelet-server": CertificateTemplate(KUBERNETES, _KUBELET_SUBJECT, SERVER, names=True),
 }
-_PURPOSES_BY_ROLE: Mapping[str, Mapping[str, Purpose]] = {
+_PURPOSES_BY_ROLE: Mapping[str, Mapping[str, CertificateTemplate]] = {
     roles.ETCD: {
-        "etcd-server": Purpose(ETCD, "CN={name}", BOTH, names=True),
-        "etcd-peer": Purpose(ETCD, "CN={name}", BOTH, names=True),
-        "etcd-healthcheck-client": Purpose(ETCD, "CN=kube-etcd-healthcheck-client", CLIENT),
+        "etcd-server": CertificateTemplate(ETCD, "CN={name}", BOTH, names=True),
+        "etcd-peer": CertificateTemplate(ETCD, "CN={name}", BOTH, names=True),
+        "etcd-healthcheck-client": CertificateTemplate(
+            ETCD, "CN=kube-etcd-healthcheck-client", CLIENT
+        ),
     },
     roles.MASTER: {
-        "apiserver": Purpose(
+        "apiserver": CertificateTemplate(
             KUBERNETES, "CN=kube-apiserver", SERVER, names=True, cluster_names=True
         ),
-        "apiserver-kubelet-client": Purpose(KUBERNETES, "CN=kube-apiserver-kubelet-client", CLIENT),
-        "apiserver-etcd-client": Purpose(ETCD, "CN=kube-apiserver-etcd-client", CLIENT),
-        "front-proxy-client": Purpose(FRONT_PROXY, "CN=front-proxy-client", CLIENT),
-        "controller-manager": Purpose(KUBERNETES, "CN=system:kube-controller-manager", CLIENT),
-        "scheduler": Purpose(KUBERNETES, "CN=system:kube-scheduler", CLIENT),
+        "apiserver-kubelet-client": CertificateTemplate(
+            KUBERNETES, "CN=kube-apiserver-kubelet-client", CLIENT
+        ),
+        "apiserver-etcd-client": CertificateTemplate(ETCD, "CN=kube-apiserver-etcd-client", CLIENT),
+        "front-proxy-client": CertificateTemplate(FRONT_PROXY, "CN=front-proxy-client", CLIENT),
+        "controller-manager": CertificateTemplate(
+            KUBERNETES, "CN=system:kube-controller-manager", CLIENT
+        ),
+        "scheduler": CertificateTemplate(KUBERNETES, "CN=system:kube-scheduler", CLIENT),
     },
     roles.BOOTSTRAP: {
-        "admin": Purpose(KUBERNETES, "O=system:masters,CN=kubernetes-admin", CLIENT),
+        "admin": CertificateTemplate(KUBERNETES, "O=system:masters,CN=kubernetes-admin", CLIENT),
         # The Salt master's certificate has no group. An RBAC role of this name grants its access.
-        "metalk8s-expand": Purpose(KUBERNETES, "CN=metalk8s-expand", CLIENT),
+        "metalk8s-expand": CertificateTemplate(KUBERNETES, "CN=metalk8s-expand", CLIENT),
     },
 }
 
@@ -143,7 +149,7 @@ PORTS: Mapping[str, int] = {
 }
 
 
-def list_purposes(node_roles: Sequence[str]) -> dict[str, Purpose]:
+def get_certificate_templates(node_roles: Sequence[str]) -> dict[str, CertificateTemplate]:
     """Return the certificates that a node with these roles needs and may request.
 
     The result maps each certificate's name, such as ``etcd-peer``, to its template.
@@ -159,7 +165,7 @@ def list_paths(node_roles: Sequence[str]) -> dict[str, str]:
 
     For example: ``{"kubelet-client": "/etc/kubernetes/pki/kubelet-client", ...}``.
     """
-    return {purpose: PATHS[purpose] for purpose in list_purposes(node_roles)}
+    return {purpose: PATHS[purpose] for purpose in get_certificate_templates(node_roles)}
 
 
 def describe_certificates(subject: Subject) -> dict[str, CertificateContents]:
@@ -170,7 +176,7 @@ def describe_certificates(subject: Subject) -> dict[str, CertificateContents]:
             "subject": purpose.subject.format(name=subject.name),
             "names": sorted(_list_alternative_names(subject, purpose) or ()),
         }
-        for name, purpose in list_purposes(subject.roles).items()
+        for name, purpose in get_certificate_templates(subject.roles).items()
     }
 
 
@@ -208,11 +214,11 @@ def build_policies(
             "subjectAltName": _list_alternative_names(subject, purpose),
             "not_before": not_before,
         }
-        for name, purpose in list_purposes(subject.roles).items()
+        for name, purpose in get_certificate_templates(subject.roles).items()
     }
 
 
-def _list_alternative_names(subject: Subject, purpose: Purpose) -> list[str] | None:
+def _list_alternative_names(subject: Subject, purpose: CertificateTemplate) -> list[str] | None:
     """Return a certificate's subject alternative names, or None if it must have none."""
     if not purpose.names:
         return None

@@ -176,9 +176,9 @@ def retry_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Cloc
 
 
 def retry_on_conflict(
-    attempt: Callable[[], Result], patience: float, pause: Callable[[], float], clock: Clock
+    attempt: Callable[[], Result], timeout: float, pause: Callable[[], float], clock: Clock
 ) -> Result:
-    """Retry ``attempt`` after conflicts and connection errors, for up to ``patience`` seconds.
+    """Retry ``attempt`` after conflicts and connection errors, for up to ``timeout`` seconds.
 
     ``pause`` returns the seconds to sleep between attempts. The attempt must read the current state
     first: if a response was lost, the change may already have been applied. A permanent error is
@@ -193,7 +193,7 @@ def retry_on_conflict(
                 raise
             return Pending((), error)
 
-    wait = Wait("the API to accept a change", patience, interval=pause)
+    wait = Wait("the API to accept a change", timeout, interval=pause)
     return run_polling(poll(wait, attempt_once, clock), clock)
 
 

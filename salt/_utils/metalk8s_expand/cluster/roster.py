@@ -177,7 +177,7 @@ def build_settings(opts: Mapping[str, Any], declared: Settings) -> RosterSetting
     accepted_keys = ""
     if declared.host_keys == settings.HOST_KEYS_ACCEPT_NEW and not opts.get("known_hosts_file"):
         # MetalK8s mounts the key directory read-only into its Salt master.
-        accepted_keys = str(cache.locate_configuration_directory(opts) / KNOWN_HOSTS)
+        accepted_keys = str(cache.ensure_configuration_directory(opts) / KNOWN_HOSTS)
     return RosterSettings(
         key_directory=declared.key_directory,
         known_hosts=str(known_hosts),

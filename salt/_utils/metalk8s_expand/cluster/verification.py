@@ -50,7 +50,7 @@ def find_node_problems(
     node: NodeSpec,
     members: Sequence[Member] | None = None,
     observed: NodeObject | None = None,
-    later: Collection[str] = (),
+    restarting_components: Collection[str] = (),
 ) -> list[str]:
     """Check that a node is healthy and has the roles, labels and taints of ``node``.
 
@@ -64,8 +64,8 @@ def find_node_problems(
       not checked. The caller must call ``find_agent_problems`` and ``find_kubelet_problems`` once
       for all nodes.
 
-    ``later`` names components, such as "kube-scheduler", whose static Pod must exist but need not
-    be Ready yet, because it may still be restarting.
+    ``restarting_components`` names components, such as "kube-scheduler", whose static Pod must
+    exist but need not be Ready yet, because it may still be restarting.
 
     Raises ConflictError if the Node is terminating, because waiting will not make it healthy.
     """
@@ -74,7 +74,7 @@ def find_node_problems(
     problems = health.find_node_problems(node, node_obj)
     if observed is None:
         problems += find_agent_problems(access, [node.name])
-    problems += _find_component_problems(access, node, members, later)
+    problems += _find_component_problems(access, node, members, restarting_components)
     if observed is None and node_obj and not problems:
         problems = find_kubelet_problems([node_obj])[node.name]
     return problems
@@ -105,7 +105,7 @@ def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[str]]:
         if health.find_ready_problems(node_obj):
             continue
         name = get_name(node_obj)
-        problems[name] = health.find_admission_problems(node_obj)
+        problems[name] = health.find_scheduling_problems(node_obj)
         if address := get_internal_ip(node_obj):
             addresses[name] = address
     for name, reason in find_unreachable_kubelets(addresses).items():
@@ -143,17 +143,19 @@ def find_running_problems(access: ClusterAccess, name: str) -> list[str]:
     return problems + _find_component_problems(access, _build_actual_spec(node_obj))
 
 
-def find_restarting_pods(kube: Kube, besides: Collection[str] = ()) -> dict[str, list[str]]:
+def find_unready_control_plane_pods(
+    kube: Kube, excluded: Collection[str] = ()
+) -> dict[str, list[str]]:
     """Find essential Pods that are not Ready on the Ready Nodes that have the master role.
 
     This covers the control plane's static Pods and the "agents": the API proxy and network Pods.
-    ``besides`` names nodes to skip, because the caller checks them itself. Return the problems by
+    ``excluded`` names nodes to skip, because the caller checks them itself. Return the problems by
     Pod name. The agents of one node share the key "agents of NODE".
     """
     problems = {}
     for node_obj in kube.nodes(roles.format_label_key(roles.MASTER)):
         name = get_name(node_obj)
-        if name in besides or termination.is_terminating(node_obj):
+        if name in excluded or termination.is_terminating(node_obj):
             continue
         if health.find_ready_problems(node_obj):
             continue

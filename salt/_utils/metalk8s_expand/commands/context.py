@@ -131,7 +131,7 @@ class CommandContext:
                 hint=f"{hint}; or give the command a terminal, with kubectl exec --stdin --tty",
             )
 
-    def ask(self, command: str, plan: Sequence[Block]) -> None:
+    def confirm_plan(self, command: str, plan: Sequence[Block]) -> None:
         """Show the plan on the terminal, and raise StoppedError unless the operator types "yes".
 
         Call this before acquiring the cluster-wide lock, because the operator may walk away. The

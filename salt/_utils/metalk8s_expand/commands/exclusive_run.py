@@ -113,7 +113,7 @@ def exclusive_run(
             log.debug("Run %s has %s", lock.run, outcome)
             progress.close()
             journal.close(outcome)
-            _publish_end(run, command, outcome, sys.exc_info()[1])
+            _send_end_event(run, command, outcome, sys.exc_info()[1])
 
 
 @dataclass
@@ -183,7 +183,9 @@ def _wait_for_earlier_jobs(
     return busy
 
 
-def _publish_end(run: RunContext, command: str, outcome: str, error: BaseException | None) -> None:
+def _send_end_event(
+    run: RunContext, command: str, outcome: str, error: BaseException | None
+) -> None:
     """Send an event on Salt's event bus that says that the run has ended, with its exit code.
 
     The code is that of the command's result if there is one, and otherwise that of ``error``.

@@ -262,7 +262,7 @@ def with_max_parallel(settings: Settings, value: object) -> Settings:
     return dataclasses.replace(settings, max_parallel=number)
 
 
-def warn_about_even_members(existing_members: int, settings: Settings) -> str | None:
+def describe_even_member_count(existing_members: int, settings: Settings) -> str | None:
     """Return a warning if adding the pillar's etcd nodes gives an even member count, else None.
 
     ``existing_members`` counts the current etcd members that the pillar does not list.

@@ -100,7 +100,7 @@ class Thresholds:
         20,
         5,
         120,
-        "Timeout in seconds for probing one host. Must exceed `connect_timeout_s` and"
+        "Timeout in seconds for the facts of one host. Must exceed `connect_timeout_s` and"
         " `etcd_window_s`.",
     )
 
@@ -152,7 +152,7 @@ def _validate_consistency(thresholds: Thresholds, reader: Reader) -> None:
             reader.add_problem(
                 reader.get_path(key),
                 timeout_s,
-                "is not shorter than the time limit of the probe",
+                "is not shorter than probe_timeout_s",
                 f"write less than {thresholds.probe_timeout_s}, the value of probe_timeout_s",
             )
 

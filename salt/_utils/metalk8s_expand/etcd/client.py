@@ -126,7 +126,7 @@ class Etcd:
         self._request_any("/v3/cluster/member/remove", {"ID": str(member_id)}, dict)
         log.debug("etcd: removed member %x", member_id)
 
-    def catch_up(self, url: str) -> None:
+    def wait_until_caught_up(self, url: str) -> None:
         """Block until the member at this URL has applied all acknowledged writes.
 
         This is a linearizable read, so it raises UnreachableError if etcd has no quorum.

@@ -48,7 +48,7 @@ def deploy_nodes(expansion: Expansion, plan: Plan) -> None:
     while remaining and not streak.has_stopped_batch:
         error = _confirm_pod_network(expansion)
         if error is not None:
-            _hold_back(expansion, remaining, error)
+            _fail_first_and_skip_rest(expansion, remaining, error)
             return
         if has_canary_joined or expansion.run.stop_requested():
             break
@@ -112,7 +112,7 @@ def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:
     return None
 
 
-def _hold_back(expansion: Expansion, names: list[str], error: ExpandError) -> None:
+def _fail_first_and_skip_rest(expansion: Expansion, names: list[str], error: ExpandError) -> None:
     """Record that these nodes are not added, because the Pod network is not known to work.
 
     The first node gets ``error``. The others are marked as skipped, with a reference to the first.

@@ -64,7 +64,7 @@ def expand_or_preview(
         preview = preview_expansion(ctx, request, options, preflight=False)
         raise_if_error(preview.error)
         if not preview.plan.is_empty:
-            ctx.ask(f"expand {request.selection}", render_confirmation(preview.data))
+            ctx.confirm_plan(f"expand {request.selection}", render_confirmation(preview.data))
         # Run only the plan that the operator has seen.
         options = replace(options, digest=preview.plan.digest)
     return ctx.render(render_report, expand(ctx, request, options))
@@ -103,7 +103,7 @@ def expand(
             plan, warnings = plan_and_check(
                 ctx, request, options, settings, names, raise_if_error, run, select_plan
             )
-            for name in plan.late_successes:
+            for name in plan.unrecorded_successes:
                 # This node's deployment succeeded after the run that started it had exited. Record
                 # that in the journal now, because the master's job cache expires after a day.
                 run.journal.clear_unfinished(name)

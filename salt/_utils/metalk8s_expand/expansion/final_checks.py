@@ -12,7 +12,7 @@ from metalk8s_expand.expansion import smoke_test
 from metalk8s_expand.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.expansion.operation import Expansion
 from metalk8s_expand.expansion.plan import Plan
-from metalk8s_expand.expansion.probe_image import ProbeImages
+from metalk8s_expand.expansion.probe_image import SmokeTestImages
 from metalk8s_expand.problems import Problem
 from metalk8s_expand.runs.context import RunContext
 
@@ -92,7 +92,7 @@ def run_smoke_test(expansion: Expansion, plan: Plan, names: Sequence[str] | None
         run.cluster.kube,
         workers,
         run.progress.run,
-        image=ProbeImages(run.cluster, expansion.settings.probe_image).select,
+        image=SmokeTestImages(run.cluster, expansion.settings.probe_image).select,
         timeout=smoke_test.TIMEOUT_S,
         clock=run.stoppable_clock,
     )

@@ -39,7 +39,9 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
 
     def find_problems() -> list[str]:
         access = expansion.run.cluster.access()
-        problems = verification.find_node_problems(access, node, later=KILLED_COMPONENTS)
+        problems = verification.find_node_problems(
+            access, node, restarting_components=KILLED_COMPONENTS
+        )
         return [*problems, *expansion.heartbeats.find_problems(node.name)]
 
     wait = Wait(

@@ -138,14 +138,14 @@ class Plan:
     max_parallel: int = 1
     # The ``max_parallel`` that the operator requested. It is only set if the Salt master cannot run
     # that many deployments at once, so that the value above was lowered.
-    declared_parallel: int | None = None
+    requested_parallel: int | None = None
     # Explains why ``max_parallel`` was lowered, and how to avoid that.
     capacity_warning: str | None = None
     # Unchanged nodes whose last deployment failed after the node was already working: job IDs by
     # node name.
     late_failures: Mapping[str, str] = field(default_factory=dict)
     # The nodes whose last deployment succeeded after its run had exited.
-    late_successes: tuple[str, ...] = ()
+    unrecorded_successes: tuple[str, ...] = ()
     # The state of the Pod network, if MetalK8s monitors it and the plan deploys nodes.
     pod_network: PodNetworkStatus | None = None
     # The ``canary`` setting: whether one node may be deployed first to test the Pod network.
@@ -156,7 +156,7 @@ class Plan:
     # Risks that the run cannot avoid. They are also printed when it starts.
     warnings: tuple[str, ...] = ()
     # The command that prints this plan.
-    shown_by = EXPANSION_PLAN_COMMAND
+    preview_command = EXPANSION_PLAN_COMMAND
 
     @property
     def control_plane(self) -> tuple[NodePlan, ...]:
@@ -208,8 +208,8 @@ class Plan:
             "at_once": self.max_parallel,
             "nodes": _list_changed_nodes(self.workers),
         }
-        if self.declared_parallel is not None:
-            workers["wanted"] = self.declared_parallel
+        if self.requested_parallel is not None:
+            workers["wanted"] = self.requested_parallel
         return [wave for wave in (control_plane, workers) if wave["nodes"]]
 
     @property
@@ -294,7 +294,7 @@ class Plan:
             return None
         is_only_misdeclared = all(plan.is_misdeclared for plan in rejected)
         return build_rejection(
-            self.shown_by,
+            self.preview_command,
             SettingsError if is_only_misdeclared else ConflictError,
             ", ".join(plan.name for plan in rejected),
             [plan.blocker or "" for plan in rejected],
@@ -351,11 +351,11 @@ class Plan:
         """Return the plan with ``max_parallel`` lowered until at most ``limit`` nodes run at once.
 
         ``max_parallel`` never goes below 1. If it is lowered, its original value is kept in
-        ``declared_parallel``.
+        ``requested_parallel``.
         """
         if self.concurrency <= limit:
             return self
-        slowest = replace(self, max_parallel=1, declared_parallel=self.max_parallel)
+        slowest = replace(self, max_parallel=1, requested_parallel=self.max_parallel)
         # The limit itself may be too high, because a control-plane node joins in addition.
         for max_parallel in range(min(self.max_parallel, limit), 1, -1):
             candidate = replace(slowest, max_parallel=max_parallel)

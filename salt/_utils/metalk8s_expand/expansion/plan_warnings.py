@@ -6,7 +6,7 @@ from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.salt import capacity
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.config.settings import Settings, warn_about_even_members
+from metalk8s_expand.config.settings import Settings, describe_even_member_count
 from metalk8s_expand.expansion.minion_checks import list_metalk8s_deployments
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.nodes import health, roles, termination
@@ -19,7 +19,7 @@ def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> li
     """Return all warnings about the plan and the cluster, in the order in which they are shown."""
     warnings = []
     undeclared_count = _count_undeclared_etcd_nodes(cluster, settings)
-    if even_members_warning := warn_about_even_members(undeclared_count, settings):
+    if even_members_warning := describe_even_member_count(undeclared_count, settings):
         warnings.append(even_members_warning)
     warnings += _describe_external_cordons(cluster, settings, plan)
     warnings += _describe_late_failures(settings, plan)

@@ -169,7 +169,9 @@ def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) ->
     network = health.observe_pod_network(cluster.kube.nodes())
     plan = replace(plan, pod_network=network, allows_canary=settings.canary)
     has_monitor = any(
-        cluster.files.has_sls(saltenv.PROBLEM_DETECTOR_PEERS, saltenv.format_saltenv(version))
+        cluster.files.has_sls(
+            saltenv.PROBLEM_DETECTOR_NODE_LIST_SLS, saltenv.format_saltenv(version)
+        )
         for version in versions
     )
     if network is None and has_monitor:
@@ -211,8 +213,8 @@ def _limit_to_master_capacity(cluster: ClusterContext, plan: Plan) -> Plan:
 def _add_late_results(last_deployments: Mapping[str, LastDeployment], plan: Plan) -> Plan:
     """Return the plan with the outcomes of deployments whose success no earlier run has recorded.
 
-    The outcomes come from the master's job cache. Successes go into ``late_successes``. Failures go
-    into ``late_failures``, but only for nodes that work nevertheless and need no step.
+    The outcomes come from the master's job cache. Successes go into ``unrecorded_successes``.
+    Failures go into ``late_failures``, but only for nodes that work nevertheless and need no step.
     """
     failures = {}
     successes = []
@@ -221,7 +223,7 @@ def _add_late_results(last_deployments: Mapping[str, LastDeployment], plan: Plan
             successes.append(name)
         elif deployment.succeeded is False and name in plan.unchanged:
             failures[name] = deployment.job
-    return replace(plan, late_failures=failures, late_successes=tuple(successes))
+    return replace(plan, late_failures=failures, unrecorded_successes=tuple(successes))
 
 
 def _log_plan(plan: Plan) -> None:

@@ -21,7 +21,7 @@ PROXY_POD_PATH = "/api/v1/namespaces/kube-system/pods/apiserver-proxy-{node}"
 METALK8S_REGISTRY = "metalk8s-registry-from-config.invalid"
 
 
-class ProbeImages:
+class SmokeTestImages:
     """Selects the container image for the smoke test's Pods on each node.
 
     ``configured_image`` is the ``probe_image`` setting. If it is given, every node uses it.
@@ -57,7 +57,7 @@ class ProbeImages:
         The image is large, but its name can be derived from the MetalK8s version alone.
         """
         environment = saltenv.format_saltenv(version)
-        defaults = self._cluster.files.read_yaml(saltenv.LISTS_FILE, environment)
+        defaults = self._cluster.files.read_yaml(saltenv.DEFAULTS_FILE, environment)
         registry = _get_nested_string(defaults, "repo", "registry_endpoint") or METALK8S_REGISTRY
         return f"{registry}/{environment}/metalk8s-utils:{version}"
 

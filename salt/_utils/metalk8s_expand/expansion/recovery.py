@@ -31,7 +31,7 @@ def find_unready_pods(run: RunContext, plan: Plan) -> set[str]:
     """Return the names of the control-plane Pods that are not Ready before any deployment."""
     if not plan.deploying:
         return set()
-    return set(verification.find_restarting_pods(run.cluster.kube))
+    return set(verification.find_unready_control_plane_pods(run.cluster.kube))
 
 
 def wait_for_recovery(
@@ -167,7 +167,7 @@ class _RecoveryMonitor:
 
     def _check_pods(self) -> None:
         # Skip failed nodes. They already have an error, and their Pods may never have been created.
-        problems_by_pod = verification.find_restarting_pods(
+        problems_by_pod = verification.find_unready_control_plane_pods(
             self._expansion.run.cluster.kube, self._expansion.errors
         )
         self.pod_problems = []

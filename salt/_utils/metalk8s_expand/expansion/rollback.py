@@ -139,12 +139,12 @@ def roll_back(expansion: Expansion, node: NodeSpec, keeps_node: bool = False) ->
         if node.is_etcd and (outcome := (yield from remove_unstarted_member(run, node))):
             notes.append(outcome)
         may_delete_node = node.name in expansion.created and not keeps_node
-        if may_delete_node and (outcome := delete_unclaimed_node(run, node)):
+        if may_delete_node and (outcome := delete_node_without_kubelet(run, node)):
             notes.append(outcome)
     except ExpandError as error:
         notes.append(f"the rollback could not be completed: {error.message}")
     if not keeps_node:
-        run.journal.node_claimed(node.name)
+        run.journal.forget_created_node(node.name)
 
 
 def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Generator[None, None, str | None]:
@@ -182,7 +182,7 @@ def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Generator[None, 
     return f"{label} was removed: {member.error or 'it did not respond'}"
 
 
-def delete_unclaimed_node(run: RunContext, node: NodeSpec) -> str | None:
+def delete_node_without_kubelet(run: RunContext, node: NodeSpec) -> str | None:
     """Delete a Node that this run created, unless a kubelet has reported on it.
 
     The Node is kept if it is modified concurrently. Return a note for the report, or None if

@@ -183,7 +183,7 @@ def _join_control_plane(
     steps = node_plan.runnable_steps
     if node_plan.has_step(StepName.PREPARE):
         # The early steps have already run with the preparation.
-        steps = [step for step in steps if not step.early]
+        steps = [step for step in steps if not step.can_run_before_join]
     yield from run_node(expansion, node_plan.node, [HEALTH_STEP, *steps])
 
     error = expansion.errors.get(node_plan.name)
@@ -206,7 +206,7 @@ def prepare_control_plane_node(
     if progress.failed_node or skip_if_stopped(expansion, name):
         progress.ready.add(name)
         return
-    early_steps = [step for step in node_plan.runnable_steps if step.early]
+    early_steps = [step for step in node_plan.runnable_steps if step.can_run_before_join]
     try:
         yield from run_node(expansion, node_plan.node, early_steps, is_final=False)
         if name not in expansion.errors:

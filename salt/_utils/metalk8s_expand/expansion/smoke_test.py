@@ -141,7 +141,7 @@ def _can_run_client(node_obj: NodeObject) -> bool:
     spec = node_obj.get("spec") or {}
     return not (
         health.find_ready_problems(node_obj)
-        or health.find_admission_problems(node_obj)
+        or health.find_scheduling_problems(node_obj)
         or spec.get("unschedulable")
         or any(taint.get("effect") == "NoExecute" for taint in spec.get("taints") or ())
     )

@@ -112,7 +112,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task:
         # The deployment has normally waited for the promotion, so this returns immediately.
         yield from learner.wait_for_promotion()
     expansion.created.discard(node.name)
-    journal.node_claimed(node.name)
+    journal.forget_created_node(node.name)
     journal.clear_unfinished(node.name)
 
 
@@ -131,7 +131,7 @@ def _prepare_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJo
         run.progress(node.name, StepName.DEPLOY, f"{outcome}; an earlier run had added it")
     if learner.find_member() is not None:
         return
-    yield from learner.wait_for_guard()
+    yield from learner.wait_until_safe_to_add()
     if stale_etcd.may_have_leftovers(facts):
         stale_etcd.clear(run, expansion.settings, node)
     if etcd_join == EtcdJoin.LEARNER:

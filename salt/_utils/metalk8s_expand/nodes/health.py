@@ -83,7 +83,7 @@ def find_ready_problems(node_obj: NodeObject | PodObject) -> list[str]:
     return [describe_node("node-not-ready", get_name(node_obj), f"is not Ready: {reason}")]
 
 
-def find_admission_problems(node_obj: NodeObject) -> list[str]:
+def find_scheduling_problems(node_obj: NodeObject) -> list[str]:
     """Check for conditions that keep new Pods off the Node or disconnect them from the network."""
     problems = pod_network.find_problems(node_obj)
     for condition in _get_conditions(node_obj):

@@ -22,10 +22,10 @@ from metalk8s_expand.clients.salt.master import (
 from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.clients.salt.pillar import read_master_pillar
 from metalk8s_expand.clients.salt.saltenv import (
-    LISTS_FILE,
-    SaltenvLists,
+    DEFAULTS_FILE,
+    HostRequirements,
     format_saltenv,
-    parse_lists,
+    parse_host_requirements,
 )
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.cluster.context import ClusterContext
@@ -66,12 +66,12 @@ def collect_cluster_facts(
     master_key = read_master_key(cluster.opts)
     names = list(settings.nodes if names is None else names)
     minion_keys = Keys(cluster.opts).public_keys(names)
-    saltenv_lists, unreadable_versions = _read_saltenv_lists(cluster, settings, names)
+    host_requirements, unreadable_versions = _read_saltenv_lists(cluster, settings, names)
     # The host of a terminating Node may already be wiped, so new hosts need not reach it.
     active_nodes = [node for node in nodes if not termination.is_terminating(node)]
     facts = ClusterFacts(
         nodes=_describe_nodes(cluster, nodes, settings.nodes),
-        endpoints=list_endpoints(cluster, cluster_pillar, active_nodes, saltenv_lists.values()),
+        endpoints=list_endpoints(cluster, cluster_pillar, active_nodes, host_requirements.values()),
         etcd_peers=collect_role_addresses(active_nodes, roles.ETCD),
         keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
         master_key=compute_fingerprint(master_key) if master_key else "",
@@ -82,7 +82,7 @@ def collect_cluster_facts(
         service_cidr=settings.service_cidr or config.single(cluster_values.SERVICE) or None,
         control_plane=config.items(cluster_values.CONTROL_PLANE),
         workload_plane=config.items(cluster_values.WORKLOAD_PLANE),
-        saltenv_lists=saltenv_lists,
+        host_requirements=host_requirements,
         accepts_swap=(cluster_pillar.get("kubelet") or {}).get("failSwapOn") is False,
         unreadable_versions=unreadable_versions,
         architecture=_get_architecture(bootstrap_node) if bootstrap_node else "",
@@ -112,7 +112,7 @@ def _get_architecture(node: NodeObject) -> str:
 
 def _read_saltenv_lists(
     cluster: ClusterContext, settings: Settings, names: Sequence[str]
-) -> tuple[dict[str, SaltenvLists], frozenset[str]]:
+) -> tuple[dict[str, HostRequirements], frozenset[str]]:
     """Read MetalK8s's lists of conflicting software for the versions of these nodes.
 
     Returns the lists by version, and the versions whose saltenv could not be read.
@@ -122,13 +122,13 @@ def _read_saltenv_lists(
     versions = {settings.nodes[name].version for name in names if name in settings.nodes}
     for version in sorted(versions):
         try:
-            document = cluster.files.read_yaml(LISTS_FILE, format_saltenv(version))
+            document = cluster.files.read_yaml(DEFAULTS_FILE, format_saltenv(version))
         except UnreachableError as error:
             log.warning("the lists of MetalK8s %s are unknown: %s", version, error.message)
             unreadable.add(version)
             continue
         if document is not None:
-            lists_by_version[version] = parse_lists(document)
+            lists_by_version[version] = parse_host_requirements(document)
     return lists_by_version, frozenset(unreadable)
 
 

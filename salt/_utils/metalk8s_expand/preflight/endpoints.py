@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt.master import read_extension_options
-from metalk8s_expand.clients.salt.saltenv import SaltenvLists
+from metalk8s_expand.clients.salt.saltenv import HostRequirements
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.nodes import health, roles
@@ -31,13 +31,13 @@ def list_endpoints(
     cluster: ClusterContext,
     cluster_pillar: Mapping[str, Any],
     nodes: Sequence[NodeObject],
-    saltenv_lists: Iterable[SaltenvLists],
+    host_requirements: Iterable[HostRequirements],
 ) -> tuple[Endpoint, ...]:
     """Return the endpoints that new hosts must reach: API servers, artifact store, Salt master.
 
     The artifact store is the HTTP server from which hosts download the cluster's software.
-    ``cluster_pillar`` is the pillar key ``metalk8s:cluster``. ``saltenv_lists`` provide the port of
-    MetalK8s's package repository, in case no other artifact store is found.
+    ``cluster_pillar`` is the pillar key ``metalk8s:cluster``. ``host_requirements`` provide the
+    port of MetalK8s's package repository, in case no other artifact store is found.
     """
     # A new host is not to blame for an API server that is down.
     ready_nodes = [node for node in nodes if not health.find_ready_problems(node)]
@@ -48,7 +48,7 @@ def list_endpoints(
     artifacts = _list_artifact_endpoints(cluster, cluster_pillar)
     if not artifacts:
         # MetalK8s serves its packages from the bootstrap node, even if the Service is missing.
-        ports = [lists.repository_port for lists in saltenv_lists if lists.repository_port]
+        ports = [lists.repository_port for lists in host_requirements if lists.repository_port]
         for address in collect_role_addresses(nodes, roles.BOOTSTRAP).values():
             for port in dict.fromkeys(ports):
                 artifacts.append(Endpoint(CheckName.ARTIFACTS, "package repository", address, port))

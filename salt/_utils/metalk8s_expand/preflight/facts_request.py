@@ -34,7 +34,7 @@ MAX_FSYNC_DURATION_S = 3
 
 # For test labs whose hosts share one machine: maps a path to the path that the script reads
 # instead. See InspectedHost in ``remote/host_facts.py`` for the keys that are not paths.
-SourceOverrides = Mapping[str, str | float]
+HostReadOverrides = Mapping[str, str | float]
 
 
 class ListenRequest(TypedDict):
@@ -121,7 +121,7 @@ class FactsRequest(TypedDict, total=False):
     fsync: FsyncRequest
     workload_paths: WorkloadPathsRequest
     repositories: RepositoriesRequest
-    sources: SourceOverrides
+    sources: HostReadOverrides
 
 
 # The part of the request that does not depend on the node. ``build_request`` adapts the packages
@@ -141,7 +141,7 @@ def build_request(
     cluster: ClusterFacts,
     thresholds: Thresholds,
     new_members: Mapping[str, str] = {},
-    sources: SourceOverrides | None = None,
+    sources: HostReadOverrides | None = None,
 ) -> FactsRequest:
     """Return the request that tells ``remote/host_facts.py`` what to gather on a node's host.
 
@@ -157,7 +157,7 @@ def build_request(
         for endpoint in endpoints
         if endpoint.check == CheckName.API and endpoint.host not in hostnames
     ]
-    lists = cluster.saltenv_lists.get(node.version)
+    lists = cluster.host_requirements.get(node.version)
     request: FactsRequest = {
         **DEFAULT_REQUEST,
         "packages": software.list_packages_to_query(lists),
@@ -179,7 +179,7 @@ def build_request(
             "channels": repositories.CHANNELS,
             "packages": repositories.OS_PACKAGES,
         }
-    if cluster.workload_mtu and (peers := links.select_peers(node, cluster)):
+    if cluster.workload_mtu and (peers := links.select_ping_targets(node, cluster)):
         request["workload_paths"] = {"peers": peers, "mtu": cluster.workload_mtu}
     if node.is_etcd:
         _add_etcd_tests(request, node, cluster, thresholds, new_members)

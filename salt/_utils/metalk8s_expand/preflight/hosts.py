@@ -1,7 +1,7 @@
 """Collect facts from the new hosts over SSH and run the preflight checks on them.
 
 The facts are gathered by the script ``remote/host_facts.py``, which is sent to each host and run
-there. Identifiers and messages in this module call that script "the probe".
+there.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from metalk8s_expand.preflight import findings, ssh
 from metalk8s_expand.preflight.checks.context import CheckContext, ClusterFacts
 from metalk8s_expand.preflight.checks.facts import HostFacts
 from metalk8s_expand.preflight.cluster_facts import collect_cluster_facts
-from metalk8s_expand.preflight.facts_request import FactsRequest, SourceOverrides, build_request
+from metalk8s_expand.preflight.facts_request import FactsRequest, HostReadOverrides, build_request
 from metalk8s_expand.preflight.findings import PreflightResult
 from metalk8s_expand.preflight.peer_ports import PeerConnectivity, probe_peer_ports
 from metalk8s_expand.remote import host_facts
@@ -45,7 +45,7 @@ ProgressCallback = Callable[[str, str, str], None]
 
 
 @dataclass(frozen=True)
-class _ProbeResponse:
+class _FactsResponse:
     """The facts that ``remote/host_facts.py`` gathered on one host, and when they arrived."""
 
     facts: HostFacts
@@ -79,7 +79,9 @@ def run_host_preflight(
     targets = roster.build_ssh_targets(nodes, roster.build_settings(cluster.opts, settings))
     sources = _read_source_overrides(cluster)
     minions = Minions(cluster.opts)
-    result = probe_and_check_hosts(nodes, settings, cluster_facts, targets, clock, minions, sources)
+    result = gather_facts_and_check_hosts(
+        nodes, settings, cluster_facts, targets, clock, minions, sources
+    )
     return replace(result, findings=(*terminating.values(), *result.findings))
 
 
@@ -95,14 +97,14 @@ def find_missing_files(
     sources = _read_source_overrides(cluster)
     nodes = [settings.nodes[name] for name in files]
     targets = roster.build_ssh_targets(nodes, roster.build_settings(cluster.opts, settings))
-    script = _read_probe_script()
+    script = _read_facts_script()
 
     def find_on_host(target: Target) -> list[str]:
         request: FactsRequest = {
             "leftovers": list(files[target.name]),
             "sources": sources.get(target.name) or {},
         }
-        facts = _run_probe(target, script, request, settings)
+        facts = _gather_facts(target, script, request, settings)
         existing = facts.get("leftovers")
         if facts.get("uid") != 0 or not isinstance(existing, list):
             raise UnreachableError(
@@ -116,14 +118,14 @@ def find_missing_files(
     return process.run_on_all(targets, find_on_host, settings.ssh_parallel)
 
 
-def probe_and_check_hosts(
+def gather_facts_and_check_hosts(
     nodes: Sequence[NodeSpec],
     settings: Settings,
     cluster_facts: ClusterFacts,
     targets: Sequence[Target],
     clock: Clock,
     minions: Minions | None = None,
-    sources: Mapping[str, SourceOverrides] = {},
+    sources: Mapping[str, HostReadOverrides] = {},
 ) -> PreflightResult:
     """Gather the facts of every host, with one SSH call per host, and run the preflight checks.
 
@@ -138,29 +140,29 @@ def probe_and_check_hosts(
     for node in nodes:
         overrides = sources.get(node.name) or {}
         requests[node.name] = build_request(node, cluster_facts, thresholds, new_members, overrides)
-    script = _read_probe_script()
+    script = _read_facts_script()
 
-    def probe(target: Target) -> _ProbeResponse:
-        facts = _run_probe(target, script, requests[target.name], settings)
-        return _ProbeResponse(facts, received_at=clock.now())
+    def gather(target: Target) -> _FactsResponse:
+        facts = _gather_facts(target, script, requests[target.name], settings)
+        return _FactsResponse(facts, received_at=clock.now())
 
     # New etcd members listen only briefly, and all of them must do so while the existing members
     # are connecting. So the script is started on their hosts first, and on all of them at once.
     etcd_first = sorted(targets, key=lambda target: target.name not in new_members)
     max_parallel = max(settings.ssh_parallel, len(new_members))
-    log.debug("probing %d hosts, %d at a time", len(targets), max_parallel)
+    log.debug("gathering facts from %d hosts, %d at a time", len(targets), max_parallel)
     window = settings.ssh_timeout + thresholds.etcd_window_s
     wait_for_peers = probe_peer_ports(
         minions, list(cluster_facts.etcd_peers), list(new_members.values()), window, clock
     )
-    responses = process.run_on_all(etcd_first, probe, max_parallel)
+    responses = process.run_on_all(etcd_first, gather, max_parallel)
     ordered_responses = {target.name: responses[target.name] for target in targets}
     return _check_responses(nodes, ordered_responses, cluster_facts, wait_for_peers(), settings)
 
 
 def _check_responses(
     nodes: Sequence[NodeSpec],
-    responses: Mapping[str, _ProbeResponse | UnreachableError],
+    responses: Mapping[str, _FactsResponse | UnreachableError],
     cluster_facts: ClusterFacts,
     connectivity: PeerConnectivity,
     settings: Settings,
@@ -176,7 +178,7 @@ def _check_responses(
     hosts = []
     for node in nodes:
         response = responses.get(node.name)
-        if not isinstance(response, _ProbeResponse):
+        if not isinstance(response, _FactsResponse):
             continue
         listen_start = response.received_at - (response.facts.get("elapsed") or 0.0)
         listen_end = listen_start + settings.thresholds.etcd_window_s
@@ -219,7 +221,7 @@ def _exclude_new_nodes(cluster_facts: ClusterFacts, nodes: Sequence[NodeSpec]) -
     return replace(cluster_facts, endpoints=endpoints, etcd_peers=etcd_peers)
 
 
-def _read_source_overrides(cluster: ClusterContext) -> Mapping[str, SourceOverrides]:
+def _read_source_overrides(cluster: ClusterContext) -> Mapping[str, HostReadOverrides]:
     """Return overrides for what the fact-gathering script reads on each host, by node name.
 
     They come from the master option ``metalk8s_expand:probe_sources``, which is meant for test
@@ -228,11 +230,13 @@ def _read_source_overrides(cluster: ClusterContext) -> Mapping[str, SourceOverri
     return read_extension_options(cluster.opts).get("probe_sources") or {}
 
 
-def _read_probe_script() -> str:
+def _read_facts_script() -> str:
     return Path(host_facts.__file__).read_text(encoding="utf-8")
 
 
-def _run_probe(target: Target, script: str, request: FactsRequest, settings: Settings) -> HostFacts:
+def _gather_facts(
+    target: Target, script: str, request: FactsRequest, settings: Settings
+) -> HostFacts:
     """Run the fact-gathering script on a host over SSH, and return the facts that it prints.
 
     Raises UnreachableError if stdout has no valid facts, or if it has other text as well, such as a
@@ -242,10 +246,10 @@ def _run_probe(target: Target, script: str, request: FactsRequest, settings: Set
     result = run_script(target, script, json.dumps(request), timeout)
     facts: HostFacts | None = host_facts.parse_output(result.stdout)  # type: ignore[no-untyped-call]
     if facts is None:
-        raise _diagnose_probe_failure(target, result, settings.ssh_timeout)
+        raise _diagnose_script_failure(target, result, settings.ssh_timeout)
     if problem := find_schema_error(facts, host_facts.FACTS_SCHEMA, "its response"):
         raise UnreachableError(
-            f"the probe's facts cannot be used: {problem}",
+            f"the host's facts cannot be used: {problem}",
             code="invalid-host-response",
             node=target.name,
             hint="log in by hand, and find the program that replaces python3 or its output",
@@ -260,20 +264,20 @@ def _run_probe(target: Target, script: str, request: FactsRequest, settings: Set
     return facts
 
 
-def _diagnose_probe_failure(
+def _diagnose_script_failure(
     target: Target, result: CommandResult, timeout: float
 ) -> UnreachableError:
     """Find out why the fact-gathering script printed no facts on a host, and return the error.
 
     The diagnosis needs a second SSH call, which is why it is only made after a failure.
     """
-    log.debug("node %s: the probe printed no facts; diagnosing SSH", target.name)
+    log.debug("node %s: the host returned no facts; diagnosing SSH", target.name)
     diagnosis = ssh.check_ssh([target], timeout)[target.name]
     if isinstance(diagnosis, UnreachableError):
         return diagnosis
     output = result.stderr.strip() or result.stdout.strip() or "no output"
     return UnreachableError(
-        f"the probe exited with {result.returncode}: {output[:300]}",
+        f"the script that gathers facts exited with {result.returncode}: {output[:300]}",
         code="host-inspection-failed",
         node=target.name,
         hint="log in by hand, run python3 and read its output",

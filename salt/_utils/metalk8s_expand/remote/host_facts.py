@@ -610,7 +610,7 @@ def probe_route(host):
     return ""
 
 
-def probe_paths(host):
+def measure_network_paths(host):
     """Test the network path to each address in ``request["paths"]``, and return results by address.
 
     Each result has the route's ``gateway``, the outgoing interface's ``mtu``, and ``passes``:
@@ -739,11 +739,11 @@ def read_firewall_rules(host):
     return {
         "nftables": nftables,
         "iptables": call_or_none(dump_iptables, host, prefix, "nft") if needs_iptables else "",
-        "iptables_legacy": call_or_none(save_legacy_iptables, host, prefix),
+        "iptables_legacy": call_or_none(read_legacy_iptables, host, prefix),
     }
 
 
-def save_legacy_iptables(host, prefix):
+def read_legacy_iptables(host, prefix):
     """Return the rules of iptables-legacy, without writing anything.
 
     ``prefix`` is "ip" or "ip6". Return an empty string if the kernel has no legacy table in use,
@@ -1602,7 +1602,7 @@ SLOW_FACTS = {
     "packages": list_installed_packages,
     "missing_directories": find_missing_directories,
     "services": read_service_states,
-    "paths": probe_paths,
+    "paths": measure_network_paths,
     "workload_paths": probe_workload_plane,
     "filters": read_firewall_rules,
     "repositories": probe_repositories,

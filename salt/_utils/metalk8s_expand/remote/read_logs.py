@@ -85,7 +85,7 @@ FINISHED_COMMAND = re.compile(
     r" ; code=(?P<code>[a-z]+) ; status=(?P<status>\S+) \}"
 )
 # How long a restarted unit may look healthy before it fails again.
-SETTLE_TIME_S = 3
+CRASH_LOOP_WAIT_S = 3
 POLL_INTERVAL_S = 0.3
 DISTRIBUTION_DIRECTORIES = ("/usr/lib/", "/lib/")
 # The drop-ins that the deployment of a node writes.
@@ -95,7 +95,7 @@ DEPLOYMENT_DROP_INS = ("09-standalone.conf", "10-metalk8s.conf", "50-metalk8s.co
 # Reading logs
 
 
-def build_part(name, source, lines=(), truncated=False, problem=None):
+def build_log_entry(name, source, lines=(), truncated=False, problem=None):
     """Return the JSON object that describes one log in the output; see ``LogPart`` for its keys.
 
     ``source`` is the file or command that the lines came from, and ``problem`` says why there are
@@ -135,9 +135,9 @@ def read_log_file(name, path):
             stream.seek(max(0, size - MAX_READ_BYTES))
             data = stream.read(MAX_READ_BYTES)
     except OSError as error:
-        return build_part(name, path, problem=error.strerror or str(error))
+        return build_log_entry(name, path, problem=error.strerror or str(error))
     lines, truncated = tail_bytes(data, MAX_READ_LINES, size > len(data))
-    return build_part(name, path, lines, truncated, None if lines else "the file is empty")
+    return build_log_entry(name, path, lines, truncated, None if lines else "the file is empty")
 
 
 def resolve_path(request, path):
@@ -152,7 +152,7 @@ def read_minion_log(request):
 
 
 def read_journal(unit, request):
-    """Return the end of a systemd unit's journal, as a list with one ``build_part`` entry."""
+    """Return the end of a systemd unit's journal, as a list with one ``build_log_entry`` entry."""
     command = ["journalctl", "--unit", unit, "--no-pager", "--output", "short-iso"]
     command += ["--lines", str(MAX_READ_LINES)]
     source = "journalctl --unit " + unit
@@ -166,12 +166,12 @@ def read_journal(unit, request):
             check=False,
         )
     except FileNotFoundError:
-        return [build_part(unit, source, problem="this host has no journalctl")]
+        return [build_log_entry(unit, source, problem="this host has no journalctl")]
     except subprocess.TimeoutExpired:
-        return [build_part(unit, source, problem="journalctl timed out")]
+        return [build_log_entry(unit, source, problem="journalctl timed out")]
     if process.returncode:
         stderr = process.stderr.decode("utf-8", "replace").strip()[-MAX_STDERR_LENGTH:]
-        return [build_part(unit, source, problem=stderr or "journalctl failed")]
+        return [build_log_entry(unit, source, problem=stderr or "journalctl failed")]
 
     data = process.stdout[-MAX_READ_BYTES:]
     lines, truncated = tail_bytes(data, MAX_READ_LINES, len(process.stdout) > len(data))
@@ -181,7 +181,7 @@ def read_journal(unit, request):
         # journalctl stopped at the requested number, so assume that there are earlier lines.
         truncated = True
     problem = None if lines else "the journal has no entries for this unit"
-    return [build_part(unit, source, lines, truncated, problem)]
+    return [build_log_entry(unit, source, lines, truncated, problem)]
 
 
 def read_static_pod_logs(request):
@@ -201,7 +201,9 @@ def read_static_pod_logs(request):
             if path:
                 parts.append(read_log_file(pod + "/" + container, path))
     if not parts:
-        return [build_part("static Pods", POD_LOGS, problem="this node has no log of a static Pod")]
+        return [
+            build_log_entry("static Pods", POD_LOGS, problem="this node has no log of a static Pod")
+        ]
     return parts[:MAX_CONTAINERS]
 
 
@@ -231,7 +233,7 @@ def diagnose_unit(unit, timeout_s):
     There are no lines if the unit is running, or if the host does not use systemd. A unit that is
     starting is watched for a few seconds first.
     """
-    deadline = time.monotonic() + min(SETTLE_TIME_S, timeout_s / 3)
+    deadline = time.monotonic() + min(CRASH_LOOP_WAIT_S, timeout_s / 3)
     properties, failed_commands = query_unit(unit, timeout_s)
     while is_starting(properties) and time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL_S)
@@ -297,7 +299,7 @@ def is_starting(properties):
         return active_state == "activating" and properties.get("SubState") != "auto-restart"
     started_s = int(properties.get("ExecMainStartTimestampMonotonic") or 0) / 1000000
     has_restarted = properties.get("NRestarts", "0") != "0"
-    return has_restarted and time.monotonic() - started_s < SETTLE_TIME_S
+    return has_restarted and time.monotonic() - started_s < CRASH_LOOP_WAIT_S
 
 
 def summarize_unit(unit, properties):
@@ -326,8 +328,8 @@ def list_local_drop_ins(properties):
 def shorten_part(part, request, only_warnings):
     """Collapse a log's repeated lines and trim it to the request's limits, modifying ``part``.
 
-    ``part`` is a result of ``build_part``. With ``only_warnings``, informational and debug records
-    are dropped too.
+    ``part`` is a result of ``build_log_entry``. With ``only_warnings``, informational and debug
+    records are dropped too.
     """
     lines = part["lines"]
     if any(PRIVATE_KEY_MARKER in line for line in lines):
@@ -428,7 +430,7 @@ def find_cycles(keys):
 def read_concurrently(request):
     """Read the node's logs and check their systemd units in parallel, within the time limit.
 
-    Return a list of (log name, list of ``build_part`` entries) pairs, and the results of
+    Return a list of (log name, list of ``build_log_entry`` entries) pairs, and the results of
     ``diagnose_unit`` by log name. The time limit is ``request["seconds"]``.
     """
     readers = [
@@ -437,14 +439,18 @@ def read_concurrently(request):
         ("containerd", lambda: read_journal("containerd", request)),
         ("static Pods", lambda: read_static_pod_logs(request)),
     ]
-    parts = {name: [build_part(name, "", problem="reading it timed out")] for name, _ in readers}
+    parts = {
+        name: [build_log_entry(name, "", problem="reading it timed out")] for name, _ in readers
+    }
     diagnoses = {}
 
     def run_reader(name, read):
         try:
             parts[name] = read()
         except Exception as error:
-            parts[name] = [build_part(name, "", problem=type(error).__name__ + ": " + str(error))]
+            parts[name] = [
+                build_log_entry(name, "", problem=type(error).__name__ + ": " + str(error))
+            ]
 
     def run_diagnosis(name, unit):
         diagnoses[name] = diagnose_unit(unit, request["seconds"])
@@ -467,9 +473,9 @@ def read_concurrently(request):
 def collect_logs(request):
     """Return the last lines of the minion, kubelet, containerd and static Pod logs.
 
-    Each log is an entry from ``build_part``. One that cannot be read within ``request["seconds"]``
-    has an error message instead of lines. If a systemd unit has failed, the other logs are reduced
-    to their warnings and errors.
+    Each log is an entry from ``build_log_entry``. One that cannot be read within
+    ``request["seconds"]`` has an error message instead of lines. If a systemd unit has failed, the
+    other logs are reduced to their warnings and errors.
     """
     request = dict(DEFAULT_REQUEST, **request)
     parts_by_log, diagnoses = read_concurrently(request)

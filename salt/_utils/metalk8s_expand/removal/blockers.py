@@ -136,7 +136,7 @@ def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Block
     host = inventory.host
     # Exit code 4 tells programs that the host was needed and could not be reached.
     error_class = UnreachableError if host.report is None and not force else ConflictError
-    if inventory.signs_of_life and not inventory.is_identified:
+    if inventory.signs_of_life and not inventory.is_host_confirmed:
         yield Blocker(BlockerCode.NODE_IS_ALIVE, _describe_live_node(inventory), error_class)
     elif inventory.host_report:
         if force and not inventory.is_blank:

@@ -27,7 +27,7 @@ from metalk8s_expand.errors import SettingsError, raise_if_error
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.removal import discovery, metalk8s_references, planner
 from metalk8s_expand.removal.drain.rules import AllowedLosses
-from metalk8s_expand.removal.final_notes import build_final_notes
+from metalk8s_expand.removal.final_notes import update_proxies_and_build_notes
 from metalk8s_expand.removal.operation import Removal
 from metalk8s_expand.removal.plan import RemovalOptions, RemovalPlan
 from metalk8s_expand.removal.render import render_removal_plan
@@ -96,7 +96,7 @@ def confirm_removal(ctx: CommandContext, node: str, options: RemovalOptions) -> 
     plan = planner.preview(ctx.cluster, ctx.settings(), node, options, ctx.clock)
     raise_if_error(plan.rejection)
     if not plan.is_empty:
-        ctx.ask(f"remove_node {node}", render_removal_plan(plan.as_dict()))
+        ctx.confirm_plan(f"remove_node {node}", render_removal_plan(plan.as_dict()))
     return plan
 
 
@@ -151,12 +151,14 @@ def remove_node(
         notes = removal.notes
         if result.ok:
             # This forks, so it cannot run concurrently with the thread that renews the lock below.
-            clean_up = partial(metalk8s_references.clean_up, run, settings, removal.inventory)
+            update_node_lists = partial(
+                metalk8s_references.update_node_lists, run, settings, removal.inventory
+            )
             notes += run.call_or_note_failure(
-                "the update of MetalK8s's add-ons", clean_up, default=[], notes=notes
+                "the update of MetalK8s's add-ons", update_node_lists, default=[], notes=notes
             )
         with run.lock.renewing(CLEANUP_TIMEOUT_S):
-            finish = partial(build_final_notes, removal, result)
+            finish = partial(update_proxies_and_build_notes, removal, result)
             notes += run.call_or_note_failure(
                 "the update of other nodes", finish, default=[], notes=notes
             )

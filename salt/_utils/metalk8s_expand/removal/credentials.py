@@ -32,7 +32,7 @@ REVOCATION_NOTE = (
 
 def list_credentials(node_roles: Sequence[str]) -> Iterator[str]:
     """Yield a description of every credential that a node with these roles has received."""
-    for name, purpose in signing_policies.list_purposes(node_roles).items():
+    for name, purpose in signing_policies.get_certificate_templates(node_roles).items():
         description = f"the certificate {name} of {purpose.ca}"
         if name in CERTIFICATE_PRIVILEGES:
             description += f": {CERTIFICATE_PRIVILEGES[name]}"

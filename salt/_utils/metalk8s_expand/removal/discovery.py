@@ -109,7 +109,7 @@ def discover_node(
             inventory = replace(inventory, snapshot_problem=f"{error.message}: {error.hint}")
     # Waiting for a Lease renewal takes time, so skip it if SSH has confirmed that the machine is
     # this node. Such a host is wiped whether or not its kubelet is alive.
-    if not inventory.is_identified:
+    if not inventory.is_host_confirmed:
         kubelet = KubeletMonitor(kube, name, clock)
         log.debug("the host of %s is not identified: watching its kubelet's Lease", sanitize(name))
         is_alive = kubelet.wait_for_renewal()

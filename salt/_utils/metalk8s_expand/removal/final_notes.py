@@ -17,7 +17,7 @@ from metalk8s_expand.runs.reports.report import NodeReport
 from metalk8s_expand.runs.steps import StepName
 
 
-def build_final_notes(removal: Removal, result: NodeReport) -> list[str]:
+def update_proxies_and_build_notes(removal: Removal, result: NodeReport) -> list[str]:
     """Return the closing notes of a removal's report, and update the API proxies if needed.
 
     Each node reaches the API servers through a local proxy. If a master was removed, this function

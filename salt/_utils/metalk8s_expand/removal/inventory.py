@@ -85,7 +85,7 @@ class NodeInventory:
     contact_file: str | None = None
     host: HostInventory = field(default_factory=HostInventory)
     # Whether the kubelet renewed its Lease while this inventory was collected. Only checked if SSH
-    # did not confirm that the host is this node (see ``is_identified``).
+    # did not confirm that the host is this node (see ``is_host_confirmed``).
     kubelet_is_alive: bool = False
     # The last Lease renewal seen during that check.
     last_renewal: str = ""
@@ -210,7 +210,7 @@ class NodeInventory:
         return None if self.host_mismatch else self.host.report
 
     @property
-    def is_identified(self) -> bool:
+    def is_host_confirmed(self) -> bool:
         """Whether the machine at the node's address is certainly the one that runs the node."""
         report = self.host_report
         return report is not None and bool(report.names) and not self.machine_id_conflict

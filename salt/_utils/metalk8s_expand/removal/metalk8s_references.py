@@ -71,7 +71,7 @@ def find_stale_ingress_addresses(kube: Kube, settings: Settings) -> list[str]:
     return [address for address in external_ips if address not in master_addresses]
 
 
-def find_stale_peers(kube: Kube, _settings: Settings) -> list[str]:
+def find_stale_problem_detector_nodes(kube: Kube, _settings: Settings) -> list[str]:
     """Return the node names in node-problem-detector's ``npd-wp-peers`` that have no Node.
 
     MetalK8s lists the cluster's nodes in that ConfigMap, one per line.
@@ -101,8 +101,8 @@ NODE_LISTS = (
     ),
     NodeList(
         f"the ConfigMap {PEERS_NAMESPACE}/{PEERS_CONFIG_MAP}",
-        saltenv.PROBLEM_DETECTOR_PEERS,
-        find_stale_peers,
+        saltenv.PROBLEM_DETECTOR_NODE_LIST_SLS,
+        find_stale_problem_detector_nodes,
     ),
 )
 
@@ -128,7 +128,7 @@ def find_ingress_address_warnings(cluster: ClusterContext, node: NodeInventory) 
     ]
 
 
-def clean_up(run: RunContext, settings: Settings, node: NodeInventory) -> list[str]:
+def update_node_lists(run: RunContext, settings: Settings, node: NodeInventory) -> list[str]:
     """Take removed nodes out of the Kubernetes objects in which MetalK8s lists nodes.
 
     The objects are those in ``NODE_LISTS``, and each is rewritten by a MetalK8s orchestration.

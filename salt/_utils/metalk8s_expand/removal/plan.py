@@ -124,7 +124,7 @@ class RemovalPlan:
         return self.options.format_command(self.name, **overrides)
 
     @property
-    def shown_by(self) -> str:
+    def preview_command(self) -> str:
         """The ``remove_node`` command line, with ``dry_run=True``, that displays this plan."""
         return self.format_command(dry_run=True)
 
@@ -156,7 +156,7 @@ class RemovalPlan:
         severity_order = list(BlockerCode)
         most_serious = min(self.blockers, key=lambda blocker: severity_order.index(blocker.code))
         problems = [blocker.message for blocker in self.blockers]
-        error = build_rejection(self.shown_by, most_serious.error_class, self.name, problems)
+        error = build_rejection(self.preview_command, most_serious.error_class, self.name, problems)
         if self.next_command:
             error.hint = f"fix these problems, or accept the consequences: {self.next_command}"
         return error

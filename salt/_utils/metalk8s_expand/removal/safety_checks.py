@@ -17,7 +17,7 @@ from metalk8s_expand.removal.operation import Removal
 CHECK_TIMEOUT_S = 30.0
 
 
-def guard_cluster(removal: Removal) -> str:
+def ensure_cluster_works_without_node(removal: Removal) -> str:
     """Check that the Kubernetes API and etcd will keep working without the node.
 
     The check is retried, so a transient failure does not stop the removal. Return a summary for the
@@ -51,7 +51,7 @@ def ensure_safe_to_continue(removal: Removal) -> None:
     run.lock.check()
     # MetalK8s's user interface and upgrade script do not take our lock.
     running_operations.ensure_none_running(run.cluster, run.earlier_jobs, "the removal has stopped")
-    if removal.inventory.is_identified:
+    if removal.inventory.is_host_confirmed:
         return
     wait = Wait(
         "the Lease of its kubelet",

@@ -21,7 +21,7 @@ REMOVAL_STEPS = (
     Step(
         name=StepName.GUARD,
         purpose="etcd keeps its quorum, and an API server remains",
-        run=safety_checks.guard_cluster,
+        run=safety_checks.ensure_cluster_works_without_node,
         reason_if_changed="the cluster must keep working without the node",
         changes=False,
     ),

@@ -17,7 +17,10 @@ from metalk8s_expand.registration.ownership_store import delete_record
 from metalk8s_expand.removal import etcd_steps, host_reset
 from metalk8s_expand.removal.drain.steps import cordon_node, drain_node
 from metalk8s_expand.removal.operation import NOTHING_TO_DO, Removal
-from metalk8s_expand.removal.safety_checks import ensure_safe_to_continue, guard_cluster
+from metalk8s_expand.removal.safety_checks import (
+    ensure_cluster_works_without_node,
+    ensure_safe_to_continue,
+)
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
@@ -35,7 +38,7 @@ def stop_api_server(removal: Removal) -> str:
     """
     if removal.plan.has_step(StepName.MEMBER):
         etcd_steps.save_snapshot(removal)
-    guard_cluster(removal)
+    ensure_cluster_works_without_node(removal)
     ensure_safe_to_continue(removal)
     return _change_host(removal, host_reset.STOP_API_SERVER)
 

@@ -141,12 +141,12 @@ class JournalWriter:
         self.record = self.record.clear_deferred_work(kind, nodes)
         self._write_or_batch(self.try_save)
 
-    def node_claimed(self, node: str) -> None:
+    def forget_created_node(self, node: str) -> None:
         """Record that a new Node needs no cleanup, because a kubelet uses it or it was deleted.
 
         The change stays in memory until the journal is next written.
         """
-        self.record = self.record.node_claimed(node)
+        self.record = self.record.forget_created_node(node)
 
     def clear_unfinished(self, node: str) -> None:
         """Stop listing a node as partly deployed or partly removed, because that work completed.

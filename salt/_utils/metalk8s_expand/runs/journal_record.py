@@ -174,7 +174,7 @@ class JournalRecord:
         """Record a newly created Node, which must be cleaned up if no kubelet ever uses it."""
         return replace(self, created=tuple(sorted({*self.created, node})))
 
-    def node_claimed(self, node: str) -> JournalRecord:
+    def forget_created_node(self, node: str) -> JournalRecord:
         """Record that a new Node needs no cleanup, because a kubelet uses it or it was deleted."""
         return replace(self, created=tuple(name for name in self.created if name != node))
 

@@ -27,7 +27,7 @@ class AnyPlan(Protocol):
         """A hash of the plan's content, with which an operator can approve exactly this plan."""
 
     @property
-    def shown_by(self) -> str:
+    def preview_command(self) -> str:
         """The command that prints the plan."""
 
     def differences(self, before: Mapping[str, Any], /) -> list[str]:
@@ -83,5 +83,5 @@ def find_plan_change(
         code="plan-changed",
         node=node,
         problems=changes,
-        hint=f"read the new plan: {plan.shown_by}",
+        hint=f"read the new plan: {plan.preview_command}",
     )

@@ -71,7 +71,7 @@ class Step:
     destructive: bool = False
     # Control-plane nodes join one at a time. This says whether such a node may run the step while
     # it is still waiting for its turn.
-    early: bool = False
+    can_run_before_join: bool = False
 
 
 @dataclass(frozen=True)

@@ -82,7 +82,7 @@ class MemberFiles:
             probe.settimeout(1)
             return probe.connect_ex((self._address, PEER_PORT)) == 0
 
-    def set_aside(self) -> str | None:
+    def move_data_to_backup(self) -> str | None:
         """Move etcd's ``member`` directory into ``stale-TIMESTAMP`` in the data directory.
 
         Return the path of that backup directory, or None if there is no data.

@@ -220,7 +220,7 @@ def promote_learner(
         changes["promoted"] = f"{desired.name} is a voter after {elapsed_s:.1f} s"
     if monitor and monitor.restarted:
         changes["restarted"] = "the learner, whose startup had stalled"
-    _seal(files, desired)
+    _forbid_start_without_data(files, desired)
     files.record_mount()
     if files.read_config() != previous_config:
         changes["sealed"] = "etcd can no longer start this member with an empty data directory"
@@ -329,7 +329,7 @@ def _stop_local_etcd(files: MemberFiles, desired: DesiredMember, clock: Clock) -
 
 def _set_data_aside(files: MemberFiles, desired: DesiredMember) -> str | None:
     desired.check_fence()
-    return files.set_aside()
+    return files.move_data_to_backup()
 
 
 def _add_new_learner(
@@ -373,7 +373,7 @@ def _try_promote(etcd: Etcd, files: MemberFiles, desired: DesiredMember) -> bool
     def before_promotion() -> None:
         # Write the configuration that forbids a start without data first. Otherwise a run that is
         # killed in between would leave a voter that etcd could start on a wiped disk.
-        _seal(files, desired)
+        _forbid_start_without_data(files, desired)
         desired.check_fence()
 
     def validate(members: Sequence[Member], member: Member) -> None:
@@ -442,7 +442,7 @@ def _configure_to_join(
     _write_config(files, desired, initial_cluster, "existing")
 
 
-def _seal(files: MemberFiles, desired: DesiredMember) -> None:
+def _forbid_start_without_data(files: MemberFiles, desired: DesiredMember) -> None:
     """Configure etcd so that it cannot start with an empty data directory.
 
     The new configuration lists the member as the only one of an ``existing`` cluster. etcd

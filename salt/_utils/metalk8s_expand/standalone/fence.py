@@ -62,7 +62,7 @@ def check_fencing_epoch(path: str, epoch: object, test: bool = False) -> FenceCh
     file = Path(path)
     if test:
         return _compare_epoch(file, job_epoch)
-    with lock_file(file):
+    with lock_parent_directory(file):
         changes = _compare_epoch(file, job_epoch)
         if changes:
             log.debug("Raising the fencing epoch of this host to %d", job_epoch)
@@ -112,7 +112,7 @@ def _compare_epoch(path: Path, job_epoch: int) -> FenceChanges:
 
 
 @contextmanager
-def lock_file(path: Path) -> Iterator[None]:
+def lock_parent_directory(path: Path) -> Iterator[None]:
     """Hold an exclusive ``flock`` on the directory of ``path``, and fsync the directory afterward.
 
     This serializes the jobs that read and update the file. The directory is created if necessary.

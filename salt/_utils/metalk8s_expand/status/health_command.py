@@ -77,7 +77,7 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
     problems += verification.find_addon_problems(access, observed.values())
     # Check the Pods of other nodes too: the bootstrap node is not declared, but its controllers
     # serve all nodes.
-    restarting_pods = verification.find_restarting_pods(access.kube, selected_names)
+    restarting_pods = verification.find_unready_control_plane_pods(access.kube, selected_names)
     problems += chain.from_iterable(restarting_pods.values())
     unfinished = _read_unfinished_deployments(ctx, selected, deployed_names, observed)
     problems += _check_declared_nodes(access, selected, observed, overview.members, unfinished)

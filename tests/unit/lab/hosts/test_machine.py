@@ -12,7 +12,7 @@ GOOD = Facts(
     has_apt=True,
     free_memory_bytes=16 * GIB,
     free_disk_bytes=60 * GIB,
-    is_cache_full=False,
+    has_cached_artifacts=False,
     is_lab_running=False,
     missing_kernel_features=(),
 )
@@ -31,7 +31,7 @@ def test_good_machine_has_no_problems():
         ({"free_memory_bytes": 4 * GIB}, "4.0 GiB of memory are free, 8 are needed"),
         ({"free_disk_bytes": 12 * GIB}, "12.0 GiB of disk are free, 25 are needed"),
         (
-            {"free_disk_bytes": 3 * GIB, "is_cache_full": True},
+            {"free_disk_bytes": 3 * GIB, "has_cached_artifacts": True},
             "3.0 GiB of disk are free, 10 are needed",
         ),
         ({"missing_kernel_features": ("overlay",)}, "CONFIG_OVERLAY_FS"),
@@ -58,7 +58,7 @@ def test_all_machine_problems_are_reported_together():
     "change",
     [
         {"free_memory_bytes": 2 * GIB, "is_lab_running": True},
-        {"free_disk_bytes": 12 * GIB, "is_cache_full": True},
+        {"free_disk_bytes": 12 * GIB, "has_cached_artifacts": True},
     ],
 )
 def test_resources_of_existing_lab_are_not_required_again(change):

@@ -60,14 +60,14 @@ class Case:
         ]
 
     @property
-    def wanted(self) -> signing_policies.Purpose:
-        return signing_policies.list_purposes(self.subject.roles)[self.purpose]
+    def wanted(self) -> signing_policies.CertificateTemplate:
+        return signing_policies.get_certificate_templates(self.subject.roles)[self.purpose]
 
 
 CASES = [
     Case(subject, purpose)
     for subject in SUBJECTS
-    for purpose in signing_policies.list_purposes(subject.roles)
+    for purpose in signing_policies.get_certificate_templates(subject.roles)
 ]
 
 
@@ -271,7 +271,7 @@ def test_policies_belong_to_one_node(subject: signing_policies.Subject) -> None:
     ],
 )
 def test_purposes_of_roles(node_roles: tuple[str, ...], wanted: set[str]) -> None:
-    assert set(signing_policies.list_purposes(node_roles)) == wanted
+    assert set(signing_policies.get_certificate_templates(node_roles)) == wanted
 
 
 @pytest.mark.parametrize("subject", (MASTER, WORKER), ids=lambda subject: subject.name)
@@ -330,7 +330,7 @@ def test_validity_in_fraction_of_a_day_is_honored(
 @pytest.mark.parametrize("subject", SUBJECTS, ids=lambda subject: subject.name)
 def test_every_purpose_has_its_own_path(subject: signing_policies.Subject) -> None:
     paths = signing_policies.list_paths(subject.roles)
-    assert set(paths) == set(signing_policies.list_purposes(subject.roles))
+    assert set(paths) == set(signing_policies.get_certificate_templates(subject.roles))
     assert len(set(paths.values())) == len(paths)
 
 

@@ -53,7 +53,7 @@ def test_example_matches_architecture_in_metalk8s_docs() -> None:
         "infra-1": (("infra",), "10.200.0.13"),
         "worker-1": (("node",), "10.200.0.14"),
     }
-    assert settings.warn_about_even_members(1, parsed) is None
+    assert settings.describe_even_member_count(1, parsed) is None
     SCHEMA.validate(EXAMPLE)
 
 
@@ -489,7 +489,7 @@ def test_even_number_of_members_is_a_warning(existing: int, declared: int, warns
         for n in range(declared)
     }
     parsed = settings.parse({"defaults": {"version": "1"}, "nodes": nodes})
-    assert (settings.warn_about_even_members(existing, parsed) is not None) is warns
+    assert (settings.describe_even_member_count(existing, parsed) is not None) is warns
 
 
 # The full run uses 5000 pillars of each kind.

@@ -137,7 +137,7 @@ def test_every_failed_voter_is_named_with_a_hint(tmp_path: Any) -> None:
         def fail(self: Etcd, url: str) -> None:
             raise UnreachableError("it has no leader")
 
-        with mock.patch.object(Etcd, "catch_up", fail):
+        with mock.patch.object(Etcd, "wait_until_caught_up", fail):
             with pytest.raises(
                 UnreachableError, match="no etcd member delivers a valid snapshot"
             ) as caught:

@@ -16,7 +16,9 @@ def member(name: str, **changes: object) -> Member:
 def names(*members: Member, local: str = "") -> list[str]:
     return [
         item.name
-        for item in snapshot_policy.rank_sources(members, lambda url: bool(local) and local in url)
+        for item in snapshot_policy.rank_members_for_download(
+            members, lambda url: bool(local) and local in url
+        )
     ]
 
 

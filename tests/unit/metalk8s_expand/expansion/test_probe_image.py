@@ -61,7 +61,7 @@ def test_metalk8s_without_a_proxy_pod_has_its_toolbox(
     make_runner: MakeRunner, tmp_path: Path, registry: str | None
 ) -> None:
     runner = make_runner(node("w-1"), node("w-2"))
-    write(tmp_path / "tree" / saltenv.LISTS_FILE, {"repo": {"registry_endpoint": registry}})
+    write(tmp_path / "tree" / saltenv.DEFAULTS_FILE, {"repo": {"registry_endpoint": registry}})
 
     expected = registry or "metalk8s-registry-from-config.invalid"
     assert probe(runner) == [f"{expected}/metalk8s-2.0/metalk8s-utils:2.0"] * 2

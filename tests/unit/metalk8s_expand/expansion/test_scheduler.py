@@ -195,7 +195,7 @@ def test_run_without_the_lock_changes_nothing(setting: Any) -> None:
     assert [scenario.expansion.errors[name].retcode for name in ("w-1", "w-2")] == [9, 9]
     assert scenario.steps("w-1")[-1] == ("deploy", True)
     # A newer run is active and owns the changes of this one.
-    assert ("node_claimed", "w-2") not in scenario.journal.written
+    assert ("forget_created_node", "w-2") not in scenario.journal.written
 
 
 def test_dead_minion_is_noted_and_stops_no_deployment(setting: Any) -> None:
@@ -478,7 +478,7 @@ def test_journal_records_start_and_end_of_every_step(setting: Any) -> None:
     scenario.execute()
     assert scenario.journal.written == [
         ("step_started", "w-1", "register"), ("node_created", "w-1"), ("step_started", "w-1", "deploy"), ("job_started", "w-1", "job-1"),
-        ("node_claimed", "w-1"), ("clear_unfinished", "w-1"), ("step_started", "w-1", "verify"), ("step_started", "w-1", "uncordon"), ("node_finished", "w-1", ""),
+        ("forget_created_node", "w-1"), ("clear_unfinished", "w-1"), ("step_started", "w-1", "verify"), ("step_started", "w-1", "uncordon"), ("node_finished", "w-1", ""),
     ]  # fmt: skip
 
 
@@ -665,7 +665,7 @@ class TestRunningJob:
         assert (
             "its minion does not respond" in scenario.expansion.build_node_report("cp-1").undone[-1]
         )
-        assert ("node_claimed", "cp-1") not in scenario.journal.written
+        assert ("forget_created_node", "cp-1") not in scenario.journal.written
         assert scenario.expansion.build_node_report("w-1").ok
 
     def test_run_waits_for_a_highstate_that_others_have_started(self, setting: Any) -> None:
@@ -903,7 +903,7 @@ class TestPreparation:
             report = scenario.expansion.build_node_report(name)
             assert "cp-1 failed before it" in report.skipped
             assert report.undone == ("its Node was deleted: no kubelet has ever reported on it",)
-            assert ("node_claimed", name) in scenario.journal.written
+            assert ("forget_created_node", name) in scenario.journal.written
             # Otherwise status shows its preparation, and the next run waits for its minion.
             assert ("node_stopped", name) in scenario.journal.written
         assert [name for name in scenario.jobs.names if name.startswith("cp")] == ["cp-1"]
@@ -953,7 +953,7 @@ class TestPreparation:
         scenario.prepare_all()
         assert scenario.jobs.names == []
         assert {error.retcode for error in scenario.expansion.errors.values()} == {9}
-        assert ("node_claimed", "cp-1") not in scenario.journal.written
+        assert ("forget_created_node", "cp-1") not in scenario.journal.written
 
     def test_preparation_that_never_returns_times_out_and_is_kept(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"), deploy_timeout=60.0)

@@ -329,9 +329,9 @@ def test_lists_come_from_the_saltenvs_of_the_nodes(
     roots = write_saltenvs(tmp_path, a=LISTS, b="", c="{", e=LISTS)
     context = make_context(FakeKube(BOOT), **roots)
     facts = cluster_facts.collect_cluster_facts(context, declared, ["a", "b", "c", "d"])
-    assert set(facts.saltenv_lists) == {"a"}
+    assert set(facts.host_requirements) == {"a"}
     assert facts.unreadable_versions == {"c"}
-    assert facts.saltenv_lists["a"].packages == {"docker": ()}
+    assert facts.host_requirements["a"].packages == {"docker": ()}
 
 
 def test_repository_without_service_is_on_the_bootstrap_node(

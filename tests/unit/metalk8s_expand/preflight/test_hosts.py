@@ -32,7 +32,7 @@ from metalk8s_expand.preflight.checks import context as checks_context
 from metalk8s_expand.preflight.checks.connectivity import ETCD_PORTS
 from metalk8s_expand.preflight.checks.context import ClusterFacts, Endpoint, ExistingNode
 from metalk8s_expand.preflight.findings import PreflightResult
-from metalk8s_expand.preflight.hosts import announce_hosts, probe_and_check_hosts
+from metalk8s_expand.preflight.hosts import announce_hosts, gather_facts_and_check_hosts
 from metalk8s_expand.remote import host_facts
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
@@ -82,7 +82,7 @@ def run_preflight(
     cluster = options.pop("cluster", ClusterFacts())
     targets = [sshd.target(spec.name) for spec in nodes]
     clock = options.pop("clock", Clock())
-    return probe_and_check_hosts(nodes, settings, cluster, targets, clock, **options)
+    return gather_facts_and_check_hosts(nodes, settings, cluster, targets, clock, **options)
 
 
 def test_probe_reports_facts_of_host(sshd: Sshd) -> None:
@@ -172,7 +172,9 @@ def test_unreachable_and_unfit_hosts_are_reported_together(sshd: Sshd) -> None:
     respond_with(sshd, hosts.other(1, {"uid": 1000, "cpus": 0}))
     unfit = good_node(1)
     targets = [Target("gone", "127.0.0.1", free_port()), sshd.target(unfit.name)]
-    result = probe_and_check_hosts([node("gone"), unfit], STRICT, hosts.CLUSTER, targets, Clock())
+    result = gather_facts_and_check_hosts(
+        [node("gone"), unfit], STRICT, hosts.CLUSTER, targets, Clock()
+    )
     assert result.failed == ("gone", "host-1")
     error = result.error()
     assert isinstance(error, UnreachableError)
@@ -263,7 +265,7 @@ class TestProbeOutput:
             'case "$SSH_ORIGINAL_COMMAND" in *-BIS*) echo broken >&2; exit 3;; esac; eval "$SSH_ORIGINAL_COMMAND"'
         )
         error = run_preflight(sshd, [node()]).unreachable["w-1"]
-        assert "the probe exited with 3: broken" in error.message
+        assert "exited with 3: broken" in error.message
         assert (error.code, error.node) == ("host-inspection-failed", "w-1")
 
     @pytest.mark.slow
@@ -274,11 +276,11 @@ class TestProbeOutput:
         targets = [Target("silent", "127.0.0.1", silent_port), sshd.target("good")]
         settings = replace(NO_CHECKS, ssh_timeout=HANG_S)
         with mock.patch.object(command, "MAX_BANNER_TIMEOUT_S", 5.0), does_not_hang():
-            result = probe_and_check_hosts(nodes, settings, ClusterFacts(), targets, Clock())
+            result = gather_facts_and_check_hosts(nodes, settings, ClusterFacts(), targets, Clock())
         assert (list(result.unreachable), list(result.facts)) == (["silent"], ["good"])
 
     def test_empty_list_of_nodes_has_no_findings(self) -> None:
-        result = probe_and_check_hosts([], NO_CHECKS, ClusterFacts(), [], Clock())
+        result = gather_facts_and_check_hosts([], NO_CHECKS, ClusterFacts(), [], Clock())
         assert (result.error(), result.as_dict()) == (
             None,
             {"hosts": {}, "findings": [], "unreachable": {}, "retcode": 0},
@@ -436,7 +438,7 @@ class TestEtcd:
         nodes = [node("w-1"), node("e-1", FIRST, roles.ETCD), node("e-2", SECOND, roles.ETCD)]
         settings = replace(self.settings, ssh_parallel=1)
         # A probe that waits must not count as hanging, which would free its slot for the other.
-        with mock.patch.object(process, "HANGS_S", HANG_S):
+        with mock.patch.object(process, "HANG_THRESHOLD_S", HANG_S):
             result = run_preflight(
                 sshd, nodes, settings, cluster=self.cluster, minions=FakeMember()
             )

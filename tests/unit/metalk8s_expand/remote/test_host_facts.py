@@ -779,7 +779,7 @@ print(query_name_server("fe80::9%lo", 2), query_name_server("fe80::9%nothing", 0
 
 def test_paths_have_gateway_and_packets_of_the_whole_mtu() -> None:
     assert run_in_network_namespace(
-        'print(probe_paths(InspectedHost({"paths": ["127.0.0.1", "192.0.2.1"]})))'
+        'print(measure_network_paths(InspectedHost({"paths": ["127.0.0.1", "192.0.2.1"]})))'
     ) == ("{'127.0.0.1': {'gateway': '', 'mtu': 65536, 'passes': True}, '192.0.2.1': None}")
 
 

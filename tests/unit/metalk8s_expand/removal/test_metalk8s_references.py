@@ -23,7 +23,7 @@ from tests.fakes.removal_cluster import ADDRESSES, RemovalCluster, ready_node
 
 SALTENV = "metalk8s-2.0"
 INGRESS = saltenv.CONTROL_PLANE_INGRESS
-PEERS = saltenv.PROBLEM_DETECTOR_PEERS
+PEERS = saltenv.PROBLEM_DETECTOR_NODE_LIST_SLS
 SERVICES, _, SERVICE = metalk8s_references.INGRESS_SERVICE.rpartition("/")
 MONITORING = CONFIG_MAPS.format(metalk8s_references.PEERS_NAMESPACE)
 BOOT, CP_1, CP_2 = (ADDRESSES[name] for name in ("boot", "cp-1", "cp-2"))

@@ -124,7 +124,7 @@ def test_batching_still_writes_jobs_and_new_nodes_at_once(kube: FakeKube) -> Non
             run.step_started(node, "deploy")
             run.job_started(node, f"4{number}")
             assert (node in read(kube).created, read(kube).nodes[node].job) == (True, f"4{number}")
-            run.node_claimed(node)
+            run.forget_created_node(node)
             run.clear_unfinished(node)
             for step in ("verify", "uncordon"):
                 run.step_started(node, step)

@@ -572,7 +572,7 @@ FOUND: dict[Callable[[Scenario], None], list[str]] = {
     lost: [
         "remove_manifest",
         "remove",
-        "set_aside",
+        "move_data_to_backup",
         "add_learner",
         "write_config",
         "write_config",
@@ -580,7 +580,7 @@ FOUND: dict[Callable[[Scenario], None], list[str]] = {
     ],
     removed: [
         "remove_manifest",
-        "set_aside",
+        "move_data_to_backup",
         "add_learner",
         "write_config",
         "write_config",
@@ -610,7 +610,7 @@ class Fenced:
         for thing, name in (
             *(
                 (self.setting.files, name)
-                for name in ("remove_manifest", "set_aside", "write_config")
+                for name in ("remove_manifest", "move_data_to_backup", "write_config")
             ),
             *((self.setting.etcd, name) for name in ("remove", "add_learner", "promote")),
         ):

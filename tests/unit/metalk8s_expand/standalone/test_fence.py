@@ -113,11 +113,11 @@ def test_lock_excludes_other_process_and_times_out(tmp_path: Path) -> None:
         fcntl.flock(other, fcntl.LOCK_EX)
         with (
             pytest.raises(DeployError, match="unlock the epoch of this host"),
-            fence.lock_file(path),
+            fence.lock_parent_directory(path),
         ):
             raise AssertionError("somebody else is at it")
         os.close(other)
-        with fence.lock_file(path):
+        with fence.lock_parent_directory(path):
             pass
 
 
@@ -125,6 +125,6 @@ def test_file_system_error_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with (
         pytest.raises(DeployError, match="cannot be stored"),
-        fence.lock_file(tmp_path / "file" / "epoch"),
+        fence.lock_parent_directory(tmp_path / "file" / "epoch"),
     ):
         raise AssertionError("there is no such directory")

@@ -13,19 +13,21 @@ from metalk8s_expand.status.node_logs import MAX_LINE_LENGTH, LogsData, sanitize
 from metalk8s_expand.status.render import render_logs
 
 
-def build_part(*lines: str, **overrides: Any) -> dict[str, Any]:
+def build_log_entry(*lines: str, **overrides: Any) -> dict[str, Any]:
     return {"part": "kubelet", "source": "journalctl", "lines": list(lines), "cut": False, "problem": None, **overrides}  # fmt: skip
 
 
 def test_control_characters_are_escaped_and_secrets_redacted() -> None:
-    [sanitized] = sanitize_logs([build_part("a\x1b[2Jb\tc\r", "password: x", "z" * 5000)], 50) or []
+    [sanitized] = (
+        sanitize_logs([build_log_entry("a\x1b[2Jb\tc\r", "password: x", "z" * 5000)], 50) or []
+    )
     assert sanitized["lines"][:2] == ["a\\x1b[2Jb  c", "password: [left out]"]
     assert len(sanitized["lines"][2]) == MAX_LINE_LENGTH + 1
     assert (sanitized["cut"], sanitized["problem"]) == (False, None)
 
 
 def test_excess_lines_are_dropped() -> None:
-    [sanitized] = sanitize_logs([build_part("1", "2", "3")], 2) or []
+    [sanitized] = sanitize_logs([build_log_entry("1", "2", "3")], 2) or []
     assert (sanitized["lines"], sanitized["cut"]) == (["2", "3"], True)
 
 
@@ -36,14 +38,16 @@ def test_malformed_response_is_rejected(response: object) -> None:
 
 @given(st.lists(st.text(), max_size=5))
 def test_every_line_is_printable(lines: list[str]) -> None:
-    [sanitized] = sanitize_logs([build_part(*lines, problem="a\nb")], 50) or []
+    [sanitized] = sanitize_logs([build_log_entry(*lines, problem="a\nb")], 50) or []
     assert all(
         escape_control_chars(line) == line for line in [*sanitized["lines"], sanitized["problem"]]
     )
 
 
 def test_text_names_source_of_each_part() -> None:
-    parts = sanitize_logs([build_part("x", cut=True), build_part(problem="empty")], 2) or []
+    parts = (
+        sanitize_logs([build_log_entry("x", cut=True), build_log_entry(problem="empty")], 2) or []
+    )
     data: LogsData = {
         "node": "w-1",
         "over": "ssh",

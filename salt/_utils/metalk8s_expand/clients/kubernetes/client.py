@@ -221,14 +221,14 @@ def _is_cordon_manager(entry: ManagedFieldsEntry) -> bool:
     return "f:unschedulable" in (fields.get("f:spec") or {})
 
 
-def explain_forbidden(what: str, ask: Callable[[], Result]) -> Result:
-    """Return the result of ``ask``, a function that calls the API, with a clearer error for a 403.
+def explain_forbidden(what: str, request: Callable[[], Result]) -> Result:
+    """Call ``request``, a function that uses the API, and explain a 403 error better.
 
     The new error tells the operator how to grant the missing RBAC permission. ``what`` names the
     denied action, and completes the sentence "the master may not ...".
     """
     try:
-        return ask()
+        return request()
     except UnreachableError as error:
         if error.cause != FORBIDDEN:
             raise

@@ -150,7 +150,7 @@ def load_plan(opts: Mapping[str, Any], digest: str) -> dict[str, Any] | None:
     return load_report(matches[0]) if len(matches) == 1 else None
 
 
-def locate_configuration_directory(opts: Mapping[str, Any]) -> Path:
+def ensure_configuration_directory(opts: Mapping[str, Any]) -> Path:
     """Create ``metalk8s-expand/`` next to the master's configuration file, and return its path.
 
     The directory is accessible only to its owner. It is for files that must survive a restart of

@@ -33,14 +33,14 @@ PREPARATION = "metalk8s.orchestrate.prepare_node"
 # These MetalK8s SLS update Kubernetes objects that contain lists of nodes, and so go stale when
 # nodes are added or removed. Older versions of MetalK8s lack the second.
 CONTROL_PLANE_INGRESS = "metalk8s.addons.nginx-ingress-control-plane.deployed"
-PROBLEM_DETECTOR_PEERS = "metalk8s.addons.node-problem-detector.deployed.wp-monitor"
+PROBLEM_DETECTOR_NODE_LIST_SLS = "metalk8s.addons.node-problem-detector.deployed.wp-monitor"
 # These MetalK8s orchestrations restart the API servers, so we only suggest them in a report.
 CHANGE_INGRESS_ADDRESS = "metalk8s.orchestrate.update-control-plane-ingress-ip"
 API_SERVERS = "metalk8s.orchestrate.apiserver"
 PREFIX = "metalk8s-"
 # The file that lists conflicting packages, conflicting services and required ports, relative to the
 # root of the saltenv.
-LISTS_FILE = "metalk8s/defaults.yaml"
+DEFAULTS_FILE = "metalk8s/defaults.yaml"
 # In that file, this role applies to every node.
 EVERY_NODE = "node"
 # In that file, these placeholders stand for the node's own addresses.
@@ -64,7 +64,7 @@ def uses_metalk8s(has: SlsLookup, name: str) -> bool:
 
 
 @dataclass(frozen=True)
-class ListedPort:
+class RequiredPort:
     """A TCP port that a node needs, and the processes that may already be listening on it."""
 
     # An IP address, one of ``NODE_ADDRESS_PLACEHOLDERS``, or empty for all addresses.
@@ -79,7 +79,7 @@ class ListedPort:
 
 
 @dataclass(frozen=True)
-class SaltenvLists:
+class HostRequirements:
     """What a saltenv requires of a host: no conflicting packages or services, and free ports.
 
     The values come from the saltenv's ``metalk8s/defaults.yaml``. ``packages`` and ``services`` are
@@ -91,19 +91,19 @@ class SaltenvLists:
     # The conflicting services.
     services: tuple[str, ...] | None = None
     # The required ports by role.
-    ports: Mapping[str, tuple[ListedPort, ...]] = field(default_factory=dict)
+    ports: Mapping[str, tuple[RequiredPort, ...]] = field(default_factory=dict)
     # The port of the package repository on the bootstrap node, or 0 if unknown.
     repository_port: int = 0
 
-    def get_ports(self, roles: Sequence[str]) -> tuple[ListedPort, ...]:
+    def get_ports(self, roles: Sequence[str]) -> tuple[RequiredPort, ...]:
         """Return the ports that a node with these roles needs."""
-        ports: list[ListedPort] = []
+        ports: list[RequiredPort] = []
         for role in dict.fromkeys((EVERY_NODE, *roles)):
             ports += self.ports.get(role, ())
         return tuple(ports)
 
 
-def parse_lists(document: Any) -> SaltenvLists:
+def parse_host_requirements(document: Any) -> HostRequirements:
     """Extract conflicting packages and services, and required ports, from MetalK8s's defaults.
 
     ``document`` is the parsed ``metalk8s/defaults.yaml`` of a saltenv. Malformed values are
@@ -115,7 +115,7 @@ def parse_lists(document: Any) -> SaltenvLists:
     listening = _as_mapping(networks.get("listening_process_per_role"))
     ports = {str(role): tuple(_parse_ports(value)) for role, value in listening.items()}
     port = repository.get("port")
-    return SaltenvLists(
+    return HostRequirements(
         _parse_packages(repository.get("conflicting_packages")),
         _parse_names(values.get("conflicting_services")),
         ports,
@@ -143,12 +143,12 @@ def _parse_names(value: Any) -> tuple[str, ...] | None:
     return tuple(str(name) for name in value if name is not None)
 
 
-def _parse_ports(value: Any) -> Iterator[ListedPort]:
+def _parse_ports(value: Any) -> Iterator[RequiredPort]:
     for endpoint, process in _as_mapping(value).items():
         address, _, port = str(endpoint).rpartition(":")
         expected = _parse_names(_as_mapping(process).get("expected")) or ()
         if port.isdigit():
-            yield ListedPort(address, int(port), tuple(map(_to_valid_pattern, expected)))
+            yield RequiredPort(address, int(port), tuple(map(_to_valid_pattern, expected)))
 
 
 def _to_valid_pattern(text: str) -> str:

@@ -65,7 +65,7 @@ Tick = Callable[[float], bool]
 # all. If more hosts than this are unresponsive, the healthy ones have to wait too.
 MAX_EXTRA_THREADS = 512
 # A process moves to an overflow slot after this time.
-HANGS_S = 3.0
+HANG_THRESHOLD_S = 3.0
 
 
 @dataclass(frozen=True)
@@ -247,8 +247,8 @@ def run(arguments: Sequence[str], budget: TimeBudget, stdin: str = "") -> Proces
 class _Slots:
     """Limits the number of concurrent processes with two semaphores of ``max_parallel`` each.
 
-    A process starts under the regular semaphore. After ``HANGS_S`` seconds, it moves to the
-    overflow semaphore if that has room, so that hanging hosts do not hold up the healthy ones.
+    A process starts under the regular semaphore. After ``HANG_THRESHOLD_S`` seconds, it moves to
+    the overflow semaphore if that has room, so that hanging hosts do not hold up the healthy ones.
     """
 
     def __init__(self, max_parallel: int) -> None:
@@ -268,7 +268,7 @@ class _Slots:
 
         def tick(elapsed: float) -> bool:
             nonlocal held
-            is_hanging = elapsed >= HANGS_S and held is self._regular
+            is_hanging = elapsed >= HANG_THRESHOLD_S and held is self._regular
             if is_hanging and self._overflow.acquire(blocking=False):
                 held.release()
                 held = self._overflow

@@ -114,7 +114,7 @@ def take_snapshot(
     problems = quorum.find_cluster_problems(members)
     if problems:
         raise QuorumError("cannot take a snapshot of etcd", problems=problems, log=LOG_LOCATION)
-    sources = snapshot_policy.rank_sources(members, is_local)
+    sources = snapshot_policy.rank_members_for_download(members, is_local)
     if not sources or sources[0].cluster_id is None:
         raise _build_no_source_error(members)
     cluster_id = sources[0].cluster_id
@@ -200,7 +200,7 @@ class _Download:
 
         The gateway is slower, but it needs only HTTP/1.1 and reports etcd's errors as text.
         """
-        self.etcd.catch_up(url)
+        self.etcd.wait_until_caught_up(url)
         try:
             chunks = grpc_download.download(self.etcd, url, self._compute_time_left(), self.clock)
             return self.storage.save(self.file_name, chunks, verify_snapshot)
@@ -209,7 +209,7 @@ class _Download:
                 raise
             self.progress("", STEP, f"retrying through etcd's slower JSON gateway: {exc.message}")
         # If the member hangs, this fails within seconds, which leaves time for the other members.
-        self.etcd.catch_up(url)
+        self.etcd.wait_until_caught_up(url)
         chunks = gateway_download.download(self.etcd, url, self._compute_time_left(), self.clock)
         return self.storage.save(self.file_name, chunks, verify_snapshot)
 

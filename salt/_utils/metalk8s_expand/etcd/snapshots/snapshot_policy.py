@@ -99,7 +99,9 @@ def format_partial_name(name: str) -> str:
     return f".{name}{PARTIAL_SUFFIX}"
 
 
-def rank_sources(members: Sequence[Member], is_local: Callable[[str], bool]) -> list[Member]:
+def rank_members_for_download(
+    members: Sequence[Member], is_local: Callable[[str], bool]
+) -> list[Member]:
     """Return the healthy voters that can provide a snapshot, in order of preference.
 
     The leader comes last because it has the most load. A voter on this host comes first.

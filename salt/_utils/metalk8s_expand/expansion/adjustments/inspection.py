@@ -166,7 +166,7 @@ def _inspect_states(renderer: SlsRenderer, node: NodeSpec) -> Inspection:
         renderer.render(saltenv.ORCHESTRATION, {"manage.up": running_minions})
         for running_minions in ([], [node.name])
     ]
-    skips_kill = all(rules.can_skip_kill(states) for states in variants)
+    skips_kill = all(rules.can_skip_controller_manager_kill(states) for states in variants)
     defers_dns = all(rules.can_defer_dns_restart(states) for states in variants)
     accepts_learner = False
     if node.is_etcd and all(rules.REGISTER_ETCD_STATE in states for states in variants):

@@ -71,7 +71,7 @@ class Learner:
         """Return the etcd member at this node's peer URL, or None. Its health is not queried."""
         return find_by_peer_url(self._etcd.list_members(), self._peer_url)
 
-    def wait_for_guard(self) -> Task:
+    def wait_until_safe_to_add(self) -> Task:
         """Wait until etcd can add this member without risk to its quorum, or raise QuorumError."""
 
         def find_problems() -> list[str]:

@@ -95,7 +95,7 @@ def mentions_controller_manager(states: States) -> bool:
     return False
 
 
-def can_skip_kill(states: States) -> bool:
+def can_skip_controller_manager_kill(states: States) -> bool:
     """Return whether MetalK8s's state that kills the controller managers can safely be excluded.
 
     It can if it does nothing else, and no other state depends on it.

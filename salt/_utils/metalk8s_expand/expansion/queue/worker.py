@@ -115,7 +115,9 @@ class QueueWorker:
 
     def _expand_nodes(self, names: Sequence[str], requests_before: Requests) -> WorkerResult:
         """Run the expansion, and update the queue with the outcome for each node."""
-        report = self.expand(names, self._choose_lock_timeout(), self._exclude_blocked_nodes)
+        report = self.expand(
+            names, self._choose_lock_timeout(), self._record_attempts_and_select_nodes
+        )
         succeeded = []
         errors = {}
         for node in report.get("nodes", ()):
@@ -146,7 +148,7 @@ class QueueWorker:
             return lease.duration + LEASE_MARGIN_S
         return 0.0
 
-    def _exclude_blocked_nodes(self, plan: Plan) -> Plan:
+    def _record_attempts_and_select_nodes(self, plan: Plan) -> Plan:
         """Count an attempt in each node's request, and return the plan without its rejected nodes.
 
         This is called while the run holds the lock. Nodes that planning has rejected are left out

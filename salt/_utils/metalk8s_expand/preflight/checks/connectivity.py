@@ -141,7 +141,7 @@ def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
     The fact-gathering script listens on the etcd ports of the host while those nodes connect to it.
     The check is skipped if an earlier run has already deployed the node.
     """
-    if not host.node.is_etcd or host.is_resumed:
+    if not host.node.is_etcd or host.is_already_deployed:
         return None
     listeners = require_fact(host.facts.get("listen"), "listen")
     if not listeners:

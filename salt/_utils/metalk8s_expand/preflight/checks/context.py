@@ -17,7 +17,7 @@ from functools import cached_property
 from typing import TypeVar
 
 from metalk8s_expand.clients.salt.fingerprint import compute_fingerprint
-from metalk8s_expand.clients.salt.saltenv import SaltenvLists
+from metalk8s_expand.clients.salt.saltenv import HostRequirements
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.config.thresholds import Thresholds
 from metalk8s_expand.enums import StrEnum
@@ -155,7 +155,7 @@ class ClusterFacts:
     workload_plane: tuple[str, ...] = ()
     # MetalK8s's host requirements (conflicting packages and services, required ports), by version.
     # A version has no entry if its saltenv does not contain MetalK8s or could not be read.
-    saltenv_lists: Mapping[str, SaltenvLists] = field(default_factory=dict)
+    host_requirements: Mapping[str, HostRequirements] = field(default_factory=dict)
     # Whether the cluster's kubelets are configured to start on hosts with swap.
     accepts_swap: bool = False
     # Versions whose saltenv could not be read, so it is unknown whether MetalK8s deploys them.
@@ -232,12 +232,12 @@ class CheckContext:
         return self.node.name
 
     @property
-    def saltenv_lists(self) -> SaltenvLists | None:
+    def host_requirements(self) -> HostRequirements | None:
         """MetalK8s's lists of conflicting packages and services and of required ports.
 
         They come from the saltenv of the node's version. None if MetalK8s does not deploy the node.
         """
-        return self.cluster.saltenv_lists.get(self.node.version)
+        return self.cluster.host_requirements.get(self.node.version)
 
     @property
     def uses_metalk8s(self) -> bool:
@@ -246,10 +246,10 @@ class CheckContext:
         False means the standalone deployment: the states that this project provides for a Salt
         master without MetalK8s.
         """
-        return self.saltenv_lists is not None
+        return self.host_requirements is not None
 
     @property
-    def is_resumed(self) -> bool:
+    def is_already_deployed(self) -> bool:
         """Whether an earlier run has already deployed this node on this host, fully or in part.
 
         This is assumed if the ID of the host's minion is the node's name, unless the minion is

@@ -70,7 +70,7 @@ def _has_installation_of(host: CheckContext, existing: ExistingNode) -> bool:
 
     Always False if that Node, or the host's minion, already has the name of the node being added.
     """
-    if existing.name == host.name or host.is_resumed:
+    if existing.name == host.name or host.is_already_deployed:
         return False
     if host.facts.get("minion_id") == existing.name:
         return True

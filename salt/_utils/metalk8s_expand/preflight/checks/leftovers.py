@@ -52,7 +52,7 @@ LEFTOVERS = (
 def check_leftovers(host: CheckContext) -> CheckFailure | None:
     """Check that the host has no files or interfaces from a previous cluster."""
     leftovers = require_fact(host.facts.get("leftovers"), "leftovers")
-    if host.is_resumed:
+    if host.is_already_deployed:
         return None
     interfaces = [path.removeprefix(SYSFS_NET) for path in leftovers if path.startswith(SYSFS_NET)]
     # The standalone deployment removes these interfaces itself.
@@ -206,7 +206,7 @@ def check_version(host: CheckContext) -> CheckFailure | None:
     if cluster_version in host.cluster.unreadable_versions:
         name = saltenv.format_saltenv(cluster_version)
         raise UnknownFactError(
-            f"{saltenv.LISTS_FILE} of {name} cannot be read, so MetalK8s's own requirements"
+            f"{saltenv.DEFAULTS_FILE} of {name} cannot be read, so MetalK8s's own requirements"
             " were not checked",
             f"salt-run fileserver.file_list saltenv={name}",
         )

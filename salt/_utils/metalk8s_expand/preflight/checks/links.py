@@ -28,7 +28,7 @@ TUNNEL_HEADER_BYTES = 20
 # The IPv4 and ICMP headers, which ping's size argument excludes.
 PING_HEADER_BYTES = 28
 # How many existing nodes a host pings in the workload plane.
-MAX_PEERS = 3
+MAX_PING_TARGETS = 3
 NO_ROUTE_ERRORS = ("no route to the host", "no route to the network")
 
 
@@ -57,7 +57,7 @@ def check_links(host: CheckContext) -> CheckFailure | None:
         return error
     if workload and _has_separate_workload_plane(host.node, host.cluster):
         try:
-            ping_failure = _check_peers(host)
+            ping_failure = _check_workload_pings(host)
         except UnknownFactError:
             if not failures:
                 raise
@@ -71,7 +71,7 @@ def _find_error(failures: Iterable[CheckFailure]) -> CheckFailure | None:
     return next((failure for failure in failures if failure.severity == Severity.ERROR), None)
 
 
-def select_peers(node: NodeSpec, cluster: ClusterFacts) -> list[str]:
+def select_ping_targets(node: NodeSpec, cluster: ClusterFacts) -> list[str]:
     """Return the addresses of a few Ready nodes that the new host should ping.
 
     The pings test the workload plane (MetalK8s's network for Pods), so these are addresses in that
@@ -87,7 +87,7 @@ def select_peers(node: NodeSpec, cluster: ClusterFacts) -> list[str]:
         # in the configured networks.
         if _is_in_workload_plane(other.workload_address, cluster):
             peers.append(other.workload_address)
-        if len(peers) == MAX_PEERS:
+        if len(peers) == MAX_PING_TARGETS:
             break
     return peers
 
@@ -98,7 +98,7 @@ def _has_separate_workload_plane(node: NodeSpec, cluster: ClusterFacts) -> bool:
     This is only possible if MetalK8s deploys the node. Such a network needs its own ping test,
     because the ``api`` and ``mtu`` checks do not cover it.
     """
-    return node.version in cluster.saltenv_lists and not _is_in_workload_plane(
+    return node.version in cluster.host_requirements and not _is_in_workload_plane(
         node.address, cluster
     )
 
@@ -180,7 +180,7 @@ def _check_mtu(host: CheckContext, address: str, severity: Severity) -> Iterator
         )
 
 
-def _check_peers(host: CheckContext) -> CheckFailure | None:
+def _check_workload_pings(host: CheckContext) -> CheckFailure | None:
     """Return a failure if the host's pings do not reach other nodes over the network for Pods.
 
     It is an error if all pinged nodes are affected. Otherwise it is a warning, since the fault may

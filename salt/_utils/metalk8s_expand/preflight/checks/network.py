@@ -113,7 +113,7 @@ def check_planes(host: CheckContext) -> CheckFailure | None:
         # MetalK8s picked another one.
         is_fatal = (
             host.node.is_etcd
-            and not host.is_resumed
+            and not host.is_already_deployed
             and _predict_address(addresses, control_plane) != declared
         )
         return CheckFailure(

@@ -45,7 +45,7 @@ def check_repositories(host: CheckContext) -> CheckFailure | None:
             (CheckName.OS,),
         )
     # Plugins can add repositories and rewrite their URLs. A deployed node already has its packages.
-    is_conclusive = not dnf["plugins"] and not host.is_resumed
+    is_conclusive = not dnf["plugins"] and not host.is_already_deployed
     if not enabled:
         return _report_none_enabled(host, is_conclusive and not dnf["is_prepared"])
     failed = [repo for repo in enabled if repo["problem"]]

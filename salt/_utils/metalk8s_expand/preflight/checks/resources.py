@@ -123,7 +123,7 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
             requirements.append(f"{required.megabytes} MB and {required.inodes} inodes at {mount}")
             # If an earlier run has already installed the software, that may be what used up the
             # space, so a shortage outside the data directories is only a warning.
-            if paths[0] in DATA_DIRECTORIES or not host.is_resumed:
+            if paths[0] in DATA_DIRECTORIES or not host.is_already_deployed:
                 severity = Severity.ERROR
         elif any(directories[path].get("free_mb") is None for path in paths):
             unmeasured.append(mount)
@@ -167,7 +167,7 @@ def _compute_required_space(host: CheckContext, paths: Sequence[str]) -> DiskUsa
         # The thresholds already allow for the software, so the larger value applies, not the sum.
         # If the software is already installed, only the thresholds count: an operator may lower
         # them.
-        if host.is_resumed:
+        if host.is_already_deployed:
             megabytes = inodes = 0
         megabytes = max(megabytes, get_largest(host.thresholds.disk_mb, host.node.roles))
         inodes = max(inodes, host.thresholds.disk_inodes)

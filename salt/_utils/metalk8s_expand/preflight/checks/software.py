@@ -10,7 +10,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping, Sequence
 
-from metalk8s_expand.clients.salt.saltenv import NODE_ADDRESS_PLACEHOLDERS, SaltenvLists
+from metalk8s_expand.clients.salt.saltenv import NODE_ADDRESS_PLACEHOLDERS, HostRequirements
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.preflight.checks.context import (
@@ -50,7 +50,7 @@ DEPLOYED_SERVICES = ("containerd", "kubelet")
 WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")
 
 
-def list_packages_to_query(lists: SaltenvLists | None) -> tuple[str, ...]:
+def list_packages_to_query(lists: HostRequirements | None) -> tuple[str, ...]:
     """Return the conflicting packages that the fact-gathering script should look for on a host.
 
     They come from MetalK8s's host requirements, ``lists``, or else from a built-in list.
@@ -60,7 +60,7 @@ def list_packages_to_query(lists: SaltenvLists | None) -> tuple[str, ...]:
     return tuple(lists.packages)
 
 
-def list_services_to_query(lists: SaltenvLists | None) -> tuple[str, ...]:
+def list_services_to_query(lists: HostRequirements | None) -> tuple[str, ...]:
     """Return the systemd services whose state the fact-gathering script should report.
 
     These are the conflicting services from MetalK8s's ``lists``, if any, plus a built-in list.
@@ -69,7 +69,9 @@ def list_services_to_query(lists: SaltenvLists | None) -> tuple[str, ...]:
     return tuple(dict.fromkeys([*(metalk8s_services or ()), *SERVICES]))
 
 
-def list_ports_to_query(lists: SaltenvLists | None, node_roles: Sequence[str]) -> tuple[int, ...]:
+def list_ports_to_query(
+    lists: HostRequirements | None, node_roles: Sequence[str]
+) -> tuple[int, ...]:
     """Return the ports whose listening process the fact-gathering script should identify.
 
     These are the ports that MetalK8s's ``lists`` require for the roles; none if ``lists`` is None.
@@ -82,7 +84,7 @@ def list_ports_to_query(lists: SaltenvLists | None, node_roles: Sequence[str]) -
 def check_ports(host: CheckContext) -> CheckFailure | None:
     """Check that no other process listens on the ports that the node's roles need."""
     # MetalK8s's rules permit a specific process on each port. All other ports must be free.
-    port_rules = host.saltenv_lists.get_ports(host.node.roles) if host.saltenv_lists else ()
+    port_rules = host.host_requirements.get_ports(host.node.roles) if host.host_requirements else ()
     required = set(COMMON_PORTS)
     for role in host.node.roles:
         required.update(PORTS_BY_ROLE.get(role, ()))
@@ -98,7 +100,7 @@ def check_ports(host: CheckContext) -> CheckFailure | None:
                 overlaps = not expected or address in (*WILDCARD_ADDRESSES, expected)
                 if port == rule.port and overlaps and not rule.permits(process):
                     in_use.append(f"{port} ({process or 'an unknown process'})")
-    if not in_use or host.is_resumed:
+    if not in_use or host.is_already_deployed:
         return None
     return CheckFailure(
         f"in use: {', '.join(dict.fromkeys(in_use))}",
@@ -114,7 +116,7 @@ def check_packages(host: CheckContext) -> CheckFailure | None:
 
     If MetalK8s rejects only some versions of a package, finding that package is a warning.
     """
-    conflict = None if host.is_resumed else _find_conflicting_packages(host)
+    conflict = None if host.is_already_deployed else _find_conflicting_packages(host)
     if conflict and conflict.severity == Severity.ERROR:
         return conflict
     return _find_missing_directories(host) or conflict
@@ -141,7 +143,7 @@ def _find_missing_directories(host: CheckContext) -> CheckFailure | None:
 
 
 def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
-    lists = host.saltenv_lists
+    lists = host.host_requirements
     queried = list_packages_to_query(lists)
     packages = require_fact(host.facts.get("packages"), "packages")
     installed = [name for name in packages if name in queried]
@@ -184,7 +186,7 @@ def check_services(host: CheckContext) -> CheckFailure | None:
         return None
     descriptions = [f"{name} runs" for name in active]
     descriptions += [f"{name} is enabled" for name in enabled]
-    rejected = host.saltenv_lists.services if host.saltenv_lists else None
+    rejected = host.host_requirements.services if host.host_requirements else None
     is_fatal = bool(active) if rejected is None else any(name in rejected for name in names)
     return CheckFailure(
         ", ".join(descriptions),
@@ -200,10 +202,10 @@ def _is_conflicting_service(host: CheckContext, name: str) -> bool:
     A service that MetalK8s rejects is always reported. Any other is exempt if the ``packages``
     check already reports its package, or if it may be the containerd or kubelet of this deployment.
     """
-    rejected = host.saltenv_lists.services if host.saltenv_lists else None
+    rejected = host.host_requirements.services if host.host_requirements else None
     if rejected is not None and name in rejected:
         return True
-    if name in DEPLOYED_SERVICES and (host.is_resumed or rejected is not None):
+    if name in DEPLOYED_SERVICES and (host.is_already_deployed or rejected is not None):
         return False
     installed = host.facts.get("packages") or ()
     return not any(package in installed for package in SERVICES.get(name, ()))

@@ -57,7 +57,7 @@ def most_at_a_time(directory: Path, count: int, max_parallel: int, expected: int
 @pytest.mark.parametrize("max_parallel", [1, 3])
 def test_processes_stay_within_max_parallel(tmp_path: Path, max_parallel: int) -> None:
     # A slow process must not count as hanging, which would free its slot.
-    with mock.patch.object(process, "HANGS_S", HANG_S):
+    with mock.patch.object(process, "HANG_THRESHOLD_S", HANG_S):
         most = most_at_a_time(tmp_path, 3 * max_parallel, max_parallel, expected=max_parallel)
     assert most == max_parallel
 
@@ -120,7 +120,7 @@ def test_hanging_processes_move_to_overflow_slots(tmp_path: Path) -> None:
 
     with (
         mock.patch.object(process, "TICK_S", 0.05),
-        mock.patch.object(process, "HANGS_S", 0.2),
+        mock.patch.object(process, "HANG_THRESHOLD_S", 0.2),
     ):
         exit_codes = run_on_all([*stuck, *healthy], work, max_parallel=2)
     assert list(exit_codes.values()) == [0] * 8
@@ -129,7 +129,7 @@ def test_hanging_processes_move_to_overflow_slots(tmp_path: Path) -> None:
 def test_overflow_slots_are_limited(tmp_path: Path) -> None:
     with (
         mock.patch.object(process, "TICK_S", 0.02),
-        mock.patch.object(process, "HANGS_S", 0.05),
+        mock.patch.object(process, "HANG_THRESHOLD_S", 0.05),
     ):
         assert most_at_a_time(tmp_path, 8, max_parallel=2, expected=4) == 4
 

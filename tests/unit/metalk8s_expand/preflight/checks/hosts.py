@@ -226,7 +226,7 @@ NAMED = cluster_with(
 )
 
 # The lists of MetalK8s's saltenv for version 2.0, in the form of 134.
-LISTS = saltenv.parse_lists(
+LISTS = saltenv.parse_host_requirements(
     {
         "conflicting_services": ["firewalld"],
         "repo": {"conflicting_packages": {"docker": None, "docker-ce": None, "podman": ["3.4"]}, "port": 8080},
@@ -240,7 +240,7 @@ LISTS = saltenv.parse_lists(
 )  # fmt: skip
 PLANES = {"control_plane": ("192.0.2.0/24", "10.200.0.0/24"), "workload_plane": ("10.150.0.0/24",)}
 METALK8S = cluster_with(
-    saltenv_lists={"2.0": LISTS},
+    host_requirements={"2.0": LISTS},
     control_plane=("10.200.0.0/24",),
     workload_plane=("10.200.0.0/16",),
 )

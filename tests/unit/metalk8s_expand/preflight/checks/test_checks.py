@@ -266,7 +266,7 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
     (["version"], host(cluster=cluster_with(version=""))),
     (
         ["planes"],
-        host({"system": ROCKY["system"]}, cluster=cluster_with(saltenv_lists={"2.0": LISTS})),
+        host({"system": ROCKY["system"]}, cluster=cluster_with(host_requirements={"2.0": LISTS})),
     ),
     (["stale-node"], host(cluster=cluster_with_node(NAME, deployed=True))),
 ]

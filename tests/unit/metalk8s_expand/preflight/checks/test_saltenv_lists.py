@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.clients.salt import saltenv
-from metalk8s_expand.clients.salt.saltenv import ListedPort, SaltenvLists
+from metalk8s_expand.clients.salt.saltenv import HostRequirements, RequiredPort
 from metalk8s_expand.config.thresholds import Thresholds
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -28,23 +28,26 @@ from metalk8s_expand.preflight.facts_request import build_request
     ],
 )  # fmt: skip
 def test_conflicting_packages(listed: Any, expected: Any) -> None:
-    assert saltenv.parse_lists({"repo": {"conflicting_packages": listed}}).packages == expected
+    assert (
+        saltenv.parse_host_requirements({"repo": {"conflicting_packages": listed}}).packages
+        == expected
+    )
 
 
 @pytest.mark.parametrize(
     ("listed", "expected"), [("a", ("a",)), (["a", "b"], ("a", "b")), ([], ()), (None, None)]
 )
 def test_conflicting_services(listed: Any, expected: Any) -> None:
-    assert saltenv.parse_lists({"conflicting_services": listed}).services == expected
+    assert saltenv.parse_host_requirements({"conflicting_services": listed}).services == expected
 
 
 @pytest.mark.parametrize("document", [None, [], "x", {}, {"repo": 1, "networks": []}])
 def test_file_without_lists_has_none(document: Any) -> None:
-    assert saltenv.parse_lists(document) == SaltenvLists()
+    assert saltenv.parse_host_requirements(document) == HostRequirements()
 
 
 def test_ports_of_a_node_are_those_of_its_roles_and_of_every_node() -> None:
-    lists = saltenv.parse_lists(
+    lists = saltenv.parse_host_requirements(
         {
             "networks": {
                 "listening_process_per_role": {
@@ -58,8 +61,8 @@ def test_ports_of_a_node_are_those_of_its_roles_and_of_every_node() -> None:
         }
     )
     assert lists.get_ports((roles.MASTER, roles.INFRA)) == (
-        ListedPort("", 10250, ("kubelet",)),
-        ListedPort("control_plane_ip", 6443, ("kube-apiserver",)),
+        RequiredPort("", 10250, ("kubelet",)),
+        RequiredPort("control_plane_ip", 6443, ("kube-apiserver",)),
     )
     [port] = lists.ports["bootstrap"]
     assert port.permits("nginx(")
@@ -69,14 +72,14 @@ def test_ports_of_a_node_are_those_of_its_roles_and_of_every_node() -> None:
 
 
 def test_probe_looks_for_what_the_saltenv_lists() -> None:
-    lists = saltenv.parse_lists(
+    lists = saltenv.parse_host_requirements(
         {
             "conflicting_services": ["iptables"],
             "repo": {"conflicting_packages": ["docker"]},
             "networks": {"listening_process_per_role": {"node": {"127.0.0.1:9099": {}}}},
         }
     )
-    cluster = ClusterFacts(saltenv_lists={"1": lists})
+    cluster = ClusterFacts(host_requirements={"1": lists})
     standalone = build_request(NodeSpec("w", "2", (roles.NODE,), ()), cluster, Thresholds())
     metalk8s = build_request(NodeSpec("w", "1", (roles.NODE,), ()), cluster, Thresholds())
     assert (metalk8s["packages"], metalk8s["ports"]) == (("docker",), (9099,))
