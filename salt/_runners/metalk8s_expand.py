@@ -641,13 +641,19 @@ def logs(node, lines=50):
 @runner_boundary(lambda: __context__, lambda: __opts__)
 def trees():
     """
-    Return the library's path, the state trees that a pip installation provides for ``file_roots``,
-    and the trees that the master already serves.
+    Show where this extension is installed, to help you configure or check the master.
 
-    ``packaged`` is the tree for a master without MetalK8s. ``packaged_beside`` can be served next
-    to MetalK8s's own tree, because it overrides none of its files. ``declared`` says whether the
-    master's pillar has the key ``metalk8s_expand``. ``pillar_guard`` is the directory to list in
-    ``pillar_roots`` before the one with the declaration, or None if the library was synced.
+    Returns:
+
+    * ``library``: the directory of the Python library.
+    * ``packaged``: with pip, the directory to add to ``file_roots`` on a master without MetalK8s.
+    * ``packaged_beside``: with pip, the directory to add on MetalK8s. It overrides none of
+      MetalK8s's files. Both are None if the extension was not installed with pip.
+    * ``pillar_guard``: the directory to list in ``pillar_roots`` before your own, so that a mistake
+      in the node list cannot break the master's pillar. It is None if ``saltutil.sync_all`` copied
+      the library, because that copies only Python files.
+    * ``served``: for each saltenv, the ``file_roots`` that contain ``deploy_node.sls``.
+    * ``declared``: whether the master's pillar has the key ``metalk8s_expand``.
 
     CLI Example:
 

@@ -29,7 +29,8 @@ def expanded(name, dry_run=False, **kwargs):
         Show what would be done, as test=True does.
     kwargs
         The arguments of the runner's ``expand``: ``nodes``, ``profiles``, ``max_parallel``,
-        ``skip_failed``, ``probe``, ``plan``, ``wait_s``.
+        ``skip_failed``, ``probe`` (run a test Pod on each worker), ``plan`` (the digest of the only
+        plan that may run) and ``wait_s``.
 
     .. code-block:: yaml
 

@@ -25,7 +25,7 @@ class FakeJournal:
     def flush_if_due(self) -> None:
         """Every entry is written at once."""
 
-    def step_started(self, node: str, step: str, destructive: bool = False) -> None:
+    def step_started(self, node: str, step: str, disables_node: bool = False) -> None:
         self.fail(node, step)
         self.written.append(("step_started", node, step))
 

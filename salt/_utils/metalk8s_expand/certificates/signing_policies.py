@@ -169,7 +169,7 @@ def list_paths(node_roles: Sequence[str]) -> dict[str, str]:
 
 
 def describe_certificates(subject: Subject) -> dict[str, CertificateContents]:
-    """Return the CA, subject and alternative names of each of a node's certificates, by name."""
+    """Return the CA, subject and alternative names that each certificate of a node should have."""
     return {
         name: {
             "authority": purpose.ca,

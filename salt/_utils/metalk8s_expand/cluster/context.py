@@ -27,8 +27,8 @@ from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, read_master_pillar
 from metalk8s_expand.cluster.access import ClusterAccess, build_access
 from metalk8s_expand.config import settings
+from metalk8s_expand.config.cluster_defaults import complete_settings
 from metalk8s_expand.config.cluster_values import SourcedValue
-from metalk8s_expand.config.completion import complete_settings
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.config.sources import read_cluster_configuration, read_complete_declaration
 from metalk8s_expand.documentation import locate_document

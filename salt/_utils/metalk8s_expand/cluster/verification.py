@@ -61,8 +61,8 @@ def find_node_problems(
 
     - With ``members``, etcd's alarms are not reported. The caller must report them once.
     - With ``observed`` (the Node object), the API proxy and network Pods and the kubelet's port are
-      not checked. The caller must call ``find_agent_problems`` and ``find_kubelet_problems`` once
-      for all nodes.
+      not checked. The caller must call ``find_node_daemon_problems`` and ``find_kubelet_problems``
+      once for all nodes.
 
     ``restarting_components`` names components, such as "kube-scheduler", whose static Pod must
     exist but need not be Ready yet, because it may still be restarting.
@@ -73,7 +73,7 @@ def find_node_problems(
     termination.ensure_not_terminating(node_obj, "verify", node)
     problems = health.find_node_problems(node, node_obj)
     if observed is None:
-        problems += find_agent_problems(access, [node.name])
+        problems += find_node_daemon_problems(access, [node.name])
     problems += _find_component_problems(access, node, members, restarting_components)
     if observed is None and node_obj and not problems:
         problems = find_kubelet_problems([node_obj])[node.name]
@@ -116,7 +116,7 @@ def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[str]]:
     return problems
 
 
-def find_agent_problems(access: ClusterAccess, names: Sequence[str]) -> list[str]:
+def find_node_daemon_problems(access: ClusterAccess, names: Sequence[str]) -> list[str]:
     """Check that the API proxy and network Pods on these nodes are Ready, using one request."""
     query = {"labelSelector": health.AGENT_SELECTOR}
     if len(names) == 1:
@@ -127,7 +127,7 @@ def find_agent_problems(access: ClusterAccess, names: Sequence[str]) -> list[str
         spec = pod.get("spec") or {}
         if spec.get("nodeName") in selected_names:
             selected_pods.append(pod)
-    return health.find_agent_problems(selected_pods)
+    return health.find_node_daemon_problems(selected_pods)
 
 
 def find_running_problems(access: ClusterAccess, name: str) -> list[str]:
@@ -161,7 +161,7 @@ def find_unready_control_plane_pods(
             continue
         pods = kube.list_system_pods(name)
         problems.update(health.find_unready_static_pods(_build_actual_spec(node_obj), pods))
-        if agent_problems := health.find_agent_problems(pods):
+        if agent_problems := health.find_node_daemon_problems(pods):
             problems[f"agents of {name}"] = agent_problems
     return problems
 

@@ -40,20 +40,25 @@ class CheckName(StrEnum):
     SELINUX = "selinux"
     REPOSITORIES = "repositories"
     NETWORK = "network"
+    # The host has addresses in MetalK8s's control-plane and workload-plane networks.
     PLANES = "planes"
     ROUTE = "route"
     SUBNET = "subnet"
     MTU = "mtu"
     DNS = "dns"
     API = "api"
+    # The host reaches the server from which it downloads the cluster's software.
     ARTIFACTS = "artifacts"
     SALT_MASTER = "salt-master"
     ETCD_PEERS = "etcd-peers"
     ETCD_INBOUND = "etcd-inbound"
+    # The network interfaces are up, and carry packets of the configured MTU.
     LINKS = "links"
     FIREWALL = "firewall"
+    # The host has no files from an earlier Kubernetes or Salt installation.
     LEFTOVERS = "leftovers"
     MINION_OPTIONS = "minion-options"
+    # No existing Node conflicts with the host, by its name or its identity.
     STALE_NODE = "stale-node"
     VERSION = "version"
 

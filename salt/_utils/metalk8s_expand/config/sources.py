@@ -17,8 +17,8 @@ from typing import Any
 from metalk8s_expand.clients.salt.master import get_pillar_id
 from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, compile_pillar, read_master_pillar
 from metalk8s_expand.config import cluster_values, settings
+from metalk8s_expand.config.cluster_defaults import complete_settings
 from metalk8s_expand.config.cluster_values import ClusterConfiguration, SourcedValue
-from metalk8s_expand.config.completion import complete_settings
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.sanitize import sanitize

@@ -112,6 +112,7 @@ def clean_up_learners(expansion: Expansion) -> None:
     run = expansion.run
 
     def clean_up(name: str, peer_url: str) -> None:
+        # The Salt job of the node's last deployment, if that is not known to have succeeded.
         job = run.journal.record.unfinished.get(name)
         if job and expansion.orchestrations.is_running(job):
             return
@@ -179,6 +180,7 @@ def update_stale_proxies(expansion: Expansion) -> list[str]:
         return []
     run.lock.check()
     with run.lock.renewing(FINAL_CHECKS_TIMEOUT_S):
+        # Skip the proxies that this run has already failed to update.
         notes = standalone_proxies.update_stale(run.cluster, expansion.stale_proxies)
     return notes + run.update_metalk8s_proxies(failed=expansion.errors)
 

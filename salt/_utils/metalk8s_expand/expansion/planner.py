@@ -134,7 +134,9 @@ def _find_address_conflicts(
         if node_obj is None or get_name(node_obj) == node.name:
             continue
         if ADDRESS_CHECK not in settings.get_skipped_checks(node.name):
-            owners[node.name] = address_conflicts.Owner.from_node(node_obj, settings.nodes)
+            owners[node.name] = address_conflicts.ConflictingNode.from_node(
+                node_obj, settings.nodes
+            )
 
     # A reinstalled host and a stopped kubelet look the same in the API, so check the host.
     files = {name: [KUBELET_KUBECONFIG] for name, owner in owners.items() if owner.may_be_replaced}

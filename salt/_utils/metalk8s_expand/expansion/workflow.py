@@ -35,9 +35,11 @@ PLANNING_TIMEOUT_S = 3600.0
 
 
 def announce_plan(expansion: Expansion, plan: Plan, warnings: Sequence[str]) -> None:
-    """Add notes about unchanged nodes and ``warnings`` to the report, and print ``plan.warnings``.
+    """Record the plan's warnings and unchanged nodes at the start of a run.
 
-    ``plan.warnings`` is the subset of ``warnings`` about risks that the run cannot avoid.
+    The report gets a note for each unchanged node and for each of ``warnings``. Only the warnings
+    about risks that the run cannot avoid (``plan.warnings``) are also printed right away. The plan
+    itself is not printed.
     """
     expansion.notes += [
         label_with_node(UNCHANGED_CODE, name, "nothing to change") for name in plan.unchanged

@@ -31,7 +31,7 @@ class Termination:
 
 
 @dataclass(frozen=True)
-class Owner:
+class ConflictingNode:
     """The existing Node that already has the host or the address intended for a new node."""
 
     name: str
@@ -44,7 +44,7 @@ class Owner:
     termination: Termination | None = None
 
     @classmethod
-    def from_node(cls, node_obj: NodeObject, declared_names: Collection[str]) -> Owner:
+    def from_node(cls, node_obj: NodeObject, declared_names: Collection[str]) -> ConflictingNode:
         """Describe a Node object. ``declared_names`` are the names of all nodes in the pillar."""
         deletion = None
         if termination.is_terminating(node_obj):
@@ -69,7 +69,7 @@ class Owner:
         return not self.ready or self.termination is not None
 
 
-def advise_rename(node: NodeSpec, owner: Owner, has_moved: bool = False) -> str:
+def advise_rename(node: NodeSpec, owner: ConflictingNode, has_moved: bool = False) -> str:
     """Tell the operator what to do if the new node's host is already in the cluster as ``owner``.
 
     A node cannot be renamed in place, so the usual advice is to remove it and add it again.
@@ -93,7 +93,7 @@ def advise_rename(node: NodeSpec, owner: Owner, has_moved: bool = False) -> str:
     )
 
 
-def advise_replacement(node: NodeSpec, owner: Owner) -> str:
+def advise_replacement(node: NodeSpec, owner: ConflictingNode) -> str:
     """Tell the operator how to remove the dead Node ``owner``, whose address ``node`` reuses."""
     if owner.termination:
         return f"{owner.termination}; then run {node.command()}"
@@ -104,7 +104,7 @@ def advise_replacement(node: NodeSpec, owner: Owner) -> str:
     )
 
 
-def explain_conflict(node: NodeSpec, owner: Owner, is_blank: bool | None) -> str:
+def explain_conflict(node: NodeSpec, owner: ConflictingNode, is_blank: bool | None) -> str:
     """Return a message that says that ``node`` has the address of ``owner``, and how to fix that.
 
     ``is_blank`` is True if the host at that address has none of the cluster's software installed,

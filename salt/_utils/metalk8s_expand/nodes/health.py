@@ -152,7 +152,7 @@ def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[
     return unready
 
 
-def find_agent_problems(pods: Iterable[PodObject]) -> list[str]:
+def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[str]:
     """Check that the agent Pods (API proxy and Pod network) among these Pods are Ready.
 
     A missing agent is not reported, because the required agents depend on how the node was

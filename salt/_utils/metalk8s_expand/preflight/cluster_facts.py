@@ -35,7 +35,7 @@ from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.config.sources import read_cluster_configuration
 from metalk8s_expand.errors import SettingsError, UnreachableError
 from metalk8s_expand.nodes import health, roles, termination
-from metalk8s_expand.nodes.address_conflicts import Owner
+from metalk8s_expand.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.parsing.addresses import canonicalize
 from metalk8s_expand.preflight.checks.context import ClusterFacts, ExistingNode
@@ -163,7 +163,7 @@ def _describe_nodes(
             macs=macs.get(name, ()),
             version=get_labels(node).get(VERSION_LABEL, ""),
             deployed=health.is_deployed(node),
-            state=Owner.from_node(node, declared_names),
+            state=ConflictingNode.from_node(node, declared_names),
             workload_address=workload_addresses.get(name, ""),
         )
     return existing_nodes

@@ -2,7 +2,8 @@
 
 A finding is the result of a check that did not pass on a host: an error, a warning or "unknown". As
 in kubeadm, every check has a name by which it can be skipped, and all checks run even if one fails.
-The module ``facts_request`` determines which facts are gathered for the checks.
+Two conflicts cannot be skipped: a host that is already a node under another name, and a Node that
+is being deleted. The module ``facts_request`` determines which facts are gathered for the checks.
 """
 
 from __future__ import annotations
@@ -193,13 +194,13 @@ def find_terminating(nodes: Iterable[NodeSpec], cluster: ClusterFacts) -> dict[s
     findings = {}
     for node in nodes:
         existing = cluster.nodes.get(node.name)
-        if existing and existing.owner.termination:
+        if existing and existing.status.termination:
             findings[node.name] = Finding(
                 node.name,
                 CheckName.STALE_NODE.value,
-                found=existing.owner.termination.problem,
+                found=existing.status.termination.problem,
                 wanted="a Node that is not being deleted",
-                remedy=f"{existing.owner.termination.advice}; then run {node.command()}",
+                remedy=f"{existing.status.termination.advice}; then run {node.command()}",
                 code="stale-node-terminating",
             )
     return findings

@@ -54,7 +54,7 @@ REMOVAL_STEPS = (
         purpose="no client uses an API server without its etcd member",
         reason=step_reasons.reason_to_stop_api_server,
         run=steps.stop_api_server,
-        destructive=True,
+        disables_node=True,
     ),
     Step(
         name=StepName.MEMBER,
@@ -62,14 +62,14 @@ REMOVAL_STEPS = (
         reason=step_reasons.reason_to_remove_member,
         is_needed_now=etcd_steps.has_member,
         run=etcd_steps.remove_member,
-        destructive=True,
+        disables_node=True,
     ),
     Step(
         name=StepName.RETIRE,
         purpose="the cluster's services are stopped on its host, and their files are wiped",
         reason=step_reasons.reason_to_reset_host,
         run=steps.reset_host,
-        destructive=True,
+        disables_node=True,
     ),
     Step(
         name=StepName.KEY,
@@ -77,7 +77,7 @@ REMOVAL_STEPS = (
         reason=step_reasons.reason_to_delete_minion_key,
         is_needed_now=steps.has_minion_key,
         run=steps.delete_minion_key,
-        destructive=True,
+        disables_node=True,
     ),
     Step(
         name=StepName.NODE,
@@ -85,6 +85,6 @@ REMOVAL_STEPS = (
         reason=step_reasons.reason_to_delete_node,
         is_needed_now=steps.has_node,
         run=steps.delete_node,
-        destructive=True,
+        disables_node=True,
     ),
 )

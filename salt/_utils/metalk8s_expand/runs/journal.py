@@ -97,13 +97,13 @@ class JournalWriter:
         self.record = self.record.reset(busy)
         self.save()
 
-    def step_started(self, node: str, step: str, destructive: bool = False) -> None:
+    def step_started(self, node: str, step: str, disables_node: bool = False) -> None:
         """Record in the journal that a node is about to start a step.
 
-        A ``destructive`` step also marks the node as partly removed. Raises LockLostError or
+        A ``disables_node`` step also marks the node as partly removed. Raises LockLostError or
         UnreachableError if the journal cannot be written; the step must then not start.
         """
-        self.record = self.record.step_started(node, step, self._clock.now(), destructive)
+        self.record = self.record.step_started(node, step, self._clock.now(), disables_node)
         self._write_or_batch(self.save)
 
     def job_started(self, node: str, job: str) -> None:

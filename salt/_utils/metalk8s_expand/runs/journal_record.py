@@ -118,15 +118,16 @@ class JournalRecord:
         return {name: step for name, step in self.nodes.items() if step.since >= self.started}
 
     def step_started(
-        self, node: str, step: str, now: float, destructive: bool = False
+        self, node: str, step: str, now: float, disables_node: bool = False
     ) -> JournalRecord:
         """Record that a node starts a step, which replaces its previous step and job.
 
-        A destructive step also marks the node as partly removed.
+        If the step stops the node from working (``disables_node``), the node is also marked as
+        partly removed.
         """
         nodes = {**self.nodes, node: StepInProgress(step, now)}
         unfinished = dict(self.unfinished)
-        if destructive:
+        if disables_node:
             unfinished[node] = REMOVAL_STARTED
         return replace(self, nodes=nodes, unfinished=unfinished)
 

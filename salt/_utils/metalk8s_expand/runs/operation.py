@@ -92,7 +92,7 @@ class Operation:
         progress(node, step, "started", is_step_boundary=True)
         progress.step(node, step, StepState.STARTED)
         try:
-            self.run.journal.step_started(node, step, destructive=definition.destructive)
+            self.run.journal.step_started(node, step, disables_node=definition.disables_node)
             outcome = work()
             if isinstance(outcome, Generator):
                 detail = yield from outcome
@@ -136,7 +136,8 @@ class Operation:
     ) -> Report:
         """Build the report of the run from the reports of its nodes.
 
-        ``problems`` are the cluster-wide problems that the final checks found.
+        ``problems`` are the cluster-wide problems that the final checks found. ``stopped`` means
+        that the operator ended the run early, which never counts as a success.
         """
         notes = list(self.notes)
         if stopped:

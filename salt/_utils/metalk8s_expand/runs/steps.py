@@ -68,7 +68,7 @@ class Step:
     # Whether the node needs a new deployment to work again once this step has started. If so, the
     # journal (the ConfigMap that records a run's progress) marks the node as partly removed, and
     # the ``run`` function must call ``ensure_safe_to_continue`` right before it changes anything.
-    destructive: bool = False
+    disables_node: bool = False
     # Control-plane nodes join one at a time. This says whether such a node may run the step while
     # it is still waiting for its turn.
     can_run_before_join: bool = False

@@ -92,7 +92,8 @@ class StartupMonitor:
 
     server: LocalServer
     clock: Clock
-    # Called before a restart. Raises if this run may no longer change the host.
+    # Called before a restart. Raises if a newer run has taken over the cluster-wide lock, in which
+    # case this job must not change the host any more (fencing; see ``fence.py``).
     check_fence: Callable[[], object]
     # Whether this monitor has restarted the learner.
     restarted: bool = False

@@ -195,7 +195,7 @@ def _check_deployed_nodes(
 
     For nodes that the pillar does not declare, also check that they are Ready.
     """
-    problems = list(verification.find_agent_problems(access, names))
+    problems = list(verification.find_node_daemon_problems(access, names))
     kubelet_problems = verification.find_kubelet_problems(observed[name] for name in names)
     problems += chain.from_iterable(kubelet_problems.values())
     for name in names:

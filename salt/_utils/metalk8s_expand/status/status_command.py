@@ -22,12 +22,12 @@ from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, read_master_pillar
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.config.cluster_values import VERSION
-from metalk8s_expand.config.completion import (
+from metalk8s_expand.config.cluster_defaults import (
     fill_defaults,
     find_contradictions,
     list_declared_values,
 )
+from metalk8s_expand.config.cluster_values import VERSION
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.config.sources import (
     build_missing_declaration_error,
@@ -113,6 +113,7 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
             if name not in settings.nodes
         },
         "queue": list_requests(kube),
+        # The IDs of earlier runs. "history" has their summaries, and "now" is the active run.
         "runs": list(report_paths)[-MAX_RUN_IDS:],
         "history": list_recent_runs(report_paths, MAX_HISTORY_ENTRIES),
         "now": current_run,
@@ -251,11 +252,13 @@ def trees(ctx: CommandContext) -> Result:
     """Report where this extension's Python library and SLS files are on the master.
 
     The result has the path of the library, the directories of SLS files that are packaged with it
-    (None if absent), and, by saltenv, the ``file_roots`` that contain ``deploy_node.sls``. It also
-    says whether the master's pillar has the key ``metalk8s_expand``.
+    (None if absent), and, by saltenv, the ``file_roots`` that contain ``deploy_node.sls``. The
+    runner function's docstring describes each key. The result also says whether the master's pillar
+    has the key ``metalk8s_expand``.
     """
     library = Path(sys.modules["metalk8s_expand"].__file__ or "").resolve().parent
     packaged = library / "srv" / "salt"
+    # The SLS files that can be served next to those of MetalK8s, because they override none.
     packaged_beside = library / "srv" / "beside"
     # The pillar guard's SLS files keep a mistake in the node list from breaking the master's
     # pillar. They may be missing, because Salt's sync copies only the library's Python files.

@@ -77,7 +77,7 @@ class TestAgents:
             kube.put_pod(agent("calico-node", on, "False"), on)
         requests: list[str] = []
         kube.fail = requests.append
-        problems = verification.find_agent_problems(alone(kube), ["w-1", "w-2"])
+        problems = verification.find_node_daemon_problems(alone(kube), ["w-1", "w-2"])
         assert [problem.split()[1] for problem in problems] == [
             "calico-node-w-1",
             "calico-node-w-2",

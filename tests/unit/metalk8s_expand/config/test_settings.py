@@ -16,8 +16,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from metalk8s_expand.config import settings
+from metalk8s_expand.config.cluster_defaults import fill_defaults
 from metalk8s_expand.config.cluster_values import VERSION, ClusterConfiguration, SourcedValue
-from metalk8s_expand.config.completion import fill_defaults
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.nodes.roles import PROFILES, Taint, build_taints
 from metalk8s_expand.nodes.spec import NodeSpec, SshSpec

@@ -336,7 +336,7 @@ class TestUnfinishedDeployment:
         written = journal.writer(runner.cluster.kube)
         written.step_started("w-1", "drain")
         written.step_started("w-2", "drain")
-        written.step_started("w-2", "retire", destructive=True)
+        written.step_started("w-2", "retire", disables_node=True)
         [item] = runner.plan()["workers"]
         assert (item["node"], steps_of(item)) == ("w-2", DEPLOYED_AGAIN)
 

@@ -14,7 +14,7 @@ import salt.config
 from metalk8s_expand.clients.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.nodes.address_conflicts import Owner
+from metalk8s_expand.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight import cluster_facts
 from metalk8s_expand.preflight.checks.context import Endpoint, ExistingNode
@@ -89,9 +89,18 @@ def test_facts_of_node_come_from_api(make_context: ContextFactory) -> None:
     kube = FakeKube(BOOT, node("new", None, "node"))
     facts = cluster_facts.collect_cluster_facts(make_context(kube), SETTINGS)
     assert facts.nodes["boot"] == ExistingNode(
-        "boot", ("192.0.2.1",), "m", "u", (), "2.0-boot", True, Owner("boot", bootstrap=True)
+        "boot",
+        ("192.0.2.1",),
+        "m",
+        "u",
+        (),
+        "2.0-boot",
+        True,
+        ConflictingNode("boot", bootstrap=True),
     )
-    assert facts.nodes["new"] == ExistingNode("new", version="2.0-new", state=Owner("new"))
+    assert facts.nodes["new"] == ExistingNode(
+        "new", version="2.0-new", state=ConflictingNode("new")
+    )
     assert kube.lists == 1, "one list is enough"
 
 

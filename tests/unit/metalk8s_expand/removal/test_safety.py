@@ -21,7 +21,7 @@ from tests.fakes.pods import pod
 from tests.fakes.removal_cluster import ADDRESSES, FakeHost, error_of, ready_node, step_names
 
 UPGRADE = RunnerProcess(("state.orchestrate", "metalk8s.orchestrate.upgrade"), 7)
-DESTRUCTIVE_STEPS = [step.name.value for step in REMOVAL_STEPS if step.destructive]
+DESTRUCTIVE_STEPS = [step.name.value for step in REMOVAL_STEPS if step.disables_node]
 
 
 def assert_refused(cluster, name, retcode, code, **arguments):

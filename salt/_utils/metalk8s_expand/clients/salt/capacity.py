@@ -64,6 +64,7 @@ def find_deployment_limit(opts: Mapping[str, Any], desired: int) -> Limit | None
 def _compute_worker_limit(threads: int, desired: int) -> Limit:
     # A minion's signing request occupies two of the master's workers:
     # https://github.com/saltstack/salt/issues/27421
+    # The second worker is needed only briefly, so one spare worker is enough for all requests.
     return Limit(
         max(1, threads - 1),
         f"it has worker_threads: {threads}, and if more nodes request a certificate at the same"

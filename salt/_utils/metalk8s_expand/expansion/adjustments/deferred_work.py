@@ -79,9 +79,10 @@ class DeferredWorkRunner:
     def verify_daemon_sets(self, name: str) -> Task:
         """Wait until the node has the Pods of the DaemonSets in kube-system.
 
-        MetalK8s kills the controller managers because Kubernetes 1.11 did not create these Pods.
-        If they are missing, the controller managers are restarted as a fallback, once per run.
-        Raises DeployError if that does not help.
+        This replaces a state of MetalK8s's deployment that we skip: it kills the controller
+        managers, because Kubernetes 1.11 did not create these Pods otherwise. If they are missing,
+        the controller managers are restarted as a fallback, once per run. Raises DeployError if
+        that does not help.
         """
         try:
             yield from self._wait_for_pods(name, DeadlineError)

@@ -21,7 +21,7 @@ from metalk8s_expand.clients.salt.saltenv import HostRequirements
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.config.thresholds import Thresholds
 from metalk8s_expand.enums import StrEnum
-from metalk8s_expand.nodes.address_conflicts import Owner
+from metalk8s_expand.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight.checks.facts import HostFacts, InterfaceFacts
 
@@ -114,18 +114,18 @@ class ExistingNode:
     # Whether a kubelet has ever reported this Node's status.
     deployed: bool = False
     # Whether the Node is Ready, declared in the pillar or terminating. None if that is unknown.
-    state: Owner | None = None
+    state: ConflictingNode | None = None
     # The address that MetalK8s selected for the node in the workload plane (the network for Pods).
     workload_address: str = ""
 
     @property
-    def owner(self) -> Owner:
+    def status(self) -> ConflictingNode:
         """The Node's state: whether it is Ready, declared in the pillar or being deleted.
 
         The state decides whether a new host may take over the Node's address. A Node whose state is
         unknown is treated as Ready.
         """
-        return self.state or Owner(self.name)
+        return self.state or ConflictingNode(self.name)
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ def check_renamed(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         f"this host is node {existing.name}",
         "a host that is not in the cluster",
-        address_conflicts.advise_rename(host.node, existing.owner, not has_same_address),
+        address_conflicts.advise_rename(host.node, existing.status, not has_same_address),
         code="stale-node-renamed",
     )
 
@@ -39,7 +39,7 @@ def find_replaced_node(host: CheckContext) -> ExistingNode | None:
     if host.facts.get("leftovers") is None or _has_kubelet(host):
         return None
     for existing in host.index.nodes_by_address.get(host.node.address, ()):
-        if existing.name != host.name and existing.owner.may_be_replaced:
+        if existing.name != host.name and existing.status.may_be_replaced:
             return existing
     return None
 
@@ -56,7 +56,7 @@ def _find_node_on_host(host: CheckContext) -> ExistingNode | None:
                 return existing
     # A host that got a new address along with its new name still has the same hardware.
     minion_node = host.cluster.nodes.get(host.facts.get("minion_id") or "")
-    if minion_node is None or minion_node.owner.ready:
+    if minion_node is None or minion_node.status.ready:
         return None
     uuid = str(host.facts.get("product_uuid") or "").lower()
     has_same_hardware = bool(uuid) and uuid == minion_node.product_uuid.lower()

@@ -136,7 +136,7 @@ def check_address(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"{declared}, also on Node {replaced.name}, which is not installed on this host",
             "a unique one",
-            address_conflicts.advise_replacement(host.node, replaced.owner),
+            address_conflicts.advise_replacement(host.node, replaced.status),
             code="address-of-dead-node",
         )
     duplicates = host.find_duplicates(IdentifierKind.ADDRESS, [declared])

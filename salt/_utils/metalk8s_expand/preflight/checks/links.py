@@ -81,7 +81,7 @@ def select_ping_targets(node: NodeSpec, cluster: ClusterFacts) -> list[str]:
         return []
     peers = []
     for other in cluster.nodes.values():
-        if not other.workload_address or not other.owner.ready or other.name == node.name:
+        if not other.workload_address or not other.status.ready or other.name == node.name:
             continue
         # The address comes from a minion's grains, which are not trusted, so ping it only if it is
         # in the configured networks.

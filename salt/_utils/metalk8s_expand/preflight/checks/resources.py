@@ -123,7 +123,7 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
             requirements.append(f"{required.megabytes} MB and {required.inodes} inodes at {mount}")
             # If an earlier run has already installed the software, that may be what used up the
             # space, so a shortage outside the data directories is only a warning.
-            if paths[0] in DATA_DIRECTORIES or not host.is_already_deployed:
+            if any(path in DATA_DIRECTORIES for path in paths) or not host.is_already_deployed:
                 severity = Severity.ERROR
         elif any(directories[path].get("free_mb") is None for path in paths):
             unmeasured.append(mount)

@@ -174,8 +174,9 @@ def check_services(host: CheckContext) -> CheckFailure | None:
     """Check that no firewall service, other container runtime or other Kubernetes distribution is
     active or enabled.
 
-    For the standalone deployment, an active service is an error and one that is only enabled is a
-    warning. MetalK8s rejects the services on its own list in either state, and no others.
+    MetalK8s's deployment has its own list of conflicting services. A service on that list is an
+    error, whether it is active or only enabled, and any other is a warning. On a cluster without
+    MetalK8s, an active service is an error, and one that is only enabled is a warning.
     """
     states = require_fact(host.facts.get("services"), "services")
     conflicting = [name for name in states if _is_conflicting_service(host, name)]

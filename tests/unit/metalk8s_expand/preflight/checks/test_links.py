@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.config.thresholds import Thresholds
-from metalk8s_expand.nodes.address_conflicts import Owner
+from metalk8s_expand.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.preflight.checks.context import (
     CheckContext,
     ClusterFacts,
@@ -96,7 +96,9 @@ def test_small_mtu_is_only_a_warning_with_flannel() -> None:
 
 def test_only_ready_nodes_in_the_workload_plane_are_probed() -> None:
     nodes = [
-        ExistingNode("down", workload_address="10.150.0.1", state=Owner("down", ready=False)),
+        ExistingNode(
+            "down", workload_address="10.150.0.1", state=ConflictingNode("down", ready=False)
+        ),
         ExistingNode("outside", workload_address="192.0.2.1"),
         ExistingNode("malformed", workload_address="example.com"),
         ExistingNode(hosts.NAME, workload_address="10.150.0.5"),
