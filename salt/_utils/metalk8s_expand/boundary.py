@@ -121,7 +121,7 @@ def prints_for_terminal(opts: Mapping[str, Any]) -> bool:
 
 
 def is_called_by_operator(opts: Mapping[str, Any]) -> bool:
-    """Return whether the command line is ``salt-run metalk8s_expand.FUNCTION``.
+    """Return whether ``salt-run`` was started with one of our runner functions.
 
     This is False if an orchestration, a reactor or Salt's API called the runner function.
     """

@@ -76,7 +76,10 @@ def test_suggested_commands_exist_with_their_arguments() -> None:
     wrong = []
     for name, source in sources():
         for call in ast.walk(ast.parse(source)):
-            if not isinstance(call, ast.Call) or getattr(call.func, "id", "") != "command_line":
+            if (
+                not isinstance(call, ast.Call)
+                or getattr(call.func, "id", "") != format_command.__name__
+            ):
                 continue
             function = getattr(call.args[0], "value", "")
             given = {keyword.arg for keyword in call.keywords if keyword.arg}
