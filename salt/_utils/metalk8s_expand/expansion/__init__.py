@@ -1,1 +1,1 @@
-"""Add nodes to the cluster. Start with ``commands.expand``, which shows the phases of a run."""
+"""Add nodes to the cluster. Start with ``commands.expand``, which shows the phases in order."""

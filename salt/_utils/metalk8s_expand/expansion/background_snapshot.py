@@ -1,4 +1,7 @@
-"""Take the etcd snapshot while the run does work that does not change etcd's membership."""
+"""Take the etcd snapshot while the run does work that does not change etcd's membership.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
 
 from __future__ import annotations
 
@@ -55,9 +58,9 @@ def start(run: RunContext, settings: Settings, plan: Plan) -> BackgroundSnapshot
     """Start an etcd snapshot in a child process, or return None if that would save no time.
 
     None is returned if snapshots are disabled, the database is small, or the run has nothing else
-    to do in the meantime.
-
-    Raises PreflightError if the snapshot cannot be stored, so that the run changes nothing.
+    to do in the meantime. No snapshot has then been started, and it is up to the caller to take one
+    in the foreground. Raises PreflightError if the snapshot cannot be stored, so that the run
+    changes nothing.
     """
     policy = settings.etcd_snapshot
     if not policy.enabled or not _has_independent_work(plan):

@@ -2,6 +2,8 @@
 
 They compare the cluster with the declaration (the node list in the pillar), and add or repair nodes
 until the two match. Read ``expand`` for the phases of a run.
+
+A run, or expansion, is one execution of ``expand`` or ``add_node``.
 """
 
 from __future__ import annotations
@@ -105,7 +107,8 @@ def expand(
             )
             for name in plan.unrecorded_successes:
                 # This node's deployment succeeded after the run that started it had exited. Record
-                # that in the journal now, because the master's job cache expires after a day.
+                # that in the journal (the ConfigMap that records a run's progress) now, because the
+                # master's job cache expires after a day.
                 run.journal.clear_unfinished(name)
             state_before = read_cluster_state(run.cluster)
             expansion = Expansion.create(run, settings)
@@ -116,7 +119,7 @@ def expand(
             expansion.notes += workflow.format_host_warnings(hosts)
             workflow.ensure_job_cache_has_space(run, usable)
 
-        # Phase 2: register, reconnect, deploy, verify and uncordon.
+        # Phase 2: create or update the Nodes, reconnect minions, deploy, verify and uncordon.
         run.ensure_not_stopped()
         changing = workflow.select_nodes_to_change(expansion, usable)
         workflow.ensure_no_other_operation(run, changing)

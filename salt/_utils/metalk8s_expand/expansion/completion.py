@@ -3,6 +3,8 @@
 Deferred work replaces the disruptive states that the run skips in MetalK8s's deployment. For
 example, CoreDNS is restarted once instead of once per node. The journal (the ConfigMap that records
 a run's progress) lists that work, and any etcd learners that have not been promoted yet.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations
@@ -36,8 +38,8 @@ def finish_run(
     """Clean up and check the cluster after all nodes' steps, and return cluster-wide problems.
 
     This promotes or removes remaining etcd learners, does postponed work such as restarting
-    CoreDNS, updates the nodes' API proxies, waits for unhealthy nodes and Pods, and calls
-    ``check_cluster``.
+    CoreDNS, updates the API proxies (the local load balancer through which each node reaches the
+    API servers), waits for unhealthy nodes and Pods, and calls ``check_cluster``.
 
     ``already_unready`` names the Pods that were not Ready before the run. The cluster has been
     changed by now, so errors become notes in the report instead of being raised.
@@ -87,7 +89,8 @@ def finish_run(
 def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
     """Record an error for each unhealthy node whose recovery the run was supposed to wait for.
 
-    This is called if that wait itself failed, so that the state of these nodes is unknown.
+    These are the nodes in ``plan.waiting``, which the run does not change. This is called if the
+    wait itself failed, so that the state of these nodes is unknown.
     """
     for node_plan in plan.waiting:
         name = node_plan.name
@@ -112,7 +115,8 @@ def clean_up_learners(expansion: Expansion) -> None:
     run = expansion.run
 
     def clean_up(name: str, peer_url: str) -> None:
-        # The Salt job of the node's last deployment, if that is not known to have succeeded.
+        # The Salt job ID of the node's last deployment, if that is not known to have succeeded. The
+        # journal may instead have an empty string, or a marker for a removal that has started.
         job = run.journal.record.unfinished.get(name)
         if job and expansion.orchestrations.is_running(job):
             return
@@ -169,9 +173,10 @@ def _collect_failure(description: str, problems: list[str]) -> Iterator[None]:
 
 
 def update_stale_proxies(expansion: Expansion) -> list[str]:
-    """Update each node's local API proxy if it lacks an API server. Return notes for the report.
+    """Add missing API servers to the nodes' API proxies, and return notes for the report.
 
-    MetalK8s's proxies are restarted for this. Without MetalK8s, the deployment updates the proxies
+    An API proxy is the local load balancer through which a node reaches the API servers. MetalK8s's
+    proxies are restarted for the update. Without MetalK8s, the deployment updates the proxies
     itself, so only those that an earlier run could not reach are left. Among those, minions that
     did not respond in this run are skipped, to avoid another timeout.
     """
@@ -180,7 +185,8 @@ def update_stale_proxies(expansion: Expansion) -> list[str]:
         return []
     run.lock.check()
     with run.lock.renewing(FINAL_CHECKS_TIMEOUT_S):
-        # Skip the proxies that this run has already failed to update.
+        # The second argument names the nodes to skip: this run has already failed to update their
+        # proxies.
         notes = standalone_proxies.update_stale(run.cluster, expansion.stale_proxies)
     return notes + run.update_metalk8s_proxies(failed=expansion.errors)
 

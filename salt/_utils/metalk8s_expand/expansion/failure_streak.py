@@ -1,7 +1,9 @@
 """Stop deploying workers if the first few deployments all fail for the same reason.
 
-The cause is then usually in the cluster or the declaration, so continuing would only leave more
-hosts half installed.
+The cause is then usually in the cluster or the pillar, so continuing would only leave more hosts
+half installed. A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+To deploy a node is to run the Salt orchestration ``deploy_node``, which installs it and joins it to
+the cluster.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ class FailureStreak:
 
     @property
     def has_stopped_batch(self) -> bool:
-        """Whether so many deployments have failed identically that no further one may start."""
+        """Whether the remaining workers must be skipped after too many identical failures."""
         return len(self._failed) >= MAX_FAILURES and not self._running and not self._is_disabled
 
     def wait_for_turn(self, name: str) -> Generator[None, None, str | None]:

@@ -1,4 +1,7 @@
-"""Check the cluster as a whole at the end of an expansion."""
+"""Check the cluster as a whole at the end of an expansion.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +69,9 @@ def run_smoke_test(expansion: Expansion, plan: Plan, names: Sequence[str] | None
 
     Unchanged workers are tested too. Workers that have already failed are left out, and so are
     cordoned ones, because no Pod can be scheduled on them.
+
+    The test starts a Pod on the worker and connects to it through a Service. ``names`` selects the
+    nodes.
     """
     run = expansion.run
     healthy_names = set(plan.unchanged)

@@ -1,4 +1,8 @@
-"""Check the health of nodes that are already deployed, and decide what would repair them."""
+"""Check the health of nodes that are already deployed, and decide what would repair them.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster. To deploy a node
+is to run the Salt orchestration ``deploy_node``, which installs it and joins it to the cluster.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +97,13 @@ def diagnose_nodes(
     last_deployments: Mapping[str, LastDeployment],
     clock: Clock,
 ) -> dict[str, NodeDiagnosis]:
-    """Check the health of deployed nodes, and decide what would repair each of them."""
+    """Return each deployed node's health problems and what would repair it, by node name.
+
+    A repair is a reconnection of the minion, a new deployment, or advice for the operator. This
+    pings the minions, and connects to unhealthy hosts over SSH. ``members`` are the etcd members,
+    or None if etcd was not queried. ``last_deployments`` has the deployments that were started but
+    never recorded as successful.
+    """
     if not nodes:
         return {}
     ready = [node.name for node in nodes if not health.find_ready_problems(node_objects[node.name])]

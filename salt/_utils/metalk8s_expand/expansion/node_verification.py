@@ -1,4 +1,7 @@
-"""The ``verify`` step: wait until a node is healthy and matches its entry in the pillar."""
+"""The ``verify`` step: wait until a node is healthy and matches its entry in the pillar.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
 
 from __future__ import annotations
 

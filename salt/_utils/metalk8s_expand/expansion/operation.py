@@ -1,4 +1,7 @@
-"""The state that the steps of one expansion share."""
+"""The state that the steps of one expansion share.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
 
 from __future__ import annotations
 
@@ -135,6 +138,9 @@ class Expansion(Operation):
 
 
 def ensure_not_terminating(expansion: Expansion, node: NodeSpec, operation: str) -> None:
-    """Raise ConflictError if deletion of the Node has been requested since the plan was made."""
+    """Raise ConflictError if deletion of the Node has been requested since the plan was made.
+
+    ``operation`` names what was about to be done to the node, for the error message.
+    """
     node_obj = expansion.run.cluster.kube.node(node.name)
     termination.ensure_not_terminating(node_obj, operation, node)

@@ -1,4 +1,7 @@
-"""Parse the arguments that control how an expansion runs."""
+"""Parse the arguments that control how an expansion runs.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,8 @@ from metalk8s_expand.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.errors import InvalidField, SettingsError
 from metalk8s_expand.hints import format_command
 
-# A full digest has 64 characters. A shorter prefix than this could easily match another plan.
+# A full digest (the hash that identifies a plan) has 64 characters. A shorter prefix than this
+# could easily match another plan.
 MIN_DIGEST_LENGTH = 8
 _DIGEST_PATTERN = re.compile(rf"[0-9a-f]{{{MIN_DIGEST_LENGTH},64}}")
 

@@ -1,4 +1,7 @@
-"""Run a Salt orchestration for one node, and record its states as step results."""
+"""Run a Salt orchestration for one node, and record its states as step results.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,8 @@ from metalk8s_expand.sanitize import sanitize
 log = logging.getLogger(__name__)
 
 # The ID of the state in ``orchestrate/deploy_node.sls`` that updates the API proxies of the other
-# nodes. The ID is an interface between that file and this module: change both or neither.
+# nodes: the local load balancers through which they reach the API servers. The ID is an interface
+# between that file and this module: change both or neither.
 PROXY_STATE_ID = "Let every API proxy know {node}"
 # Salt's error for a minion that is already applying states for another job.
 CONFLICTING_JOB_PATTERN = re.compile(

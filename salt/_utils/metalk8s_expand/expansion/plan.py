@@ -7,6 +7,10 @@ An unhealthy node that is already deployed needs a new deployment, more time, or
 Deploying drains the node, so it is only planned for the problems that it fixes: an earlier
 deployment that did not succeed, or a host that has lost deployed files. Any other problem may go
 away by itself. For example, the kubelet waits up to five minutes to restart a crash-looping Pod.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+To deploy a node is to run the Salt orchestration ``deploy_node``, which installs it and joins it to
+the cluster.
 """
 
 from __future__ import annotations
@@ -47,7 +51,7 @@ class NodePlan:
     steps: tuple[PlannedStep, ...] = ()
     # The fields in which the Node differs from its declaration.
     changes: tuple[Change, ...] = ()
-    # Why the node is rejected, if it is.
+    # Why the run cannot add or repair the node, if that is the case. The node is then rejected.
     blocker: str | None = None
     # The preflight checks to skip on this node.
     skipped_checks: tuple[str, ...] = ()
@@ -288,7 +292,11 @@ class Plan:
 
     @property
     def rejection(self) -> ExpandError | None:
-        """The error to raise if the run refuses to change every node of the plan, or else None."""
+        """The error to raise if all nodes that need something are rejected, or else None.
+
+        A node is rejected if the run cannot add or repair it. If only some nodes are rejected, the
+        run goes ahead with the others.
+        """
         rejected = self.rejected
         if not rejected or len(rejected) < len(self.nodes):
             return None

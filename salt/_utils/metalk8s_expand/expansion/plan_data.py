@@ -2,6 +2,10 @@
 
 ``plan`` and dry runs return these dictionaries, and the master caches them so that a later run can
 report what has changed. The keys are part of the public interface.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster. A
+wave is a group of nodes that are deployed with the same concurrency: either the control-plane nodes
+or the workers. A "declared" value is the one in the pillar.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ must change if the run would do something else, and only then. So it leaves out:
 - The state of unhealthy nodes that the run only waits for. They count as unchanged.
 - How many deployments the Salt master can run at once, which varies. The requested ``max_parallel``
   is used instead.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster. A plan deploys
+its nodes in up to two groups, called waves: the control-plane nodes and the workers. Each wave has
+its own concurrency.
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ NodeIdentity = dict[str, object]
 class PlanIdentity(TypedDict):
     """The parts of a plan that determine what a run does. The plan's digest is a hash of them."""
 
-    # The names of all selected nodes, sorted.
+    # The names of all nodes that the operator has selected, sorted.
     nodes: list[str]
     waves: list[WaveData]
     # The nodes that the plan changes or rejects.
@@ -138,7 +142,12 @@ def _describe_node_differences(old: PlanIdentity, new: PlanIdentity) -> list[str
 
 
 def _has_same_value(old: Mapping[str, object], new: Mapping[str, object], key: str) -> bool:
-    """Compare the values of a key recursively. A key that is missing on one side matches."""
+    """Return whether ``old[key]`` equals ``new[key]``, ignoring keys that only one side has.
+
+    If either mapping lacks the key, the result is True. The same applies inside nested mappings.
+    The two plans may come from different releases, and a key that a release has added or dropped
+    must not count as a change of the plan.
+    """
     if key not in old or key not in new:
         return True
     old_value = old[key]

@@ -2,6 +2,8 @@
 
 The planner compares the declaration (the node list in the pillar) with the running cluster. A node
 that the run cannot add or repair gets a blocker: a message that explains why it is rejected.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations
@@ -160,10 +162,11 @@ def _reject_unsupported_nodes(cluster: ClusterContext, settings: Settings, plan:
 
 
 def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
-    """Return the plan with node-problem-detector's view of the Pod network, if MetalK8s deploys.
+    """Return the plan with the Pod network's health, as node-problem-detector reports it.
 
-    That view determines whether one new node (the canary) has to test the network before the others
-    are deployed. A warning is added if node-problem-detector should be reporting, but is not.
+    That determines whether one new node (the canary) has to test the network before the others are
+    deployed. A warning is added if node-problem-detector should be reporting, but is not. The plan
+    is returned unchanged unless MetalK8s's own Salt states deploy one of its nodes.
     """
     versions = {settings.nodes[name].version for name in plan.deploying}
     if not any(cluster.uses_metalk8s(version) for version in versions):

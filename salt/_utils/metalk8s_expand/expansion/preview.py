@@ -2,6 +2,8 @@
 
 ``plan``, a dry run, the confirmation prompt and the real run all call ``plan_and_check``, so they
 cannot disagree.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations
@@ -99,6 +101,7 @@ def plan_and_check(
     ``handle_check`` receives the result of each check: an error, or None if it passed. A real run
     raises the first error, while a preview collects them. If ``run`` is given, nodes that are still
     busy with the jobs of an earlier run are not checked, because the run will skip them.
+    ``select_plan``, if given, reduces the computed plan to the part that is to be run.
     """
     cluster = ctx.cluster
     earlier_jobs = run.earlier_jobs if run else ()

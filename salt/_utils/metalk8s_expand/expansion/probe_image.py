@@ -4,6 +4,9 @@ On MetalK8s, every node runs its API proxy from the Alpine build of nginx, which
 and ``wget``. That image is already on the node, and the proxy's Pod has its exact name, whichever
 registry the version uses. The standalone deployment (this extension's own states, for clusters
 without MetalK8s) imports busybox on every node.
+
+The smoke test runs a Pod on a worker and connects to it through a Service. A node's API proxy is
+the local load balancer through which it reaches the API servers.
 """
 
 from __future__ import annotations

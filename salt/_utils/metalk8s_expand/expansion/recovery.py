@@ -1,4 +1,7 @@
-"""Wait for unhealthy nodes and restarted Pods to recover."""
+"""Wait for unhealthy nodes and restarted Pods to recover.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Render the plan of an expansion for the terminal."""
+"""Render the plan of an expansion for the terminal.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+Its plan lists the steps for each node. The renderers return ``Block`` objects: sections of terminal
+output, such as a table or a titled list.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +62,7 @@ MAX_ADDRESS_COLUMN_WIDTH = 60
 
 
 class _RowValues(NamedTuple):
-    """The values that nodes must have in common to share a row of the table."""
+    """The values that nodes must have in common to share a row in the printed plan's table."""
 
     profile: str | None
     action: str
@@ -65,7 +70,7 @@ class _RowValues(NamedTuple):
 
 
 class _NodeDetails(NamedTuple):
-    """The lines that a section of the plan shows for one node."""
+    """One node's lines of text in a section of the printed plan, such as the list of steps."""
 
     name: str
     # The same lines without styles, by which nodes are grouped.
@@ -177,7 +182,11 @@ def _render_section(
     nodes: Sequence[NodePlanData],
     render_node: Callable[[NodePlanData], list[Paragraph]],
 ) -> list[Block]:
-    """Render details under a title, once for each group of nodes that have the same details."""
+    """Render a titled section of the plan, with the lines from ``render_node`` for each node.
+
+    Nodes with the same lines are listed together, so that the lines appear once. The result is
+    empty if no node has any lines.
+    """
     all_details = []
     for node in nodes:
         if lines := render_node(node):

@@ -1,4 +1,9 @@
-"""Decide whether a node that is already deployed has to be deployed again."""
+"""Decide whether a node that is already deployed has to be deployed again.
+
+A node is deployed either by MetalK8s's own Salt states (``uses_metalk8s`` is True), or by the
+standalone deployment: the states that this extension ships for Salt masters without MetalK8s. A run
+is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +85,12 @@ def explain_unfinished_deployment(
 def _explain_journal_entry(
     node_obj: NodeObject, last: LastDeployment, uses_metalk8s: bool
 ) -> str | None:
-    """Return why a deployment that is not known to have succeeded must be repeated, or None."""
+    """Return why a deployment that is not known to have succeeded must be repeated, or None.
+
+    It must be repeated if a removal of the node has started, if it has a Salt job and does not use
+    MetalK8s's states, or if it has left the Node cordoned. MetalK8s's states uncordon the Node near
+    their end, so an uncordoned node got far enough to work.
+    """
     if last.job == REMOVAL_STARTED:
         return "its removal has begun and not ended"
     if last.job and not uses_metalk8s:
@@ -88,7 +98,8 @@ def _explain_journal_entry(
     if not is_cordoned_by_deployment(node_obj):
         return None
     if not last.job and is_cordoned_by_us(node_obj):
-        # Without a recorded job, nothing shows that a deployment followed the registration.
+        # This extension cordons each Node that it creates. Without a recorded job, nothing shows
+        # that a deployment was started after that, so the cordon is no sign of a failure.
         return None
     return "its last deployment has not succeeded and left it cordoned"
 
@@ -98,7 +109,9 @@ def find_redeploy_reason(
 ) -> str | None:
     """Return what the node has lost that a new deployment would restore, or None.
 
-    ``members`` is None if etcd was not queried.
+    That is either files that the deployment wrote, as after a reinstallation of the host, or a
+    working etcd member. The result is also None if the host could not be checked. ``members`` is
+    None if etcd was not queried.
     """
     if host.connection_error:
         return None

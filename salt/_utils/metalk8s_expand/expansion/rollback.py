@@ -8,6 +8,8 @@ Everything else stays for the next run to resume: installed software, an accepte
 the cordon that this tool has set. In the standalone deployment (used without MetalK8s), a learner
 that is replicating stays too. On MetalK8s such a learner is promoted, because MetalK8s's own etcd
 requests can fail while it exists.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations
@@ -153,7 +155,8 @@ def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Generator[None, 
     This handles members that the deployment's own states have added, and never promotes one. A
     learner that the run added itself is handled by ``Learner.promote_or_remove``.
 
-    Return a note for the report, or None if there was nothing to decide.
+    Return a note for the report that says whether the member was removed or kept. Return None if
+    the node has no member, or has a voter that has started.
     """
     etcd = run.cluster.access().etcd
     if etcd is None:

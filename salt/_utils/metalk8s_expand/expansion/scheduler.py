@@ -3,6 +3,8 @@
 A single thread takes turns between the nodes. Each node is a generator that yields while it waits.
 Threads are not an option, because Salt forks to start a job and threads do not survive a fork. A
 single order of events is also easier to reason about.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations
@@ -166,7 +168,7 @@ def run_control_plane(expansion: Expansion, plan: Plan, progress: ControlPlanePr
             continue
         if skip_if_stopped(expansion, name):
             # Do not roll back the Node. If this run created it, the next run finds it in the
-            # journal.
+            # journal (the ConfigMap that records a run's progress).
             if name in expansion.prepared:
                 expansion.run.journal.node_stopped(name)
             continue

@@ -1,4 +1,7 @@
-"""Convert the result of an expansion to the return value of a Salt state."""
+"""Convert the result of an expansion to the return value of a Salt state.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Each ``reason_to_*`` function returns the reason that the plan shows, or None if the step is not
 needed.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster. To deploy a node
+is to run the Salt orchestration ``deploy_node``, which installs it and joins it to the cluster.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.nodes import health
 from metalk8s_expand.nodes.cordon import is_cordoned_by_us
 
-# The renderer recognizes a new node by these two reasons.
+# ``render_plan.py`` recognizes a new node by these two reasons.
 NO_NODE = "no Node of this name exists"
 NEVER_DEPLOYED = "it was never deployed"
 AWAITS_RECOVERY = (
@@ -98,7 +101,10 @@ def reason_to_verify(node: DeclaredNode) -> str | None:
 
 
 def reason_to_uncordon(node: DeclaredNode) -> str | None:
-    """Return why the node will need uncordoning, or None unless it is this tool that cordons it."""
+    """Return why the node will have to be uncordoned, or None if it will not.
+
+    This extension creates each new Node cordoned, and only removes a cordon that it has set itself.
+    """
     if node.node_obj is None:
         return "its registration cordons it"
     return "its registration left it cordoned" if is_cordoned_by_us(node.node_obj) else None

@@ -3,6 +3,8 @@
 ``step_table.py`` lists the steps in order. A step that has to wait is a generator, and yields so
 that the scheduler can advance other nodes. All steps share one ``Expansion``, which holds the
 results so far.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 MetalK8s lists the current members in the flags of each etcd Pod. Deploying a node again therefore
 restarts its member if the membership has changed since the last deployment.
+
+To deploy a node is to run the Salt orchestration ``deploy_node`` for it.
 """
 
 from __future__ import annotations

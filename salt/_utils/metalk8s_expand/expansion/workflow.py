@@ -1,4 +1,7 @@
-"""The checks and preparations that ``expand`` runs before the steps of the individual nodes."""
+"""The checks and preparations that ``expand`` runs before the steps of the individual nodes.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +38,12 @@ PLANNING_TIMEOUT_S = 3600.0
 
 
 def announce_plan(expansion: Expansion, plan: Plan, warnings: Sequence[str]) -> None:
-    """Record the plan's warnings and unchanged nodes at the start of a run.
+    """Add the plan's warnings and unchanged nodes to the report, and print the urgent warnings.
 
-    The report gets a note for each unchanged node and for each of ``warnings``. Only the warnings
-    about risks that the run cannot avoid (``plan.warnings``) are also printed right away. The plan
-    itself is not printed.
+    The report gets one note for each node that needs no change, and one for each item of
+    ``warnings``, which is the complete list. Only ``plan.warnings``, the risks that the run is
+    about to take (such as a restart of CoreDNS for each node), are also printed right away. The
+    plan itself is not printed.
     """
     expansion.notes += [
         label_with_node(UNCHANGED_CODE, name, "nothing to change") for name in plan.unchanged

@@ -3,6 +3,8 @@
 A run skips the disruptive states of MetalK8s's ``deploy_node``, and this module does their work
 afterwards, as "deferred work". The journal (the ConfigMap that records a run's progress) lists that
 work before the deployment starts, so that a later run can finish it if this one is interrupted.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations
@@ -65,8 +67,9 @@ def _is_in_service(node_obj: NodeObject | None) -> bool:
 class DeferredWorkRunner:
     """Does the work that replaces the disruptive states skipped in MetalK8s's deployment.
 
-    It verifies DaemonSet Pods and restarts CoreDNS. Finished work is removed from the journal, the
-    ConfigMap that records a run's progress.
+    It checks that new nodes have their DaemonSet Pods, instead of killing the controller managers,
+    and restarts CoreDNS once instead of once per node. Finished work is removed from the journal,
+    the ConfigMap that records a run's progress.
     """
 
     run: RunContext
@@ -79,10 +82,10 @@ class DeferredWorkRunner:
     def verify_daemon_sets(self, name: str) -> Task:
         """Wait until the node has the Pods of the DaemonSets in kube-system.
 
-        This replaces a state of MetalK8s's deployment that we skip: it kills the controller
-        managers, because Kubernetes 1.11 did not create these Pods otherwise. If they are missing,
-        the controller managers are restarted as a fallback, once per run. Raises DeployError if
-        that does not help.
+        MetalK8s's deployment has a state that kills the controller managers, because Kubernetes
+        1.11 did not create these Pods otherwise. This extension skips that state, and checks for
+        the Pods here instead. If they are missing, the controller managers are restarted as a
+        fallback, once per run. Raises DeployError if that does not help.
         """
         try:
             yield from self._wait_for_pods(name, DeadlineError)
@@ -114,7 +117,7 @@ class DeferredWorkRunner:
         run.journal.clear_deferred_work(RESTART_COREDNS, names)
 
     def forget_deleted_nodes(self) -> None:
-        """Remove the postponed work of nodes whose Node no longer exists from the run's journal."""
+        """Drop the pending follow-up work of deleted Nodes from the ConfigMap that records it."""
         journal = self.run.journal
         for name, kinds in journal.record.deferred.items():
             if self.run.cluster.kube.node(name) is None:

@@ -2,6 +2,8 @@
 
 The possible adjustments are to skip the state that kills the controller managers, to postpone the
 restart of CoreDNS, and to add the etcd member as a learner first.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations
@@ -78,7 +80,8 @@ def add_adjustments(cluster: ClusterContext, settings: Settings, plan: Plan) -> 
         inspection = inspections[node.name]
         etcd_join = _choose_etcd_join(node, inspection, voters)
         if etcd_join and inspection.has_failed:
-            # A transient fault on the master must not turn a learner into a voter.
+            # A transient fault on the master must not make a node join etcd directly as a voter,
+            # when it could have joined as a learner.
             blockers[node.name] = (
                 f"cannot tell whether {node.name} can join etcd as a learner: {inspection.reason}."
                 " Try again, or let MetalK8s add a voter: set"
@@ -190,7 +193,12 @@ def _inspect_states(renderer: SlsRenderer, node: NodeSpec) -> Inspection:
 def _build_warnings(
     inspections: Mapping[str, Inspection], adjustments: Mapping[str, Adjustments], voter_count: int
 ) -> list[str]:
-    """Return a warning for each disruption that remains, with the nodes that cause it."""
+    """Return a warning for each disruption by MetalK8s's deployment that cannot be avoided.
+
+    The possible disruptions are adding an etcd voter before it runs, killing the controller
+    managers, and restarting CoreDNS. Each warning names the nodes whose deployment causes it. Both
+    mappings are keyed by node name, and ``voter_count`` is the current number of etcd voters.
+    """
     voter_risk = "etcd tolerates one failure less until each member has started"
     if voter_count == 1:
         voter_risk = (

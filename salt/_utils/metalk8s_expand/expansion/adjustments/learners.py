@@ -8,6 +8,8 @@ deployment runs.
 Two things must not happen. A learner must not be removed while its deployment runs, because
 MetalK8s would then add the voter. And MetalK8s must not add a voter while another learner has not
 started: it leaves that learner out of the voter's configuration, which etcd then rejects.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations
@@ -194,9 +196,10 @@ class Learner:
         return Pending((f"etcd member {member.display_name} has not started",))
 
     def _find_other_address_in_use(self) -> str | None:
-        """Return the control-plane IP that MetalK8s has chosen, if it is not the declared one.
+        """Return the control-plane IP that MetalK8s has chosen, if it differs from the peer URL's.
 
-        The deployment sets the ``control_plane_ip`` grain well before it installs etcd.
+        Return None unless the ``control_plane_ip`` grain is one of the host's other addresses. The
+        deployment sets that grain well before it installs etcd.
         """
         if not self._other_addresses:
             return None

@@ -4,6 +4,8 @@ The deployment ends by killing every controller manager, restarts CoreDNS for ea
 adds an etcd member as a voter before that member is running. A run avoids this by skipping the
 kill, restarting CoreDNS once at its end, and adding a learner first. Each of these adjustments is
 made only if this module recognizes the rendered states. Anything else runs unmodified.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations
@@ -89,7 +91,8 @@ def mentions_controller_manager(states: States) -> bool:
     """Return whether the deployment does anything to the controller manager, under any ID."""
     for state in states.values():
         for argument in _list_arguments(state):
-            # A state may pass on the whole pillar, which can mention it for unrelated reasons.
+            # A state may pass on the whole pillar, which can mention the controller manager for
+            # unrelated reasons.
             if "pillar" not in argument and CONTROLLER_MANAGER in repr(argument):
                 return True
     return False

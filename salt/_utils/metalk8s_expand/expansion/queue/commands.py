@@ -1,4 +1,9 @@
-"""Implement the runner functions ``request`` (queue a node) and ``work`` (add the queued nodes)."""
+"""Implement the runner functions ``request`` (queue a node) and ``work`` (add the queued nodes).
+
+A request asks for one node to be added to the cluster. A Salt reactor stores it in the queue (a
+ConfigMap) when an event names the node, and the runner function ``work`` later adds the queued
+nodes.
+"""
 
 from __future__ import annotations
 

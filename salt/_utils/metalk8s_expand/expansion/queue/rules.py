@@ -38,7 +38,7 @@ ATTEMPT_IN_PROGRESS = "the attempt has started and not ended: it is running, or 
 
 
 class RequestData(TypedDict):
-    """A request as it appears in JSON output; see ``Request``."""
+    """A queued request to add one node, as it appears in JSON output; see ``Request``."""
 
     node: str
     since: float
@@ -69,7 +69,7 @@ class Request:
 
     @property
     def due_at(self) -> float:
-        """The earliest time for the next attempt."""
+        """The earliest time for the next attempt to add the node, in seconds since the epoch."""
         if not self.attempts:
             return self.since
         backoff_s: float = INITIAL_BACKOFF_S * 2 ** (self.attempts - 1)
@@ -97,7 +97,7 @@ class Request:
         return replace(self, error=_shorten_error(error))
 
     def reset(self) -> Request:
-        """Return a copy that has never been attempted."""
+        """Return a copy of this request with its attempts to add the node forgotten."""
         return Request(self.node, self.since)
 
     def as_dict(self) -> RequestData:

@@ -1,4 +1,8 @@
-"""Store requests to add nodes in a ConfigMap."""
+"""Store requests to add nodes in a ConfigMap.
+
+A Salt reactor stores a request when an event names a node, and the runner function ``work`` later
+adds the nodes in this queue to the cluster.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ MEAN_RETRY_DELAY_S = 0.2
 
 
 class SubmissionData(TypedDict):
-    """The result of the ``request`` runner function."""
+    """The result of the runner function ``request``, which queues a node to be added."""
 
     node: str
     # False if the queue already had this request.
@@ -42,13 +46,13 @@ class SubmissionData(TypedDict):
 
 
 def read_requests(kube: Kube) -> dict[str, Request]:
-    """Return all requests, oldest first."""
+    """Return all queued requests to add a node, by node name and oldest first."""
     config_map = kube.config_map(NAMESPACE, CONFIG_MAP_NAME) or {}
     return _parse_entries(config_map.get("data"))
 
 
 def list_requests(kube: Kube) -> list[RequestData]:
-    """Return all requests in their JSON form, oldest first."""
+    """Return all queued requests to add a node in their JSON form, oldest first."""
     return [request.as_dict() for request in read_requests(kube).values()]
 
 

@@ -2,6 +2,9 @@
 
 "Worker" here means this queue consumer, not a Kubernetes worker node. A request is due if it is
 new, or if its retry delay has passed and it has attempts left.
+
+A request names one node to add. A Salt reactor stores it in the queue, which is a ConfigMap. An
+expansion, or run, is one execution of ``expand``, and holds a cluster-wide lock (a Lease).
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ Expand = Callable[[Sequence[str], float, SelectPlan], ReportData]
 
 
 class WorkerResult(TypedDict):
-    """The result of the ``work`` runner function."""
+    """The result of the runner function ``work``, which adds the queued nodes to the cluster."""
 
     # The report of the expansion, or None if none was run.
     report: ReportData | None
@@ -103,7 +106,7 @@ class QueueWorker:
             raise
 
     def _drop_undeclared(self, requests: Requests, settings: Settings) -> dict[str, Request]:
-        """Remove the requests for nodes that are no longer declared, and return the others."""
+        """Remove the requests for nodes that the pillar no longer lists, and return the others."""
         undeclared = [name for name in requests if name not in settings.nodes]
         if undeclared:
             log.warning(
@@ -139,9 +142,10 @@ class QueueWorker:
             return self._build_result(report, queue=queue)
 
     def _choose_lock_timeout(self) -> float:
-        """Return how long to wait for the lock: not at all, unless its holder appears dead.
+        """Return the seconds to wait for the cluster-wide lock: 0, unless its holder appears dead.
 
-        A holder that does not renew its Lease for the whole duration is certainly dead.
+        In that case the wait is a little longer than the duration of the lock's Lease, because a
+        holder that does not renew the Lease for that long is certainly dead.
         """
         lease = lock_rules.parse_lease(self.leases.get())
         if lease and lease.holder and not is_alive(lease, self.clock.now()):
