@@ -6,6 +6,8 @@ report.
 
 Each step reads the current state before it changes anything. Completed steps are not looked up in a
 saved list: after an interruption, the next run detects them from the state of the cluster.
+
+A removal, or run, is one execution of the ``remove_node`` command.
 """
 
 from __future__ import annotations
@@ -186,7 +188,7 @@ def _may_have_etcd_role(ctx: CommandContext, settings: Settings, name: str) -> b
     if name in settings.nodes and settings.nodes[name].is_etcd:
         return True
     node = ctx.cluster.kube.node(name)
-    # Without a Node, assume so: only a later query to etcd can tell whether a member is left.
+    # Without a Node, assume that there is a member: only a later query to etcd can tell.
     return node is None or roles.format_label_key(roles.ETCD) in get_labels(node)
 
 

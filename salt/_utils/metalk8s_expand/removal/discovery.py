@@ -2,6 +2,8 @@
 
 This module queries the Kubernetes API, etcd, the Salt master and the node's host, and changes
 nothing. The result is the node's inventory (``NodeInventory``), from which the removal is planned.
+
+A removal, or run, is one execution of the ``remove_node`` command.
 """
 
 from __future__ import annotations
@@ -226,7 +228,10 @@ def _find_node(nodes: Iterable[NodeObject], name: str) -> NodeObject | None:
 
 
 def _find_key_directory(cluster: ClusterContext, name: str) -> str | None:
-    """Return the Salt master's key directory that holds this minion's key, or None."""
+    """Return the directory of the master's PKI that has this minion's key, or None without a key.
+
+    Salt has one directory for each state of a key, such as accepted, pending or rejected.
+    """
     key = cluster.keys().public_key(name)
     return key[0] if key else None
 

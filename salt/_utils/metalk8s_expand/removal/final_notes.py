@@ -1,6 +1,8 @@
 """Update the API proxies after a node's removal, and tell the operator what remains to be done.
 
 An API proxy is the local load balancer through which a node reaches the API servers.
+
+A removal, or run, is one execution of the ``remove_node`` command.
 """
 
 from __future__ import annotations

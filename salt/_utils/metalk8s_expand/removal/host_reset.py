@@ -1,6 +1,9 @@
 """Inspect or reset a node's host by running ``remote/reset_host.py`` in a single SSH call.
 
 To reset a host is to stop the cluster's services on it and wipe their files.
+
+A removal, or run, is one execution of the ``remove_node`` command. Its lock (a Lease) has a number,
+the epoch, that grows with each new holder.
 """
 
 from __future__ import annotations

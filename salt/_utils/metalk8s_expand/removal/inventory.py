@@ -159,7 +159,7 @@ class NodeInventory:
 
     @property
     def addresses(self) -> dict[str, Sequence[str]]:
-        """The addresses of all nodes including this one, by node name.
+        """The IP addresses of all nodes of the cluster, including this one, by node name.
 
         Each list starts with the node's address in the pillar (or ""), followed by the addresses
         that its kubelet reports.
@@ -211,7 +211,11 @@ class NodeInventory:
 
     @property
     def is_host_confirmed(self) -> bool:
-        """Whether the machine at the node's address is certainly the one that runs the node."""
+        """Whether the machine at the node's address is certainly the one that runs the node.
+
+        That is the case if the machine was inspected over SSH, has a node name or minion ID
+        configured, and neither that inspection nor its machine ID suggests a different machine.
+        """
         report = self.host_report
         return report is not None and bool(report.names) and not self.machine_id_conflict
 

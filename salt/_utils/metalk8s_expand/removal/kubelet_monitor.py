@@ -45,7 +45,8 @@ class KubeletMonitor:
             renewal = read_renewal(self._kube, self._name)
             node = self._kube.node(self._name)
         except UnreachableError:
-            # The kubelet may not have reached the API either, so restart the timeout.
+            # This request failed, so the kubelet may not have reached the API either. Restart the
+            # timeout.
             self._last_poll = -math.inf
             raise
         is_ready = node is not None and not health.find_ready_problems(node)

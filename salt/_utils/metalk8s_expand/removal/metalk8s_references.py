@@ -4,6 +4,8 @@ When MetalK8s deploys a node, it adds the node to objects such as the control-pl
 It has no procedure that takes a node out again. This module compares each of these objects with the
 existing Nodes and, where they differ, runs the MetalK8s SLS that rewrites the object. That does not
 depend on knowing which node was removed, so repeating an interrupted removal completes the cleanup.
+
+A removal, or run, is one execution of the ``remove_node`` command.
 """
 
 from __future__ import annotations
@@ -59,7 +61,8 @@ class NodeList:
 
 def find_stale_ingress_addresses(kube: Kube, settings: Settings) -> list[str]:
     """Return the addresses in the control-plane ingress Service that belong to no master."""
-    # The first one is the ingress address, which may be a virtual IP or that of a load balancer.
+    # Skip the first external IP: users reach the ingress there, and it may be a virtual IP or that
+    # of a load balancer.
     external_ips = _read_ingress_addresses(kube)[1:]
     if not external_ips:
         return []

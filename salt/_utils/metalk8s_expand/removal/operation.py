@@ -1,4 +1,7 @@
-"""The state that the steps of one removal share."""
+"""The state that the steps of one removal share.
+
+A removal, or run, is one execution of the ``remove_node`` command.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The options and the plan of a node's removal, and the plan's JSON format."""
+"""The options and the plan of a node's removal, and the plan's JSON format.
+
+A removal, or run, is one execution of the ``remove_node`` command.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ class ToleranceChangeData(TypedDict):
 class GuardData(TypedDict):
     """The result of checking that the cluster keeps working without the node."""
 
-    # Whether the check passed.
+    # Whether the check passed: etcd keeps its quorum, and an API server remains.
     agrees: bool
     problems: list[str]
     # None if the node has no etcd member.
@@ -108,7 +111,8 @@ class RemovalPlan:
     guard: GuardData | None = None
     options: RemovalOptions = field(default_factory=RemovalOptions)
     warnings: tuple[str, ...] = ()
-    # The Pods that would hold up the drain. Only a preview asks the API server about them.
+    # The Pods that would hold up the drain. They are only looked up for a dry run or a confirmation
+    # prompt.
     blocked_pods: tuple[BlockedPod, ...] = ()
 
     def has_step(self, name: str) -> bool:
@@ -130,11 +134,10 @@ class RemovalPlan:
 
     @property
     def next_command(self) -> str | None:
-        """The ``remove_node`` command line that would go ahead although this plan is refused.
+        """The ``remove_node`` command line with the extra arguments that this removal requires.
 
-        It has the arguments that override every blocker (reason for the refusal), such as
-        ``delete_emptydir_data=True``. None if there are no blockers, or if one of them cannot be
-        overridden.
+        If the removal is refused, arguments such as ``delete_emptydir_data=True`` may override the
+        reasons. None if the removal is not refused, or if one of the reasons cannot be overridden.
         """
         if not self.blockers:
             return None
@@ -181,7 +184,8 @@ class RemovalPlan:
         new_reasons = {step.name: step.reason for step in self.steps}
         for name in StepName:
             if name == StepName.RETIRE and name in old_reasons and name in new_reasons:
-                continue  # Its reason only has counts, which the digest ignores too.
+                # The reason for wiping the host only has counts, which ``digest`` ignores too.
+                continue
             old_reason = old_reasons.get(name, "not necessary")
             new_reason = new_reasons.get(name, "not necessary")
             if old_reason != new_reason:

@@ -1,4 +1,8 @@
-"""Plan a removal from the current state of the cluster, and predict what would stop it."""
+"""Plan a removal from the current state of the cluster, and predict what would stop it.
+
+A removal, or run, is one execution of the ``remove_node`` command. The node's inventory is what was
+found about it in Kubernetes, in etcd, on the Salt master and on its host.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +99,9 @@ def _find_harmless_jobs(cluster: ClusterContext, plan: RemovalPlan, clock: Clock
     """Return the IDs of this extension's Salt jobs that would not prevent the removal.
 
     The candidates are the jobs of the current or last run, as listed in the journal (the ConfigMap
-    that records a run's progress).
+    that records a run's progress). All of them are harmless, except in one case: that run has
+    ended, and the node to remove runs etcd. Jobs on other etcd nodes could then change the
+    membership during the removal.
     """
     kube = cluster.kube
     record = read_journal(kube)

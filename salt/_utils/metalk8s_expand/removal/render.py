@@ -1,4 +1,8 @@
-"""Render the plan of a removal for the terminal."""
+"""Render the plan of a removal for the terminal.
+
+The plan lists the steps that ``remove_node`` would run, or the reasons to refuse the removal. The
+renderers return ``Block`` objects: sections of terminal output, such as a table or a titled list.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,10 @@ drains the Node again if it was uncordoned, and deletes the minion key before it
 
 The ownership record, which the last step deletes, is the ConfigMap that lists the labels and taints
 that this extension has set on the Node.
+
+In each entry, ``purpose`` says what is true after the step, ``reason`` decides whether the node
+needs the step, and ``run`` does the work. The first step, ``guard``, changes nothing: it checks
+that the cluster keeps working without the node.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Each step reads the current state, checks its preconditions again, and returns a summary of what it
 did for the report. ``step_table.py`` lists these steps along with those from other modules.
+
+A removal, or run, is one execution of the ``remove_node`` command.
 """
 
 from __future__ import annotations

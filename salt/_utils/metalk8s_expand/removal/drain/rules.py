@@ -39,13 +39,14 @@ class AllowedLosses:
     delete_bare_pods: bool = False
     # Remove the node even though some PersistentVolumes are only available on it.
     delete_local_volumes: bool = False
-    # Remove the node even though it has Volumes of MetalK8s's storage operator.
+    # Whether the operator agrees to remove the node even though it has Volumes of MetalK8s's
+    # storage operator.
     volumes: bool = False
 
 
 @dataclass(frozen=True)
 class Obstacle:
-    """Why a Pod may not be evicted without the operator's consent."""
+    """A loss that evicting a Pod would cause, and to which the operator has not consented."""
 
     reason: str
     # The argument of remove_node that gives the consent.
@@ -56,7 +57,10 @@ class Obstacle:
 
 
 def select_pods_to_evict(pods: Iterable[PodObject]) -> list[PodObject]:
-    """Return the Pods that a drain must evict: all but mirror and unfinished DaemonSet Pods."""
+    """Return the Pods that a drain must evict.
+
+    Mirror Pods are left out, and so are DaemonSet Pods unless they have succeeded or failed.
+    """
     return [pod for pod in pods if _must_be_evicted(pod)]
 
 

@@ -213,7 +213,11 @@ class _Drain:
         return Pending(problems)
 
     def describe_remaining_pods(self) -> list[str]:
-        """Return notes about the Pods that outlast the drain, and stop when the host is wiped."""
+        """Return notes about the Pods that are still on the node after the drain.
+
+        These are Pods that the kubelet could not stop, and replacements that came back despite the
+        cordon. They stop when the host is wiped.
+        """
         name = self._removal.name
         notes = []
         if self.abandoned:
@@ -264,8 +268,8 @@ class _Drain:
     def _abandon_unstoppable_pods(self) -> None:
         """Stop waiting for terminating Pods that the kubelet will never report as stopped.
 
-        These are all terminating Pods if the kubelet is dead, and those well past their grace
-        period if the Node is not Ready.
+        If the kubelet is dead, that applies to every terminating Pod. If it is alive but the Node
+        is not Ready, it applies to the Pods that are well past their grace period.
         """
         terminating = [pod for pod in self._get_pending_pods() if is_terminating(pod)]
         if not terminating:
