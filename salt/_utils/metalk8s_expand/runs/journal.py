@@ -93,7 +93,10 @@ class JournalWriter:
                 log.info("cannot update the journal, will retry: %s", error.message)
 
     def reset(self, busy: Collection[str] = ()) -> None:
-        """Delete the steps that earlier runs left in the journal, except on the ``busy`` nodes."""
+        """Delete from the journal the steps that earlier runs left in progress.
+
+        The steps of the ``busy`` nodes, where a Salt job may still be running, are kept.
+        """
         self.record = self.record.reset(busy)
         self.save()
 
@@ -189,7 +192,10 @@ class JournalWriter:
         self._retry(self._write)
 
     def _write_or_batch(self, write: Callable[[], None]) -> None:
-        """Call ``write`` now or, if batching delays it, leave the write to ``flush_if_due``."""
+        """Call ``write`` to store the journal now, unless writes are being rate-limited.
+
+        Within ``batch_writes``, a write that is not yet due is left to ``flush_if_due``.
+        """
         self._has_pending_changes = True
         if self._is_write_due():
             write()

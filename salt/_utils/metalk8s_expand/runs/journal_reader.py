@@ -24,7 +24,7 @@ from metalk8s_expand.runs.lock_holder import HolderWatch, is_alive
 from metalk8s_expand.runs.lock_rules import Lease
 from metalk8s_expand.runs.log_lines import LogLine
 
-# How long to wait for the API server while following a run. It may restart during an expansion.
+# How long to wait for the API server while following a run. It may restart as nodes are added.
 API_SERVER_TIMEOUT_S = 120.0
 
 
@@ -41,7 +41,7 @@ class CurrentStepData(TypedDict):
 
 
 class CurrentRunData(TypedDict):
-    """An active or interrupted run, as ``status`` returns it."""
+    """A running or interrupted command that adds or removes nodes, as ``status`` returns it."""
 
     run: str
     # The command and its nodes.

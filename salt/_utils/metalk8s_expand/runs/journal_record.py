@@ -132,7 +132,7 @@ class JournalRecord:
         return replace(self, nodes=nodes, unfinished=unfinished)
 
     def job_started(self, node: str, job: str) -> JournalRecord:
-        """Record the Salt job of a node's current step."""
+        """Return a copy of the journal that has the Salt job ID of a node's current step."""
         step = replace(self.nodes[node], job=job)
         unfinished = dict(self.unfinished)
         if step.step == StepName.DEPLOY:
@@ -180,7 +180,10 @@ class JournalRecord:
         return replace(self, created=tuple(name for name in self.created if name != node))
 
     def reset(self, busy: Collection[str] = ()) -> JournalRecord:
-        """Return a copy without the steps that earlier runs left, except on the ``busy`` nodes."""
+        """Return a copy of the journal without the steps that earlier runs left in progress.
+
+        The steps of the ``busy`` nodes, where a Salt job may still be running, are kept.
+        """
         nodes = {name: step for name, step in self.nodes.items() if name in busy}
         return replace(self, nodes=nodes)
 
@@ -210,7 +213,10 @@ class JournalRecord:
         return replace(self, ended=now, outcome=outcome)
 
     def get_lines_after(self, line_count: int) -> tuple[LogLine, ...]:
-        """Return the progress lines after the first ``line_count``, minus any already dropped."""
+        """Return the progress lines that are new to a reader who has seen ``line_count`` lines.
+
+        Only the most recent lines are stored, so older ones may be missing.
+        """
         new_line_count = self.line_count - line_count
         if new_line_count <= 0:
             return ()
@@ -222,7 +228,10 @@ def _omit_key(mapping: Mapping[str, T], omitted_key: str) -> dict[str, T]:
 
 
 def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> JournalRecord:
-    """Return the initial journal of a run: ``new`` plus what the previous run left unfinished."""
+    """Return the initial content of the journal, the ConfigMap that records a run's progress.
+
+    It is ``new`` plus whatever ``previous``, the journal of the last run, lists as unfinished.
+    """
     if previous is None:
         return new
     return replace(
@@ -279,7 +288,7 @@ def _dump_update(update: NodeUpdate | None) -> list[str] | None:
 
 
 def parse_config_map(config_map: Mapping[str, Any] | None) -> JournalRecord | None:
-    """Return the record in the journal's ConfigMap, or None if there is no valid one."""
+    """Parse the ConfigMap that records a run's progress. Return None if it is absent or invalid."""
     if config_map is None:
         return None
     data = config_map.get("data") or {}

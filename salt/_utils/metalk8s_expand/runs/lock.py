@@ -86,7 +86,7 @@ def acquire(
 
 @dataclass
 class Candidate:
-    """A process that is trying to acquire the Lease."""
+    """A process that is trying to acquire the Lease that serves as the cluster-wide lock."""
 
     leases: LeaseClient
     claim: LeaseHolder
@@ -212,7 +212,7 @@ class Lock:
 
     @contextmanager
     def renewing(self, timeout_s: float) -> Iterator[None]:
-        """Renew the Lease from a thread while the block runs, for up to ``timeout_s`` seconds.
+        """Renew the Lease from a thread during the ``with`` block, for up to ``timeout_s`` seconds.
 
         Do not use this around a call in which Salt forks to start a job.
         """
@@ -273,7 +273,7 @@ class Lock:
             except LockLostError as error:
                 self._mark_lost(error.message)
             except ExpandError as error:
-                # API servers and their proxy restart during an expansion, so try again later.
+                # API servers and their proxy restart while nodes are added, so try again later.
                 is_late = age_s > self._lease.duration / 2
                 level = logging.WARNING if is_late else logging.INFO
                 log.log(level, "the lock was not renewed: %s", error.message)

@@ -63,6 +63,7 @@ def is_alive(lease: Lease | None, now: float) -> bool:
     """
     if lease is None or not lease.holder or has_ended(lease.process):
         return False
+    # RFC 3339 timestamps in UTC and with the same precision sort chronologically as strings.
     return lease.renewed >= format_micro_time(now - MAX_MISSED_DURATIONS * lease.duration)
 
 

@@ -1,4 +1,8 @@
-"""Run each node's steps and collect the results, both when adding and when removing nodes."""
+"""Run each node's steps and collect the results, both when adding and when removing nodes.
+
+A step is one unit of work on a node, such as ``drain``. A run is one execution of a command that
+adds or removes nodes.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,8 @@ An orchestration is a separate process that outlives a killed runner, and a mini
 state job even after both have died. States applied to the node in the meantime would fail, or make
 the same change concurrently. So a failed orchestration does not prove that the job on the node has
 finished: only the minion can confirm that.
+
+A run is one execution of a command that adds or removes nodes.
 """
 
 from __future__ import annotations
@@ -216,8 +218,9 @@ def _list_orchestrations(
 ) -> JobsByNode:
     """Describe, by node, the orchestrations that this extension has running on this master.
 
-    Only those for one of ``nodes`` are included, plus, under the key ``UNKNOWN_NODE``, those whose
-    job ID is not in ``nodes_by_job``.
+    ``nodes_by_job`` maps the IDs of known jobs to the nodes that they work on. The result has the
+    orchestrations for ``nodes`` and, under the key ``UNKNOWN_NODE``, those whose job ID is not in
+    ``nodes_by_job``.
     """
     jobs: dict[str, list[str]] = {}
     for runner in running_jobs.list_runners(run.cluster.opts):

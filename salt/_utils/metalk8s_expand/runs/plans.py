@@ -43,7 +43,7 @@ def compute_digest(content: Mapping[str, Any]) -> str:
 def build_rejection(
     plan_command: str, error_class: type[ExpandError], node: str, problems: Sequence[str]
 ) -> ExpandError:
-    """Build the error for a plan that cannot run at all because of ``problems``.
+    """Build the error for a command that cannot add or remove any node because of ``problems``.
 
     ``plan_command`` is the command line that prints the plan. The error's hint suggests it.
     """

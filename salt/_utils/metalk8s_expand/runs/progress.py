@@ -1,8 +1,8 @@
 """Report the progress of a command on stderr, in the journal and on Salt's event bus.
 
-The journal is the ConfigMap from which other processes follow a run. Progress goes to stderr, so
-that stdout contains only the result. A terminal gets a live display that is redrawn in place;
-anything else gets one line per message.
+The journal is the ConfigMap from which other processes follow a run (one execution of a command
+that adds or removes nodes). Progress goes to stderr, so that stdout contains only the result. A
+terminal gets a live display that is redrawn in place; anything else gets one line per message.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Progress:
         self.tick()
 
     def restart(self) -> None:
-        """Reset the start time of the run. Call this only before its first line or event."""
+        """Reset the time from which progress is measured. Call this before any line or event."""
         self.started = self._clock.now()
         self._started_monotonic = self._clock.monotonic()
 
@@ -139,7 +139,7 @@ class Progress:
             self._display.total = node_count
 
     def tick(self) -> None:
-        """Redraw the live display. The run's clock calls this while it sleeps."""
+        """Redraw the progress lines on the terminal. The clock calls this while it sleeps."""
         if self._display is None:
             return
         record = self._get_record()

@@ -16,7 +16,7 @@ from metalk8s_expand.enums import StrEnum
 class StepName(StrEnum):
     """The names of the steps that add or remove a node, as shown in plans, reports and events."""
 
-    # Expansion
+    # Adding a node
     CHECK_SSH = "check_ssh"
     PREFLIGHT = "preflight"
     REGISTER = "register"
@@ -26,7 +26,7 @@ class StepName(StrEnum):
     DEPLOY = "deploy"
     VERIFY = "verify"
     UNCORDON = "uncordon"
-    # Removal
+    # Removing a node
     GUARD = "guard"
     LEAVE_REGISTRY = "leave_registry"
     CORDON = "cordon"
@@ -61,7 +61,8 @@ class Step:
     # If set, the step is also needed, for this reason, whenever another step changes the node.
     reason_if_changed: str | None = None
     # For a step that is not in the plan: returns whether it has become necessary since planning.
-    # It takes the same arguments as ``run``, and is called when the step's turn comes.
+    # It takes the same arguments as ``run``, and is called when the step's turn comes. Only
+    # removals use it.
     is_needed_now: Callable[..., bool] | None = None
     # Whether the step changes the node or its host.
     changes: bool = True

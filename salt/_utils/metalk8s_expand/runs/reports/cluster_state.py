@@ -1,4 +1,7 @@
-"""The state of the cluster that a report records before and after a run."""
+"""The state of the cluster that a report records before and after a run.
+
+A run is one execution of a command that adds or removes nodes.
+"""
 
 from __future__ import annotations
 

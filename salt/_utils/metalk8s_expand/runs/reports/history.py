@@ -14,7 +14,10 @@ COMMAND_PREFIX = "salt-run metalk8s_expand."
 
 
 class HistoryEntry(TypedDict):
-    """A past run, as ``status`` returns it. If its report is unreadable, only ``id`` is set."""
+    """A past command that added or removed nodes, as ``status`` returns it.
+
+    If its stored report is unreadable, only ``id`` is set.
+    """
 
     id: str
     command: str | None

@@ -1,4 +1,7 @@
-"""Prepare the section of the HTML report that shows the cluster before and after the run."""
+"""Prepare the section of the HTML report that shows the cluster before and after the run.
+
+A run is one execution of a command that adds or removes nodes.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ _INTERRUPTED = (NodeOutcome.FAILED, NodeOutcome.STOPPED)
 
 
 class Tier(StrEnum):
-    """The headings under which nodes are grouped, in display order."""
+    """The headings under which the HTML report's diagram groups nodes, in display order."""
 
     CONTROL_PLANE = "Control plane"
     INFRA = "Infra"

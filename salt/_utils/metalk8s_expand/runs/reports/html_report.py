@@ -2,6 +2,8 @@
 
 This module, ``html_cluster`` and ``html_timeline`` compute what is shown; ``html_template`` lays it
 out. Every value is HTML-escaped, and control characters in it are shown as escape sequences.
+
+A run is one execution of a command that adds or removes nodes.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ _UNSUCCESSFUL = (NodeOutcome.FAILED, NodeOutcome.STOPPED, NodeOutcome.SKIPPED)
 
 @dataclass(frozen=True)
 class Tile:
-    """One of the key figures at the top of the report."""
+    """A box at the top of the HTML report that shows one key figure."""
 
     label: str
     value: str
@@ -79,7 +81,7 @@ class FieldDifference:
     # "set", "removed" or "changed".
     action: str
     path: str
-    # One element for each distinct combination of actual and declared value.
+    # One element for each distinct combination of actual value and value in the pillar.
     changes: list[ChangeData]
     successful_nodes: list[str]
     # The nodes that failed, were stopped or were skipped.

@@ -1,4 +1,7 @@
-"""Classify what a run did to each node."""
+"""Classify what a run did to each node.
+
+A run is one execution of a command that adds or removes nodes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Render the report of a run for the terminal."""
+"""Render the report of a run for the terminal.
+
+A run is one execution of a command that adds or removes nodes.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ OUTCOME_LABELS = {
 
 
 class _NodeRank(IntEnum):
-    """The order in which nodes are listed."""
+    """The order in which a report lists nodes, by their result."""
 
     FAILED = 0
     SKIPPED = 1
@@ -56,7 +59,7 @@ class _NodeRank(IntEnum):
 
 @dataclass(frozen=True)
 class FailureGroup:
-    """Nodes that failed for the same reason. The first one represents them all."""
+    """Nodes that failed for the same reason. Only the first one's error is shown."""
 
     # The names of the nodes, formatted for a heading.
     label: str
@@ -99,7 +102,7 @@ def render_report(data: Mapping[str, Any]) -> list[Block]:
 
 
 def group_failed_nodes(nodes: Iterable[NodeData]) -> list[FailureGroup]:
-    """Group the nodes that have an error by its cause."""
+    """Group the failed nodes of a report, so that each distinct error is shown only once."""
     failures = [(node, node["error"]) for node in nodes if node["error"]]
     groups = []
     for label, similar_failures in group_by_cause(failures, _describe_failure):
@@ -155,7 +158,7 @@ def _render_failure(group: FailureGroup) -> Entry:
 
 
 def _render_table(nodes: Sequence[NodeData]) -> Block:
-    """Render a table of steps or, if there are too many, a table of nodes."""
+    """Render a report's results with one row per step or, if there are too many, per node."""
     step_rows = []
     for node in nodes:
         step_rows += _build_step_rows(node)

@@ -22,7 +22,7 @@ from metalk8s_expand.runs.reports.schema import (
 
 
 class RunOutcome(StrEnum):
-    """How a run ended."""
+    """How a command that added or removed nodes ended."""
 
     SUCCEEDED = "succeeded"
     FAILED = "failed"
@@ -94,7 +94,7 @@ class NodeReport:
 
 @dataclass(frozen=True)
 class Report:
-    """The result of a whole run."""
+    """The result of one command that added or removed nodes, with the result of each node."""
 
     # The run ID.
     id: str

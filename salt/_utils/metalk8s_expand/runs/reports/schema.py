@@ -74,7 +74,7 @@ class SnapshotData(TypedDict, total=False):
 
 
 class NodeStateData(TypedDict):
-    """A Node in a recorded cluster state."""
+    """One Node, as a report records it before or after nodes are added or removed."""
 
     name: str
     roles: list[str]
@@ -86,7 +86,7 @@ class NodeStateData(TypedDict):
 
 
 class MemberData(TypedDict):
-    """An etcd member in a recorded cluster state."""
+    """One etcd member, as reports and the result of ``status`` describe it."""
 
     name: str
     learner: bool
@@ -121,7 +121,7 @@ class ChangeData(TypedDict):
     path: str
     # The actual value, or None if the field was absent.
     found: object
-    # The declared value, or None if the field was to be removed.
+    # The value from the pillar, or None if the field was to be removed.
     wanted: object
     nodes: list[str]
 
@@ -154,15 +154,15 @@ class LoadedReport(ReportData):
     # The command line that repeats or resumes the run.
     command: str | None
     cluster: ClusterChangeData
-    # Expansions: the nodes that already matched their declaration (their entry in the pillar).
+    # When adding nodes: the nodes that already matched their entry in the pillar.
     unchanged_nodes: list[str]
-    # Expansions: how the other nodes differed from their declaration.
+    # When adding nodes: how the other nodes differed from their entry in the pillar.
     changes: list[ChangeData]
-    # Expansions: what the final checks did not cover.
+    # When adding nodes: what the final checks of the cluster did not cover.
     untested: list[str]
-    # Removals: the JSON form of the plan. It is None for an expansion.
+    # When removing a node: the planned steps, as JSON. It is None when adding nodes.
     plan: Mapping[str, Any] | None
-    # Removals: the name of the node, if it was removed successfully.
+    # When removing a node: its name, if it was removed successfully.
     removed: str | None
     # The path of the HTML report.
     page: str | None

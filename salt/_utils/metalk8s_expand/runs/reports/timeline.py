@@ -1,6 +1,8 @@
 """Compute the timeline of a run from its report: when each step ran, and the critical path.
 
 ``build_trace`` exports it in Chrome's Trace Event Format, which Perfetto can display.
+
+A run is one execution of a command that adds or removes nodes.
 """
 
 from __future__ import annotations
