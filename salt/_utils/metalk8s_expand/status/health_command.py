@@ -1,4 +1,8 @@
-"""Implement ``health``: check the cluster and report all of its problems at once."""
+"""Implement ``health``: check the cluster and report all of its problems at once.
+
+A node is "declared" if the ``metalk8s_expand`` pillar lists it, "registered" if it has a Node
+object, and "deployed" once its kubelet has reported its status.
+"""
 
 from __future__ import annotations
 
@@ -191,9 +195,11 @@ def _check_deployed_nodes(
     names: Sequence[str],
     observed: Mapping[str, NodeObject],
 ) -> list[str]:
-    """Return the problems with the API proxy Pods, network Pods and kubelets of the named nodes.
+    """Return the problems with the kubelets and the essential Pods of the named nodes.
 
-    For nodes that the pillar does not declare, also check that they are Ready.
+    Those Pods are the API proxy, which forwards a node's requests to the API servers, and the
+    network Pods, such as Calico's. For nodes that the pillar does not list, also check that they
+    are Ready.
     """
     problems = list(verification.find_node_daemon_problems(access, names))
     kubelet_problems = verification.find_kubelet_problems(observed[name] for name in names)
@@ -262,7 +268,11 @@ def _read_renewal_method(ctx: CommandContext) -> expiry.Renewal:
 
 
 def _build_hint(settings: Settings, certificates: CertificatesByNode, all_registered: bool) -> str:
-    """Suggest next steps, including commands for unregistered nodes and unreachable minions."""
+    """Return the advice that ``health`` prints below its list of problems.
+
+    It includes commands for nodes that have no Node object (if ``all_registered`` is False), and
+    for minions that did not respond when ``certificates`` were read.
+    """
     hints = ["the first problem often causes the others"]
     if not all_registered:
         hints.append(f"add the unregistered nodes: {format_command('expand')}")

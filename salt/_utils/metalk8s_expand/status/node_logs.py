@@ -200,7 +200,10 @@ def sanitize_logs(response: object, max_lines: int) -> list[LogPart] | None:
 
 
 def _parse_repeat_counts(value: object, max_lines: int, line_count: int) -> list[int]:
-    """Return how often each line was logged, or all ones if the counts do not match the lines."""
+    """Validate the numbers that a host sent to say how often each log line was repeated.
+
+    Return one count per line, or all ones if the counts do not match the lines.
+    """
     counts = value[-max_lines:] if isinstance(value, list) else []
     if len(counts) != line_count:
         return [1] * line_count

@@ -43,14 +43,14 @@ class DeploymentSpec(TypedDict, total=False):
 
 
 class DeploymentObject(TypedDict, total=False):
-    """The fields of a Kubernetes Deployment that the overview reads."""
+    """The fields of CoreDNS's Deployment that ``status`` and ``health`` read."""
 
     spec: DeploymentSpec
 
 
 @dataclass(frozen=True)
 class Unknown:
-    """Stands in for a part of the overview that could not be read."""
+    """Replaces a value that could not be read, such as etcd's members, and gives the cause."""
 
     # The message of the error that prevented it.
     cause: str

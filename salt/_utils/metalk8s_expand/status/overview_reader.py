@@ -1,7 +1,10 @@
-"""Read the cluster overview with a fixed number of concurrent requests.
+"""Read the state of etcd, the API servers, CoreDNS and the lock for ``status`` and ``health``.
 
-No request is made per node, so a large cluster needs no more of them than a small one. A part that
-cannot be read is reported as unknown, with the cause, instead of failing the command.
+The lock is the Lease that a command holds while it adds or removes nodes.
+
+The requests are concurrent, and none is made per node, so a large cluster needs no more of them
+than a small one. A part that cannot be read is reported as unknown, with the cause, instead of
+failing the command.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Render the results of ``status``, ``health`` and ``logs`` for a terminal."""
+"""Render the results of ``status``, ``health`` and ``logs`` for a terminal.
+
+A run is one execution of a command that adds or removes nodes.
+"""
 
 from __future__ import annotations
 
@@ -54,10 +57,11 @@ AnySection = TypeVar("AnySection", bound=Section)
 
 
 class _NodeCells(NamedTuple):
-    """What the table of nodes shows about a node. Nodes with equal cells can share a row."""
+    """A node's values in the table that ``status`` prints. Equal ones can share a row."""
 
     roles: str
     state: NodeState
+    # Whether the ``metalk8s_expand`` pillar lists the node.
     is_declared: bool
 
 

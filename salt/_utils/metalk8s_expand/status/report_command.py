@@ -1,4 +1,7 @@
-"""Implement ``report``, and list past runs for ``status`` and ``health``."""
+"""Implement ``report``, and list past runs for ``status`` and ``health``.
+
+A run is one execution of a command that adds or removes nodes.
+"""
 
 from __future__ import annotations
 

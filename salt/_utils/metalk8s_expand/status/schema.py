@@ -1,4 +1,8 @@
-"""The JSON form of the results of ``status`` and ``health``. The keys are a public interface."""
+"""The JSON form of the results of ``status`` and ``health``. The keys are a public interface.
+
+A run is one execution of a command that adds or removes nodes. A node is "declared" if the
+``metalk8s_expand`` pillar lists it.
+"""
 
 from __future__ import annotations
 
@@ -47,9 +51,9 @@ class NodesSummary(NodeCount):
 
 
 class Section(TypedDict):
-    """The base of the cluster overview's sections, such as etcd or DNS, whose reading can fail.
+    """The base of the parts of ``status`` output, such as etcd or DNS, that may be unreadable.
 
-    If it failed, ``unknown`` has the reason, and the values that could not be read are None or
+    If a part could not be read, ``unknown`` has the reason, and the missing values are None or
     empty.
     """
 
@@ -127,7 +131,8 @@ class OverviewData(TypedDict):
     etcd: EtcdSummary
     api_servers: ApiServersSummary
     dns: DnsSummary
-    # The names of the Nodes whose local API proxy does not list every API server.
+    # The names of the Nodes whose API proxy is out of date: it does not list every API server.
+    # This proxy runs on each node, and forwards the node's requests to the API servers.
     proxies_behind: list[str]
     lock: LockSummary
 
@@ -158,7 +163,7 @@ class FailureFields(TypedDict, total=False):
 
 
 class StatusData(FailureFields):
-    """What ``status`` reports: the cluster, its nodes, requests to add nodes, and past runs."""
+    """What ``status`` reports: the cluster, its nodes, nodes waiting to be added, and past runs."""
 
     overview: OverviewData
     # The declared nodes, by name.
@@ -167,7 +172,7 @@ class StatusData(FailureFields):
     certificates: dict[str, ExpirySummary]
     # The Nodes that the pillar does not declare, such as the bootstrap node.
     undeclared: dict[str, NodeStatusData]
-    # The requests to add nodes that are waiting in the queue, oldest first.
+    # The nodes that Salt's reactor has asked to add and that are still waiting, oldest first.
     queue: list[RequestData]
     # The IDs of recent runs, oldest first.
     runs: list[str]

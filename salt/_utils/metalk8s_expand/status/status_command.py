@@ -1,8 +1,11 @@
 """Implement the commands ``status``, ``stop`` and ``trees``.
 
 A run is one execution of a command that adds or removes nodes. ``status`` reports the nodes, the
-active run, queued requests to add nodes, and past runs. ``stop`` asks the active run to exit after
-its current steps. ``trees`` reports where this master loads the extension from.
+active run, past runs, and the queue of nodes that Salt's reactor has asked to add. A node is
+"declared" if the ``metalk8s_expand`` pillar lists it, and "registered" if it has a Node object.
+
+``stop`` asks the active run to exit after its current steps. ``trees`` reports where this master
+loads the extension from.
 """
 
 from __future__ import annotations
@@ -97,6 +100,7 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
     observed = read_nodes(ctx)
     overview = read_overview(ctx.cluster.access(), leases, list(observed.values()), ctx.clock.now())
     report_paths = cache.index_reports(ctx.opts)
+    # Add the problems with the queue of nodes that the reactor has asked to add.
     configuration["problems"] += find_problems(ctx.opts, kube, ctx.clock.now())
     current_run = describe_current_run(kube, leases, ctx.clock.now())
     certificates = {}
@@ -172,9 +176,10 @@ def _describe_declared_nodes(
 
 
 def _find_nodes_in_progress(current_run: CurrentRunData | None) -> set[str]:
-    """Return the nodes that a live run is working on.
+    """Return the nodes that a running command is adding or removing right now.
 
-    Steps left over from a dead run do not count, because they would hide the nodes' problems.
+    Steps that an interrupted command left unfinished do not count, because showing those nodes as
+    in progress would hide their problems.
     """
     if not current_run or not current_run["alive"]:
         return set()
@@ -249,12 +254,18 @@ def stop(ctx: CommandContext, wait_s: float = 0) -> Result:
 
 
 def trees(ctx: CommandContext) -> Result:
-    """Report where this extension's Python library and SLS files are on the master.
+    """Return this extension's directories, for an operator who is configuring the master.
 
-    The result has the path of the library, the directories of SLS files that are packaged with it
-    (None if absent), and, by saltenv, the ``file_roots`` that contain ``deploy_node.sls``. The
-    runner function's docstring describes each key. The result also says whether the master's pillar
-    has the key ``metalk8s_expand``.
+    ``library`` is the directory of the Python library. ``packaged`` is the SLS directory to add to
+    ``file_roots`` on a master without MetalK8s, and ``packaged_beside`` the one to add on MetalK8s.
+    Both are None unless the extension was installed with pip.
+
+    ``pillar_guard`` is the directory to put first in ``pillar_roots``, so that a mistake in the
+    node list cannot break the master's pillar. It is None if its SLS files are not installed.
+
+    Two keys show the current configuration. ``served`` lists, by saltenv, the ``file_roots`` that
+    contain ``deploy_node.sls``. ``declared`` says whether the master's pillar has the key
+    ``metalk8s_expand``.
     """
     library = Path(sys.modules["metalk8s_expand"].__file__ or "").resolve().parent
     packaged = library / "srv" / "salt"
