@@ -36,7 +36,10 @@ _NAME_PLACEHOLDER = "\0"
 
 @dataclass
 class _CauseGroup(Generic[T]):
-    """Entries that share a cause, with the node name and the message of each."""
+    """Items, such as failed nodes, whose messages differ only in node names and numbers.
+
+    It also holds the node name and the message of each item.
+    """
 
     entries: list[T] = field(default_factory=list)
     names: list[str] = field(default_factory=list)
@@ -134,8 +137,8 @@ def group_messages(messages: Iterable[str], known: Collection[str] = ()) -> list
 def build_message_block(listing: MessageList, noun: str, known: Collection[str] = ()) -> Block:
     """Render messages as a bulleted list below their title, merging similar ones.
 
-    ``noun`` is used if the list has to be cut short, as in "and 5 more problems". ``known`` is a
-    list of node names; see ``group_messages``.
+    ``noun`` is used if the list has to be cut short, as in "and 5 more problems". Messages of the
+    form ``NAME: text`` are merged across nodes only if NAME is among the node names in ``known``.
     """
     lines = group_messages(listing.messages, known)
     return build_list_block(build_paragraph(listing.title), lines, noun)
@@ -144,7 +147,11 @@ def build_message_block(listing: MessageList, noun: str, known: Collection[str] 
 def render_warnings(
     warnings: Iterable[str], title: Segment = WARNING, known: Collection[str] = ()
 ) -> list[Block]:
-    """Render each warning prefixed with ``title``, merging similar ones like ``group_messages``."""
+    """Render each warning for the terminal, prefixed with ``title``.
+
+    Warnings that differ only in node names and numbers are merged into one. Those of the form
+    ``NAME: text`` are merged across nodes only if NAME is among the node names in ``known``.
+    """
     blocks = []
     for index, warning in enumerate(group_messages(warnings, known)):
         blocks.append(build_text_block(title, warning, joined=index > 0))

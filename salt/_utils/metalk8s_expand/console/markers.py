@@ -1,4 +1,4 @@
-"""What ``plan`` can show for a node (add, change, ...), and the symbol and color of each."""
+"""The labels that the ``plan`` command gives to nodes, such as "add", with symbols and colors."""
 
 from __future__ import annotations
 

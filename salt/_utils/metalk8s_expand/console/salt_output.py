@@ -45,7 +45,7 @@ def hide_resource_warnings() -> None:
 
 @contextmanager
 def hide_logs_from_terminal(opts: Mapping[str, Any]) -> Iterator[None]:
-    """Send log messages only to the log file while the block runs.
+    """Send log messages only to the log file while the ``with`` block runs.
 
     Use it to log something that ``salt-run`` will also print as the result. It has no effect in a
     master or minion process, which has no terminal.
@@ -71,7 +71,10 @@ def _reject_resource_warning(record: logging.LogRecord) -> bool:
 
 
 def uses_default_outputter(opts: Mapping[str, Any]) -> bool:
-    """Return whether to print this extension's text format: ``--out`` selects no other format."""
+    """Return whether results should be printed in this extension's human-readable format.
+
+    This is False if ``--out`` selects another format, such as JSON.
+    """
     return opts.get("output") in (None, "", OUTPUTTER)
 
 

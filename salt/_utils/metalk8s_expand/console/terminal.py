@@ -57,7 +57,7 @@ class TerminalBlock:
         return FALLBACK_SIZE
 
     def draw(self, lines: Sequence[str]) -> None:
-        """Replace the block with these lines, unless they are already on the screen."""
+        """Overwrite the lines that were last drawn with ``lines``, unless nothing has changed."""
         if list(lines) == self._current_lines:
             return
         if not self._log_handlers:
@@ -69,20 +69,20 @@ class TerminalBlock:
         self._current_lines = list(lines)
 
     def erase(self) -> None:
-        """Remove the block so that other text can be printed. The next ``draw`` restores it."""
+        """Clear the drawn lines so that other text can be printed. ``draw`` restores them."""
         if self._current_lines:
             self._write(self._format_move_to_start() + CLEAR_BELOW)
             self._current_lines = []
 
     def leave(self) -> None:
-        """Stop updating the block, and leave its lines on the terminal as ordinary text."""
+        """Leave the drawn lines on the terminal as ordinary text, which is no longer redrawn."""
         self._current_lines = []
         for handler in self._log_handlers:
             handler.removeFilter(self._erase_before_log)
         self._log_handlers = []
 
     def _watch_log_handlers(self) -> None:
-        """Arrange to erase the block whenever a log message is printed on the same terminal."""
+        """Arrange to erase the drawn lines whenever a message is logged to the same terminal."""
         for handler in logging.getLogger().handlers:
             if logs_to_terminal(handler, self._stream):
                 handler.addFilter(self._erase_before_log)
@@ -93,7 +93,7 @@ class TerminalBlock:
         return True
 
     def _format_move_to_start(self) -> str:
-        """Return the escape sequence that moves the cursor to the start of the block."""
+        """Return the escape sequence that moves the cursor back to the first drawn line."""
         # If the terminal has shrunk, the first lines have scrolled out of reach.
         line_count = min(len(self._current_lines), self.size.lines - 1)
         if not line_count:

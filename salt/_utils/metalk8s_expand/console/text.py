@@ -1,8 +1,9 @@
 """Lay out documents of paragraphs, lists and tables for a terminal.
 
-Each command describes its output as a document, which is a list of ``Block``. ``lay_out`` wraps the
-blocks to the terminal's width and shortens long lists. The extension's Salt outputter then turns
-the styles into colors.
+Each command describes its output as a document: a list of blocks. A block is one section of the
+output, with an optional title and a table or a list. ``lay_out`` wraps the blocks to the terminal's
+width and omits the end of long lists. The extension's Salt outputter then turns the styles into
+colors.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ Style = Literal["", "title", "good", "bad", "warn", "add", "change", "remove"]
 
 
 class Segment(NamedTuple):
-    """A piece of text in one style."""
+    """A piece of terminal text with one style, such as "warn", which determines its color."""
 
     text: str
     style: Style = ""
@@ -87,7 +88,11 @@ Document = Sequence[Block]
 
 @dataclass(frozen=True)
 class _WrappedBlock:
-    """A block that has been wrapped to the output width, but not yet shortened."""
+    """One section of terminal output (a title and a table or list), broken into screen lines.
+
+    It still has all of its rows or list entries. Their lines are kept apart, so that whole rows or
+    entries can be dropped from the end if the output exceeds the height limit of ``lay_out``.
+    """
 
     block: Block
     # The lines of the title and the table header.
@@ -97,17 +102,24 @@ class _WrappedBlock:
 
 
 def build_paragraph(*parts: Part, indent: int = 0) -> Paragraph:
-    """Build a paragraph from styled segments and plain strings."""
+    """Build a paragraph of terminal output from plain strings and styled pieces of text."""
     return Paragraph(tuple(_to_segment(part) for part in parts), indent)
 
 
 def build_text_block(*parts: Part, joined: bool = False) -> Block:
-    """Build a block that consists of a single paragraph."""
+    """Build a section of terminal output that consists of a single paragraph.
+
+    With ``joined``, no blank line separates it from the previous section.
+    """
     return Block(build_paragraph(*parts), joined=joined)
 
 
 def build_list_block(title: Paragraph | None, items: Iterable[str], noun: str = "entries") -> Block:
-    """Build a bulleted list. Further lines of an item are indented below its first line."""
+    """Build a section of terminal output that shows ``items`` as a bulleted list.
+
+    Further lines of an item are indented below its first line. ``noun`` is used if the list has to
+    be cut short, as in "and 5 more entries".
+    """
     entries = []
     for text in items:
         first_line, *further_lines = text.split("\n")
@@ -122,10 +134,11 @@ def build_list_block(title: Paragraph | None, items: Iterable[str], noun: str = 
 def lay_out(
     document: Document, width: int = DEFAULT_WIDTH, height: int | None = MAX_HEIGHT
 ) -> list[Line]:
-    """Wrap a document to ``width`` columns and shorten it to ``height`` lines, unless that is None.
+    """Convert sections of output (``document``) to terminal lines of at most ``width`` columns.
 
-    To shorten it, the last rows or list entries of the longest blocks are replaced with "and N
-    more". Titles and the first entry of each block always remain, even if they exceed ``height``.
+    If there are more than ``height`` lines, the last rows or list entries of the longest sections
+    are replaced with "and N more". Titles and the first entry of each section always remain, even
+    if they exceed ``height``. With ``height=None``, nothing is omitted.
     """
     width = max(width, MIN_WIDTH)
     blocks = [_wrap_block(block, width) for block in document]
@@ -147,7 +160,10 @@ def strip_styles(lines: Iterable[Line]) -> str:
 def render_text(
     document: Document, width: int = DEFAULT_WIDTH, height: int | None = MAX_HEIGHT
 ) -> str:
-    """Lay out a document as plain text."""
+    """Format sections of output as one string without colors, wrapped to ``width`` columns.
+
+    Long tables and lists are cut short to fit in ``height`` lines, unless that is None.
+    """
     return strip_styles(lay_out(document, width, height))
 
 
@@ -194,7 +210,11 @@ def _wrap_block(block: Block, width: int) -> _WrappedBlock:
 
 
 def _join_blocks(blocks: Iterable[_WrappedBlock], max_block_lines: int | None) -> list[Line]:
-    """Concatenate blocks, optionally limiting the entries of each to ``max_block_lines`` lines."""
+    """Concatenate the lines of several sections of output, normally with blank lines between.
+
+    Unless ``max_block_lines`` is None, each section's table or list is cut to about that many
+    lines.
+    """
     lines: list[Line] = []
     for wrapped in blocks:
         if lines and not wrapped.block.joined:
@@ -208,7 +228,7 @@ def _join_blocks(blocks: Iterable[_WrappedBlock], max_block_lines: int | None) -
 
 
 def _shorten_entries(wrapped: _WrappedBlock, max_lines: int) -> list[Line]:
-    """Return the lines of as many of a block's rows or list entries as fit in ``max_lines``.
+    """Return the lines of as many of a section's rows or list entries as fit in ``max_lines``.
 
     The first is always included. If any are omitted, a last line says how many.
     """
