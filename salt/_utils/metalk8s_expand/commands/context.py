@@ -153,10 +153,17 @@ class CommandContext:
         data: Data,
         exit_code: bool = True,
     ) -> Result:
-        """Return ``data`` as it is for programs, or rendered as text for an operator.
+        """Turn a command's result into the runner's return value: readable text or raw data.
 
-        ``renderer`` returns either blocks to lay out, or a string that is printed without wrapping.
-        With ``exit_code=False``, rendered output exits with 0 whatever ``data`` says.
+        If ``salt-run`` called the command directly and ``--out`` selects no other format, the
+        return value holds the text that ``renderer`` makes of ``data``. Otherwise, as with
+        ``--out=json`` or in an orchestration, it is a copy of ``data``. ``renderer`` returns either
+        sections of output (``Block``) to wrap to the terminal's width, or a string that is printed
+        without wrapping.
+
+        With text output, ``salt-run`` exits with ``data["retcode"]``, or with 0 if ``exit_code`` is
+        False. ``report`` passes False, because showing the report of a failed command is not a
+        failure.
         """
         if not self.renders_text:
             return dict(data)

@@ -1,7 +1,9 @@
 """Parse the arguments that select the nodes for a command and override settings for one call.
 
-Every plan that is shown to the operator can be saved with these arguments, under its digest (an ID
-derived from its contents). A later command that is given the digest restores them from there.
+A request is the parsed form of these arguments. A plan lists the steps that the command would
+perform on each node. Every plan that is shown to the operator can be saved with its request, under
+its digest (an ID derived from its contents). A later command that is given the digest restores the
+arguments from the saved plan.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ class SavedRequest(TypedDict):
     They let a later command execute that plan without the operator repeating them.
     """
 
-    # The selected node names, or None for all declared nodes.
+    # The selected node names, or None for all nodes in the pillar.
     asked: tuple[str, ...] | None
     max_parallel: object
     # See ``ExpandRequest.overrides``.
@@ -54,7 +56,12 @@ class ExpandRequest:
         overrides: Mapping[str, Any] | None = None,
         max_parallel: object = None,
     ) -> ExpandRequest:
-        """Build a request from a runner function's arguments. Raises SettingsError."""
+        """Parse and validate the arguments of a command that plans or adds nodes.
+
+        ``nodes`` and ``profiles`` select the nodes. ``overrides`` holds the settings of a node that
+        are given as arguments instead of in the pillar. Raises SettingsError if an argument is
+        invalid.
+        """
         selected, _ = parse_all(
             lambda: selection.parse_selection(nodes, profiles),
             lambda: settings.with_max_parallel(Settings(), max_parallel),
@@ -62,7 +69,7 @@ class ExpandRequest:
         return cls(selected, overrides or {}, max_parallel)
 
     def with_redeploy(self, redeploy: object) -> ExpandRequest:
-        """Return a copy with ``redeploy`` set.
+        """Return a copy with ``redeploy`` set: whether to deploy up-to-date nodes again.
 
         Raises SettingsError if the value is not a boolean, or is true although no nodes are
         selected.
@@ -94,7 +101,7 @@ class ExpandRequest:
         return replace(request, redeploy=redeploy, saved=saved)
 
     def resolve(self, declared: Settings) -> tuple[Settings, tuple[str, ...] | None]:
-        """Apply this request's arguments to ``declared``, the settings from the pillar.
+        """Apply a command's arguments to ``declared``, the settings from the pillar.
 
         Return the resulting settings and the names of the selected nodes (None for all).
         """
@@ -103,7 +110,11 @@ class ExpandRequest:
         return resolved, self.selection.resolve(resolved)
 
     def to_saved(self, names: tuple[str, ...] | None) -> SavedRequest:
-        """Return what to store with a plan so that ``with_saved_plan`` can restore the request."""
+        """Return the command's arguments in the form in which they are stored with a saved plan.
+
+        ``names`` are the nodes that the arguments selected, or None for all. ``with_saved_plan``
+        restores the arguments from the result.
+        """
         return {
             "asked": names,
             "max_parallel": self.max_parallel,
@@ -115,7 +126,11 @@ class ExpandRequest:
 def build_single_node_request(
     node: object, overrides: Mapping[str, Any] | None = None
 ) -> ExpandRequest:
-    """Build a request for exactly one node. Raises SettingsError for a glob or several names."""
+    """Parse the arguments of a command that works on exactly one node.
+
+    ``overrides`` holds the node's settings that are given as arguments instead of in the pillar.
+    Raises SettingsError if ``node`` is a glob or several names.
+    """
     return ExpandRequest(selection.select_single_node(node), overrides or {})
 
 
