@@ -116,7 +116,11 @@ def drop_salt_kwargs(kwargs: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def prints_for_terminal(opts: Mapping[str, Any]) -> bool:
-    """Return whether to render the result as text for an operator instead of returning data."""
+    """Return whether to render the result as text for an operator instead of returning data.
+
+    That is the case if ``salt-run`` called one of our runner functions directly, and ``--out``
+    selects no other format, such as JSON.
+    """
     return uses_default_outputter(opts) and is_called_by_operator(opts)
 
 
@@ -179,6 +183,7 @@ def state_boundary(function: Callable[..., Any]) -> Callable[..., StateResult]:
         if not changes:
             return StateResult(name=name, changes={}, result=True, comment="Nothing to change.")
         changes = dict(changes) if isinstance(changes, Mapping) else {"changes": changes}
+        # Salt's loader injects __opts__ into the module that defines the state function.
         opts = function.__globals__.get("__opts__", {})
         if opts.get("test"):
             return StateResult(

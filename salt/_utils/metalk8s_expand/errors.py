@@ -166,7 +166,7 @@ class ExpandError(Exception):
 
     @property
     def summary(self) -> str:
-        """Return the message and the problems on one line."""
+        """Return the error's message and the individual problems that it lists, on one line."""
         problems = "; ".join(str(problem) for problem in self.problems)
         return f"{self.message}: {problems}" if problems else self.message
 

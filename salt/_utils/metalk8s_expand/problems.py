@@ -92,14 +92,21 @@ def label_with_node(code: str, name: str, message: str) -> Problem:
 
 
 def to_problem(message: str) -> Problem:
-    """Return a ``Problem`` unchanged, or wrap a plain string in one with the code "general"."""
+    """Return the message as a ``Problem``: a string that also has a machine-readable code.
+
+    A plain string gets the code "general". A ``Problem`` is returned unchanged.
+    """
     if isinstance(message, Problem):
         return message
     return Problem(GENERAL_CODE, message)
 
 
 def serialize_texts(messages: Iterable[str]) -> list[str]:
-    """Return the messages as plain strings, for a list such as ``notes`` in JSON output."""
+    """Convert messages to plain ``str`` objects, for a list such as ``notes`` in JSON output.
+
+    A message may be a ``Problem``: a subclass of ``str`` that also has a code and a node name.
+    Results that are returned to Salt must contain only built-in types.
+    """
     return [str(message) for message in messages]
 
 
@@ -109,9 +116,11 @@ def serialize_details(messages: Iterable[str]) -> list[ProblemData]:
 
 
 def load_problems(texts: Sequence[str], details: Sequence[ProblemData] | None) -> list[Problem]:
-    """Rebuild ``Problem`` objects from the output of ``serialize_texts`` and ``serialize_details``.
+    """Rebuild messages with their codes and node names from two parallel lists in stored JSON.
 
-    If ``details`` is missing or differs in length from ``texts``, all get the code "general".
+    ``texts`` comes from ``serialize_texts``, and ``details`` from ``serialize_details``. If
+    ``details`` is missing or differs in length from ``texts``, every message gets the code
+    "general".
     """
     if details is None or len(details) != len(texts):
         return [to_problem(text) for text in texts]
