@@ -4,7 +4,8 @@ These checks run before those of the hosts. Unlike the health check after nodes 
 they tolerate an etcd member that is down if the quorum rules in ``etcd/quorum.py`` allow it,
 because this run may be the one that repairs that member.
 
-A "blocker" is a message that says why a particular node cannot be deployed.
+A "run" is one execution of a command that adds or removes nodes. A "blocker" is a message that says
+why a particular node cannot be deployed.
 """
 
 from __future__ import annotations
@@ -91,7 +92,7 @@ def check_cluster(
 def find_health_problems(
     cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
 ) -> list[str]:
-    """Return the API server's problems, and the etcd problems that block adding these nodes."""
+    """Return a message for each API server or etcd problem that prevents adding these nodes."""
     access = cluster.access()
     problems = find_api_problems(access.kube)
     if access.etcd is None:
@@ -202,10 +203,11 @@ def _exclude_pending_members(
     settings: Settings,
     nodes: Sequence[NodeSpec],
 ) -> list[Member]:
-    """Return the etcd members, except half-added ones that this run will finish or remove.
+    """Return ``members`` without the etcd members whose addition was left unfinished.
 
-    Those are learners left by an interrupted run, and members of ``nodes`` that were added but have
-    never started. They must not make etcd count as unhealthy.
+    Those are learners left by an interrupted ``expand`` command, and members of ``nodes`` that were
+    added but have never started. The current command will finish adding them or remove them, so
+    they must not make etcd count as unhealthy.
     """
     # This run promotes or removes the learners that an interrupted run added.
     managed_urls = {etcd_members.format_peer_url(node.address) for node in settings.nodes.values()}
@@ -226,9 +228,9 @@ def _exclude_pending_members(
 
 
 def _read_recorded_learners(cluster: ClusterContext) -> Collection[str]:
-    """Return the peer URLs of the etcd learners that earlier runs have added.
+    """Return the peer URLs of the etcd learners that earlier ``expand`` commands have added.
 
-    They are read from the journal, the ConfigMap that records a run's progress.
+    They are read from the journal, the ConfigMap in which such a command records its progress.
     """
     config_map = cluster.kube.config_map(journal_record.NAMESPACE, journal_record.NAME)
     record = journal_record.parse_config_map(config_map)

@@ -113,9 +113,11 @@ def _get_architecture(node: NodeObject) -> str:
 def _read_saltenv_lists(
     cluster: ClusterContext, settings: Settings, names: Sequence[str]
 ) -> tuple[dict[str, HostRequirements], frozenset[str]]:
-    """Read MetalK8s's lists of conflicting software for the versions of these nodes.
+    """Read what MetalK8s requires of a host, for each MetalK8s version that the named nodes use.
 
-    Returns the lists by version, and the versions whose saltenv could not be read.
+    The requirements (conflicting packages and services, required ports) come from a file in the
+    version's saltenv. Returns them by version, and the set of versions whose saltenv could not be
+    read. A version whose saltenv lacks that file is in neither result.
     """
     lists_by_version = {}
     unreadable = set()
@@ -135,7 +137,11 @@ def _read_saltenv_lists(
 def _describe_nodes(
     cluster: ClusterContext, nodes: Sequence[NodeObject], declared_names: Collection[str]
 ) -> dict[str, ExistingNode]:
-    """Combine each Node object with the cached grains of its minion."""
+    """Return the addresses, hardware identifiers and state of each Node, by name.
+
+    The data comes from the Node object and from the master's cache of its minion's grains.
+    ``declared_names`` are the names of the nodes listed in the pillar.
+    """
     macs = {}
     workload_addresses = {}
     for name, grains in Minions(cluster.opts).grains(map(get_name, nodes)):

@@ -93,7 +93,7 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
 
 
 def _scan_host(node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float) -> ScannedHostData:
-    """Fetch the host keys of one node. Raise UnreachableError if it presents none."""
+    """Fetch the SSH host keys of one node's host. Raise UnreachableError if it presents none."""
     # The user is needed because ssh_config may choose a proxy or jump host based on the user.
     target = Target(node.name, node.ssh.host.strip("[]"), node.ssh.port, node.ssh.user)
     scan = key_scan.scan(target, timeout)

@@ -1,4 +1,7 @@
-"""Find the endpoints that a new host must reach: API servers, artifact store and Salt master."""
+"""Find the endpoints that a new host must reach: API servers, artifact store and Salt master.
+
+The artifact store is the HTTP server from which hosts download the cluster's software.
+"""
 
 from __future__ import annotations
 

@@ -199,7 +199,11 @@ def _add_etcd_tests(
     thresholds: Thresholds,
     new_members: Mapping[str, str],
 ) -> None:
-    """Extend ``request`` with connections to and from the etcd peers, and the disk benchmark."""
+    """Add the tests for a future etcd node to the fact-gathering ``request``, in place.
+
+    They are TCP connections to and from the other etcd nodes, and a benchmark of the disk.
+    ``new_members`` has the addresses of all etcd nodes that are being added, by name.
+    """
     existing = [address for name, address in cluster.etcd_peers.items() if name != node.name]
     joining = [
         address

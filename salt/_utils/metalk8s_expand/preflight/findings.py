@@ -40,7 +40,11 @@ HostOutcome = Literal["passed", "failed", "unreachable"]
 
 
 class FindingData(TypedDict):
-    """The JSON form of a preflight check that did not pass on a host. See Finding for the keys."""
+    """The JSON form of a preflight check that did not pass on a host.
+
+    ``found`` is the host's actual state, ``wanted`` the required state, and ``remedy`` the fix.
+    ``code`` identifies the cause for programs.
+    """
 
     node: str
     check: str
@@ -53,7 +57,10 @@ class FindingData(TypedDict):
 
 
 class PreflightData(TypedDict):
-    """The result of a preflight as it appears in JSON output."""
+    """The JSON result of checking whether hosts are fit to become nodes.
+
+    ``hosts`` has each host's outcome by node name, and ``findings`` the checks that did not pass.
+    """
 
     hosts: dict[str, HostOutcome]
     findings: list[FindingData]
@@ -194,6 +201,7 @@ def find_terminating(nodes: Iterable[NodeSpec], cluster: ClusterFacts) -> dict[s
     findings = {}
     for node in nodes:
         existing = cluster.nodes.get(node.name)
+        # ``termination`` is only set while the Node is being deleted.
         if existing and existing.status.termination:
             findings[node.name] = Finding(
                 node.name,

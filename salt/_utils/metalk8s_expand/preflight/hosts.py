@@ -54,7 +54,7 @@ class _FactsResponse:
 
 
 def announce_hosts(progress: ProgressCallback, nodes: Sequence[NodeSpec]) -> None:
-    """Report which hosts are about to be checked: one line each, or one summary if many."""
+    """Tell the operator which hosts are about to be checked: one per line, or as a summary."""
     if len(nodes) > MAX_UNGROUPED:
         names = format_names([node.name for node in nodes])
         progress("", HOST_CHECKS, f"asking {len(nodes)} hosts: {names}")
@@ -204,9 +204,11 @@ def _check_responses(
 
 
 def _exclude_new_nodes(cluster_facts: ClusterFacts, nodes: Sequence[NodeSpec]) -> ClusterFacts:
-    """Remove these nodes from the API servers and etcd members that hosts must reach.
+    """Return a copy of ``cluster_facts`` without ``nodes`` as API servers or etcd members.
 
-    An interrupted run may have registered them already, but they do not serve clients yet.
+    New hosts are tested for connections to those servers. ``nodes`` are still being added: an
+    interrupted ``expand`` command may have created their Node objects, but they do not serve
+    clients yet.
     """
     names = {node.name for node in nodes}
     addresses = {node.address for node in nodes}

@@ -21,7 +21,7 @@ from metalk8s_expand.preflight.checks.connectivity import ETCD_PORTS
 log = logging.getLogger(__name__)
 
 CONNECT_FUNCTION = "metalk8s_expand_host.connect"
-# Extra time to publish the job and fetch its returns. Salt's own timeouts are shorter.
+# Extra time to publish the Salt job and fetch its returns. Salt's own timeouts are shorter.
 JOB_GRACE_PERIOD_S = 30.0
 # Members retry their connections. A failure only counts if they tried for at least this long while
 # the host was listening.

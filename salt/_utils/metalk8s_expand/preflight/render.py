@@ -1,4 +1,8 @@
-"""Render the results of ``preflight``, ``check_ssh`` and ``host_keys``."""
+"""Format the results of ``preflight``, ``check_ssh`` and ``host_keys`` for the terminal.
+
+A ``Block`` is one section of terminal output: an optional title, followed by a table or a list. A
+"finding" is a preflight check that did not pass on a host.
+"""
 
 from __future__ import annotations
 
@@ -144,7 +148,7 @@ def _render_findings(findings: Iterable[FindingData], severity: Severity) -> lis
 
 
 def render_ssh(data: CheckSshData) -> list[Block]:
-    """Render the result of ``check_ssh``."""
+    """Render the result of ``check_ssh``: the hosts where salt-ssh will work, and any errors."""
     reached = data["reached"]
     unreachable = data["unreachable"]
     title = Segment(f"SSH to {format_count(len(reached) + len(unreachable), 'host')}: ", "title")

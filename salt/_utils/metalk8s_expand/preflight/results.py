@@ -24,7 +24,10 @@ class ReachableHostData(_RequiredHostData, total=False):
 
 
 class CheckSshData(TypedDict):
-    """The result of ``check_ssh``. Hosts are keyed by node name."""
+    """The JSON result of ``check_ssh``, which tests whether salt-ssh will work on each host.
+
+    Hosts are keyed by node name.
+    """
 
     reached: dict[str, ReachableHostData]
     unreachable: dict[str, ErrorData]
@@ -47,7 +50,7 @@ class ScannedHostData(TypedDict):
 
     host: str
     port: int
-    # Whether the declared key is among them. None if no key is declared.
+    # "same" if the host key in the pillar is one of ``keys``, else "other". None if unset.
     declared: Literal["same", "other"] | None
     keys: list[HostKeyData]
     # The node's pillar entry with the first key filled in, as one line of YAML.
@@ -55,7 +58,10 @@ class ScannedHostData(TypedDict):
 
 
 class HostKeysData(TypedDict):
-    """The result of ``host_keys``. Hosts are keyed by node name."""
+    """The JSON result of ``host_keys``, which fetches each host's SSH host keys.
+
+    Hosts are keyed by node name.
+    """
 
     # Always false: nothing proves that keys fetched over the network are authentic.
     verified: bool

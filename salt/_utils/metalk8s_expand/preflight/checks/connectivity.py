@@ -1,4 +1,4 @@
-"""Check the TCP connections between the host and the cluster.
+"""Check the TCP connections between a host that is to become a node and the cluster.
 
 A new etcd member and the existing members must be able to reach each other, and this has to be
 known before etcd runs on the host. Both etcd ports are therefore tested in both directions.
@@ -39,7 +39,8 @@ class _Attempt(NamedTuple):
 def check_api(host: CheckContext) -> CheckFailure | None:
     """Check that the host can reach the API servers.
 
-    Reaching only some of them is a warning, because the node's API proxy can use the others.
+    Reaching only some of them is a warning, because the node connects through a local load balancer
+    (``apiserver-proxy``), which can use the remaining ones.
     """
     failures, endpoint_count = _list_failed_connections(host, CheckName.API)
     if not failures:
@@ -54,7 +55,10 @@ def check_api(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.ARTIFACTS)
 def check_artifacts(host: CheckContext) -> CheckFailure | None:
-    """Check that the host can reach the artifact store or package repository."""
+    """Check that the host can reach the server from which it will download the cluster's software.
+
+    That is either an HTTP file server (the artifact store) or MetalK8s's package repository.
+    """
     failures, _ = _list_failed_connections(host, CheckName.ARTIFACTS)
     if not failures:
         return None
@@ -73,9 +77,10 @@ def check_salt_master(host: CheckContext) -> CheckFailure | None:
 
 
 def _list_failed_connections(host: CheckContext, check_name: CheckName) -> tuple[list[str], int]:
-    """Return a message for each unreachable endpoint of a check, and the total endpoint count.
+    """Return a message for each endpoint that the host cannot reach, and the endpoint count.
 
-    Raises UnknownFactError if the check has no endpoints, or if no connection failed but some were
+    Only the endpoints that the check ``check_name`` tests are considered, such as the API servers
+    for ``api``. Raises UnknownFactError if there are none, or if no connection failed but some were
     not tested. A hostname that does not resolve counts as not tested; the ``dns`` check reports it.
     """
     endpoints = [
@@ -138,8 +143,9 @@ def check_etcd_peers(host: CheckContext) -> CheckFailure | None:
 def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
     """Check that every current etcd member and every other new etcd node can reach the host.
 
-    The fact-gathering script listens on the etcd ports of the host while those nodes connect to it.
-    The check is skipped if an earlier run has already deployed the node.
+    etcd does not run on the host yet, so the script that gathers the host's facts over SSH listens
+    on the etcd ports while those nodes connect. The check is skipped if an earlier ``expand``
+    command has already deployed the node.
     """
     if not host.node.is_etcd or host.is_already_deployed:
         return None

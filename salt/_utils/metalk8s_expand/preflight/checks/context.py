@@ -1,7 +1,8 @@
 """The input and the result of a preflight check.
 
-A check reads the facts of its host, the facts of the cluster that the host will join, and an index
-of the identifiers and clocks of all new hosts and existing Nodes.
+A preflight check tests whether a host is fit to become a node. It reads the facts gathered on that
+host over SSH, the facts of the cluster that the host will join, and an index of the identifiers and
+clocks of all new hosts and existing Nodes.
 
 Many checks depend on how the node will be deployed: by MetalK8s's own Salt states, or by the
 "standalone deployment", the states that this project provides for a Salt master without MetalK8s.
@@ -91,7 +92,7 @@ def require_fact(value: T | None, name: str) -> T:
 
 @dataclass(frozen=True)
 class Endpoint:
-    """A TCP endpoint that new hosts must be able to connect to."""
+    """A host and TCP port in the cluster, such as an API server, that new hosts must reach."""
 
     # The check that tests the connection.
     check: CheckName
@@ -151,7 +152,7 @@ class ClusterFacts:
     pre_flight: str = ""
     # The CIDRs of the control plane network.
     control_plane: tuple[str, ...] = ()
-    # The CIDRs of the workload plane network.
+    # The CIDRs of the workload plane, the host network that carries the traffic of Pods.
     workload_plane: tuple[str, ...] = ()
     # MetalK8s's host requirements (conflicting packages and services, required ports), by version.
     # A version has no entry if its saltenv does not contain MetalK8s or could not be read.
@@ -167,7 +168,7 @@ class ClusterFacts:
     has_proxy: bool = False
 
     def select_endpoints(self, check: CheckName) -> list[Endpoint]:
-        """Return the endpoints that the given check tests."""
+        """Return the endpoints tested by a preflight check, such as API servers for ``api``."""
         return [endpoint for endpoint in self.endpoints if endpoint.check == check]
 
 
@@ -250,7 +251,7 @@ class CheckContext:
 
     @property
     def is_already_deployed(self) -> bool:
-        """Whether an earlier run has already deployed this node on this host, fully or in part.
+        """Whether an earlier ``expand`` command has fully or partly deployed this node here.
 
         This is assumed if the ID of the host's minion is the node's name, unless the minion is
         known to trust a different Salt master. The checks then do not mistake the files, packages

@@ -66,7 +66,7 @@ def _find_node_on_host(host: CheckContext) -> ExistingNode | None:
 
 
 def _has_installation_of(host: CheckContext, existing: ExistingNode) -> bool:
-    """Return whether the host has the minion or the kubelet of the Node ``existing``.
+    """Return whether the host has the Salt minion or the kubelet of the Node ``existing``.
 
     Always False if that Node, or the host's minion, already has the name of the node being added.
     """

@@ -82,7 +82,7 @@ class ServiceState(TypedDict):
 
 
 class PathFacts(TypedDict):
-    """The network path from the host to an API server."""
+    """The gateway and MTU of the host's route to an API server, and whether large pings arrive."""
 
     # Empty if the API server is on the same subnet.
     gateway: str
@@ -123,7 +123,7 @@ class RepositoryStatus(TypedDict):
 
 
 class RepositoryFacts(TypedDict):
-    """The host's dnf setup."""
+    """The host's dnf setup, including whether each enabled repository can be reached."""
 
     has_dnf: bool
     enabled: list[RepositoryStatus]

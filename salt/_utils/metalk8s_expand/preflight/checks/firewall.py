@@ -53,7 +53,10 @@ PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError, RecursionErr
 
 @dataclass(frozen=True)
 class _Obstacle:
-    """A message about a firewall chain that may drop needed traffic, and a command to list it."""
+    """A firewall chain that may drop traffic that the node needs, as reported to the operator.
+
+    It consists of a message and the shell command that prints the chain's rules.
+    """
 
     description: str
     list_command: str

@@ -89,7 +89,7 @@ def check_product_uuid(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.MAC)
 def check_mac(host: CheckContext) -> CheckFailure | None:
-    """Check that the interface with the declared address has a unique MAC address.
+    """Check that the interface with the node's address from the pillar has a unique MAC address.
 
     Other interfaces are ignored: a management controller, for example, can have the same MAC on
     many machines. An interface without a MAC, such as a tunnel, cannot be a duplicate.
@@ -118,7 +118,7 @@ def check_mac(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.ADDRESS)
 def check_address(host: CheckContext) -> CheckFailure | None:
-    """Check that the host has the declared address and that no other host or Node has it."""
+    """Check that the host, and no other host or Node, has the node's address from the pillar."""
     declared = host.node.address
     addresses = require_fact(host.facts.get("addresses"), "addresses")
     if declared not in addresses:

@@ -66,7 +66,7 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
         )
     # The OS ships Podman's CNI configuration, which is harmless: it sorts after the cluster's.
     paths = [path for path in leftovers if "podman" not in path and not path.startswith(SYSFS_NET)]
-    # If this master knows the minion's key, the minion was left by a failed run.
+    # If this master knows the minion's key, the key is from a failed attempt to add this node.
     minion_key = host.facts.get("minion_key")
     if minion_key and compute_fingerprint(str(minion_key)) == host.cluster.keys.get(host.name):
         paths = [path for path in paths if path != MINION_KEY]
@@ -133,12 +133,14 @@ def _is_harmless_option(host: CheckContext, path: str, option: str, value: str) 
 
 @check(CheckName.STALE_NODE)
 def check_stale_node(host: CheckContext) -> CheckFailure | None:
-    """Check that neither the cluster nor the Salt master knows a different machine by the node's
-    name. The host must also not be in the cluster under another name, and its Node must not be
-    terminating; these two findings cannot be skipped.
+    """Check that the node's name does not already belong to a different machine.
 
-    The last two conditions are tested by the module ``findings``, not by this function. If either
-    one fails, no checks run on the host.
+    The check fails if the Node of that name has another machine ID, or if the Salt master has
+    another minion key for that name.
+
+    Two more conflicts are reported under this check's name: the host is already in the cluster
+    under another name, or its Node is terminating. The module ``findings`` tests these first. They
+    cannot be skipped, and if either applies, no other check runs on the host.
     """
     node = host.cluster.nodes.get(host.name, ExistingNode(host.name))
     machine_id = host.facts.get("machine_id")
@@ -190,7 +192,7 @@ def _find_key_conflict(host: CheckContext) -> str | None:
 
 @check(CheckName.VERSION)
 def check_version(host: CheckContext) -> CheckFailure | None:
-    """Check that the node's declared version matches the cluster's version."""
+    """Check that the node's MetalK8s version in the pillar matches the cluster's version."""
     cluster_version = host.cluster.version
     if not cluster_version:
         raise UnknownFactError(

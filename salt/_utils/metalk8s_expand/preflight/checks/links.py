@@ -2,6 +2,8 @@
 
 MetalK8s has two networks, or "planes", which may be the same: the control plane for Kubernetes and
 Salt, and the workload plane for Pods. Its configuration file, bootstrap.yaml, defines both.
+
+A node's "declared" address is the one that the pillar gives for it.
 """
 
 from __future__ import annotations
@@ -34,10 +36,11 @@ NO_ROUTE_ERRORS = ("no route to the host", "no route to the network")
 
 @check(CheckName.LINKS)
 def check_links(host: CheckContext) -> CheckFailure | None:
-    """Check that the interfaces of both planes are up and have a carrier, and that the workload
-    plane carries packets of the MTU set in bootstrap.yaml.
+    """Check that the host's control plane and workload plane (Pod traffic) interfaces work.
 
-    A missing address is reported by the ``address`` and ``planes`` checks.
+    They must be up and have a carrier, and the workload plane must carry packets of the MTU set in
+    MetalK8s's bootstrap.yaml. A missing address is reported by the ``address`` and ``planes``
+    checks.
     """
     workload = host.find_plane_addresses(host.cluster.workload_plane)
     failures = list(_check_link_state(host, host.node.address, "control plane", Severity.ERROR))
@@ -93,7 +96,7 @@ def select_ping_targets(node: NodeSpec, cluster: ClusterFacts) -> list[str]:
 
 
 def _has_separate_workload_plane(node: NodeSpec, cluster: ClusterFacts) -> bool:
-    """Return whether the node's Pod traffic uses a different network than its declared address.
+    """Return whether the node's Pod traffic uses another network than its address in the pillar.
 
     This is only possible if MetalK8s deploys the node. Such a network needs its own ping test,
     because the ``api`` and ``mtu`` checks do not cover it.
@@ -137,7 +140,10 @@ def _require_link_property(
 def _check_link_state(
     host: CheckContext, address: str, plane: str, severity: Severity
 ) -> Iterator[CheckFailure]:
-    """Yield a failure for each interface with this address that is down or has no carrier."""
+    """Yield a failure for each interface with this address that is down or has no carrier.
+
+    ``plane`` names the network of the address in messages.
+    """
     for name in _find_interfaces(host, address):
         label = f"{name} ({address}, {plane})"
         if not _require_link_property(host, name, "up"):

@@ -1,4 +1,8 @@
-"""Index the identifiers and clocks of all new hosts and existing Nodes."""
+"""Index the identifiers and clocks of all new hosts and existing Nodes.
+
+The preflight checks use the index to detect cloned machines, which share a machine ID, product UUID
+or MAC address, as well as duplicate IP addresses and clocks that are out of step.
+"""
 
 from __future__ import annotations
 

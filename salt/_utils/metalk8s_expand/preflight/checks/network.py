@@ -76,9 +76,10 @@ def check_network(host: CheckContext) -> CheckFailure | None:
 def check_planes(host: CheckContext) -> CheckFailure | None:
     """Check that the host has an address in both the control plane and the workload plane.
 
-    MetalK8s uses the host's first address in each plane, and fails if there is none. The declared
-    address must be the control plane address that it picks, which is not guaranteed if the host
-    has several.
+    These are MetalK8s's two host networks: one for Kubernetes and Salt, one for Pod traffic.
+    MetalK8s uses the host's first address in each, and fails if there is none. The node's address
+    in the pillar must be the control plane address that MetalK8s picks, which is not guaranteed if
+    the host has several.
     """
     control_plane = host.cluster.control_plane
     planes = {"control plane": control_plane, "workload plane": host.cluster.workload_plane}

@@ -1,4 +1,4 @@
-"""The registry of preflight checks."""
+"""Collect the preflight check functions by name, through the ``@check`` decorator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Check that the host has enough CPUs, memory and disk capacity for the node's roles."""
+"""Check that the host has enough CPUs, memory and disk capacity for the node's roles.
+
+Each check's ``host`` argument holds the facts gathered on the host, the node's pillar entry and the
+configured thresholds.
+"""
 
 from __future__ import annotations
 
@@ -121,7 +125,7 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
         if shortage:
             shortages.append(shortage)
             requirements.append(f"{required.megabytes} MB and {required.inodes} inodes at {mount}")
-            # If an earlier run has already installed the software, that may be what used up the
+            # If an earlier deployment has installed the software, that may be what used up the
             # space, so a shortage outside the data directories is only a warning.
             if any(path in DATA_DIRECTORIES for path in paths) or not host.is_already_deployed:
                 severity = Severity.ERROR
@@ -159,7 +163,7 @@ def _find_shortage(directories: Mapping[str, DirectoryFacts], required: DiskUsag
 
 
 def _compute_required_space(host: CheckContext, paths: Sequence[str]) -> DiskUsage:
-    """Return the megabytes and inodes that a file system with these directories needs."""
+    """Return the free space and inodes required on the file system that holds these directories."""
     footprint = _get_footprint(host)
     megabytes = sum(footprint[path].megabytes for path in paths if path in footprint)
     inodes = sum(footprint[path].inodes for path in paths if path in footprint)

@@ -51,9 +51,10 @@ WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")
 
 
 def list_packages_to_query(lists: HostRequirements | None) -> tuple[str, ...]:
-    """Return the conflicting packages that the fact-gathering script should look for on a host.
+    """Return the names of the conflicting packages to look for on a new host.
 
-    They come from MetalK8s's host requirements, ``lists``, or else from a built-in list.
+    ``lists`` holds the packages, services and ports that MetalK8s checks on a host. If it is None,
+    because MetalK8s does not deploy the node, a built-in list is returned.
     """
     if lists is None or lists.packages is None:
         return PACKAGES
@@ -61,9 +62,10 @@ def list_packages_to_query(lists: HostRequirements | None) -> tuple[str, ...]:
 
 
 def list_services_to_query(lists: HostRequirements | None) -> tuple[str, ...]:
-    """Return the systemd services whose state the fact-gathering script should report.
+    """Return the names of the conflicting systemd services to look for on a new host.
 
-    These are the conflicting services from MetalK8s's ``lists``, if any, plus a built-in list.
+    These are a built-in list, plus the services that MetalK8s forbids according to ``lists`` (None
+    if MetalK8s does not deploy the node).
     """
     metalk8s_services = lists.services if lists else None
     return tuple(dict.fromkeys([*(metalk8s_services or ()), *SERVICES]))
@@ -72,9 +74,10 @@ def list_services_to_query(lists: HostRequirements | None) -> tuple[str, ...]:
 def list_ports_to_query(
     lists: HostRequirements | None, node_roles: Sequence[str]
 ) -> tuple[int, ...]:
-    """Return the ports whose listening process the fact-gathering script should identify.
+    """Return the ports on which to identify the listening process on a new host.
 
-    These are the ports that MetalK8s's ``lists`` require for the roles; none if ``lists`` is None.
+    These are the ports that MetalK8s needs for ``node_roles``, according to its host requirements,
+    ``lists``. There are none if ``lists`` is None, meaning that MetalK8s does not deploy the node.
     """
     port_rules = lists.get_ports(node_roles) if lists else ()
     return tuple(dict.fromkeys(rule.port for rule in port_rules))
@@ -200,8 +203,9 @@ def check_services(host: CheckContext) -> CheckFailure | None:
 def _is_conflicting_service(host: CheckContext, name: str) -> bool:
     """Return whether the ``services`` check should report this service if it is active or enabled.
 
-    A service that MetalK8s rejects is always reported. Any other is exempt if the ``packages``
-    check already reports its package, or if it may be the containerd or kubelet of this deployment.
+    A service on MetalK8s's list of forbidden services is always reported. Any other is exempt if
+    the ``packages`` check already reports the package that it comes from, or if it may be the
+    containerd or kubelet that deploying this node installs.
     """
     rejected = host.host_requirements.services if host.host_requirements else None
     if rejected is not None and name in rejected:
@@ -214,10 +218,11 @@ def _is_conflicting_service(host: CheckContext, name: str) -> bool:
 
 @check(CheckName.SELINUX)
 def check_selinux(host: CheckContext) -> CheckFailure | None:
-    """Check that SELinux does not keep static Pods from reading the standalone deployment's files,
-    which no policy covers.
+    """Check that SELinux is not enforcing, unless MetalK8s deploys the node.
 
-    MetalK8s installs a policy for its container runtime and works in any SELinux mode.
+    On a cluster without MetalK8s, this project's Salt states deploy the node. No policy covers the
+    files that they write, so SELinux would keep static Pods from reading them. MetalK8s installs a
+    policy for its container runtime and works in any SELinux mode.
     """
     selinux = require_fact(host.facts.get("selinux"), "selinux")
     if host.uses_metalk8s:

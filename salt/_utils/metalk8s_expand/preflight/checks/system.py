@@ -62,8 +62,10 @@ SYSCTLS = (*METALK8S_SYSCTLS, *MIN_SYSCTL_VALUES)
 
 @check(CheckName.OS)
 def check_os(host: CheckContext) -> CheckFailure | None:
-    """Check that MetalK8s supports the operating system, or that the standalone deployment is
-    tested on it.
+    """Check that the host's operating system is supported.
+
+    If MetalK8s deploys the node, it must be one that MetalK8s supports. Otherwise this project's
+    Salt states deploy the node, and it is compared with the systems that they are tested on.
     """
     release = require_fact(host.facts.get("system"), "system")
     supported = METALK8S_SYSTEMS if host.uses_metalk8s else STANDALONE_SYSTEMS
@@ -81,10 +83,10 @@ def check_os(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.ARCHITECTURE)
 def check_architecture(host: CheckContext) -> CheckFailure | None:
-    """Check that the host can run the deployment's binaries: x86_64 for MetalK8s, and the
-    architecture of the bootstrap node for the standalone deployment.
+    """Check that the host's CPU architecture matches the binaries that will be installed.
 
-    The standalone deployment installs the same artifacts on every node.
+    MetalK8s requires x86_64. On a cluster without MetalK8s, every node gets the same binaries, so
+    the host must have the architecture of the bootstrap node.
     """
     actual = require_fact(host.facts.get("architecture"), "architecture")
     if host.uses_metalk8s:

@@ -109,7 +109,10 @@ def _parse_rule(words: Sequence[str], chains: dict[str, str]) -> Rule:
 
 
 def _split_options(words: Sequence[str]) -> Iterator[tuple[str, list[str], bool]]:
-    """Yield each option with its values and whether ``!`` precedes it."""
+    """Split the arguments of an iptables rule into (option, values, is negated) tuples.
+
+    For example, ``! -s 10.0.0.0/8`` gives ``("-s", ["10.0.0.0/8"], True)``.
+    """
     position = 0
     while position < len(words):
         negated = words[position] == "!"

@@ -56,7 +56,10 @@ class Verdict(enum.Enum):
 
 @dataclass(frozen=True)
 class Packet:
-    """A set of similar packets, described by ranges of header values."""
+    """The packets to test against firewall rules, described by ranges of header values.
+
+    One instance can stand for many similar packets, such as those from any address in a network.
+    """
 
     # The netfilter hooks that the packets pass.
     hooks: tuple[str, ...]
@@ -209,7 +212,9 @@ class _Tracer:
 def _match_value(actual: Range | str | None, value: Range | str | None) -> bool | None:
     """Return whether a packet's field matches a rule's value, or None if that cannot be decided.
 
-    It cannot if either is unknown, their types differ, or the rule covers only part of the range.
+    Numbers, such as addresses and ports, are given as (lowest, highest) ranges. The result is None
+    if either argument is None, if one is a range and the other a string, or if ``value`` covers
+    only part of the range ``actual``.
     """
     if isinstance(actual, str) and isinstance(value, str):
         return actual.startswith(value[:-1]) if value.endswith("*") else actual == value
