@@ -17,9 +17,9 @@ def find_blocker(
     """Return why an existing Node must not be changed to match its pillar entry, or None if it may.
 
     The bootstrap node and terminating Nodes are never changed. Neither is a deployed node whose
-    version or roles would change. Nor is one that is Ready at an address other than the declared
-    one, because its name then belongs to a different host. In that last case, ``known_blocker``, if
-    given, is returned instead of the generic message.
+    version or roles would change. Nor is one that is Ready at an address other than the one in the
+    pillar, because its name then belongs to a different host. For that last case, the caller can
+    pass a more specific message as ``known_blocker``, which is returned instead of the generic one.
     """
     if roles.BOOTSTRAP in roles.parse_roles(get_labels(node_obj)):
         return f"{node.name} is the bootstrap node: remove it from the declaration"
@@ -35,7 +35,10 @@ def find_blocker(
 def _explain_mismatch(
     node: NodeSpec, node_obj: NodeObject, known_blocker: str | None
 ) -> str | None:
-    """Return why a deployed Node's address or roles conflict with its pillar entry, or None."""
+    """Return why a deployed Node's address or roles conflict with its pillar entry, or None.
+
+    ``known_blocker``, if given, replaces the message about a conflicting address.
+    """
     observed_roles = roles.parse_roles(get_labels(node_obj))
     internal_ips = list_internal_ips(node_obj)
     has_moved = (

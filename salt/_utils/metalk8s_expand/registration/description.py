@@ -43,7 +43,10 @@ CONTROLLER_TAINT_PREFIXES = (RESERVED_TAINT_PREFIX, "node.cloudprovider.kubernet
 
 
 class EntryData(TypedDict, total=False):
-    """A node, a profile or the defaults, as written in the pillar."""
+    """The settings of one node as written in the pillar, such as its address and roles.
+
+    The pillar's ``defaults`` and ``profiles`` (named sets of shared settings) have the same form.
+    """
 
     profile: str
     roles: list[str]
@@ -57,7 +60,7 @@ class EntryData(TypedDict, total=False):
 
 
 class DeclarationData(TypedDict, total=False):
-    """The value of the pillar key ``metalk8s_expand``."""
+    """The value of the pillar key ``metalk8s_expand``: the nodes and the settings they share."""
 
     key_directory: str
     profiles: dict[str, EntryData]
@@ -121,9 +124,10 @@ def describe_nodes(
 
 
 def select_names(selection: Selection, names: Collection[str]) -> list[str]:
-    """Return the Node names that match the selection, or all of them if it is empty.
+    """Return the Node names that match the names and globs that the operator has selected.
 
-    Raises SettingsError that lists each name and glob that matches no Node.
+    An empty selection matches all ``names``. Raises SettingsError that lists each name and glob
+    that matches no Node.
     """
     patterns = selection.nodes or ()
     unknown = [name for name in patterns if not is_glob(name) and name not in names]

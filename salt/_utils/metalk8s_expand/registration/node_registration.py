@@ -54,7 +54,11 @@ class Observation:
     record_errors: Mapping[str, SettingsError]
 
     def describe_record_error(self, name: str) -> str:
-        """Say why the record of the labels and taints we set on a Node is corrupt, and the fix."""
+        """Return the error and its fix for a Node whose ownership record cannot be parsed.
+
+        The record is the ConfigMap that lists the labels and taints this project has set on the
+        Node.
+        """
         error = self.record_errors[name]
         return f"{error.message}; {error.hint}"
 
@@ -172,9 +176,10 @@ def _apply(
 ) -> None:
     """Create or patch the Node, and update the record of the labels and taints that we set on it.
 
-    The record is written before the change, listing both the old and the new labels and taints, so
-    that an interruption loses none. Afterward it is reduced to the new ones. ``owned`` is the
-    current record, and ``shared`` is the legacy ConfigMap of all records, which is migrated first.
+    The record is a ConfigMap. It is written before the change, listing both the old and the new
+    labels and taints, so that an interruption loses none. Afterward it is reduced to the new ones.
+    ``owned`` is its current content. ``shared`` is the single ConfigMap in which the first release
+    kept the records of all Nodes, if it exists; it is split into per-Node ConfigMaps first.
     """
     interim = ownership_record.build_interim_record(node, node_obj or {}, owned)
     final = ownership_record.build_final_record(node, node_obj or {}, owned)
@@ -190,8 +195,8 @@ def _apply(
         final = ownership_record.bind_to_uid(final, created)
     else:
         _patch_node(kube, node, node_obj, owned)
-    # A conflict here is harmless. Either another run has taken over the cluster-wide lock, or the
-    # record keeps listing labels or taints that the Node no longer has, which the next run
+    # A conflict here is harmless. Either another command has taken the cluster-wide lock, or the
+    # record keeps listing labels or taints that the Node no longer has, which the next command
     # corrects.
     with suppress(ConflictError):
         write_record(kube, node.name, interim, final)

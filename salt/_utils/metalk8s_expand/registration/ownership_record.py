@@ -132,7 +132,10 @@ def parse(name: str, line: str, shared: bool = False) -> OwnedFields:
 
 
 def _build_record(labels: Iterable[str], taints: Iterable[TaintIdentity], uid: str) -> OwnedFields:
-    """Build an OwnedFields. Without labels and taints, return ``NOTHING_OWNED`` (no UID)."""
+    """Return the record that this project has set these labels and taints on the Node ``uid``.
+
+    If there are neither labels nor taints, the result is ``NOTHING_OWNED``, which has no UID.
+    """
     record = OwnedFields(frozenset(labels), frozenset(taints), uid)
     return record if record.labels or record.taints else NOTHING_OWNED
 

@@ -41,7 +41,10 @@ _READ_PURPOSE = "read what registrations have set on Nodes"
 
 
 def has_record(kube: Kube, name: str) -> bool:
-    """Return whether a Node has a record, even a corrupt one, of the labels and taints we set."""
+    """Return whether an ownership record is stored for the Node ``name``, even a corrupt one.
+
+    The record lists the labels and taints that this project has set on the Node.
+    """
     records, errors = read_records(kube, [name], kube.config_map(*LEGACY_CONFIG_MAP))
     return bool(records or errors)
 
