@@ -744,7 +744,7 @@ def read_firewall_rules(host):
 
 
 def read_legacy_iptables(host, prefix):
-    """Return the rules of iptables-legacy, without writing anything.
+    """Return the rules of iptables-legacy as text, without changing anything on the host.
 
     ``prefix`` is "ip" or "ip6". Return an empty string if the kernel has no legacy table in use,
     and None if the rules cannot be listed.
@@ -755,10 +755,12 @@ def read_legacy_iptables(host, prefix):
 
 
 def dump_iptables(host, prefix, backend):
-    """Return the filtered ``iptables-save`` output of a backend. Nothing is written.
+    """Return a backend's ``iptables-save`` output, without the nat table and Kubernetes' rules.
 
     ``prefix`` is "ip" or "ip6", and ``backend`` is "nft" or "legacy". Return None if the
     backend's program is not installed, or if the output is too large.
+
+    Nothing is changed on the host.
     """
     program = find_program(f"{prefix}tables-{backend}-save")
     if program:
@@ -900,12 +902,13 @@ def connect_all(targets, window):
 
 
 def listen_for_peers(host):
-    """Test that the future etcd peers can reach this host, by listening on the etcd ports.
+    """Test that the other etcd nodes can reach this host, by listening on the etcd ports.
 
-    Listening ends when every peer has connected to every port, or after ``request["window"]``
-    seconds. Returns, for each port, any error from listening and the addresses that connected, or
-    None if the test was not requested. The result is empty if an earlier run has already installed
-    this node's minion, because etcd may start on these ports at any moment.
+    Listening ends when each of those nodes has connected to every port, or after
+    ``request["window"]`` seconds. Returns, for each port, any error from listening and the
+    addresses that connected, or None if the test was not requested. The result is empty if an
+    earlier attempt to add this node has already installed its Salt minion, because etcd may then
+    start on these ports at any moment.
     """
     request = host.request.get("listen")
     if not request:
@@ -1192,7 +1195,7 @@ def find_installed(host, names):
 
 
 def query_rpm(names):
-    """Return which packages rpm lists as installed."""
+    """Return those of the named packages that rpm lists as installed."""
     status, output, errors = run_program(["rpm", "--query", "--queryformat", "%{NAME}\\n", *names])
     # The exit code is the number of missing packages. With a broken database, all are "missing".
     if status < 0 or not output or "error:" in errors:
@@ -1226,7 +1229,10 @@ def has_unit(host, name):
 
 
 def is_disabled_ufw(host, name):
-    """Return whether this is ufw and ufw.conf turns it off. Ubuntu starts the service anyway."""
+    """Return whether the service ``name`` is the ufw firewall and ufw.conf disables it.
+
+    Ubuntu starts that service even when the firewall is disabled.
+    """
     if name != "ufw":
         return False
     return not re.search(r"^ENABLED=yes", host.read("/etc/ufw/ufw.conf") or "", re.M)

@@ -260,7 +260,11 @@ def diagnose_unit(unit, timeout_s):
 
 
 def query_unit(unit, timeout_s):
-    """Return a unit's properties, and a description of each of its commands that failed."""
+    """Run ``systemctl show`` for a unit, and return its properties and its failed commands.
+
+    The properties are a dictionary, and each failed command (such as ExecStart) is one line of
+    text. Both are empty if systemctl cannot be run.
+    """
     command = ["systemctl", "show", unit, "--no-pager"]
     command += ["--property", ",".join(STATE_PROPERTIES + COMMAND_PROPERTIES)]
     try:
@@ -292,7 +296,8 @@ def query_unit(unit, timeout_s):
 def is_starting(properties):
     """Return whether a systemd unit is starting, or has restarted too recently to be judged.
 
-    A unit in a crash loop looks healthy for a moment after each restart.
+    ``properties`` is the output of ``systemctl show`` for the unit, as a dictionary. A unit in a
+    crash loop looks healthy for a moment after each restart.
     """
     active_state = properties.get("ActiveState")
     if active_state != "active":
@@ -303,7 +308,7 @@ def is_starting(properties):
 
 
 def summarize_unit(unit, properties):
-    """Describe a stopped unit in one line, in the terms of ``systemctl status``."""
+    """Describe a stopped unit in one line, given its ``properties`` from ``systemctl show``."""
     text = "{} is not running: {ActiveState} ({SubState})".format(unit, **properties)
     if properties.get("Result") != "success":
         text += ", result: " + properties.get("Result", "unknown")
@@ -313,7 +318,11 @@ def summarize_unit(unit, properties):
 
 
 def list_local_drop_ins(properties):
-    """Return a systemd unit's drop-in files, except those from the OS or the node's deployment."""
+    """Return the paths of the drop-in files that an administrator has added to a systemd unit.
+
+    ``properties`` is the output of ``systemctl show`` for the unit, as a dictionary. Drop-ins that
+    the OS ships or that deploying a node writes are omitted.
+    """
     return [
         path
         for path in properties.get("DropInPaths", "").split()

@@ -7,7 +7,10 @@ Its only argument is a JSON request (see ``DEFAULT_REQUEST``) with one of three 
 
 * ``look`` inspects the host and changes nothing.
 * ``withdraw`` stops the API server.
-* ``retire`` resets the host. A second call changes nothing.
+* ``retire`` resets the host: it stops the cluster's services and wipes (deletes) their files. A
+  second call changes nothing.
+
+A "run" is one execution of a command on the Salt master that adds or removes nodes.
 
 The script only wipes the paths in ``PATHS``. It never follows a symbolic link, and never enters
 another mount. It empties directories that a package owns, but keeps them: the packages stay
@@ -407,7 +410,10 @@ def read_node_names(host):
 
 
 def find_cluster_paths(host):
-    """Return the cluster's paths that still have content here, showing that the host was a node."""
+    """Return the paths of Kubernetes and Salt files that show that this host is or was a node.
+
+    These are the entries of ``PATHS`` that are not empty, except those that any host may have.
+    """
     mounts = read_mount_points(host)
     existing = [path for path in expand_paths(host, include_ambiguous=False) if host.exists(path)]
     return [path for path in existing if has_content(host, resolve_parent(host, path), mounts)]
@@ -570,8 +576,9 @@ def validate_request(host):
     """Raise RequestRejectedError unless the Salt master's request may change this host.
 
     The request is rejected if the host has the CA's private key, if it is a different node or
-    belongs to another cluster, or if a newer run has already changed it. If the request is
-    accepted, its fencing token is stored on the host; see ``advance_epoch``.
+    belongs to another cluster, or if a command that started later on the master has already changed
+    it. To detect that last case, the sequence number of an accepted request is stored on the host;
+    see ``advance_epoch``.
     """
     node = host.request["node"]
     if host.exists(CA_KEY):
@@ -1207,7 +1214,10 @@ def wipe_cluster_files(host, include_ambiguous: bool):
 
 
 def is_needed_for_retry(host, path):
-    """Return whether a path must survive a partly failed wipe, so that a retry can finish it."""
+    """Return whether to keep a path after deleting others has failed, so that a retry can finish.
+
+    That applies to the files that hold the node's name, and to data directories that are symlinks.
+    """
     if path in IDENTITY_FILES:
         return True
     # The next call can only find the mounts below a symlink through that symlink.
