@@ -32,9 +32,9 @@ class Clock:
 
 
 class TickingClock(Clock):
-    """Wraps a clock and calls ``tick`` at least twice a second while sleeping.
+    """A clock that wraps another one, and calls the callback ``tick`` regularly while it sleeps.
 
-    ``tick`` may raise an exception to interrupt the sleep.
+    The callback runs at least twice a second, and may raise an exception to interrupt the sleep.
     """
 
     TICK_S = 0.5
@@ -212,7 +212,10 @@ def collect_problems(problems: Callable[[], Sequence[str]]) -> tuple[str, ...]:
 
 
 def run_polling(polling: Generator[float, None, Result], clock: Clock) -> Result:
-    """Run a ``poll`` generator to completion, sleeping between attempts."""
+    """Exhaust a generator such as ``poll``, and return the generator's return value.
+
+    Each value that it yields is a number of seconds to sleep before resuming it.
+    """
     while True:
         try:
             pause = next(polling)

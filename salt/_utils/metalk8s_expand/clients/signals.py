@@ -16,7 +16,8 @@ from typing import Any
 from metalk8s_expand.errors import StoppedError
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
-# Losing the terminal must not stop a run halfway. The operator can follow it from another one.
+# Losing the terminal must not stop a command halfway. The operator can follow its progress from
+# another terminal.
 IGNORED_SIGNALS = (signal.SIGHUP,)
 
 

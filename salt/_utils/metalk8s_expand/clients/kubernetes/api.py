@@ -52,7 +52,7 @@ PROXY_HINT = (
 
 
 class KubeApi:
-    """A client for one API server, or for the local proxy in front of the API servers."""
+    """A client for the Kubernetes API at one URL: an API server, or a load balancer for several."""
 
     def __init__(
         self, url: str, pool: Any, headers: Mapping[str, str], timeout: float, kubeconfig: str = ""

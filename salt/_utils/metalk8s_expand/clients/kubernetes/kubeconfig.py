@@ -16,7 +16,7 @@ SALT_OPTION = "kubernetes.kubeconfig"
 
 
 class KubeconfigData(TypedDict):
-    """A ``Kubeconfig`` as it appears in JSON output."""
+    """The kubeconfig file and context in use, as a dictionary for a command's JSON output."""
 
     path: str
     context: str | None

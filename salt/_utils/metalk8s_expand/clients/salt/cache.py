@@ -26,8 +26,8 @@ DIRECTORY_NAME = "metalk8s_expand"
 # Plans are stored so that a later run can show how its own plan differs from the one that the
 # operator reviewed. With thousands of nodes, each takes several megabytes.
 MAX_STORED_PLANS = 10
-# Reports accumulate because Salt events can also start runs, and in a large cluster each report
-# takes megabytes.
+# Reports accumulate because Salt's reactor can also run commands, without an operator. In a large
+# cluster, each report takes megabytes.
 DEFAULT_MAX_STORED_REPORTS = 200
 # Longer reports are compressed. The steps of a thousand nodes take four megabytes.
 MAX_UNCOMPRESSED_REPORT_LENGTH = 1_000_000
@@ -80,12 +80,19 @@ def _read_report_retention(opts: Mapping[str, Any]) -> int:
 
 
 def locate_html_report(opts: Mapping[str, Any], run: str) -> Path:
-    """Return the path of a run's HTML report, which may not exist."""
+    """Return the path of the HTML report on one execution of a command. It may not exist.
+
+    ``run`` is the ID of that execution.
+    """
     return locate_directory(opts) / f"report-{run}.html"
 
 
 def save_html_report(opts: Mapping[str, Any], run: str, page: str) -> Path:
-    """Store a run's HTML report, prune the oldest HTML reports, and return its path."""
+    """Store the HTML report on one execution of a command, and return the file's path.
+
+    ``run`` is the ID of that execution, and ``page`` is the HTML. The oldest HTML reports are
+    deleted to limit their number.
+    """
     path = _write(ensure_directory(opts) / locate_html_report(opts, run).name, page)
     for old in sorted(ensure_directory(opts).glob("report-*.html"))[:-MAX_STORED_HTML_REPORTS]:
         if old != path:
@@ -99,7 +106,10 @@ def list_reports(opts: Mapping[str, Any]) -> list[Path]:
 
 
 def index_reports(opts: Mapping[str, Any]) -> dict[str, Path]:
-    """Map the ID of each run with a stored JSON report to that report's path, oldest first."""
+    """Map the ID of each run with a stored JSON report to that report's path, oldest first.
+
+    A run is one execution of a command such as ``expand``.
+    """
     reports = {}
     for path in list_reports(opts):
         run_id = path.name.partition(".")[0].removeprefix("report-")

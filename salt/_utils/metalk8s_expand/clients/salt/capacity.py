@@ -62,9 +62,11 @@ def find_deployment_limit(opts: Mapping[str, Any], desired: int) -> Limit | None
 
 
 def _compute_worker_limit(threads: int, desired: int) -> Limit:
-    # A minion's signing request occupies two of the master's workers:
+    # During a deployment, the minion has the master sign certificates. Each such request blocks one
+    # worker thread until a second worker has handled the signing job:
     # https://github.com/saltstack/salt/issues/27421
-    # The second worker is needed only briefly, so one spare worker is enough for all requests.
+    # The second worker is needed only briefly, so all requests can share one. N deployments
+    # therefore need N + 1 workers.
     return Limit(
         max(1, threads - 1),
         f"it has worker_threads: {threads}, and if more nodes request a certificate at the same"
@@ -97,7 +99,11 @@ def _compute_cpu_limit(cores: int, desired: int) -> Limit:
 def find_open_file_problems(
     opts: Mapping[str, Any], minions: int, proc: str = "/proc"
 ) -> list[str]:
-    """Return a problem if the master's open file limit is too low for this many minions."""
+    """Check that the Salt master may open enough files to keep this many minions connected.
+
+    Returns a message for the operator if its limit is too low, and otherwise an empty list.
+    ``proc`` is the mount point of procfs.
+    """
     limit = int(opts.get("max_open_files", DEFAULT_MAX_OPEN_FILES))
     if hard_limit := _read_hard_open_file_limit(opts, proc):
         limit = min(limit, hard_limit)

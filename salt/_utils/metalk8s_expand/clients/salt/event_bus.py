@@ -37,7 +37,7 @@ class EventBus:
                 self._opts, self._opts["sock_dir"], listen=False
             ) as event:
                 accepted = bool(event.fire_event(dict(payload), tag, timeout=TIMEOUT_MS))
-        # Salt's event library raises many kinds of exceptions, and none should stop a run.
+        # Salt's event library raises many kinds of exceptions, and none should abort the command.
         except Exception as exc:
             log.warning("the event %s was not sent: %s: %s", tag, type(exc).__name__, exc)
             accepted = False

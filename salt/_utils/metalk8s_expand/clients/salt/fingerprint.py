@@ -6,7 +6,10 @@ import hashlib
 
 
 def compute_fingerprint(public_key: str) -> str:
-    """Return the colon-separated SHA-256 of the key's body, ignoring line breaks."""
+    """Return the SHA-256 fingerprint of a PEM public key, as colon-separated hexadecimal bytes.
+
+    Only the base64 text between the BEGIN and END lines is hashed, without its line breaks.
+    """
     body = "".join(
         line.strip() for line in public_key.strip().splitlines() if not line.startswith("-----")
     )

@@ -34,10 +34,12 @@ def read_master_finger(opts: Mapping[str, Any]) -> str:
 
 
 def get_configured_id(opts: Mapping[str, Any]) -> str:
-    """Read the master's configuration file, and return the ID that its pillar is compiled for.
+    """Return the minion ID of the master's own pillar, based on the master's configuration file.
 
-    The ID ends in ``_master``. Use this instead of ``get_pillar_id`` where ``opts["id"]`` is a
-    minion's ID, as it is while a minion's pillar is compiled.
+    Salt compiles a pillar for the master as if it were a minion with an ID such as
+    ``bootstrap_master``. ``get_pillar_id`` derives that ID from ``opts["id"]``. Use this function
+    instead where ``opts["id"]`` is a real minion's ID, as it is while a minion's pillar is
+    compiled.
     """
     import salt.config
 

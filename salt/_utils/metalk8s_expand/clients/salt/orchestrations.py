@@ -159,7 +159,7 @@ class Orchestrations:
         return self._events.pop_started(jid)
 
     def forget_states(self, jid: str) -> None:
-        """Stop recording the names that ``pop_started_states`` would return for this job."""
+        """Stop collecting the events that report which of this job's states have started."""
         self._events.forget(jid)
 
     def is_running(self, jid: str) -> bool:

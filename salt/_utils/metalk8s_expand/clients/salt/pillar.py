@@ -23,7 +23,7 @@ from metalk8s_expand.pillar_guard import isolation
 
 log = logging.getLogger(__name__)
 
-# The top-level key of the declaration.
+# The top-level pillar key under which the operator lists nodes and settings.
 PILLAR_KEY = pillar_merge.PILLAR_KEY
 
 
@@ -33,7 +33,7 @@ class CompiledPillar:
 
     # The merged data of the files that rendered.
     data: dict[str, Any]
-    # The ID for which the pillar was compiled.
+    # The minion ID for which the pillar was compiled, such as ``bootstrap_master``.
     name: str
     problems: tuple[InvalidField | str, ...] = ()
     # The data of each file merged with its includes, in rendering order.

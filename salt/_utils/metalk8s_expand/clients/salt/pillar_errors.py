@@ -51,8 +51,11 @@ def explain_missing_key(files: Mapping[Path, PillarFile], opts: Mapping[str, Any
             return find_file_problems(path) or [
                 f"{path} has no key {PILLAR_KEY}; it begins with {first_keys}"
             ]
+    # The "guard" is a pillar root that this project ships. It precedes the operator's roots and
+    # filters out broken files. It has a top.sls, so Salt does not notice if the operator has none.
     configured_roots = list(opts["pillar_roots"].get("base", ()))
     roots = [root for root in configured_roots if not isolation.is_guard(root)]
+    # The two lists differ only if that root is configured.
     if roots and roots != configured_roots and _find_top_file(roots) is None:
         content = f"base: {{{get_pillar_id(opts)}: [{PILLAR_KEY}]}}"
         return [f"there is no {_format_paths(roots, 'top.sls')}: create it with the line {content}"]
@@ -108,7 +111,10 @@ def _find_top_file(roots: Sequence[str]) -> Path | None:
 
 
 def _format_paths(roots: Sequence[str], name: str) -> str:
-    """List where Salt looks for a file. Roots that are links to each other appear once."""
+    """Return the path of the file ``name`` in each pillar root, as in "/a/top.sls or /b/top.sls".
+
+    Roots that resolve to the same directory appear once.
+    """
     paths = dict.fromkeys(str(Path(root).resolve() / name) for root in roots)
     return " or ".join(paths)
 

@@ -93,7 +93,10 @@ def _find_conflicting_nodes(files: Mapping[Path, PillarFile]) -> Iterator[Invali
 
 
 def _find_misplaced_nodes(contents: Mapping[Path, Any], pillar: Mapping[str, Any]) -> Iterator[str]:
-    """Yield each file that has ``nodes`` at the top level instead of under ``metalk8s_expand``."""
+    """Yield a message for each file whose ``nodes`` key is not under ``metalk8s_expand``.
+
+    This detects ``nodes`` at the top level of a file, which usually means that it was not indented.
+    """
     declared_nodes = _lookup(pillar, (PILLAR_KEY, "nodes"))
     for path, content in contents.items():
         entries = _as_mapping(content.get("nodes"))
@@ -174,7 +177,11 @@ def _lookup(value: object, keys: KeyPath) -> object:
 
 
 def _is_lost(declared: object, merged: object) -> bool:
-    """Return whether any value that a file declares is missing after the merge."""
+    """Return whether merging the pillar files erased any value that one of them sets.
+
+    ``declared`` is the data in that file, and ``merged`` is the data at the same key in the merged
+    pillar. A value counts as erased if it ends up missing or None, but not if it was overridden.
+    """
     if isinstance(declared, Mapping):
         return any(_is_lost(child, _lookup(merged, (key,))) for key, child in declared.items())
     return declared is not None and merged is None

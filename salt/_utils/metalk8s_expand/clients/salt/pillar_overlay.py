@@ -1,6 +1,7 @@
 """Speed up the orchestration that deploys a node by hiding all other nodes from its pillar.
 
-This concerns only the declaration: the operator's list of nodes under ``metalk8s_expand:nodes``.
+Only the operator's list of nodes under ``metalk8s_expand:nodes`` is reduced. A node in that list is
+called "declared".
 """
 
 from __future__ import annotations
@@ -83,10 +84,10 @@ class PillarOverlay:
 
 
 def _has_only_declarations(content: Any) -> bool:
-    """Return whether a pillar file has ``metalk8s_expand:nodes`` and no other top-level key.
+    """Return whether a pillar file's data lists nodes and can safely be replaced by a JSON copy.
 
-    Its data must also be unchanged by a round trip through JSON, the format of the file that
-    replaces it.
+    The data must have ``metalk8s_expand:nodes`` and no top-level key besides ``metalk8s_expand``.
+    It must also be unchanged by a round trip through JSON.
     """
     if not isinstance(content, Mapping) or content.keys() != {PILLAR_KEY}:
         return False
@@ -100,10 +101,12 @@ def _has_only_declarations(content: Any) -> bool:
 
 
 def _create_overlay_roots(opts: Mapping[str, Any], files: Sequence[Path]) -> dict[str, list[str]]:
-    """Write a stub for each of these pillar files, and return ``pillar_roots`` that prefer them.
+    """Write a replacement for each pillar file, and return ``pillar_roots`` that prefer these.
 
-    A stub has the same relative path as the original, and renders the JSON text that it finds in
-    the master option ``DECLARATIONS_OPTION``.
+    A replacement (a stub) has the same relative path as the original, in a new pillar root. It is a
+    template without data: it outputs JSON text that it reads from the master option named by
+    ``DECLARATIONS_OPTION``. Each orchestration can thus supply a different node through its
+    options.
     """
     # The pillar guard, an extra root that filters out broken pillar files, would hide the files to
     # replace. They are known to render, so it is not needed.

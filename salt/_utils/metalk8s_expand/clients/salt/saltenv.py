@@ -19,12 +19,12 @@ from typing import Any
 SlsLookup = Callable[[str, str], bool]
 
 # The SLS that configures a node's local load balancer with the addresses of all API servers. The
-# first is the standalone deployment's, the second is MetalK8s's.
+# first is this project's, for masters without MetalK8s. The second is MetalK8s's.
 APISERVER_PROXY = "metalk8s.roles.node.apiserver_proxy"
 METALK8S_PROXY = "metalk8s.kubernetes.apiserver-proxy"
 # Deploys a node.
 ORCHESTRATION = "metalk8s.orchestrate.deploy_node"
-# Renews certificates. Only our standalone deployment has it.
+# Renews certificates. This project ships it for masters without MetalK8s.
 RENEWAL = "metalk8s.orchestrate.renew_certificates"
 # MetalK8s runs this automatically for certificates that are about to expire.
 METALK8S_RENEWAL = "metalk8s.orchestrate.certs.renew"
@@ -48,7 +48,7 @@ NODE_ADDRESS_PLACEHOLDERS = ("control_plane_ip", "workload_plane_ip")
 
 
 def format_saltenv(version: str) -> str:
-    """Return the saltenv that deploys nodes of this version."""
+    """Return the name of the saltenv that deploys nodes of this version: ``metalk8s-VERSION``."""
     return f"{PREFIX}{version}"
 
 

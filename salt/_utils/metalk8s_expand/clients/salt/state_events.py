@@ -37,7 +37,10 @@ class StateEvents:
         self._started_states: dict[str, list[str]] = {}
 
     def expect(self, jid: str) -> None:
-        """Start recording which states of this orchestration job start. Call it before the job."""
+        """Start recording which states of this orchestration job have started.
+
+        Call this before starting the job, so that none of its events are missed.
+        """
         self._started_states.setdefault(jid, [])
 
     def pop_started(self, jid: str) -> list[str]:
@@ -50,7 +53,7 @@ class StateEvents:
             self._last_poll = time.monotonic()
             try:
                 self._read_events()
-            # Salt's event library raises many kinds of exceptions, and none should stop a run.
+            # Salt's event library raises many kinds of exceptions, and none should be fatal.
             except Exception as exc:
                 self._is_enabled = False
                 log.warning("cannot read state events: %s: %s", type(exc).__name__, exc)

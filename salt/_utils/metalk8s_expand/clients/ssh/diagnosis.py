@@ -27,7 +27,7 @@ SSHD_LOG = "journalctl --unit ssh --unit sshd on the host"
 
 
 def parse_config(output: str) -> dict[str, str]:
-    """Parse the output of ``ssh -G``."""
+    """Parse the output of ``ssh -G``, OpenSSH's effective options, into values by option name."""
     return dict(line.split(" ", 1) for line in output.splitlines() if " " in line)
 
 
@@ -77,7 +77,11 @@ def _format_hint(target: Target, failure: SSHFailure) -> str:
 
 @dataclass
 class LoginDiagnosis:
-    """The checks that narrow down why a login to one host failed."""
+    """Runs the checks that narrow down why an SSH login to one host failed.
+
+    It holds what the checks need: the host's connection settings (``target``) and the time that
+    they may still take (``budget``). The checks report what they find as an ``SSHFailure``.
+    """
 
     target: Target
     budget: TimeBudget

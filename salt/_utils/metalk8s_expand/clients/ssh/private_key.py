@@ -15,7 +15,10 @@ NO_CIPHER = b"none"
 
 
 def find_private_key_problem(path: str, budget: TimeBudget) -> SSHFailure | None:
-    """Return why OpenSSH cannot use this key file, or None."""
+    """Return why OpenSSH cannot use this key file, or None.
+
+    ``budget`` limits the time that ``ssh-keygen`` may take to load the key.
+    """
     if problem := _find_access_problem(path):
         return problem
     # Loading the key with an empty passphrase fails if it is encrypted or invalid.

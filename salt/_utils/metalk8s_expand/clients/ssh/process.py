@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 
 
 class Named(Protocol):
-    """Any object with a ``name``, which ``run_on_all`` uses as the key for that host's result."""
+    """A host to pass to ``run_on_all``, which keys its results by the host's ``name``."""
 
     @property
     def name(self) -> str: ...

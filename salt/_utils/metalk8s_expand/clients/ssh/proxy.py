@@ -4,8 +4,9 @@ The master cannot probe a port or scan host keys behind a proxy, so we read Open
 see how far the login got. That log is written to a separate file, because a jump host's ssh prints
 the same messages about its own login on standard error.
 
-The cause is ``ssh-failed`` only if the target's sshd was not reached. This matters when a node is
-removed: ``remove_node`` takes every other cause from here as proof that the host is running.
+The result is an ``SSHFailure`` with a short name for the cause. That name is ``ssh-failed`` only if
+the target's sshd was not reached. This matters when a node is removed: the ``remove_node`` command
+takes every other cause from this module as proof that the host is running.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ class TracedLogin:
 def trace_login(diagnosis: LoginDiagnosis, command: str, stdin: str = "") -> TracedLogin:
     """Run a command over SSH with OpenSSH's debug logging, and return the result and the log.
 
-    ``diagnosis`` provides the host and the time that is left for it.
+    ``diagnosis`` supplies the host's connection settings and the remaining time, which limits this
+    attempt.
     """
     target = diagnosis.target
     budget = diagnosis.budget
@@ -72,10 +74,11 @@ def trace_login(diagnosis: LoginDiagnosis, command: str, stdin: str = "") -> Tra
 
 
 def diagnose(diagnosis: LoginDiagnosis, first: ProcessResult, login: TracedLogin) -> SSHFailure:
-    """Return why an SSH login through a proxy failed, based on two attempts.
+    """Return why an SSH login through ProxyJump or ProxyCommand failed, based on two attempts.
 
     ``first`` is the original attempt, which has no debug log. ``login`` is the second attempt,
-    which has one.
+    which has one. ``diagnosis`` is an input: it holds the host's connection settings, OpenSSH's
+    effective options, and the time that is left for further checks.
     """
     if not login.reached_sshd:
         return _diagnose_first_attempt(diagnosis, first) or _describe_proxy_failure(
