@@ -134,7 +134,10 @@ class Etcd:
         self._post(url, "/v3/kv/range", {"key": base64.b64encode(b"health").decode()})
 
     def leader(self) -> int:
-        """Return the leader's member ID as the first voter that knows one reports it, or else 0."""
+        """Return the member ID of etcd's leader, or 0 if no voter reports one.
+
+        The voters are queried in turn, and the first leader that one of them reports is returned.
+        """
         for member in self._fetch_member_list().members:
             if member.learner or not member.client_url:
                 continue

@@ -3,8 +3,8 @@
 The same code serves MetalK8s clusters and clusters that this project deploys without MetalK8s.
 
 Each function makes one attempt, and returns ``Pending`` if the caller should retry. Every attempt
-starts by reading the members: an earlier run may have been killed at any point, and etcd may have
-applied a change whose response was lost.
+starts by reading the members: an earlier command may have been killed at any point, and etcd may
+have applied a change whose response was lost.
 
 ``before_change`` is called immediately before the change is sent to etcd. It should raise if the
 caller is no longer allowed to make the change, for example because it has lost the cluster-wide

@@ -101,14 +101,17 @@ def find_by_node(members: Sequence[Member], name: str, addresses: NodeAddresses)
     5. The member with the node's name, if no other node has that member's address. This finds the
        member that a node left behind when its address changed.
     """
+    # Rule 1.
     candidates = [
         member for member in members if _find_confirmed_owner(member, addresses) in (None, name)
     ]
     declared_address, *reported_addresses = addresses.get(name) or ("",)
+    # Rule 2.
     if declared_address:
         member = find_by_peer_url(candidates, format_peer_url(declared_address))
         if member:
             return member
+    # Rule 3. After rule 1, a candidate's confirmed owner can only be this node, or None.
     for member in candidates:
         if _find_confirmed_owner(member, addresses):
             return member
@@ -120,11 +123,14 @@ def find_by_node(members: Sequence[Member], name: str, addresses: NodeAddresses)
         # Most nodes have no member. In a large cluster, comparing each of them with the addresses
         # of all other nodes would take minutes.
         return None
+    # Rules 4 and 5 consider only the members whose address no other node has.
     unclaimed = find_unclaimed(candidates, {**addresses, name: ()})
+    # Rule 4.
     for url in reported_urls:
         member = find_by_peer_url(unclaimed, url)
         if member:
             return member
+    # Rule 5.
     return next((member for member in unclaimed if member.name == name), None)
 
 
@@ -141,6 +147,7 @@ def _find_confirmed_owner(member: Member, addresses: NodeAddresses) -> str | Non
 
     That is the node with the member's name, provided its kubelet reports the member's address.
     """
+    # Skip the first entry, which comes from the pillar and not from the kubelet.
     reported_addresses = addresses.get(member.name, ())[1:]
     if any(format_peer_url(address) in member.peer_urls for address in reported_addresses):
         return member.name

@@ -96,7 +96,7 @@ def compute_lag(members: Iterable[Member], member: Member) -> int | None:
 def find_add_problems(members: Sequence[Member], name: str, peer_url: str) -> list[str]:
     """Return the reasons why adding an etcd member with this name and peer URL is unsafe, if any.
 
-    An existing learner at the same peer URL is not a problem: an interrupted run added it.
+    An existing learner at the same peer URL is not a problem: an interrupted command added it.
     """
     others = [member for member in members if peer_url not in member.peer_urls]
     return [
@@ -163,7 +163,11 @@ def find_restart_problems(members: Sequence[Member], member: Member) -> list[str
 
 
 def find_cluster_problems(members: Sequence[Member]) -> list[str]:
-    """Check for what blocks every membership change: alarms, no voters, or mixed cluster IDs."""
+    """Return a message for each condition that makes any change to etcd's membership unsafe.
+
+    These are an etcd alarm, a member list without voters, and members that report different cluster
+    IDs.
+    """
     return find_alarm_problems(members) + find_identity_problems(members)
 
 

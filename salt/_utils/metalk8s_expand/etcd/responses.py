@@ -39,7 +39,7 @@ class MemberData(TypedDict, total=False):
 
 
 class Response(TypedDict, total=False):
-    """The fields that this project reads, from all the endpoints that it calls."""
+    """A JSON response from etcd. One type covers the fields that we read from any API method."""
 
     header: ResponseHeader
 

@@ -1,4 +1,4 @@
-"""Download an etcd snapshot through the JSON gateway."""
+"""Download an etcd snapshot through etcd's gRPC gateway, which serves its API as JSON."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ SPARE_BYTES = 512 * MIB
 
 @dataclass(frozen=True)
 class SnapshotSettings:
-    """The ``etcd_snapshot`` section of the pillar."""
+    """The operator's settings for etcd snapshots, from the ``etcd_snapshot`` pillar section."""
 
     enabled: bool = True
     directory: str = DEFAULT_DIRECTORY
@@ -39,7 +39,11 @@ class SnapshotSettings:
 
 
 def parse_settings(reader: Reader) -> SnapshotSettings:
-    """Parse the ``etcd_snapshot`` section. Validation errors are collected in ``reader``."""
+    """Parse the ``etcd_snapshot`` section of the pillar.
+
+    ``reader`` wraps the section's raw values, and collects the validation errors for the caller to
+    report.
+    """
     settings = SnapshotSettings(
         enabled=reader.take("enabled", scalars.boolean, True),
         directory=reader.take("directory", scalars.absolute_path, DEFAULT_DIRECTORY),
@@ -86,9 +90,10 @@ def select_expired(names: Iterable[str], cluster_id: int, keep: int, newest: str
 
 
 def select_partial_files(names: Iterable[str], cluster_id: int) -> list[str]:
-    """Return this cluster's incomplete snapshot files, left behind by interrupted runs.
+    """Return the file names among ``names`` that are incomplete snapshots of this etcd cluster.
 
-    Only one run writes snapshots at a time, so no other process is writing these files.
+    Interrupted commands leave such files behind. Only one command writes snapshots at a time, so no
+    other process is writing them.
     """
     prefix = f".etcd-{cluster_id:016x}-"
     return [name for name in names if name.startswith(prefix) and name.endswith(PARTIAL_SUFFIX)]
