@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class ClusterAccess:
-    """The clients for checking the state of a cluster."""
+    """A Kubernetes client and an etcd client for the same cluster, and its CA certificate."""
 
     kube: Kube
     # None if no Node with the etcd role has reported an address.

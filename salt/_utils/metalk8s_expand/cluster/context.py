@@ -63,11 +63,17 @@ class ClusterContext:
         return cls(opts, find_kubeconfig(opts).connect())
 
     def settings(self) -> Settings:
-        """Return the ``metalk8s_expand`` pillar, parsed, with omitted values from the cluster."""
+        """Return the operator's parsed nodes and settings under the pillar key ``metalk8s_expand``.
+
+        Values that the pillar omits, such as the version, are filled in from the existing cluster.
+        """
         return read_complete_declaration(self.opts, self.version)
 
     def node(self, name: str) -> NodeSpec:
-        """Return a node's spec from the pillar, or infer it from the Node if it is not declared."""
+        """Return a node's roles and other settings from the pillar, or else from its Node object.
+
+        Raises SettingsError if the pillar does not list the node and no such Node exists.
+        """
         pillar = read_master_pillar(self.opts)
         declared = settings.parse(pillar.get(PILLAR_KEY))
         if name in declared.nodes:

@@ -18,8 +18,9 @@ def take_etcd_snapshot(
 ) -> SnapshotReport | None:
     """Save and verify a snapshot of the cluster's etcd, and return its ``SnapshotReport``.
 
-    Return None if snapshots are disabled or the cluster has no etcd yet. See
-    ``backup.take_snapshot`` for the errors.
+    ``run_id`` identifies this execution of the command, and becomes part of the file name. Return
+    None if snapshots are disabled, or if there is no etcd endpoint because no Node with the etcd
+    role has reported an address. See ``backup.take_snapshot`` for the errors.
     """
     if not settings.etcd_snapshot.enabled:
         return None

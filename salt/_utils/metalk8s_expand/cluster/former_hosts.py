@@ -23,10 +23,10 @@ log = logging.getLogger(__name__)
 
 
 def save_manifest(opts: Mapping[str, Any], node: NodeSpec) -> None:
-    """Save a node's manifest, which includes its SSH settings, in the master's cache.
+    """Save the Node manifest of ``node``, which includes its SSH settings, in the master's cache.
 
-    A failure is only logged: the operator can still supply the address by adding the node to the
-    pillar.
+    This allows the host to be reached and wiped after its Node has been deleted. A failure is only
+    logged: the operator can still supply the address by adding the node to the pillar.
     """
     path = locate_manifest(opts, node.name)
     content = json.dumps(manifest.build_manifest(node))

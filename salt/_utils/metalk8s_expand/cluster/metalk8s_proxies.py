@@ -41,9 +41,9 @@ _SERVER_PATTERN = re.compile(r"\bserver\s+([^\s;{]+:\d+)")
 
 # MetalK8s's state gives the kubelet 10 s to restart the proxy, and the proxy 300 s to be healthy.
 RESTART_TIMEOUT_S = 330.0
-# The time that one run may spend on restarts. One takes about 20 s, so this covers about forty
+# The time that one command may spend on restarts. Each takes about 20 s, so this covers about forty
 # nodes regardless of the cluster's size. Nodes that list the fewest existing API servers go first.
-# The later ones already list a second API server, and can wait for the next runs.
+# The remaining nodes already list a second API server, and can wait for a later command.
 RESTART_BUDGET_S = 900.0
 # Stop restarting proxies after this many failures. Their cause could cut every node off the API.
 MAX_FAILURES = 2
@@ -60,8 +60,13 @@ def update_stale(
 ) -> list[str]:
     """Restart the API proxies whose list of API servers is outdated, and describe the outcome.
 
-    Return messages for the command's report. This is ``update``, with the same arguments, except
-    that an ExpandError is returned as a message instead of being raised.
+    An API proxy is the local load balancer through which a node reaches the API servers.
+    ``may_restart`` is called with the node's name before each restart, and returns False to stop.
+    ``failed`` names nodes whose deployment failed: no proxy is restarted just to add their API
+    servers.
+
+    Return messages for the command's report. Unlike ``update``, which does the work, this returns
+    an ExpandError as a message instead of raising it.
     """
     try:
         result = update(cluster, clock, may_restart, failed)

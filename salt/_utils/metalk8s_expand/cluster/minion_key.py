@@ -245,9 +245,11 @@ def _accept_and_ping(keys: Keys, minions: Minions, name: str, fingerprint: str) 
 
 
 def _verify_stored_key(keys: Keys, name: str, host_fingerprint: str) -> str:
-    """Raise ConflictError if the master's key for this minion differs from the host's.
+    """Raise ConflictError if the master's key for this minion differs from the one on the host.
 
-    Return the directory that holds the key, or "no directory" if the master has no key.
+    Otherwise, return the key's state as the name of the directory in which Salt keeps it, such as
+    ``minions`` (accepted) or ``minions_pre`` (pending). If the master has no key, return the text
+    "no directory", which callers insert into the message "its key is in ...".
     """
     directory, public_key = keys.public_key(name) or ("no directory", "")
     stored_fingerprint = compute_fingerprint(public_key)

@@ -58,7 +58,7 @@ class RosterEntry(_OptionalEntryFields):
 
 @dataclass(frozen=True)
 class RosterSettings:
-    """The settings that all roster entries share."""
+    """The settings that all salt-ssh roster entries share, such as where SSH keys are stored."""
 
     # The directory of the master's private SSH keys.
     key_directory: str = DEFAULT_KEY_DIRECTORY
@@ -100,10 +100,12 @@ def build_entries(
     tgt_type: str,
     access: RosterSettings,
 ) -> dict[str, RosterEntry]:
-    """Return the roster entries for a Salt target, by node name.
+    """Return the salt-ssh roster entries for a Salt target, by node name.
 
-    ``connect`` is called only if the Kubernetes API is needed. Raises SettingsError if a node that
-    is targeted by its exact name does not exist or has invalid SSH settings.
+    ``declared`` is the parsed ``metalk8s_expand`` pillar, and ``access`` holds the SSH settings
+    that all hosts share. ``connect`` creates a Kubernetes client, and is called only if Node
+    objects are needed. Raises SettingsError if a node that is targeted by its exact name does not
+    exist or has invalid SSH settings.
     """
     literal_names = salt_targets.list_literal_names(tgt, tgt_type)
     nodes = {get_name(obj): obj for obj in _fetch_nodes(connect, declared, literal_names)}

@@ -1,5 +1,6 @@
-"""Match Salt targets against node names. Each role can be targeted as a nodegroup.
+"""Match Salt targets against node names, for the salt-ssh roster.
 
+A node role, such as ``etcd``, can be used as a nodegroup that selects all nodes with that role.
 Compound targets are not supported, because salt-ssh does not support them.
 """
 

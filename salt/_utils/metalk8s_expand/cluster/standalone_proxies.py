@@ -4,7 +4,7 @@ A standalone cluster is one that this project's Salt states deploy, without Meta
 reaches the Kubernetes API through a local proxy, which is stale if its list of API servers is
 outdated.
 
-Updates are best effort, and take a single job no matter how many minions are down. A stale proxy
+Updates are best effort, and take one Salt job per version even if minions are down. A stale proxy
 still works: it uses the API servers that it knows, and skips any that were removed. A Node that
 could not be updated gets a label, so that the next command finds it with one request.
 
@@ -103,7 +103,11 @@ def update(
 def select_standalone_nodes(
     cluster: ClusterContext, nodes: Iterable[NodeObject]
 ) -> list[NodeObject]:
-    """Return the Nodes whose API proxy is deployed by this project's states, not by MetalK8s's."""
+    """Return the Nodes whose API proxy is deployed by this project's states, not by MetalK8s's.
+
+    The API proxy is the local load balancer through which a node reaches the API servers. The
+    Node's version label determines the saltenv, and thereby whose Salt states deploy it.
+    """
     return [
         node_obj
         for node_obj in nodes
@@ -170,8 +174,10 @@ def _set_stale_label(kube: Kube, names: Iterable[str], value: str | None) -> Non
 def update_stale(cluster: ClusterContext, excluded: Container[str] = ()) -> list[str]:
     """Retry updating the API proxies of the Nodes that are labeled as having an outdated one.
 
-    Nodes named in ``excluded`` and Nodes deployed by MetalK8s are skipped. Return messages about
-    the outcome for the command's report. An ExpandError is returned as a message instead of raised.
+    An API proxy is the local load balancer through which a node reaches the API servers, and is
+    outdated if its list of those servers is. Nodes named in ``excluded`` and Nodes deployed by
+    MetalK8s are skipped. Return messages about the outcome for the command's report. An ExpandError
+    is returned as a message instead of being raised.
     """
     try:
         marked = cluster.kube.nodes(STALE_PROXY_LABEL)

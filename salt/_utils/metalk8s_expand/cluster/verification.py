@@ -3,8 +3,9 @@
 Each ``find_*_problems`` function returns messages for the operator, and none if the check passes.
 The rules themselves are in ``nodes.health``, ``nodes.member_health`` and ``etcd.quorum``.
 
-A node's "declaration" is its desired state from the pillar (a ``NodeSpec``). "Agent Pods" are the
-Pods that every node needs: the local proxy to the API servers, and the Pod network plugin.
+A node's "declaration" is its desired state from the pillar (a ``NodeSpec``). Every node needs two
+kinds of Pods, called node daemons or "agents": the API proxy, a local load balancer through which
+the node reaches the API servers, and the network Pods, which run the CNI plugin.
 """
 
 from __future__ import annotations
@@ -117,7 +118,11 @@ def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[str]]:
 
 
 def find_node_daemon_problems(access: ClusterAccess, names: Sequence[str]) -> list[str]:
-    """Check that the API proxy and network Pods on these nodes are Ready, using one request."""
+    """Check that the Pods that every node needs are Ready on these nodes, using one API request.
+
+    These are the CNI plugin's Pods and the node's local load balancer for the API servers. Return a
+    message for each problem.
+    """
     query = {"labelSelector": health.AGENT_SELECTOR}
     if len(names) == 1:
         query["fieldSelector"] = f"spec.nodeName={names[0]}"
@@ -234,9 +239,12 @@ def find_broken_members(
 ) -> dict[str, str]:
     """Find the nodes whose etcd member cannot recover and must be replaced.
 
-    Return a message with the necessary commands for each, by node name. ``declared`` must contain
-    all declared nodes, because members are matched with nodes by address. Pass ``members`` to avoid
-    querying etcd again.
+    That is an unhealthy or unresponsive member whose node has a new address, that runs with another
+    member's data, or that has crashed with a panic. Return a message with the necessary commands
+    for each, by node name.
+
+    Only ``nodes`` are checked, but ``declared`` must contain all nodes in the pillar, because
+    members are matched with nodes by address. Pass ``members`` to avoid querying etcd again.
     """
     etcd_nodes = [node for node in nodes if node.is_etcd]
     if not etcd_nodes:
@@ -306,7 +314,10 @@ def _build_wait(what: str, timeout: float, node_name: str) -> Wait:
 
 
 def _build_actual_spec(node_obj: NodeObject) -> NodeSpec:
-    """Build a minimal NodeSpec from a Node's role labels and reported address."""
+    """Describe an existing Node as a ``NodeSpec``, from its role labels and reported address.
+
+    This lets the health checks, which take a node's pillar entry, work without such an entry.
+    """
     return NodeSpec(
         name=get_name(node_obj),
         version="",
