@@ -1,4 +1,7 @@
-"""Read the backends of the proxy through which this host reaches the Kubernetes API servers."""
+"""Read the backends of the proxy through which this host reaches the Kubernetes API servers.
+
+Every node runs such a proxy: a local load balancer whose backends are the API servers.
+"""
 
 from __future__ import annotations
 

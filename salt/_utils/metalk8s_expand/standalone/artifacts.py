@@ -31,7 +31,7 @@ _LOG_LOCATION = "journalctl --unit containerd on the node"
 
 
 class Image(TypedDict):
-    """A container image in the artifact store."""
+    """A container image: its name in the runtime, and the URL and checksum of its archive."""
 
     # The name of the image in the container runtime.
     reference: str

@@ -1,7 +1,8 @@
 """Make this host a voting etcd member: add it as a learner, then promote it.
 
-The quorum guard (``etcd/quorum.py``, which checks that etcd keeps its quorum) must allow both
-changes. Two further rules apply before every change:
+The checks in ``etcd/quorum.py``, which make sure that etcd keeps its quorum, must allow both
+changes. A run is one invocation of a command such as ``expand``, which holds a cluster-wide lock
+and starts this code as a Salt job. Two further rules apply before every change:
 
 * Query the member list again. A previous run may have been killed at any point, and the response
   to an add or promote request may have been lost although etcd carried it out.
@@ -67,7 +68,8 @@ class DesiredMember:
     start_timeout: float = 120.0
     # How many Raft entries the learner may lag behind the leader when it is promoted.
     max_lag: int = 1000
-    # Called right before every change. Raises if this run may no longer change the host.
+    # Called right before every change. Raises if a newer run has worked on this host, which means
+    # that this job's run has lost the lock. This protection is called fencing; see ``fence.py``.
     check_fence: Callable[[], object] = lambda: None
 
 
@@ -178,8 +180,8 @@ def promote_learner(
     restarted once.
 
     Raise QuorumError on timeout. A learner that never started is then removed again, because it
-    would block every later addition. It is kept if a newer run has worked on this host, since that
-    run may be about to start it.
+    would block every later addition. It is kept if a later ``expand`` or similar command has taken
+    over this host, since that command may be about to start it.
     """
     previous_config = files.read_config()
     started_at = clock.monotonic()
@@ -257,7 +259,10 @@ def _validate_data(
 
 
 def _find_data_problem(members: Sequence[Member], member: Member, files: MemberFiles) -> str | None:
-    """Return why the local data directory cannot be trusted to be ``member``'s, or None."""
+    """Return why the local etcd data directory may not be that of ``member``, or None.
+
+    Either its disk is not mounted, or its data belongs to another member or cluster.
+    """
     if not _has_started(member):
         return None
     if not files.has_data():
@@ -281,7 +286,7 @@ def _find_data_problem(members: Sequence[Member], member: Member, files: MemberF
 
 
 def _find_cluster_id(members: Sequence[Member], excluding: Member) -> int | None:
-    """Return the cluster ID that the other healthy voters report, if any does."""
+    """Return the etcd cluster ID that a healthy voter other than ``excluding`` reports, or None."""
     for voter in quorum.list_healthy_voters(members):
         if voter != excluding and voter.cluster_id is not None:
             return voter.cluster_id

@@ -1,8 +1,8 @@
 """Monitor the startup of this host's etcd member, and restart a learner that is stalled.
 
-A starting member proposes its name to the leader, and serves no clients until it has applied that
-entry. If a learner receives a snapshot that already contains the entry, it never sees the entry
-being applied. It then stalls until the proposal times out, after five seconds plus twice the
+A starting member proposes a Raft entry with its name, and serves no clients until it has applied
+that entry. If a learner receives a snapshot that already contains the entry, it never sees the
+entry being applied. It then stalls until the proposal times out, after five seconds plus twice the
 election timeout (etcd 3.6, ``publishV3`` in etcdserver/server.go).
 
 A learner does not vote, so restarting it cannot affect quorum. The kubelet restarts a container
@@ -92,8 +92,9 @@ class StartupMonitor:
 
     server: LocalServer
     clock: Clock
-    # Called before a restart. Raises if a newer run has taken over the cluster-wide lock, in which
-    # case this job must not change the host any more (fencing; see ``fence.py``).
+    # Called before a restart. Raises if the command that started this Salt job (``expand``, for
+    # example) has lost the cluster-wide lock to a later one that has worked on this host. The job
+    # must then stop changing the host. This protection is called fencing; see ``fence.py``.
     check_fence: Callable[[], object]
     # Whether this monitor has restarted the learner.
     restarted: bool = False
@@ -103,7 +104,8 @@ class StartupMonitor:
     def poll(self) -> bool:
         """Restart the learner if it is stalled, and return whether to keep waiting for its startup.
 
-        The result is False once the member serves clients or the grace period is over.
+        The result is False once the member serves clients or has been starting for
+        ``GRACE_PERIOD_S`` seconds.
         """
         status = self.server.read_status()
         now = self.clock.monotonic()

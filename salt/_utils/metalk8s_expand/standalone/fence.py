@@ -48,11 +48,12 @@ class FenceChanges(TypedDict, total=False):
 
 
 def check_fencing_epoch(path: str, epoch: object, test: bool = False) -> FenceChanges:
-    """Reject a Salt job from an outdated run, and otherwise store the job's epoch in ``path``.
+    """Reject a Salt job whose sender has lost the cluster-wide lock, or else store its epoch.
 
     The epoch is a fencing token: a number that grows with each new holder of the cluster-wide lock.
-    Raise LockLostError if ``path`` holds a higher one, which means that a newer run has worked on
-    this host. A job whose ``epoch`` is None was started manually and is always allowed.
+    The file ``path`` stores the highest one that this host has seen. Raise LockLostError if that is
+    higher than ``epoch``, which means that a later holder of the lock has worked on this host. A
+    job whose ``epoch`` is None was started manually and is always allowed.
 
     Return the old and the new epoch, or {} if nothing changes. With ``test``, nothing is stored.
     """

@@ -24,7 +24,7 @@ from metalk8s_expand.sanitize import sanitize
 log = logging.getLogger(__name__)
 
 PKI = "/etc/kubernetes/pki"
-# The local proxy in front of all API servers.
+# The load balancer on this host that forwards requests to the API servers.
 PROXY_HOST = "127.0.0.1"
 PROXY_PORT = 7443
 REQUEST_TIMEOUT_S = 10

@@ -65,7 +65,7 @@ _RESPONSE_SCHEMA: Schema = {
 
 
 class Archive(TypedDict):
-    """A tar archive in the artifact store."""
+    """The download URL and checksum of a tar archive, such as the one that contains Salt."""
 
     url: str
     sha256: str
@@ -107,10 +107,10 @@ def build_request(
     configuration: Mapping[str, object],
     unit: str,
 ) -> InstallRequest:
-    """Collect everything that the host needs in order to run a minion.
+    """Build the input for ``minion_script.install``, which installs a Salt minion on a new host.
 
-    ``configuration`` contains the minion's options. ``unit`` is the path of its systemd unit in the
-    saltenv.
+    ``archive`` says where to download Salt, and ``configuration`` contains the minion's options.
+    ``unit`` is the path of its systemd unit in the saltenv.
     """
     file_server = FileServer(opts)
     # One option per line: the preflight checks and node removal find the minion's ID by searching

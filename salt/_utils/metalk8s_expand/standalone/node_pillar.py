@@ -60,7 +60,7 @@ class ApiServerData(NodeAddressData):
 
 
 class NodeData(TypedDict, total=False):
-    """The ``metalk8s`` key of a minion's pillar."""
+    """The ``metalk8s`` key of a minion's pillar: its node, certificates and the control plane."""
 
     node: HostData
     # The path of each certificate without the file extension, by purpose (the certificate's name,
@@ -72,7 +72,7 @@ class NodeData(TypedDict, total=False):
     api_servers: list[ApiServerData]
     # The hosts that the minion must reach without an HTTP proxy.
     no_proxy: list[str]
-    # The etcd nodes that are registered in the API.
+    # The etcd nodes that have a Node object.
     etcd_members: list[NodeAddressData]
     # The CA certificates in PEM format.
     authorities: dict[str, str]
@@ -84,7 +84,11 @@ class NodeData(TypedDict, total=False):
 
 
 class NodePillar(TypedDict, total=False):
-    """The external pillar of a minion. It is empty if the minion is not a node of the cluster."""
+    """What this project's external pillar gives one minion, for the states that set up its host.
+
+    It holds the node's roles, address and expected certificates, and the addresses of the control
+    plane. It is empty if the minion is not a node of the cluster.
+    """
 
     metalk8s: NodeData
     # Only for the CA minion.
@@ -149,7 +153,9 @@ def build_node_pillar(
     registered: Iterable[str],
     kubernetes_directory: str = "/etc/kubernetes",
 ) -> NodePillar:
-    """Return the pillar of a minion, which is empty if the minion is not among ``hosts``.
+    """Build a minion's pillar: its roles, certificates, secrets and control-plane addresses.
+
+    ``hosts`` has all hosts of the cluster by name. Return {} if the minion is not among them.
 
     ``registered`` contains the names of the Nodes in the API.
     """
@@ -175,7 +181,7 @@ def build_node_pillar(
         "authorities": secret_files.read_existing(kubernetes_directory, CA_CERTIFICATE_PATHS),
     }
 
-    # The name is not enough: a declared node with the bootstrap node's name may be another host.
+    # The name is not enough: the pillar may list another host under the bootstrap node's name.
     if host == pillar_hosts.parse_bootstrap_host(cluster):
         return {"metalk8s": data, "x509_signing_policies": _build_policies(cluster, hosts.values())}
     if roles.MASTER in host.roles:
@@ -187,7 +193,10 @@ def build_node_pillar(
 
 
 def omit_api_data(pillar: NodePillar, api_error: str) -> NodePillar:
-    """Return a copy of a pillar without the keys that depend on the list of Nodes.
+    """Return a copy of a minion's pillar for use while the Kubernetes API is unreachable.
+
+    The lists of API servers and etcd members, which depend on the Nodes, are left out, and
+    ``api_error`` is added.
 
     The rest is enough to renew certificates, which matters because an expired certificate may be
     why the API is down. States that need the other nodes fail to render.

@@ -45,7 +45,7 @@ class MinionData(TypedDict, total=False):
 
 
 class DeploymentData(TypedDict):
-    """The data for the ``prepare_node`` and ``deploy_node`` orchestrations."""
+    """The values that the ``prepare_node`` and ``deploy_node`` SLS files need for one node."""
 
     # The minion that signs certificates.
     ca_server: str
@@ -60,7 +60,7 @@ class DeploymentData(TypedDict):
 
 
 class RenewalData(TypedDict):
-    """The data for the ``renew_certificates`` orchestration."""
+    """The nodes whose certificates the ``renew_certificates`` SLS renews, and who signs them."""
 
     # The minion that signs certificates.
     ca_server: str
@@ -75,10 +75,14 @@ class RenewalData(TypedDict):
 def build_deployment_data(
     cluster: ClusterContext, name: str, description: ClusterDescription
 ) -> DeploymentData:
-    """Return the values that the ``prepare_node`` and ``deploy_node`` SLS need for node ``name``.
+    """Return what the ``prepare_node`` and ``deploy_node`` SLS files need to set up a node.
 
-    Reads the Nodes and the node's Lease from the API. ``description`` is ``metalk8s:cluster`` from
-    the master's pillar. Raise SettingsError if no Node has the bootstrap role.
+    The result says which minion signs certificates, which role SLS files apply to the node
+    ``name``, and how to install its minion. It also has the last renewal time of the kubelet's
+    Lease, so that a later renewal can prove that the kubelet runs after the deployment.
+
+    ``description`` is ``metalk8s:cluster`` from the master's pillar. Raise SettingsError if no Node
+    has the bootstrap role.
     """
     node = cluster.node(name)
     nodes = cluster.kube.nodes()
@@ -99,8 +103,9 @@ def build_deployment_data(
 def build_renewal_data(cluster: ClusterContext, name: str | None = None) -> RenewalData:
     """Return the nodes whose certificates to renew: all deployed nodes, or only ``name``.
 
-    A single ping job finds the unresponsive minions, so that no batch has to wait for them. Raise
-    SettingsError if ``name`` is not a deployed Node.
+    All minions are pinged once, and those that do not respond are listed separately, so that the
+    renewal jobs do not have to wait for them. Raise SettingsError if ``name`` is not a deployed
+    Node.
     """
     nodes = cluster.kube.nodes()
     ca_server = _find_ca_server(nodes)
@@ -131,7 +136,10 @@ def build_renewal_data(cluster: ClusterContext, name: str | None = None) -> Rene
 
 
 def _build_minion_data(name: str, description: ClusterDescription) -> MinionData:
-    """Return the Salt archive and minion options for a node, or {} if no server offers archives."""
+    """Return the download URL and checksum of Salt, and the options for a node's minion.
+
+    Return {} if ``description``, the pillar key ``metalk8s:cluster``, names no download server.
+    """
     artifacts = description.get("artifacts")
     if not artifacts:
         return {}

@@ -32,7 +32,7 @@ _KNOWN_ADDRESSES_FILE = "addresses.json"
 
 
 class HostData(TypedDict):
-    """The ``metalk8s:node`` key of a minion's pillar."""
+    """A node's own name, address, roles and taints: ``metalk8s:node`` in its minion's pillar."""
 
     name: str
     address: str
