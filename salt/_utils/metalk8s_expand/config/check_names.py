@@ -55,10 +55,11 @@ class CheckName(StrEnum):
     # The network interfaces are up, and carry packets of the configured MTU.
     LINKS = "links"
     FIREWALL = "firewall"
-    # The host has no files from an earlier Kubernetes or Salt installation.
+    # The host has no files or network interfaces from a previous cluster.
     LEFTOVERS = "leftovers"
     MINION_OPTIONS = "minion-options"
-    # No existing Node conflicts with the host, by its name or its identity.
+    # Neither the cluster nor the Salt master knows another machine by this name, the host is not
+    # in the cluster under another name, and its Node is not being deleted.
     STALE_NODE = "stale-node"
     VERSION = "version"
 

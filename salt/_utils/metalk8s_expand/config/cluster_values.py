@@ -44,7 +44,7 @@ _CREDENTIALS = re.compile(r"//[^/@\s]*@")
 
 
 class SourcedValueData(TypedDict):
-    """A configuration value as it appears in JSON output."""
+    """A value of the cluster's configuration and where it was read from, as JSON output."""
 
     value: list[str]
     source: str
@@ -52,7 +52,7 @@ class SourcedValueData(TypedDict):
 
 @dataclass(frozen=True)
 class SourcedValue:
-    """A configuration value and its origin."""
+    """A value of the cluster's configuration, and the file or pillar that it was read from."""
 
     # Never empty. Some values, such as networks, can be lists.
     items: tuple[str, ...]

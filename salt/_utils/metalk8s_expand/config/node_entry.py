@@ -21,7 +21,7 @@ from metalk8s_expand.parsing import scalars
 from metalk8s_expand.parsing.reader import Reader
 from metalk8s_expand.parsing.suggestions import suggest
 
-# The kubelet or this project sets these labels and would overwrite a declared value.
+# The kubelet or this project sets these labels and would overwrite a value from the pillar.
 RESERVED_LABELS = (
     VERSION_LABEL,
     EXCLUDE_DISRUPTION_LABEL,

@@ -119,7 +119,11 @@ def is_glob(text: str) -> bool:
 def _parse_names(
     key: str, argument: object, syntax: str, problems: list[InvalidField]
 ) -> tuple[str, ...] | None:
-    """Split a string or a list of strings into unique names. Append mistakes to ``problems``."""
+    """Split a string or a list of strings into unique names. Append mistakes to ``problems``.
+
+    For example, ``"a,b"`` gives ``("a", "b")``. Return None if the argument was not given. ``key``
+    is the argument's name, for error messages.
+    """
     if argument is None:
         return None
     names: list[str] = []

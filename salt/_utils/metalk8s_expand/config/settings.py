@@ -278,7 +278,7 @@ def describe_even_member_count(existing_members: int, settings: Settings) -> str
 
 
 def _parse_networks(reader: Reader) -> tuple[str | None, str | None]:
-    """Return the declared Pod network and Service network."""
+    """Return the Pod CIDR and the Service CIDR that the pillar sets, with None for an unset one."""
     pod_cidr = reader.take("pod_cidr", scalars.cidr, None)
     service_cidr = reader.take("service_cidr", scalars.cidr, None)
     if pod_cidr and service_cidr:
@@ -336,7 +336,7 @@ def find_network_problems(settings: Settings, path: str, node: NodeSpec) -> Iter
 def raise_problems(
     message: str, problems: Problems, node: str | None = None, *, code: str | None = None
 ) -> None:
-    """Raise SettingsError if there are any problems."""
+    """Raise a SettingsError with ``message`` that lists ``problems``, unless there are none."""
     if problems:
         raise SettingsError(message, code=code, node=node, problems=problems, hint=_FIX_HINT)
 

@@ -34,9 +34,10 @@ EXT_PILLAR = "metalk8s"
 def read_cluster_configuration(
     opts: Mapping[str, Any], pillar: Mapping[str, Any] | None = None
 ) -> ClusterConfiguration:
-    """Read the cluster's configuration from this master's pillar and files, without the API.
+    """Read the cluster's networks, proxies, CA minion and version from this Salt master.
 
-    Pass the master's ``pillar`` if it is already compiled.
+    Only the master's pillar and files are read, not the Kubernetes API. Pass the master's
+    ``pillar`` if it is already compiled.
     """
     pillar_id = get_pillar_id(opts)
     if pillar is None:

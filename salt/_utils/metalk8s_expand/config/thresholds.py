@@ -17,7 +17,11 @@ MAX_SIZE = 1_000_000_000
 
 
 def _define_threshold(default: int, minimum: int, maximum: int, description: str) -> int:
-    """Return a dataclass field for a number that the pillar may set within this range."""
+    """Return a dataclass field for a number that the pillar may set within this range.
+
+    ``description`` is the text for the generated documentation. The result is annotated as ``int``,
+    the type of the attribute, so that type checkers accept it as the attribute's default.
+    """
     return field(
         default=default, metadata={"range": (minimum, maximum), "description": description}
     )
