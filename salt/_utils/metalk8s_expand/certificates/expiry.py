@@ -234,7 +234,10 @@ def _describe_missing_kubelet(
 
 
 def _drop_duplicate_master(certificates_by_node: CertificatesByNode) -> CertificatesByNode:
-    """Leave out the Salt master's kubeconfig if a node reports the same certificate."""
+    """Return the certificates by node, without reporting the Salt master's certificate twice.
+
+    The entry for the master's kubeconfig is left out if a node reports the same certificate.
+    """
     master = certificates_by_node.get(MASTER)
     if not isinstance(master, Mapping) or KUBECONFIG not in master:
         return certificates_by_node

@@ -208,7 +208,11 @@ def _inspect_kubeconfigs(
 
 
 def _inspect_kubeconfig(purpose: str, path: Path, now: float) -> dict[str, CertificateEntry]:
-    """Return the client and CA certificates of a kubeconfig, or nothing if it does not exist."""
+    """Return the client and CA certificates of a kubeconfig, or nothing if it does not exist.
+
+    ``purpose`` is the name under which the client certificate is reported, such as ``admin.conf``.
+    The CA certificate is then reported as ``admin.conf:ca``.
+    """
     try:
         credentials = load_credentials(path)
         client = credentials.read_client_certificate()

@@ -202,7 +202,10 @@ def sign_all(
 
 
 def _sort_attributes(subject: str) -> list[str]:
-    """Sort the attributes of a subject, which OpenSSL and RFC 4514 order differently."""
+    """Split an X.509 subject into sorted attributes, so that two subjects can be compared.
+
+    OpenSSL and RFC 4514 write the attributes in different orders.
+    """
     return sorted(subject.split(","))
 
 

@@ -68,7 +68,10 @@ class CertificateTemplate:
 
 @dataclass(frozen=True)
 class Subject:
-    """The node for which certificates are issued."""
+    """The node for which certificates are issued: its name, address and roles.
+
+    This is not an X.509 subject. The subjects and alternative names are derived from it.
+    """
 
     name: str
     address: str
@@ -169,7 +172,11 @@ def list_paths(node_roles: Sequence[str]) -> dict[str, str]:
 
 
 def describe_certificates(subject: Subject) -> dict[str, CertificateContents]:
-    """Return the CA, subject and alternative names that each certificate of a node should have."""
+    """Return the expected CA, X.509 subject and alternative names of each certificate of a node.
+
+    ``subject`` describes the node. The result is keyed by certificate name, such as ``etcd-peer``.
+    No file is read.
+    """
     return {
         name: {
             "authority": purpose.ca,
