@@ -100,7 +100,7 @@ def observe_pod_network(nodes: Iterable[NodeObject]) -> pod_network.PodNetworkSt
 
 
 def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[str]:
-    """Check that the Node is schedulable. The message says who cordoned it and what to run next.
+    """Return a message if the Node is cordoned, saying who cordoned it and what to run next.
 
     ``declared`` says whether the node is in the pillar. If it is not, a cordon set by this project
     comes from an unfinished ``remove_node``, or from an ``add_node`` that was given arguments.
@@ -153,10 +153,13 @@ def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[
 
 
 def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[str]:
-    """Check that the agent Pods (API proxy and Pod network) among these Pods are Ready.
+    """Return a message for each per-node system Pod among ``pods`` that is not Ready.
 
-    A missing agent is not reported, because the required agents depend on how the node was
-    deployed. Terminating Pods are skipped, because newer ones are replacing them.
+    These are ``calico-node``, ``flannel`` and ``apiserver-proxy``, the local load balancer through
+    which a node reaches the API servers. All other Pods are ignored.
+
+    A missing Pod is not reported, because which ones a node needs depends on how it was deployed.
+    Terminating Pods are skipped, because newer ones are replacing them.
     """
     problems = []
     for pod in pods:

@@ -91,7 +91,10 @@ class HeartbeatWatch:
     baseline: Heartbeats
 
     def find_problems(self, name: str) -> list[str]:
-        """Return a problem unless this kubelet has renewed its Lease since the watch started."""
+        """Return a message unless the node's kubelet has renewed its Lease since the baseline.
+
+        The baseline is the earlier reading of the Leases that this object was created with.
+        """
         current = get_heartbeat(self.kube, name)
         if find_unrenewed(self.baseline, current, [name]):
             return [describe_missing_renewal(name, current)]
@@ -139,7 +142,7 @@ class HeartbeatWatch:
         return len(self.baseline) >= LARGE_CLUSTER_NODES
 
     def _should_list(self, names: Collection[str]) -> bool:
-        """Return whether one list request is cheaper than one request for each of these nodes."""
+        """Return whether listing all Leases is cheaper than getting those of ``names`` singly."""
         return not self._is_large_cluster() or len(names) > MAX_SINGLE_READS
 
 

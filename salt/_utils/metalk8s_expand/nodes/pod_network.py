@@ -73,7 +73,7 @@ def has_network_condition(node: NodeObject) -> bool:
 
 
 def describe_missing_report(name: str) -> Problem:
-    """Return the problem of a Node that does not have the Pod network condition yet."""
+    """Return a message that node-problem-detector has not reported on this Node's Pod network."""
     return describe_node("pod-network-unreported", name, f"has not reported {CONDITION} yet")
 
 

@@ -1,4 +1,4 @@
-"""The desired state of a node, as the operator declares it."""
+"""The desired state of a node, as the operator declares it in the pillar or in arguments."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ APPLIED_VERSION_ANNOTATION = "metalk8s.scality.com/version-applied"
 
 
 def format_upgrade_command(version: str) -> str:
-    """Return the script on the bootstrap node that starts or resumes an upgrade."""
+    """Return the command that starts or resumes a MetalK8s upgrade on the bootstrap node."""
     return f"/srv/scality/metalk8s-{version}/upgrade.sh"
 
 
