@@ -74,7 +74,10 @@ class Reader:
         return Reader(self._mapping.get(key), self.get_path(key), self.problems)
 
     def keys(self, parse: Callable[[object], str]) -> list[str]:
-        """Parse keys that the operator chooses, such as node names. Return the valid ones."""
+        """Return this mapping's keys that ``parse`` accepts, and record a problem for the others.
+
+        This is for mappings whose keys the operator chooses, such as node names.
+        """
         parsed = [self.try_parse(self.get_path(key), key, parse, None) for key in self._mapping]
         return [key for key in parsed if key is not None]
 
