@@ -114,9 +114,10 @@ def _list_operator_roots(opts: Mapping[str, Any]) -> list[str]:
 
 
 def _is_top_guarded(opts: Mapping[str, Any]) -> bool:
-    """Return whether the first ``top.sls`` in the ``base`` pillar roots is ``pillar_guard``'s.
+    """Return whether Salt will use this package's ``top.sls`` as the ``base`` pillar top file.
 
-    Salt reads only that one. If an earlier root has a top file, ``render_top`` is never called.
+    Salt reads only the first ``top.sls`` in the pillar roots. If an earlier root has a top file,
+    ``render_top`` is never called.
     """
     roots = opts["pillar_roots"][BASE]
     return is_guard(next(root for root in roots if (Path(root) / "top.sls").is_file()))
