@@ -1,7 +1,8 @@
 """
 Provide the cluster data that the orchestration SLS files need at render time.
 
-These are the orchestrations for a Salt master without MetalK8s.
+These orchestrations deploy nodes and renew certificates on a Salt master without MetalK8s. A node's
+API proxy is the local load balancer through which it reaches the API servers.
 """
 
 from metalk8s_expand.cluster.context import ClusterContext

@@ -1,1 +1,1 @@
-"""Thin Salt plugins of this kind; being a package lets an editable install find the directory."""
+"""Salt runner modules. This file lets an editable install find the directory."""

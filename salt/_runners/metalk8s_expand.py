@@ -5,6 +5,12 @@ Declare the nodes under ``metalk8s_expand`` in the pillar of ``<master id>_maste
 is idempotent: a second run changes nothing and says so. All functions accept ``--out=json``. Quote
 globs so that the shell does not expand them.
 
+That list of nodes and their settings is the declaration. A profile is a named set of roles, taints
+and labels. A run is one invocation of a function that changes the cluster, such as ``expand``. It
+holds a cluster-wide lock, so only one run is active at a time. A plan lists the steps that a run
+would take, and its digest is a hash that identifies it. Preflight checks test a host before it is
+changed. A node's API proxy is the local load balancer through which it reaches the API servers.
+
 Exit codes: 0 success, 2 invalid declaration or argument, 3 a host does not meet the requirements, 4
 a host or the API is unreachable, 5 conflict, 6 etcd quorum at risk, 7 timeout, 8 deployment failed,
 9 another run holds the lock, 10 stopped on request, 1 any other error.
@@ -44,7 +50,11 @@ _UNSUPPORTED_REASON = supported.describe_unsupported(salt.version.__saltstack_ve
 if _UNSUPPORTED_REASON:
 
     def runner_boundary(get_context, get_opts):
-        """Return the function unchanged, since ``__virtual__`` prevents its use."""
+        """Stand in for the library's decorator of this name if the library cannot be imported.
+
+        The decorated function is left unchanged. It is never called, because ``__virtual__`` then
+        refuses to load this module.
+        """
         return lambda function: function
 
 else:
@@ -452,7 +462,9 @@ def remove_node(
 @runner_boundary(lambda: __context__, lambda: __opts__)
 def request(node=None, retry=False):
     """
-    Queue a declared node for ``work`` to add. The reactor calls this function.
+    Queue a node that the pillar lists, so that the function ``work`` adds it later.
+
+    Salt's reactor calls this function in response to an event.
 
     Returns ``node`` and ``changed``, which says whether the queue changed: requesting a node twice
     queues it once. If the pillar does not declare the node, nothing is queued and the command exits

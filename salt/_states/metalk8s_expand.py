@@ -29,8 +29,9 @@ def expanded(name, dry_run=False, **kwargs):
         Show what would be done, as test=True does.
     kwargs
         The arguments of the runner's ``expand``: ``nodes``, ``profiles``, ``max_parallel``,
-        ``skip_failed``, ``probe`` (run a test Pod on each worker), ``plan`` (the digest of the only
-        plan that may run) and ``wait_s``.
+        ``skip_failed``, ``probe`` (run a test Pod on each worker), ``plan`` (the hash that the
+        runner's ``plan`` returned; the state fails if the planned changes differ from those) and
+        ``wait_s`` (seconds to wait for the cluster-wide lock).
 
     .. code-block:: yaml
 
@@ -48,12 +49,14 @@ def added(name, dry_run=False, **kwargs):
     are the same as for ``expanded``.
 
     name
-        Name of a node that the pillar declares.
+        Name of the node.
     dry_run
         Show what would be done, as test=True does.
     kwargs
-        The arguments ``probe``, ``plan`` and ``wait_s`` of the runner's ``add_node``. For a node
-        that the pillar does not declare, also its declaration: ``profile``, ``address``, ``ssh``, …
+        The arguments of the runner's ``add_node``: ``probe`` (run a test Pod on the node), ``plan``
+        (the hash that the runner's ``plan`` returned; the state fails if the planned changes differ
+        from those) and ``wait_s`` (seconds to wait for the cluster-wide lock). For a node that the
+        pillar does not list, also its settings: ``profile``, ``address``, ``ssh``, …
 
     .. code-block:: yaml
 

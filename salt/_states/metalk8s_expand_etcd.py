@@ -1,9 +1,10 @@
 """
 Make the node on which these states run a member of the etcd cluster.
 
-The states check themselves that a change leaves etcd its quorum, so a manual deployment is as safe
-as one by the runner. Before each change, which can come minutes into the job, they also check that
-no newer run of the runner has worked on this host.
+The states verify that etcd keeps its quorum, so applying them manually is as safe as using the
+``metalk8s_expand`` runner. A run is one invocation of that runner, and holds a cluster-wide lock.
+Before each change, which can come minutes into the job, the states also check that no newer run has
+taken over the lock and worked on this host.
 """
 
 from metalk8s_expand.boundary import state_boundary
@@ -104,7 +105,7 @@ def _predict_changes(etcd, files, desired):
 
 def _build_client(address, endpoints, include_local):
     addresses = list(endpoints)
-    # The local member is needed because the other nodes may be registered but not deployed yet. It
+    # The local member is needed because the other nodes may have a Node but not be deployed yet. It
     # is tried last, because its data may belong to an earlier cluster.
     if include_local:
         addresses.append(address)

@@ -65,7 +65,7 @@ def well(name, timeout=180):
     static Pods are running, its etcd member is a voter and its API server responds.
 
     name
-        Name of a registered node.
+        Name of a node that has a Node object.
     timeout
         Seconds to wait. The state then fails and lists the remaining problems.
     """
