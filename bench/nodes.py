@@ -13,7 +13,11 @@ from bench.raw_http import Request
 from metalk8s_expand.clients.kubernetes.api import MERGE_PATCH
 from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
 from metalk8s_expand.nodes import manifest
-from metalk8s_expand.nodes.health import AGENT_LABEL, METALK8S_AGENTS, list_static_pod_components
+from metalk8s_expand.nodes.health import (
+    METALK8S_NODE_DAEMONS,
+    NODE_DAEMON_LABEL,
+    list_static_pod_components,
+)
 from metalk8s_expand.nodes.heartbeats import LEASES_PATH
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.registration import ownership_record
@@ -77,7 +81,9 @@ def build_registration_requests(node: NodeSpec) -> list[Request]:
     is created.
     """
     read_legacy_record, read_record, _ = build_lookups(node)
-    creation = Request("POST", NODES_PATH, json.dumps(manifest.build_registration(node)).encode())
+    creation = Request(
+        "POST", NODES_PATH, json.dumps(manifest.build_new_node_object(node)).encode()
+    )
     if not node.labels:
         return [*build_lookups(node), read_legacy_record, creation, read_legacy_record]
     line = ownership_record.serialize(manifest.OwnedFields(frozenset(node.labels)))
@@ -146,7 +152,7 @@ def build_lease_renewal(name: str, seconds: int) -> Request:
 
 def list_components(node: NodeSpec) -> tuple[str, ...]:
     """Return the components that run as Pods on a node: MetalK8s's agents and static Pods."""
-    return (*METALK8S_AGENTS, *list_static_pod_components(node))
+    return (*METALK8S_NODE_DAEMONS, *list_static_pod_components(node))
 
 
 def build_pod_creations(node: NodeSpec) -> list[Request]:
@@ -176,7 +182,7 @@ def _build_pod_request(name: str, component: str, node: NodeSpec) -> Request:
     }
     metadata = {
         "name": name,
-        "labels": {AGENT_LABEL: component},
+        "labels": {NODE_DAEMON_LABEL: component},
         "annotations": {"kubernetes.io/config.mirror": "0"},
     }
     body = {

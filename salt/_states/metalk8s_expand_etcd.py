@@ -60,7 +60,7 @@ def member_added(name, address, endpoints, new_cluster=False, timeout=60, epoch=
         address,
         new_cluster=new_cluster,
         timeout=timeout,
-        check_fence=lambda: _check_fence(epoch),
+        ensure_not_superseded=lambda: _check_fence(epoch),
     )
     if __opts__["test"]:
         changes = _predict_changes(etcd, files, desired)
@@ -85,7 +85,7 @@ def member_promoted(name, address, endpoints, timeout=120, epoch=None):
     files = _build_member_files(address)
     etcd = _build_client(address, endpoints, include_local=files.has_data() or not endpoints)
     desired = etcd_member.build_desired_member(
-        name, address, start_timeout=timeout, check_fence=lambda: _check_fence(epoch)
+        name, address, start_timeout=timeout, ensure_not_superseded=lambda: _check_fence(epoch)
     )
     if __opts__["test"]:
         changes = _predict_changes(etcd, files, desired)

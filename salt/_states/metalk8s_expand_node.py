@@ -96,7 +96,7 @@ def known_to_proxies(name):
         return {}
     cluster = context.ClusterContext.from_opts(__opts__)
     try:
-        outcome = standalone_proxies.announce_api_server(cluster, cluster.node(name))
+        outcome = standalone_proxies.add_api_server_to_proxies(cluster, cluster.node(name))
     except ExpandError as error:
         return {"ret": {"*": error.message}}
     changes = {"updated": list(outcome.updated)} if outcome.updated else {}

@@ -402,15 +402,15 @@ def test_run_with_older_epoch_does_not_promote(single: list[Host]) -> None:
     def newer() -> object:
         return fence.check_fencing_epoch(path, 7)
 
-    assert list(b.add(single, check_fence=older)) == ["added"]
+    assert list(b.add(single, ensure_not_superseded=older)) == ["added"]
     b.write_manifest()
     newer()
     with pytest.raises(LockLostError, match="the epoch 6, but a job with the epoch 7"):
-        b.promote(single, check_fence=older)
+        b.promote(single, ensure_not_superseded=older)
     assert [(member.name, member.learner) for member in a.members() if member.learner] == [
         (b.name, True)
     ]
-    assert list(b.deploy(single, check_fence=newer)) == ["promoted", "sealed"]
+    assert list(b.deploy(single, ensure_not_superseded=newer)) == ["promoted", "sealed"]
     assert voters(a) == [a.name, b.name]
 
 

@@ -540,7 +540,7 @@ def test_record_of_first_release_is_migrated(kube: Kube, node: NodeSpec) -> None
     ]
     records = {"gone": '{"labels":["a"],"taints":[],"uid":"u"}'}
     for each in nodes:
-        body = manifest.build_registration(dataclasses.replace(each, labels={ZONE: "a"}))
+        body = manifest.build_new_node_object(dataclasses.replace(each, labels={ZONE: "a"}))
         uid = kube.create_node(body)["metadata"]["uid"]
         records[each.name] = json.dumps({"labels": [ZONE], "taints": [], "uid": uid})
     kube.create_config_map(namespace, {"metadata": {"name": name}, "data": records})
@@ -712,7 +712,7 @@ def declared(profile: roles.Profile) -> NodeSpec:
 @pytest.mark.parametrize("profile", roles.PROFILES.values(), ids=lambda profile: profile.name)
 def test_api_accepts_every_profile(kube: Kube, profile: roles.Profile) -> None:
     node = declared(profile)
-    for body in (manifest.build_manifest(node), manifest.build_registration(node)):
+    for body in (manifest.build_manifest(node), manifest.build_new_node_object(node)):
         stored = kube.request("POST", NODES_PATH, body, {"dryRun": "All"})
         assert stored is not None
         assert manifest.find_drift(node, stored) == ()

@@ -72,7 +72,7 @@ def minion(authority: CertificateAuthority) -> Iterator[Minion]:
 def test_all_certificates_of_a_node_are_signed(
     minion: Minion, subject: signing_policies.Subject
 ) -> None:
-    wanted = signing_policies.describe_certificates(subject)
+    wanted = signing_policies.build_expected_contents(subject)
     answer = minion.sign(subject.name, *wanted)
     assert answer["refused"] == {}
     assert set(answer["signed"]) == set(wanted)
@@ -161,7 +161,7 @@ def test_certificate_is_only_for_the_public_key(minion: Minion) -> None:
 
 
 def test_response_has_no_private_key_and_no_path(minion: Minion, authority: Any) -> None:
-    text = str(minion.sign("cp-1", *signing_policies.describe_certificates(MASTER), "admin"))
+    text = str(minion.sign("cp-1", *signing_policies.build_expected_contents(MASTER), "admin"))
     assert "PRIVATE" not in text
     assert str(authority.directory) not in text
 

@@ -72,7 +72,7 @@ def test_served(
 
 
 SUBJECT = signing_policies.Subject("w-1", "192.0.2.3", (roles.NODE,))
-CONTENTS = signing_policies.describe_certificates(SUBJECT)
+CONTENTS = signing_policies.build_expected_contents(SUBJECT)
 
 
 class Salt:

@@ -94,7 +94,9 @@ def test_runner_without_result_fails(answer: Any) -> None:
 def test_stale_proxies_do_not_fail_the_state(told: Any, changes: dict[str, Any]) -> None:
     cluster = mock.Mock(**{"node.side_effect": lambda name: name})
     with (
-        mock.patch.object(standalone_proxies, "announce_api_server", side_effect=[told]) as tell,
+        mock.patch.object(
+            standalone_proxies, "add_api_server_to_proxies", side_effect=[told]
+        ) as tell,
         mock.patch.object(context.ClusterContext, "from_opts", return_value=cluster),
     ):
         result = load("metalk8s_expand_node", False).known_to_proxies("cp-1")

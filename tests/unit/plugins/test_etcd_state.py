@@ -54,7 +54,7 @@ class Host:
             self.steps.append(name)
             if self.overtaken:
                 fence.check_fencing_epoch(str(self.path), 7)
-            desired.check_fence()
+            desired.ensure_not_superseded()
             return self.changes
 
         return step

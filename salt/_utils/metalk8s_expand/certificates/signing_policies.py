@@ -171,7 +171,7 @@ def list_paths(node_roles: Sequence[str]) -> dict[str, str]:
     return {purpose: PATHS[purpose] for purpose in get_certificate_templates(node_roles)}
 
 
-def describe_certificates(subject: Subject) -> dict[str, CertificateContents]:
+def build_expected_contents(subject: Subject) -> dict[str, CertificateContents]:
     """Return the expected CA, X.509 subject and alternative names of each certificate of a node.
 
     ``subject`` describes the node. The result is keyed by certificate name, such as ``etcd-peer``.

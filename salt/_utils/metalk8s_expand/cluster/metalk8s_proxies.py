@@ -52,11 +52,11 @@ UPDATE_TIMEOUT_S = RESTART_BUDGET_S + 3 * RESTART_TIMEOUT_S
 
 NodesByName = Mapping[str, NodeObject]
 # Called with a node's name before its proxy is restarted. Returns whether to go ahead.
-RestartGuard = Callable[[str], bool]
+MayRestart = Callable[[str], bool]
 
 
 def update_stale(
-    cluster: ClusterContext, clock: Clock, may_restart: RestartGuard, failed: Collection[str] = ()
+    cluster: ClusterContext, clock: Clock, may_restart: MayRestart, failed: Collection[str] = ()
 ) -> list[str]:
     """Restart the API proxies whose list of API servers is outdated, and describe the outcome.
 
@@ -86,7 +86,7 @@ def update_stale(
 
 
 def update(
-    cluster: ClusterContext, clock: Clock, may_restart: RestartGuard, failed: Collection[str] = ()
+    cluster: ClusterContext, clock: Clock, may_restart: MayRestart, failed: Collection[str] = ()
 ) -> ProxyUpdate:
     """Reconfigure and restart the nodes' local API proxies whose list of API servers is outdated.
 
@@ -211,7 +211,7 @@ def _rank_by_role(node_obj: NodeObject) -> int:
 
 
 def _restart_proxies(
-    cluster: ClusterContext, nodes: NodesByName, clock: Clock, may_restart: RestartGuard
+    cluster: ClusterContext, nodes: NodesByName, clock: Clock, may_restart: MayRestart
 ) -> dict[str, object]:
     """Reconfigure and restart the API proxies of these nodes, one at a time, with MetalK8s's state.
 

@@ -115,7 +115,7 @@ def select_standalone_nodes(
     ]
 
 
-def announce_api_server(cluster: ClusterContext, new_node: NodeSpec) -> ProxyUpdate:
+def add_api_server_to_proxies(cluster: ClusterContext, new_node: NodeSpec) -> ProxyUpdate:
     """Add a new API server to the local API proxies of all other deployed Nodes.
 
     A proxy lists every API server in the pillar, even one that is not deployed yet, so many proxies

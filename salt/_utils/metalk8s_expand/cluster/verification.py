@@ -123,7 +123,7 @@ def find_node_daemon_problems(access: ClusterAccess, names: Sequence[str]) -> li
     These are the CNI plugin's Pods and the node's local load balancer for the API servers. Return a
     message for each problem.
     """
-    query = {"labelSelector": health.AGENT_SELECTOR}
+    query = {"labelSelector": health.NODE_DAEMON_SELECTOR}
     if len(names) == 1:
         query["fieldSelector"] = f"spec.nodeName={names[0]}"
     selected_names = set(names)

@@ -35,7 +35,7 @@ def has_color(environment: Mapping[str, str]) -> bool:
     return not environment.get("NO_COLOR")
 
 
-class TerminalBlock:
+class RedrawnLines:
     """A block of lines at the bottom of a terminal that each ``draw`` replaces.
 
     It moves the cursor up and overwrites its own lines. It neither hides the cursor nor switches
@@ -113,7 +113,7 @@ class OperatorTerminal:
     @property
     def columns(self) -> int:
         """The width of the terminal."""
-        return TerminalBlock(sys.stderr).size.columns
+        return RedrawnLines(sys.stderr).size.columns
 
     def find_prompt_blocker(self) -> str:
         """Return why the operator cannot be prompted, or "" if stdin and stderr are terminals."""

@@ -45,7 +45,7 @@ def deploy_nodes(expansion: Expansion, plan: Plan) -> None:
     remaining = list(plan.new_nodes)
     streak = FailureStreak()
     has_canary_joined = False
-    while remaining and not streak.has_stopped_batch:
+    while remaining and not streak.should_skip_remaining:
         error = _confirm_pod_network(expansion)
         if error is not None:
             _fail_first_and_skip_rest(expansion, remaining, error)

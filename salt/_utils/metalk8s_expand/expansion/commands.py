@@ -112,10 +112,10 @@ def expand(
                 run.journal.clear_unfinished(name)
             state_before = read_cluster_state(run.cluster)
             expansion = Expansion.create(run, settings)
-            workflow.announce_plan(expansion, plan, warnings)
+            workflow.record_plan_notes(expansion, plan, warnings)
             available = workflow.exclude_busy_nodes(expansion, plan)
             hosts = workflow.check_hosts(expansion, available)
-            usable = workflow.exclude_failed_hosts(available, hosts, options.skip_failed)
+            usable = workflow.exclude_or_reject_failed_hosts(available, hosts, options.skip_failed)
             expansion.notes += workflow.format_host_warnings(hosts)
             workflow.ensure_job_cache_has_space(run, usable)
 

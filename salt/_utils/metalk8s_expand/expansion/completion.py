@@ -187,7 +187,7 @@ def update_stale_proxies(expansion: Expansion) -> list[str]:
     with run.lock.renewing(FINAL_CHECKS_TIMEOUT_S):
         # The second argument names the nodes to skip: this run has already failed to update their
         # proxies.
-        notes = standalone_proxies.update_stale(run.cluster, expansion.stale_proxies)
+        notes = standalone_proxies.update_stale(run.cluster, expansion.failed_proxy_updates)
     return notes + run.update_metalk8s_proxies(failed=expansion.errors)
 
 

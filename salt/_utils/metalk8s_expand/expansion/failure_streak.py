@@ -36,7 +36,7 @@ class FailureStreak:
         self._is_disabled = False
 
     @property
-    def has_stopped_batch(self) -> bool:
+    def should_skip_remaining(self) -> bool:
         """Whether the remaining workers must be skipped after too many identical failures."""
         return len(self._failed) >= MAX_FAILURES and not self._running and not self._is_disabled
 
@@ -52,7 +52,7 @@ class FailureStreak:
         """
         while self._failed and self._running and not self._is_disabled:
             yield None
-        if self.has_stopped_batch:
+        if self.should_skip_remaining:
             return (
                 f"the first {len(self._failed)} deployments ({format_first_names(self._failed)})"
                 " all failed for the same reason; fix it, or leave those nodes out, and run the"

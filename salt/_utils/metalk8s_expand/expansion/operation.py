@@ -48,7 +48,7 @@ class Expansion(Operation):
     # Nodes whose last step has succeeded.
     finished: set[str] = field(default_factory=set)
     # Nodes whose API proxy (the local proxy to the API servers) this run has failed to update.
-    stale_proxies: set[str] = field(default_factory=set)
+    failed_proxy_updates: set[str] = field(default_factory=set)
     # The plans that have been passed to the scheduler so far.
     plans: dict[str, NodePlan] = field(default_factory=dict)
     # The etcd learners that this run has added.

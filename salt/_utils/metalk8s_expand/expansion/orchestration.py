@@ -280,7 +280,7 @@ def _record_tolerated_failures(
     failures = "; ".join(orchestration_result.truncate_failures(state.failures))
     note = f"{state.name!r} failed on other nodes: {failures}"
     if state.name == PROXY_STATE_ID.format(node=node.name):
-        expansion.stale_proxies.update(state.failed_minions)
+        expansion.failed_proxy_updates.update(state.failed_minions)
         try:
             standalone_proxies.mark_stale(expansion.run.cluster.kube, state.failed_minions)
         except ExpandError as error:

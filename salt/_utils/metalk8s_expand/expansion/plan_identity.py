@@ -135,13 +135,17 @@ def _describe_node_differences(old: PlanIdentity, new: PlanIdentity) -> list[str
         if name not in old_nodes:
             added.append(describe(name, "was not in the plan, and now needs steps"))
             continue
-        changed_keys = [key for key in node if not _has_same_value(old_nodes[name], node, key)]
+        changed_keys = [
+            key for key in node if not _is_equal_where_both_present(old_nodes[name], node, key)
+        ]
         if changed_keys:
             modified.append(describe(name, f"{', '.join(changed_keys)} changed"))
     return removed + added + modified
 
 
-def _has_same_value(old: Mapping[str, object], new: Mapping[str, object], key: str) -> bool:
+def _is_equal_where_both_present(
+    old: Mapping[str, object], new: Mapping[str, object], key: str
+) -> bool:
     """Return whether ``old[key]`` equals ``new[key]``, ignoring keys that only one side has.
 
     If either mapping lacks the key, the result is True. The same applies inside nested mappings.
@@ -153,5 +157,7 @@ def _has_same_value(old: Mapping[str, object], new: Mapping[str, object], key: s
     old_value = old[key]
     new_value = new[key]
     if isinstance(old_value, Mapping) and isinstance(new_value, Mapping):
-        return all(_has_same_value(old_value, new_value, inner_key) for inner_key in new_value)
+        return all(
+            _is_equal_where_both_present(old_value, new_value, inner_key) for inner_key in new_value
+        )
     return old_value == new_value

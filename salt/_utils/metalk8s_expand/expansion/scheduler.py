@@ -98,7 +98,7 @@ def schedule(
             expansion.run.journal.flush_if_due()
             # Once repeated failures have stopped the deployments, the queued nodes are only marked
             # as skipped, which needs no pause.
-            if not streak.has_stopped_batch or not queued:
+            if not streak.should_skip_remaining or not queued:
                 expansion.run.clock.sleep(TICK_S)
     _fail_nodes_without_result(expansion, plan)
 

@@ -32,12 +32,12 @@ from metalk8s_expand.runs.steps import StepName
 log = logging.getLogger(__name__)
 
 # How long a background thread keeps renewing the lock while the hosts are checked.
-HOST_CHECKS_TIMEOUT_S = 1800.0
+HOST_CHECKS_LOCK_RENEWAL_S = 1800.0
 # The same limit for the whole planning phase. It allows for clusters with thousands of nodes.
 PLANNING_TIMEOUT_S = 3600.0
 
 
-def announce_plan(expansion: Expansion, plan: Plan, warnings: Sequence[str]) -> None:
+def record_plan_notes(expansion: Expansion, plan: Plan, warnings: Sequence[str]) -> None:
     """Add the plan's warnings and unchanged nodes to the report, and print the urgent warnings.
 
     The report gets one note for each node that needs no change, and one for each item of
@@ -93,7 +93,7 @@ def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
     if plan.is_empty:
         return PreflightResult()
     run = expansion.run
-    with run.lock.renewing(HOST_CHECKS_TIMEOUT_S):
+    with run.lock.renewing(HOST_CHECKS_LOCK_RENEWAL_S):
         for node in plan.hosts_to_check:
             run.progress.step(node.name, StepName.CHECK_SSH, StepState.STARTED)
         hosts = preflight_hosts.run_host_preflight(
@@ -105,7 +105,7 @@ def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
     return hosts
 
 
-def exclude_failed_hosts(plan: Plan, hosts: PreflightResult, skip_failed: bool) -> Plan:
+def exclude_or_reject_failed_hosts(plan: Plan, hosts: PreflightResult, skip_failed: bool) -> Plan:
     """Return the plan without the hosts that failed their checks.
 
     Unless ``skip_failed`` is set, a failed host raises UnreachableError or PreflightError instead.

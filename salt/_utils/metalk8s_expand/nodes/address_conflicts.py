@@ -69,58 +69,58 @@ class ConflictingNode:
         return not self.ready or self.termination is not None
 
 
-def advise_rename(node: NodeSpec, owner: ConflictingNode, has_moved: bool = False) -> str:
-    """Tell the operator what to do if the new node's host is already in the cluster as ``owner``.
+def advise_rename(node: NodeSpec, existing: ConflictingNode, has_moved: bool = False) -> str:
+    """Say what to do if the new node's host is already in the cluster as ``existing``.
 
     A node cannot be renamed in place, so the usual advice is to remove it and add it again.
-    ``has_moved`` means that the host's address has changed since it joined as ``owner``.
+    ``has_moved`` means that the host's address has changed since it joined as ``existing``.
     """
-    if owner.bootstrap:
-        return f"{owner.name} is the bootstrap node: correct the address of {node.name}"
+    if existing.bootstrap:
+        return f"{existing.name} is the bootstrap node: correct the address of {node.name}"
     if has_moved:
         # remove_node would look for the host at its old address, and leave it unwiped.
         return (
-            f"a node cannot be renamed in place, so declare this host as {owner.name} again, run"
-            f" {format_command('remove_node', owner.name)}, declare it as {node.name}, and run"
+            f"a node cannot be renamed in place, so declare this host as {existing.name} again, run"
+            f" {format_command('remove_node', existing.name)}, declare it as {node.name}, and run"
             f" {node.command()}"
         )
-    if owner.termination:
-        return f"{owner.termination}; then run {node.command()}"
+    if existing.termination:
+        return f"{existing.termination}; then run {node.command()}"
     return (
-        f"a node cannot be renamed in place, so remove {owner.name} first with"
-        f" {format_command('remove_node', owner.name)} and then run {node.command()}; if"
+        f"a node cannot be renamed in place, so remove {existing.name} first with"
+        f" {format_command('remove_node', existing.name)} and then run {node.command()}; if"
         f" {node.name} is meant to be another host, correct its address"
     )
 
 
-def advise_replacement(node: NodeSpec, owner: ConflictingNode) -> str:
-    """Tell the operator how to remove the dead Node ``owner``, whose address ``node`` reuses."""
-    if owner.termination:
-        return f"{owner.termination}; then run {node.command()}"
+def advise_replacement(node: NodeSpec, existing: ConflictingNode) -> str:
+    """Tell the operator how to remove the dead Node ``existing``, whose address ``node`` reuses."""
+    if existing.termination:
+        return f"{existing.termination}; then run {node.command()}"
     return (
-        f"if the host of {owner.name} was reinstalled or is gone for good, remove that node first"
-        f" with {format_command('remove_node', owner.name, force=True)} and then run"
+        f"if the host of {existing.name} was reinstalled or is gone for good, remove that node"
+        f" first with {format_command('remove_node', existing.name, force=True)} and then run"
         f" {node.command()}"
     )
 
 
-def explain_conflict(node: NodeSpec, owner: ConflictingNode, is_blank: bool | None) -> str:
-    """Return a message that says that ``node`` has the address of ``owner``, and how to fix that.
+def explain_conflict(node: NodeSpec, existing: ConflictingNode, is_blank: bool | None) -> str:
+    """Return a message saying that ``node`` has the address of ``existing``, and how to fix that.
 
     ``is_blank`` is True if the host at that address has none of the cluster's software installed,
     False if it has some, and None if the host was not inspected.
     """
-    conflict = f"the address {node.address} of {node.name} belongs to Node {owner.name}"
-    if owner.declared and not owner.termination:
+    conflict = f"the address {node.address} of {node.name} belongs to Node {existing.name}"
+    if existing.declared and not existing.termination:
         return (
             f"{conflict}, which is declared at another address: correct the addresses; if"
-            f" {owner.name} has moved, run {format_command('expand', owner.name)} first"
+            f" {existing.name} has moved, run {format_command('expand', existing.name)} first"
         )
-    if not owner.may_be_replaced or is_blank is False:
-        return f"{conflict}, so this host is node {owner.name}: {advise_rename(node, owner)}"
-    if is_blank or owner.termination:
-        return f"{conflict}: {advise_replacement(node, owner)}"
+    if not existing.may_be_replaced or is_blank is False:
+        return f"{conflict}, so this host is node {existing.name}: {advise_rename(node, existing)}"
+    if is_blank or existing.termination:
+        return f"{conflict}: {advise_replacement(node, existing)}"
     return (
         f"{conflict}, which is not Ready and has to be removed first:"
-        f" {format_command('remove_node', owner.name)}; {advise_replacement(node, owner)}"
+        f" {format_command('remove_node', existing.name)}; {advise_replacement(node, existing)}"
     )

@@ -33,13 +33,13 @@ STATIC_PODS: Mapping[str, tuple[str, ...]] = {
 }
 
 # Agents are the Pods that every node needs. This label identifies them.
-AGENT_LABEL = "k8s-app"
+NODE_DAEMON_LABEL = "k8s-app"
 # On MetalK8s, they are the proxy to the API servers and the Pod network.
-METALK8S_AGENTS = ("apiserver-proxy", "calico-node")
+METALK8S_NODE_DAEMONS = ("apiserver-proxy", "calico-node")
 # On clusters without MetalK8s, this project's states write the CNI configuration themselves, so a
 # Node can be Ready while flannel is failing.
-AGENTS = (*METALK8S_AGENTS, "flannel")
-AGENT_SELECTOR = f"{AGENT_LABEL} in ({','.join(AGENTS)})"
+NODE_DAEMONS = (*METALK8S_NODE_DAEMONS, "flannel")
+NODE_DAEMON_SELECTOR = f"{NODE_DAEMON_LABEL} in ({','.join(NODE_DAEMONS)})"
 # A Node with one of these conditions stays Ready, but no new Pods are scheduled on it.
 BLOCKING_CONDITIONS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")
 # Tells the operator what these checks leave untested, because it would take starting a Pod.
@@ -164,7 +164,9 @@ def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[str]:
     problems = []
     for pod in pods:
         metadata = pod.get("metadata") or {}
-        if get_labels(pod).get(AGENT_LABEL) in AGENTS and not metadata.get("deletionTimestamp"):
+        if get_labels(pod).get(NODE_DAEMON_LABEL) in NODE_DAEMONS and not metadata.get(
+            "deletionTimestamp"
+        ):
             spec = pod.get("spec") or {}
             subject = f"Pod {get_name(pod)} on {spec.get('nodeName')}"
             problems += _check_ready_condition(subject, pod)

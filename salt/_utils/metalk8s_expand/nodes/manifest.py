@@ -119,7 +119,7 @@ def build_manifest(node: NodeSpec) -> NodeObject:
     return node_obj
 
 
-def build_registration(node: NodeSpec) -> NodeObject:
+def build_new_node_object(node: NodeSpec) -> NodeObject:
     """Build the Node object to create in the API before the node is deployed.
 
     This is the result of ``build_manifest``, plus the fields that make the Node safe until its

@@ -66,7 +66,7 @@ def collect_cluster_facts(
     master_key = read_master_key(cluster.opts)
     names = list(settings.nodes if names is None else names)
     minion_keys = Keys(cluster.opts).public_keys(names)
-    host_requirements, unreadable_versions = _read_saltenv_lists(cluster, settings, names)
+    host_requirements, unreadable_versions = _read_host_requirements(cluster, settings, names)
     # The host of a terminating Node may already be wiped, so new hosts need not reach it.
     active_nodes = [node for node in nodes if not termination.is_terminating(node)]
     facts = ClusterFacts(
@@ -110,7 +110,7 @@ def _get_architecture(node: NodeObject) -> str:
     return str(node_info.get("architecture") or "")
 
 
-def _read_saltenv_lists(
+def _read_host_requirements(
     cluster: ClusterContext, settings: Settings, names: Sequence[str]
 ) -> tuple[dict[str, HostRequirements], frozenset[str]]:
     """Read what MetalK8s requires of a host, for each MetalK8s version that the named nodes use.

@@ -191,7 +191,7 @@ def _apply(
             raise
     write_record(kube, node.name, owned, interim)
     if node_obj is None:
-        created = kube.create_node(manifest.build_registration(node))
+        created = kube.create_node(manifest.build_new_node_object(node))
         final = ownership_record.bind_to_uid(final, created)
     else:
         _patch_node(kube, node, node_obj, owned)

@@ -334,7 +334,7 @@ def list_local_drop_ins(properties):
 # Shortening logs
 
 
-def shorten_part(part, request, only_warnings):
+def shorten_log_entry(part, request, only_warnings):
     """Collapse a log's repeated lines and trim it to the request's limits, modifying ``part``.
 
     ``part`` is a result of ``build_log_entry``. With ``only_warnings``, informational and debug
@@ -499,7 +499,7 @@ def collect_logs(request):
             # an earlier warning.
             if name == "containerd" and has_warnings(part["lines"]):
                 only_warnings = True
-            shorten_part(part, request, only_warnings)
+            shorten_log_entry(part, request, only_warnings)
             all_parts.append(part)
     return all_parts
 

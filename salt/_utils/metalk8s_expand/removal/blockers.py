@@ -77,7 +77,7 @@ def find_blockers(
         )
         return
     yield from _find_indispensable_blockers(inventory)
-    yield from find_guard_blockers(inventory)
+    yield from find_control_plane_blockers(inventory)
     yield from _find_host_blockers(inventory, force)
     yield from _find_pod_blockers(inventory, force, allowed)
     if inventory.exists:
@@ -99,7 +99,7 @@ def _find_indispensable_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
         yield Blocker(BlockerCode.INDISPENSABLE, message)
 
 
-def find_guard_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
+def find_control_plane_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
     """Yield the reasons why the Kubernetes API or etcd would not work without this node."""
     is_master = roles.MASTER in inventory.roles and (inventory.node or inventory.member)
     if is_master and not inventory.other_masters:

@@ -10,7 +10,7 @@ from metalk8s_expand.etcd import quorum
 from metalk8s_expand.removal.blockers import (
     describe_orphaned_volumes,
     find_blockers,
-    find_guard_blockers,
+    find_control_plane_blockers,
 )
 from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.removal.plan import GuardData, RemovalOptions, RemovalPlan, ToleranceChangeData
@@ -46,7 +46,7 @@ def build_removal_plan(inventory: NodeInventory, options: RemovalOptions) -> Rem
 
 def _evaluate_guard(inventory: NodeInventory) -> GuardData:
     """Return whether the cluster works without the node, and how etcd's fault tolerance changes."""
-    problems = [blocker.message for blocker in find_guard_blockers(inventory)]
+    problems = [blocker.message for blocker in find_control_plane_blockers(inventory)]
     tolerance: ToleranceChangeData | None = None
     member = inventory.member
     if member:

@@ -13,7 +13,7 @@ from metalk8s_expand.cluster import running_operations
 from metalk8s_expand.errors import ConflictError, QuorumError, UnreachableError
 from metalk8s_expand.nodes.heartbeats import read_renewal
 from metalk8s_expand.removal import discovery
-from metalk8s_expand.removal.blockers import find_guard_blockers
+from metalk8s_expand.removal.blockers import find_control_plane_blockers
 from metalk8s_expand.removal.operation import Removal
 
 # How long a failing check is retried.
@@ -37,7 +37,7 @@ def ensure_cluster_works_without_node(removal: Removal) -> str:
     def attempt() -> bool | Pending:
         removal.run.ensure_not_stopped()
         inventory = discovery.refresh_control_plane(removal.run.cluster, removal.inventory)
-        problems = [blocker.message for blocker in find_guard_blockers(inventory)]
+        problems = [blocker.message for blocker in find_control_plane_blockers(inventory)]
         return Pending(problems) if problems else True
 
     retry_until(wait, attempt, removal.run.clock)

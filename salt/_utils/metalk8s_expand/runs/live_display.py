@@ -13,7 +13,7 @@ import threading
 from collections.abc import Mapping
 from typing import TextIO
 
-from metalk8s_expand.console.terminal import TerminalBlock, can_rewrite, has_color
+from metalk8s_expand.console.terminal import RedrawnLines, can_rewrite, has_color
 from metalk8s_expand.runs.journal_record import JournalRecord, StepInProgress
 from metalk8s_expand.runs.live_view import (
     MIN_HEIGHT,
@@ -50,7 +50,7 @@ def open_display(stream: TextIO) -> LiveDisplay | None:
     """
     if not can_rewrite(stream, os.environ):
         return None
-    block = TerminalBlock(stream)
+    block = RedrawnLines(stream)
     if block.size.columns < MIN_WIDTH or block.size.lines < MIN_HEIGHT:
         return None
     return LiveDisplay(block, has_color(os.environ))
@@ -62,7 +62,7 @@ class LiveDisplay:
     Only the thread that created the display can draw it.
     """
 
-    def __init__(self, block: TerminalBlock, color: bool) -> None:
+    def __init__(self, block: RedrawnLines, color: bool) -> None:
         # The number of nodes in the run, or 0 if it is unknown.
         self.total = 0
         self._block = block

@@ -40,7 +40,7 @@ def describe_this_process(run: str, command: str) -> LeaseHolder:
     host = platform.node()
     identity = f"{host}_{os.getpid()}_{secrets.token_hex(4)}"
     return LeaseHolder(
-        identity, host, _describe_user(), run, command, _read_process_id(os.getpid())
+        identity, host, _describe_user(), run, command, _read_process_fingerprint(os.getpid())
     )
 
 
@@ -87,23 +87,23 @@ class HolderWatch:
         return has_ended(lease.process) or self._watch.can_take(lease, identity, now)
 
 
-def has_ended(process_id: str) -> bool:
+def has_ended(fingerprint: str) -> bool:
     """Return whether a process is known to have exited.
 
-    ``process_id`` has the form BOOT_ID/PID_NAMESPACE/PID/START_TIME, as in ``Lease.process``.
+    ``fingerprint`` has the form BOOT_ID/PID_NAMESPACE/PID/START_TIME, as in ``Lease.process``.
     Return False if it is malformed, or if the process is on another host or in another container.
     """
-    parts = process_id.split("/")
+    parts = fingerprint.split("/")
     if len(parts) != 4:
         return False
     boot_id, pid_namespace, pid, _start_time = parts
     if (boot_id, pid_namespace) != _read_pid_scope() or not pid.isdigit():
         # We cannot see processes on other hosts or in other containers.
         return False
-    return _read_process_id(int(pid)) != process_id
+    return _read_process_fingerprint(int(pid)) != fingerprint
 
 
-def _read_process_id(pid: int) -> str:
+def _read_process_fingerprint(pid: int) -> str:
     """Return a globally unique ID for a process, or an empty string if it is not running.
 
     The format is BOOT_ID/PID_NAMESPACE/PID/START_TIME.

@@ -70,7 +70,7 @@ class DesiredMember:
     max_lag: int = 1000
     # Called right before every change. Raises if a newer run has worked on this host, which means
     # that this job's run has lost the lock. This protection is called fencing; see ``fence.py``.
-    check_fence: Callable[[], object] = lambda: None
+    ensure_not_superseded: Callable[[], object] = lambda: None
 
 
 def build_desired_member(name: str, address: str, **options: Any) -> DesiredMember:
@@ -186,7 +186,7 @@ def promote_learner(
     previous_config = files.read_config()
     started_at = clock.monotonic()
     was_voter = True
-    monitor = StartupMonitor(server, clock, desired.check_fence) if server else None
+    monitor = StartupMonitor(server, clock, desired.ensure_not_superseded) if server else None
 
     def try_promote_once() -> bool | Pending:
         nonlocal was_voter
@@ -311,14 +311,14 @@ def _remove_member_without_data(
         )
     _stop_local_etcd(files, desired, clock)
     log.debug("Removing etcd member %x, which has lost its data", member.id)
-    desired.check_fence()
+    desired.ensure_not_superseded()
     etcd.remove(member.id)
     _set_data_aside(files, desired)
 
 
 def _stop_local_etcd(files: MemberFiles, desired: DesiredMember, clock: Clock) -> None:
     """Delete etcd's static Pod manifest, and wait until its peer port is closed."""
-    desired.check_fence()
+    desired.ensure_not_superseded()
     had_manifest = files.remove_manifest()
     if not had_manifest and not files.is_listening():
         return
@@ -333,7 +333,7 @@ def _stop_local_etcd(files: MemberFiles, desired: DesiredMember, clock: Clock) -
 
 
 def _set_data_aside(files: MemberFiles, desired: DesiredMember) -> str | None:
-    desired.check_fence()
+    desired.ensure_not_superseded()
     return files.move_data_to_backup()
 
 
@@ -353,7 +353,7 @@ def _add_new_learner(
     log.debug("Adding %r as an etcd learner at %r", desired.name, desired.peer_url)
     retry_until(
         _build_addition_wait(desired, desired.timeout - elapsed_s),
-        lambda: try_add(etcd, desired.name, desired.peer_url, desired.check_fence),
+        lambda: try_add(etcd, desired.name, desired.peer_url, desired.ensure_not_superseded),
         clock,
     )
     _configure_to_join(etcd.members(), files, desired)
@@ -379,7 +379,7 @@ def _try_promote(etcd: Etcd, files: MemberFiles, desired: DesiredMember) -> bool
         # Write the configuration that forbids a start without data first. Otherwise a run that is
         # killed in between would leave a voter that etcd could start on a wiped disk.
         _forbid_start_without_data(files, desired)
-        desired.check_fence()
+        desired.ensure_not_superseded()
 
     def validate(members: Sequence[Member], member: Member) -> None:
         _validate_data(desired, members, member, files)
@@ -397,7 +397,7 @@ def _remove_unstarted_learner(etcd: Etcd, desired: DesiredMember) -> None:
         member = find_by_peer_url(etcd.members(), desired.peer_url)
         if member is not None and member.learner and not _has_started(member):
             log.debug("Removing etcd learner %x, which never started", member.id)
-            desired.check_fence()
+            desired.ensure_not_superseded()
             etcd.remove(member.id)
 
 
@@ -466,7 +466,7 @@ def _write_config(
     state: InitialClusterState,
 ) -> None:
     log.debug("Configuring etcd for the %s cluster %r", state, sorted(initial_cluster))
-    desired.check_fence()
+    desired.ensure_not_superseded()
     files.write_config(_build_config(desired, initial_cluster, state))
 
 

@@ -95,7 +95,7 @@ class StartupMonitor:
     # Called before a restart. Raises if the command that started this Salt job (``expand``, for
     # example) has lost the cluster-wide lock to a later one that has worked on this host. The job
     # must then stop changing the host. This protection is called fencing; see ``fence.py``.
-    check_fence: Callable[[], object]
+    ensure_not_superseded: Callable[[], object]
     # Whether this monitor has restarted the learner.
     restarted: bool = False
     _starting_since: float | None = field(default=None, init=False)
@@ -114,7 +114,7 @@ class StartupMonitor:
         elif self._stalled_since is None:
             self._stalled_since = now
         elif now - self._stalled_since >= STALL_THRESHOLD_S and not self.restarted:
-            self.check_fence()
+            self.ensure_not_superseded()
             log.debug("Restarting the local etcd learner, whose startup is stalled")
             self.restarted = self.server.terminate()
 

@@ -169,7 +169,7 @@ def build_node_pillar(
     data: NodeData = {
         "node": host.as_dict(),
         "certificates": signing_policies.list_paths(host.roles),
-        "certificate_contents": signing_policies.describe_certificates(subject),
+        "certificate_contents": signing_policies.build_expected_contents(subject),
         "ca_server": str(cluster["bootstrap"]["name"]),
         "api_servers": [_describe_api_server(server) for server in api_server_hosts],
         "no_proxy": list_no_proxy_hosts(cluster),

@@ -38,7 +38,7 @@ from metalk8s_expand.config.sources import (
     read_valid_declaration,
 )
 from metalk8s_expand.errors import SettingsError
-from metalk8s_expand.expansion.queue.diagnosis import find_problems
+from metalk8s_expand.expansion.queue.diagnosis import find_queue_problems
 from metalk8s_expand.expansion.queue.store import list_requests
 from metalk8s_expand.nodes import health, roles, termination
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -101,7 +101,7 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
     overview = read_overview(ctx.cluster.access(), leases, list(observed.values()), ctx.clock.now())
     report_paths = cache.index_reports(ctx.opts)
     # Add the problems with the queue of nodes that the reactor has asked to add.
-    configuration["problems"] += find_problems(ctx.opts, kube, ctx.clock.now())
+    configuration["problems"] += find_queue_problems(ctx.opts, kube, ctx.clock.now())
     current_run = describe_current_run(kube, leases, ctx.clock.now())
     certificates = {}
     if with_certificates:

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from metalk8s_expand.certificates import signing, signing_policies
 from metalk8s_expand.certificates.expiry import DAY_S
 from metalk8s_expand.certificates.signing import find_reason_to_sign
-from metalk8s_expand.certificates.signing_policies import Subject, describe_certificates
+from metalk8s_expand.certificates.signing_policies import Subject, build_expected_contents
 from metalk8s_expand.certificates.x509 import (
     Certificate,
     generate_key,
@@ -28,7 +28,7 @@ from metalk8s_expand.nodes import roles
 from tests.fakes.certificate_authority import CertificateAuthority
 
 NODE = signing_policies.Subject("w-1", "192.0.2.3", (roles.NODE,))
-CONTENTS = signing_policies.describe_certificates(NODE)
+CONTENTS = signing_policies.build_expected_contents(NODE)
 CLIENT, SERVER = "kubelet-client", "kubelet-server"
 
 
@@ -320,7 +320,7 @@ def test_signed_certificate_is_pem(host: Host) -> None:
 
 NOW = 1_000_000.0
 MEMBER = Subject("cp-1", "192.0.2.2", (roles.MASTER, roles.ETCD), ("kubernetes",), ("10.96.0.1",))
-WANTED = describe_certificates(MEMBER)["apiserver"]
+WANTED = build_expected_contents(MEMBER)["apiserver"]
 GOOD = Certificate(
     subject="CN=kube-apiserver",
     issuer="CN=kubernetes",
@@ -368,7 +368,7 @@ def test_days_may_be_a_fraction() -> None:
 
 
 def test_order_of_names_and_attributes_does_not_matter() -> None:
-    kubelet = describe_certificates(MEMBER)["kubelet-client"]
+    kubelet = build_expected_contents(MEMBER)["kubelet-client"]
     assert kubelet["subject"] == "O=system:nodes,CN=system:node:cp-1"
     certificate = replace(GOOD, subject="CN=system:node:cp-1,O=system:nodes", names=())
     assert reason(certificate, kubelet) is None

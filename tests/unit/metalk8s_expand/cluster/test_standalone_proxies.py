@@ -72,7 +72,7 @@ def test_ready_nodes_are_updated_in_one_job_and_others_are_marked(minions: FakeM
 
 
 def tell_of_new(kube: FakeKube) -> ProxyUpdate:
-    return standalone_proxies.announce_api_server(ClusterContext({}, kube), NEW)
+    return standalone_proxies.add_api_server_to_proxies(ClusterContext({}, kube), NEW)
 
 
 def test_new_node_and_hosts_without_kubelet_are_not_updated(minions: FakeMinions) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from metalk8s_expand.console.terminal import TerminalBlock, can_rewrite, has_color
+from metalk8s_expand.console.terminal import RedrawnLines, can_rewrite, has_color
 
 
 class Screen:
@@ -58,7 +58,7 @@ class Stream(io.StringIO):
 
 def test_lines_are_replaced() -> None:
     stream, screen = Stream(), Screen()
-    block = TerminalBlock(stream)
+    block = RedrawnLines(stream)
     print("before", file=stream)
     block.draw(["a", "b", "c"])
     assert screen.feed(stream.taken()) == ["before", "a", "b", "c"]
@@ -84,7 +84,7 @@ def test_log_line_does_not_mix_with_lines() -> None:
     own_filters = list(handler.filters)
     log.addHandler(handler)
     try:
-        block = TerminalBlock(stream)
+        block = RedrawnLines(stream)
         block.draw(["a", "b"])
         log.warning("a warning")
         block.draw(["a", "b2"])
@@ -99,7 +99,7 @@ def test_log_line_does_not_mix_with_lines() -> None:
 
 def test_closed_terminal_does_not_raise() -> None:
     stream = Stream()
-    block = TerminalBlock(stream)
+    block = RedrawnLines(stream)
     stream.close()
     block.draw(["a"])
     block.erase()
@@ -116,7 +116,7 @@ def terminal() -> Iterator[int]:
 
 def test_size_follows_terminal(terminal: int) -> None:
     with open(terminal, "w", closefd=False, encoding="utf-8") as stream:
-        block = TerminalBlock(stream)
+        block = RedrawnLines(stream)
         for lines, columns in ((10, 50), (30, 120)):
             fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", lines, columns, 0, 0))
             assert block.size == (columns, lines)

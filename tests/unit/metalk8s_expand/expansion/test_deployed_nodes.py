@@ -531,7 +531,9 @@ class TestOrphanedMember:
 
     def build_runner(self, make_runner, running):
         nodes = {**CONTROL_PLANE["nodes"], "e-2": {"profile": "member", "address": "192.0.2.10"}}
-        registered = manifest.build_registration(config_settings.parse(CONTROL_PLANE).node("e-1"))
+        registered = manifest.build_new_node_object(
+            config_settings.parse(CONTROL_PLANE).node("e-1")
+        )
         runner = make_runner(registered, pillar={**NO_SNAPSHOT, "nodes": nodes})
         journal.writer(runner.cluster.kube, epoch=0).step_started("e-1", "deploy")
         job = {"jid": "44", "fun": "state.sls"}

@@ -120,7 +120,7 @@ def test_plan_covers_named_nodes_only() -> None:
     [
         pytest.param(None, None, ALL, id="absent"),
         pytest.param(
-            manifest.build_registration(W),
+            manifest.build_new_node_object(W),
             None,
             ["check_ssh", "preflight", "deploy", "verify", "uncordon"],
             id="registered by us",
@@ -139,7 +139,7 @@ def test_plan_covers_named_nodes_only() -> None:
             ready(W), NodeDiagnosis(deploy_reason="blank"), DEPLOYED_AGAIN, id="host is blank"
         ),
         pytest.param(
-            ready(W, body=manifest.build_registration),
+            ready(W, body=manifest.build_new_node_object),
             HEALTHY,
             ["verify", "uncordon"],
             id="left cordoned",
@@ -250,7 +250,7 @@ def test_bootstrap_node_is_refused() -> None:
 
 
 def test_digest_is_stable_and_changes_with_cluster() -> None:
-    observed: dict[str, Any] = {"w-1": manifest.build_registration(W)}
+    observed: dict[str, Any] = {"w-1": manifest.build_new_node_object(W)}
     first = build_plan(declared(), observed).digest
     assert build_plan(declared(dict(DECLARED)), copy.deepcopy(observed)).digest == first
     observed["w-1"]["metadata"]["labels"]["node-role.kubernetes.io/etcd"] = ""
@@ -288,7 +288,7 @@ def test_differences_of_plans_name_each_changed_node() -> None:
     before = json.loads(json.dumps(build_plan(declared(), {}, ["w-1", "w-2"]).as_dict()))
     now = build_plan(
         declared(),
-        {"w-1": manifest.build_registration(W), "w-2": ready(DECLARED["w-2"])},
+        {"w-1": manifest.build_new_node_object(W), "w-2": ready(DECLARED["w-2"])},
         ["w-1", "w-2", "cp-1"],
         {"w-2": HEALTHY},
     )

@@ -227,7 +227,7 @@ def test_empty_plan_starts_no_job(setting: Any) -> None:
 
 def test_scheduler_runs_planned_steps_only(setting: Any) -> None:
     scenario = setting(node("w-1"))
-    scenario.kube.create_node(manifest.build_registration(scenario.nodes[0]))
+    scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
     scenario.cluster.deployed("w-1")
     scenario.execute(healthy=["w-1"])
     assert scenario.steps("w-1") == [("verify", True), ("uncordon", True)]
@@ -236,7 +236,7 @@ def test_scheduler_runs_planned_steps_only(setting: Any) -> None:
 
 def test_ready_of_a_dead_kubelet_does_not_verify_the_node(setting: Any) -> None:
     scenario = setting(node("w-1"))
-    scenario.kube.create_node(manifest.build_registration(scenario.nodes[0]))
+    scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
     scenario.cluster.deployed("w-1")
     scenario.kube.dead_kubelets.add("w-1")
     scenario.execute(healthy=["w-1"])
@@ -521,7 +521,7 @@ def test_requested_stop_takes_effect_between_two_steps(setting: Any) -> None:
 class TestRollback:
     def test_node_that_existed_before_is_kept(self, setting: Any) -> None:
         scenario = setting(node("w-1"))
-        scenario.kube.create_node(manifest.build_registration(scenario.nodes[0]))
+        scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
         scenario.jobs.returns = {"w-1": FAILURE}
         scenario.execute()
         assert "w-1" in scenario.kube.nodes_by_name
@@ -529,7 +529,7 @@ class TestRollback:
 
     def test_node_created_by_an_interrupted_run_is_deleted(self, setting: Any) -> None:
         scenario = setting(node("w-1"))
-        scenario.kube.create_node(manifest.build_registration(scenario.nodes[0]))
+        scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
         scenario.expansion.created = {"w-1"}
         scenario.jobs.returns = {"w-1": FAILURE}
         scenario.execute()
@@ -922,7 +922,7 @@ class TestPreparation:
 
     def test_node_of_an_earlier_run_is_kept_when_its_turn_does_not_come(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"))
-        scenario.kube.create_node(manifest.build_registration(scenario.nodes[1]))
+        scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[1]))
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.prepare_all()
         assert "cp-2" in scenario.kube.nodes_by_name
@@ -1040,7 +1040,7 @@ class TestMetalk8sCordon:
 
     def failed(self, setting: Any, **metadata: Any) -> Any:
         scenario = setting(node("w-1"))
-        scenario.kube.create_node(manifest.build_registration(scenario.nodes[0]))
+        scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
         scenario.cluster.deployed("w-1")
         node_obj = scenario.kube.nodes_by_name["w-1"]
         node_obj["spec"]["unschedulable"] = None
@@ -1081,7 +1081,7 @@ class TestMetalk8sCordon:
 
     def test_report_of_uncordoned_node_shows_no_cordon(self, setting: Any) -> None:
         scenario = setting(node("w-1"))
-        scenario.kube.create_node(manifest.build_registration(scenario.nodes[0]))
+        scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
         scenario.cluster.deployed("w-1")
         scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] = None
         scenario.jobs.returns = {"w-1": FAILURE}

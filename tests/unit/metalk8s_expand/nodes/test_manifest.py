@@ -72,7 +72,7 @@ def test_manifest_matches_golden_file(profile: str) -> None:
 
 
 def test_registration_is_cordoned_and_marked_in_one_request() -> None:
-    body = manifest.build_registration(node())
+    body = manifest.build_new_node_object(node())
     assert body["spec"]["unschedulable"] is True
     assert body["spec"]["taints"] == [{"key": f"{ROLE}infra", "effect": "NoSchedule"}]
     assert body["metadata"]["annotations"][manifest.OWNED_ANNOTATION] == "true"
@@ -84,7 +84,7 @@ def test_registration_is_cordoned_and_marked_in_one_request() -> None:
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-@pytest.mark.parametrize("body", [manifest.build_manifest, manifest.build_registration])
+@pytest.mark.parametrize("body", [manifest.build_manifest, manifest.build_new_node_object])
 def test_written_manifest_has_no_drift(profile: str, body: Any) -> None:
     wanted = node(profile, labels={"example.com/a": "b"})
     observed = body(wanted)
@@ -209,7 +209,7 @@ def test_default_that_another_client_states_or_leaves_out_is_no_drift() -> None:
 
 def test_text_false_for_sudo_is_removed_from_node_that_we_registered() -> None:
     """MetalK8s's roster treats the string "false" as true."""
-    registered = manifest.build_registration(node())
+    registered = manifest.build_new_node_object(node())
     annotations = registered["metadata"]["annotations"]
     assert ssh_annotations.SUDO not in annotations
     annotations[ssh_annotations.SUDO] = "false"

@@ -93,7 +93,7 @@ def test_test_mode_changes_nothing() -> None:
     assert run(kube, test=True)
     kube.stored = stored(taints=[])
     assert run(kube, test=True)
-    kube.stored = manifest.build_registration(NODE)
+    kube.stored = manifest.build_new_node_object(NODE)
     assert uncordon(kube, test=True)
     assert kube.writes == []
 
@@ -133,7 +133,7 @@ def _always(self: FakeKube) -> None:
 
 @pytest.mark.parametrize("action", [run, uncordon])
 def test_conflicts_are_bounded(action: Callable[[Any], Any]) -> None:
-    kube = FakeKube(manifest.build_registration(NODE))
+    kube = FakeKube(manifest.build_new_node_object(NODE))
     kube.stored["metadata"]["uid"] = "u-1"
     kube.stored["metadata"]["labels"]["node-role.kubernetes.io/node"] = ""
     kube.meddle = _always

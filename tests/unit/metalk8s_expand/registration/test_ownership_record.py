@@ -61,7 +61,7 @@ def test_record_before_and_after_registration(
 
 
 def test_record_of_created_node_has_its_uid() -> None:
-    created = manifest.build_registration(DECLARED)
+    created = manifest.build_new_node_object(DECLARED)
     created["metadata"]["uid"] = "u-9"
     assert ownership_record.bind_to_uid(
         ownership_record.build_final_record(DECLARED, {}, NOTHING_OWNED), created

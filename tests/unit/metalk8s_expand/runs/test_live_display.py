@@ -12,7 +12,7 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.clock import TickingClock
-from metalk8s_expand.console.terminal import TerminalBlock
+from metalk8s_expand.console.terminal import RedrawnLines
 from metalk8s_expand.runs import live_display, progress
 from metalk8s_expand.runs.events import StepState
 from metalk8s_expand.runs.journal_record import JournalRecord
@@ -164,10 +164,10 @@ def test_dumb_terminal_and_job_have_lines(
 
 
 def test_narrow_terminal_has_lines(stderr: Terminal) -> None:
-    class Narrow(TerminalBlock):
+    class Narrow(RedrawnLines):
         size: Any = os.terminal_size((30, 24))
 
-    with mock.patch.object(live_display, "TerminalBlock", Narrow):
+    with mock.patch.object(live_display, "RedrawnLines", Narrow):
         assert live_display.open_display(stderr) is None
 
 

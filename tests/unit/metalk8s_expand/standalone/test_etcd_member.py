@@ -615,7 +615,7 @@ class Fenced:
             *((self.setting.etcd, name) for name in ("remove", "add_learner", "promote")),
         ):
             setattr(thing, name, self._noted(name, getattr(thing, name)))
-        self.setting.desired = replace(self.setting.desired, check_fence=self._admit)
+        self.setting.desired = replace(self.setting.desired, ensure_not_superseded=self._admit)
 
     def deploy(self) -> None:
         """Run the states in their order."""
@@ -628,7 +628,8 @@ class Fenced:
 
     def go_on_as_the_newer(self) -> None:
         self.setting.desired = replace(
-            self.setting.desired, check_fence=lambda: fence.check_fencing_epoch(self.epoch, 7)
+            self.setting.desired,
+            ensure_not_superseded=lambda: fence.check_fencing_epoch(self.epoch, 7),
         )
         self.deploy()
 

@@ -148,9 +148,9 @@ class Learner:
         self.clock = clock
         self.server = FakeServer()
         self.lost_lock = False
-        self.monitor = StartupMonitor(self.server, clock, self.check_fence)  # type: ignore[arg-type]
+        self.monitor = StartupMonitor(self.server, clock, self.ensure_not_superseded)  # type: ignore[arg-type]
 
-    def check_fence(self) -> None:
+    def ensure_not_superseded(self) -> None:
         if self.lost_lock:
             raise LockLostError("a newer run holds the lock")
 

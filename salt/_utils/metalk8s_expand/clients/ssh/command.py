@@ -16,7 +16,7 @@ from metalk8s_expand.clients.ssh import process, proxy
 from metalk8s_expand.clients.ssh.diagnosis import (
     SSH_ERROR_EXIT_CODE,
     SSHD_LOG,
-    LoginDiagnosis,
+    LoginDiagnoser,
     build_error,
 )
 from metalk8s_expand.clients.ssh.failures import SSHFailure
@@ -87,7 +87,7 @@ def _run(target: Target, command: str, stdin: str, timeout: float) -> CommandRes
         return _to_command_result(result)
 
     budget.at_least(DIAGNOSIS_TIMEOUT_S)
-    diagnosis = LoginDiagnosis(target, budget)
+    diagnosis = LoginDiagnoser(target, budget)
     banner_timeout = min(timeout / 2, MAX_BANNER_TIMEOUT_S)
     probe_timeout = max(MIN_PROBE_TIMEOUT_S, banner_timeout - result.elapsed)
     failure = None if result.flooded else diagnosis.diagnose_network(probe_timeout)
@@ -114,7 +114,7 @@ def _run(target: Target, command: str, stdin: str, timeout: float) -> CommandRes
 
 
 def _retry_through_proxy(
-    diagnosis: LoginDiagnosis,
+    diagnosis: LoginDiagnoser,
     first: ProcessResult,
     command: str,
     stdin: str,

@@ -76,7 +76,7 @@ def _format_hint(target: Target, failure: SSHFailure) -> str:
 
 
 @dataclass
-class LoginDiagnosis:
+class LoginDiagnoser:
     """Runs the checks that narrow down why an SSH login to one host failed.
 
     It holds what the checks need: the host's connection settings (``target``) and the time that

@@ -19,7 +19,7 @@ from metalk8s_expand.clients.ssh import host_keys, process
 from metalk8s_expand.clients.ssh.diagnosis import (
     KEY_EXCHANGE_FINISHED,
     KEY_EXCHANGE_STARTED,
-    LoginDiagnosis,
+    LoginDiagnoser,
 )
 from metalk8s_expand.clients.ssh.failures import SSHFailure
 from metalk8s_expand.clients.ssh.process import ProcessResult
@@ -58,7 +58,7 @@ class TracedLogin:
         return "\n".join([self.result.stderr, *messages])
 
 
-def trace_login(diagnosis: LoginDiagnosis, command: str, stdin: str = "") -> TracedLogin:
+def trace_login(diagnosis: LoginDiagnoser, command: str, stdin: str = "") -> TracedLogin:
     """Run a command over SSH with OpenSSH's debug logging, and return the result and the log.
 
     ``diagnosis`` supplies the host's connection settings and the remaining time, which limits this
@@ -73,7 +73,7 @@ def trace_login(diagnosis: LoginDiagnosis, command: str, stdin: str = "") -> Tra
         return TracedLogin(result, log.read(process.MAX_OUTPUT_BYTES).decode(errors="replace"))
 
 
-def diagnose(diagnosis: LoginDiagnosis, first: ProcessResult, login: TracedLogin) -> SSHFailure:
+def diagnose(diagnosis: LoginDiagnoser, first: ProcessResult, login: TracedLogin) -> SSHFailure:
     """Return why an SSH login through ProxyJump or ProxyCommand failed, based on two attempts.
 
     ``first`` is the original attempt, which has no debug log. ``login`` is the second attempt,
@@ -88,7 +88,7 @@ def diagnose(diagnosis: LoginDiagnosis, first: ProcessResult, login: TracedLogin
 
 
 def _diagnose_response(
-    diagnosis: LoginDiagnosis, first: ProcessResult, login: TracedLogin
+    diagnosis: LoginDiagnoser, first: ProcessResult, login: TracedLogin
 ) -> SSHFailure:
     """Return why a login failed after it got through the proxy and reached the host's sshd.
 
@@ -115,7 +115,7 @@ def _diagnose_response(
     return diagnosis.diagnose_key_file() or diagnosis.describe_refused_key()
 
 
-def _diagnose_first_attempt(diagnosis: LoginDiagnosis, first: ProcessResult) -> SSHFailure | None:
+def _diagnose_first_attempt(diagnosis: LoginDiagnoser, first: ProcessResult) -> SSHFailure | None:
     """Return why the first login failed if its output shows that it reached sshd, or else None.
 
     This is for when the second login, with debug logging, did not reach sshd. A host may block a
@@ -132,7 +132,7 @@ def _diagnose_first_attempt(diagnosis: LoginDiagnosis, first: ProcessResult) -> 
     return None
 
 
-def _describe_proxy_failure(diagnosis: LoginDiagnosis, login: TracedLogin) -> SSHFailure:
+def _describe_proxy_failure(diagnosis: LoginDiagnoser, login: TracedLogin) -> SSHFailure:
     outcome = "timed out" if login.result.returncode is None else "failed"
     return SSHFailure(
         "ssh-failed",
@@ -140,7 +140,7 @@ def _describe_proxy_failure(diagnosis: LoginDiagnosis, login: TracedLogin) -> SS
     )
 
 
-def _describe_host_key(diagnosis: LoginDiagnosis, log: str) -> SSHFailure:
+def _describe_host_key(diagnosis: LoginDiagnoser, log: str) -> SSHFailure:
     offered = SERVER_HOST_KEY.search(log)
     kind, fingerprint = offered.groups() if offered else ("", "")
     rejection = host_keys.Rejection(

@@ -22,7 +22,7 @@ REACTOR_FILE_SUFFIX = "/metalk8s_expand_add.sls"
 MAX_PICKUP_DELAY_S = 600.0
 
 
-def find_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list[str]:
+def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list[str]:
     """Return a message for each sign that the master does not handle events that request a node.
 
     Either the reactor SLS file that the master is configured with is missing, or a queued request

@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from metalk8s_expand.clients.ssh import command
-from metalk8s_expand.clients.ssh.diagnosis import LoginDiagnosis, build_error
+from metalk8s_expand.clients.ssh.diagnosis import LoginDiagnoser, build_error
 from metalk8s_expand.clients.ssh.failures import SSHFailure
 from metalk8s_expand.clients.ssh.process import TimeBudget
 from metalk8s_expand.clients.ssh.target import Target
@@ -18,13 +18,13 @@ from tests.unit.metalk8s_expand.conftest import Sshd
 
 
 def test_diagnosis_does_not_guess_when_out_of_time(sshd: Sshd) -> None:
-    diagnosis = LoginDiagnosis(sshd.target(), TimeBudget(0.0))
+    diagnosis = LoginDiagnoser(sshd.target(), TimeBudget(0.0))
     diagnosis.diagnose_network(0.0)
     assert diagnosis.diagnose_login().cause == "login-time-out"
 
 
 def test_healthy_host_is_diagnosed_as_lost_connection(sshd: Sshd) -> None:
-    diagnosis = LoginDiagnosis(sshd.target(), TimeBudget(30.0))
+    diagnosis = LoginDiagnoser(sshd.target(), TimeBudget(30.0))
     assert diagnosis.diagnose_network(10.0) is None
     assert diagnosis.diagnose_login().cause == "connection-lost"
 
