@@ -82,6 +82,8 @@ def update(
     updated: list[str] = []
     returns: dict[str, object] = {}
     for env, names in sorted(names_by_saltenv.items()):
+        # ``__kwarg__`` marks keyword arguments for Salt. ``concurrent`` lets the job run even if
+        # the minion is applying other states.
         keywords = {"__kwarg__": True, "saltenv": env, "concurrent": True}
         arguments = [saltenv.APISERVER_PROXY, keywords]
         job_returns = client.run_job(names, "state.sls", arguments, RESPONSE_TIMEOUT_S)

@@ -51,7 +51,11 @@ def list_endpoints(
     artifacts = _list_artifact_endpoints(cluster, cluster_pillar)
     if not artifacts:
         # MetalK8s serves its packages from the bootstrap node, even if the Service is missing.
-        ports = [lists.repository_port for lists in host_requirements if lists.repository_port]
+        ports = [
+            requirements.repository_port
+            for requirements in host_requirements
+            if requirements.repository_port
+        ]
         for address in collect_role_addresses(nodes, roles.BOOTSTRAP).values():
             for port in dict.fromkeys(ports):
                 artifacts.append(Endpoint(CheckName.ARTIFACTS, "package repository", address, port))

@@ -157,12 +157,12 @@ def build_request(
         for endpoint in endpoints
         if endpoint.check == CheckName.API and endpoint.host not in hostnames
     ]
-    lists = cluster.host_requirements.get(node.version)
+    requirements = cluster.host_requirements.get(node.version)
     request: FactsRequest = {
         **DEFAULT_REQUEST,
-        "packages": software.list_packages_to_query(lists),
-        "services": software.list_services_to_query(lists),
-        "ports": software.list_ports_to_query(lists, node.roles),
+        "packages": software.list_packages_to_query(requirements),
+        "services": software.list_services_to_query(requirements),
+        "ports": software.list_ports_to_query(requirements, node.roles),
         "node": node.name,
         "seconds": thresholds.probe_timeout_s,
         "timeout": thresholds.connect_timeout_s,
@@ -174,7 +174,7 @@ def build_request(
         "route": _get_first_address(cluster.service_cidr) if cluster.service_cidr else None,
         "sources": dict(sources or {}),
     }
-    if lists is not None:
+    if requirements is not None:
         request["repositories"] = {
             "channels": repositories.CHANNELS,
             "packages": repositories.OS_PACKAGES,

@@ -360,7 +360,9 @@ def _parse_lines(texts: list[str], updates: object) -> tuple[LogLine, ...]:
 def _infer_unfinished_deployments(record: JournalRecord) -> dict[str, str]:
     """Infer which nodes are partly deployed or removed, from an older release's journal.
 
-    Those releases did not store ``JournalRecord.unfinished``. Return the value for that field.
+    Those releases did not store ``JournalRecord.unfinished``. Return the value for that field:
+    for each such node, the job ID of its deployment, ``REMOVAL_STARTED``, or "" if the job is
+    unknown.
     """
     unfinished = dict.fromkeys(record.failed, "")
     for node, step in record.nodes.items():

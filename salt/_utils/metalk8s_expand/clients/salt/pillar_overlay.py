@@ -50,10 +50,13 @@ class PillarOverlay:
         self._roots: dict[str, list[str]] = {}
 
     def options(self, node: str) -> dict[str, Any]:
-        """Return master options that make the pillar list only this node, or ``{}``.
+        """Return the master options to override so that an orchestration starts faster.
 
-        The result is empty if the overlay is disabled or no pillar file can be replaced. Unless it
-        is disabled, the first call writes the replacement pillar files to the master's cache
+        With these options, ``metalk8s_expand:nodes`` in the master's pillar lists only ``node``
+        instead of thousands, because ``pillar_roots`` starts with a directory of replacement files.
+
+        The result is empty for a small cluster, or if no pillar file can be replaced. For a large
+        one, the first call writes the replacement pillar files to the master's cache
         directory, as does any call after one of the original files has changed.
         """
         if not self._is_enabled:

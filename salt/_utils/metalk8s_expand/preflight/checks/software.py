@@ -50,36 +50,37 @@ DEPLOYED_SERVICES = ("containerd", "kubelet")
 WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")
 
 
-def list_packages_to_query(lists: HostRequirements | None) -> tuple[str, ...]:
+def list_packages_to_query(requirements: HostRequirements | None) -> tuple[str, ...]:
     """Return the names of the conflicting packages to look for on a new host.
 
-    ``lists`` holds the packages, services and ports that MetalK8s checks on a host. If it is None,
-    because MetalK8s does not deploy the node, a built-in list is returned.
+    ``requirements`` holds the packages, services and ports that MetalK8s checks on a host. If it is
+    None, because MetalK8s does not deploy the node, a built-in list is returned.
     """
-    if lists is None or lists.packages is None:
+    if requirements is None or requirements.packages is None:
         return PACKAGES
-    return tuple(lists.packages)
+    return tuple(requirements.packages)
 
 
-def list_services_to_query(lists: HostRequirements | None) -> tuple[str, ...]:
+def list_services_to_query(requirements: HostRequirements | None) -> tuple[str, ...]:
     """Return the names of the conflicting systemd services to look for on a new host.
 
-    These are a built-in list, plus the services that MetalK8s forbids according to ``lists`` (None
-    if MetalK8s does not deploy the node).
+    These are a built-in list, plus the services that MetalK8s forbids according to ``requirements``
+    (None if MetalK8s does not deploy the node).
     """
-    metalk8s_services = lists.services if lists else None
+    metalk8s_services = requirements.services if requirements else None
     return tuple(dict.fromkeys([*(metalk8s_services or ()), *SERVICES]))
 
 
 def list_ports_to_query(
-    lists: HostRequirements | None, node_roles: Sequence[str]
+    requirements: HostRequirements | None, node_roles: Sequence[str]
 ) -> tuple[int, ...]:
     """Return the ports on which to identify the listening process on a new host.
 
     These are the ports that MetalK8s needs for ``node_roles``, according to its host requirements,
-    ``lists``. There are none if ``lists`` is None, meaning that MetalK8s does not deploy the node.
+    ``requirements``. There are none if ``requirements`` is None, meaning that MetalK8s does not
+    deploy the node.
     """
-    port_rules = lists.get_ports(node_roles) if lists else ()
+    port_rules = requirements.get_ports(node_roles) if requirements else ()
     return tuple(dict.fromkeys(rule.port for rule in port_rules))
 
 
@@ -146,11 +147,11 @@ def _find_missing_directories(host: CheckContext) -> CheckFailure | None:
 
 
 def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
-    lists = host.host_requirements
-    queried = list_packages_to_query(lists)
+    requirements = host.host_requirements
+    queried = list_packages_to_query(requirements)
     packages = require_fact(host.facts.get("packages"), "packages")
     installed = [name for name in packages if name in queried]
-    rejected_versions = lists.packages if lists and lists.packages else {}
+    rejected_versions = requirements.packages if requirements and requirements.packages else {}
     version_dependent = [name for name in installed if rejected_versions.get(name)]
     conflicting = ", ".join(name for name in installed if name not in version_dependent)
     if conflicting:
