@@ -76,6 +76,11 @@ def create_lab_of_release(commit: str, tree: Path) -> None:
     archive.install(installer=f"/root/first/{old.name.removesuffix('.tar.gz')}/install")
 
 
+def is_applying_states(name: str) -> bool:
+    """Return whether the minion of a node has a running job."""
+    return bool(on(name, "ls", "/var/cache/salt/minion/proc", check=False).stdout)
+
+
 def kill_run_of(name: str) -> None:
     """Kill the runner and the Salt master while a job works on the node."""
     with ThreadPoolExecutor(1) as pool:
@@ -87,6 +92,8 @@ def kill_run_of(name: str) -> None:
         kill_master()
         assert run.result().returncode != 0
     on("bootstrap", "salt-master-container", "wait", timeout=150)
+    # The minion finishes its job without the master, and ``install`` refuses to interrupt that.
+    until("the minion's job to end", lambda: not is_applying_states(name), 600)
 
 
 @pytest.fixture(scope="module", params=releases.RELEASES)
