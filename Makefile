@@ -38,6 +38,8 @@ IMITATION := tests/lab/test_metalk8s.py
 # and the archive, which the functional suite therefore skips. The lab's nodes run that version too, and cover the rest.
 TESTS := tests/functional tests/unit/metalk8s_expand
 ARCHIVE := tests/functional/test_bundle.py
+# The archive's tests never use the wheel, so they would only repeat the synced run. A file named in TESTS still runs.
+WHEEL_TESTS = --ignore=$(ARCHIVE) $(TESTS)
 OTHER_SALT_TESTS := -m 'not full' $(ARCHIVE) tests/functional/test_boundary.py tests/functional/test_loader.py \
 	tests/unit/metalk8s_expand/clients/salt
 
@@ -169,19 +171,19 @@ salt-3006-synced: $(VENV_3006)/.done
 	$(ALONE) $(VENV_3006)/bin/python -m pytest $(LIMIT) $(TESTS)
 
 salt-3006-installed: $(VENV_3006)/.done
-	INSTALLED=installed $(ALONE) $(VENV_3006)/bin/python -m pytest $(LIMIT) $(TESTS)
+	INSTALLED=installed $(ALONE) $(VENV_3006)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
 
 salt-3007-synced: $(VENV_3007)/.done
 	$(ALONE) $(VENV_3007)/bin/python -m pytest $(LIMIT) $(TESTS)
 
 salt-3007-installed: $(VENV_3007)/.done
-	INSTALLED=installed $(ALONE) $(VENV_3007)/bin/python -m pytest $(LIMIT) $(TESTS)
+	INSTALLED=installed $(ALONE) $(VENV_3007)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
 
 salt-3008-synced: $(VENV)/.done
 	$(ALONE) $(VENV)/bin/python -m pytest $(LIMIT) $(TESTS)
 
 salt-3008-installed: $(VENV)/.done
-	INSTALLED=installed $(ALONE) $(VENV)/bin/python -m pytest $(LIMIT) $(TESTS)
+	INSTALLED=installed $(ALONE) $(VENV)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
 
 bench: $(VENV)/.done lab-build ## Run the benchmarks and check their limits; select some with PARTS=api (root)
 	$(BIN)/python -m bench $(PARTS)
