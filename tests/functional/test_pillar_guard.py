@@ -18,6 +18,7 @@ from saltfactories.manager import FactoriesManager
 from metalk8s_expand.clients.salt.pillar import read_declared_pillar
 from metalk8s_expand.clients.salt.pillar_overlay import MIN_NODES, PillarOverlay
 from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.pillar_guard.isolation import remove_guard
 from tests import extension, masters
 
 MASTER = "lab_master"
@@ -57,6 +58,9 @@ class Site:
     def compile(self, minion: str = MASTER, **options: Any) -> Any:
         opts = {**self.opts, "pillar": {}, **options}
         return salt.pillar.Pillar(opts, {"id": minion}, minion, SALTENV).compile_pillar()
+
+    def compile_without_guard(self, minion: str = MASTER) -> Any:
+        return self.compile(minion, pillar_roots=remove_guard(self.opts["pillar_roots"]))
 
 
 @pytest.fixture
@@ -256,20 +260,33 @@ def test_top_file_that_an_earlier_one_hides_is_not_read(site: Site, hidden_top: 
     assert site.compile() == {**METALK8S, "metalk8s_expand": DECLARED}
 
 
-def test_files_of_the_operator_see_the_external_pillar(site: Site) -> None:
-    site.write({
-        TOP: TOP_TEXT + "  'I@networks:pod:10*': [{match: compound}, pods]\n",
-        "pods.sls": "a: {{ pillar.networks.pod }}\nb: {{ salt['pillar.get']('networks:pod') }}\n",
-    })  # fmt: skip
-    pods = METALK8S["networks"]["pod"]
+# Salt 3006 gives the external pillar to ``pillar``, but not to ``pillar.get``, with or without the
+# guard. So these tests compare ``b`` with what Salt compiles on its own.
+READS_EXTERNAL_PILLAR = (
+    "a: {{ pillar.networks.pod }}\nb: {{ salt['pillar.get']('networks:pod') }}\n"
+)
 
-    assert site.compile() == {**METALK8S, "metalk8s_expand": DECLARED, "a": pods, "b": pods}
+
+def test_files_of_the_operator_see_the_external_pillar(site: Site) -> None:
+    top = TOP_TEXT + "  'I@networks:pod:10*': [{match: compound}, pods]\n"
+    site.write({TOP: top, "pods.sls": READS_EXTERNAL_PILLAR})
+    pods = METALK8S["networks"]["pod"]
+    unguarded = site.compile_without_guard()
+
+    assert site.compile() == {
+        **METALK8S,
+        "metalk8s_expand": DECLARED,
+        "a": pods,
+        "b": unguarded["b"],
+    }
 
 
 def test_files_of_metalk8s_still_see_the_external_pillar(site: Site) -> None:
     theirs = site.directory.parent / "theirs"
     (theirs / TOP).write_text(f"{SALTENV}: {{'I@networks:pod:10*': [{{match: compound}}, role]}}")
-    (theirs / "role.sls").write_text("a: {{ salt['pillar.get']('networks:pod') }}\n")
+    (theirs / "role.sls").write_text(READS_EXTERNAL_PILLAR)
 
-    assert site.compile()["a"] == METALK8S["networks"]["pod"]
-    assert site.compile("w-1")["a"] == METALK8S["networks"]["pod"]
+    for minion in (MASTER, "w-1"):
+        pillar = site.compile(minion)
+        assert pillar["a"] == METALK8S["networks"]["pod"]
+        assert pillar["b"] == site.compile_without_guard(minion)["b"]
