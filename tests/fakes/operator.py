@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 from metalk8s_expand.console.terminal import OperatorTerminal
@@ -30,6 +31,7 @@ class FakeOperator(OperatorTerminal):
         return self.absent
 
     def ask(self, text: str, question: str) -> str:
-        self.asked.append(text)
+        # The text is colored if Salt finds our outputter, as it does with the wheel installed.
+        self.asked.append(re.sub(r"\x1b\[[0-9;]*m", "", text))
         self.meddle()
         return self.answer

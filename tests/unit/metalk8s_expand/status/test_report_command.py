@@ -82,7 +82,10 @@ def test_report_returns_path_and_content_of_the_html_file(
     cache.save_report(ctx.opts, run_reports.removal())
     path = str(cache.locate_html_report(ctx.opts, "20261130010000"))
     key = "text" if opts else "page"
-    assert report_command.report(ctx, None, "html") == {key: path}
+    result = dict(report_command.report(ctx, None, "html"))
+    # The result selects our outputter if Salt finds it, as it does with the wheel installed.
+    result.pop("outputter", None)
+    assert result == {key: path}
     assert report_command.report(ctx, None, "html", content=True) == render_html(
         run_reports.removal()
     )
