@@ -22,9 +22,7 @@ from salt.exceptions import CommandExecutionError, SaltClientError, SaltExceptio
 from metalk8s_expand.console.error_text import render_error
 from metalk8s_expand.console.salt_output import (
     build_printable_result,
-    hide_logs_from_terminal,
     hide_resource_warnings,
-    is_salt_run,
     uses_default_outputter,
 )
 from metalk8s_expand.errors import (
@@ -35,6 +33,8 @@ from metalk8s_expand.errors import (
     SettingsError,
 )
 from metalk8s_expand.parsing.suggestions import suggest
+from metalk8s_expand.salt_calls.master import parse_command_line
+from metalk8s_expand.salt_calls.terminal_logs import hide_logs_from_terminal, is_salt_run
 
 log = logging.getLogger(__name__)
 
@@ -211,9 +211,7 @@ def _reject_null_arguments(
     """
     if not is_salt_run(opts) or opts.get("fun") != FUNCTION_PREFIX + name:
         return
-    from salt.utils.args import parse_input
-
-    positional, named = parse_input(opts.get("arg") or [], condition=False)
+    positional, named = parse_command_line(opts.get("arg") or [])
     arguments = dict(zip(signature.parameters, positional, strict=False))
     arguments.update(named)
     problems = [

@@ -6,6 +6,8 @@ The runner plugin therefore imports this module first.
 
 import sys
 
+from metalk8s_expand.salt_calls.dispatch import is_outside_salt
+
 MIN_SALT = 3006
 MIN_PYTHON = (3, 10)
 # Before these releases a minion can impersonate another and obtain that node's certificates.
@@ -20,6 +22,11 @@ def describe_vulnerability(salt_version: "tuple[int, ...]" = ()) -> "str | None"
     import salt.version
 
     salt_version = salt_version or salt.version.__version_info__
+    if salt_version[0] < MIN_SALT:
+        return (
+            f"Salt {_format_version(salt_version)} lets a minion impersonate another"
+            " (CVE-2024-38822), and has no fix: MetalK8s 134 is the first release with a newer Salt"
+        )
     fixed_version = FIXED_SALT.get(salt_version[0], salt_version)
     if salt_version >= fixed_version:
         return None
@@ -38,7 +45,8 @@ def describe_unsupported(
     ``salt_version`` is Salt's major version, such as 3006.
     """
     too_old = []
-    if salt_version < MIN_SALT:
+    # The archive for Salt 3002 runs the library outside Salt, under a Python of its own.
+    if salt_version < MIN_SALT and not is_outside_salt():
         too_old.append(f"Salt {salt_version}")
     if python < MIN_PYTHON:
         too_old.append(f"Python {_format_version(python)}")
@@ -47,7 +55,7 @@ def describe_unsupported(
     required = f"Salt {MIN_SALT} and Python {_format_version(MIN_PYTHON)} or newer"
     return (
         f"metalk8s_expand needs {required}, and this master has {' and '.join(too_old)}:"
-        " use it on MetalK8s 134 or newer"
+        " on MetalK8s 128 to 133, install the archive whose name ends in salt3002.tar.gz"
     )
 
 

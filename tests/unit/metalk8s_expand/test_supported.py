@@ -26,7 +26,7 @@ LIBRARY = ROOT / "salt" / "_utils" / "metalk8s_expand"
 def test_old_salt_or_python_is_rejected(salt: int, python: tuple[int, int], found: str) -> None:
     assert supported.describe_unsupported(salt, python) == (
         "metalk8s_expand needs Salt 3006 and Python 3.10 or newer, and this master has"
-        f" {found}: use it on MetalK8s 134 or newer"
+        f" {found}: on MetalK8s 128 to 133, install the archive whose name ends in salt3002.tar.gz"
     )
 
 
@@ -70,3 +70,7 @@ def test_runner_explains_why_it_does_not_load(monkeypatch: pytest.MonkeyPatch) -
     runner = extension.load("runners", "metalk8s_expand")
 
     assert runner.__virtual__() == (False, "Salt is too old")
+
+
+def test_salt_3002_is_reported_as_vulnerable() -> None:
+    assert "CVE-2024-38822" in str(supported.describe_vulnerability((3002, 9)))

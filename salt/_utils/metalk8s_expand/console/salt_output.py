@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from metalk8s_expand.console.terminal import get_width, logs_to_terminal
+from metalk8s_expand.console.terminal import get_width
 from metalk8s_expand.console.text import Block, lay_out, locate_styles, strip_styles
-
-log = logging.getLogger(__name__)
+from metalk8s_expand.salt_calls.master import has_outputter, run_outputter
 
 # The start of each warning to hide, by logger. Salt 3008 leaves these objects open and warns about
 # them at the end of every ``salt-run``: https://github.com/saltstack/salt/issues/70174. Only
@@ -28,41 +26,12 @@ OUTPUTTER = "metalk8s_expand"
 # Salt's default outputter indents a value by this many columns below its key.
 DEFAULT_OUTPUTTER_INDENT = 4
 
-Outputter = Callable[[Mapping[str, object]], object]
-
-
-def is_salt_run(opts: Mapping[str, Any]) -> bool:
-    """Return whether this process is the ``salt-run`` command, rather than a daemon or a job."""
-    return opts.get("__cli") == "salt-run"
-
 
 def hide_resource_warnings() -> None:
     """Suppress the warnings about objects that ``salt-run`` itself fails to close."""
     for logger_name in RESOURCE_WARNINGS:
         # Adding the same filter twice has no effect.
         logging.getLogger(logger_name).addFilter(_reject_resource_warning)
-
-
-@contextmanager
-def hide_logs_from_terminal(opts: Mapping[str, Any]) -> Iterator[None]:
-    """Send log messages only to the log file while the ``with`` block runs.
-
-    Use it to log something that ``salt-run`` will also print as the result. It has no effect in a
-    master or minion process, which has no terminal.
-    """
-    handlers = logging.getLogger().handlers if is_salt_run(opts) else ()
-    terminal_handlers = [handler for handler in handlers if logs_to_terminal(handler)]
-    for handler in terminal_handlers:
-        handler.addFilter(_reject_all)
-    try:
-        yield
-    finally:
-        for handler in terminal_handlers:
-            handler.removeFilter(_reject_all)
-
-
-def _reject_all(record: logging.LogRecord) -> bool:
-    return False
 
 
 def _reject_resource_warning(record: logging.LogRecord) -> bool:
@@ -88,12 +57,12 @@ def build_printable_result(
     ``locate_styles``.
     """
     # An upgrade may have synced the runner and the library, but not yet the outputter.
-    has_outputter = _load_outputter(opts) is not None
+    is_installed = has_outputter(opts, OUTPUTTER)
     if isinstance(content, str):
-        if has_outputter:
+        if is_installed:
             return {key: content, "outputter": OUTPUTTER}
         return {key: content}
-    if not has_outputter:
+    if not is_installed:
         lines = lay_out(content, get_width() - DEFAULT_OUTPUTTER_INDENT)
         return {key: strip_styles(lines)}
     lines = lay_out(content, get_width())
@@ -108,21 +77,7 @@ def render_with_colors(opts: Mapping[str, Any], content: Sequence[Block], width:
     """
     lines = lay_out(content, width)
     # Salt sets ``color`` only after the runner has returned, and looks only at standard output.
-    outputter = _load_outputter({**opts, "color": not opts.get("no_color")})
-    if outputter is None:
-        return strip_styles(lines)
-    return str(outputter({"text": strip_styles(lines), "styles": locate_styles(lines)}))
-
-
-def _load_outputter(opts: Mapping[str, Any]) -> Outputter | None:
-    """Return this extension's outputter, or None if Salt cannot load it."""
-    import salt.loader
-
-    try:
-        outputter: Outputter = salt.loader.outputters(dict(opts))[OUTPUTTER]
-    except KeyError:
-        return None
-    except Exception as error:  # The loader runs the master's custom modules, which may raise.
-        log.debug("cannot load the outputter: %s", error)
-        return None
-    return outputter
+    colored_opts = {**opts, "color": not opts.get("no_color")}
+    text = strip_styles(lines)
+    colored = run_outputter(colored_opts, OUTPUTTER, {"text": text, "styles": locate_styles(lines)})
+    return text if colored is None else colored

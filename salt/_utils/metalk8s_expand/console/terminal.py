@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from typing import TextIO
 
 from metalk8s_expand.console.text import DEFAULT_WIDTH
+from metalk8s_expand.salt_calls.terminal_logs import logs_to_terminal
 
 # ANSI escape sequences.
 CURSOR_UP = "\x1b[{}A"
@@ -171,9 +172,3 @@ def get_width() -> int:
     if not sys.stdout.isatty():
         return DEFAULT_WIDTH
     return min(shutil.get_terminal_size((DEFAULT_WIDTH, 24)).columns, MAX_WIDTH)
-
-
-def logs_to_terminal(handler: logging.Handler, *extra_streams: TextIO) -> bool:
-    """Return whether the handler writes to stdout, stderr or one of ``extra_streams``."""
-    streams = (sys.stderr, sys.stdout, *extra_streams)
-    return isinstance(handler, logging.StreamHandler) and handler.stream in streams

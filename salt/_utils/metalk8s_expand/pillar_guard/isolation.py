@@ -12,17 +12,16 @@ and reports every mistake.
 
 The SLS files load this module by its path, and it imports nothing else of the library: a sync may
 remove the library at any time, for example during an upgrade of MetalK8s.
-"""
 
-from __future__ import annotations
+It runs in the master's own process, so it must work on Python 3.6.
+"""
 
 import logging
 import re
 import threading
-from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Dict, Iterator, List, Mapping, Optional, Sequence, Tuple
 
 log = logging.getLogger("metalk8s_expand.pillar_guard")
 
@@ -51,7 +50,7 @@ def is_guard(root: str) -> bool:
     return Path(root).parts[-2:] == (PILLAR_KEY, "pillar_guard")
 
 
-def remove_guard(pillar_roots: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:
+def remove_guard(pillar_roots: Mapping[str, Sequence[str]]) -> Dict[str, List[str]]:
     """Return a copy of Salt's ``pillar_roots`` option without any ``pillar_guard`` directory."""
     return {
         saltenv: [root for root in roots if not is_guard(root)]
@@ -59,7 +58,7 @@ def remove_guard(pillar_roots: Mapping[str, Sequence[str]]) -> dict[str, list[st
     }
 
 
-def render_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
+def render_top(opts: Mapping[str, Any], functions: Any) -> Dict[str, Any]:
     """Render the operator's pillar top file, and return its well-formed entries.
 
     A top file that does not render counts as empty. For the master's pillar, the ``base`` entries
@@ -83,7 +82,7 @@ def render_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
 
 def render_pillar(
     opts: Mapping[str, Any], grains: Any, pillar: Any, functions: Any
-) -> dict[str, Any]:
+) -> Dict[str, Any]:
     """Render the operator's pillar files and return their data, without passing errors to Salt.
 
     If any file fails to render, log a warning and also omit the key ``metalk8s_expand``.
@@ -109,7 +108,7 @@ def render_pillar(
     return data
 
 
-def _list_operator_roots(opts: Mapping[str, Any]) -> list[str]:
+def _list_operator_roots(opts: Mapping[str, Any]) -> List[str]:
     return remove_guard(opts["pillar_roots"])[BASE]
 
 
@@ -123,7 +122,7 @@ def _is_top_guarded(opts: Mapping[str, Any]) -> bool:
     return is_guard(next(root for root in roots if (Path(root) / "top.sls").is_file()))
 
 
-def _read_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
+def _read_top(opts: Mapping[str, Any], functions: Any) -> Dict[str, Any]:
     """Render the operator's top file, and drop unknown saltenvs and malformed entries."""
     import salt.loader
     import salt.template
@@ -142,7 +141,7 @@ def _read_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
             saltenv=BASE,
             _pillar_rend=True,
         )
-    valid: dict[str, Any] = {}
+    valid: Dict[str, Any] = {}
     for saltenv, targets in top.items():
         if saltenv in opts["pillar_roots"] and isinstance(targets, Mapping):
             valid[saltenv] = {
@@ -159,7 +158,7 @@ def _read_top(opts: Mapping[str, Any], functions: Any) -> dict[str, Any]:
 
 def _compile_operator_pillar(
     opts: Mapping[str, Any], grains: Any, functions: Any
-) -> tuple[dict[str, Any], list[str]]:
+) -> Tuple[Dict[str, Any], List[str]]:
     """Compile only the operator's pillar roots, without external pillars.
 
     Return the pillar data and Salt's render errors.
@@ -190,7 +189,7 @@ def _compile_operator_pillar(
     return dict(data), errors
 
 
-def _drop_reserved_keys(content: dict[str, Any]) -> None:
+def _drop_reserved_keys(content: Dict[str, Any]) -> None:
     """Remove from a rendered SLS, in place, the top-level keys that belong to MetalK8s or Salt."""
     for key in RESERVED_KEYS:
         value = content.get(key)
@@ -258,7 +257,7 @@ def check_aliases(text: str) -> None:
     except yaml.YAMLError:
         return  # The renderer reports this error itself.
     # The expanded size of each node. None marks a node that is still being measured.
-    sizes: dict[Any, int | None] = {}
+    sizes: Dict[Any, Optional[int]] = {}
 
     def measure(node: Any) -> int:
         if node in sizes:

@@ -14,12 +14,12 @@ from contextlib import suppress
 from typing import Any
 
 from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.console.salt_output import is_salt_run
 from metalk8s_expand.runs.events import Event, StepState, build_step_event
 from metalk8s_expand.runs.journal_record import JournalRecord
 from metalk8s_expand.runs.live_display import LiveDisplay, open_display
 from metalk8s_expand.runs.lock_holder import format_run_id
 from metalk8s_expand.runs.log_lines import CLUSTER, LogLine, NodeUpdate
+from metalk8s_expand.salt_calls.terminal_logs import is_salt_run
 from metalk8s_expand.sanitize import escape_control_chars
 
 STDERR_FILENO = 2

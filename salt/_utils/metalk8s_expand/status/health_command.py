@@ -24,7 +24,6 @@ from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.request import ExpandRequest
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.console.names import format_first_names
-from metalk8s_expand.console.salt_output import hide_logs_from_terminal
 from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.etcd.members import Member
@@ -41,6 +40,7 @@ from metalk8s_expand.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight import cluster_checks
 from metalk8s_expand.problems import Problem, describe_node, serialize_details, serialize_texts
+from metalk8s_expand.salt_calls.terminal_logs import hide_logs_from_terminal
 from metalk8s_expand.status.inspection import (
     list_deployed_nodes,
     read_certificates,

@@ -9,11 +9,8 @@ import sys
 import mock
 import pytest
 
-from metalk8s_expand.console.salt_output import (
-    RESOURCE_WARNINGS,
-    hide_logs_from_terminal,
-    hide_resource_warnings,
-)
+from metalk8s_expand.console.salt_output import RESOURCE_WARNINGS, hide_resource_warnings
+from metalk8s_expand.salt_calls.terminal_logs import hide_logs_from_terminal
 
 SALT_RUN = {"__cli": "salt-run"}
 log = logging.getLogger("metalk8s_expand.test")

@@ -7,6 +7,8 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
+from metalk8s_expand.salt_calls.events import fire_event
+
 log = logging.getLogger(__name__)
 
 TIMEOUT_MS = 1000
@@ -28,15 +30,10 @@ class EventBus:
         """
         if time.monotonic() < self._suspended_until:
             return False
-        import salt.utils.event
-
         try:
             # The master may restart while a command is running, so each event uses a new
             # connection.
-            with salt.utils.event.get_master_event(
-                self._opts, self._opts["sock_dir"], listen=False
-            ) as event:
-                accepted = bool(event.fire_event(dict(payload), tag, timeout=TIMEOUT_MS))
+            accepted = fire_event(self._opts, tag, dict(payload), TIMEOUT_MS)
         # Salt's event library raises many kinds of exceptions, and none should abort the command.
         except Exception as exc:
             log.warning("the event %s was not sent: %s: %s", tag, type(exc).__name__, exc)

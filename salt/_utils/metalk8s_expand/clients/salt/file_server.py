@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.salt_calls.files import Fileserver
 
 
 class FileServer:
@@ -83,10 +84,8 @@ class FileServer:
             return sorted(map(str, self._server.envs()))
 
     @cached_property
-    def _server(self) -> Any:
-        import salt.fileserver
-
-        return salt.fileserver.Fileserver(dict(self._opts))
+    def _server(self) -> Fileserver:
+        return Fileserver(dict(self._opts))
 
 
 @contextmanager

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from metalk8s_expand.salt_calls.keys import KeyManager
 from metalk8s_expand.sanitize import sanitize
 
 log = logging.getLogger(__name__)
@@ -38,7 +39,7 @@ class Keys:
         """
         if self._stores_files():
             return self._read_key_file(minion)
-        for directory, keys in self._open_key_manager().key_str(minion).items():
+        for directory, keys in KeyManager(self._opts).read(minion).items():
             if minion in keys:
                 return str(directory), str(keys[minion])
         return None
@@ -53,12 +54,14 @@ class Keys:
         if self._stores_files():
             files = {name: self._read_key_file(name) for name in requested}
             return {name: file[1] for name, file in files.items() if file}
-        keys = self._open_key_manager()
-        known = {name for names in keys.list_keys().values() for name in names if name in requested}
+        keys = KeyManager(self._opts)
+        known = {
+            name for names in keys.list_names().values() for name in names if name in requested
+        }
         if not known:
             return {}
-        match = sorted(known) if len(known) <= MAX_NAMES_PER_MATCH else "*"
-        by_directory = keys.key_str(match)
+        match: list[str] | str = sorted(known) if len(known) <= MAX_NAMES_PER_MATCH else "*"
+        by_directory = keys.read(match)
         public_keys_by_name: dict[str, str] = {}
         # The accepted keys come last and replace the others.
         for directory in reversed(KEY_DIRECTORIES):
@@ -70,7 +73,7 @@ class Keys:
     def accept(self, minion: str) -> bool:
         """Accept a minion's pending key, and return whether the master then has it as accepted."""
         log.debug("accepting the pending key of minion %s", sanitize(minion))
-        self._open_key_manager().accept(match=minion)
+        KeyManager(self._opts).accept(minion)
         key = self.public_key(minion)
         return key is not None and key[0] == ACCEPTED
 
@@ -80,11 +83,7 @@ class Keys:
         The caller must have verified the key's origin, and that the minion has no key yet.
         """
         log.debug("storing an accepted key for minion %s", sanitize(minion))
-        keys = self._open_key_manager()
-        key_cache = getattr(keys, "cache", None)
-        # Salt 3008 and later keep keys in a cache, whose default is the same directory.
-        if key_cache is not None and hasattr(keys, "DIR_MAP"):
-            key_cache.store("keys", minion, {"state": "accepted", "pub": public_key})
+        if KeyManager(self._opts).store_in_cache(minion, public_key):
             return
         directory = Path(self._opts["pki_dir"]) / ACCEPTED
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -94,12 +93,12 @@ class Keys:
 
     def delete(self, minion: str) -> bool:
         """Delete all keys of a minion, and return whether there were any."""
-        keys = self._open_key_manager()
-        listing = keys.list_keys().items()
+        keys = KeyManager(self._opts)
+        listing = keys.list_names().items()
         matches = {directory: [minion] for directory, names in listing if minion in names}
         if matches:
             log.debug("deleting the key of minion %s from %s", sanitize(minion), list(matches))
-            keys.delete_key(match_dict=matches)
+            keys.delete(matches)
         return bool(matches)
 
     def accepted(self) -> list[str]:
@@ -109,7 +108,7 @@ class Keys:
         over a second for thousands.
         """
         if not self._stores_files():
-            return list(self._open_key_manager().list_keys().get(ACCEPTED, ()))
+            return list(KeyManager(self._opts).list_names().get(ACCEPTED, ()))
         # Like Salt, treat a missing or unreadable directory as empty.
         with suppress(OSError):
             files = os.scandir(Path(str(self._opts["pki_dir"])) / ACCEPTED)
@@ -136,11 +135,6 @@ class Keys:
             not cluster_id
             and self._opts.get("keys.cache_driver", FILE_CACHE_DRIVER) == FILE_CACHE_DRIVER
         )
-
-    def _open_key_manager(self) -> Any:
-        import salt.key
-
-        return salt.key.get_key({**self._opts, "output": "quiet"})
 
 
 def _get_first_key(key: Any) -> str:

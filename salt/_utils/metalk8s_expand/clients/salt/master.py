@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.salt_calls.keys import compute_pem_finger
+from metalk8s_expand.salt_calls.master import read_master_id
 from metalk8s_expand.sanitize import sanitize
 
 MASTER_SUFFIX = "_master"
@@ -25,10 +27,8 @@ def read_master_finger(opts: Mapping[str, Any]) -> str:
 
     The format is that of the minion option ``master_finger``.
     """
-    import salt.utils.crypt
-
     try:
-        return str(salt.utils.crypt.pem_finger(str(Path(str(opts["pki_dir"])) / "master.pub")))
+        return compute_pem_finger(str(Path(str(opts["pki_dir"])) / "master.pub"))
     except OSError:
         return ""
 
@@ -41,9 +41,7 @@ def get_configured_id(opts: Mapping[str, Any]) -> str:
     instead where ``opts["id"]`` is a real minion's ID, as it is while a minion's pillar is
     compiled.
     """
-    import salt.config
-
-    return get_pillar_id(salt.config.master_config(str(opts.get("conf_file"))))
+    return get_pillar_id({"id": read_master_id(str(opts.get("conf_file")))})
 
 
 def get_pillar_id(opts: Mapping[str, Any]) -> str:

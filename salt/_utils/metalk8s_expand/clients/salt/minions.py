@@ -8,10 +8,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any
 
+from salt.exceptions import SaltException
+
 from metalk8s_expand.clients.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.clients.salt.keys import Keys
 from metalk8s_expand.console.names import format_names
 from metalk8s_expand.errors import DeadlineError, UnreachableError
+from metalk8s_expand.salt_calls.minions import MinionCache, MinionJob, ping
 from metalk8s_expand.sanitize import sanitize, sanitize_json
 
 log = logging.getLogger(__name__)
@@ -44,19 +47,12 @@ class Minions:
 
         Raises UnreachableError if the master cannot publish the job.
         """
-        import salt.client
-        import salt.exceptions
-
-        # Load the options from the file. Inside an orchestration, ``opts`` are those of a minion,
-        # and no target would match with them.
         try:
-            with salt.client.get_local_client(c_path=str(self._opts["conf_file"])) as client:
-                # By default, Salt would spend another ten seconds asking a minion that is not
-                # connected yet whether the job is still running.
-                returns = client.cmd(minion, PING, timeout=2, tgt_type="list", gather_job_timeout=1)
-        except salt.exceptions.SaltException as exc:
+            # By default, Salt would spend another ten seconds asking a minion that is not
+            # connected yet whether the job is still running.
+            return ping(str(self._opts["conf_file"]), minion, timeout_s=2, gather_job_timeout_s=1)
+        except SaltException as exc:
             raise _build_publish_error([minion], exc) from exc
-        return returns.get(minion) is True
 
     def accepted(self, names: Iterable[str] | None = None) -> set[str]:
         """Return the minions with an accepted key, optionally restricted to ``names``."""
@@ -79,9 +75,6 @@ class Minions:
         as the function does, and never more than ``limit_s`` seconds. A job that hangs keeps
         running on its minion. Raises UnreachableError if the master cannot publish the job.
         """
-        import salt.client
-        import salt.exceptions
-
         accepted = self.accepted()
         targets = [minion for minion in minions if minion in accepted]
         if not targets:
@@ -90,8 +83,12 @@ class Minions:
         returns: dict[str, Any] = {}
         job_ids: set[str] = set()
 
-        def receive(job: Iterator[Any]) -> Pending | None:
-            for event in job:
+        def receive(job: MinionJob) -> Pending | None:
+            # Stop after the last return: Salt would keep polling for more events.
+            while len(returns) < len(targets):
+                has_finished, event = job.poll()
+                if has_finished:
+                    break
                 if event is None:
                     return Pending(())
                 if not isinstance(event, Mapping):
@@ -100,9 +97,6 @@ class Minions:
                     if minion in targets and isinstance(data, Mapping) and "ret" in data:
                         returns[minion] = data["ret"]
                         job_ids.add(sanitize(data.get("jid", "unknown")))
-                # Stop early: Salt would keep polling for more events.
-                if len(returns) == len(targets):
-                    break
             return None
 
         # The arguments and returns may contain secrets and must not be logged.
@@ -110,19 +104,17 @@ class Minions:
         started = time.monotonic()
         wait = Wait(f"the returns of {function}", limit_s, interval=POLL_INTERVAL_S)
         try:
-            with salt.client.get_local_client(c_path=str(self._opts["conf_file"])) as client:
-                job = client.cmd_iter_no_block(
-                    targets,
-                    function,
-                    arg=list(arguments),
-                    timeout=RESPONSE_TIMEOUT_S,
-                    tgt_type="list",
-                    gather_job_timeout=GATHER_JOB_TIMEOUT_S,
-                )
-                # An iterator that outlives its client prints a traceback on Salt 3006.
-                with closing(job), suppress(DeadlineError):
-                    poll_until(wait, lambda: receive(job), Clock())
-        except salt.exceptions.SaltException as exc:
+            job = MinionJob(
+                str(self._opts["conf_file"]),
+                targets,
+                function,
+                list(arguments),
+                RESPONSE_TIMEOUT_S,
+                GATHER_JOB_TIMEOUT_S,
+            )
+            with closing(job), suppress(DeadlineError):
+                poll_until(wait, lambda: receive(job), Clock())
+        except SaltException as exc:
             raise _build_publish_error(targets, exc) from exc
         log.debug(
             "Salt: %s (job %s): %d of %d minions returned in %.1f s",
@@ -139,17 +131,11 @@ class Minions:
 
         No minion is contacted. The grains are untrusted: a minion can report anything.
         """
-        import salt.cache
-
         if not self._opts.get("minion_data_cache", False):
             return
-        cache = salt.cache.factory(dict(self._opts))
+        cache = MinionCache(dict(self._opts))
         for minion in minions:
-            # Salt 3008 and later use one cache bank. Older versions have one per minion.
-            grains = cache.fetch("grains", minion)
-            if not grains:
-                minion_data = cache.fetch(f"minions/{minion}", "data") or {}
-                grains = minion_data.get("grains")
+            grains = cache.read_grains(minion)
             if isinstance(grains, dict) and grains:
                 yield minion, grains
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import copy
 import logging
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +16,7 @@ from metalk8s_expand.clients.salt.pillar import PILLAR_KEY
 from metalk8s_expand.clients.salt.pillar_overlay import PillarOverlay
 from metalk8s_expand.clients.salt.state_events import StateEvents
 from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.salt_calls.runners import JobCache, RunnerJob, generate_job_id
 from metalk8s_expand.sanitize import sanitize
 
 log = logging.getLogger(__name__)
@@ -73,15 +72,14 @@ class Orchestrations:
         self._last_polled: dict[str, float] = {}
         self._results: dict[str, Any] = {}
         self._last_seen: dict[str, float] = {}
-        self._pipes: dict[str, Connection] = {}
+        # The jobs whose processes are watched for their exit.
+        self._watched: dict[str, RunnerJob] = {}
         self._last_scan = 0.0
         self._events = StateEvents(opts)
 
     def generate_job_id(self) -> str:
         """Generate a job ID to pass to ``start``."""
-        import salt.utils.jid
-
-        return str(salt.utils.jid.gen_jid(self._opts))
+        return generate_job_id(self._opts)
 
     def start(
         self,
@@ -95,8 +93,6 @@ class Orchestrations:
 
         ``exclude`` lists the IDs of states to skip.
         """
-        import salt.runner
-
         for name, mode in SHARED_CACHE_DIRECTORIES.items():
             # If the job needs a directory that cannot be created, it will report that itself.
             with suppress(OSError):
@@ -106,7 +102,6 @@ class Orchestrations:
         orchestrate = pillar.get("orchestrate") or {}
         node = str(orchestrate.get("node_name", ""))
         options = {**self._opts, **self._overlay.options(node)}
-        client = salt.runner.RunnerClient(copy.deepcopy(options))
         keywords: dict[str, Any] = {
             "saltenv": saltenv,
             "pillar": dict(pillar),
@@ -115,16 +110,7 @@ class Orchestrations:
         if exclude:
             keywords["exclude"] = [{"id": state_id} for state_id in exclude]
         low = {"arg": [sls], "kwarg": keywords}
-        pub = {"jid": jid, "tag": f"salt/run/{jid}"}
-        # The forked process inherits one end of the pipe, which closes when that process exits.
-        receiver, sender = Pipe(duplex=False)
-        try:
-            client.asynchronous("state.orchestrate", low, user=PILLAR_KEY, pub=pub)
-        finally:
-            sender.close()
-            # Early releases of Salt 3006 lack this method, and have nothing to close.
-            if hasattr(client, "destroy"):
-                client.destroy()
+        job = RunnerJob(options, jid, "state.orchestrate", low, user=PILLAR_KEY)
         log.debug(
             "Salt: started job %s: %s in %s, node %s",
             jid,
@@ -132,9 +118,9 @@ class Orchestrations:
             sanitize(saltenv),
             sanitize(node) or "none",
         )
-        # If Salt spawned the process instead of forking it, the pipe is already closed and useless.
-        if not receiver.poll():
-            self._pipes[jid] = receiver
+        # A process that Salt has spawned instead of forked cannot be watched.
+        if not job.has_exited():
+            self._watched[jid] = job
         self._last_polled[jid] = time.monotonic()
 
     def result(self, jid: str) -> Any:
@@ -151,7 +137,7 @@ class Orchestrations:
             if cached is not None:
                 log.debug("Salt: job %s has returned", jid)
                 self._results[jid] = cached
-                self._pipes.pop(jid, None)
+                self._watched.pop(jid, None)
         return self._results.get(jid)
 
     def pop_started_states(self, jid: str) -> list[str]:
@@ -181,23 +167,20 @@ class Orchestrations:
             for job in self._last_polled:
                 if any(runner.runs_job(job) for runner in running):
                     self._last_seen[job] = now
-        if jid in self._pipes and self._pipes[jid].poll():
+        if jid in self._watched and self._watched[jid].has_exited():
             # The process may have exited before any scan saw it.
             log.debug("Salt: the process of job %s has exited", jid)
-            self._pipes.pop(jid).close()
+            self._watched.pop(jid).close()
             self._last_seen.setdefault(jid, now)
         is_gone = now - self._last_seen.get(jid, now) > DEAD_JOB_GRACE_S
         return is_gone and self._read_job_cache(jid) is None
 
     @cached_property
-    def _returners(self) -> Any:
-        import salt.loader
-
-        return salt.loader.returners(dict(self._opts), {})
+    def _job_cache(self) -> JobCache:
+        return JobCache(dict(self._opts))
 
     def _read_job_cache(self, jid: str) -> Any:
-        returns = self._returners[f"{self._opts['master_job_cache']}.get_jid"](jid)
-        for value in returns.values():
+        for value in self._job_cache.read_returns(jid).values():
             # The job cache and the runner client each wrap the result in a "return" key.
             return _unwrap_return(_unwrap_return(value))
         return None

@@ -14,12 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.clients.salt import pillar_errors, pillar_merge
-from metalk8s_expand.clients.salt.lazy_grains import MasterGrains, register_yaml_representer
 from metalk8s_expand.clients.salt.master import get_pillar_id
 from metalk8s_expand.clients.salt.pillar_merge import PillarFile
-from metalk8s_expand.console.salt_output import hide_logs_from_terminal
 from metalk8s_expand.errors import InvalidField, SettingsError
 from metalk8s_expand.pillar_guard import isolation
+from metalk8s_expand.salt_calls.pillar import render_pillar
 
 log = logging.getLogger(__name__)
 
@@ -82,8 +81,8 @@ def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> Com
     if master_id:
         # Ignore the saltenv that the minion has chosen.
         pillar_opts["saltenv"] = None
-    with hide_logs_from_terminal(opts), isolation.suppress_render_error_logs():
-        data, files = _render(pillar_opts, name)
+    data, rendered = render_pillar(pillar_opts, name)
+    files = {Path(path): PillarFile(*file) for path, file in rendered.items()}
 
     problems: list[InvalidField | str] = []
     for error in data.pop("_errors", ()):
@@ -113,45 +112,3 @@ def _build_pillar_opts(opts: Mapping[str, Any], master_id: str) -> dict[str, Any
         }
     )
     return pillar_opts
-
-
-def _render(opts: dict[str, Any], master_id: str) -> tuple[dict[str, Any], dict[Path, PillarFile]]:
-    """Return the merged pillar, and each file as it was before Salt merged it."""
-    import salt.config
-    import salt.pillar
-
-    def collect_grains() -> Any:
-        # The same grains as ``state.orchestrate`` uses.
-        return salt.config.mminion_config(str(opts.get("conf_file")), dict(opts))["grains"]
-
-    register_yaml_representer()
-    grains = MasterGrains(master_id, collect_grains)
-    files: dict[Path, PillarFile] = {}
-
-    class RecordingPillar(salt.pillar.Pillar):  # type: ignore[misc]
-        """Records each rendered file, and reports malformed files instead of crashing."""
-
-        def render_pstate(self, sls: str, saltenv: str, mods: Any, *args: Any) -> Any:
-            grains.is_rendering = True
-            if not isinstance(self.rend, isolation.BoundedRenderers):  # type: ignore[has-type]
-                self.rend = isolation.BoundedRenderers(self.rend)  # type: ignore[has-type]
-            try:
-                merged, mods, errors = super().render_pstate(sls, saltenv, mods, *args)
-            except (AttributeError, StopIteration):
-                # Salt raises these if an entry of ``include`` is not an SLS name.
-                merged = None
-                errors = [f"Include Declaration in SLS '{sls}' is not formed as a list of names"]
-            path = self.client.get_state(sls, saltenv).get("dest")
-            if path:
-                files[Path(path)] = PillarFile(sls, mods.get(sls), merged)
-            return merged, mods, errors
-
-        def get_top(self) -> Any:
-            try:
-                return super().get_top()
-            except (AttributeError, TypeError):
-                # Salt raises these if a top file is valid YAML with the wrong structure.
-                return {}, [pillar_errors.TOP_SHAPE_ERROR]
-
-    data = dict(RecordingPillar(opts, grains, master_id, None).compile_pillar())
-    return data, files

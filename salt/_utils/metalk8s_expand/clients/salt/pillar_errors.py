@@ -11,9 +11,8 @@ from metalk8s_expand.clients.salt.master import get_pillar_id
 from metalk8s_expand.clients.salt.pillar_merge import PILLAR_KEY, PillarFile
 from metalk8s_expand.clients.salt.pillar_syntax import find_file_problems
 from metalk8s_expand.pillar_guard import isolation
+from metalk8s_expand.salt_calls.pillar import TOP_SHAPE_ERROR
 
-# Salt's message for a top file that does not map saltenvs to targets to lists.
-TOP_SHAPE_ERROR = "Error encountered while rendering pillar top file."
 # The beginnings of Salt's messages about one SLS.
 _RENDER_ERROR = re.compile(r"Rendering SLS '([^']*)' failed, render error:\s*")
 _MISSING_SLS = re.compile(r"Specified SLS '([^']*)' in environment '([^']*)' is not available")

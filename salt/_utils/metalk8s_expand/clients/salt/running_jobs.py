@@ -17,6 +17,8 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
+from metalk8s_expand.salt_calls.runners import list_job_files
+
 log = logging.getLogger(__name__)
 
 RUNNER_PROGRAM = "salt-run"
@@ -90,9 +92,7 @@ def _list_own_pids() -> set[int]:
 
 def _scan_job_files(opts: Mapping[str, Any]) -> Iterator[RunnerProcess]:
     """Yield the runner jobs that Salt records as running in its ``proc`` cache directory."""
-    import salt.utils.master
-
-    for job in salt.utils.master.get_running_jobs(dict(opts)):
+    for job in list_job_files(dict(opts)):
         function = str(job.get("fun", ""))
         if not function.startswith(RUNNER_FUNCTION_PREFIX):
             continue
@@ -157,8 +157,8 @@ def _scan_command_lines(proc: str) -> Iterator[RunnerProcess]:
 def _parse_command_line(command_line: str, pid: int) -> RunnerProcess | None:
     """Parse the command line of ``salt-run`` or of a job that the master forked, or return None."""
     words = command_line.split()
-    if words and os.path.basename(words[0]).startswith("python"):
-        # Skip the interpreter and its options.
+    if words and "python" in os.path.basename(words[0]):
+        # Skip the interpreter, which may be RHEL's platform-python, and its options.
         words = list(dropwhile(lambda word: word.startswith("-"), words[1:]))
     if not words:
         return None

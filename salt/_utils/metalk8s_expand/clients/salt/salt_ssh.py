@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from metalk8s_expand.salt_calls.ssh import build_archives, generate_key
+
 log = logging.getLogger(__name__)
 
 
@@ -17,11 +19,6 @@ def prepare_salt_ssh(opts: Mapping[str, Any]) -> None:
     Otherwise, concurrent salt-ssh processes would write them at the same time. One could then
     send a partial file, and its host would return nothing.
     """
-    import salt.client.ssh
-    import salt.client.ssh.shell
-    import salt.fileclient
-    import salt.utils.thin
-
     ssh_opts = copy.deepcopy(dict(opts))
     # With this option salt-ssh would rely on the master's maintenance process, which updates the
     # file server only for the master's own processes.
@@ -30,14 +27,8 @@ def prepare_salt_ssh(opts: Mapping[str, Any]) -> None:
     ensure_roster_file(ssh_opts)
     key = Path(ssh_opts.get("ssh_priv") or Path(ssh_opts["pki_dir"]) / "ssh" / "salt-ssh.rsa")
     if not key.is_file():
-        salt.client.ssh.shell.gen_key(str(key))
-    salt.utils.thin.gen_thin(
-        ssh_opts["cachedir"],
-        extra_mods=ssh_opts.get("thin_extra_mods"),
-        overwrite=ssh_opts.get("regen_thin", False),
-        extended_cfg=ssh_opts.get("ssh_ext_alternatives"),
-    )
-    salt.client.ssh.mod_data(salt.fileclient.FSClient(ssh_opts))
+        generate_key(str(key))
+    build_archives(ssh_opts)
 
 
 def ensure_roster_file(opts: Mapping[str, Any]) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from metalk8s_expand.clients.salt.orchestration_result import parse_state_event
+from metalk8s_expand.salt_calls.events import EventListener
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +32,7 @@ class StateEvents:
 
     def __init__(self, opts: Mapping[str, Any]) -> None:
         self._opts = dict(opts)
-        self._bus: Any = None
+        self._bus: EventListener | None = None
         self._is_enabled = True
         self._last_poll = float("-inf")
         self._started_states: dict[str, list[str]] = {}
@@ -75,19 +76,15 @@ class StateEvents:
         bus, self._bus = self._bus, None
         if bus is not None:
             try:
-                bus.destroy()
+                bus.close()
             except Exception as exc:
                 log.warning("cannot close the event bus: %s: %s", type(exc).__name__, exc)
 
     def _read_events(self) -> None:
         if self._bus is None:
-            import salt.utils.event
-
-            self._bus = salt.utils.event.get_master_event(
-                self._opts, self._opts["sock_dir"], listen=True
-            )
+            self._bus = EventListener(self._opts)
         for _ in range(MAX_EVENTS_PER_POLL):
-            event = self._bus.get_event(wait=READ_TIMEOUT_S, tag=TAG_PREFIX, full=True)
+            event = self._bus.read(TAG_PREFIX, READ_TIMEOUT_S)
             if event is None:
                 return
             jid, _, suffix = str(event["tag"]).removeprefix(TAG_PREFIX).partition("/")

@@ -8,10 +8,11 @@ one.
 
 from __future__ import annotations
 
-import sys
 from dataclasses import dataclass
 from functools import cache
-from pathlib import Path
+
+from metalk8s_expand.salt_calls.master import get_python_version
+from metalk8s_expand.salt_calls.ssh import list_thin_requirements
 
 Version = tuple[int, ...]
 
@@ -31,7 +32,7 @@ class PythonRequirement:
 
 def find_unsupported_libraries(python: Version) -> list[PythonRequirement]:
     """Return the libraries in salt-ssh's thin archive that cannot run on this Python version."""
-    if python[:2] >= sys.version_info[:2]:
+    if python[:2] >= get_python_version():
         return []
     from packaging.specifiers import SpecifierSet
 
@@ -45,24 +46,11 @@ def find_unsupported_libraries(python: Version) -> list[PythonRequirement]:
 
 def find_minimum_python() -> Version:
     """Return the oldest Python 3 version that all libraries in salt-ssh's thin archive support."""
-    minors = range(sys.version_info[1] + 1)
+    minors = range(get_python_version()[1] + 1)
     return next((3, minor) for minor in minors if not find_unsupported_libraries((3, minor, 99)))
 
 
 @cache
 def read_python_requirements() -> tuple[PythonRequirement, ...]:
     """Return the ``Requires-Python`` of each library in salt-ssh's thin archive that has one."""
-    from importlib import metadata
-
-    import salt.utils.thin
-
-    distributions = metadata.packages_distributions()
-    bundled: set[str] = set()
-    for top in salt.utils.thin.get_tops():
-        package = Path(top[0] if isinstance(top, tuple) else top).stem
-        bundled.update(distributions.get(package, ()))
-    return tuple(
-        PythonRequirement(library["Name"], library["Version"], library["Requires-Python"])
-        for library in map(metadata.metadata, sorted(bundled))
-        if "Requires-Python" in library
-    )
+    return tuple(PythonRequirement(*library) for library in list_thin_requirements())

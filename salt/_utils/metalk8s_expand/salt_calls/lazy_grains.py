@@ -6,13 +6,10 @@ the master's pillar, and so does its external pillar module whenever a minion re
 most pillar files use no grain other than ``id``.
 """
 
-from __future__ import annotations
-
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, Callable, Dict, Iterator, Mapping, Optional
 
 
-class MasterGrains(dict[str, Any]):
+class MasterGrains(Dict[str, Any]):
     """A dictionary of the Salt master's grains that loads them only when they are needed.
 
     At first it contains only ``id``. The first access to any other grain calls ``collect``, which
@@ -21,7 +18,7 @@ class MasterGrains(dict[str, Any]):
 
     def __init__(self, master_id: str, collect: Callable[[], Mapping[str, Any]]) -> None:
         super().__init__(id=master_id)
-        self._collect: Callable[[], Mapping[str, Any]] | None = collect
+        self._collect: Optional[Callable[[], Mapping[str, Any]]] = collect
         # The caller sets this when Salt starts to render pillar files. Until then, each of Salt's
         # loaders counts or copies the grains, which must not trigger the collection.
         self.is_rendering = False
@@ -71,7 +68,7 @@ class MasterGrains(dict[str, Any]):
     def __repr__(self) -> str:
         return repr({key: self[key] for key in self.keys()})
 
-    def __deepcopy__(self, memo: object) -> MasterGrains:
+    def __deepcopy__(self, memo: object) -> "MasterGrains":
         return self
 
 
