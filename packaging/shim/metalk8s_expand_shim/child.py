@@ -1,0 +1,208 @@
+"""The child process: calls one function of a real plugin, under the archive's own Python.
+
+Usage: ``python3 child.py CONTROL_FD PARENT_PID``. The parent is Salt's process.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import importlib.util
+import logging
+import os
+import signal
+import socket
+import sys
+import types
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, NoReturn, TextIO
+
+TREE = Path(__file__).resolve().parents[2]
+sys.path[:0] = [str(TREE / "shim"), str(TREE / "salt" / "_utils")]
+
+from metalk8s_expand.salt_calls import dispatch  # noqa: E402
+from metalk8s_expand_shim import wire  # noqa: E402
+
+# See prctl(2).
+PR_SET_PDEATHSIG = 1
+
+
+class SaltException(Exception):
+    """Stands in for the base class of Salt's exceptions."""
+
+
+class CommandExecutionError(SaltException):
+    """Stands in for the error of an execution function."""
+
+
+class SaltClientError(SaltException):
+    """Stands in for the error of a Salt client or a roster."""
+
+
+class Interrupted(SystemExit):
+    """Ctrl-C has arrived while the library had no handler of its own for it."""
+
+
+class SaltProcess:
+    """The connection to Salt's process. Threads and forked processes can share it."""
+
+    def __init__(self, control: socket.socket) -> None:
+        self._control = control
+        # The IDs of objects whose proxies are gone. They go along with the next request.
+        self.released: deque[int] = deque()
+
+    def call_target(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call a function or class of ``salt_calls``."""
+        return self.request(None, name, args, kwargs)
+
+    def request(
+        self, object_id: int | None, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        """Call a method of an object in Salt's process, or a function if ``object_id`` is None."""
+        request = {"object": object_id, "name": name, "args": args, "kwargs": kwargs}
+        ours, theirs = socket.socketpair()
+        with Connection(ours.detach()) as connection:
+            with theirs:
+                socket.send_fds(self._control, [b"\1"], [theirs.fileno()])
+            wire.send(connection, {**request, "released": self._take_released()})
+            kind, value = wire.receive(connection)
+        if kind == wire.ERROR:
+            raise wire.rebuild_error(value, sys.modules.get("salt.exceptions"))
+        return Proxy(self, value) if kind == wire.OBJECT else value
+
+    def _take_released(self) -> list[int]:
+        object_ids = []
+        with suppress(IndexError):
+            while True:
+                object_ids.append(self.released.popleft())
+        return object_ids
+
+
+class Proxy:
+    """Stands for an object in Salt's process, and forwards calls of its methods."""
+
+    def __init__(self, process: SaltProcess, object_id: int) -> None:
+        self._process = process
+        self._object_id = object_id
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        return lambda *args, **kwargs: self._process.request(self._object_id, name, args, kwargs)
+
+    def __del__(self) -> None:
+        self._process.released.append(self._object_id)
+
+
+class SaltFunctions:
+    """The real plugin's ``__salt__``."""
+
+    def __init__(self, call: Proxy) -> None:
+        self._call = call
+
+    def __getitem__(self, name: str) -> Callable[..., Any]:
+        return lambda *args, **kwargs: self._call.call_salt_function(name, args, kwargs)
+
+
+class SaltLogHandler(logging.StreamHandler[TextIO]):
+    """Passes log messages to Salt's handlers, which have its format and its log file.
+
+    The library recognizes the handler for the terminal by its stream, to hide messages from it or
+    to erase the progress display first. So there is one of these for each destination.
+    """
+
+    def __init__(self, call: Proxy, level: int, to_terminal: bool) -> None:
+        super().__init__()
+        self.stream = sys.stderr if to_terminal else None  # type: ignore[assignment]
+        self.setLevel(level)
+        self._call = call
+        self._to_terminal = to_terminal
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            message = self.format(record)
+            self._call.write_log(record.name, record.levelno, message, self._to_terminal)
+        except (OSError, EOFError, AttributeError, TypeError, ValueError):
+            self.handleError(record)
+
+
+def exit_with_parent(parent_pid: int) -> None:
+    """Have the kernel kill this process when Salt's process dies, even from SIGKILL."""
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+    if os.getppid() != parent_pid:
+        sys.exit(1)
+
+
+def install_salt_modules(salt_version: tuple[int, ...]) -> None:
+    """Provide the two modules of Salt that plugins import for names alone."""
+    exceptions = types.ModuleType("salt.exceptions")
+    for error in (SaltException, CommandExecutionError, SaltClientError):
+        setattr(exceptions, error.__name__, error)
+    version = types.ModuleType("salt.version")
+    vars(version)["__version_info__"] = salt_version
+    vars(version)["__saltstack_version__"] = types.SimpleNamespace(major=salt_version[0])
+    package = types.ModuleType("salt")
+    vars(package).update(exceptions=exceptions, version=version, __path__=[])
+    sys.modules.update({module.__name__: module for module in (package, exceptions, version)})
+
+
+def set_up_logging(call: Proxy, terminal_level: int, file_level: int) -> None:
+    root = logging.getLogger()
+    root.setLevel(min(terminal_level, file_level))
+    root.addHandler(SaltLogHandler(call, terminal_level, to_terminal=True))
+    root.addHandler(SaltLogHandler(call, file_level, to_terminal=False))
+
+
+def call_function(call: Proxy, description: dict[str, Any]) -> dict[str, Any]:
+    """Load the plugin as Salt's loader would, call the function, and return the outcome."""
+    spec = importlib.util.spec_from_file_location("plugin", description["plugin"])
+    assert spec is not None and spec.loader is not None
+    plugin = importlib.util.module_from_spec(spec)
+    context: dict[str, Any] = {}
+    vars(plugin).update(
+        __opts__=description["opts"],
+        __pillar__=description["pillar"],
+        __salt__=SaltFunctions(call),
+        __context__=context,
+    )
+    outcome: dict[str, Any] = {}
+    try:
+        spec.loader.exec_module(plugin)
+        function = getattr(plugin, description["function"])
+        outcome["result"] = function(*description["args"], **description["kwargs"])
+    except KeyboardInterrupt:
+        outcome["interrupted"] = True
+    except Exception as error:
+        if not isinstance(error, SaltException):
+            logging.getLogger("metalk8s_expand").exception("%s failed", description["function"])
+        outcome["error"] = wire.describe_error(error)
+    if "retcode" in context:
+        outcome["retcode"] = context["retcode"]
+    return outcome
+
+
+def raise_interrupted(number: int, frame: object) -> NoReturn:
+    raise Interrupted
+
+
+def main(control_fd: int, parent_pid: int) -> None:
+    exit_with_parent(parent_pid)
+    signal.signal(signal.SIGINT, raise_interrupted)
+    os.set_inheritable(control_fd, False)
+    process = SaltProcess(socket.socket(fileno=control_fd))
+    dispatch.use_transport(process.call_target)
+    call = Proxy(process, wire.PLUGIN_CALL_ID)
+    try:
+        description = call.describe()
+        install_salt_modules(description["salt_version"])
+        set_up_logging(call, description["terminal_log_level"], description["file_log_level"])
+        call.finish(call_function(call, description))
+    except Interrupted:
+        # Die from the signal, so that Salt's process lets its own handler deal with it.
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        os.kill(os.getpid(), signal.SIGINT)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), int(sys.argv[2]))
