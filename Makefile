@@ -52,12 +52,12 @@ LOCAL_LANE := lint unit release-tests docs other-salt functional integration cha
 
 .PHONY: help demo check test test-full pytest properties versions lint lint-style lint-types lint-imports \
 	$(LAB_LANE) $(LOCAL_LANE) lab browser chromium \
-	$(SALT_TARGETS) bench chaos bundle release clean
+	$(SALT_TARGETS) bench chaos bundle bundle-3002 runtime release clean
 
 help:
 	@echo 'Usage: make TARGET'
 	@echo
-	@sed -n 's/^\([a-z-]*\):.* ## /\1|/p' Makefile | awk -F '|' '{ printf "  %-12s%s\n", $$1, $$2 }'
+	@sed -n 's/^\([a-z0-9-]*\):.* ## /\1|/p' Makefile | awk -F '|' '{ printf "  %-13s%s\n", $$1, $$2 }'
 	@echo
 	@echo 'Targets marked (root) install Debian packages and start containers. See docs/develop.md for options.'
 
@@ -115,7 +115,7 @@ unit: $(VENV)/.done
 	$(BIN)/coverage report --format=total --fail-under=98 --include="$$($(BIN)/python -m tests.rule_modules)"
 
 # These tests run `make release`, which reads the package registry.
-release-tests: $(VENV)/.done $(VENV_RELEASE)/.done
+release-tests: $(VENV)/.done $(VENV_RELEASE)/.done runtime
 	$(PYTEST) $(PARALLEL) tests/unit/release
 
 # Each test runs until it finds a counterexample, so exit code 124 (timeout) means that it passed.
@@ -200,7 +200,14 @@ docs: $(VENV_DOCS)/.done ## Build the manual as HTML and check its spelling
 bundle: ## Build the archive that installs the extension on MetalK8s
 	@python3 packaging/bundle/build.py
 
-release: $(VENV_RELEASE)/.done ## Build the wheel, archive, checksums and SBOM of this commit
+bundle-3002: $(VENV_RELEASE)/.done ## Build the archive for MetalK8s 128 to 133, which includes a Python interpreter
+	@PYTHONPATH=packaging $(VENV_RELEASE)/bin/python -m bundle.build_3002
+
+# Download that interpreter and its libraries to $(CACHE)/runtime, for tests that build the archive without a network.
+runtime: $(VENV)/.done
+	PYTHONPATH=packaging $(BIN)/python -m runtime
+
+release: $(VENV_RELEASE)/.done ## Build the wheel, archives, checksums and SBOMs of this commit
 	@PYTHONPATH=packaging $(VENV_RELEASE)/bin/python -m release
 
 clean: ## Delete build output from this directory

@@ -13,7 +13,8 @@ import io
 import re
 import struct
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -42,6 +43,20 @@ SALT_FILE_SUFFIXES = (".py", ".sls")
 
 TAR_BLOCK_SIZE = 512
 MAX_TAR_NAME_BYTES = 100
+
+
+@dataclass(frozen=True)
+class Variant:
+    """How one kind of archive is named and packed."""
+
+    # The text between the version and ".tar.gz" in the file name.
+    suffix: str
+    # The paths in the archive that are executable.
+    executables: Collection[str]
+    gzip_level: int
+
+
+PLAIN = Variant(suffix="", executables=("install",), gzip_level=9)
 
 
 def read_version(root: Path) -> str:
@@ -93,12 +108,12 @@ def format_checksums(files: Mapping[str, bytes]) -> str:
     return "".join(lines)
 
 
-def pack_archive(root: Path, files: Mapping[str, bytes]) -> bytes:
+def pack_archive(root: Path, files: Mapping[str, bytes], variant: Variant = PLAIN) -> bytes:
     """Return a gzip-compressed ustar archive of the files and their checksums."""
     top_directory = f"{NAME}-{read_version(root)}"
     tar = bytearray()
     for name, data in sorted(add_checksums(files).items()):
-        mode = 0o755 if name == "install" else 0o644
+        mode = 0o755 if name in variant.executables else 0o644
         padding = bytes(-len(data) % TAR_BLOCK_SIZE)
         tar += _pack_tar_header(f"{top_directory}/{name}", len(data), mode) + data + padding
     # Two empty blocks mark the end of the archive.
@@ -106,7 +121,9 @@ def pack_archive(root: Path, files: Mapping[str, bytes]) -> bytes:
 
     compressed = io.BytesIO()
     # gzip.compress is not used because its header changed in Python 3.11.
-    with gzip.GzipFile(filename="", mode="wb", fileobj=compressed, mtime=0) as file:
+    with gzip.GzipFile(
+        filename="", mode="wb", compresslevel=variant.gzip_level, fileobj=compressed, mtime=0
+    ) as file:
         file.write(tar)
     return compressed.getvalue()
 
@@ -148,10 +165,12 @@ def _pack_tar_header(path: str, size: int, mode: int) -> bytes:
     return pack(b"%06o\0 " % checksum)
 
 
-def write_archive(root: Path, files: Mapping[str, bytes], directory: Path) -> Path:
+def write_archive(
+    root: Path, files: Mapping[str, bytes], directory: Path, variant: Variant = PLAIN
+) -> Path:
     """Write the archive and its ``.sha256`` file to a directory. Return the archive's path."""
-    data = pack_archive(root, files)
-    path = directory / f"{NAME}-{read_version(root)}.tar.gz"
+    data = pack_archive(root, files, variant)
+    path = directory / f"{NAME}-{read_version(root)}{variant.suffix}.tar.gz"
     directory.mkdir(parents=True, exist_ok=True)
     path.write_bytes(data)
     _get_checksum_path(path).write_text(format_checksums({path.name: data}), encoding="ascii")
@@ -162,14 +181,18 @@ def _get_checksum_path(archive_path: Path) -> Path:
     return archive_path.with_name(f"{archive_path.name}.sha256")
 
 
+def print_archive(path: Path) -> None:
+    """Print the path and the checksum of an archive that has been written."""
+    print(path)
+    print(_get_checksum_path(path).read_text(encoding="ascii"), end="")
+
+
 def main(argv: Sequence[str]) -> int:
     """Build the archive, and print its path and its checksum."""
     parser = argparse.ArgumentParser(prog="packaging/bundle/build.py", description=__doc__)
     parser.add_argument("directory", nargs="?", type=Path, default=ROOT / "dist")
     arguments = parser.parse_args(argv)
-    path = write_archive(ROOT, collect_files(ROOT), arguments.directory)
-    print(path)
-    print(_get_checksum_path(path).read_text(encoding="ascii"), end="")
+    print_archive(write_archive(ROOT, collect_files(ROOT), arguments.directory))
     return 0
 
 

@@ -1,0 +1,60 @@
+"""Download and unpack pinned packages of conda-forge. Their dependencies are not resolved."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+from runtime.cache import get_path, lock
+from runtime.errors import RuntimeBuildError
+from runtime.packages import CondaPackage
+
+_TIMEOUT_S = 900
+
+
+def fetch(package: CondaPackage, cache: Path) -> Path:
+    """Return the directory of the unpacked package, downloading it if it is not cached."""
+    directory = get_path(cache, package)
+    if not directory.exists():
+        with lock(cache) as scratch:
+            # Another build may have added it while this one waited for the lock.
+            if not directory.exists():
+                _download(package, scratch).rename(directory)
+    return directory
+
+
+def unpack(packages: Sequence[CondaPackage], target: Path, cache: Path) -> None:
+    """Merge the packages' files, with their modes and symbolic links, into a new directory.
+
+    Unlike conda, this neither runs install scripts nor replaces the build prefix in files.
+    """
+    for package in packages:
+        source = fetch(package, cache)
+        shutil.copytree(source, target, symlinks=True, dirs_exist_ok=True)
+        # Every package has its metadata under this name.
+        shutil.rmtree(target / "info")
+
+
+def _download(package: CondaPackage, scratch: Path) -> Path:
+    """Download, verify and unpack a package in ``scratch``. Return the unpacked directory."""
+    # A build whose packages are all cached needs only the standard library.
+    from rattler import Channel, Client
+    from rattler.package_streaming import download_to_path, extract
+
+    channel = Channel(os.environ.get("CONDA_FORGE_MIRROR") or "conda-forge")
+    url = f"{channel.base_url}{package.subdirectory}/{package.filename}"
+    archive = scratch / package.filename
+    try:
+        asyncio.run(download_to_path(Client.default_client(timeout=_TIMEOUT_S), url, archive))
+    except Exception as error:  # py-rattler's exceptions have no common base class.
+        raise RuntimeBuildError(
+            f"cannot download {package.filename} from conda-forge: {error};"
+            " to use a mirror, set CONDA_FORGE_MIRROR to its URL"
+        ) from error
+    # py-rattler 0.30 accepts an expected checksum but does not enforce it.
+    package.verify(archive)
+    extract(archive, scratch / "unpacked")
+    return scratch / "unpacked"
