@@ -1,4 +1,4 @@
-"""Build the files of a release: wheel, archive, bills of materials, release notes and checksums.
+"""Build the files of a release: wheel, archives, bills of materials, notes and checksums.
 
 ``make release`` runs ``python -m release``. See docs/release.md for the whole procedure.
 """

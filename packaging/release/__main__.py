@@ -1,24 +1,33 @@
 """Build a release from the checked-out commit: ``python -m release [DIRECTORY]``.
 
 The files go to ``dist/VERSION``, and the same commit always produces the same bytes. Nothing
-outside that directory changes: the command neither creates a tag nor uploads anything.
+else changes, except for the cache of downloads: the command neither creates a tag nor uploads
+anything.
 """
 
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import shutil
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from packaging.requirements import Requirement
+
 from bundle import build as bundle
+from bundle import build_3002
 from release import changelog, commit, sbom, wheel
 from release.errors import ReleaseError
+from runtime import pins
+from runtime.errors import RuntimeBuildError
 
 ROOT = Path(__file__).resolve().parents[2]
 CHECKSUMS_FILE = "SHA256SUMS"
+# The only requirement that the archive for Salt 3002 does not include.
+SALT_3002 = "salt==3002.*"
 
 
 def build_release(root: Path, dist: Path) -> Path:
@@ -45,7 +54,7 @@ def build_release(root: Path, dist: Path) -> Path:
 
 
 def _build_artifacts(root: Path, version: str, directory: Path) -> None:
-    """Write the archive, the wheel, their bills of materials and the Containerfile."""
+    """Write the archives, the wheel, their bills of materials and the Containerfile."""
     timestamp = commit.read_timestamp(root)
     with tempfile.TemporaryDirectory(prefix="metalk8s-expand-release-") as temporary_directory:
         # Build from an export, because the working tree may contain files that git ignores.
@@ -53,6 +62,11 @@ def _build_artifacts(root: Path, version: str, directory: Path) -> None:
         commit.export(root, source)
         archive_files = bundle.collect_files(source)
         archive_path = bundle.write_archive(source, archive_files, directory)
+        try:
+            files_3002 = build_3002.collect_files(source)
+        except RuntimeBuildError as error:
+            raise ReleaseError(str(error)) from error
+        path_3002 = bundle.write_archive(source, files_3002, directory, build_3002.VARIANT)
         shutil.copy(source / "packaging/release/Containerfile", directory)
         wheel_path = wheel.build(source, directory, timestamp)
 
@@ -71,10 +85,33 @@ def _build_artifacts(root: Path, version: str, directory: Path) -> None:
         # A requirement with a marker belongs to an extra, such as "tests".
         requirements=[requirement for requirement in requirements if not requirement.marker],
     )
-    artifacts = {wheel_path: wheel_files, archive_path: bundle.add_checksums(archive_files)}
-    for path, files in artifacts.items():
-        document = sbom.render(project, path.read_bytes(), files, timestamp)
-        (directory / f"{path.name}.cdx.json").write_text(document, encoding="utf-8")
+    _write_sbom(project, wheel_path, wheel_files, timestamp)
+    _write_sbom(project, archive_path, bundle.add_checksums(archive_files), timestamp)
+    _write_sbom_3002(project, path_3002, bundle.add_checksums(files_3002), timestamp)
+
+
+def _write_sbom_3002(
+    project: sbom.Project, artifact: Path, files: Mapping[str, bytes], timestamp: int
+) -> None:
+    """Write the SBOM of the archive for Salt 3002, which lists its runtime by package.
+
+    The runtime's thousands of files are not repeated: the archive's SHA256SUMS has their digests.
+    """
+    project = dataclasses.replace(
+        project,
+        requirements=[Requirement(SALT_3002)],
+        included_packages=(*pins.CONDA_PACKAGES, *pins.WHEELS),
+    )
+    prefix = f"{build_3002.RUNTIME_DIRECTORY}/"
+    own_files = {path: data for path, data in files.items() if not path.startswith(prefix)}
+    _write_sbom(project, artifact, own_files, timestamp)
+
+
+def _write_sbom(
+    project: sbom.Project, artifact: Path, files: Mapping[str, bytes], timestamp: int
+) -> None:
+    document = sbom.render(project, artifact.read_bytes(), files, timestamp)
+    artifact.with_name(f"{artifact.name}.cdx.json").write_text(document, encoding="utf-8")
 
 
 def _write_checksums(directory: Path) -> None:

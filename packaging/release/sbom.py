@@ -22,6 +22,7 @@ from packageurl import PackageURL
 from packaging.requirements import Requirement
 
 from release.errors import ReleaseError
+from runtime.packages import CondaPackage, Wheel
 
 # The property that holds a version range. CycloneDX has no field for one before 1.7.
 REQUIREMENT_PROPERTY = "metalk8s-expand:requirement"
@@ -39,6 +40,8 @@ class Project:
     license: str
     # Dependencies that the artifacts do not include, such as ``salt>=3006``.
     requirements: Sequence[Requirement]
+    # Dependencies that the artifact includes.
+    included_packages: Sequence[CondaPackage | Wheel] = ()
 
 
 def render(project: Project, artifact: bytes, files: Mapping[str, bytes], timestamp: int) -> str:
@@ -59,6 +62,7 @@ def render(project: Project, artifact: bytes, files: Mapping[str, bytes], timest
         hashes=[HashType(alg=HashAlgorithm.SHA_256, content=digest)],
     )
     dependencies = [_describe_requirement(requirement) for requirement in project.requirements]
+    dependencies += [_describe_package(package) for package in project.included_packages]
     file_components = [_describe_file(path, data) for path, data in files.items()]
 
     bom = Bom(
@@ -85,6 +89,24 @@ def _describe_requirement(requirement: Requirement) -> Component:
         scope=ComponentScope.REQUIRED,
         purl=PackageURL("pypi", None, requirement.name),
         properties=[Property(name=REQUIREMENT_PROPERTY, value=str(requirement))],
+    )
+
+
+def _describe_package(package: CondaPackage | Wheel) -> Component:
+    """Return the component for an included package. Its hash is that of the downloaded file."""
+    if isinstance(package, Wheel):
+        registry, qualifiers = "pypi", {"file_name": package.filename}
+    else:
+        registry, qualifiers = "conda", {"channel": "conda-forge", "subdir": package.subdirectory}
+    return Component(
+        name=package.name,
+        version=package.version,
+        type=ComponentType.LIBRARY,
+        bom_ref=f"{registry}:{package.name}",
+        scope=ComponentScope.REQUIRED,
+        licenses=[LicenseExpression(package.license)],
+        purl=PackageURL(registry, None, package.name, package.version, qualifiers),
+        hashes=[HashType(alg=HashAlgorithm.SHA_256, content=package.sha256)],
     )
 
 

@@ -17,6 +17,7 @@ from tests.once import once
 ROOT = Path(__file__).resolve().parents[3]
 VERSION = build.read_version(ROOT)
 DAY = "2026-03-04"
+ARCHIVE_3002 = f"metalk8s-expand-{VERSION}-salt3002.tar.gz"
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from bundle import build
-from tests.unit.release.conftest import DAY, VERSION, Repository, copy_working_tree
+from tests.unit.release.conftest import ARCHIVE_3002, DAY, VERSION, Repository, copy_working_tree
 
 WHEEL = f"metalk8s_expand-{VERSION}-py3-none-any.whl"
 ARCHIVE = f"metalk8s-expand-{VERSION}.tar.gz"
@@ -53,6 +53,7 @@ def read_sbom(released: Repository, artifact: str) -> dict[str, Any]:
 def test_release_has_the_expected_files(released: Repository) -> None:
     assert set(read_directory(released.dist)) == {
         *ARTIFACTS, f"{ARCHIVE}.sha256", *(f"{name}.cdx.json" for name in ARTIFACTS),
+        ARCHIVE_3002, f"{ARCHIVE_3002}.sha256", f"{ARCHIVE_3002}.cdx.json",
         "Containerfile", "RELEASE_NOTES.md", "SHA256SUMS",
     }  # fmt: skip
     assert [path.name for path in released.dist.parent.iterdir()] == [VERSION]
@@ -99,7 +100,7 @@ def test_notes_are_the_changelog_section(released: Repository) -> None:
     assert "## [" not in notes
 
 
-@pytest.mark.parametrize("artifact", ARTIFACTS)
+@pytest.mark.parametrize("artifact", [*ARTIFACTS, ARCHIVE_3002])
 def test_sbom_names_artifact_with_version_license_and_digest(
     released: Repository, artifact: str
 ) -> None:
@@ -141,6 +142,32 @@ def test_sbom_names_dependencies_as_ranges(released: Repository, artifact: str) 
     assert edges == [f"requirement:{name}" for name in sorted(requirements)]
     # None of them is component of the artifact, so none has the version of one.
     assert all("version" not in component for component in sbom["components"])
+
+
+def test_archive_3002_adds_to_the_plain_archive(released: Repository) -> None:
+    plain = read_artifact(released.dist / ARCHIVE)
+    del plain["SHA256SUMS"]
+    assert plain.items() < read_artifact(released.dist / ARCHIVE_3002).items()
+
+
+def test_sbom_3002_lists_interpreter_and_each_library(released: Repository) -> None:
+    components = read_sbom(released, ARCHIVE_3002)["components"]
+    included = [component for component in components if "version" in component]
+    files = read_artifact(released.dist / ARCHIVE_3002)
+    # A wheel's metadata is in NAME-VERSION.dist-info.
+    wheels = {
+        Path(path).parent.stem.lower() for path in files if path.endswith(".dist-info/METADATA")
+    }
+    assert wheels == {
+        f"{component['name'].replace('-', '_')}-{component['version']}"
+        for component in included
+        if component["purl"].startswith("pkg:pypi/")
+    }
+    conda_names = {each["name"] for each in included if each["purl"].startswith("pkg:conda/")}
+    assert conda_names == {"python", "openssl", "libffi", "libzlib"}
+    assert all(component["licenses"][0]["expression"] for component in included)
+    listed_files = {component["name"] for component in components if component["type"] == "file"}
+    assert listed_files == {path for path in files if not path.startswith("python/")}
 
 
 def test_release_of_changed_tree_is_rejected(released: Repository, tmp_path: Path) -> None:
