@@ -5,15 +5,13 @@ master. The real runner is in the master's module cache, where ``saltutil.sync_a
 MetalK8s does not mount that cache in the salt-api container. The installer therefore adds the
 directory of this file to ``runner_dirs``.
 
-Salt prefers a synced runner of the same name, so the master runs a placeholder only after a sync
-has removed the real runner. The placeholder then returns an error that says how to restore it.
+The master runs a placeholder only after a sync has removed the real runner. The placeholder then
+returns an error that says how to restore it. Salt 3006 prefers a synced runner to this file by
+itself; for Salt 3002, see ``__virtual__``. This file must load on Python 3.6.
 """
 
-from __future__ import annotations
-
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, Callable, Dict
 
 FUNCTIONS = (
     "add_node",
@@ -36,19 +34,40 @@ FUNCTIONS = (
     "work",
 )
 RETCODE = 1
+_INSTALLER = Path(__file__).parents[1] / "install"
 
-# Salt's loader provides it.
-__context__: dict[str, Any]
+# Salt's loader provides them.
+__context__: Dict[str, Any]
+__opts__: Dict[str, Any]
 
 
-def _describe_missing_runner(function: str) -> dict[str, Any]:
+def __virtual__() -> Any:
+    """Replace the placeholders with the functions of the synced runner, if there is one.
+
+    Salt 3002 searches ``runner_dirs`` first, and keeps only one file of each name. Declining to
+    load would therefore hide the synced runner too. Its code runs in this module instead, where
+    Salt's loader has put ``__opts__`` and the other variables that a runner needs.
+    """
+    synced = Path(__opts__["extension_modules"], "runners", "metalk8s_expand.py")  # noqa: F821
+    try:
+        source = synced.read_bytes()
+    except FileNotFoundError:
+        return True
+    namespace = globals()
+    del namespace["__virtual__"]
+    namespace["__file__"] = str(synced)
+    exec(compile(source, str(synced), "exec"), namespace)  # noqa: S102
+    return namespace["__virtual__"]() if "__virtual__" in namespace else True
+
+
+def _describe_missing_runner(function: str) -> Dict[str, Any]:
     """Return the error that a placeholder reports when the master lacks the real runner.
 
     It has the same keys as the real runner's errors (see ``ExpandError.as_dict`` in the extension's
     library, which cannot be imported here).
     """
     message = f"{function}: a sync has removed metalk8s-expand from the master; nothing was changed"
-    hint = f"on the bootstrap host, run {Path(__file__).parents[1] / 'install'}"
+    hint = f"on the bootstrap host, run {_INSTALLER}"
     code = "extension-not-synced"
     return {
         "type": "ExpandError",
@@ -67,8 +86,8 @@ def _describe_missing_runner(function: str) -> dict[str, Any]:
     }
 
 
-def _make_placeholder(function: str) -> Callable[..., dict[str, Any]]:
-    def placeholder(*args: Any, **kwargs: Any) -> dict[str, Any]:
+def _make_placeholder(function: str) -> Callable[..., Dict[str, Any]]:
+    def placeholder(*args: Any, **kwargs: Any) -> Dict[str, Any]:
         """Fail with an error that says that the real runner is missing, and how to restore it."""
         __context__["retcode"] = RETCODE  # noqa: F821
         return {"retcode": RETCODE, "error": _describe_missing_runner(function)}

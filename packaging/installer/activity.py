@@ -2,8 +2,9 @@
 
 import os
 import re
-from typing import List, Optional
+from typing import Dict, List, Optional
 
+from . import paths
 from .containers import POLL_INTERVAL_S, find_master_pid_namespace
 from .errors import ExitCode, InstallError
 from .host import Host
@@ -20,6 +21,11 @@ _FORKED_RUNNER = re.compile(r"\b(?:fun|name)=([^\s,()]+),? jid=(\d+)\)")
 _DOTTED_NAME = re.compile(r"\w+(\.\w+)+$")
 # The runner that the readiness probe of the salt-master Pod calls.
 _READINESS_PROBE = "event.send"
+# On Salt 3002, each call of the extension runs under the private interpreter of an installed copy.
+_PRIVATE_INTERPRETER = re.compile(rf"{paths.INSTALL_DIR}/[^/ ]+/{paths.INTERPRETER} ")
+# Positions in /proc/PID/stat, counted from the field after the name of the process.
+_SESSION_FIELD = 3
+_START_TIME_FIELD = 19
 
 
 def check_master_idle(host: Host) -> None:
@@ -44,7 +50,7 @@ def check_master_idle(host: Host) -> None:
 def _list_runner_processes(host: Host) -> List[str]:
     """Return a one-line description of each process that runs a Salt runner on the master."""
     master_namespace = find_master_pid_namespace(host)
-    descriptions = []
+    command_lines = {}
     for pid in host.list_directory("/proc"):
         if not pid.isdigit():
             continue
@@ -52,11 +58,43 @@ def _list_runner_processes(host: Host) -> List[str]:
         if master_namespace and host.read_pid_namespace(pid) != master_namespace:
             continue
         command_line = host.read_text(f"/proc/{pid}/cmdline") or ""
-        runner = _describe_runner(command_line.replace("\0", " "))
+        command_lines[pid] = command_line.replace("\0", " ")
+
+    untitled_runners = _list_untitled_runners(host, command_lines)
+    descriptions = []
+    for pid, command_line in command_lines.items():
+        runner = _describe_runner(command_line)
+        if not runner and pid in untitled_runners:
+            runner = "a runner that the master started"
         if runner:
             printable = decode_printable(runner.encode())[:MAX_DESCRIPTION_LENGTH]
             descriptions.append(f"process {pid}: {printable}")
     return descriptions
+
+
+def _list_untitled_runners(host: Host, command_lines: Dict[str, str]) -> List[str]:
+    """Return the PIDs of the runners that a master without process titles has forked.
+
+    ``command_lines`` has the processes of the master's Pod, by PID. Without setproctitle, as on
+    MetalK8s 128 to 133, every fork has the master's command line. A runner differs from the
+    master's permanent processes in that it detaches into a session of its own.
+    """
+    processes = []
+    for pid, command_line in command_lines.items():
+        argv = _strip_interpreter(command_line.split())
+        if argv and os.path.basename(argv[0]) == "salt-master":
+            # See proc(5). The list starts after the name, which may contain spaces.
+            fields = (host.read_text(f"/proc/{pid}/stat") or "").rpartition(")")[2].split()
+            if len(fields) > _START_TIME_FIELD:
+                processes.append((int(fields[_START_TIME_FIELD]), pid, fields[_SESSION_FIELD]))
+    if not processes:
+        return []
+    _, master_pid, master_session = min(processes)
+    return [
+        pid
+        for _, pid, session in processes
+        if session != master_session and command_lines[pid] == command_lines[master_pid]
+    ]
 
 
 def _list_active_jobs(host: Host) -> List[str]:
@@ -82,6 +120,8 @@ def _describe_runner(command_line: str) -> Optional[str]:
         # A title starts with the title of the parent, which may itself be a runner.
         function, job_id = forked_runners[-1]
         return f"{function}, job {job_id}"
+    if _PRIVATE_INTERPRETER.match(command_line):
+        return "metalk8s_expand"
 
     argv = _strip_interpreter(command_line.split())
     if not argv or os.path.basename(argv[0]) not in ("salt-run", "salt-ssh"):
@@ -97,7 +137,7 @@ def _describe_runner(command_line: str) -> Optional[str]:
 
 def _strip_interpreter(argv: List[str]) -> List[str]:
     """Remove a leading Python interpreter, and one option after it, from a command line."""
-    if not argv or not os.path.basename(argv[0]).startswith("python"):
+    if not argv or not os.path.basename(argv[0]).startswith(("python", "platform-python")):
         return argv
     if len(argv) > 1 and argv[1].startswith("-"):
         return argv[2:]

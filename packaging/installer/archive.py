@@ -2,6 +2,7 @@
 
 from typing import Dict, NamedTuple
 
+from . import paths
 from .errors import ExitCode, InstallError
 from .host import Host
 from .output import format_list
@@ -18,6 +19,10 @@ class Archive(NamedTuple):
     tree_name: str
     # The SHA-256 digest of every file, by its path relative to ``directory``.
     digests: Dict[str, str]
+
+    def supports_salt_3002(self) -> bool:
+        """Return whether this is the archive that also runs on MetalK8s 128 to 133."""
+        return any(name.startswith(paths.SALT_3002_TREE + "/") for name in self.digests)
 
     def read_file(self, name: str) -> bytes:
         """Return the content of a file in the archive, or empty bytes if it is missing."""

@@ -7,9 +7,11 @@ from . import paths
 from .archive import Archive
 from .errors import ExitCode, InstallError
 from .host import Host
-from .master import MIN_METALK8S_MAJOR, Master, preview_config, read_roots
+from .master import Master, choose_salt_tree, has_salt_3002, preview_config, read_roots
 from .output import format_list
 
+# The master option through which the plugins for Salt 3002 find the installed archive.
+TREE_OPTION = "metalk8s_expand_tree"
 # Any change to the generated text, including this comment, restarts the master.
 HEADER = (
     "# metalk8s-expand's ./install writes this file. Run it again after an archive of MetalK8s",
@@ -27,7 +29,7 @@ def check_file_roots(master: Master) -> None:
         saltenvs = ", ".join(sorted(master.file_roots)) or "none"
         raise InstallError(
             ExitCode.REQUIREMENTS_NOT_MET,
-            f"the master's file_roots have no saltenv metalk8s-{MIN_METALK8S_MAJOR} or newer, "
+            f"the master's file_roots have no saltenv metalk8s-{master.min_major} or newer, "
             f"only {saltenvs}: nothing was changed",
         )
 
@@ -48,18 +50,22 @@ def render_config(archive: Archive, master: Master) -> bytes:
     """Return the content of the file in master.d that makes the Salt master load the extension.
 
     It adds the extension's directories to ``file_roots``, ``pillar_roots`` and ``runner_dirs``.
+    If a saltenv gets the plugins for Salt 3002, it also tells them where the archive is installed.
     """
-    salt_tree = paths.get_tree_path(archive.tree_name, "salt")
+    saltenvs = master.list_supported_saltenvs()
     pillar_guard = paths.get_tree_path(archive.tree_name, paths.PILLAR_GUARD)
     api_runners = paths.get_tree_path(archive.tree_name, paths.API_RUNNERS)
 
     lines = [*HEADER, "file_roots:"]
-    for saltenv in master.list_supported_saltenvs():
+    for saltenv in saltenvs:
+        salt_tree = paths.get_tree_path(archive.tree_name, choose_salt_tree(saltenv))
         lines += render_saltenv(saltenv, [salt_tree])
     lines.append("pillar_roots:")
     lines += render_saltenv("base", [pillar_guard, paths.PILLAR_DIR, paths.PILLAR_LINK])
     lines.append("runner_dirs:")
     lines.append(f"  - {json.dumps(api_runners)}")
+    if any(has_salt_3002(saltenv) for saltenv in saltenvs):
+        lines.append(f"{TREE_OPTION}: {json.dumps(paths.get_tree_path(archive.tree_name))}")
     return ("\n".join(lines) + "\n").encode("utf-8")
 
 
@@ -91,7 +97,7 @@ def check_merged_config(
     for saltenv, directories in sorted(master.file_roots.items()):
         expected = list(directories)
         if saltenv in supported_saltenvs:
-            expected.append(paths.get_tree_path(archive.tree_name, "salt"))
+            expected.append(paths.get_tree_path(archive.tree_name, choose_salt_tree(saltenv)))
         actual = merged_roots.get(saltenv, [])
         # Ignore directories that an operator added. They come after those of MetalK8s.
         if [directory for directory in actual if directory in expected] != expected:

@@ -4,9 +4,11 @@ import contextlib
 import hashlib
 import os
 import shutil
+import stat
 import subprocess
 import time
-from typing import List, NamedTuple, Optional, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Iterable, List, NamedTuple, Optional, Sequence, Tuple
 
 from .output import decode_printable
 
@@ -16,6 +18,8 @@ TEMPORARY_SUFFIX = ".unfinished"
 KILLED_OUTPUT_TIMEOUT_S = 30
 # What a shell returns for a command that it cannot start.
 COMMAND_NOT_FOUND = 127
+# How many files are flushed at once. A file system commits concurrent flushes together.
+FLUSH_THREADS = 32
 
 
 class CommandResult(NamedTuple):
@@ -59,6 +63,10 @@ class Host:
         """Return whether a file exists. An unreadable one raises OSError."""
         return self.read_bytes(path) is not None
 
+    def is_executable(self, path: str) -> bool:
+        """Return whether the mode of an existing file lets its owner execute it."""
+        return bool(os.stat(self.resolve(path)).st_mode & stat.S_IXUSR)
+
     def hash_file(self, path: str) -> Optional[str]:
         """Return the SHA-256 digest of a file, or None if it does not exist."""
         data = self.read_bytes(path)
@@ -91,6 +99,22 @@ class Host:
         os.rename(temporary, target)
         _fsync_parent(target)
 
+    def write_directory(self, path: str, files: Iterable[Tuple[str, bytes, int]]) -> None:
+        """Fill a new directory with files, each given as (relative path, content, mode).
+
+        This is much faster than ``write_file`` for many files, but not atomic: rename the
+        directory afterward. Everything is on disk when this returns.
+        """
+        written = []
+        for name, data, mode in files:
+            target = self.resolve(f"{path}/{name}")
+            os.makedirs(os.path.dirname(target), mode=0o700, exist_ok=True)
+            with open(target, "wb") as file:
+                file.write(data)
+            os.chmod(target, mode)
+            written.append(target)
+        _fsync_all(written + [directory for directory, _, _ in os.walk(self.resolve(path))])
+
     def move(self, source: str, target: str) -> None:
         """Rename a file or directory within one file system."""
         os.makedirs(os.path.dirname(self.resolve(target)), mode=0o700, exist_ok=True)
@@ -100,11 +124,18 @@ class Host:
 
     def remove_file(self, path: str) -> None:
         """Remove a file if it exists, and any temporary copy that a killed run left behind."""
-        target = self.resolve(path)
-        for candidate in (_get_temporary_path(target), target):
-            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-                os.unlink(candidate)
-                _fsync_parent(candidate)
+        self.remove_files([path])
+
+    def remove_files(self, paths: Sequence[str]) -> None:
+        """Remove files like ``remove_file``, but flush each of their directories only once."""
+        directories = set()
+        for path in paths:
+            target = self.resolve(path)
+            for candidate in (_get_temporary_path(target), target):
+                with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                    os.unlink(candidate)
+                    directories.add(os.path.dirname(candidate))
+        _fsync_all(directories)
 
     def remove_recursively(self, path: str) -> None:
         """Remove a directory and its contents, ignoring errors."""
@@ -139,6 +170,10 @@ class Host:
             process.returncode, decode_printable(stdout), decode_printable(stderr).strip()
         )
 
+    def read_machine(self) -> str:
+        """Return the type of the processor, as ``uname -m`` prints it."""
+        return os.uname().machine
+
     def read_clock(self) -> float:
         """Return the monotonic time in seconds."""
         return time.monotonic()
@@ -155,8 +190,18 @@ def _get_temporary_path(path: str) -> str:
 
 def _fsync_parent(path: str) -> None:
     """Flush the directory that contains a path, so that a rename or removal survives a crash."""
+    _fsync(os.path.dirname(path))
+
+
+def _fsync_all(paths: Iterable[str]) -> None:
+    with ThreadPoolExecutor(FLUSH_THREADS) as pool:
+        # Reading the results raises the first error.
+        list(pool.map(_fsync, paths))
+
+
+def _fsync(path: str) -> None:
     with contextlib.suppress(FileNotFoundError):
-        descriptor = os.open(os.path.dirname(path), os.O_RDONLY)
+        descriptor = os.open(path, os.O_RDONLY)
         try:
             os.fsync(descriptor)
         finally:

@@ -7,7 +7,7 @@ from .backups import back_up_file
 from .containers import find_master_container
 from .errors import ExitCode
 from .host import Host
-from .master import Master, read_master
+from .master import Master, has_salt_3002, read_master
 from .options import Options
 from .output import print_info
 from .plan import Plan, build_plan, describe_changes
@@ -25,9 +25,9 @@ def install(host: Host, options: Options, archive_directory: str) -> ExitCode:
     archive = read_archive(archive_directory)
     requirements.check_bootstrap_host(host)
     container_id = find_master_container(host, ExitCode.REQUIREMENTS_NOT_MET)
-    requirements.check_versions(host)
+    requirements.check_versions(host, archive)
     record = read_record(host)
-    master = read_master(host)
+    master = read_master(host, archive.supports_salt_3002())
     requirements.check_no_other_installation(host, master, record)
     config_file.check_file_roots(master)
 
@@ -68,7 +68,7 @@ def _apply_plan(
         restart.restart_api(host, options.restart_timeout_s)
         record = sync.sync_minions(host, master, record)
 
-    tree.remove_unmodified_files(host, record, plan.obsolete_files)
+    tree.remove_unmodified_files(host, record, plan.other_versions_files)
     write_record(host, build_final_record(host, record, archive.tree_name, plan.desired_digests))
     declaration = f"{pillar.find_pillar_directory(host)}/{pillar.DECLARATION_FILE}"
     print_info(
@@ -96,6 +96,8 @@ def _write_files(
 
     if plan.needs_tree_copy:
         tree.copy_tree(host, archive)
+    if has_salt_3002(master.metalk8s_version):
+        requirements.check_interpreter_starts(host, archive)
     if plan.needs_config_write:
         record = restart.record_pending_restart(host, record)
         # Save the operator's settings before replacing the file that they come from.

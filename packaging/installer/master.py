@@ -12,7 +12,10 @@ from .host import Host
 from .output import get_last_line
 from .runners import call_runner
 
+# The oldest MetalK8s that the plain archive supports. Earlier ones have Salt 3002 and Python 3.6.
 MIN_METALK8S_MAJOR = 134
+# The oldest MetalK8s that the archive for Salt 3002 supports.
+MIN_SALT_3002_METALK8S_MAJOR = 128
 # The label that holds the MetalK8s version, on Nodes and on the salt-master Pod.
 VERSION_LABEL = "metalk8s.scality.com/version"
 # MetalK8s names each saltenv after its version, for example metalk8s-134.0.0.
@@ -35,15 +38,28 @@ class Master(NamedTuple):
     extension_modules: str
     # The version in the salt-master Pod's manifest. Empty if the label is missing.
     metalk8s_version: str
+    # The oldest MetalK8s whose saltenv gets the extension. It depends on the archive.
+    min_major: int
 
     def list_supported_saltenvs(self) -> List[str]:
         """Return the MetalK8s saltenvs whose minions can load the extension, oldest first."""
         saltenvs = []
         for saltenv in self.file_roots:
             match = re.match(SALTENV_PREFIX + r"(\d+)\.", saltenv)
-            if match and int(match.group(1)) >= MIN_METALK8S_MAJOR:
+            if match and int(match.group(1)) >= self.min_major:
                 saltenvs.append(saltenv)
         return sorted(saltenvs, key=_parse_saltenv_version)
+
+
+def has_salt_3002(metalk8s_version: str) -> bool:
+    """Return whether a MetalK8s version, or the saltenv named after it, is older than 134."""
+    match = re.match(rf"(?:{SALTENV_PREFIX})?(\d+)\.", metalk8s_version)
+    return match is not None and int(match.group(1)) < MIN_METALK8S_MAJOR
+
+
+def choose_salt_tree(saltenv: str) -> str:
+    """Return the directory of the archive that the master serves in a saltenv."""
+    return paths.SALT_3002_TREE if has_salt_3002(saltenv) else paths.SALT_TREE
 
 
 def _parse_saltenv_version(saltenv: str) -> List[int]:
@@ -51,16 +67,25 @@ def _parse_saltenv_version(saltenv: str) -> List[int]:
     return [int(number) for number in re.findall(r"\d+", version)]
 
 
-def read_master(host: Host) -> Master:
-    """Return the settings that the master has without the installer's configuration file."""
+def read_metalk8s_version(host: Host) -> str:
+    """Return the version in the salt-master Pod's manifest, or "" if the label is missing."""
     manifest = host.read_text(paths.MASTER_MANIFEST) or ""
     version_match = re.search(re.escape(VERSION_LABEL) + r""": *['"]?([^'"\s]+)""", manifest)
+    return version_match.group(1) if version_match else ""
+
+
+def read_master(host: Host, supports_salt_3002: bool) -> Master:
+    """Return the settings that the master has without the installer's configuration file.
+
+    ``supports_salt_3002`` says whether the saltenvs of MetalK8s 128 to 133 count as supported.
+    """
     with preview_config(host, {}) as config_dir:
         return Master(
             file_roots=read_roots(host, "file_roots", config_dir),
             id=str(read_option(host, "id", config_dir)),
             extension_modules=str(read_option(host, "extension_modules", config_dir)),
-            metalk8s_version=version_match.group(1) if version_match else "",
+            metalk8s_version=read_metalk8s_version(host),
+            min_major=MIN_SALT_3002_METALK8S_MAJOR if supports_salt_3002 else MIN_METALK8S_MAJOR,
         )
 
 

@@ -13,7 +13,7 @@ import re
 from typing import Dict, List, Optional
 
 from . import paths
-from .config_file import render_saltenv
+from .config_file import TREE_OPTION, render_saltenv
 from .errors import ExitCode, InstallError
 from .host import Host
 from .master import Master, Roots, preview_config, read_option, read_roots
@@ -37,6 +37,7 @@ def extract_operator_settings(host: Host, master: Master) -> bytes:
     added none. Raise InstallError if the two files set the same option differently.
     """
     sections = _split_sections(host, paths.CONFIG_FILE)
+    sections.pop(TREE_OPTION, None)
     with preview_config(host, {}) as config_dir:
         other_pillar_roots = read_roots(host, "pillar_roots", config_dir)
 

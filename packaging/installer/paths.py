@@ -48,6 +48,12 @@ KUBECONFIG = "/etc/kubernetes/admin.conf"
 PILLAR_GUARD = "salt/_utils/metalk8s_expand/pillar_guard"
 # Relative to the archive: the placeholders through which salt-api finds the runner's functions.
 API_RUNNERS = "api"
+# Relative to the archive: the directory that is added to a saltenv's file_roots.
+SALT_TREE = "salt"
+# Only in the archive for Salt 3002: the directory that replaces SALT_TREE in saltenvs older than
+# MetalK8s 134, and the private interpreter that its plugins start.
+SALT_3002_TREE = "salt-3002"
+INTERPRETER = "python/bin/python3"
 
 # A "tree" is an installed copy of an archive: a directory in INSTALL_DIR named VERSION-DIGEST.
 _TREE_NAME = re.compile(r"\d[0-9A-Za-z.+-]*-[0-9a-f]{12}")

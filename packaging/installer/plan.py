@@ -30,7 +30,9 @@ class Plan(NamedTuple):
     operator_settings: bytes
     # A description of each change to the pillar directory.
     pillar_changes: List[str]
-    # Unmodified files of other versions, which are removed.
+    # The recorded files of other versions, including those that a killed run has already removed.
+    other_versions_files: List[str]
+    # Those of them that exist unmodified, which are removed.
     obsolete_files: List[str]
     needs_tree_copy: bool
     needs_config_write: bool
@@ -58,6 +60,7 @@ def build_plan(
     would be replaced without --overwrite.
     """
     config = render_config(archive, master)
+    outdated_modules = list_outdated_modules(host, archive, master)
     is_config_outdated = host.read_bytes(paths.CONFIG_FILE) != config
     desired_digests = _collect_desired_digests(archive, config)
 
@@ -82,11 +85,12 @@ def build_plan(
         modified_files=modified_files,
         operator_settings=operator_settings,
         pillar_changes=plan_pillar(host, master),
+        other_versions_files=other_versions_files,
         obsolete_files=select_unmodified(host, record, other_versions_files),
         needs_tree_copy=bool(list_files_to_copy(host, archive)),
         needs_config_write=is_config_outdated,
         needs_master_restart=is_config_outdated or record.stale_container_id == container_id,
-        needs_master_sync=is_config_outdated or bool(list_outdated_modules(host, archive, master)),
+        needs_master_sync=is_config_outdated or bool(outdated_modules),
         needs_minion_sync=is_config_outdated or record.minion_sync_pending,
         needs_record_update=record != final_record,
     )

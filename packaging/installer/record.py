@@ -26,6 +26,10 @@ class Record(NamedTuple):
     # Whether the minions still have to be synced. If so, salt-api may also still need its restart.
     minion_sync_pending: bool
 
+    def supports_salt_3002(self) -> bool:
+        """Return whether the installed files include those for MetalK8s 128 to 133."""
+        return any(f"/{paths.SALT_3002_TREE}/" in path for path in self.files)
+
 
 def read_record(host: Host) -> Record:
     """Return the content of installed.json, the installer's list of files and unfinished work.
@@ -106,5 +110,5 @@ def select_unmodified(host: Host, record: Record, candidates: Sequence[str]) -> 
 
 def select_modified(host: Host, record: Record, candidates: Sequence[str]) -> List[str]:
     """Return the files that exist with content that the installer did not write."""
-    unmodified = select_unmodified(host, record, candidates)
+    unmodified = set(select_unmodified(host, record, candidates))
     return [path for path in candidates if path not in unmodified and host.has_file(path)]

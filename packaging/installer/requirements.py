@@ -5,17 +5,31 @@ import shutil
 from typing import Optional, Tuple
 
 from . import paths
+from .archive import Archive
+from .containers import run_in_master
 from .errors import ExitCode, InstallError
 from .host import Host
-from .master import MIN_METALK8S_MAJOR, VERSION_LABEL, Master
+from .master import (
+    MIN_METALK8S_MAJOR,
+    MIN_SALT_3002_METALK8S_MAJOR,
+    Master,
+    has_salt_3002,
+    read_metalk8s_version,
+)
+from .output import get_last_line
 from .record import Record
-from .runners import call_runner, try_runner
+from .runners import SALT_TIMEOUT_S, call_runner, try_runner
 from .sync import list_synced_entry_points
 
 MIN_PYTHON = (3, 10)
 MIN_SALT = (3006, 12)
 # The first release of each Salt series that fixes CVE-2024-38822.
 FIRST_SECURE_SALT = {3006: MIN_SALT, 3007: (3007, 4)}
+# What MetalK8s 128 to 133 have. No release of Salt 3002 fixes that CVE, so it is accepted there.
+MIN_OLD_PYTHON = (3, 6)
+MIN_OLD_SALT = (3002, 0)
+# The processor that the private interpreter is built for.
+INTERPRETER_MACHINE = "x86_64"
 
 
 def check_bootstrap_host(host: Host) -> None:
@@ -31,13 +45,19 @@ def check_bootstrap_host(host: Host) -> None:
         raise InstallError(ExitCode.REQUIREMENTS_NOT_MET, *problems)
 
 
-def check_versions(host: Host) -> None:
-    """Raise InstallError, listing every problem, if MetalK8s, Salt or Python is too old."""
+def check_versions(host: Host, archive: Archive) -> None:
+    """Raise InstallError, listing every problem, if the archive cannot run on this master."""
+    metalk8s_version = read_metalk8s_version(host)
+    if has_salt_3002(metalk8s_version):
+        _check_salt_3002_host(host, archive, metalk8s_version)
+        min_salt, min_python = MIN_OLD_SALT, MIN_OLD_PYTHON
+    else:
+        min_salt, min_python = MIN_SALT, MIN_PYTHON
+
     versions_report = call_runner(host, ["--versions-report"])
     results = [
-        _find_metalk8s_problem(host),
-        _find_version_problem(versions_report, "Salt", MIN_SALT),
-        _find_version_problem(versions_report, "Python", MIN_PYTHON),
+        _find_version_problem(versions_report, "Salt", min_salt),
+        _find_version_problem(versions_report, "Python", min_python),
     ]
     problems = [problem for problem in results if problem]
     if problems:
@@ -45,13 +65,39 @@ def check_versions(host: Host) -> None:
         raise InstallError(ExitCode.REQUIREMENTS_NOT_MET, *problems)
 
 
-def _find_metalk8s_problem(host: Host) -> Optional[str]:
-    manifest = host.read_text(paths.MASTER_MANIFEST) or ""
-    pattern = re.escape(VERSION_LABEL) + r""": *['"]?(?P<version>(?P<major>\d+)\.[^'"\s]*)"""
-    match = re.search(pattern, manifest)
-    if match and int(match.group("major")) < MIN_METALK8S_MAJOR:
-        return f"MetalK8s {match.group('version')}: at least {MIN_METALK8S_MAJOR} is required"
-    return None
+def _check_salt_3002_host(host: Host, archive: Archive, metalk8s_version: str) -> None:
+    """Raise InstallError unless the archive supports this host, whose MetalK8s is before 134."""
+    machine = host.read_machine()
+    if int(metalk8s_version.partition(".")[0]) < MIN_SALT_3002_METALK8S_MAJOR:
+        problem = f"at least {MIN_SALT_3002_METALK8S_MAJOR} is required"
+        hint = "upgrade MetalK8s first"
+    elif machine != INTERPRETER_MACHINE:
+        problem = f"the archive for this version runs only on {INTERPRETER_MACHINE}, not {machine}"
+        hint = f"upgrade to MetalK8s {MIN_METALK8S_MAJOR} first"
+    elif not archive.supports_salt_3002():
+        problem = f"this archive requires at least {MIN_METALK8S_MAJOR}"
+        hint = f"install metalk8s-expand-{archive.version}-salt3002.tar.gz instead"
+    else:
+        return
+    raise InstallError(
+        ExitCode.REQUIREMENTS_NOT_MET,
+        f"MetalK8s {metalk8s_version}: {problem}",
+        f"nothing was changed: {hint}",
+    )
+
+
+def check_interpreter_starts(host: Host, archive: Archive) -> None:
+    """Raise InstallError unless the installed private Python starts in the master's container."""
+    interpreter = paths.get_tree_path(archive.tree_name, paths.INTERPRETER)
+    result = run_in_master(host, [interpreter, "-I", "-B", "-c", "pass"], SALT_TIMEOUT_S)
+    if result.exit_code != 0:
+        cause = get_last_line(result.stdout + "\n" + result.stderr)
+        raise InstallError(
+            ExitCode.FAILED,
+            f"{interpreter} does not start in the master's container: {cause}",
+            f"the master's configuration was not changed: check that {paths.SALT_DIR} is not "
+            "mounted with noexec, then run the same command again",
+        )
 
 
 def _find_version_problem(

@@ -9,7 +9,7 @@ from .archive import Archive
 from .containers import run_in_master
 from .errors import ExitCode, InstallError
 from .host import Host
-from .master import MIN_METALK8S_MAJOR, SALTENV_PREFIX, VERSION_LABEL, Master
+from .master import SALTENV_PREFIX, VERSION_LABEL, Master, choose_salt_tree, has_salt_3002
 from .output import format_list, get_last_line, print_info
 from .record import Record, write_record
 from .runners import call_runner
@@ -24,26 +24,32 @@ MAX_MINION_SYNC_ATTEMPTS = 3
 
 
 def choose_master_saltenv(master: Master) -> str:
-    """Return the saltenv of the master's MetalK8s version, or else the newest supported one."""
+    """Return the saltenv of the master's MetalK8s version, or else the newest one it can load."""
     current_saltenv = SALTENV_PREFIX + master.metalk8s_version
     if current_saltenv in master.file_roots:
         return current_saltenv
-    saltenvs = master.list_supported_saltenvs()
+    saltenvs = [
+        saltenv
+        for saltenv in master.list_supported_saltenvs()
+        if has_salt_3002(saltenv) == has_salt_3002(master.metalk8s_version)
+    ]
     if not saltenvs:
         raise InstallError(
             ExitCode.REQUIREMENTS_NOT_MET,
-            f"the master's file_roots have no saltenv metalk8s-{MIN_METALK8S_MAJOR} or newer, so "
-            "it cannot be synced: add the MetalK8s archive, then run the same command again",
+            f"the master's file_roots have no saltenv metalk8s-{master.min_major} or newer "
+            "for its version of Salt, so it cannot be synced: add the MetalK8s archive, then run "
+            "the same command again",
         )
     return saltenvs[-1]
 
 
 def list_outdated_modules(host: Host, archive: Archive, master: Master) -> List[str]:
     """Return paths in the master's module cache that are missing or differ from the archive."""
+    salt_tree = choose_salt_tree(choose_master_saltenv(master))
     outdated = []
     for name, digest in sorted(archive.digests.items()):
         # Salt syncs salt/_runners/x.py to <extension_modules>/runners/x.py.
-        match = re.match(r"salt/_(.*\.py)$", name)
+        match = re.match(salt_tree + r"/_(.*\.py)$", name)
         if match:
             synced_path = f"{master.extension_modules}/{match.group(1)}"
             if host.hash_file(synced_path) != digest:

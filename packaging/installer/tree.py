@@ -18,8 +18,15 @@ def list_files_to_copy(host: Host, archive: Archive) -> List[str]:
     return [
         name
         for name, digest in sorted(archive.digests.items())
-        if host.hash_file(paths.get_tree_path(archive.tree_name, name)) != digest
+        if not _is_intact(host, archive, name, digest)
     ]
+
+
+def _is_intact(host: Host, archive: Archive, name: str, digest: str) -> bool:
+    path = paths.get_tree_path(archive.tree_name, name)
+    if host.hash_file(path) != digest:
+        return False
+    return name != paths.INTERPRETER or host.is_executable(path)
 
 
 def copy_tree(host: Host, archive: Archive) -> None:
@@ -32,16 +39,17 @@ def copy_tree(host: Host, archive: Archive) -> None:
     host.remove_recursively(paths.STAGING_DIR)
     if os.path.isdir(host.resolve(tree_path)):
         # The master is using this tree, so repair it in place.
-        _copy_files(host, archive, list_files_to_copy(host, archive), tree_path)
+        for name in list_files_to_copy(host, archive):
+            host.write_file(f"{tree_path}/{name}", archive.read_file(name), _choose_mode(name))
     else:
-        _copy_files(host, archive, sorted(archive.digests), paths.STAGING_DIR)
+        names = sorted(archive.digests)
+        files = ((name, archive.read_file(name), _choose_mode(name)) for name in names)
+        host.write_directory(paths.STAGING_DIR, files)
         host.move(paths.STAGING_DIR, tree_path)
 
 
-def _copy_files(host: Host, archive: Archive, names: Sequence[str], directory: str) -> None:
-    for name in names:
-        mode = 0o755 if name == "install" else 0o644
-        host.write_file(f"{directory}/{name}", archive.read_file(name), mode)
+def _choose_mode(name: str) -> int:
+    return 0o755 if name in ("install", paths.INTERPRETER) else 0o644
 
 
 def remove_unmodified_files(host: Host, record: Record, candidates: Sequence[str]) -> None:
@@ -49,15 +57,14 @@ def remove_unmodified_files(host: Host, record: Record, candidates: Sequence[str
 
     ``record`` has the digests of that content. Directories that become empty are removed too.
     """
-    for path in select_unmodified(host, record, candidates):
-        host.remove_file(path)
+    host.remove_files(select_unmodified(host, record, candidates))
     host.remove_recursively(paths.STAGING_DIR)
 
     # Consider every candidate: a killed run may have removed a file but not its directory.
     directories = _collect_parent_directories(candidates)
     for directory in sorted(directories, key=len, reverse=True):
-        # Salt runs some files (paths.PILLAR_GUARD and paths.API_RUNNERS) directly from the
-        # installed copy, which leaves bytecode there.
+        # Salt and the private interpreter run files directly from the installed copy, which leaves
+        # bytecode there.
         host.remove_recursively(directory + "/__pycache__")
         host.remove_directory_if_empty(directory)
 

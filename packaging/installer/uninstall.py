@@ -31,7 +31,7 @@ def uninstall(host: Host, options: Options) -> ExitCode:
 
     check_bootstrap_host(host)
     container_id = find_master_container(host, ExitCode.REQUIREMENTS_NOT_MET)
-    master = read_master(host)
+    master = read_master(host, record.supports_salt_3002())
     modified_config_files = select_modified(host, record, [paths.CONFIG_FILE])
     check_overwrite_allowed(modified_config_files, options)
     needs_master_sync = bool(sync.list_synced_entry_points(host, master))

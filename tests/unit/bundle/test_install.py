@@ -572,7 +572,7 @@ def break_requirement(host: FakeSaltContainer, name: str) -> None:
     [
         ("worker", ["/etc/metalk8s/bootstrap.yaml", "/etc/kubernetes/manifests/salt-master.yaml"]),
         ("stopped", ["expected one running salt-master container, found 0"]),
-        ("old", ["MetalK8s 129.0.4", "Salt 3002.9", "Python 3.6.8"]),
+        ("old", ["MetalK8s 129.0.4", "metalk8s-expand-0.1.0-salt3002.tar.gz"]),
         ("3006.11", ["Salt 3006.11: at least 3006.12", "CVE-2024-38822"]),
         ("3007.3", ["Salt 3007.3: at least 3007.4", "CVE-2024-38822"]),
         ("archive", ["metalk8s-134 or newer, only metalk8s-129.0.4"]),
