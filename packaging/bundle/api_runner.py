@@ -10,6 +10,9 @@ returns an error that says how to restore it. Salt 3006 prefers a synced runner 
 itself; for Salt 3002, see ``__virtual__``. This file must load on Python 3.6.
 """
 
+# Python 3.6 lacks the newer forms of annotations.
+# ruff: noqa: UP006, UP035
+
 from pathlib import Path
 from typing import Any, Callable, Dict
 
@@ -56,7 +59,7 @@ def __virtual__() -> Any:
     namespace = globals()
     del namespace["__virtual__"]
     namespace["__file__"] = str(synced)
-    exec(compile(source, str(synced), "exec"), namespace)  # noqa: S102
+    exec(compile(source, str(synced), "exec"), namespace)
     return namespace["__virtual__"]() if "__virtual__" in namespace else True
 
 
@@ -92,6 +95,8 @@ def _make_placeholder(function: str) -> Callable[..., Dict[str, Any]]:
         __context__["retcode"] = RETCODE  # noqa: F821
         return {"retcode": RETCODE, "error": _describe_missing_runner(function)}
 
+    # Salt 3002 refuses to call a function that has annotations.
+    placeholder.__annotations__ = {}
     return placeholder
 
 

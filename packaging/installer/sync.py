@@ -79,6 +79,9 @@ def sync_master(host: Host, master: Master, list_wrong_files: Callable[[], List[
         # Otherwise the master uses a cached file list that can be 20 s old.
         call_runner(host, ["fileserver.clear_file_list_cache", f"saltenv={saltenv}"])
         call_runner(host, ["saltutil.sync_all", f"saltenv={saltenv}"], SYNC_TIMEOUT_S)
+        if has_salt_3002(saltenv):
+            # There, the sync_all runner leaves out rosters.
+            call_runner(host, ["saltutil.sync_roster", f"saltenv={saltenv}"], SYNC_TIMEOUT_S)
         wrong_files = list_wrong_files()
         if not wrong_files:
             return
