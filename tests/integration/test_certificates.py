@@ -12,6 +12,7 @@ import pytest
 from metalk8s_expand.certificates import inspection as certificates_inspection
 from metalk8s_expand.certificates import x509
 from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.remote import read_certificates
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Site
 from tests.integration.pki import Authority
@@ -48,6 +49,13 @@ def renew(tmp_path: Path) -> Iterator[Renewal]:
     renewal.undo()
 
 
+def fetch_served_certificate(
+    address: str, port: int, client: tuple[Path, Path] | None = None
+) -> x509.Certificate:
+    lines = read_certificates.fetch_served_certificate(address, port, client)
+    return x509.parse_certificate("\n".join(lines).encode())
+
+
 def address_of(server: ApiServer) -> str:
     return urlsplit(server.url).hostname or ""
 
@@ -59,8 +67,8 @@ def test_etcd_serves_renewed_certificate_on_next_connection(
     client = (site.pki / "client.crt", site.pki / "client.key")
     for _ in range(2):
         serial = renew(site.pki / "server", address_of(server))
-        assert x509.fetch_served_certificate(address_of(server), port, client).serial == serial
-    assert x509.fetch_served_certificate(address_of(server), port).serial == serial, (
+        assert fetch_served_certificate(address_of(server), port, client).serial == serial
+    assert fetch_served_certificate(address_of(server), port).serial == serial, (
         "also to those who show no certificate"
     )
 
@@ -73,7 +81,7 @@ def test_api_server_serves_renewed_certificate_after_file_change(
         eventually(
             "the new certificate is served",
             lambda serial=serial: (
-                x509.fetch_served_certificate(address_of(server), 6443).serial == serial
+                fetch_served_certificate(address_of(server), 6443).serial == serial
             ),
         )
     assert server._daemon.exit_code() is None

@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 
-from metalk8s_expand.certificates import expiry
+from metalk8s_expand.certificates import expiry, material
 from metalk8s_expand.certificates.entries import find_format_error
 from metalk8s_expand.certificates.expiry import CertificatesByNode, ExpirySummary, NodeCertificates
 from metalk8s_expand.clients.salt import orchestration_result
 from metalk8s_expand.clients.salt.minions import BATCH_SIZE, NO_KEY, NO_RESPONSE, Minions
 from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.sanitize import sanitize_json
 
 log = logging.getLogger(__name__)
 
@@ -64,6 +65,15 @@ def _parse_response(name: str, response: object, has_accepted_key: bool) -> Node
     """Return the certificates in a minion's response, or why it contains none."""
     if response is None or response is False:
         return NO_RESPONSE if has_accepted_key else NO_KEY
+    if isinstance(response, Mapping) and list(response) == [material.RESPONSE_KEY]:
+        try:
+            # Parsing yields new text from the host, such as the subjects of its certificates.
+            response = sanitize_json(material.interpret_material(response[material.RESPONSE_KEY]))
+        except Exception as error:
+            # A minion can return anything, and the certificate parser has errors of its own. One
+            # malformed response must not abort the check of the other nodes.
+            log.debug("Cannot interpret the certificates of %s: %r", name, error)
+            return "its minion returned an invalid response: its certificates are malformed"
     if isinstance(response, Mapping):
         if problem := find_format_error(response):
             return f"its minion returned an invalid response: {problem}"

@@ -8,35 +8,70 @@ Certificates are keyed by "purpose", a name such as ``kubelet-server`` or ``admi
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import TypedDict
 
-from metalk8s_expand.certificates import files, signing_policies, x509
-from metalk8s_expand.certificates.entries import CertificateEntry, KeyStatus, ServedCertificate
+from metalk8s_expand.certificates import files, material, signing_policies, x509
+from metalk8s_expand.certificates.entries import CertificateEntry
 from metalk8s_expand.certificates.expiry import (
     KUBECONFIG,
     MASTER,
     NodeCertificates,
     find_stale_ports,
 )
-from metalk8s_expand.certificates.kubeconfig import load_credentials
-from metalk8s_expand.certificates.x509 import Certificate
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.errors import DeployError
-from metalk8s_expand.remote import host_facts
+from metalk8s_expand.remote import host_facts, read_certificates
 
 log = logging.getLogger(__name__)
 
-_IPV4_LOOPBACK = "127.0.0.1"
-# Where to connect to a port that listens on a wildcard address.
-_LOOPBACK_BY_WILDCARD = {"0.0.0.0": _IPV4_LOOPBACK, "::": "::1"}
 # The systemd units that need a restart to serve a renewed certificate, by purpose. All other
 # processes reload the file. Before 1.35, the kubelet serves the new certificate only to clients
 # that connect by name, but API servers connect by address.
 _UNITS_TO_RESTART: Mapping[str, str] = {"kubelet-server": "kubelet"}
 _LOG_LOCATION = "journalctl --unit kubelet, and /var/log/pods on the node"
+
+
+class Locations(TypedDict):
+    """Where a host keeps and serves certificates. Certificate paths have no file extension."""
+
+    # The PKI directory. Every certificate below it is reported.
+    directory: str
+    # The purposes of the known certificates in that directory, by path.
+    purposes: dict[str, str]
+    # The paths of the certificates that only some hosts have, by purpose.
+    optional: dict[str, str]
+    # The paths of the kubeconfigs, by the purpose of their client certificate.
+    kubeconfigs: dict[str, str]
+    # The ports that serve certificates, by purpose.
+    ports: dict[str, int]
+
+
+def build_locations(
+    directory: str = signing_policies.PKI, ports: Mapping[str, int] = signing_policies.PORTS
+) -> Locations:
+    """Return where to look for certificates on a host with this PKI directory and these ports."""
+    pki_directory = Path(directory)
+    etc_directory = pki_directory.parent.parent
+    purposes = {
+        str(pki_directory / Path(path).relative_to(signing_policies.PKI)): purpose
+        for purpose, path in signing_policies.PATHS.items()
+        if Path(path).is_relative_to(signing_policies.PKI)
+    }
+    purposes.update({str(pki_directory / name): name for name in signing_policies.AUTHORITIES})
+    optional = {signing_policies.SALT_API: signing_policies.SALT_API_PATH}
+    for purpose, name in {**files.METALK8S_CERTIFICATES, **files.METALK8S_AUTHORITIES}.items():
+        optional[purpose] = str(etc_directory / name)
+    return Locations(
+        directory=directory,
+        purposes=purposes,
+        optional=optional,
+        kubeconfigs={
+            purpose: str(etc_directory / name) for purpose, name in files.KUBECONFIGS.items()
+        },
+        ports=dict(ports),
+    )
 
 
 def inspect_certificates(
@@ -57,23 +92,16 @@ def inspect_certificates(
     address. ``directory`` is the PKI directory; kubeconfigs and MetalK8s's other certificates are
     located relative to it. ``ports`` maps a purpose to the port that serves the certificate.
     """
-    now = clock.now()
-    pki_directory = Path(directory)
-    etc_directory = pki_directory.parent.parent
-    paths = {**_find_certificate_files(pki_directory, etc_directory), **expected}
-    entries = {purpose: _inspect_file(path, now) for purpose, path in paths.items()}
-    entries.update(_inspect_kubeconfigs(etc_directory, entries.values(), now))
-
-    listening_addresses = _find_listening_addresses(ports.values())
-    with ThreadPoolExecutor(max_workers=max(1, len(ports))) as pool:
-        probes = {}
-        for purpose, port in ports.items():
-            if purpose in entries and "serial" in entries[purpose]:
-                host = _select_address(listening_addresses.get(port, []), address)
-                probes[purpose] = pool.submit(_probe_port, host, port, pki_directory)
-        for purpose, probe in probes.items():
-            entries[purpose]["served"] = probe.result()
-    log.debug("Inspected %d certificates and %d ports", len(entries), len(probes))
+    public_material = read_certificates.read_material(
+        build_locations(directory, ports),
+        expected,
+        address,
+        clock.now(),
+        x509.derive_public_key,
+        host_facts.find_listeners,
+    )
+    entries = material.interpret_material(public_material)
+    log.debug("Inspected %d certificates and %d ports", len(entries), len(public_material["ports"]))
     return entries
 
 
@@ -88,14 +116,15 @@ def inspect_master_certificate(
     """
     now = clock.now()
     try:
-        stored = load_credentials(kubeconfig, context).read_client_certificate()
+        reading = read_certificates.read_client_certificate(Path(kubeconfig), context)
+        entry = material.interpret_client_certificate(reading, now) if reading else None
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
-        return {MASTER: {KUBECONFIG: _build_unreadable_entry(kubeconfig, error)}}
-    if stored is None or stored.path.startswith(f"{signing_policies.PKI}/"):
+        return {MASTER: {KUBECONFIG: material.build_unreadable_entry(kubeconfig, error)}}
+    if entry is None or entry["path"].startswith(f"{signing_policies.PKI}/"):
         return {}
-    return {MASTER: {KUBECONFIG: _build_entry(stored.path, stored.certificate, now)}}
+    return {MASTER: {KUBECONFIG: entry}}
 
 
 def reload_certificates(
@@ -136,151 +165,3 @@ def reload_certificates(
     )
     wait_until(wait, lambda: find_stale_ports(inspect()), clock)
     return changes
-
-
-def _find_certificate_files(pki_directory: Path, etc_directory: Path) -> dict[str, str]:
-    """Find this host's ``.crt`` files, and return their paths without the extension.
-
-    The key is the certificate's name, such as ``etcd-peer``, or its path if it has no known name.
-    """
-    paths = {}
-    if Path(f"{signing_policies.SALT_API_PATH}.crt").exists():
-        paths[signing_policies.SALT_API] = signing_policies.SALT_API_PATH
-    for purpose, name in {**files.METALK8S_CERTIFICATES, **files.METALK8S_AUTHORITIES}.items():
-        if (etc_directory / f"{name}.crt").exists():
-            paths[purpose] = str(etc_directory / name)
-
-    purpose_by_path = {path: purpose for purpose, path in signing_policies.PATHS.items()}
-    for name in signing_policies.AUTHORITIES:
-        purpose_by_path[f"{signing_policies.PKI}/{name}"] = name
-    for file in sorted(pki_directory.rglob("*.crt")):
-        path = file.with_suffix("")
-        if str(path) in paths.values():
-            continue
-        standard_path = f"{signing_policies.PKI}/{path.relative_to(pki_directory)}"
-        purpose = purpose_by_path.get(standard_path, str(path))
-        paths[purpose] = str(path)
-    return paths
-
-
-def _inspect_file(path: str, now: float) -> CertificateEntry:
-    """Inspect the certificate ``PATH.crt`` and its private key ``PATH.key``."""
-    file = f"{path}.crt"
-    try:
-        certificate = x509.read_certificate(file)
-    except FileNotFoundError:
-        return {"path": file, "error": "it is missing"}
-    except (OSError, ValueError) as error:
-        return _build_unreadable_entry(file, error)
-    entry = _build_entry(file, certificate, now)
-    entry["key"] = _check_key(partial(x509.key_matches, f"{path}.key", certificate)).value
-    return entry
-
-
-def _check_key(key_matches: Callable[[], bool]) -> KeyStatus:
-    try:
-        return KeyStatus.MATCHES if key_matches() else KeyStatus.MISMATCH
-    except FileNotFoundError:
-        return KeyStatus.MISSING
-    except (OSError, ValueError, TypeError):
-        # Discard the error message: it could contain parts of the key.
-        return KeyStatus.UNREADABLE
-
-
-def _inspect_kubeconfigs(
-    etc_directory: Path, reported: Collection[CertificateEntry], now: float
-) -> dict[str, CertificateEntry]:
-    """Return the certificates in this host's kubeconfigs, except those already ``reported``."""
-    reported_paths = {entry["path"] for entry in reported}
-    reported_ids = {(entry["issuer"], entry["serial"]) for entry in reported if "serial" in entry}
-    entries = {}
-    for kubeconfig_purpose, name in files.KUBECONFIGS.items():
-        kubeconfig_entries = _inspect_kubeconfig(kubeconfig_purpose, etc_directory / name, now)
-        for purpose, entry in kubeconfig_entries.items():
-            # On a node deployed without MetalK8s, kubeconfigs refer to files in the PKI directory.
-            if entry["path"] in reported_paths:
-                continue
-            # MetalK8s's kubeconfigs embed a copy of the CA certificate.
-            if "key" not in entry and (entry.get("issuer"), entry.get("serial")) in reported_ids:
-                continue
-            entries[purpose] = entry
-    return entries
-
-
-def _inspect_kubeconfig(purpose: str, path: Path, now: float) -> dict[str, CertificateEntry]:
-    """Return the client and CA certificates of a kubeconfig, or nothing if it does not exist.
-
-    ``purpose`` is the name under which the client certificate is reported, such as ``admin.conf``.
-    The CA certificate is then reported as ``admin.conf:ca``.
-    """
-    try:
-        credentials = load_credentials(path)
-        client = credentials.read_client_certificate()
-        authority = credentials.read_authority()
-    except FileNotFoundError:
-        return {}
-    except (OSError, ValueError) as error:
-        return {purpose: _build_unreadable_entry(str(path), error)}
-
-    entries = {}
-    if client:
-        key_status = _check_key(partial(credentials.key_matches, client.certificate))
-        entries[purpose] = _build_entry(client.path, client.certificate, now)
-        entries[purpose]["key"] = key_status.value
-    if authority:
-        authority_purpose = files.get_authority_purpose(purpose)
-        entries[authority_purpose] = _build_entry(authority.path, authority.certificate, now)
-    return entries
-
-
-def _build_entry(path: str, certificate: Certificate, now: float) -> CertificateEntry:
-    return {
-        "path": path,
-        "subject": certificate.subject,
-        "issuer": certificate.issuer,
-        "serial": certificate.serial,
-        "not_before": x509.format_utc(certificate.not_before),
-        "not_after": x509.format_utc(certificate.not_after),
-        "seconds_left": round(certificate.not_after - now),
-    }
-
-
-def _build_unreadable_entry(path: str, error: Exception) -> CertificateEntry:
-    return {"path": path, "error": f"it cannot be read: {error}"}
-
-
-def _find_listening_addresses(ports: Iterable[int]) -> dict[int, list[str]]:
-    """Return the addresses at which this host accepts connections, for each of these ports."""
-    # This reuses the script for remote hosts, which has no type annotations.
-    host = host_facts.InspectedHost({"ports": list(ports)})  # type: ignore[no-untyped-call]
-    addresses: dict[int, list[str]] = {}
-    for address, port, _ in host_facts.list_listeners(host):  # type: ignore[no-untyped-call]
-        addresses.setdefault(port, []).append(_LOOPBACK_BY_WILDCARD.get(address, address))
-    return addresses
-
-
-def _select_address(listening_addresses: list[str], node_address: str) -> str:
-    """Return the address at which to connect to a local port, preferring the node's IP.
-
-    Loopback is not always an option: MetalK8s's processes listen on the node's address only.
-    """
-    if not listening_addresses:
-        return node_address or _IPV4_LOOPBACK
-    if node_address in listening_addresses:
-        return node_address
-    return listening_addresses[0]
-
-
-def _probe_port(address: str, port: int, pki_directory: Path) -> ServedCertificate:
-    """Return the serial number and expiry of the certificate that a port serves, or the error."""
-    client = pki_directory / "etcd" / "healthcheck-client"
-    client_files = (client.with_suffix(".crt"), client.with_suffix(".key"))
-    try:
-        certificate = x509.fetch_served_certificate(address, port, client_files)
-    except (OSError, ValueError) as error:
-        return {"port": port, "error": str(error)}
-    return {
-        "port": port,
-        "serial": certificate.serial,
-        "not_after": x509.format_utc(certificate.not_after),
-    }

@@ -1,4 +1,4 @@
-"""Read X.509 certificates from files and TLS ports, and handle their keys.
+"""Parse X.509 certificates, and handle their keys.
 
 This is the only module that uses the ``cryptography`` package. It never returns the content of an
 existing private key.
@@ -7,13 +7,11 @@ existing private key.
 from __future__ import annotations
 
 import datetime
-import socket
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-HANDSHAKE_TIMEOUT_S = 3.0
 # In characters. A 16384-bit RSA public key in PEM format has about 2,900.
 MAX_PUBLIC_KEY_LENGTH = 8_000
 
@@ -106,32 +104,6 @@ def key_matches(path: str | Path, certificate: Certificate) -> bool:
     May raise OSError, ValueError or TypeError.
     """
     return derive_public_key(Path(path).read_text(encoding="utf-8")) == certificate.public_key
-
-
-def fetch_served_certificate(
-    address: str,
-    port: int,
-    client: tuple[Path, Path] | None = None,
-    timeout: float = HANDSHAKE_TIMEOUT_S,
-) -> Certificate:
-    """Return the certificate that a TLS port serves to a client that connects by address.
-
-    This is how API servers connect to kubelets. ``client`` is the certificate and key to present,
-    because etcd logs every client that has none. The server is not verified. May raise OSError.
-    """
-    from cryptography import x509
-
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    if client is not None and all(path.is_file() for path in client):
-        context.load_cert_chain(*client)
-    with (
-        socket.create_connection((address, port), timeout) as connection,
-        context.wrap_socket(connection) as tls_connection,
-    ):
-        der = tls_connection.getpeercert(binary_form=True) or b""
-        return _convert_certificate(x509.load_der_x509_certificate(der))
 
 
 def format_utc(timestamp: float) -> str:

@@ -560,6 +560,11 @@ def list_listeners(host):
     return sorted([address, port, processes.get(inode, "")] for address, port, inode in sockets)
 
 
+def find_listeners(ports):
+    """Return [address, port, process name] for each of this host's sockets on these ports."""
+    return list_listeners(InspectedHost({"ports": ports}))
+
+
 def parse_proc_address(text):
     """Parse an address from /proc/net, which consists of hexadecimal words in host byte order."""
     words = [int(text[start : start + 8], 16) for start in range(0, len(text), 8)]

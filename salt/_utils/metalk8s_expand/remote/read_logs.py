@@ -3,7 +3,7 @@
 Like ``host_facts.py``, this script is piped to ``python3 -`` over SSH. It must therefore remain a
 single file that uses only the standard library and runs on Python 3.6. Its only argument is the
 request, as JSON; see ``DEFAULT_REQUEST``. It reads a bounded amount of each log and exits at its
-deadline. Secrets are redacted by the receiver, ``status/node_logs.py``.
+deadline. The caller redacts secrets, with ``redact_logs.py``.
 
 The output is kept short, so that the reason for a failure stands out: repeated lines appear once,
 and informational lines may be dropped in favor of warnings and errors.

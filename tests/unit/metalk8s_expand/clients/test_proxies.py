@@ -13,7 +13,6 @@ import certifi
 import mock
 import pytest
 
-from metalk8s_expand.certificates import x509
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes import retries
 from metalk8s_expand.clients.kubernetes.client import Kube
@@ -23,7 +22,7 @@ from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.etcd.client import Credentials, Etcd
 from metalk8s_expand.etcd.snapshots import gateway_download
-from metalk8s_expand.remote import host_facts
+from metalk8s_expand.remote import host_facts, read_certificates
 
 # TEST-NET-1 (RFC 5737) and loopback: nothing is there, and a proxy would be asked for both.
 CLOSED = "127.0.0.1"
@@ -112,7 +111,7 @@ def ask_own_api_server(base: Path, port: int) -> None:
 
 
 def ask_certificate(base: Path, port: int) -> None:
-    x509.fetch_served_certificate(CLOSED, port, timeout=1.0)
+    read_certificates.fetch_served_certificate(CLOSED, port, timeout=1.0)
 
 
 def ask_probe(base: Path, port: int) -> None:

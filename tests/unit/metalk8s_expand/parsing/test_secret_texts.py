@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.status.node_logs import (
+from metalk8s_expand.remote.redact_logs import (
     MAX_SCANNED_LENGTH,
     REDACTED,
     REDACTED_KEY,
