@@ -86,7 +86,7 @@ def certificates():
     the node's ports serve. Nothing is changed, and no private key leaves the host.
 
     This minion cannot parse certificates, so they are returned as PEM lines under the key
-    ``public_material``. The runner function ``metalk8s_expand.health`` interprets them.
+    ``public_material``. The runner function ``metalk8s_expand.status`` interprets them.
 
     CLI Example:
 

@@ -30,7 +30,7 @@ _LOOPBACK_BY_WILDCARD = {"0.0.0.0": _IPV4_LOOPBACK, "::": "::1"}
 # Returns the public key of a private key, both as PEM. Raises ValueError, TypeError or OSError.
 DerivePublicKey = Callable[[str], str]
 # Returns [address, port, process name] for each socket that listens on one of the given ports.
-FindListeners = Callable[[List[int]], Sequence[Sequence[Any]]]
+FindListeners = Callable[[List[int]], Sequence[Tuple[str, int, str]]]
 # What was read from one file, kubeconfig field or port. If reading failed, it has ``error``, or
 # ``missing`` for a file that does not exist.
 Reading = Dict[str, Any]
