@@ -161,12 +161,12 @@ def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
     if not version_dependent:
         return None
     names = " ".join(version_dependent)
-    requirements = [
+    allowed_versions = [
         f"{name} not {' or '.join(rejected_versions[name])}" for name in version_dependent
     ]
     return CheckFailure(
         "; ".join(f"{name} is installed" for name in version_dependent),
-        "; ".join(requirements),
+        "; ".join(allowed_versions),
         f"compare the version: rpm --query {names}",
         Severity.WARNING,
         code="packages-possible-conflict",
