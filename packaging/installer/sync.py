@@ -1,8 +1,9 @@
 """Sync Salt's extension modules to the master and the minions, the way MetalK8s does."""
 
+import contextlib
 import json
 import re
-from typing import Callable, List
+from typing import Any, Callable, Dict, List
 
 from . import paths
 from .archive import Archive
@@ -102,7 +103,7 @@ def sync_minions(host: Host, master: Master, record: Record) -> Record:
     for saltenv in master.list_supported_saltenvs():
         minions = _list_nodes(host, saltenv)
         if minions:
-            _sync_saltenv_minions(host, saltenv, minions)
+            _sync_saltenv_minions(host, master, saltenv, minions)
     record = record._replace(minion_sync_pending=False)
     write_record(host, record)
     return record
@@ -126,12 +127,12 @@ def _list_nodes(host: Host, saltenv: str) -> List[str]:
     return [resource.partition("/")[2] for resource in result.stdout.split()]
 
 
-def _sync_saltenv_minions(host: Host, saltenv: str, minions: List[str]) -> None:
+def _sync_saltenv_minions(host: Host, master: Master, saltenv: str, minions: List[str]) -> None:
     """Sync the minions from a saltenv, with retries. Print a note about any that still fail."""
     print_info(f"syncing the minions of {saltenv}")
     remaining = minions
     for _ in range(MAX_MINION_SYNC_ATTEMPTS):
-        remaining = _run_sync_job(host, saltenv, remaining)
+        remaining = _run_sync_job(host, master, saltenv, remaining)
         if not remaining:
             return
     print_info(
@@ -140,15 +141,18 @@ def _sync_saltenv_minions(host: Host, saltenv: str, minions: List[str]) -> None:
     )
 
 
-def _run_sync_job(host: Host, saltenv: str, minions: List[str]) -> List[str]:
+def _run_sync_job(host: Host, master: Master, saltenv: str, minions: List[str]) -> List[str]:
     """Run ``saltutil.sync_all`` on the minions, and return those on which it did not succeed."""
+    # With --static, Salt 3002 crashes on a missing minion. Have it print one line for each instead.
+    is_by_line = has_salt_3002(master.metalk8s_version)
+    output_option = "--out-indent=-1" if is_by_line else "--static"
     command = [
-        "salt", "--log-level=quiet", "--out=json", "--static", "--timeout=20",
+        "salt", "--log-level=quiet", "--out=json", output_option, "--timeout=20",
         "--list", ",".join(minions), "saltutil.sync_all", f"saltenv={saltenv}",
     ]  # fmt: skip
     result = run_in_master(host, command, SYNC_TIMEOUT_S)
-    try:
-        responses = json.loads(result.stdout)
-    except ValueError:
-        return minions
+    responses: Dict[str, Any] = {}
+    for document in result.stdout.splitlines() if is_by_line else [result.stdout]:
+        with contextlib.suppress(ValueError, TypeError):
+            responses.update(json.loads(document))
     return [minion for minion in minions if not isinstance(responses.get(minion), dict)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from collections.abc import Iterator, Sequence
@@ -70,6 +71,15 @@ class OldContainer(FakeSaltContainer):
             # Salt 3002 does not bring rosters with this function.
             shutil.rmtree(self.path(f"{PLUGINS}/roster"), ignore_errors=True)
         return result
+
+    def _salt(self, words: list[str]) -> tuple[int, str, str]:
+        result = super()._salt(words)
+        if "--list" not in words or "3002" not in self.versions:
+            return result
+        if "--static" in words:
+            return 1, "", "KeyError: 'ret'"
+        lines = [json.dumps({name: value}) for name, value in json.loads(result[1]).items()]
+        return 1, "\n".join([*lines, "ERROR: Minions returned with non-zero exit code"]), ""
 
     def _exec(self, argv: list[str]) -> tuple[int, str, str]:
         if not argv[3].endswith(INTERPRETER):
@@ -184,6 +194,15 @@ def test_interpreter_that_does_not_start_leaves_master_alone(
     assert host.calls == []
     host.interpreter_error = ""
     assert run(archive, host) == 0
+
+
+def test_only_the_unresponsive_minion_is_reported(
+    host: OldContainer, archive: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    host.nodes[OLD] = ["boot", "w-1", "w-2"]
+    host.unresponsive_minions = {"w-1"}
+    assert run(archive, host) == 0
+    assert "could not sync w-1;" in capsys.readouterr().out
 
 
 def test_mode_of_interpreter_is_repaired(host: OldContainer, archive: Path) -> None:
