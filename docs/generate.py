@@ -19,6 +19,11 @@ from typing import Any
 ROOT = Path(__file__).resolve().parent.parent
 SALT = ROOT / "salt"
 LIBRARY = SALT / "_utils" / "metalk8s_expand"
+# These report errors of their own, because they cannot use the library.
+PLUGINS_OUTSIDE_LIBRARY = (
+    ROOT / "packaging/bundle/api_runner.py",
+    ROOT / "packaging/shim/metalk8s_expand_shim/forward.py",
+)
 sys.path.insert(0, str(SALT / "_utils"))
 
 from metalk8s_expand.clients.ssh.failures import HINTS
@@ -374,7 +379,7 @@ def _errors() -> str:
 def list_error_codes() -> list[str]:
     """Return the codes of individual errors, by scanning the source for ``code = "…"``."""
     codes = set()
-    for path in (*LIBRARY.rglob("*.py"), ROOT / "packaging" / "bundle" / "api_runner.py"):
+    for path in (*LIBRARY.rglob("*.py"), *PLUGINS_OUTSIDE_LIBRARY):
         # Findings of the preflight have codes of their own.
         if "checks" in path.parts or path.name in ("errors.py", "findings.py"):
             continue

@@ -8,8 +8,15 @@ from typing import Any, Dict, List
 
 from metalk8s_expand.salt_calls.dispatch import runs_in_salt
 
-# From this version on, the title of a job's process contains the function and the job ID.
 FIRST_SALT_WITH_JOB_TITLES = 3006
+
+
+def has_job_titles() -> bool:
+    """Return whether this Salt shows the function and the ID of a job in its process's title."""
+    # The child process has this module too, so there is no need for ``runs_in_salt``.
+    import salt.version
+
+    return bool(salt.version.__version_info__[0] >= FIRST_SALT_WITH_JOB_TITLES)
 
 
 @runs_in_salt
@@ -56,9 +63,8 @@ class RunnerJob:
 
 def _create_client(opts: Dict[str, Any]) -> Any:
     import salt.runner
-    import salt.version
 
-    if salt.version.__version_info__[0] >= FIRST_SALT_WITH_JOB_TITLES:
+    if has_job_titles():
         return salt.runner.RunnerClient(opts)
 
     import salt.payload

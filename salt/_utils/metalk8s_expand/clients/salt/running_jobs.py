@@ -17,7 +17,8 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.salt_calls.runners import list_job_files
+from metalk8s_expand.clients.salt.untitled_jobs import list_untitled_jobs
+from metalk8s_expand.salt_calls.runners import has_job_titles, list_job_files
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +56,10 @@ def list_runners(opts: Mapping[str, Any], proc: str = "/proc") -> list[RunnerPro
     for runner in (*_scan_command_lines(proc), *_scan_job_files(opts)):
         runners_by_pid[runner.pid] = runner
     own_pids = _list_own_pids()
+    if not has_job_titles():
+        pids = [int(directory.name) for directory in _list_process_directories(proc)]
+        for pid in list_untitled_jobs(pids, known_pids={*runners_by_pid, *own_pids}):
+            runners_by_pid[pid] = RunnerProcess(("fun=state.orchestrate",), pid)
     seen_jobs = {runner.job for runner in runners_by_pid.values() if runner.pid in own_pids}
     runners = []
     for pid, runner in sorted(runners_by_pid.items()):
@@ -136,22 +141,27 @@ def _flatten_arguments(value: object) -> Iterator[str]:
 
 
 def _scan_command_lines(proc: str) -> Iterator[RunnerProcess]:
-    """Yield the runner processes in our PID namespace, recognized by their command lines.
+    """Yield the runner processes in our PID namespace, recognized by their command lines."""
+    for directory in _list_process_directories(proc):
+        try:
+            raw_command_line = (directory / "cmdline").read_bytes()
+        except OSError:
+            continue
+        # Arguments are separated by NUL, but by spaces if the process has set its title.
+        command_line = raw_command_line.replace(b"\0", b" ").decode("utf-8", "replace")
+        if runner := _parse_command_line(command_line, int(directory.name)):
+            yield runner
+
+
+def _list_process_directories(proc: str) -> list[Path]:
+    """Return the directory in /proc of each process in our PID namespace.
 
     Processes in a container on this host belong to another master. psutil does not expose
     namespaces, so this reads /proc directly.
     """
     own_namespace = _read_pid_namespace(Path(proc) / "self")
-    for path in Path(proc).glob("[0-9]*/cmdline"):
-        if _read_pid_namespace(path.parent) != own_namespace:
-            continue
-        try:
-            # Arguments are separated by NUL, but by spaces if the process has set its title.
-            command_line = path.read_bytes().replace(b"\0", b" ").decode("utf-8", "replace")
-        except OSError:
-            continue
-        if runner := _parse_command_line(command_line, int(path.parent.name)):
-            yield runner
+    directories = Path(proc).glob("[0-9]*")
+    return [path for path in directories if _read_pid_namespace(path) == own_namespace]
 
 
 def _parse_command_line(command_line: str, pid: int) -> RunnerProcess | None:
