@@ -40,6 +40,7 @@ from metalk8s_expand.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.parsing.addresses import canonicalize
 from metalk8s_expand.preflight.checks.context import ClusterFacts, ExistingNode
 from metalk8s_expand.preflight.endpoints import collect_role_addresses, list_endpoints
+from metalk8s_expand.salt_calls.master import get_python_version
 
 log = logging.getLogger(__name__)
 
@@ -76,6 +77,7 @@ def collect_cluster_facts(
         keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
         master_key=compute_fingerprint(master_key) if master_key else "",
         master_finger=read_master_finger(cluster.opts) if master_key else "",
+        master_python=get_python_version(),
         pre_flight=roster.locate_pre_flight_script(cluster.opts),
         version=config.single(cluster_values.VERSION),
         pod_cidr=settings.pod_cidr or config.single(cluster_values.POD) or None,

@@ -150,6 +150,8 @@ class ClusterFacts:
     service_cidr: str | None = None
     # The path of the master's salt-ssh pre-flight script, which installs Python on hosts.
     pre_flight: str = ""
+    # The major and minor version of the Python that the Salt master runs on.
+    master_python: tuple[int, int] | None = None
     # The CIDRs of the control plane network.
     control_plane: tuple[str, ...] = ()
     # The CIDRs of the workload plane, the host network that carries the traffic of Pods.

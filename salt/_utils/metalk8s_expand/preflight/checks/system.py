@@ -33,7 +33,8 @@ METALK8S_SYSTEMS: Mapping[str, int] = {"rhel": 8, "rocky": 8}
 # Maps Kubernetes architecture names to the kernel's names.
 KERNEL_ARCHITECTURES = {"amd64": "x86_64", "arm64": "aarch64"}
 METALK8S_ARCHITECTURE = "x86_64"
-# The Salt minion bundles its own Python. The host's Python only has to run salt-ssh's thin archive.
+# The host's Python only has to run the copy of the master's Salt that salt-ssh sends. That also
+# runs on the master's own Python, if it is older than this: MetalK8s 128 to 133 have 3.6.
 MIN_PYTHON_VERSION = (3, 9)
 # The deployment loads these kernel modules.
 MODULES = ("overlay", "br_netfilter", "nf_conntrack")
@@ -108,10 +109,11 @@ def check_architecture(host: CheckContext) -> CheckFailure | None:
 def check_python(host: CheckContext) -> CheckFailure | None:
     """Check that the host's Python is recent enough for salt-ssh."""
     version = tuple(require_fact(host.facts.get("python"), "python"))
-    if version >= MIN_PYTHON_VERSION:
+    minimum = min(MIN_PYTHON_VERSION, host.cluster.master_python or MIN_PYTHON_VERSION)
+    if version >= minimum:
         return None
     actual = ".".join(map(str, version))
-    wanted = ".".join(map(str, MIN_PYTHON_VERSION)) + " or newer"
+    wanted = ".".join(map(str, minimum)) + " or newer"
     script = host.cluster.pre_flight
     if script:
         remedy = f"nothing: {script} of the master installs one when salt-ssh connects"
