@@ -6,9 +6,13 @@ import os
 import shutil
 from pathlib import Path
 
+from tests import old_salt
+
 
 def python_3_6() -> Path | None:
-    """Return a Python 3.6 of this machine, on PATH or installed by pyenv, or None."""
+    """Return a Python 3.6 from the tests' cache, from pyenv or on PATH, or None."""
+    if old_salt.is_installed():
+        return old_salt.find_programs() / "python3.6"
     on_path = shutil.which("python3.6")
     pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv")
     candidates = [
