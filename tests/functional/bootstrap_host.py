@@ -8,6 +8,7 @@ Otherwise it acts as the kubelet, which restarts the master and salt-api wheneve
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import json
 import os
 import shutil
@@ -21,7 +22,10 @@ from pathlib import Path
 from typing import Any
 
 VERSION, NEXT = "134.0.0", "134.1.0"
+# The last MetalK8s with Salt 3002.
+OLD_VERSION = "133.0.0"
 STATE = Path("/run/kubelet-of-test")
+CLONE_NEWNET = 0x40000000
 CONFIGURATION = """
 interface: 127.0.0.1
 auto_accept: true
@@ -79,8 +83,36 @@ class BootstrapHost:
 
     def salt_run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run a runner function in the master's container."""
+        return self.run(*self.in_container("salt-run", "--log-level=quiet", *arguments))
+
+    def in_container(self, *argv: str) -> list[str]:
+        """Return the host's command that runs a program in the master's container."""
         container = self.run("crictl", "ps", "--quiet").stdout.strip()
-        return self.run("crictl", "exec", container, "salt-run", "--log-level=quiet", *arguments)
+        return ["crictl", "exec", container, *argv]
+
+    def command(self, *argv: str) -> list[str]:
+        """Return this machine's command that runs a program on the host."""
+        return [*self._enter(), *argv]
+
+    def restart_master(self) -> None:
+        """Stop the master's container and wait until a new one has replaced it."""
+        before = self.run("crictl", "ps").stdout.strip()
+        self.run("crictl", "stop", before)
+        deadline = time.monotonic() + TIMEOUT_S
+        while self.run("crictl", "ps").stdout.strip() in ("", before):
+            assert time.monotonic() < deadline, "the Salt master does not start again"
+            time.sleep(0.5)
+
+    @contextlib.contextmanager
+    def network(self) -> Iterator[None]:
+        """Move this thread into the host's network, with the threads and programs it starts."""
+        with Path("/proc/thread-self/ns/net").open() as own:
+            with Path(f"/proc/{self._pid}/ns/net").open() as of_host:
+                _join_network(of_host.fileno())
+            try:
+                yield
+            finally:
+                _join_network(own.fileno())
 
     def call_api(self, **low: object) -> Any:
         """Send one command to salt-api and return its result. Wait while salt-api starts."""
@@ -100,14 +132,21 @@ class BootstrapHost:
 
 
 @contextlib.contextmanager
-def started(tree: Path, platform_python: Path | None = None) -> Iterator[BootstrapHost]:
+def started(
+    tree: Path, platform_python: Path | None = None, old_salt: Path | None = None
+) -> Iterator[BootstrapHost]:
     """Start a host whose saltenv ``metalk8s-134.0.0`` serves a copy of ``tree``.
 
-    ``platform_python`` stands in for Rocky 8's /usr/libexec/platform-python.
+    ``platform_python`` stands in for Rocky 8's /usr/libexec/platform-python. ``old_salt`` is the
+    directory of the programs of Salt 3002. The host then runs those, and its saltenv is
+    ``metalk8s-133.0.0``.
     """
+    version = OLD_VERSION if old_salt else VERSION
+    programs = old_salt or Path(sys.executable).parent
+    arguments = [str(tree), str(platform_python or ""), version, str(programs)]
     command = ["unshare", "--mount", "--pid", "--net", "--fork", "--kill-child", "--mount-proc"]
     process = subprocess.Popen(
-        [*command, sys.executable, __file__, "host", str(tree), str(platform_python or "")],
+        [*command, sys.executable, __file__, "host", *arguments],
         text=True,
         # When this process exits, the pipe closes and the host shuts down.
         stdin=subprocess.PIPE,
@@ -123,7 +162,13 @@ def started(tree: Path, platform_python: Path | None = None) -> Iterator[Bootstr
         process.wait(30)
 
 
-def _prepare(tree: Path, platform_python: str) -> None:
+def _join_network(descriptor: int) -> None:
+    # os.setns needs Python 3.12.
+    if ctypes.CDLL(None, use_errno=True).setns(descriptor, CLONE_NEWNET):
+        raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
+
+
+def _prepare(tree: Path, platform_python: str, version: str, programs: str) -> None:
     """Mount the overlay, add the files of a MetalK8s bootstrap host, and chroot into it."""
     _call("mount", "--make-rprivate", "/")
     _call("mount", "-t", "tmpfs", "none", "/mnt")
@@ -134,20 +179,21 @@ def _prepare(tree: Path, platform_python: str) -> None:
     root = Path("/mnt/root")
     for name in ("proc", "dev", "sys"):
         _call("mount", "--rbind", f"/{name}", str(root / name))
-    for name in ("etc/salt", "var/cache/salt", "var/run/salt", "etc/metalk8s", "srv/scality"):
+    of_salt = ("etc/salt", "var/cache/salt", "var/log/salt", "var/run/salt")
+    for name in (*of_salt, "etc/metalk8s", "srv/scality"):
         shutil.rmtree(root / name, ignore_errors=True)
         (root / name).mkdir(parents=True)
-    for version in (VERSION, NEXT):
-        shutil.copytree(tree, root / f"srv/scality/metalk8s-{version}/salt")
-        (root / f"srv/scality/metalk8s-{version}/pillar").mkdir()
+    for mounted in (version, NEXT):
+        shutil.copytree(tree, root / f"srv/scality/metalk8s-{mounted}/salt")
+        (root / f"srv/scality/metalk8s-{mounted}/pillar").mkdir()
     for name in ("etc/salt/master.d", "etc/kubernetes/manifests"):
         (root / name).mkdir(parents=True, exist_ok=True)
     (root / "etc/metalk8s/bootstrap.yaml").write_text("kind: BootstrapConfiguration\n")
     (root / "etc/kubernetes/manifests/salt-master.yaml").write_text(
-        f"metadata:\n  labels:\n    metalk8s.scality.com/version: '{VERSION}'\n"
+        f"metadata:\n  labels:\n    metalk8s.scality.com/version: '{version}'\n"
     )
     (root / "etc/salt/master.d/99-metalk8s.conf").write_text(CONFIGURATION)
-    (root / "etc/salt/master.d/99-metalk8s-roots.conf").write_text(roots(VERSION))
+    (root / "etc/salt/master.d/99-metalk8s-roots.conf").write_text(roots(version))
     (root / "etc/salt/minion").write_text("master: 127.0.0.1\nid: boot\nlog_level: error\n")
     program = Path(__file__).read_text()
     for name in ("crictl", "kubectl"):
@@ -164,6 +210,8 @@ def _prepare(tree: Path, platform_python: str) -> None:
     os.chroot(root)
     os.chdir("/")
     STATE.mkdir(parents=True, exist_ok=True)
+    (STATE / "version").write_text(version)
+    (STATE / "programs").write_text(programs)
 
 
 def roots(*versions: str) -> str:
@@ -218,12 +266,17 @@ def _control_api(argv: list[str]) -> int:
 
 
 def _start_salt(name: str) -> subprocess.Popen[bytes]:
-    program = Path(sys.executable).parent / name
-    return subprocess.Popen([program], env=_environment(), stdin=subprocess.DEVNULL)
+    return subprocess.Popen([_programs() / name], env=_environment(), stdin=subprocess.DEVNULL)
+
+
+def _programs() -> Path:
+    """Return the directory of Salt's programs."""
+    return Path((STATE / "programs").read_text())
 
 
 def _environment() -> dict[str, str]:
-    return {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": "/root"}
+    # MetalK8s's image sets a UTF-8 locale too. Without one, Python 3.6 uses ASCII.
+    return {"PATH": f"{_programs()}:{os.environ['PATH']}", "HOME": "/root", "LC_ALL": "C.UTF-8"}
 
 
 def _crictl(argv: list[str]) -> int:
@@ -239,7 +292,7 @@ def _crictl(argv: list[str]) -> int:
             print(f"crictl: container {argv[1]} is not running", file=sys.stderr)
             return 1
         (STATE / f"exec-{os.getpid()}").touch()
-        os.execve(Path(sys.executable).parent / argv[2], argv[2:], _environment())
+        os.execve(_programs() / argv[2], argv[2:], _environment())
     if argv[0] == "stop":
         if argv[-1] != running_id:
             return 1
@@ -263,9 +316,10 @@ def _main() -> int:
         is_api = sys.argv[-1].endswith("=salt-api") or sys.argv[-1].startswith("api-")
         return (_control_api if is_api else _crictl)(sys.argv[1:])
     if name == "kubectl":
-        print("node/boot" if f"={VERSION}" in " ".join(sys.argv) else "")
+        version = (STATE / "version").read_text()
+        print("node/boot" if f"={version}" in " ".join(sys.argv) else "")
         return 0
-    _prepare(Path(sys.argv[2]), sys.argv[3])
+    _prepare(Path(sys.argv[2]), *sys.argv[3:])
     _run_kubelet()
     return 0
 

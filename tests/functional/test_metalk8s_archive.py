@@ -5,8 +5,8 @@ directory of a mounted archive: ``/srv/scality/metalk8s-VERSION`` on the bootstr
 of its ``salt`` and ``pillar``.
 
 The Salt master is real and uses MetalK8s's own configuration. The API is a fake with a bootstrap
-node and a new node. Archives before 134 target Salt 3002: their modules import salt.ext.six, so
-their pillars do not compile here.
+node and a new node. For an archive before 134, the master is Salt 3002.9, and it serves the
+extension from our archive for that Salt.
 """
 
 from __future__ import annotations
@@ -16,13 +16,14 @@ import os
 import re
 import shutil
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from bundle import build_3002
+from tests import old_salt
 from tests.functional import bootstrap_host
 from tests.functional.bootstrap_host import BootstrapHost
 
@@ -98,6 +99,11 @@ def version() -> str:
     match = re.search(r'set version = "([^"]+)"', text)
     assert match, f"{ARCHIVE}/pillar/top.sls names no version: is it the directory of an archive?"
     return match[1]
+
+
+def needs_old_salt() -> bool:
+    """Return whether the archive's version of MetalK8s runs Salt 3002."""
+    return int(version().partition(".")[0]) < 134
 
 
 def objects() -> dict[str, dict[str, list[dict[str, Any]]]]:
@@ -184,19 +190,31 @@ def kubeconfig() -> dict[str, Any]:
     }  # fmt: skip
 
 
+def copy_extension(host: BootstrapHost, scratch: Path) -> dict[str, Any]:
+    """Put the extension on the host. Return the master's options that serve it."""
+    saltenv = f"metalk8s-{version()}"
+    if not needs_old_salt():
+        for source in (ROOT / "salt").glob("_*"):
+            shutil.copytree(source, host.path(f"{OURS}/salt/{source.name}"))
+        return {"file_roots": {saltenv: [f"{OURS}/salt"]}}
+    shutil.copy(build_3002.build(scratch), host.path("/root/archive.tar.gz"))
+    host.path(OURS).mkdir()
+    host.run("tar", "xf", "/root/archive.tar.gz", "--strip-components=1", "-C", OURS)
+    return {"file_roots": {saltenv: [f"{OURS}/salt-3002"]}, "metalk8s_expand_tree": OURS}
+
+
 @pytest.fixture(scope="module")
 def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstrapHost]:
     """Start a master that serves the archive, with the plugins of both projects."""
     empty = tmp_path_factory.mktemp("empty")
     saltenv = f"metalk8s-{version()}"
-    with bootstrap_host.started(empty) as started:
+    programs = old_salt.find_programs() if needs_old_salt() else None
+    with bootstrap_host.started(empty, old_salt=programs) as started:
         for name in ("salt", "pillar"):
             destination = started.path(f"/srv/scality/{saltenv}/{name}")
             shutil.rmtree(destination, ignore_errors=True)
             shutil.copytree(Path(ARCHIVE) / name, destination)
-        for source in (ROOT / "salt").glob("_*"):
-            shutil.copytree(source, started.path(f"{OURS}/salt/{source.name}"))
-        extension_config = {"file_roots": {saltenv: [f"{OURS}/salt"]}}
+        extension_config = copy_extension(started, tmp_path_factory.mktemp("archive"))
         for path, content in {
             "/etc/salt/master.d/99-metalk8s.conf": configuration(),
             "/etc/salt/master.d/zz-metalk8s-expand.conf": extension_config,
@@ -208,12 +226,7 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstrapHost]:
         roots.write_text(bootstrap_host.roots(version()))
         api = started.start(sys.executable, "-c", API, json.dumps(objects()))
         try:
-            before = started.run("crictl", "ps").stdout.strip()
-            started.run("crictl", "stop", before)
-            deadline = time.monotonic() + 120
-            while started.run("crictl", "ps").stdout.strip() in ("", before):
-                assert time.monotonic() < deadline, "the Salt master does not start again"
-                time.sleep(0.5)
+            started.restart_master()
             call(started, "saltutil.sync_all", f"saltenv={saltenv}")
             yield started
         finally:
@@ -248,5 +261,5 @@ def test_deployment_renders_with_the_extension_loaded(host: BootstrapHost) -> No
 
 
 def test_extension_and_metalk8s_are_both_loaded(host: BootstrapHost) -> None:
-    assert call(host, "metalk8s_expand.trees")["library"].endswith("/utils/metalk8s_expand")
+    assert call(host, "metalk8s_expand.trees")["library"].endswith("utils/metalk8s_expand")
     assert "metalk8s_saltutil.wait_minions" in call(host, "doc.runner")
