@@ -33,10 +33,18 @@ timeout: 20
 worker_threads: 3
 no_host_keys: true
 log_level: error
+enable_fqdns_grains: false
 rest_cherrypy: {host: 127.0.0.1, port: 4507, disable_ssl: true}
 netapi_enable_clients: [runner, runner_async]
 sharedsecret: password-of-the-test
 external_auth: {sharedsecret: {admin: ['@runner', '@jobs']}}
+"""
+# The host has no DNS, so the grain fqdns would log an error for each address.
+MINION_CONFIGURATION = """
+master: 127.0.0.1
+id: boot
+log_level: error
+enable_fqdns_grains: false
 """
 # The container of salt-api has a read-only /etc/salt and /var/run/salt, and no other mount.
 API_CONTAINER = """
@@ -194,7 +202,7 @@ def _prepare(tree: Path, platform_python: str, version: str, programs: str) -> N
     )
     (root / "etc/salt/master.d/99-metalk8s.conf").write_text(CONFIGURATION)
     (root / "etc/salt/master.d/99-metalk8s-roots.conf").write_text(roots(version))
-    (root / "etc/salt/minion").write_text("master: 127.0.0.1\nid: boot\nlog_level: error\n")
+    (root / "etc/salt/minion").write_text(MINION_CONFIGURATION)
     program = Path(__file__).read_text()
     for name in ("crictl", "kubectl"):
         path = root / "usr/local/bin" / name

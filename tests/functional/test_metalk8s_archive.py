@@ -35,6 +35,7 @@ OURS = "/etc/salt/metalk8s-expand"
 # BOOTSTRAP is the minion that runs on the simulated host.
 BOOTSTRAP, NEW = "boot", "cp-1"
 ADDRESS = "192.0.2.10"
+WORKER = {"profile": "worker", "address": "192.0.2.7"}
 # The SLS of MetalK8s choose packages by these grains.
 SYSTEM = {"os": "RedHat", "os_family": "RedHat", "osmajorrelease": 8, "osrelease": "8.10"}
 
@@ -215,7 +216,11 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstrapHost]:
             shutil.rmtree(destination, ignore_errors=True)
             shutil.copytree(Path(ARCHIVE) / name, destination)
         extension_config = copy_extension(started, tmp_path_factory.mktemp("archive"))
+        extension_config["pillar_roots"] = {"base": [f"{OURS}/declared"]}
+        started.path(f"{OURS}/declared").mkdir()
         for path, content in {
+            f"{OURS}/declared/top.sls": {"base": {"*_master": ["nodes"]}},
+            f"{OURS}/declared/nodes.sls": {"metalk8s_expand": {"nodes": {"w-1": WORKER}}},
             "/etc/salt/master.d/99-metalk8s.conf": configuration(),
             "/etc/salt/master.d/zz-metalk8s-expand.conf": extension_config,
             "/etc/metalk8s/bootstrap.yaml": bootstrap_file(),
@@ -263,3 +268,8 @@ def test_deployment_renders_with_the_extension_loaded(host: BootstrapHost) -> No
 def test_extension_and_metalk8s_are_both_loaded(host: BootstrapHost) -> None:
     assert call(host, "metalk8s_expand.trees")["library"].endswith("utils/metalk8s_expand")
     assert "metalk8s_saltutil.wait_minions" in call(host, "doc.runner")
+
+
+def test_manifest_has_the_version_of_the_cluster(host: BootstrapHost) -> None:
+    manifest = call(host, "salt.cmd", "metalk8s_expand.manifest", "w-1")
+    assert manifest["metadata"]["labels"]["metalk8s.scality.com/version"] == version()
