@@ -52,7 +52,7 @@ LOCAL_LANE := lint unit release-tests docs other-salt functional integration cha
 
 .PHONY: help demo check test test-full pytest properties versions lint lint-style lint-types lint-imports \
 	$(LAB_LANE) $(LOCAL_LANE) lab browser chromium \
-	$(SALT_TARGETS) bench chaos bundle bundle-3002 runtime release clean
+	$(SALT_TARGETS) bench chaos bundle bundle-3002 runtime old-salt release clean
 
 help:
 	@echo 'Usage: make TARGET'
@@ -82,7 +82,7 @@ test: ## Run every test suite, including tests on real nodes, as CI does (root)
 	./tests/machine
 	@python3 -m tests.suites --logs build/test-logs "$(LAB_LANE)" "$(LOCAL_LANE)"
 
-test-full: lint unit release-tests versions chromium lab-build ## Run all tests and the short chaos runs; takes hours (root)
+test-full: lint unit release-tests versions chromium lab-build runtime old-salt ## Run all tests and the short chaos runs; takes hours (root)
 	./tests/machine
 	$(MAKE) --no-print-directory pytest ARGS=tests
 	$(BIN)/python -m tests.chaos --short
@@ -131,7 +131,7 @@ functional: $(VENV)/.done
 	./tests/machine
 	$(ALONE) $(PYTEST) -m "not full" --ignore=$(ARCHIVE) tests/functional
 
-integration: $(VENV)/.done lab-build
+integration: $(VENV)/.done lab-build runtime old-salt
 	./tests/machine
 	$(ALONE) $(PYTEST) -m "not full" tests/integration
 
@@ -206,6 +206,10 @@ bundle-3002: $(VENV_RELEASE)/.done ## Build the archive for MetalK8s 128 to 133,
 # Download that interpreter and its libraries to $(CACHE)/runtime, for tests that build the archive without a network.
 runtime: $(VENV)/.done
 	PYTHONPATH=packaging $(BIN)/python -m runtime
+
+# Install Salt 3002.9 on Python 3.6 into $(CACHE), for the same tests.
+old-salt: $(VENV)/.done
+	PYTHONPATH=packaging $(BIN)/python -m tests.old_salt
 
 release: $(VENV_RELEASE)/.done ## Build the wheel, archives, checksums and SBOMs of this commit
 	@PYTHONPATH=packaging $(VENV_RELEASE)/bin/python -m release
