@@ -15,8 +15,8 @@ from pathlib import Path
 from runtime import cache, conda
 from runtime.packages import CondaPackage
 
-CONDA_PINS = Path(__file__).with_name("requirements-3002-conda.txt")
-REQUIREMENTS = Path(__file__).with_name("requirements-3002.txt")
+CONDA_PINS = Path(__file__).with_name("old_salt_conda.txt")
+REQUIREMENTS = Path(__file__).with_name("old_salt_requirements.txt")
 INSTALL_TIMEOUT_S = 900
 
 
