@@ -5,6 +5,7 @@ from typing import Any, Dict, Mapping, Tuple
 from metalk8s_expand.pillar_guard import isolation
 from metalk8s_expand.salt_calls.dispatch import runs_in_salt
 from metalk8s_expand.salt_calls.lazy_grains import MasterGrains, register_yaml_representer
+from metalk8s_expand.salt_calls.master_minion import build_minion_opts
 from metalk8s_expand.salt_calls.terminal_logs import hide_logs_from_terminal
 
 # Salt's message for a top file that does not map saltenvs to targets to lists.
@@ -27,12 +28,11 @@ def render_pillar(
 
 
 def _render(opts: Dict[str, Any], master_id: str) -> Tuple[Dict[str, Any], Dict[str, RenderedFile]]:
-    import salt.config
     import salt.pillar
 
     def collect_grains() -> Any:
         # The same grains as ``state.orchestrate`` uses.
-        return salt.config.mminion_config(str(opts.get("conf_file")), dict(opts))["grains"]
+        return build_minion_opts(dict(opts))["grains"]
 
     register_yaml_representer()
     grains = MasterGrains(master_id, collect_grains)

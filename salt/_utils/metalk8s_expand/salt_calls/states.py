@@ -5,6 +5,7 @@ from contextlib import ExitStack
 from typing import Any, Dict, List, Mapping, Tuple
 
 from metalk8s_expand.salt_calls.dispatch import runs_in_salt
+from metalk8s_expand.salt_calls.master_minion import build_minion_opts
 from metalk8s_expand.salt_calls.terminal_logs import hide_logs_from_terminal
 
 RUNNER_FUNCTION = "saltutil.runner"
@@ -18,7 +19,6 @@ class StateRenderer:
     """
 
     def __init__(self, opts: Dict[str, Any], saltenv: str, pillar: Dict[str, Any]) -> None:
-        import salt.config
         import salt.state
 
         self._saltenv = saltenv
@@ -26,7 +26,7 @@ class StateRenderer:
         overrides = {**copy.deepcopy(opts), "file_client": "local", "pillar_cache": False}
         with ExitStack() as resources:
             resources.enter_context(hide_logs_from_terminal(opts))
-            minion_opts = salt.config.mminion_config(str(opts.get("conf_file")), overrides)
+            minion_opts = build_minion_opts(overrides)
             minion_opts["saltenv"] = saltenv
             self._high_state = salt.state.HighState(minion_opts, pillar)
             # In Salt 3002 it is not a context manager, and has nothing to close.
