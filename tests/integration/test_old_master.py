@@ -137,6 +137,15 @@ def test_typo_in_declaration_breaks_only_our_commands(master: OldMaster) -> None
     assert result["error"]["problems"][0].startswith(DECLARATION)
 
 
+def test_declaration_can_use_grains(master: OldMaster) -> None:
+    declaration = master.host.path(DECLARATION)
+    condition = "{% if grains.kernel == 'Linux' %}\n"
+    declaration.write_text(condition + declaration.read_text() + "\n{% endif %}\n")
+    code, plan = master.run("metalk8s_expand.plan")
+    assert code == 0, plan
+    assert [wave["nodes"] for wave in plan["waves"]] == [[NEVER_ADDED]]
+
+
 def test_plan_lists_the_new_worker(master: OldMaster) -> None:
     code, plan = master.run("metalk8s_expand.plan")
     assert code == 0, plan
