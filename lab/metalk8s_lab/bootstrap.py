@@ -6,7 +6,8 @@ node.
 
 The lab does not contain MetalK8s itself. By default, this project's deployment states take the
 place of MetalK8s's. With ``LAB_TREE=134``, they are combined with the "imitation": the states in
-``lab/metalk8s_134``, which behave like those of MetalK8s 134.
+``lab/metalk8s_134``, which behave like those of MetalK8s 134. With ``LAB_TREE=133``,
+``imitation_133`` adapts them to Salt 3002, and the extension is left for its installer to install.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from metalk8s_lab.builders import artifacts, salt_python, wheel_image
+from metalk8s_lab import imitation_133
+from metalk8s_lab.builders import artifacts, salt_3002, salt_python, wheel_image
 from metalk8s_lab.builders.cache import file_digest
 from metalk8s_lab.errors import LabError
 from metalk8s_lab.lab import Lab
@@ -30,12 +32,6 @@ FILES = REPOSITORY / "lab" / "files"
 # States and modules that imitate those of MetalK8s 134, for LAB_TREE=134.
 IMITATION_TREE = REPOSITORY / "lab" / "metalk8s_134"
 ROSTER_MODULE = "_roster/kubernetes_nodes.py"
-VERSION = "134.0.0"
-SALTENV = f"metalk8s-{VERSION}"
-# Where MetalK8s keeps the files of a release. The master's container mounts the salt and pillar
-# directories in it read-only.
-ARCHIVE = f"/srv/scality/{SALTENV}"
-METALK8S_TREE = f"{ARCHIVE}/salt"
 # Where an operator installs the extension. Nothing else that the container mounts survives an
 # upgrade of MetalK8s.
 EXTENSION_DIR = "/etc/salt/metalk8s-expand"
@@ -57,10 +53,9 @@ CONFIG_FILES = {
     "bootstrap.yaml": "/etc/metalk8s/bootstrap.yaml",
     "minion": "/etc/salt/minion",
     "local-minion": "/etc/salt/local/minion",
-    "top.sls": f"{EXTENSION_DIR}/pillar/top.sls",
-    "metalk8s-top.sls": f"{ARCHIVE}/pillar/top.sls",
-    "cluster.sls": f"{ARCHIVE}/pillar/cluster.sls",
 }
+# The same for MetalK8s's pillar, with paths relative to its directory.
+PILLAR_FILES = {"metalk8s-top.sls": "top.sls", "cluster.sls": "cluster.sls"}
 DECLARATION = "metalk8s_expand.sls"
 # This file is written last, so that the next ``up`` repeats an interrupted provisioning.
 PROVISIONED_MARKER = "/var/lib/metalk8s-provisioned"
@@ -139,7 +134,8 @@ def compute_fingerprint(lab: Lab) -> str:
     digest.update(f"{lab.settings.install} {lab.settings.tree}".encode())
     digest.update(lab.settings.family.encode())
     digest.update(render_known_hosts(lab).encode())
-    for directory in (REPOSITORY / "salt", FILES, IMITATION_TREE, Path(__file__).parent):
+    imitations = (IMITATION_TREE, imitation_133.SOURCES)
+    for directory in (REPOSITORY / "salt", FILES, *imitations, Path(__file__).parent):
         for path in sorted(directory.rglob("*")):
             if path.is_file() and "__pycache__" not in path.parts:
                 digest.update(f"{path.relative_to(REPOSITORY)}\0".encode() + path.read_bytes())
@@ -163,6 +159,8 @@ def install_trees(lab: Lab) -> None:
     The states that deploy a node go where MetalK8s keeps its states, and the extension goes where
     an operator would install it. The third directory has only the modules that minions need. It is
     served when the master has the extension as a wheel.
+
+    With the imitation of MetalK8s 133, a private copy of the library replaces the last two.
     """
     salt = REPOSITORY / "salt"
     with tempfile.TemporaryDirectory() as scratch:
@@ -175,13 +173,19 @@ def install_trees(lab: Lab) -> None:
         # On a real cluster, MetalK8s provides the roster module of this name.
         (metalk8s_tree / ROSTER_MODULE).parent.mkdir()
         (extension_tree / ROSTER_MODULE).rename(metalk8s_tree / ROSTER_MODULE)
-        if lab.settings.tree == "134":
+        if lab.settings.tree != "own":
             _overlay_imitation(metalk8s_tree)
-        for name in MINION_DIRECTORIES:
-            shutil.copytree(salt / name, minions_tree / name)
-        lab.copy_tree(BOOTSTRAP, metalk8s_tree, METALK8S_TREE)
-        lab.copy_tree(BOOTSTRAP, extension_tree, f"{EXTENSION_DIR}/salt")
-        lab.copy_tree(BOOTSTRAP, minions_tree, MINIONS_TREE)
+        if lab.settings.tree == "133":
+            library = Path(scratch) / "library"
+            imitation_133.write_library(salt, library)
+            imitation_133.overlay(metalk8s_tree, library)
+            lab.copy_tree(BOOTSTRAP, library, imitation_133.LIBRARY)
+        else:
+            for name in MINION_DIRECTORIES:
+                shutil.copytree(salt / name, minions_tree / name)
+            lab.copy_tree(BOOTSTRAP, extension_tree, f"{EXTENSION_DIR}/salt")
+            lab.copy_tree(BOOTSTRAP, minions_tree, MINIONS_TREE)
+        lab.copy_tree(BOOTSTRAP, metalk8s_tree, f"{lab.settings.archive}/salt")
 
 
 def _overlay_imitation(tree: Path) -> None:
@@ -211,8 +215,19 @@ def configure(lab: Lab) -> None:
     """Write the Salt configuration, the pillar, the SSH files and the master's Pod manifest."""
     for name, path in CONFIG_FILES.items():
         lab.write_file(BOOTSTRAP, path, render_template(lab, name))
-    extension_config = render_extension_config(lab)
-    lab.write_file(BOOTSTRAP, "/etc/salt/master.d/zz-metalk8s-expand.conf", extension_config)
+    for name, path in PILLAR_FILES.items():
+        lab.write_file(
+            BOOTSTRAP, f"{lab.settings.archive}/pillar/{path}", render_template(lab, name)
+        )
+    if lab.settings.tree == "133":
+        for path, text in imitation_133.HOST_FILES.items():
+            lab.write_file(BOOTSTRAP, path, text)
+    else:
+        lab.write_file(
+            BOOTSTRAP, f"{EXTENSION_DIR}/pillar/top.sls", render_template(lab, "top.sls")
+        )
+        extension_config = render_extension_config(lab)
+        lab.write_file(BOOTSTRAP, "/etc/salt/master.d/zz-metalk8s-expand.conf", extension_config)
     _write_if_missing(lab, f"{EXTENSION_DIR}/pillar/{DECLARATION}", render_declaration(lab))
     lab.write_file(BOOTSTRAP, "/etc/metalk8s/cluster.json", render_cluster_pillar(lab))
 
@@ -245,11 +260,11 @@ def render_declaration(lab: Lab) -> str:
 def render_template(lab: Lab, filename: str) -> str:
     """Return a file from lab/files with its ``@NAME@`` placeholders filled in."""
     networks = NETWORKS[lab.bootstrap.address.version]
-    uses_imitation = lab.settings.tree == "134"
+    uses_imitation = lab.settings.tree != "own"
     values = {
-        "ARCHIVE": ARCHIVE,
-        "VERSION": VERSION,
-        "SALTENV": SALTENV,
+        "ARCHIVE": lab.settings.archive,
+        "VERSION": lab.settings.metalk8s_version,
+        "SALTENV": lab.settings.saltenv,
         "MINE": MINE_CONFIG,
         "ADDRESS": str(lab.bootstrap.address),
         "NETWORK": str(SUBNETS[lab.settings.family][0]),
@@ -261,6 +276,8 @@ def render_template(lab: Lab, filename: str) -> str:
         "LOGIN": IMITATION_API_AUTH if uses_imitation else "",
     }
     text = (FILES / filename).read_text()
+    if lab.settings.tree == "133":
+        text = imitation_133.patch_template(filename, text)
     for name, value in values.items():
         text = text.replace(f"@{name}@", value)
     return text
@@ -281,7 +298,7 @@ def render_extension_config(lab: Lab) -> str:
         file_roots = [f"{EXTENSION_DIR}/salt"]
     config = {
         # Salt appends these roots to those in MetalK8s's configuration file.
-        "file_roots": {SALTENV: file_roots},
+        "file_roots": {lab.settings.saltenv: file_roots},
         "pillar_roots": {"base": [f"{package}/pillar_guard", f"{EXTENSION_DIR}/pillar"]},
         # This project's role states request all certificates of a node in one call. MetalK8s's
         # request them one by one, with a function that MetalK8s's configuration already allows.
@@ -322,7 +339,7 @@ def render_cluster_pillar(lab: Lab) -> str:
     networks = NETWORKS[address.version]
     url_host = f"[{address}]" if address.version == 6 else str(address)
     cluster = {
-        "version": VERSION,
+        "version": lab.settings.metalk8s_version,
         "bootstrap": {
             "name": BOOTSTRAP,
             "address": str(address),
@@ -374,8 +391,12 @@ def apply_roles(lab: Lab) -> None:
     wait = ["env", "KUBECONFIG=/etc/kubernetes/admin.conf", "sh", "-c", wait_for_api]
     lab.exec(BOOTSTRAP, wait, timeout=COMMAND_TIMEOUT_S)
 
-    salt_call = ["salt-call", "--local", "--config-dir=/etc/salt/local", "--retcode-passthrough"]
-    sync = [*salt_call, "saltutil.sync_all", f"saltenv={SALTENV}"]
+    # The states of the bootstrap node need Salt's x509_v2, which Salt 3002 does not have.
+    program = (
+        f"{salt_3002.SALT_3006_PREFIX}/bin/salt-call" if lab.settings.tree == "133" else "salt-call"
+    )
+    salt_call = [program, "--local", "--config-dir=/etc/salt/local", "--retcode-passthrough"]
+    sync = [*salt_call, "saltutil.sync_all", f"saltenv={lab.settings.saltenv}"]
     lab.exec(BOOTSTRAP, sync, timeout=COMMAND_TIMEOUT_S)
 
     pillar = json.dumps({"metalk8s": {"new_etcd_cluster": True}})
@@ -384,7 +405,7 @@ def apply_roles(lab: Lab) -> None:
         "--out=json",
         "state.apply",
         "metalk8s.roles.bootstrap",
-        f"saltenv={SALTENV}",
+        f"saltenv={lab.settings.saltenv}",
         f"pillar={pillar}",
     ]
     result = lab.exec(BOOTSTRAP, apply, timeout=COMMAND_TIMEOUT_S, check=False)
@@ -432,6 +453,8 @@ set -e
 rm -rf /var/cache/salt/master/extmods
 mkdir -p /var/cache/salt/master/proc
 test "$1" = wheel || /opt/salt/bin/salt-run saltutil.sync_all "saltenv=$2" >/dev/null
+# In Salt 3002, sync_all leaves out rosters.
+test "$4" != 133 || /opt/salt/bin/salt-run saltutil.sync_roster "saltenv=$2" >/dev/null
 # The add-ons create the Node before the kubelet registers it. Until then the Node has no capacity,
 # so the kubelet would reject the static Pod and never retry it.
 for i in $(seq 60); do
@@ -455,15 +478,18 @@ done
 echo 'the bootstrap minion does not respond' >&2
 exit 1
 """
-    command = ["sh", "-c", script, "run", lab.settings.install, SALTENV, METALK8S_TREE]
+    saltenv = lab.settings.saltenv
+    arguments = [lab.settings.install, saltenv, f"{lab.settings.archive}/salt", lab.settings.tree]
+    command = ["sh", "-c", script, "run", *arguments]
     lab.exec(BOOTSTRAP, command, timeout=COMMAND_TIMEOUT_S)
 
-    jobs = [["saltutil.sync_all", f"saltenv={SALTENV}"]]
-    if lab.settings.tree == "134":
+    jobs = [["saltutil.sync_all", f"saltenv={saltenv}"]]
+    if lab.settings.tree != "own":
         # The API proxies of all nodes read the address of each master from the mine.
-        jobs.append(["state.apply", "metalk8s.node.grains", f"saltenv={SALTENV}"])
+        jobs.append(["state.apply", "metalk8s.node.grains", f"saltenv={saltenv}"])
         jobs.append(["mine.update"])
-        jobs.append(["state.apply", PROBLEM_DETECTOR_SLS, f"saltenv={SALTENV}"])
+    if lab.settings.tree == "134":
+        jobs.append(["state.apply", PROBLEM_DETECTOR_SLS, f"saltenv={saltenv}"])
     for job in jobs:
         lab.exec(BOOTSTRAP, ["salt", "bootstrap", *job], timeout=COMMAND_TIMEOUT_S)
 

@@ -112,6 +112,7 @@ def _run(arguments: argparse.Namespace) -> int:
     if arguments.command == "status":
         return _print_status(lab, arguments.json)
     if arguments.command in ("up", "build"):
+        settings.check_combination(lab.settings)
         machine.check(lab.settings)
         _announce_build(lab)
     else:

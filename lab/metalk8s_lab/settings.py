@@ -11,6 +11,8 @@ from metalk8s_lab.errors import LabError
 LAB_DIR = Path(__file__).resolve().parent.parent
 KUBERNETES_VERSION = "v1.34.3"
 SALT_VERSION = "3006.28"
+# The Salt of MetalK8s 128 to 133, which runs on Python 3.6.
+OLD_SALT_VERSION = "3002.9"
 _CONDA_CHANNEL = "conda-forge"
 _DEFAULT_NAME = "metalk8s-lab"
 # Labs with different names can run at the same time. Each has its own network namespace, cgroups
@@ -33,13 +35,31 @@ class Settings:
     prebuilt: Path | None
     # How the Salt master gets this project: "synced" from file_roots, or as a "wheel" in its image.
     install: str = "synced"
-    # Which Salt states deploy a node: this project's ("own"), or those in lab/metalk8s_134, which
-    # imitate MetalK8s 134 ("134").
+    # Which Salt states deploy a node: this project's ("own"), or an imitation of those of MetalK8s
+    # ("134" or "133").
     tree: str = "own"
     # The address family: "ipv4", "ipv6", or "dual" for an IPv6 cluster on dual-stack hosts.
     family: str = "ipv4"
     # The name of the conda channel with the prebuilt programs, or the URL of a mirror.
     conda_channel: str = _CONDA_CHANNEL
+
+    @property
+    def metalk8s_version(self) -> str:
+        """The version of MetalK8s that the cluster claims to have."""
+        return "133.0.0" if self.tree == "133" else "134.0.0"
+
+    @property
+    def saltenv(self) -> str:
+        """The Salt environment that serves the states of that version."""
+        return f"metalk8s-{self.metalk8s_version}"
+
+    @property
+    def archive(self) -> str:
+        """Where MetalK8s keeps the files of that version on the bootstrap host.
+
+        The master's container mounts the salt and pillar directories in it read-only.
+        """
+        return f"/srv/scality/{self.saltenv}"
 
     @property
     def keys(self) -> Path:
@@ -86,10 +106,24 @@ def from_environment() -> Settings:
         salt_version=os.environ.get("SALT_VERSION") or SALT_VERSION,
         prebuilt=Path(prebuilt).absolute() if prebuilt else None,
         install=_read_choice("LAB_INSTALL", "synced", "wheel"),
-        tree=_read_choice("LAB_TREE", "own", "134"),
+        tree=_read_choice("LAB_TREE", "own", "134", "133"),
         family=_read_choice("LAB_FAMILY", "ipv4", "ipv6", "dual"),
         conda_channel=os.environ.get("CONDA_FORGE_MIRROR") or _CONDA_CHANNEL,
     )
+
+
+def check_combination(settings: Settings) -> None:
+    """Raise ``LabError`` unless the tree, Salt and the kind of installation work together."""
+    is_old_tree = settings.tree == "133"
+    if is_old_tree != (settings.salt_version == OLD_SALT_VERSION):
+        raise LabError(
+            f"LAB_TREE is {settings.tree} and SALT_VERSION is {settings.salt_version}:"
+            f" set LAB_TREE=133 and SALT_VERSION={OLD_SALT_VERSION} together, or neither"
+        )
+    if is_old_tree and settings.install == "wheel":
+        raise LabError(
+            "the wheel does not run on the Python 3.6 of LAB_TREE=133: unset LAB_INSTALL"
+        )
 
 
 def _read_choice(variable: str, *allowed: str) -> str:

@@ -18,7 +18,13 @@ from tests.lab.hosts import lab
 
 HERE = Path(__file__).parent
 # These tests create a lab of their own and destroy it before the common lab is created.
-ALONE = ("test_versions.py", "test_metalk8s.py", "test_metalk8s_protection.py", "test_upgrade.py")
+ALONE = (
+    "test_versions.py",
+    "test_metalk8s.py",
+    "test_metalk8s_133.py",
+    "test_metalk8s_protection.py",
+    "test_upgrade.py",
+)
 # These tests need blank hosts; the tests after them turn the hosts into nodes.
 FIRST = "test_preflight.py"
 # These tests need the nodes as the tests of the other file leave them.

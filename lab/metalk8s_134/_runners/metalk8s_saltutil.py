@@ -22,7 +22,8 @@ def wait_minions(tgt="*", retry=10):
 
     Raise CommandExecutionError after ``retry`` attempts.
     """
-    with salt.client.get_local_client(__opts__["conf_file"]) as client:
+    client = salt.client.get_local_client(__opts__["conf_file"])
+    try:
         for _ in range(retry):
             responses = client.cmd(tgt, "test.ping", timeout=2)
             running = client.cmd(tgt, "saltutil.is_running", arg=["state.*"], timeout=5)
@@ -30,4 +31,8 @@ def wait_minions(tgt="*", retry=10):
                 names = ", ".join(responses)
                 return f'All minions matching "{tgt}" responded, and run no state: {names}'
             time.sleep(2)
+    finally:
+        # The client of Salt 3002 has no such method, and is not a context manager either.
+        if hasattr(client, "destroy"):
+            client.destroy()
     raise CommandExecutionError(f"{tgt}: not ready after {retry} attempts: {responses} {running}")

@@ -7,7 +7,10 @@ def node_drained(name, timeout=3600, **_kwargs):
     """Evict the Pods of a Node, and wait until they are gone."""
     deadline = time.monotonic() + timeout
     evicted = set()
-    while remaining := __salt__["metalk8s_kubernetes.evictable"](name):
+    while True:
+        remaining = __salt__["metalk8s_kubernetes.evictable"](name)
+        if not remaining:
+            break
         if time.monotonic() > deadline:
             comment = f"these Pods are still there: {remaining}"
             return {"name": name, "result": False, "changes": {}, "comment": comment}

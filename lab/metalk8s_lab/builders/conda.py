@@ -89,13 +89,23 @@ def fetch(settings: Settings, programs: set[str]) -> dict[str, Path]:
     return paths
 
 
+def fetch_package(settings: Settings, path: str, sha256: str) -> Path:
+    """Return the directory of any unpacked package, given its path in the channel."""
+    subdirectory, filename = path.split("/")
+    package = Package(filename, sha256, programs=())
+    _download(settings, package, pypi.install(settings, _RATTLER), subdirectory)
+    return _get_cache_path(settings, package)
+
+
 def _get_cache_path(settings: Settings, package: Package) -> Path:
     return settings.cache / "conda" / package.sha256[:16]
 
 
-def _download(settings: Settings, package: Package, rattler: Path) -> None:
+def _download(
+    settings: Settings, package: Package, rattler: Path, subdirectory: str = _SUBDIRECTORY
+) -> None:
     def unpack(directory: Path) -> None:
-        path = f"{_SUBDIRECTORY}/{package.filename}"
+        path = f"{subdirectory}/{package.filename}"
         arguments = [settings.conda_channel, path, package.sha256, str(directory)]
         environment = {**os.environ, "PYTHONPATH": str(rattler)}
         with explain_download_errors(package.filename, CONDA_FORGE):

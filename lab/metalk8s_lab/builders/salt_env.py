@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
-from metalk8s_lab.builders import chroot, rootfs, salt_python, tarball
+from metalk8s_lab.builders import chroot, rootfs, salt_3002, salt_python, tarball
 from metalk8s_lab.builders.cache import digest, file_digest, get_or_build
 from metalk8s_lab.registries import PYPI, explain_download_errors
-from metalk8s_lab.settings import KUBERNETES_CLIENT_VERSION, Settings
+from metalk8s_lab.settings import (
+    KUBERNETES_CLIENT_VERSION,
+    OLD_SALT_VERSION,
+    SALT_VERSION,
+    Settings,
+)
 
 _VENV = "opt/salt"
 # Increase this to invalidate the cache when a change to the code below changes its output.
@@ -19,6 +25,9 @@ _UNUSED_PREFIXES = ("libcloud/", "kubernetes/aio/")
 
 def compute_cache_key(settings: Settings) -> str:
     """Return a digest of everything that determines the two Salt environments."""
+    if settings.salt_version == OLD_SALT_VERSION:
+        salt_3006_key = compute_cache_key(replace(settings, salt_version=SALT_VERSION))
+        return digest(salt_3006_key, *salt_3002.list_cache_inputs(settings))
     constraints_digest = (
         file_digest(settings.constraints) if settings.constraints.exists() else None
     )
@@ -46,6 +55,10 @@ def build(settings: Settings) -> Path:
 
 
 def _install_and_pack(settings: Settings, output: Path) -> None:
+    if settings.salt_version == OLD_SALT_VERSION:
+        salt_3006 = build(replace(settings, salt_version=SALT_VERSION))
+        salt_3002.install_and_pack(settings, salt_3006 / "salt-minion.tar", output)
+        return
     with chroot.create_temporary(settings, f"salt-{settings.salt_version}") as system:
         python = salt_python.install(system, settings.salt_version, f"/{_VENV}/python")
         system.run(python, "-m", "venv", f"/{_VENV}", timeout=300)

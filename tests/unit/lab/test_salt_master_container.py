@@ -112,7 +112,7 @@ def load_extension_config(install, version="3006.28"):
 def test_extension_is_served_after_the_tree_of_metalk8s():
     assert load_extension_config("synced") == {
         "file_roots": {
-            bootstrap.SALTENV: ["/etc/salt/metalk8s-expand/salt"],
+            "metalk8s-134.0.0": ["/etc/salt/metalk8s-expand/salt"],
         },
         "pillar_roots": {
             "base": [
@@ -127,7 +127,7 @@ def test_extension_is_served_after_the_tree_of_metalk8s():
 @pytest.mark.parametrize(("version", "python"), [("3006.28", "3.11"), ("3008.3", "3.13")])
 def test_master_with_wheel_serves_only_what_minions_need(version, python):
     package = f"/opt/salt/lib/python{python}/site-packages/metalk8s_expand"
-    assert load_extension_config("wheel", version)["file_roots"][bootstrap.SALTENV] == [
+    assert load_extension_config("wheel", version)["file_roots"]["metalk8s-134.0.0"] == [
         bootstrap.MINIONS_TREE,
         f"{package}/srv/beside",
     ]
