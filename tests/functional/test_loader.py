@@ -190,7 +190,7 @@ def test_old_master_prints_reason_once(
     printed = " ".join((result.stdout + result.stderr).split())
     message = (
         "metalk8s_expand needs Salt 3006 and Python 3.10 or newer, and this master has"
-        f" {found}: use it on MetalK8s 134 or newer"
+        f" {found}: on MetalK8s 128 to 133, install the archive whose name ends in salt3002.tar.gz"
     )
     assert printed.count(message) == 1, printed
     assert "Traceback" not in printed
