@@ -40,7 +40,9 @@ def test_the_lab_has_the_salt_that_is_tested(series: str) -> None:
 
 def test_pinned_series_match_supported_series() -> None:
     assert {path.name for path in (ROOT / "tests").glob("requirements*")} == set(SERIES.values())
-    assert {path.stem for path in (ROOT / "lab" / "salt").iterdir()} == {
+    # The wheel does not support Salt 3002. The lab has it to test the archive for old masters.
+    old_master_pins = {"constraints-3002.9", "python-3.6"}
+    assert {path.stem for path in (ROOT / "lab" / "salt").iterdir()} == old_master_pins | {
         f"constraints-{newest(series)}" for series in ON_THE_LAB
     }
     [lowest, above] = re.findall(r"salt>=(\d+)\.\d+,.*<(\d+)", (ROOT / "setup.cfg").read_text())[0]
