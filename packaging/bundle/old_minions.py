@@ -10,7 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-TREE = "salt-3002"
+from bundle.thin_plugins import TREE
+
 MODULE = "metalk8s_expand_host.py"
 REMOTE_MODULES = ("host_facts", "read_certificates", "read_logs", "redact_logs")
 

@@ -17,13 +17,12 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.salt.untitled_jobs import list_untitled_jobs
+from metalk8s_expand.clients.salt.untitled_jobs import MASTER_PROGRAM, list_untitled_jobs
 from metalk8s_expand.salt_calls.runners import has_job_titles, list_job_files
 
 log = logging.getLogger(__name__)
 
 RUNNER_PROGRAM = "salt-run"
-MASTER_PROGRAM = "salt-master"
 RUNNER_FUNCTION_PREFIX = "runner."
 # The function and job ID in the title of a process that Salt has forked for a job.
 FORKED_JOB_TITLE = re.compile(r"\bfun=([^\s,()]+),? jid=(\d+)\)")
