@@ -135,7 +135,7 @@ def exit_with_parent(parent_pid: int) -> None:
 
 
 def install_salt_modules(salt_version: tuple[int, ...]) -> None:
-    """Provide the two modules of Salt that plugins import for names alone."""
+    """Register stand-ins for ``salt.exceptions`` and ``salt.version``, which our code imports."""
     exceptions = types.ModuleType("salt.exceptions")
     for error in (SaltException, CommandExecutionError, SaltClientError):
         setattr(exceptions, error.__name__, error)

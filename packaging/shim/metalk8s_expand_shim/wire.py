@@ -56,8 +56,7 @@ def to_plain(value: Any) -> Any:
 
 
 def describe_error(error: Exception) -> Dict[str, Any]:
-    """Return what ``rebuild_error`` needs: the message, and the names of the class and its"
-    " bases."""
+    """Return an exception's message and the names of its classes, for ``rebuild_error``."""
     return {"classes": [base.__name__ for base in type(error).__mro__], "message": str(error)}
 
 

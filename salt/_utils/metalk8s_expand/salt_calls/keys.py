@@ -7,8 +7,10 @@ from metalk8s_expand.salt_calls.dispatch import runs_in_salt
 
 @runs_in_salt
 class KeyManager:
-    """Does what ``salt-key`` does. Results are grouped by key directory, such as"
-    " ``minions_pre``."""
+    """Lists, reads, accepts and deletes minion keys, as ``salt-key`` does.
+
+    Results are grouped by key directory, such as ``minions_pre``.
+    """
 
     def __init__(self, opts: Mapping[str, Any]) -> None:
         import salt.key

@@ -48,9 +48,10 @@ class MinionJob:
             self._resources = resources.pop_all()
 
     def poll(self) -> Tuple[bool, Any]:
-        """Return whether the job has finished, and otherwise its next event, without waiting.
+        """Return ``(has_finished, event)`` without waiting.
 
-        The event maps a minion's name to its return. It is None if nothing has arrived.
+        The event maps a minion's name to its return. It is None if nothing has arrived, or if the
+        job has finished.
         """
         try:
             return False, next(self._events)

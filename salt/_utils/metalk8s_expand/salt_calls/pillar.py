@@ -70,7 +70,7 @@ def _render(opts: Dict[str, Any], master_id: str) -> Tuple[Dict[str, Any], Dict[
 
 
 class _RecordingRenderers(isolation.BoundedRenderers):
-    """Also keeps the data that each SLS has rendered to."""
+    """Wraps Salt's renderers, and stores the data of each rendered SLS in ``contents``."""
 
     def __init__(self, renderers: Any) -> None:
         super().__init__(renderers)

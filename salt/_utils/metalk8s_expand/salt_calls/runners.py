@@ -13,7 +13,7 @@ FIRST_SALT_WITH_JOB_TITLES = 3006
 
 def has_job_titles() -> bool:
     """Return whether this Salt shows the function and the ID of a job in its process's title."""
-    # The child process has this module too, so there is no need for ``runs_in_salt``.
+    # The shim provides ``salt.version`` in the child process, so this needs no ``runs_in_salt``.
     import salt.version
 
     return bool(salt.version.__version_info__[0] >= FIRST_SALT_WITH_JOB_TITLES)
@@ -39,10 +39,9 @@ class RunnerJob:
         client = _create_client(copy.deepcopy(opts))
         # The forked process inherits one end of the pipe, which closes when that process exits.
         self._receiver, sender = Pipe(duplex=False)
+        pub = {"jid": jid, "tag": f"salt/run/{jid}"}
         try:
-            client.asynchronous(
-                function, low, user=user, pub={"jid": jid, "tag": f"salt/run/{jid}"}
-            )
+            client.asynchronous(function, low, user=user, pub=pub)
         finally:
             sender.close()
             # Early releases of Salt 3006 lack this method, and have nothing to close.
