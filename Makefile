@@ -34,6 +34,7 @@ COVERAGE := --cov=metalk8s_expand --cov-branch --cov-report=
 CI_SEED := 70
 LAB_TESTS := tests/lab
 IMITATION := tests/lab/test_metalk8s.py
+OLD_IMITATION := tests/lab/test_metalk8s_133.py
 # The tests to run for each Salt version. `make test` also runs a subset on MetalK8s's version: the loader, exit codes
 # and the archive, which the functional suite therefore skips. The lab's nodes run that version too, and cover the rest.
 TESTS := tests/functional tests/unit/metalk8s_expand
@@ -47,7 +48,7 @@ SALT_TARGETS := $(foreach series,3006 3007 3008,salt-$(series)-synced salt-$(ser
 # The suites of `make test`. The two lanes run in parallel, because both spend much of their time waiting. Within a
 # lane, suites must not overlap: unit tests would see the orchestrations of functional tests as other operations.
 # Which lane is longer depends on the machine, so the one that finishes first runs chaos-one.
-LAB_LANE := lab-build nodes imitation chaos-one
+LAB_LANE := lab-build nodes imitation old-imitation chaos-one
 LOCAL_LANE := lint unit release-tests docs other-salt functional integration chaos-one
 
 .PHONY: help demo check test test-full pytest properties versions lint lint-style lint-types lint-imports \
@@ -152,10 +153,13 @@ lab: $(VENV)/.done lab-build
 	$(PYTEST) -m "not full" $(LAB_TESTS)
 
 nodes:
-	$(MAKE) --no-print-directory lab LAB_TESTS="--ignore=$(IMITATION) tests/lab"
+	$(MAKE) --no-print-directory lab LAB_TESTS="--ignore=$(IMITATION) --ignore=$(OLD_IMITATION) tests/lab"
 
 imitation:
 	$(MAKE) --no-print-directory lab LAB_TESTS=$(IMITATION)
+
+old-imitation: runtime
+	$(MAKE) --no-print-directory lab LAB_TESTS=$(OLD_IMITATION)
 
 browser: $(VENV)/.done chromium ## Test the HTML report in Chromium
 	$(PYTEST) tests/browser

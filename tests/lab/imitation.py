@@ -1,31 +1,109 @@
-"""A lab whose master serves the imitation of MetalK8s 134."""
+"""A lab whose master serves the imitation of MetalK8s 133 or 134."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
+import tempfile
 from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
-from tests.lab.hosts import ENVIRONMENT, ETCDCTL, get, lab, on, runner
+from bundle import build_3002
+from tests.lab import archive
+from tests.lab.hosts import ENVIRONMENT, ETCDCTL, get, lab, on, runner, until
 
-NAME = "metalk8s-134"
+
+@dataclass(frozen=True)
+class Imitation:
+    """A version of MetalK8s that the lab imitates."""
+
+    tree: str
+    # The version of Salt, if it is not the lab's default.
+    salt_version: str | None = None
+
+    @property
+    def saltenv(self):
+        return f"metalk8s-{self.tree}.0.0"
+
+    @property
+    def is_134(self):
+        """Whether it has node-problem-detector, the image cache and version annotations."""
+        return self.tree == "134"
+
+    @property
+    def settings(self):
+        """The environment variables that select its lab."""
+        settings = {"METALK8S_LAB_NAME": f"metalk8s-{self.tree}", "LAB_TREE": self.tree}
+        if self.salt_version:
+            settings.update(SALT_VERSION=self.salt_version, LAB_INSTALL="synced")
+        return settings
+
+
+METALK8S_133 = Imitation("133", salt_version="3002.9")
+METALK8S_134 = Imitation("134")
+# The parameters of a fixture that runs its tests on both versions. `make test` takes only 134.
+BOTH_VERSIONS = (
+    pytest.param(METALK8S_134, id="134"),
+    pytest.param(METALK8S_133, id="133", marks=pytest.mark.full),
+)
 
 
 @contextmanager
-def imitation_lab(nodes):
-    """Create the lab with a bootstrap node and this many blank hosts, and destroy it afterwards."""
+def imitation_lab(imitation, nodes, *, install=True):
+    """Create the lab with a bootstrap node and this many blank hosts, and destroy it afterwards.
+
+    The lab of 133 starts without the extension. With ``install``, its archive is installed.
+    """
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(ENVIRONMENT, "METALK8S_LAB_NAME", NAME)
-        patch.setitem(ENVIRONMENT, "LAB_TREE", "134")
+        for name, value in imitation.settings.items():
+            patch.setitem(ENVIRONMENT, name, value)
         as_it_is = os.environ.get("LAB_AS_IT_IS")
         if not as_it_is:
             lab("destroy")
             lab("up", "--nodes", str(nodes), timeout=3600)
-        yield
+            if install and imitation is METALK8S_133:
+                install_archive_for_salt_3002()
+        yield imitation
         if not (as_it_is or os.environ.get("KEEP_LAB")):
             lab("destroy")
+
+
+def install_archive_for_salt_3002():
+    """Build that archive from this working tree and install it. Return the installer's output."""
+    with tempfile.TemporaryDirectory() as directory:
+        archive.put(build_3002.build(Path(directory)))
+    return archive.install()
+
+
+def wait_for_pod_network_check(nodes):
+    """Wait until node-problem-detector has checked the Pod network, so that a canary is planned."""
+    until("the check of the Pod network", lambda: runner("plan", nodes)[1]["canary"])
+
+
+def list_orchestration_pids(imitation):
+    """Return the processes of the orchestrations that a runner or salt-api has started."""
+    if imitation.is_134:
+        pgrep = ("pgrep", "--full", "[f]un=state.orchestrate")
+        return on("bootstrap", *pgrep, check=False).stdout.split()
+    # Salt 3002 sets no process titles. A job forks twice, so its session has no leader.
+    output = on("bootstrap", "ps", "-e", "--format=pid=,sid=,args=").stdout
+    processes = [line.split(maxsplit=2) for line in output.splitlines()]
+    # The session is 0 if its leader is outside the host.
+    leaders = {"0", *(pid for pid, _, _ in processes)}
+    return [
+        pid
+        for pid, session, command in processes
+        if session not in leaders and re.search("/opt/salt/bin/salt-(run|master)", command)
+    ]
+
+
+def signal_orchestrations(imitation, signal_name):
+    pids = list_orchestration_pids(imitation)
+    on("bootstrap", "kill", "-s", signal_name, *pids, check=False)
 
 
 def members():

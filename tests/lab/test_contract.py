@@ -1,87 +1,16 @@
-"""The runner's results and events still have every key that an earlier release had.
-
-``tests/contract/COMMIT`` has what that release returned and published on the lab. Text, numbers and
-names may differ; keys, types and exit codes may not.
-"""
+"""The runner's results and events still have every key that an earlier release had."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator
-from typing import Any
-
 import pytest
 
-from tests import releases
-from tests.lab import contract_recorder
-from tests.lab.hosts import runner
-
-# The keys of these mappings are the names of nodes, files or certificates.
-KEYED_BY_NAME = {
-    "hosts",
-    "reached",
-    "unreachable",
-    "certificates",
-    "served",
-    "left_out",
-    "undescribed",
-}
+from tests.lab import contracts
 
 
-def load_calls() -> Iterator[Any]:
-    for commit in releases.RELEASES:
-        for recorded_call in json.loads((releases.CONTRACTS / commit / "results.json").read_text()):
-            yield pytest.param(recorded_call, id=f"{commit}: {' '.join(recorded_call['call'])}")
+@pytest.mark.parametrize("released", contracts.load_calls())
+def test_result_keeps_its_keys(released):
+    contracts.assert_result_keeps_its_keys(released, released["call"])
 
 
-def find_missing_keys(released: Any, current: Any, path: str = "") -> Iterator[str]:
-    """Yield the path of each key that has disappeared or has changed its type.
-
-    Lists are compared by their first elements, so an empty list passes.
-    """
-    # The keys of a node's declaration depend on what the lab has declared.
-    if path == ".declaration.metalk8s_expand.nodes":
-        return
-    if isinstance(released, dict) and isinstance(current, dict):
-        if path.rpartition(".")[2] in KEYED_BY_NAME and not path.startswith(".nodes."):
-            released = {"*": [*released.values()]}
-            current = {"*": [*current.values()]}
-        for key, value in released.items():
-            if key not in current:
-                yield f"{path}.{key}"
-            else:
-                yield from find_missing_keys(value, current[key], f"{path}.{key}")
-    elif isinstance(released, list) and isinstance(current, list):
-        if released and current:
-            yield from find_missing_keys(released[0], current[0], f"{path}[]")
-    elif None not in (released, current) and get_json_type(released) is not get_json_type(current):
-        yield f"{path} is {type(current).__name__}, and was {type(released).__name__}"
-
-
-def get_json_type(value: Any) -> type:
-    return float if type(value) is int else type(value)
-
-
-def get_event_kind(event: dict[str, Any]) -> tuple[str, str | None]:
-    """Return the tag without the run and the node, and the state of the step."""
-    data = event["data"]
-    prefix = f"metalk8s_expand/{data['expansion']}/"
-    assert event["tag"].startswith(prefix)
-    return event["tag"].removeprefix(prefix).removeprefix(f"{data.get('node')}/"), data.get("state")
-
-
-@pytest.mark.parametrize("released", load_calls())
-def test_result_keeps_its_keys(released: dict[str, Any]) -> None:
-    exit_code, result, _ = runner(*released["call"])
-
-    assert list(find_missing_keys(released["result"], result)) == []
-    # The first release's exit codes were not recorded.
-    assert exit_code == released.get("exit_code", exit_code)
-
-
-def test_events_keep_their_tags_and_keys() -> None:
-    released = json.loads((releases.CONTRACTS / releases.RELEASES[-1] / "events.json").read_text())
-    current = {get_event_kind(event): event["data"] for event in contract_recorder.read_events()}
-
-    for event in released:
-        assert list(find_missing_keys(event["data"], current[get_event_kind(event)])) == []
+def test_events_keep_their_tags_and_keys():
+    contracts.assert_events_keep_their_keys()

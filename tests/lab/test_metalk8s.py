@@ -1,6 +1,6 @@
 """Expand a cluster with MetalK8s's deployment, in a separate lab.
 
-The Salt tree imitates MetalK8s 134: its ``deploy_node`` cordons, drains, registers an etcd member
+The Salt tree imitates MetalK8s 134 or 133: its ``deploy_node`` cordons, drains, registers an etcd member
 through an inner orchestration, applies the highstate, uncordons, and kills every controller manager
 unless that state is excluded.
 """
@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+import time
 
 import pytest
 
+from metalk8s_expand.clients.salt.untitled_jobs import MIN_AGE_S
 from tests.lab.hosts import (
-    SALTENV,
     get,
     is_true,
     kubectl,
@@ -23,7 +23,16 @@ from tests.lab.hosts import (
     runner,
     until,
 )
-from tests.lab.imitation import count_dns_rollouts, imitation_lab, members, run_successfully
+from tests.lab.imitation import (
+    BOTH_VERSIONS,
+    count_dns_rollouts,
+    imitation_lab,
+    list_orchestration_pids,
+    members,
+    run_successfully,
+    signal_orchestrations,
+    wait_for_pod_network_check,
+)
 
 ADDED = ["cp-1", "infra-1"]
 IN_PROGRESS = "metalk8s.scality.com/version-in-progress"
@@ -60,14 +69,14 @@ STEPS = (
 )
 
 
-@pytest.fixture(scope="module", autouse=True)
-def theirs() -> Iterator[None]:
+@pytest.fixture(scope="module", autouse=True, params=BOTH_VERSIONS)
+def imitation(request):
     """Create a lab with the MetalK8s imitation: a bootstrap node and three declared hosts."""
-    with imitation_lab(nodes=3):
-        yield
+    with imitation_lab(request.param, nodes=3):
+        yield request.param
 
 
-def deploy_through_api(name: str) -> str:
+def deploy_through_api(name: str, saltenv: str) -> str:
     """Start a deployment as MetalK8s's user interface does, and return its job ID."""
     job = {
         "client": "runner_async",
@@ -76,7 +85,7 @@ def deploy_through_api(name: str) -> str:
         "password": "lab",
         "fun": "state.orchestrate",
         "arg": ["metalk8s.orchestrate.deploy_node"],
-        "kwarg": {"saltenv": SALTENV, "pillar": {"orchestrate": {"node_name": name}}},
+        "kwarg": {"saltenv": saltenv, "pillar": {"orchestrate": {"node_name": name}}},
     }
     url = "https://10.200.0.10:4507/run"
     authority = ("--cacert", "/etc/kubernetes/pki/ca.crt")
@@ -93,10 +102,13 @@ def read_ingress_addresses() -> list[str]:
     return list(get(*INGRESS)["spec"]["externalIPs"])
 
 
-def read_peers() -> list[str]:
-    """Return the node names in the peers map of node-problem-detector."""
+def assert_peers(imitation, expected: list[str]) -> None:
+    """Check the node names in the peers map of node-problem-detector, which only 134 has."""
+    if not imitation.is_134:
+        assert PEERS[1] not in names(get("configmaps", "--all-namespaces"))
+        return
     lines = get(*PEERS)["data"]["peers"].splitlines()
-    return [line.split()[0] for line in lines if not line.startswith("#")]
+    assert [line.split()[0] for line in lines if not line.startswith("#")] == expected
 
 
 def assert_host_is_reset(name: str) -> None:
@@ -110,9 +122,10 @@ def assert_host_is_reset(name: str) -> None:
     assert on(name, "sh", "-c", script).stdout == ""
 
 
-def test_expand_calls_the_metalk8s_deployment_and_verifies_nodes() -> None:
+def test_expand_calls_the_metalk8s_deployment_and_verifies_nodes(imitation) -> None:
     """Add a control-plane node and an infra node."""
-    until("the check of the Pod network", lambda: runner("plan", "cp-1,infra-1")[1]["canary"])
+    if imitation.is_134:
+        wait_for_pod_network_check("cp-1,infra-1")
     rollouts = count_dns_rollouts()
     code, report, process = runner("expand", f"nodes={','.join(ADDED)}", "probe=True", timeout=1800)
     assert code == 0, json.dumps(report, indent=1)[-6000:] + process.stderr[-3000:]
@@ -252,21 +265,23 @@ def test_failed_metalk8s_host_check_reports_its_reason() -> None:
 
 
 @pytest.mark.full
-def test_deployment_started_from_the_ui_is_reported_and_then_finished() -> None:
+def test_deployment_started_from_the_ui_is_reported_and_then_finished(imitation) -> None:
     """Interrupt a deployment that salt-api has started, and finish it."""
-    job = deploy_through_api("infra-1")
-    until("the start of the deployment", lambda: is_marked("infra-1"))
-    signal_script = (
-        f"for pid in $(pgrep --full '[f]un=state.orchestrate jid={job}'); do kill -$0 $pid; done"
-    )
-    on("bootstrap", "sh", "-c", signal_script, "STOP")
+    job = deploy_through_api("infra-1", imitation.saltenv)
+    until("the node is cordoned", lambda: get("node", "infra-1")["spec"].get("unschedulable"))
+    assert is_marked("infra-1") == imitation.is_134
+    assert list_orchestration_pids(imitation)
+    signal_orchestrations(imitation, "STOP")
     try:
+        if not imitation.is_134:
+            time.sleep(MIN_AGE_S)
         for command in (("expand", "nodes=cp-2"), ("remove_node", "infra-1")):
             code, result, _ = runner(*command)
-            assert code != 0
-            assert job in json.dumps(result["error"]), result
+            assert code == 9, result
+            # Salt 3002 does not reveal the ID of such a job.
+            assert (job in json.dumps(result["error"])) == imitation.is_134, result
     finally:
-        on("bootstrap", "sh", "-c", signal_script, "KILL")
+        signal_orchestrations(imitation, "KILL")
     _, plan, _ = runner("plan", f"nodes={','.join(ADDED)}")
     assert [node_plan["node"] for node_plan in plan["workers"]] == ["infra-1"], plan
     code, report, process = runner("expand", f"nodes={','.join(ADDED)}", timeout=900)
@@ -283,11 +298,11 @@ def test_healthy_nodes_are_not_deployed_again() -> None:
     assert (code, report["unchanged"]) == (0, True), report
 
 
-def test_control_plane_node_is_removed() -> None:
+def test_control_plane_node_is_removed(imitation) -> None:
     """Remove a member that MetalK8s's deployment added, while another node's minion is down."""
     assert on("cp-1", "ls", BACKUPS).stdout
     assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
-    assert read_peers() == ["bootstrap", "cp-1", "infra-1"]
+    assert_peers(imitation, ["bootstrap", "cp-1", "infra-1"])
     on("infra-1", "systemctl", "stop", "salt-minion")
     try:
         code, report, process = runner("remove_node", "cp-1", timeout=1800)
@@ -300,7 +315,7 @@ def test_control_plane_node_is_removed() -> None:
     assert names(get("nodes", f"--selector={PROXY_BEHIND}")["items"]) == ["infra-1"]
     assert_host_is_reset("cp-1")
     assert read_ingress_addresses() == ["10.200.0.10"]
-    assert read_peers() == ["bootstrap", "infra-1"]
+    assert_peers(imitation, ["bootstrap", "infra-1"])
 
 
 @pytest.mark.full
@@ -314,17 +329,18 @@ def test_next_expand_updates_stale_proxy() -> None:
 
 
 @pytest.mark.full
-def test_repeated_removal_cleans_up_after_a_node_that_is_already_gone() -> None:
+def test_repeated_removal_cleans_up_after_a_node_that_is_already_gone(imitation) -> None:
     """A removal that is killed right after it deletes the Node leaves these objects behind."""
     service = {"spec": {"externalIPs": ["10.200.0.10", "10.200.0.11"]}}
-    config_map = {"data": {"peers": get(*PEERS)["data"]["peers"] + "cp-1 10.200.0.11\n"}}
     kubectl("patch", *INGRESS, f"--patch={json.dumps(service)}")
-    kubectl("patch", *PEERS, f"--patch={json.dumps(config_map)}")
+    if imitation.is_134:
+        config_map = {"data": {"peers": get(*PEERS)["data"]["peers"] + "cp-1 10.200.0.11\n"}}
+        kubectl("patch", *PEERS, f"--patch={json.dumps(config_map)}")
 
     run_successfully("remove_node", "cp-1")
 
     assert read_ingress_addresses() == ["10.200.0.10"]
-    assert read_peers() == ["bootstrap", "infra-1"]
+    assert_peers(imitation, ["bootstrap", "infra-1"])
 
 
 @pytest.mark.full
@@ -343,13 +359,13 @@ def test_preflight_reports_the_directory_that_an_earlier_reset_deleted() -> None
 
 
 @pytest.mark.full
-def test_removed_control_plane_node_is_added_again() -> None:
+def test_removed_control_plane_node_is_added_again(imitation) -> None:
     run_successfully("expand", "nodes=cp-1")
 
     assert is_true(get("node", "cp-1"), "Ready")
     assert sorted(member["name"] for member in members()) == ["bootstrap", "cp-1"]
     assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
-    assert read_peers() == ["bootstrap", "cp-1", "infra-1"]
+    assert_peers(imitation, ["bootstrap", "cp-1", "infra-1"])
 
 
 @pytest.mark.full
@@ -364,14 +380,15 @@ def test_dry_run_warns_about_the_node_with_the_ingress_address() -> None:
 
 
 @pytest.mark.full
-def test_worker_is_removed_and_added_again() -> None:
+def test_worker_is_removed_and_added_again(imitation) -> None:
     run_successfully("remove_node", "infra-1")
 
     assert_host_is_reset("infra-1")
-    assert read_peers() == ["bootstrap", "cp-1"]
+    assert_peers(imitation, ["bootstrap", "cp-1"])
 
     run_successfully("expand", "nodes=infra-1")
 
     assert is_true(get("node", "infra-1"), "Ready")
-    assert read_peers() == ["bootstrap", "cp-1", "infra-1"]
-    on("infra-1", "systemctl", "is-active", "containerd-image-preload.timer")
+    assert_peers(imitation, ["bootstrap", "cp-1", "infra-1"])
+    if imitation.is_134:
+        on("infra-1", "systemctl", "is-active", "containerd-image-preload.timer")

@@ -1,47 +1,47 @@
-"""Install the archive for Salt 3002 on an imitation of MetalK8s 133, and add and remove nodes.
+"""Install the archive for Salt 3002 on an imitation of MetalK8s 133, use it, and upgrade to 134.
 
 The master and the minions of this separate lab run Salt 3002.9 on Python 3.6. The tests run in
-order, and each continues where the one before it has ended.
+order, and each continues where the one before it has ended. ``test_metalk8s.py`` and
+``test_metalk8s_protection.py`` also run on this imitation.
 """
 
 from __future__ import annotations
 
 import json
-import os
-from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from bundle import build_3002
-from tests.lab.archive import install, put
-from tests.lab.hosts import ENVIRONMENT, get, inside, is_true, lab, names, on
-from tests.lab.imitation import members, run_successfully
+from tests.lab import archive, contracts, recorder
+from tests.lab.hosts import (
+    ENVIRONMENT,
+    PILLAR,
+    get,
+    inside,
+    is_true,
+    kill_master,
+    lab,
+    names,
+    on,
+    running,
+    until,
+)
+from tests.lab.imitation import (
+    METALK8S_133,
+    imitation_lab,
+    install_archive_for_salt_3002,
+    run_successfully,
+)
 
-SETTINGS = {
-    "METALK8S_LAB_NAME": "metalk8s-133",
-    "LAB_TREE": "133",
-    "SALT_VERSION": "3002.9",
-    "LAB_INSTALL": "synced",
-}
-# The first of the lab's hosts that is not declared for the control plane.
-WORKER = "infra-1"
-
-pytestmark = pytest.mark.full
+WORKER = "worker-1"
+VERSION_LABEL = "metalk8s.scality.com/version"
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _old_lab() -> Iterator[None]:
-    """Create a bootstrap node without the extension and three blank hosts, and destroy them."""
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in SETTINGS.items():
-            patch.setitem(ENVIRONMENT, name, value)
-        as_it_is = os.environ.get("LAB_AS_IT_IS")
-        if not as_it_is:
-            lab("destroy")
-            lab("up", "--nodes", "3", timeout=3600)
+def _old_lab():
+    """Create a bootstrap node without the extension and four blank hosts, and destroy them."""
+    with imitation_lab(METALK8S_133, nodes=4, install=False):
         yield
-        if not (as_it_is or os.environ.get("KEEP_LAB")):
-            lab("destroy")
 
 
 def assert_minion_is_old(name: str) -> None:
@@ -61,23 +61,33 @@ def test_master_runs_salt_3002_without_the_extension() -> None:
     assert "is not available" in result.stdout + result.stderr
 
 
-def test_install_ends_with_status_of_declared_nodes(tmp_path) -> None:
-    put(build_3002.build(tmp_path))
-
-    status = install().partition("$ salt-run metalk8s_expand.status\n")[2]
+def test_install_ends_with_status_of_declared_nodes() -> None:
+    status = install_archive_for_salt_3002().partition("$ salt-run metalk8s_expand.status\n")[2]
 
     assert WORKER in status
     assert_minion_is_old("bootstrap")
 
 
+def test_plan_adds_a_learner_and_spares_the_controller_managers() -> None:
+    [node_plan] = run_successfully("plan", "cp-1")["control_plane"]
+
+    assert node_plan["adjustments"] == {
+        "skipped": ["Kill kube-controller-manager on all master nodes"],
+        "deferred": [],
+        "etcd_join": "learner",
+    }
+
+
 def test_worker_is_added() -> None:
+    recorder.start()
+
     report = run_successfully("add_node", WORKER, "probe=True")
 
     assert "Install python36" in json.dumps(report)
     node = get("node", WORKER)
     assert is_true(node, "Ready")
     assert not node["spec"].get("unschedulable")
-    assert node["metadata"]["labels"]["metalk8s.scality.com/version"] == "133.0.0"
+    assert node["metadata"]["labels"][VERSION_LABEL] == "133.0.0"
     assert "metalk8s.scality.com/version-applied" not in node["metadata"]["annotations"]
     assert on(WORKER, "python3", "--version").stdout == "Python 3.6.15\n"
     assert_minion_is_old(WORKER)
@@ -97,6 +107,20 @@ def test_logs_are_read_through_the_minion() -> None:
     assert kubelet["lines"]
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("released", contracts.load_calls())
+def test_result_has_the_keys_of_earlier_releases(released) -> None:
+    call = [argument.replace("infra-1", WORKER) for argument in released["call"]]
+
+    contracts.assert_result_keeps_its_keys(released, call)
+
+
+@pytest.mark.full
+def test_events_have_the_tags_and_keys_of_earlier_releases() -> None:
+    # Only the standalone deployment has a separate preparation.
+    contracts.assert_events_keep_their_keys(absent_steps={"prepare"})
+
+
 def test_worker_is_removed() -> None:
     run_successfully("remove_node", WORKER)
 
@@ -105,14 +129,58 @@ def test_worker_is_removed() -> None:
     assert on(WORKER, "systemctl", "is-active", "kubelet", "salt-minion", check=False).returncode
 
 
-def test_control_plane_node_is_added_and_removed() -> None:
-    run_successfully("add_node", "cp-1")
+def kill_master_during_deployment(name: str) -> None:
+    """Start to add a node, and kill the master's container as soon as the deployment has begun."""
 
-    assert is_true(get("node", "cp-1"), "Ready")
-    voters = [member["name"] for member in members() if not member.get("isLearner")]
-    assert sorted(voters) == ["bootstrap", "cp-1"]
+    def has_job():
+        return (running() or {}).get("nodes", {}).get(name, {}).get("job")
 
-    run_successfully("remove_node", "cp-1")
+    with ThreadPoolExecutor(1) as pool:
+        command = ("salt-run", "metalk8s_expand.expand", name)
+        run = pool.submit(on, "bootstrap", *command, timeout=600, check=False)
+        until("the deployment to begin", has_job)
+        on("bootstrap", "pkill", "-KILL", "--full", "/opt/salt/bin/[s]alt-run")
+        kill_master()
+        assert run.result().returncode != 0
+    on("bootstrap", "salt-master-container", "wait", timeout=150)
 
-    assert names(get("nodes")) == ["bootstrap"]
-    assert [member["name"] for member in members()] == ["bootstrap"]
+
+def upgrade_metalk8s_to_134() -> None:
+    """Give the bootstrap node the Salt, image and tree of 134, and keep the extension's files."""
+    # The lab of 134 overwrites these two files with an installation of its own.
+    files = (archive.CONFIGURATION, "/etc/metalk8s/metalk8s-expand/top.sls")
+    contents = {path: on("bootstrap", "cat", path).stdout for path in files}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(ENVIRONMENT, "LAB_TREE", "134")
+        patch.delitem(ENVIRONMENT, "SALT_VERSION")
+        lab("down")
+        lab("up", timeout=3600)
+    archive.put_installation_aside()
+    for path, text in contents.items():
+        on("bootstrap", "tee", path, stdin=text)
+    archive.restart_and_sync()
+
+
+@pytest.mark.full
+def test_upgrade_to_134_keeps_declaration_reports_and_interrupted_run(tmp_path) -> None:
+    declaration = on("bootstrap", "cat", PILLAR).stdout
+    removal = run_successfully("report")
+    kill_master_during_deployment("infra-1")
+    interrupted = running()
+
+    upgrade_metalk8s_to_134()
+    archive.put(archive.built(tmp_path), "/root/plain")
+    archive.install(installer=f"/root/plain/metalk8s-expand-{archive.VERSION}/install")
+
+    assert "salt-run 3006" in inside("salt-run", "--version").stdout
+    assert on("bootstrap", "cat", PILLAR).stdout == declaration
+    assert run_successfully("report", str(removal["id"]))["nodes"] == removal["nodes"]
+    assert running()["id"] == interrupted["id"]
+    assert running()["nodes"]["infra-1"]["job"] == interrupted["nodes"]["infra-1"]["job"]
+
+    run_successfully("expand", "infra-1", "wait_s=120")
+
+    node = get("node", "infra-1")
+    assert is_true(node, "Ready")
+    assert node["metadata"]["labels"][VERSION_LABEL] == "134.0.0"
+    assert running() is None

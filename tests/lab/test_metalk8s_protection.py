@@ -11,17 +11,24 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.lab.hosts import ETCDCTL, PILLAR, get, kubectl, names, on, runner, until
-from tests.lab.imitation import imitation_lab, members, run_successfully
+from tests.lab.imitation import (
+    BOTH_VERSIONS,
+    imitation_lab,
+    list_orchestration_pids,
+    members,
+    run_successfully,
+    signal_orchestrations,
+    wait_for_pod_network_check,
+)
 
 pytestmark = pytest.mark.full
 
 ETCD_MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
 TAINT = "node.scality.com/workload-plane-unreachable"
-# The runner's orchestrations are forks of it, so only their titles tell them apart.
-ORCHESTRATIONS = "[f]un=state.orchestrate"
 # Only the processes in the master's container: stopping the lab's wrapper would also stop its
 # parent outside the host, which no signal from inside continues.
-RUNNER = "/opt/salt/bin/[s]alt-run .*metalk8s_expand"
+# The orchestrations are forks of the runner, so this matches them too.
+RUNNER = "/opt/salt/bin/[s]alt-run .*metalk8s_expand|metalk8s_expand_shim/[c]hild.py"
 ISOLATION = """table inet isolation {
     chain forward { type filter hook forward priority 0; tcp dport 20257 drop; }
 }
@@ -60,18 +67,14 @@ spec:
 """
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _lab():
-    with imitation_lab(nodes=4):
-        yield
+@pytest.fixture(scope="module", autouse=True, params=BOTH_VERSIONS)
+def imitation(request):
+    with imitation_lab(request.param, nodes=4):
+        yield request.param
 
 
 def send_signal(name, pattern):
     on("bootstrap", "pkill", f"-{name}", "--full", pattern, check=False)
-
-
-def has_process(pattern):
-    return on("bootstrap", "pgrep", "--full", pattern, check=False).returncode == 0
 
 
 def count_restarts(pod):
@@ -87,8 +90,13 @@ def list_learners():
     return [member for member in members() if member.get("isLearner")]
 
 
-def test_isolated_canary_keeps_the_rest_of_the_batch_out():
-    until("the check of the Pod network", lambda: runner("plan", "infra-1,worker-1")[1]["canary"])
+def test_isolated_canary_keeps_the_rest_of_the_batch_out(imitation):
+    if not imitation.is_134:
+        # Without node-problem-detector, no node is evicted, so none has to join alone.
+        assert runner("plan", "infra-1,worker-1")[1]["canary"] is None
+        run_successfully("expand", "infra-1")
+        return
+    wait_for_pod_network_check("infra-1,worker-1")
     on("bootstrap", "nft", "-f", "-", stdin=ISOLATION)
     try:
         code, report, _ = runner("expand", "infra-1,worker-1", timeout=1800)
@@ -134,7 +142,7 @@ def test_failed_deployment_leaves_no_learner_and_restarts_no_proxy():
     assert read_proxy_id() == proxy
 
 
-def test_retry_clears_the_stale_pod_and_survives_the_race_with_the_learner():
+def test_retry_clears_the_stale_pod_and_survives_the_race_with_the_learner(imitation):
     def has_manifest():
         return on("cp-1", "test", "-e", ETCD_MANIFEST, check=False).returncode == 0
 
@@ -162,8 +170,8 @@ def test_retry_clears_the_stale_pod_and_survives_the_race_with_the_learner():
         send_signal("STOP", RUNNER)
         try:
             until("the start of the learner", has_started, timeout=30)
-            send_signal("CONT", ORCHESTRATIONS)
-            until("the failure", lambda: not has_process(ORCHESTRATIONS), timeout=30)
+            signal_orchestrations(imitation, "CONT")
+            until("the failure", lambda: not list_orchestration_pids(imitation), timeout=30)
         finally:
             send_signal("CONT", RUNNER)
         code, report, process = retry.result()
