@@ -32,10 +32,7 @@ class StateRenderer:
             # In Salt 3002 it is not a context manager, and has nothing to close.
             if hasattr(self._high_state, "__enter__"):
                 resources.enter_context(self._high_state)
-            functions = self._high_state.state.functions
-            # The lookup loads Salt's module, which must happen before its function is replaced.
-            if RUNNER_FUNCTION in functions:
-                functions[RUNNER_FUNCTION] = self._call_runner
+            self._replace_runner_function()
             self._resources = resources.pop_all()
 
     def list_pillar_errors(self) -> List[Any]:
@@ -58,6 +55,18 @@ class StateRenderer:
 
     def close(self) -> None:
         self._resources.close()
+
+    def _replace_runner_function(self) -> None:
+        functions = self._high_state.state.functions
+        # The lookup loads Salt's module, which must happen before its function is replaced.
+        if RUNNER_FUNCTION not in functions:
+            return
+        functions[RUNNER_FUNCTION] = self._call_runner
+        # Salt 3002 has a second table for templates that write ``salt.saltutil.runner``.
+        if isinstance(functions.loaded_modules, dict):
+            module = functions.loaded_modules["saltutil"]
+            module["runner"] = self._call_runner
+            module.runner = self._call_runner
 
     def _call_runner(self, name: str, *arguments: object, **keywords: object) -> object:
         if name not in self._runner_results:
