@@ -11,8 +11,8 @@ from bench.rows import Row, format_table
 
 # Each part is a module whose ``run_benchmarks`` function yields rows of the result table.
 PARTS = ("api", "ssh", "preflight")
-# These run only when named: "fleet" takes minutes, and "expansion" needs the lab and an hour.
-OPTIONAL_PARTS = ("expansion", "fleet")
+# These run only when named: "fleet" takes minutes, and the others need the lab and up to an hour.
+OPTIONAL_PARTS = ("expansion", "fleet", "old_salt")
 
 
 def main(arguments: Sequence[str]) -> int:
