@@ -15,10 +15,7 @@ from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.clients.salt.keys import Keys
-from metalk8s_expand.clients.salt.master import (
-    read_master_finger,
-    read_master_key,
-)
+from metalk8s_expand.clients.salt.master import read_master_key
 from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.clients.salt.pillar import read_master_pillar
 from metalk8s_expand.clients.salt.saltenv import (
@@ -76,7 +73,6 @@ def collect_cluster_facts(
         etcd_peers=collect_role_addresses(active_nodes, roles.ETCD),
         keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
         master_key=compute_fingerprint(master_key) if master_key else "",
-        master_finger=read_master_finger(cluster.opts) if master_key else "",
         master_python=get_python_version(),
         pre_flight=roster.locate_pre_flight_script(cluster.opts),
         version=config.single(cluster_values.VERSION),

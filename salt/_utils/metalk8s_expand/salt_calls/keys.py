@@ -42,11 +42,3 @@ class KeyManager:
             return False
         cache.store("keys", minion, {"state": "accepted", "pub": public_key})
         return True
-
-
-@runs_in_salt
-def compute_pem_finger(path: str) -> str:
-    """Return Salt's fingerprint of a key file, or an empty string if the file does not exist."""
-    import salt.utils.crypt
-
-    return str(salt.utils.crypt.pem_finger(path))

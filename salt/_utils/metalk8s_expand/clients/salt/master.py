@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.errors import SettingsError
-from metalk8s_expand.salt_calls.keys import compute_pem_finger
 from metalk8s_expand.salt_calls.master import read_master_id
 from metalk8s_expand.sanitize import sanitize
 
@@ -18,17 +17,6 @@ def read_master_key(opts: Mapping[str, Any]) -> str:
     """Return the master's public key in PEM format, or an empty string if it is unreadable."""
     try:
         return (Path(str(opts["pki_dir"])) / "master.pub").read_text(encoding="utf-8")
-    except OSError:
-        return ""
-
-
-def read_master_finger(opts: Mapping[str, Any]) -> str:
-    """Return the fingerprint of the master's public key, or "" if the key is unreadable.
-
-    The format is that of the minion option ``master_finger``.
-    """
-    try:
-        return compute_pem_finger(str(Path(str(opts["pki_dir"])) / "master.pub"))
     except OSError:
         return ""
 

@@ -140,10 +140,8 @@ class ClusterFacts:
     etcd_peers: Mapping[str, str] = field(default_factory=dict)
     # The fingerprints of the minion keys that the master knows, by minion ID.
     keys: Mapping[str, str] = field(default_factory=dict)
-    # The fingerprint of the master's public key, as compute_fingerprint returns it.
+    # The fingerprint of the master's public key, in the format of the minion option master_finger.
     master_key: str = ""
-    # The same key's fingerprint in the format of the minion option master_finger.
-    master_finger: str = ""
     # The cluster's MetalK8s version.
     version: str = ""
     pod_cidr: str | None = None

@@ -103,7 +103,7 @@ def check_minion_options(host: CheckContext) -> CheckFailure | None:
             f"remove these lines, or the files: rm {files}",
         )
     for path, option, value in options:
-        if option == "master_finger" and value and not host.cluster.master_finger:
+        if option == "master_finger" and value and not host.cluster.master_key:
             raise UnknownFactError(
                 f"{path} sets master_finger, and the fingerprint of this master is unknown",
                 "compare it with master.pub in the output of: salt-key --finger-all",
@@ -123,7 +123,7 @@ def _is_harmless_option(host: CheckContext, path: str, option: str, value: str) 
         if path == METALK8S_MINION_CONFIG or is_overridden:
             return True
     if option == "master_finger":
-        fingerprint = host.cluster.master_finger
+        fingerprint = host.cluster.master_key
         return not fingerprint or value in ("", fingerprint)
     if option == "id":
         return value == host.name

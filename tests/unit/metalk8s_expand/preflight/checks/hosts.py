@@ -406,7 +406,7 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("minion-options", E, "/etc/salt/minion.d/site.conf sets id: template, master: salt.corp",
      host({"minion_options": [["/etc/salt/minion.d/site.conf", "id", "template"], ["/etc/salt/minion.d/site.conf", "master", "salt.corp"]]})),
     ("minion-options", E, "a.conf sets master_finger: ab:cd",
-     host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "ab:cd"]]}, cluster=cluster_with(master_finger="12:34"))),
+     host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "ab:cd"]]}, cluster=cluster_with(master_key="12:34"))),
     ("minion-options", E, "z.conf sets id: template; /etc/salt/minion.d/a.conf sets pki_dir: /x",
      metalk8s({"minion_options": [["/etc/salt/minion.d/z.conf", "id", "template"], ["/etc/salt/minion.d/a.conf", "pki_dir", "/x"]]})),
     ("stale-node", E, "is the machine " + "c" * 32, host(cluster=cluster_with_node(NAME, machine_id="c" * 32, deployed=True))),
