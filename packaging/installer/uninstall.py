@@ -78,7 +78,11 @@ def _describe_changes(host: Host, record: Record, needs_restart: bool) -> List[s
 
     modified_pillar_files = pillar.list_modified_pillar_files(host)
     for path in select_modified(host, record, recorded_files) + modified_pillar_files:
-        lines.append(f"would keep {path}: it was modified outside the installer")
+        if path == paths.CONFIG_FILE:
+            # The master would go on loading the extension. Only --overwrite gets this far.
+            lines.append(f"would remove {path}, keeping a copy in {paths.BACKUP_DIR}")
+        else:
+            lines.append(f"would keep {path}: it was modified outside the installer")
     if not modified_pillar_files:
         lines.append(f"would remove {pillar.find_pillar_directory(host)}")
     if needs_restart:

@@ -279,6 +279,21 @@ def test_check_of_uninstall_changes_nothing(
     assert capsys.readouterr().out.count("would remove") == 3
 
 
+def test_check_of_uninstall_announces_removal_of_modified_configuration(
+    host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run(archive, host)
+    edited = host.path(CONFIGURATION).read_text() + "timeout: 7\n"
+    host.write(CONFIGURATION, edited)
+    capsys.readouterr()
+    assert run(archive, host, "--uninstall", "--check", "--overwrite") == 0
+    [line] = [line for line in capsys.readouterr().out.splitlines() if CONFIGURATION in line]
+    assert line == f"would remove {CONFIGURATION}, keeping a copy in {BASE}/saved"
+    assert run(archive, host, "--uninstall", "--overwrite") == 0
+    assert not host.path(CONFIGURATION).exists()
+    assert read_backups(host) == [edited]
+
+
 def test_uninstall_keeps_and_reports_modified_files(
     host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
