@@ -95,7 +95,8 @@ def test_placeholder_fails_like_the_library() -> None:
     with mock.patch.object(api_runner, "__context__", context, create=True):
         result = vars(api_runner)["plan"]("w-1", preflight=True)
     assert result["retcode"] == context["retcode"] == ExpandError.retcode
-    assert result["error"].keys() == ExpandError("").as_dict().keys()
+    error = result["error"]
+    assert error == ExpandError(error["message"], code=error["code"], hint=error["hint"]).as_dict()
 
 
 def test_command_writes_archive_and_checksum(
