@@ -8,6 +8,7 @@ grains are only used to detect duplicates.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -43,6 +44,8 @@ log = logging.getLogger(__name__)
 
 # The types of Node address that are IP addresses.
 IP_ADDRESS_TYPES = ("InternalIP", "ExternalIP")
+# From this version of Kubernetes on, the kubelet's option failCgroupV1 is true by default.
+FAIL_CGROUP_V1_SINCE = (1, 35)
 
 
 def collect_cluster_facts(
@@ -67,6 +70,7 @@ def collect_cluster_facts(
     host_requirements, unreadable_versions = _read_host_requirements(cluster, settings, names)
     # The host of a terminating Node may already be wiped, so new hosts need not reach it.
     active_nodes = [node for node in nodes if not termination.is_terminating(node)]
+    kubelet_options = cluster_pillar.get("kubelet") or {}
     facts = ClusterFacts(
         nodes=_describe_nodes(cluster, nodes, settings.nodes),
         endpoints=list_endpoints(cluster, cluster_pillar, active_nodes, host_requirements.values()),
@@ -81,7 +85,8 @@ def collect_cluster_facts(
         control_plane=config.items(cluster_values.CONTROL_PLANE),
         workload_plane=config.items(cluster_values.WORKLOAD_PLANE),
         host_requirements=host_requirements,
-        accepts_swap=(cluster_pillar.get("kubelet") or {}).get("failSwapOn") is False,
+        accepts_swap=kubelet_options.get("failSwapOn") is False,
+        refuses_cgroup_v1=_refuses_cgroup_v1(kubelet_options, bootstrap_node),
         unreadable_versions=unreadable_versions,
         architecture=_get_architecture(bootstrap_node) if bootstrap_node else "",
         workload_mtu=int(config.single(cluster_values.WORKLOAD_MTU) or 0) or None,
@@ -106,6 +111,16 @@ def _get_architecture(node: NodeObject) -> str:
     """Return the architecture that the Node's kubelet reports, or an empty string."""
     node_info = (node.get("status") or {}).get("nodeInfo") or {}
     return str(node_info.get("architecture") or "")
+
+
+def _refuses_cgroup_v1(kubelet_options: Mapping[str, Any], bootstrap: NodeObject | None) -> bool:
+    """Return whether a kubelet of the bootstrap node's version, with these options, needs v2."""
+    if "failCgroupV1" in kubelet_options:
+        return bool(kubelet_options["failCgroupV1"])
+    if bootstrap is None or not health.is_deployed(bootstrap):
+        return False
+    version = re.match(r"v(\d{1,4})\.(\d{1,4})", bootstrap["status"]["nodeInfo"]["kubeletVersion"])
+    return version is not None and (int(version[1]), int(version[2])) >= FAIL_CGROUP_V1_SINCE
 
 
 def _read_host_requirements(

@@ -141,6 +141,24 @@ def test_architecture_is_that_of_the_bootstrap_node(make_context: ContextFactory
     assert facts.architecture == "arm64"
 
 
+@pytest.mark.parametrize(
+    ("version", "options", "is_refused"),
+    [
+        ("v1.34.7", {}, False),
+        ("v1.35.0", {}, True),
+        ("v1.36.8", {"failCgroupV1": False}, False),
+        ("v1.34.7", {"failCgroupV1": True}, True),
+        ("unknown", {}, False),
+    ],
+)
+def test_cgroup_v1_is_refused_by_default_since_kubernetes_1_35(
+    make_context: ContextFactory, version: str, options: dict[str, bool], is_refused: bool
+) -> None:
+    bootstrap = node("boot", "192.0.2.1", "bootstrap", kubeletVersion=version)
+    context = make_context(FakeKube(bootstrap), {**CLUSTER, "kubelet": options})
+    assert cluster_facts.collect_cluster_facts(context, SETTINGS).refuses_cgroup_v1 == is_refused
+
+
 def test_missing_grains_cache_is_tolerated(make_context: ContextFactory) -> None:
     assert (
         cluster_facts.collect_cluster_facts(

@@ -159,6 +159,8 @@ class ClusterFacts:
     host_requirements: Mapping[str, HostRequirements] = field(default_factory=dict)
     # Whether the cluster's kubelets are configured to start on hosts with swap.
     accepts_swap: bool = False
+    # Whether they refuse cgroup v1, as far as their version and the pillar tell.
+    refuses_cgroup_v1: bool = False
     # Versions whose saltenv could not be read, so it is unknown whether MetalK8s deploys them.
     unreadable_versions: frozenset[str] = frozenset()
     # The bootstrap node's architecture in Go's notation, such as amd64.

@@ -191,15 +191,24 @@ def check_swap(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.CGROUPS)
 def check_cgroups(host: CheckContext) -> CheckFailure | None:
-    """Check that the cgroup controllers that the kubelet needs are enabled."""
+    """Check that the cgroup version and the enabled controllers suit the kubelet."""
     cgroups = require_fact(host.facts.get("cgroups"), "cgroups")
     missing = [name for name in CGROUP_CONTROLLERS if name not in cgroups["controllers"]]
-    if not missing:
+    if missing:
+        return CheckFailure(
+            f"version {cgroups['version']} without {', '.join(missing)}",
+            ", ".join(CGROUP_CONTROLLERS),
+            "enable them on the kernel's command line (cgroup_enable=...) and reboot",
+        )
+    if cgroups["version"] != 1 or not host.cluster.refuses_cgroup_v1:
         return None
+    # Only a warning, because the options that MetalK8s gives its kubelets are not known here.
     return CheckFailure(
-        f"version {cgroups['version']} without {', '.join(missing)}",
-        ", ".join(CGROUP_CONTROLLERS),
-        "enable them on the kernel's command line (cgroup_enable=...) and reboot",
+        "version 1",
+        "version 2, without which the kubelet of Kubernetes 1.35 and newer does not start",
+        "boot with systemd.unified_cgroup_hierarchy=1, unless kubelets have failCgroupV1: false",
+        Severity.WARNING,
+        code="cgroups-v1",
     )
 
 

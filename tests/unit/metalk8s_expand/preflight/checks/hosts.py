@@ -306,6 +306,7 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("swap", W, "on", metalk8s({"swap": True})),
     ("cgroups", E, "version 2 without memory", host({"cgroups|controllers": ["cpuset", "cpu", "pids"]})),
     ("cgroups", E, "version 1 without cpuset, pids", host({"cgroups": {"version": 1, "controllers": ["cpu", "memory"]}})),
+    ("cgroups", W, "version 1", host({"cgroups|version": 1}, cluster=cluster_with(refuses_cgroup_v1=True))),
     ("kernel-modules", E, "no br_netfilter", host({"modules|br_netfilter": "missing", "modules|overlay": None})),
     ("sysctls", E, "ip_forward = 0 in /etc/sysctl.d/99-hard.conf",
      host({"sysctl_files": [["/etc/sysctl.d/99-hard.conf", "net.ipv4.ip_forward", "0"]]})),

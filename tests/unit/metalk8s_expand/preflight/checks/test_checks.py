@@ -134,6 +134,8 @@ GOOD: list[Any] = [
     pytest.param(host({"leftovers": ["/etc/cni/net.d/87-podman-bridge.conflist"]}), id="podman's network"),
     pytest.param(hosts.metalk8s({"leftovers": ["/sys/class/net/kube-ipvs0"], "minion_id": NAME}), id="an interface of a resumed node"),
     pytest.param(host({"leftovers": ["/sys/class/net/cni0"]}), id="an interface that the deployment removes"),
+    pytest.param(host({"cgroups|version": 1}), id="cgroup v1 before Kubernetes 1.35"),
+    pytest.param(host(cluster=cluster_with(refuses_cgroup_v1=True)), id="cgroup v2 on Kubernetes 1.35"),
     pytest.param(host({"minion_options": [["/etc/salt/minion.d/a.conf", "master_finger", "12:34"]]}, cluster=cluster_with(master_key="12:34")),
                  id="finger of this master"),
     pytest.param(host({"minion_options": [["/etc/salt/minion.d/a.conf", "id", NAME], ["/etc/salt/minion.d/a.conf", "master", "10.200.0.10"]]}),
