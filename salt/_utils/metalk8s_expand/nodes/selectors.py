@@ -12,12 +12,20 @@ from metalk8s_expand.clients.kubernetes.types import (
     NodeSelectorTerm,
 )
 
-_COMPARISONS = {"Gt": operator.gt, "Lt": operator.lt}
+COMPARISONS = {"Gt": operator.gt, "Lt": operator.lt}
 
 
 def matches_any_term(node: NodeObject, terms: Iterable[NodeSelectorTerm]) -> bool:
     """Return whether the Node matches at least one of a NodeSelector's terms."""
     return any(_matches_term(node, term) for term in terms)
+
+
+def compare_numbers(left: str, operator_name: str, right: str) -> bool:
+    """Apply the operator ``Gt`` or ``Lt``. The result is False unless both sides are integers."""
+    try:
+        return bool(COMPARISONS[operator_name](int(left), int(right)))
+    except ValueError:
+        return False
 
 
 def _matches_term(node: NodeObject, term: NodeSelectorTerm) -> bool:
@@ -35,12 +43,8 @@ def _satisfies(attributes: Mapping[str, str], requirement: NodeSelectorRequireme
     actual = attributes.get(requirement["key"])
     values = requirement.get("values") or []
     operator_name = requirement["operator"]
-    if operator_name in _COMPARISONS:
-        compare = _COMPARISONS[operator_name]
-        try:
-            return bool(compare(int(actual or ""), int(values[0])))
-        except (ValueError, IndexError):
-            return False
+    if operator_name in COMPARISONS:
+        return bool(values) and compare_numbers(actual or "", operator_name, values[0])
     result_by_operator = {
         "In": actual in values,
         "NotIn": actual not in values,  # codespell:ignore notin

@@ -13,7 +13,7 @@ from metalk8s_expand.clients.kubernetes.types import (
     TaintData,
     Toleration,
 )
-from metalk8s_expand.nodes.selectors import matches_any_term
+from metalk8s_expand.nodes.selectors import COMPARISONS, compare_numbers, matches_any_term
 from metalk8s_expand.nodes.termination import is_terminating
 
 # The DaemonSet controller adds tolerations for these taints to each of its Pods.
@@ -74,8 +74,15 @@ def _is_tolerated(taint: TaintData, tolerations: Iterable[Toleration]) -> bool:
     for toleration in tolerations:
         matches_key = toleration.get("key") in (None, "", key)
         matches_effect = toleration.get("effect") in (None, "", effect)
-        has_same_value = toleration.get("value", "") == taint.get("value", "")
-        matches_value = toleration.get("operator") == "Exists" or has_same_value
-        if matches_key and matches_effect and matches_value:
+        if matches_key and matches_effect and _matches_value(toleration, taint.get("value", "")):
             return True
     return False
+
+
+def _matches_value(toleration: Toleration, taint_value: str) -> bool:
+    operator_name = toleration.get("operator", "Equal")
+    value = toleration.get("value", "")
+    # Tolerations can have these operators since Kubernetes 1.35, behind a feature gate.
+    if operator_name in COMPARISONS:
+        return compare_numbers(taint_value, operator_name, value)
+    return operator_name == "Exists" or value == taint_value
